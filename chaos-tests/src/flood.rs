@@ -14,7 +14,7 @@ use trust::Keys;
 use crate::lab::{Lab, LabError, PEER_PORT};
 use crate::worker::Worker;
 
-/// A flood ends by itself after this.
+/// The time after which a flood stops automatically.
 const FLOOD_MAX: Duration = Duration::from_secs(120);
 
 /// Pause between connections, because the attacker shares its CPUs with the ATMs.
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// The attacker keeps each connection for this long.
 const HOLD: Duration = Duration::from_secs(1);
 
-/// Types of frames, and a flag (RFC 9113, section 6).
+/// HTTP/2 frame types and one flag (RFC 9113, section 6).
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
@@ -32,7 +32,7 @@ const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 
-/// A flood from the client's host. It ends when this is dropped.
+/// A flood from the client's host, which stops when dropped.
 #[derive(Debug)]
 pub struct Flood {
     connections: Arc<AtomicU64>,
@@ -40,7 +40,7 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// Starts to flood all ATMs; with `keys`, every other connection does so inside TLS.
+    /// Starts flooding all ATMs. With `keys`, every second connection uses TLS.
     pub fn start(lab: &Lab, keys: Option<Keys>) -> Result<Self, LabError> {
         let atms = lab.hosts().into_iter().filter(|host| host.is_atm());
         let ports: Vec<SocketAddr> = atms.map(|atm| (atm.address(), PEER_PORT).into()).collect();
@@ -75,7 +75,7 @@ impl Flood {
         })
     }
 
-    /// Returns how many connections it has made.
+    /// Returns the number of connections opened so far.
     pub fn connections(&self) -> u64 {
         self.connections.load(Ordering::Relaxed)
     }
@@ -100,7 +100,7 @@ async fn send(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8]) -> 
     tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
 }
 
-/// Returns what each kind of attacker sends.
+/// Returns the bytes to send for each kind of attack.
 fn attacks() -> [Vec<u8>; 8] {
     let http2 = |frames: &dyn Fn(u32) -> Vec<u8>, count: u32| {
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
@@ -128,12 +128,12 @@ fn attacks() -> [Vec<u8>; 8] {
             2000,
         ),
         http2(&endless_headers, 5000),
-        // Messages of 3 MiB that never come.
+        // Announces 3 MiB messages, but never sends them.
         http2(&|id| call(id, frame(DATA, 0, id, &[0, 0, 48, 0, 0])), 500),
     ]
 }
 
-/// Returns a frame of HTTP/2 (RFC 9113, section 4.1).
+/// Builds an HTTP/2 frame (RFC 9113, section 4.1).
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u64).to_be_bytes();
     [&length[5..], &[kind, flags], &stream.to_be_bytes(), payload].concat()

@@ -1,7 +1,7 @@
 //! A cluster whose part has thousands of VIPs on 100 nodes, as under Kubernetes (ADR-0042).
 //!
-//! Two nodes are hosts with `atmd`, and are reached by `tunnel`. The others are further addresses
-//! of the second one, and are reached by `direct`.
+//! Two nodes are hosts that run `atmd` and use `tunnel`. The other nodes are extra addresses on the
+//! second host, and use `direct`.
 
 use std::fs;
 use std::io;
@@ -22,7 +22,7 @@ use crate::services::HttpServer;
 /// The number of nodes in the pool.
 pub const NODES: u8 = 100;
 
-/// One service in this many has a check port of its own, as with the traffic policy `Local`.
+/// Every n-th service has its own health check port, as with the Kubernetes traffic policy `Local`.
 pub const OWN_CHECK_EVERY: u16 = 400;
 
 const PART: &str = "
@@ -36,14 +36,15 @@ EndPart
 
 const HOSTS: [&str; 2] = ["serv1", "serv2"];
 
-/// kube-proxy's health port. The ports above it are those of single services.
+/// kube-proxy's health port. Per-service check ports follow it.
 const CHECK_PORT: u16 = 10_256;
 const CHECK_PORTS: u16 = 6;
 
-/// Time limit for a call, and for the checks of all nodes to agree, in a debug build.
+/// Time limit for an API call, and for all nodes' health checks to agree. It allows for a debug
+/// build.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// The cluster, and a connection to the ATM that was active at its start.
+/// The cluster, and a connection to the ATM that was active when the cluster started.
 pub struct Room {
     _checked: Vec<HttpServer>,
     client: AdminServiceClient<Channel>,
@@ -54,7 +55,7 @@ pub struct Room {
 }
 
 impl Room {
-    /// Starts three ATMs whose part has the pool, and no VIP yet.
+    /// Starts three ATMs with a part that has the server pool but no VIPs yet.
     pub fn start() -> Result<Self, ClusterError> {
         let text = only_lines(&patient_configuration(3, HOSTS.len())?)? + PART;
         let cluster = Cluster::start_prepared(Lab::builder().conf(text), |lab| {
@@ -109,7 +110,7 @@ impl Room {
         Ok(room)
     }
 
-    /// Returns the VIP with this number, below 4,000.
+    /// Returns the VIP with this number. `number` must be below 4,000.
     pub fn vip(number: u16) -> IpAddr {
         Ipv4Addr::from_bits(Ipv4Addr::new(10, 64, 0, 1).to_bits() + u32::from(number)).into()
     }
@@ -124,7 +125,7 @@ impl Room {
         })
     }
 
-    /// Adds one more VIP in each even step, and deletes it in the next. Returns that VIP.
+    /// Adds an extra VIP if `step` is even, and deletes it if `step` is odd. Returns that VIP.
     pub fn add_or_delete(&self, step: u16) -> Result<IpAddr, ClusterError> {
         let number = self.vips + step / 2 % (OWN_CHECK_EVERY / 4);
         let (mut change, host) = (v1::ChangePartRequest::default(), virtual_host(number));
@@ -135,7 +136,7 @@ impl Room {
         self.change(change).map(|()| Self::vip(number))
     }
 
-    /// Drains a node, or ends that.
+    /// Starts or stops draining a node.
     pub fn drain(&self, node: u8, is_drained: bool) -> Result<(), ClusterError> {
         let put_servers = vec![pool([server(node, is_drained)].into_iter())];
         self.change(v1::ChangePartRequest {
@@ -162,7 +163,7 @@ impl Room {
         Ok(status.into_inner())
     }
 
-    /// Waits until this many nodes take the connections of every service of the part.
+    /// Waits until `count` nodes are in rotation for every service of the part.
     pub fn wait_for_nodes(&self, count: u8) -> Result<Status, ClusterError> {
         wait_until(&format!("{count} nodes for each service"), WAIT_MAX, || {
             let status = self.status().map_err(|error| error.to_string())?;
@@ -189,7 +190,7 @@ impl Room {
         Ok(sum)
     }
 
-    /// Returns the CPU time of the `atmd` on `host`, with that of the programs that it has run.
+    /// Returns the CPU time of the `atmd` on `host`, including its child processes.
     pub fn cpu_time(&self, host: &str) -> Result<Duration, ClusterError> {
         let pid = self
             .cluster

@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-/// Height of a letter, in pixels.
+/// Font size in pixels.
 const FONT: u32 = 12;
 
-/// A picture in the making.
+/// An SVG image under construction.
 #[derive(Debug, Default)]
 pub struct Svg(String);
 
@@ -18,14 +18,14 @@ pub enum Anchor {
 }
 
 impl Svg {
-    /// A rectangle with its upper left corner at `x`, `y`; `hover`: nothing if it is empty.
+    /// Draws a rectangle with its top left corner at `x`, `y`. `hover` is its tooltip, unless
+    /// empty.
     pub fn rect(&mut self, (x, y): (f64, f64), (w, h): (f64, f64), fill: &str, hover: &str) {
         let rect =
             format!(r#"<rect x="{x:.1}" y="{y:.1}" width="{w:.1}" height="{h:.1}" fill="{fill}""#);
         self.close("rect", &rect, hover);
     }
 
-    /// A line.
     pub fn line(&mut self, from: (f64, f64), to: (f64, f64), stroke: &str, hover: &str) {
         let line = format!(
             r#"<line x1="{:.1}" y1="{:.1}" x2="{:.1}" y2="{:.1}" stroke="{stroke}""#,
@@ -34,14 +34,14 @@ impl Svg {
         self.close("line", &line, hover);
     }
 
-    /// A dot, or a ring if `fill` is `none`.
+    /// Draws a dot, or a ring if `fill` is `none`.
     pub fn dot(&mut self, (x, y): (f64, f64), stroke: &str, fill: &str) {
         let dot =
             format!(r#"<circle cx="{x:.1}" cy="{y:.1}" r="2.7" stroke="{stroke}" fill="{fill}""#);
         self.close("circle", &dot, "");
     }
 
-    /// A text whose foot stands at `y`.
+    /// Draws text with its baseline at `y`.
     pub fn text(&mut self, (x, y): (f64, f64), anchor: Anchor, fill: &str, text: &str) {
         let anchor = match anchor {
             Anchor::Start => "start",
@@ -66,7 +66,7 @@ impl Svg {
         };
     }
 
-    /// The whole picture.
+    /// Returns the complete SVG document.
     pub fn finish(self, width: f64, height: f64) -> String {
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width:.0} {height:.0}\" width=\"{width:.0}\" height=\"{height:.0}\" \
@@ -77,7 +77,7 @@ impl Svg {
     }
 }
 
-/// `text` for XML. Characters that it forbids become U+FFFD (XML 1.0 §2.2).
+/// Escapes `text` for XML. Forbidden characters become U+FFFD (XML 1.0 §2.2).
 fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {

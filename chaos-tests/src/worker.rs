@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 
 use crate::lab::{LabError, enter};
 
-/// A thread. Dropping this sets its stop flag and joins it.
+/// A thread handle. Dropping it sets the thread's stop flag and joins the thread.
 #[derive(Debug)]
 pub(crate) struct Worker {
     stop: Arc<AtomicBool>,
@@ -30,7 +30,7 @@ impl Worker {
         })
     }
 
-    /// As [`Self::start`], inside the network namespace `namespace`.
+    /// Like [`Self::start`], but runs in the network namespace `namespace`.
     pub(crate) fn start_inside(
         namespace: &str,
         name: &str,

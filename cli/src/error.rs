@@ -47,7 +47,7 @@ pub(crate) enum CliError {
          status` and `atmctl config show`"
     )]
     Unknown { endpoint: Endpoint, why: String },
-    /// `init` or `join` failed. The text says in which state the host is.
+    /// `init` or `join` failed. The text describes the state that the host was left in.
     #[error("{0}")]
     Setup(String),
     /// `config edit` ended without a new version.

@@ -12,7 +12,7 @@ use crate::error::CliError;
 /// The size limit of a hosts file. The names of a thousand servers take about 50 KB.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// Reads a hosts file and maps each lower-cased name to its first IPv4 address, or else to its
+/// Reads a hosts file and maps each lower-cased name to its first IPv4 address, falling back to its
 /// first IPv6 address. ATMs use the same rule when they resolve a configuration.
 pub(crate) fn read(path: &Path) -> Result<BTreeMap<String, IpAddr>, CliError> {
     let fail = |line, why| CliError::Hosts {

@@ -64,7 +64,7 @@ fn check_by_itself(path: &Path) -> Result<(ConfigFile, conf::CheckedFile), CliEr
     Ok(check_bytes(name, &bytes))
 }
 
-/// Validates a configuration that is in no file. `name` stands for it in diagnostics.
+/// Validates a configuration given as text. Diagnostics use `name` as its file name.
 pub(crate) fn check_text(name: &str, source: &str) -> ConfigFile {
     check_bytes(name.to_owned(), source.as_bytes()).0
 }
@@ -196,8 +196,7 @@ pub(crate) struct ConfigProblem {
 }
 
 impl ConfigProblem {
-    /// Converts a warning that the cluster returned for `file`.
-    /// Builds an error that has no place in `file`.
+    /// Builds an error that has no location in `file`.
     pub(crate) fn general(message: &str, file: &str) -> Self {
         Self {
             severity: Severity::Error,

@@ -29,7 +29,7 @@ pub(crate) fn print_json(value: &impl Serialize) -> Result<(), CliError> {
     print(&text)
 }
 
-/// Returns `value` as JSON, without a line end.
+/// Returns `value` as JSON, without a trailing newline.
 pub(crate) fn json(value: &impl Serialize) -> Result<String, CliError> {
     serde_json::to_string(value).map_err(|error| CliError::Output(io::Error::other(error)))
 }
@@ -81,12 +81,10 @@ pub(crate) fn count<N: fmt::Display + From<u8> + PartialEq>(number: N, noun: &st
 }
 
 impl Color {
-    /// Returns whether to use colours on stdout.
     pub(crate) fn on_stdout(self) -> bool {
         self.on(&io::stdout())
     }
 
-    /// Returns whether to use colours on stderr.
     pub(crate) fn on_stderr(self) -> bool {
         self.on(&io::stderr())
     }

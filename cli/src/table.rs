@@ -25,7 +25,7 @@ pub(crate) struct Cell {
     tone: Tone,
 }
 
-/// The significance of a text, from the least to the most alarming.
+/// The severity of a cell's text, in increasing order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tone {
     Plain,

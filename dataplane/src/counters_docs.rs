@@ -26,7 +26,7 @@ fn every_counter_is_documented() {
     let all = verdicts.iter().chain(&events).chain(&received).chain(&sent);
     let missing: Vec<&String> = all
         .filter(|name| !documented.contains(name.as_str()))
-        // Some verdicts occur only for held packets.
+        // Some verdicts occur only for held packets, and are documented with the prefix `held-`.
         .filter(|name| !documented.contains(format!("held-{name}").as_str()))
         .filter(|name| !kinds.iter().any(|kind| name.starts_with(kind)))
         .collect();

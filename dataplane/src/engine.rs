@@ -54,8 +54,8 @@ const REOPEN_MAX: Duration = Duration::from_secs(1);
 
 /// The time between two probes of an interface's neighbours.
 const PROBE_INTERVAL: Duration = Duration::from_millis(900);
-/// The time between two checks of an expired lease. An extension may revive it, and does not wake
-/// the engine.
+/// The polling interval for an expired lease. An extension can make the lease valid again without
+/// waking the engine.
 const EXPIRED_LEASE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A function that inspects the forwarder between two batches.
@@ -95,18 +95,17 @@ pub struct EngineSnapshot {
     pub connections: usize,
     /// The number of connections waiting for their sync record to be committed.
     pub pending: usize,
-    /// The number of each service's connections that are at their homes without a committed sync
-    /// record.
+    /// The number of unrecorded connections, by service.
     pub unrecorded: BTreeMap<VirtualServiceId, u32>,
-    /// The services whose scheduler `auto` works like `maglev` at present.
+    /// The services whose `auto` scheduler currently works like `maglev`.
     pub hashing: BTreeSet<VirtualServiceId>,
     /// The connection counts of each virtual service and server.
     pub loads: BTreeMap<(VirtualServiceId, ServerId), Load>,
     /// Other hosts that claim a VIP, oldest first. The list is bounded.
     pub conflicts: Vec<Conflict>,
-    /// The VIPs that another group of ATMs has, too.
+    /// The VIPs that another cluster also claims.
     pub rivals: Vec<Rival>,
-    /// The servers at which the handshakes of clients do not complete.
+    /// The servers with which clients fail to complete handshakes.
     pub outliers: Vec<Outlier>,
 }
 
@@ -126,7 +125,8 @@ pub struct IfaceCounters {
 pub enum EngineExit {
     /// The node requested a shutdown, or dropped every handle.
     Shutdown,
-    /// An interface came back with a different IPv4 address, which the forwarder cannot adopt.
+    /// An interface came back up with a different IPv4 address, and the forwarder cannot switch to
+    /// it.
     InterfaceChanged {
         interface: String,
         /// A description of the change, for the operator.
@@ -151,11 +151,11 @@ pub(crate) struct Engine {
     pub(crate) waker: Arc<Waker>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) traces: Traces,
-    /// Publishes the frames that concern the tie-breaker, at most once per batch.
+    /// Publishes tie-breaker replies, beacons and VIP claims, at most once per batch.
     pub(crate) heard: watch::Sender<LinkReplies>,
     pub(crate) clock: Arc<dyn Clock>,
-    /// The time by which the lease must be read again, if there is one. Announcements and the
-    /// hairpin device depend on its deadline.
+    /// The time by which the lease must be read again, or `None` without a lease. Announcements and
+    /// the hairpin device depend on the lease's deadline.
     pub(crate) lease_due: Option<Instant>,
     /// The epoch of the lease in the last batch.
     pub(crate) epoch: Option<Epoch>,
@@ -270,7 +270,7 @@ impl Engine {
         self.take_control(now, responses);
         self.traces.drop_ended();
         let mut decide = |iface, frame: Frame<'_>, waited| {
-            // The frame may follow a segment that the kernel has sent to its home.
+            // Replay reports first: the kernel may have forwarded an earlier segment of this flow.
             if !self.reports.are_ahead_of(waited, now) {
                 self.reports
                     .replay(&self.offload, &mut self.forwarder, &mut self.tx_queue, now);
@@ -396,7 +396,7 @@ impl Engine {
         all
     }
 
-    /// Returns whether [`wait`](Self::wait) would return at once even without a frame.
+    /// Returns whether [`wait`](Self::wait) would return immediately even if no frame arrived.
     pub(crate) fn is_due(&self) -> bool {
         wake::drain(&self.waker) || self.has_control() || self.next_timer().is_zero()
     }
@@ -438,7 +438,7 @@ impl Engine {
             let all = [Some(waker), hairpin_tun, self.offload.reports()]
                 .into_iter()
                 .chain(sockets.clone());
-            // Poll a placeholder that requests no events in place of a missing descriptor, so that
+            // Replace each missing descriptor with a placeholder that requests no events, so that
             // the indices stay aligned.
             let all = all.map(|fd| match fd {
                 Some(fd) => PollFd::from_borrowed_fd(fd, PollFlags::IN),
@@ -735,7 +735,8 @@ impl Opener {
         // Attach the egress gate again, because an interface loses it when it is recreated.
         let kernel = offload.kernel.as_ref();
         let has_gate = kernel.is_none_or(|it| it.attach_gate(Some(iface.0), &self.name).is_ok());
-        // Another program's qdisc must not keep the port closed. `TcFilters` reports and retries.
+        // Open the port even if another program's qdisc blocks the gate. `TcFilters` reports the
+        // failure and retries.
         if !has_gate && !dataplane_bpf::uses_tc_filters() {
             return Err(Reopen::Later);
         }

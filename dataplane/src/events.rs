@@ -14,20 +14,21 @@ pub enum SyncEvent {
     Open(ConnectionKey, Binding),
     /// A connection has ended.
     Close(ConnectionKey),
-    /// A request for a shared address (ADR-0037), which holds only in the epoch of its lease.
+    /// A record change for an ECMP address (ADR-0037). Valid only in the epoch of its lease.
     Shared {
         epoch: Epoch,
         key: ConnectionKey,
         change: SharedChange,
-        /// The last version of the homes in the table by which it was decided.
+        /// The latest version of the homes in the table when the request was made.
         seen: u32,
     },
-    /// Fragments for a shared address lack their first one, which another ATM may have forwarded.
+    /// A datagram to an ECMP address lacks its first fragment, which another ATM may have
+    /// forwarded.
     FindDatagram(DatagramKey),
     /// A sticky client has expired.
     Unstick(StickyKey),
-    /// The homes of a service may move to this version of its server set (ADR-0032). That holds
-    /// only in the epoch in which the engine found it, because a later one may bring orphans.
+    /// A service's homes may move to this version of its server set (ADR-0032). Valid only in the
+    /// given epoch, because a later epoch may introduce orphans.
     Settle(Epoch, VirtualServiceId, u32),
     /// A service opens connections without a record, or is about to (ADR-0032).
     MarkHashed(VirtualServiceId),

@@ -23,20 +23,20 @@ use model::server::ServicePorts;
 
 use crate::local::probe_path::PROBE_PORTS;
 
-/// Accepts the frames that belong to another device on top of the interface. VLAN 0 only carries a
-/// priority (IEEE 802.1Q).
+/// The rules that accept frames for devices stacked on the interface, such as VLANs. VLAN 0 only
+/// carries a priority (IEEE 802.1Q).
 const OTHER_DEVICES: &str =
     "    meta pkttype other accept\n    vlan id != 0 accept\n    ether type 8021ad accept\n";
 
-/// The most connections to NAT servers' own addresses that are tracked, per interface and IP
-/// version. Further ones get no replies.
+/// The maximum number of tracked connections to NAT servers' own addresses, per interface and IP
+/// version. Connections beyond this limit get no replies.
 const DIRECT_MAX: u32 = 65_535;
 
-/// The most port ranges of a NAT server that are listed together with its address. Servers with
-/// more share a rule if their ports are the same, as those of a Kubernetes cluster are.
+/// The maximum number of port ranges listed with a NAT server's address. Servers with more ranges
+/// share a rule if their ports are identical, as in a Kubernetes cluster.
 const OWN_RANGES_MAX: usize = 16;
 
-/// The fewest consecutive addresses that are written as a range.
+/// The minimum number of consecutive addresses to write as a range.
 const RANGE_MIN: usize = 8;
 
 /// The traffic to hide from the kernel. The lists may be unordered and contain duplicates.
@@ -44,8 +44,8 @@ const RANGE_MIN: usize = 8;
 pub struct FirewallSpec {
     /// Packets to these addresses are dropped, unless they are in `floating`.
     pub vips: Vec<IpAddr>,
-    /// The floating addresses among `vips`, with their balanced ports. Packets to other ports are
-    /// dropped only while the kernel does not have the address (ADR-0030).
+    /// The floating addresses among `vips`, each with its load-balanced ports. Packets to other
+    /// ports are dropped only while the address is not assigned to this host (ADR-0030).
     pub floating: BTreeMap<IpAddr, ServicePorts>,
     /// These servers' replies to clients are dropped, because the forwarder translates them.
     pub nat_servers: Vec<NatServer>,
@@ -91,7 +91,7 @@ impl FirewallSpec {
             }
         }
         let all: Vec<IpAddr> = self.floating.keys().copied().collect();
-        // A backup's engine relays these packets, so its kernel must not route them as well.
+        // A backup's engine relays these packets, so its kernel must not also route them.
         if let Some(all) = addresses(ip, &all) {
             rules += &format!("    {ip} daddr {all} fib daddr type != local counter drop\n");
         }
@@ -117,7 +117,7 @@ impl FirewallSpec {
                 );
             }
         }
-        // The engine translates no broadcast or multicast packet.
+        // The engine does not translate broadcast or multicast packets.
         rules += "    meta pkttype != host accept\n";
         for ip in ["ip", "ip6"] {
             if let Some(servers) = addresses(ip, &self.outbound) {
@@ -143,9 +143,9 @@ impl FirewallSpec {
     /// Returns an nftables transaction that atomically replaces the [`nat_table`] of an interface,
     /// or only deletes it if there is no NAT server.
     ///
-    /// The table drops what the servers send from their services' ports, unless it replies to a
-    /// packet that the kernel itself has sent or routed to the server. The engine's frames bypass
-    /// the postrouting hook, so they never count as such.
+    /// The table drops packets from the servers' service ports, except replies to packets that the
+    /// kernel itself sent or routed. The engine's frames bypass the postrouting hook, so the
+    /// exception never applies to them.
     pub fn nat_ruleset(&self, interface: &str) -> String {
         let table = nat_table(interface);
         let deletion = format!("table {table} {{}}\ndelete table {table}\n");
@@ -210,12 +210,12 @@ impl FirewallSpec {
     }
 }
 
-/// Returns the sets and chains that track the kernel's connections to NAT servers. The kernel's own
-/// connection tracking would apply to all of the host's traffic.
+/// Returns the sets and chains that track the kernel's connections to NAT servers. Conntrack is not
+/// used, because it would apply to all of the host's traffic.
 ///
-/// A client may reuse its port for a connection to the VIP. The SYN-ACK of that connection answers
-/// no SYN in the set `opening`, and so ends the earlier one. The timeouts are those of RFC 5382
-/// REQ-5 and RFC 4787 REQ-5, and one minute after a close.
+/// A client may reuse its port to connect to the VIP. The resulting SYN-ACK matches no SYN in the
+/// `opening` set, and so removes the earlier connection. The timeouts follow RFC 5382 REQ-5 and RFC
+/// 4787 REQ-5. A closed connection expires after one minute.
 fn direct_connections(ip: &str) -> String {
     let address = if ip == "ip" { "ipv4_addr" } else { "ipv6_addr" };
     let kind = format!(
@@ -246,13 +246,13 @@ fn direct_connections(ip: &str) -> String {
     )
 }
 
-/// Returns whether `address` is of the IP version that nft calls `ip`.
+/// Returns whether `address` belongs to the nft address family given in `ip`.
 fn has(ip: &str, address: IpAddr) -> bool {
     address.is_ipv4() == (ip == "ip")
 }
 
 /// Formats the addresses of one IP version as a set, if there are any. Long runs become ranges,
-/// because the time of nft grows with the elements, and a part's VIPs are mostly consecutive.
+/// because nft slows down with each element and a part's VIPs are mostly consecutive.
 fn addresses(ip: &str, all: &[IpAddr]) -> Option<String> {
     let all = all.iter().copied().filter(|address| has(ip, *address));
     let all = Vec::from_iter(all.collect::<BTreeSet<IpAddr>>());
@@ -283,7 +283,7 @@ pub fn nat_table(interface: &str) -> String {
     table_name("inet atm_nat_", interface)
 }
 
-/// Bytes that are invalid in an nft identifier are written in hexadecimal.
+/// Builds an interface's table name, hex-escaping any bytes that are invalid in an nft identifier.
 fn table_name(prefix: &str, interface: &str) -> String {
     let mut name = String::from(prefix);
     for byte in interface.bytes() {

@@ -377,7 +377,7 @@ impl Handle {
         &self.shared.interfaces
     }
 
-    /// Returns the BPF programs, which follow this engine's lease, unless BPF is unavailable.
+    /// Returns the BPF programs that enforce this engine's lease, or `None` if BPF is unavailable.
     pub(crate) fn kernel(&self) -> Option<Arc<dataplane_bpf::Kernel>> {
         self.shared.offload.kernel.clone()
     }
@@ -387,8 +387,8 @@ impl Handle {
         Some(self.shared.offload.kernel.as_ref()?.dropped())
     }
 
-    /// Returns the number of frames that the fast path claimed but could not send, or `None` if the
-    /// fast path is disabled.
+    /// Returns the number of frames that the fast path intercepted but failed to send, or `None` if
+    /// the fast path is disabled.
     pub fn offload_lost(&self) -> Option<u64> {
         Some(self.shared.offload.fast_path()?.lost())
     }
@@ -423,8 +423,8 @@ impl Handle {
         self.send(EngineRequest::AwaitingFirewall(awaiting)).await
     }
 
-    /// Updates an interface's state from the next batch on. An active ATM announces its VIPs again,
-    /// because the switches may have forgotten its port.
+    /// Updates an interface's state, starting with the next batch. An active ATM re-announces its
+    /// VIPs, because the switches may have flushed its MAC address.
     pub async fn set_link(&self, iface: IfaceId, link: LinkState) -> Result<(), Gone> {
         self.send(EngineRequest::Link(iface, link)).await
     }
@@ -436,7 +436,7 @@ impl Handle {
             .await
     }
 
-    /// Announces the VIPs that this ATM serves again.
+    /// Re-announces the VIPs that this ATM serves.
     pub async fn announce(&self) -> Result<(), Gone> {
         self.send(EngineRequest::Announce).await
     }
@@ -446,7 +446,7 @@ impl Handle {
         self.send(EngineRequest::Withheld(all, addresses)).await
     }
 
-    /// Sets the rank of this ATM's group; see [`Forwarder::set_rank`].
+    /// Sets the rank of this ATM's cluster; see [`Forwarder::set_rank`].
     pub async fn set_rank(&self, rank: Rank) -> Result<(), Gone> {
         self.send(EngineRequest::Rank(rank)).await
     }
@@ -456,7 +456,7 @@ impl Handle {
         self.send(EngineRequest::AskTieBreaker(hop, request)).await
     }
 
-    /// Subscribes to the replies of the tie-breaker, the beacons of this group, and claims of VIPs.
+    /// Subscribes to tie-breaker replies, this cluster's beacons, and VIP claims.
     pub fn heard(&self) -> watch::Receiver<LinkReplies> {
         self.shared.heard.clone()
     }
@@ -469,8 +469,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Announces that the next table belongs to a snapshot. With node leases, the engine serves no
-    /// address from then until it has loaded the connections of [`replace`](Self::replace).
+    /// Signals that the next table comes from a snapshot. With node leases, the engine then stops
+    /// serving until [`replace`](Self::replace) has loaded the connections.
     pub async fn expect_snapshot(&self) -> Result<(), Gone> {
         self.send(EngineRequest::ExpectSnapshot).await
     }
@@ -486,8 +486,8 @@ impl Handle {
         self.send(EngineRequest::Refuse(key)).await
     }
 
-    /// Sends the held fragments of these datagrams to the servers that got their first fragments
-    /// through other ATMs.
+    /// Sends each datagram's held fragments to the server that received its first fragment from
+    /// another ATM.
     pub async fn send_unmatched(
         &self,
         found: Vec<(DatagramKey, (VirtualServiceId, ServerId))>,
@@ -500,11 +500,11 @@ impl Handle {
         self.request(EngineRequest::Barrier).await
     }
 
-    /// Waits until every frame of the current epoch has been sent or discarded. After that the
-    /// engine stays fenced until a newer epoch is granted. Revoke the lease first.
+    /// Waits until every frame of the current epoch has been sent or discarded. The engine then
+    /// stays fenced until a newer epoch is granted. The caller must revoke the lease first.
     ///
-    /// Returns the services for which the epoch leaves no orphans (ADR-0032). The engine lists them
-    /// after its last frame, so no connection can have been opened since.
+    /// Returns the services that have no orphans from this epoch (ADR-0032). The engine builds this
+    /// list after sending its last frame, so no connection can have been opened since.
     pub async fn relinquish(&self) -> Result<Vec<VirtualServiceId>, Gone> {
         self.request(EngineRequest::Relinquish).await
     }

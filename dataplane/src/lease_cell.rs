@@ -108,7 +108,7 @@ impl LeaseCell {
         allowed
     }
 
-    /// Moves the deadline back to `until`, which must not be zero. The lease can be extended again.
+    /// Shortens the lease to end at `until`, which must not be zero. It can be extended again.
     pub fn shorten(&self, until: Instant) {
         let writer = self.writer.lock();
         if until.as_nanos() < self.until.load(Ordering::Relaxed) {
@@ -154,7 +154,7 @@ impl LeaseCell {
         self.changes.subscribe()
     }
 
-    /// Subscribes to extensions. They are frequent, and one may revive a lease that has expired.
+    /// Subscribes to lease extensions, which are frequent and may revive an expired lease.
     pub fn extensions(&self) -> watch::Receiver<()> {
         self.extensions.subscribe()
     }
@@ -169,7 +169,8 @@ impl LeaseCell {
 
     fn update_gate(&self, until: u64) {
         if let Some(gate) = self.gate.get() {
-            // Set the epoch first, so that no flow entry of an earlier epoch sees the new deadline.
+            // Set the epoch first, so that the new deadline never applies to a flow entry from an
+            // earlier epoch.
             gate.set_epoch(self.epoch.load(Ordering::Relaxed));
             gate.set_deadline(until);
         }
@@ -272,7 +273,7 @@ mod tests {
                     cell.revoke();
                 }
             }
-            // This lease stays, so even a reader that starts late sees one.
+            // The final lease is never revoked, so even a reader that starts late sees a lease.
             assert!(cell.grant(Epoch(EPOCHS + 1), deadline(EPOCHS + 1, 1)));
             done.store(true, Ordering::Relaxed);
             for reader in readers {

@@ -22,8 +22,8 @@ use crate::network::Network;
 /// The maximum number of multicast groups to join, which is one for each VIP.
 const GROUPS_MAX: usize = conf::VIRTUAL_ADDRESSES_MAX;
 
-/// The most groups of one socket. Each takes about 64 bytes of its option memory, which older
-/// kernels limit to 20 KiB (`net.core.optmem_max`).
+/// The maximum number of groups per socket. Each takes about 64 bytes of the socket's option
+/// memory, which older kernels limit to 20 KiB (`net.core.optmem_max`).
 const GROUPS_PER_SOCKET: usize = 256;
 
 /// A failure to join the groups of some IPv6 VIPs. All other groups are still joined.
@@ -70,7 +70,7 @@ struct Joined {
 }
 
 impl Joined {
-    /// Returns a socket that has room for another group, and its groups.
+    /// Returns a socket with capacity for another group, and its current groups.
     fn with_room(&mut self) -> Result<&mut (OwnedFd, BTreeSet<Ipv6Addr>), GroupError> {
         let free = self
             .sockets

@@ -93,12 +93,12 @@ impl KernelOffload {
             .filter(|_| self.mode != OffloadMode::Off)
     }
 
-    /// Returns the ring of reports, if the fast path has home maps.
+    /// Returns the descriptor of the kernel's report ring, if the fast path has home maps.
     pub(crate) fn reports(&self) -> Option<BorrowedFd<'_>> {
         self.fast_path()?.reports()
     }
 
-    /// Copies the punts that have changed to the kernel.
+    /// Writes the changed punt bits to the kernel.
     pub(crate) fn write_punts(&self, forwarder: &mut Forwarder) {
         if let Some(kernel) = self.fast_path() {
             for (bit, is_set) in forwarder.take_punts() {
@@ -133,7 +133,7 @@ impl KernelOffload {
             if kernel.entries_max() == wanted {
                 return Ok(());
             }
-            // The system calls block, so neither the engine nor the caller's thread makes them.
+            // Resize on a separate thread, because the system calls block.
             let (done, result) = oneshot::channel();
             let resize = move || drop(done.send(kernel.resize(wanted, || boottime().as_nanos())));
             thread::Builder::new()
@@ -192,7 +192,7 @@ impl KernelOffload {
         }
     }
 
-    /// Starts restoring the tc filters, if this kernel uses any.
+    /// Starts the thread that restores removed tc filters, if this kernel uses tc filters.
     pub(crate) fn keep_filters(&self) -> io::Result<Option<FilterKeeper>> {
         let kernel = self.kernel.clone().filter(|_| uses_tc_filters());
         let keep = |kernel| Arc::clone(&self.filters).keep(kernel);
@@ -261,7 +261,7 @@ pub(crate) mod tests {
         /// Makes uname(2) report Linux 2.6 (personality(2)), so that tcx is not used.
         const UNAME26: libc::c_ulong = 0x2_0000;
         thread::spawn(|| {
-            // SAFETY: this affects only the calling thread, and those that it starts.
+            // SAFETY: this affects only the calling thread and any threads that it starts.
             unsafe { libc::personality(UNAME26) };
             let usable = namespace().and_then(|()| attach(&Kernel::load(0, 0)?));
             match usable {
@@ -308,7 +308,7 @@ pub(crate) mod tests {
             wait_for(script, &has_all);
         }
 
-        // An `ingress` qdisc leaves no place for the gate. The port must be reopened nevertheless.
+        // An `ingress` qdisc prevents attaching the gate, but the port must still be reopened.
         shell("printf 'qdisc del dev other clsact\\nqdisc add dev other ingress\\n' | tc -batch -");
         wait_for("a report", &|| !handle.lost_filters().is_empty());
         assert!(handle.lost_filters()[0].contains("replace it with `clsact`"));
@@ -368,7 +368,7 @@ pub(crate) mod tests {
             // The kernel may or may not report the drop, so only check what arrives.
             let before = gate.dropped();
             let _ = sender.send_to(b"x", to);
-            // On a busy machine, a datagram that has passed may arrive late.
+            // On a busy machine, a datagram that passed the gate may arrive late.
             let wait_ms = if gate.dropped() > before { 300 } else { 20_000 };
             let wait = Duration::from_millis(wait_ms);
             receiver.set_read_timeout(Some(wait)).unwrap();

@@ -14,7 +14,8 @@ pub struct Stats {
     first_transmit: AtomicU64,
     last_transmit: AtomicU64,
     first_gratuitous_arp: AtomicU64,
-    /// At most one for each interface. The engine locks this once a second for each.
+    /// The unresponsive ATMs, with at most one entry per interface. The engine takes this lock once
+    /// a second per interface.
     silences: Mutex<Vec<Silence>>,
     counts: [AtomicU64; Count::ALL.len()],
 }

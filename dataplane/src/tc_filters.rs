@@ -1,7 +1,7 @@
 //! Restores the egress gate and the fast path when another program removes their tc filters.
 //!
-//! Before Linux 6.6, they are filters of a `clsact` qdisc, which traffic shaping scripts and
-//! monitoring agents delete as a whole.
+//! Before Linux 6.6, both programs are attached as filters on a `clsact` qdisc. Traffic shaping
+//! scripts and monitoring agents sometimes delete that whole qdisc.
 //!
 //! Invariant: the fast path is off on an interface while a filter is known to be missing there.
 
@@ -18,10 +18,10 @@ use tracing::warn;
 
 use crate::network::has_tc_filter;
 
-/// The pause between two checks. A filter is restored at the second check that misses it, because
-/// a script that deletes the qdisc in order to add its own would fail if ours were back at once.
+/// The interval between checks. A filter is restored only when two checks find it missing.
+/// Restoring it immediately would break scripts that delete the qdisc to add their own.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// After a failure, the filters are attached again at every tenth check.
+/// After a failure, attaching the filters is retried on every tenth check.
 const CHECKS_PER_RETRY: u32 = 10;
 /// The index of the loopback interface in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
@@ -31,7 +31,7 @@ const LOOPBACK_INDEX: u32 = 1;
 pub(crate) struct TcFilters {
     /// Keyed by interface ID, with `None` for the loopback interface. Locked during a check.
     ifaces: Mutex<BTreeMap<Option<u8>, Watched>>,
-    /// The failures of the last check. Reading them never waits for the kernel.
+    /// The failures from the last check, which can be read without blocking on the kernel.
     failures: Mutex<Vec<String>>,
 }
 
@@ -40,12 +40,12 @@ struct Watched {
     name: String,
     index: u32,
     has_fast_path: bool,
-    /// The number of consecutive checks that have missed a filter.
+    /// The number of consecutive checks that found a filter missing.
     misses: u32,
     failure: Option<String>,
 }
 
-/// The thread that checks the filters. Dropping this value ends it.
+/// The thread that checks the filters. Dropping this value stops the thread.
 #[derive(Debug)]
 pub(crate) struct FilterKeeper {
     stop: mpsc::SyncSender<()>,
@@ -53,7 +53,8 @@ pub(crate) struct FilterKeeper {
 }
 
 impl TcFilters {
-    /// Watches the gate of the interface with this kernel index, and its fast path if it has one.
+    /// Starts monitoring an interface's egress gate filter, and its fast path filter if it has one.
+    /// `index` is the kernel's interface index.
     pub(crate) fn watch(&self, iface: u8, name: &str, index: u32, has_fast_path: bool) {
         self.ifaces
             .lock()
@@ -70,8 +71,8 @@ impl TcFilters {
         self.failures.lock().clone()
     }
 
-    /// Starts checking in the calling thread's network namespace. This needs a thread of its own,
-    /// because netlink requests wait for any other change of the host's network.
+    /// Starts checking in the calling thread's network namespace. Uses a dedicated thread, because
+    /// netlink requests block during any other change to the host's network.
     pub(crate) fn keep(self: Arc<Self>, kernel: Arc<Kernel>) -> io::Result<FilterKeeper> {
         let (stop, stopped) = mpsc::sync_channel(1);
         let keep = move || {
@@ -111,7 +112,8 @@ impl Watched {
 
     fn check(&mut self, kernel: &Kernel, iface: Option<u8>) {
         let fast_path = iface.filter(|_| self.has_fast_path);
-        // A request that fails, for example for lack of descriptors, says nothing about the filter.
+        // A failed query does not mean that a filter is missing. For example, the process may be
+        // out of file descriptors.
         let (Ok(has_gate), Ok(has_forward)) = (
             has_tc_filter(self.index, true, GATE_HANDLE),
             has_tc_filter(self.index, false, FORWARD_HANDLE),

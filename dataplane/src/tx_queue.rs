@@ -244,7 +244,8 @@ impl TxQueue {
                     }
                     Some(Errno::INTR) => {}
                     _ if error.kind() == io::ErrorKind::WouldBlock => {
-                        // Do not wait for room: the lease could expire meanwhile.
+                        // Do not wait for buffer space, because the lease could expire in the
+                        // meantime.
                         self.stats.add(Count::SendBufferFull, left);
                         break;
                     }
@@ -419,7 +420,8 @@ impl Sink for TxQueue {
 }
 
 impl TxQueue {
-    /// Queues a frame until the end of the batch. Returns `false` and counts it if it is too long.
+    /// Queues a frame until the end of the batch. If the frame is too long, counts it as dropped
+    /// and returns `false`.
     fn stage(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) -> bool {
         let mut push = self.push(iface, head, body);
         if push == Push::Full {
@@ -464,7 +466,8 @@ impl TxPort {
 }
 
 impl Staged {
-    /// Classifies an untagged frame that the core has built. The frame may be split anywhere.
+    /// Classifies an untagged frame that the core has built. The split between `head` and `body`
+    /// may fall at any offset.
     fn note(&mut self, head: &[u8], body: &[u8]) {
         const ARP: [Option<u8>; 2] = [Some(0x08), Some(0x06)];
         const ARP_REQUEST: [Option<u8>; 2] = [Some(0), Some(1)];
@@ -529,8 +532,8 @@ mod tests {
         boottime() + std::time::Duration::from_secs(60)
     }
 
-    /// Sends a frame without a port. Returns the increase of `NoPort` (the frame was permitted) and
-    /// of `WithheldAtSend` (it was not).
+    /// Sends a frame with no port open. Returns the increases in `NoPort` (frame permitted) and
+    /// `WithheldAtSend` (frame not permitted).
     fn try_send(tx_queue: &mut TxQueue, stats: &Stats, frame: &[u8]) -> (u64, u64) {
         let before = (
             stats.count(Count::NoPort),
@@ -613,7 +616,7 @@ mod tests {
         let counts =
             |stats: &Stats| [Count::NoPort, Count::WithheldAtSend].map(|count| stats.count(count));
         assert_eq!(counts(&stats), [1, 0]);
-        // A relayed frame must not let other frames of its batch through.
+        // Queuing a relayed frame must not exempt the rest of its batch from the lease check.
         tx_queue.relay(IfaceId::FIRST, &[0; 60], &[]);
         tx_queue.transmit(IfaceId::FIRST, &[0; 60], &[]);
         tx_queue.flush();
@@ -695,8 +698,8 @@ mod tests {
         assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
     }
 
-    /// This happens after a failover on an overloaded machine. Without a repeat, the network would
-    /// not learn the VIP's new owner.
+    /// On an overloaded machine, an announcement may be discarded after a failover. The engine must
+    /// repeat it, or the network will not learn the VIP's new owner.
     #[test]
     fn a_withheld_announcement_is_reported_to_the_engine() {
         let (mut tx_queue, lease, stats, _events) = tx_queue();

@@ -7,7 +7,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::{Result, read, write};
 use tokio::sync::Notify;
 
-/// An eventfd for an engine thread to poll, and its counterpart for a task that steps an engine.
+/// Wakes an engine thread through an eventfd, or notifies the task that steps an engine.
 #[derive(Debug)]
 pub(crate) struct Waker {
     fd: OwnedFd,

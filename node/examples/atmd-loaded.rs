@@ -1,8 +1,8 @@
-//! The daemon, with a thread that asks its replicator for records as the engine would. It measures
-//! replication without the cost of packets, for `make bench`.
+//! The daemon with an extra thread that requests sync records as the engine would. `make bench`
+//! uses it to measure replication without the cost of packet handling.
 //!
-//! It takes orders at the socket `load` beside its settings: a rate as `u32`. It answers with the
-//! rate that was committed, as `f64`.
+//! It listens on the socket `load` next to its settings file. Each request is a target rate as
+//! `u32`, and the response is the committed rate as `f64`.
 
 use std::io::{Read, Write};
 use std::net::Ipv4Addr;
@@ -18,9 +18,9 @@ use dataplane::SyncEvent;
 use model::connections::ConnectionKey;
 use node::{App, AtmView, Failure, Linux, Settings};
 
-/// Records come in so many bursts a second.
+/// The number of bursts of records per second.
 const BURSTS: u32 = 5000;
-/// How long one order lasts.
+/// The duration of one load run.
 const SECONDS: u32 = 1;
 
 #[derive(Debug, Parser)]
@@ -61,8 +61,8 @@ fn obey(orders: &UnixListener, atm: &AtmView) -> Option<()> {
     None
 }
 
-/// Asks for records like the first one of the table, from other clients. Returns how many a second
-/// were committed.
+/// Requests sync records that copy the table's first connection, each with a different client.
+/// Returns the number committed per second.
 fn load(atm: &AtmView, rate: u32, clients: &mut impl Iterator<Item = Ipv4Addr>) -> Option<f64> {
     let (like, binding) = atm.state(|state, _| state.connections().iter().next())??;
     let (events, begun) = (atm.events()?, Instant::now());
@@ -73,7 +73,7 @@ fn load(atm: &AtmView, rate: u32, clients: &mut impl Iterator<Item = Ipv4Addr>) 
         }
         let client = client.into();
         let key = ConnectionKey { client, ..like };
-        // Items that do not fit are dropped, which lowers the measured rate.
+        // Records are dropped if the queue is full, which lowers the measured rate.
         if events.send(SyncEvent::Open(key, binding)) {
             (asked, last) = (asked + 1, key);
         }

@@ -1,8 +1,8 @@
-//! The daemon with one known bug, named by the environment variable `ATM_PLANTED` (`model::planted`
-//! has the names), or as the version after this one (`next-version`), which reads one more format
-//! level: for tests, and for nothing else.
+//! A test-only daemon with one planted bug, selected by the environment variable `ATM_PLANTED` (see
+//! `model::planted` for the names). The value `next-version` instead simulates the next release,
+//! which reads one more format level.
 //!
-//! An example, so that it is never installed; it exists only with the feature `planted`.
+//! This is a Cargo example so that it is never installed. It requires the `planted` feature.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -12,7 +12,7 @@ use clap::Parser;
 use model::planted::{self, Bug};
 use node::{App, Failure, Linux, Settings};
 
-/// As clap exits for a wrong command line.
+/// The exit code for an invalid command line, the same as clap's.
 const USAGE: u8 = 2;
 
 #[derive(Debug, Parser)]

@@ -205,7 +205,7 @@ impl ClusterFile {
         Part { atm, server }
     }
 
-    /// Returns the name of the first `Server` line that has a name or any address of an ATM.
+    /// Returns the name of the first `Server` line that matches any name or address of this ATM.
     pub(crate) fn server_of_atm(&self, own: &Names) -> Option<String> {
         let mut servers = self.config.servers.iter();
         let named = own.server(&self.resolved());

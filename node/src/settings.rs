@@ -40,8 +40,8 @@ pub struct Settings {
     /// The directory for this ATM's Raft log, snapshots and identity.
     #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
-    /// Whether this ATM may found a group together with the other ATMs of its file. `atmctl init`
-    /// and `atmctl join` turn this off.
+    /// Whether this ATM may found a cluster with the other ATMs in its configuration file. `atmctl
+    /// init` and `atmctl join` turn this off.
     #[serde(default = "default_bootstrap")]
     pub bootstrap: bool,
     /// The backend for receiving and sending packets.
@@ -60,7 +60,7 @@ pub struct Settings {
     /// The listen address for the web console and the JSON API.
     #[serde(default)]
     pub console_listen: Listen,
-    /// A PEM file with the operator's certificate for that port, followed by its chain.
+    /// A PEM file with the operator's certificate for the console, followed by its chain.
     pub console_certificate: Option<PathBuf>,
     /// A PEM file with the private key, unless that is in `console_certificate`.
     pub console_key: Option<PathBuf>,
@@ -71,7 +71,7 @@ pub struct Settings {
     /// peers are identified by IP address.
     #[serde(default = "default_key")]
     pub key: PathBuf,
-    /// The directory in which this host remembers its certificates and the revoked ones. See
+    /// The directory that stores this host's certificates and revocation list. See
     /// [`Self::key_state_dir`] for the default.
     pub key_state_dir: Option<PathBuf>,
     /// The access list for `peer_listen`. An empty list allows every address.
@@ -80,14 +80,14 @@ pub struct Settings {
     /// Networks whose hosts get full access on `peer_listen` without a certificate.
     #[serde(default, deserialize_with = "parsed::<Prefix, Vec<Prefix>, _>")]
     pub trust: Vec<Prefix>,
-    /// The user that `atmd` becomes if root starts it. If unset, that is `atmd`, provided that the
-    /// host has such a user.
+    /// The user that `atmd` switches to when started as root. Defaults to `atmd` if that user
+    /// exists.
     pub user: Option<String>,
-    /// The programs, and the directories of programs, that clusterserver.conf may run as any user.
-    /// An entry may also be a program with its first arguments.
+    /// The programs that clusterserver.conf may run as any user. An entry is a program, a directory
+    /// of programs, or a program with its first arguments.
     #[serde(default = "default_programs")]
     pub programs: Vec<PathBuf>,
-    /// The files, and the directories of files, that `agent-login=` may name.
+    /// The files that `agent-login=` may refer to. An entry is a file or a directory of files.
     #[serde(default = "default_logins")]
     pub logins: Vec<PathBuf>,
     /// The real-time priority of the threads that failover depends on. If unset, they use normal
@@ -111,20 +111,20 @@ pub struct Settings {
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 #[serde(default, deny_unknown_fields)]
 pub struct BgpSettings {
-    /// The daemon's address and port, on loopback.
+    /// The routing daemon's loopback address and port.
     pub peer: SocketAddr,
-    /// The source address, by which the daemon recognises the session.
+    /// The source address, by which the routing daemon recognises the session.
     pub local_address: IpAddr,
     pub asn: u32,
-    /// The daemon's AS number, if it differs from `asn`.
+    /// The routing daemon's AS number, if it differs from `asn`.
     pub peer_asn: Option<u32>,
     pub router_id: Ipv4Addr,
-    /// The longest time for which the routes of a hung `atmd` stay, from 3 to 240 seconds.
+    /// The BGP hold time, from 3 to 240 seconds. It limits how long a hung `atmd` keeps its routes.
     pub hold_time_s: u16,
-    /// The next hops of the routes. The daemon replaces them with an address of this host.
+    /// The next hops of the routes. The routing daemon replaces them with an address of this host.
     pub next_hop: Ipv4Addr,
     pub next_hop6: Ipv6Addr,
-    /// The time for which a stopping `atmd` handles packets after its withdrawal, up to 10 s.
+    /// The time that a stopping `atmd` keeps forwarding after withdrawing its routes, up to 10 s.
     pub drain_ms: u64,
 }
 
@@ -365,8 +365,8 @@ pub enum SettingsError {
 }
 
 impl Settings {
-    /// Returns the directory of the key state. By default it is beside the data directory, with
-    /// `-keys` added to the name, so that it survives when that directory is replaced.
+    /// Returns the directory of the key state. It defaults to the data directory's path with
+    /// `-keys` appended, so that the key state survives if the data directory is replaced.
     pub fn key_state_dir(&self) -> PathBuf {
         self.key_state_dir.clone().unwrap_or_else(|| {
             // Collecting the components drops a trailing slash.

@@ -115,8 +115,8 @@ fn write_lines(queue: &Receiver<Vec<u8>>) {
         if io::stderr().write_all(&line).is_err() {
             LOST.fetch_add(1, Ordering::Relaxed);
         } else if UNWRITTEN.load(Ordering::Relaxed) == 1 {
-            // The queue is empty, so there is room for this message. The count is cumulative in
-            // case the message is lost too.
+            // The queue is empty, so this message fits. The count is cumulative in case the message
+            // is lost too.
             let lost = LOST.load(Ordering::Relaxed);
             if lost != reported {
                 reported = lost;

@@ -91,8 +91,8 @@ impl Timing {
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: log.entries,
             purge_batch_size: 256,
-            // Pre-vote stops an ATM that was partitioned from deposing a healthy leader when it
-            // returns.
+            // Pre-vote prevents an ATM that rejoins after a partition from deposing a healthy
+            // leader.
             enable_pre_vote: Some(true),
             // A restarted leader has lost its lease state, so it must win a new election.
             enable_leader_restore: Some(false),
@@ -103,7 +103,7 @@ impl Timing {
             // leadership on its own.
             removed_leader_step_down: openraft::StepDownPolicy::Never,
             // A follower that has lost log entries is rejected at startup, but the leader must keep
-            // running even if it encounters one.
+            // running even if it encounters such a follower.
             allow_log_reversion: Some(true),
             ..openraft::Config::default()
         }

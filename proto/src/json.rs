@@ -28,7 +28,7 @@ pub struct JsonMethod {
 }
 
 pub(crate) fn parse<M: Message + DeserializeOwned>(json: &[u8]) -> Result<Vec<u8>, String> {
-    // serde would also accept an array with the fields in their order.
+    // Require an object, because serde would also accept an array of field values.
     if !json.trim_ascii_start().starts_with(b"{") {
         return Err("expected a JSON object".to_owned());
     }

@@ -9,7 +9,7 @@ mod status;
 /// The `state` of a BGP session that can carry routes.
 pub const BGP_ESTABLISHED: &str = "established";
 
-/// The largest `GetStatusRequest.members_max`. So many members take about 6 MB.
+/// Maximum value of `GetStatusRequest.members_max`. This many members take about 6 MB.
 pub const MEMBERS_MAX: u32 = 200_000;
 
 /// The values of `Connection.state` in the public API.
@@ -65,7 +65,7 @@ pub mod peer {
                 self.up == Some(true) && self.failure.is_empty()
             }
 
-            /// Returns true if the check is in `AtmPool`, and so concerns every address.
+            /// Returns true if the check is in `AtmPool`, and therefore applies to every address.
             pub fn is_of_pool(&self) -> bool {
                 self.virtual_hosts.is_empty()
             }

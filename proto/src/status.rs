@@ -17,14 +17,14 @@ impl GetStatusResponse {
         self.servers.iter().find(|server| server.name == name)
     }
 
-    /// Returns the names of the forwarding ATMs whose connections the counts lack. A drain is not
-    /// complete while there are any.
+    /// Returns the names of the forwarding ATMs that are missing from the connection counts. A
+    /// drain is not complete until this list is empty.
     pub fn silent_atms(&self) -> Vec<&str> {
         let silent = self.shares.iter().filter(|share| !share.error.is_empty());
         silent.map(|share| share.atm.as_str()).collect()
     }
 
-    /// Returns the addresses that do not simply belong to whichever ATM is active.
+    /// Returns the addresses that are assigned by placement instead of following the active ATM.
     pub fn placed_addresses(&self) -> impl Iterator<Item = &AddressStatus> {
         self.addresses.iter().filter(|it| !it.leader_owned)
     }
@@ -42,7 +42,7 @@ impl GetStatusResponse {
 }
 
 impl Assessment {
-    /// Returns the level and the summary in the form of a monitoring plugin: `OK: ...`.
+    /// Formats the level and the summary as monitoring plugin output: `OK: ...`.
     pub fn line(&self) -> String {
         format!("{}: {}", self.level().word(), self.summary)
     }
@@ -127,8 +127,8 @@ impl ServerStatus {
 }
 
 impl FailoverTimeline {
-    /// Converts a boot-time timestamp from this timeline to Unix time in nanoseconds. The result is
-    /// in the future for the end of a wait that has not finished yet.
+    /// Converts a boot-time timestamp from this timeline to Unix time in nanoseconds. The result
+    /// may be in the future if the timestamp marks the end of an ongoing wait.
     pub fn unix_ns(&self, instant: u64) -> u64 {
         (self.now_unix_ns + instant).saturating_sub(self.now_ns)
     }

@@ -1,4 +1,4 @@
-//! Measures ATM beside other load balancers, in a lab of network namespaces.
+//! Benchmarks ATM against other load balancers, in a lab of network namespaces.
 #![expect(
     clippy::unwrap_used,
     reason = "a benchmark that cannot measure has to end"

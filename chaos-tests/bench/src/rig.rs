@@ -62,7 +62,7 @@ pub(crate) const IPVS: Route = route("IPVS", 114, Some("director"), "serv1");
 pub(crate) const ECMP: Route = route("ECMP", 100, Some(CLIENT_ROUTER_NAME), "serv1");
 pub(crate) const ECMP_SERVERS: [&str; 4] = ["serv1", "serv2", "serv3", "serv4"];
 
-/// For a routed lab, in which the ATMs are 10.1.N.1.
+/// The configuration for a routed lab, in which the ATMs' addresses are 10.1.N.1.
 const ECMP_CONF: &str = "
 Services
   Service streams tcp:5001-5004 none {options}
@@ -116,7 +116,7 @@ AtmPool ATMs
 EndAtmPool
 ";
 
-/// `N` stands for the number of a server.
+/// A configuration template in which `N` stands for a server's number.
 const POOL: &str = "
 ServerPool poolN
   AddServer servN streams/1 echo/1 discard/1
@@ -132,7 +132,8 @@ EndVirtualHost
 const FORWARD: &str = "sysctl -q net.ipv4.ip_forward=1 \
     net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0";
 
-/// Translates to many source addresses, because the ports of one would run out within seconds.
+/// Sets up NAT with nftables. It uses many source addresses, because a single address would run out
+/// of ports within seconds.
 const PEER: &str = "
 ip address add 10.1.0.111/24 dev eth0
 nft 'table ip bench {
@@ -161,8 +162,9 @@ const DISCARD: &str = "nft 'table netdev bench { chain in {
   ip protocol . ip length { udp . 47, tcp . 44, 4 . 64, 4 . 67, 4 . 112 } drop
 }; }'";
 
-/// Without TIME_WAIT, no measurement inherits the sockets of an earlier one. The long timeout keeps
-/// FIN_WAIT2 out of that table as well, so that the client's FIN still gets an ACK.
+/// Disables TIME_WAIT, so that no measurement inherits sockets from an earlier one. The long FIN
+/// timeout keeps FIN_WAIT2 sockets out of the TIME_WAIT table, so that the client's FIN is still
+/// acknowledged.
 const NO_TIME_WAIT: &str = "sysctl -q net.ipv4.tcp_max_tw_buckets=0 net.ipv4.tcp_fin_timeout=120";
 
 /// The clients' addresses. The host `client` is their router, so they need no neighbour entries.
@@ -178,10 +180,10 @@ tc filter add dev eth0 ingress bpf direct-action object-file decapsulate.bpf.o s
 /// The lines of `atmd.toml` that short heartbeats need.
 pub(crate) const REALTIME: &str = "realtime = 20\nlock_memory = true\n";
 
-/// The line of `atmd.toml` that leaves every packet to user space.
+/// The `atmd.toml` line that forces every packet through user space.
 pub(crate) const NO_OFFLOAD: &str = "offload = \"off\"\n";
 
-/// The option with which a service records every connection before its first packet.
+/// The option that makes a service record every connection before its first packet.
 pub(crate) const WRR: &str = "scheduler=wrr";
 
 #[derive(Clone, Copy)]
@@ -189,19 +191,19 @@ pub(crate) struct Setup<'a> {
     pub(crate) heartbeat_ms: u64,
     /// `MaxLostHeartbeats`.
     pub(crate) lost: u32,
-    /// Further lines of `atmd.toml`.
+    /// Extra lines for `atmd.toml`.
     pub(crate) toml: &'a str,
     /// The options of every service.
     pub(crate) options: &'a str,
-    /// Further lines of `AtmPool`.
+    /// Extra lines for `AtmPool`.
     pub(crate) pool: &'a str,
-    /// Further blocks of `clusterserver.conf`.
+    /// Extra blocks for `clusterserver.conf`.
     pub(crate) conf: &'a str,
     pub(crate) port: PortKind,
     pub(crate) tls: bool,
     /// The program that runs as atmd.
     pub(crate) daemon: &'a str,
-    /// Builds every [`Route`] and turns the observer off. If false, the lab is that of the tests.
+    /// Builds every [`Route`] and turns the observer off. If false, uses the standard test lab.
     pub(crate) routes: bool,
 }
 
@@ -220,7 +222,7 @@ impl Setup<'_> {
         routes: true,
     };
 
-    /// Has room for a million connections, and fails over after 300 ms.
+    /// Has capacity for a million connections, and fails over after 300 ms.
     pub(crate) const LARGE: Self = Self {
         heartbeat_ms: 100,
         lost: 3,
@@ -292,8 +294,8 @@ impl Rig {
         Ok(rig)
     }
 
-    /// Starts `atms` ATMs with the default settings and keys, which all forward [`ECMP`]. Each
-    /// service gets `options`.
+    /// Starts `atms` ATMs that all forward [`ECMP`], with keys and the default settings. `options`
+    /// is added to each service.
     pub(crate) fn behind_ecmp(atms: u8, options: &str) -> Result<Self> {
         let lines: Vec<_> = (1..=atms)
             .map(|it| format!("  AddAtm 10.1.{it}.1"))
@@ -362,7 +364,7 @@ impl Rig {
 pub(crate) fn new_client() -> SocketAddrV4 {
     static USED: AtomicU32 = AtomicU32::new(0);
     let number = USED.fetch_add(1, Relaxed);
-    // The moduli have no common factor, so a pair only repeats after four billion.
+    // The moduli are coprime, so an address and port pair repeats only after four billion calls.
     let address = Ipv4Addr::new(10, 64, 0, 1).to_bits() + number % 65_521;
     let port = u16::try_from(1024 + number % 64_000).unwrap();
     SocketAddrV4::new(address.into(), port)
@@ -425,18 +427,18 @@ fn build_routes(lab: &Lab, has_xdp: bool) {
     let run = |host, script: &str| run_script(lab, host, script);
     let switch = format!("ip netns exec {}", lab.record().switch());
     let on_switch = |command: &str| run("client", &format!("{switch} {command}"));
-    // The observer's copies would slow down only the ATMs.
+    // Disable the observer's mirroring, which would slow down only the ATMs.
     on_switch("nft delete table netdev mirror");
     on_switch("sysctl -qe net.bridge.bridge-nf-call-iptables=0");
     for atm in ["atm1", "atm2", "atm3"].iter().filter(|_| has_xdp) {
-        // A veth accepts frames from XDP only if it polls, which GRO turns on.
+        // A veth accepts frames from XDP only in polling mode, and enabling GRO turns that mode on.
         on_switch(&format!("ethtool -K {} gro on", bridge_port(atm)));
     }
     let client = lab.host("client").unwrap().address();
     for host in lab.hosts() {
         let route = match host.name() {
             "client" => format!("ip route add local {CLIENTS} dev lo"),
-            // Its default route leads through the active ATM.
+            // This server's default route goes through the active ATM.
             "serv3" => String::new(),
             _ => format!("ip route add {CLIENTS} via {client}"),
         };

@@ -19,10 +19,10 @@ pub const FAKED: usize = 2;
 /// Index of the word in which the library reports whether it patched the vDSO: 1 for yes, 2 for no.
 pub const REPLACED: usize = 3;
 
-/// A clock with a setting of its own.
+/// A clock that can be faked independently of the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clock {
-    /// CLOCK_MONOTONIC and its kin.
+    /// CLOCK_MONOTONIC and its variants.
     Monotonic = 0,
     /// CLOCK_BOOTTIME.
     Boottime = 1,
@@ -34,17 +34,17 @@ impl Clock {
     pub const ALL: [Self; 3] = [Self::Monotonic, Self::Boottime, Self::Realtime];
 }
 
-/// Words of a clock's setting.
+/// Word offsets within a clock's setting.
 pub mod word {
     /// Real time at which the setting took effect, in ns.
     pub const SINCE: usize = 0;
-    /// Signed offset at that time, in ns.
+    /// The clock's signed offset from real time when the setting took effect, in ns.
     pub const AHEAD: usize = 1;
     /// Signed rate error, in parts per million.
     pub const RATE: usize = 2;
 }
 
-/// Index of a word of a clock in one of the two settings.
+/// Returns the page index of a clock's `word` in one of the two settings.
 #[must_use]
 pub const fn index(setting: u64, clock: Clock, word: usize) -> usize {
     let begin = if setting == 0 { 8 } else { 24 };

@@ -25,11 +25,11 @@ fn page() -> Option<&'static Page> {
 
 fn map(path: &[u8]) -> Option<&'static Page> {
     let flags = libc::O_RDWR | libc::O_CLOEXEC;
-    // SAFETY: the path ends with a zero, and lives longer than the call.
+    // SAFETY: the path is NUL-terminated and outlives the call.
     let file = unsafe { libc::syscall(libc::SYS_openat, libc::AT_FDCWD, path.as_ptr(), flags, 0) };
     let file = c_int::try_from(file).ok().filter(|file| *file >= 0)?;
-    // SAFETY: no address is asked for, so no existing mapping is touched; touching beyond a short
-    // file is excluded by the test, which makes files of one page only.
+    // SAFETY: no fixed address is requested, so no existing mapping is affected. The test always
+    // creates a full page, so no access goes past the end of the file.
     let base = unsafe {
         libc::mmap(
             std::ptr::null_mut(),
@@ -45,8 +45,7 @@ fn map(path: &[u8]) -> Option<&'static Page> {
     if base == libc::MAP_FAILED {
         return None;
     }
-    // SAFETY: a page, page aligned, never unmapped, and every word of it is only reached through
-    // atomics.
+    // SAFETY: the mapping is one aligned page, is never unmapped, and is only accessed atomically.
     Some(unsafe { &*base.cast::<Page>() })
 }
 
@@ -81,7 +80,7 @@ fn read(id: clockid_t, out: *mut timespec, fakes: impl Fn(Clock) -> bool) -> c_i
         time.tv_nsec = i64::try_from(reported % 1_000_000_000).unwrap_or(0);
     }
     if !out.is_null() {
-        // SAFETY: clock_gettime(2) demands a valid place for the answer.
+        // SAFETY: clock_gettime(2) requires `out` to be valid for writes.
         unsafe { out.write(time) };
     }
     0
@@ -97,7 +96,7 @@ pub(crate) extern "C" fn clock_gettime(id: clockid_t, out: *mut timespec) -> c_i
 /// Replaces `__vdso_clock_gettime`, leaving CLOCK_REALTIME unchanged. Returns a negative errno on
 /// failure and does not modify `errno`.
 extern "C" fn vdso_clock_gettime(id: clockid_t, out: *mut timespec) -> c_int {
-    // SAFETY: the C library gives each thread an errno of its own, valid as long as the thread.
+    // SAFETY: errno is thread-local and valid for the thread's lifetime.
     let errno = unsafe { libc::__errno_location() };
     // SAFETY: as above.
     let before = unsafe { errno.read() };
@@ -111,9 +110,8 @@ extern "C" fn vdso_clock_gettime(id: clockid_t, out: *mut timespec) -> c_int {
     -error
 }
 
-/// Runs before `main`, while there is one thread.
-// SAFETY: the C runtime calls the functions of this section once, with arguments that this one does
-// not look at.
+/// Runs before `main`, while the process is still single-threaded.
+// SAFETY: the C runtime calls each function in this section once. `at_start` ignores the arguments.
 #[unsafe(link_section = ".init_array")]
 #[used]
 static AT_START: extern "C" fn() = at_start;
@@ -130,20 +128,20 @@ extern "C" fn at_start() {
 mod vdso {
     use super::*;
 
-    /// Most symbols to search. The vDSO has about a dozen.
+    /// Maximum number of symbols to search. The vDSO has about a dozen.
     const SYMBOLS_MAX: usize = 64;
 
-    /// A jump to a 64-bit address, at the entry of a function.
+    /// Returns machine code that jumps to a 64-bit address, for patching a function's entry.
     #[cfg(target_arch = "x86_64")]
     fn jump(to: u64) -> Vec<u8> {
-        // movabs rax, to; jmp rax: rax holds no argument.
+        // `movabs rax, to; jmp rax`. Overwriting rax is safe, because it holds no argument.
         [&[0x48, 0xb8][..], &to.to_le_bytes(), &[0xff, 0xe0]].concat()
     }
 
-    /// A jump to a 64-bit address, at the entry of a function.
+    /// Returns machine code that jumps to a 64-bit address, for patching a function's entry.
     #[cfg(target_arch = "aarch64")]
     fn jump(to: u64) -> Vec<u8> {
-        // ldr x16, .+8; br x16: x16 is for such jumps (AAPCS64, 6.1.1).
+        // `ldr x16, .+8; br x16`. x16 is the scratch register for such jumps (AAPCS64, 6.1.1).
         [
             &[0x50, 0x00, 0x00, 0x58, 0x00, 0x02, 0x1f, 0xd6][..],
             &to.to_le_bytes(),
@@ -163,14 +161,14 @@ mod vdso {
         let Some(Function { image, len, entry }) = find(name).filter(|_| !code.is_empty()) else {
             return false;
         };
-        // SAFETY: asks for a number only.
+        // SAFETY: the call takes no pointers and only returns a number.
         let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
         let page = usize::try_from(page).unwrap_or(4096);
         let base = std::ptr::with_exposed_provenance_mut::<c_void>(image);
-        // The kernel lets this mapping be changed as a whole only.
+        // The kernel only allows this mapping to be changed as a whole.
         let len = len.div_ceil(page) * page;
         let writable = libc::PROT_READ | libc::PROT_WRITE | libc::PROT_EXEC;
-        // SAFETY: these pages are the vDSO's; there is one thread, and it is not in them.
+        // SAFETY: these pages belong to the vDSO, and the only thread is not executing them.
         if unsafe { libc::mprotect(base, len, writable) } != 0 {
             return false;
         }
@@ -178,7 +176,7 @@ mod vdso {
         // SAFETY: the pages were made writable above, and `code` is shorter than the function,
         // which is a hundred bytes long.
         unsafe { std::ptr::copy_nonoverlapping(code.as_ptr(), target, code.len()) };
-        // SAFETY: as the first call; a failure leaves them writable, which is no harm.
+        // SAFETY: as for the first call. A failure leaves the pages writable, which is harmless.
         unsafe { libc::mprotect(base, len, libc::PROT_READ | libc::PROT_EXEC) };
         true
     }
@@ -195,12 +193,12 @@ mod vdso {
 
     /// Looks a function up in the ELF image that the kernel maps (elf(5)).
     fn find(name: &str) -> Option<Function> {
-        // SAFETY: asks for a number only.
+        // SAFETY: the call takes no pointers and only returns a number.
         let base = unsafe { libc::getauxval(libc::AT_SYSINFO_EHDR) };
         let base = usize::try_from(base).ok().filter(|base| *base != 0)?;
         let at = |offset: usize| std::ptr::with_exposed_provenance::<u8>(base.wrapping_add(offset));
-        // SAFETY: the kernel maps a well-formed ELF image there, for the life of the process; all
-        // offsets below are its own.
+        // SAFETY: the kernel maps a well-formed ELF image there for the life of the process. All
+        // offsets below come from that image.
         let header = unsafe { at(0).cast::<libc::Elf64_Ehdr>().read() };
         let (mut load, mut len, mut dynamic) = (0, 0, None);
         for n in 0..usize::from(header.e_phnum) {
@@ -228,14 +226,14 @@ mod vdso {
             }
         }
         let (names, symbols) = (names?, symbols?);
-        // The names follow the symbols, as the linker lays them out.
+        // The linker places the string table directly after the symbol table.
         let count = names.checked_sub(symbols)? / size_of::<libc::Elf64_Sym>();
         (0..count.min(SYMBOLS_MAX)).find_map(|n| {
             let offset = symbols + n * size_of::<libc::Elf64_Sym>();
             // SAFETY: as above.
             let symbol = unsafe { at(offset).cast::<libc::Elf64_Sym>().read() };
             let text = at(names + usize::try_from(symbol.st_name).ok()?);
-            // SAFETY: as above; names end with a zero.
+            // SAFETY: as above; names are NUL-terminated.
             let found = unsafe { CStr::from_ptr(text.cast()) };
             let address = usize::try_from(symbol.st_value).ok()? - load;
             (found.to_bytes() == name.as_bytes()).then_some(Function {

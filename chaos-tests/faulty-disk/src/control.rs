@@ -4,7 +4,7 @@
 //! test includes this source file. [`word::MODE`] is written last, so a fault starts with its
 //! parameters in place.
 
-/// Environment variable with the page's path. Without it, every operation passes.
+/// Environment variable with the page's path. If it is unset, no faults are injected.
 pub const ENV_CONTROL: &str = "FAULTY_DISK_CONTROL";
 
 /// Environment variable with the directory whose files are affected, as `/proc/self/fd` shows it.
@@ -19,13 +19,13 @@ pub const PAGE: usize = 4096;
 /// The value of word 0 in a valid page.
 pub const MAGIC: u64 = 0x4154_4d44_4953_4b31;
 
-/// Word of the seed of all jitter.
+/// Index of the word that holds the jitter seed.
 pub const SEED: usize = 1;
 
 /// Index of a string that an affected file's path must contain. An empty string matches all files.
 pub const NAME: usize = 64;
 
-/// Longest such string, including its terminating zero.
+/// Maximum length of the `NAME` string, including its terminating NUL.
 pub const NAME_MAX: usize = 256;
 
 /// A class of operations.
@@ -37,17 +37,17 @@ pub enum Class {
     Write,
     /// rename, opening for writing, truncating, allocating, removing.
     Change,
-    /// Writing to standard error, wherever that leads.
+    /// Writing to standard error, even if it is redirected.
     Log,
 }
 
-/// A word of one class.
+/// Word offsets within one class's settings.
 pub mod word {
     /// The [`super::Mode`], as a number.
     pub const MODE: usize = 0;
     /// The errno of a failure.
     pub const ERRNO: usize = 1;
-    /// Nanoseconds of a delay.
+    /// The delay, in nanoseconds.
     pub const DELAY: usize = 2;
     /// Largest extra random delay, in ns.
     pub const JITTER: usize = 3;
@@ -55,23 +55,23 @@ pub mod word {
     pub const SKIP: usize = 4;
     /// Number of operations affected; 0 means all.
     pub const TIMES: usize = 5;
-    /// Share of a torn write that is written, in thousandths.
+    /// The fraction of a torn write that reaches the file, in thousandths.
     pub const KEEP: usize = 6;
-    /// Counted by the library: operations since the process started.
+    /// Number of operations since the process started. The library updates it.
     pub const SEEN: usize = 8;
-    /// Counted by the library: operations affected by a fault.
+    /// Number of operations that a fault has affected. The library updates it.
     pub const INJECTED: usize = 9;
-    /// Operations that hang at the moment.
+    /// Number of operations currently blocked.
     pub const HANGING: usize = 10;
-    /// Counted by the library since the fault began; set to 0 by the test.
+    /// Number of operations since the fault began. The library increments it, and the test resets
+    /// it.
     pub const TURN: usize = 11;
 }
 
 impl Class {
-    /// Every class.
     pub const ALL: [Self; 4] = [Self::Sync, Self::Write, Self::Change, Self::Log];
 
-    /// Index of one of its words in the page.
+    /// Returns the page index of one of this class's words.
     #[must_use]
     pub const fn word(self, word: usize) -> usize {
         let begin = match self {

@@ -22,7 +22,7 @@ const POLL_NANOS: u64 = 1_000_000;
 /// Longest supported path, equal to the kernel's limit.
 const PATH_MAX: usize = 4096;
 
-/// Most buffers in one vectored write, equal to the kernel's limit.
+/// Maximum number of buffers in a vectored write, equal to the kernel's limit.
 const BUFFERS_MAX: usize = 1024;
 
 /// The settings from the environment, read at the first operation.
@@ -68,7 +68,7 @@ impl Shim {
     }
 }
 
-/// Returns the fate of an operation on `file`, if the file is affected.
+/// Decides how to treat an operation on `file`. Returns `None` if faults do not apply to the file.
 fn fate_of_file(file: c_int, class: Class) -> Option<(&'static Shim, Fate)> {
     let shim = shim()?;
     let mut buffer = [0; PATH_MAX];
@@ -77,7 +77,7 @@ fn fate_of_file(file: c_int, class: Class) -> Option<(&'static Shim, Fate)> {
         .then(|| (shim, rules::fate(shim.page, class)))
 }
 
-/// Returns the fate of a change to `path`, if the file is affected.
+/// Decides how to treat a change to `path`. Returns `None` if faults do not apply to the file.
 fn fate_of_path(path: *const c_char) -> Option<(&'static Shim, Fate)> {
     let shim = shim()?;
     let path = sys::text(path)?;
@@ -85,7 +85,8 @@ fn fate_of_path(path: *const c_char) -> Option<(&'static Shim, Fate)> {
         .then(|| (shim, rules::fate(shim.page, Class::Change)))
 }
 
-/// Applies the fate's delay. Returns the result that replaces the operation, if any.
+/// Applies any delay that `fate` requires. Returns a substitute result if the operation must not
+/// run normally.
 fn before(shim: &Shim, class: Class, fate: Fate) -> Option<Instead> {
     match fate {
         Fate::Pass => None,
@@ -138,7 +139,7 @@ fn narrow(result: c_long) -> c_int {
 fn synced(file: c_int, real: impl FnOnce() -> c_long) -> c_int {
     let decision = fate_of_file(file, Class::Sync);
     let undo = decision.as_ref().and_then(|(shim, _)| shim.undo);
-    // Taken before the wait: what is written while a sync hangs is not covered by it.
+    // Mark the start before waiting: a sync does not cover writes made while it hangs.
     let begun = undo.and_then(|directory| Some((directory, undo::begin_sync(directory, file)?)));
     let lies = matches!(decision, Some((_, Fate::Lie)));
     let result = whole(Class::Sync, decision, real);
@@ -245,7 +246,7 @@ replaced! {
     fn fdatasync(file: c_int) -> c_int { synced(file, || sys::call(libc::SYS_fdatasync, [file.into(), 0, 0, 0])) }
     /// syncfs(2).
     fn syncfs(file: c_int) -> c_int { synced(file, || sys::call(libc::SYS_syncfs, [file.into(), 0, 0, 0])) }
-    /// sync_file_range(2). It promises no durability, so it ends no unsynced write.
+    /// sync_file_range(2). It does not guarantee durability, so writes still count as unsynced.
     fn sync_file_range(file: c_int, offset: i64, len: i64, flags: c_uint) -> c_int {
         let decision = fate_of_file(file, Class::Sync);
         whole(Class::Sync, decision, || sys::call(libc::SYS_sync_file_range, [file.into(), offset, len, flags.into()]))
@@ -317,7 +318,7 @@ replaced! {
     }
     /// open(2).
     fn open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { open(path, flags | libc::O_LARGEFILE, mode) }
-    /// openat(2); a path relative to a directory passes.
+    /// openat(2). Faults do not affect paths relative to a directory.
     fn openat(directory: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
         opened(path, flags, || sys::call(libc::SYS_openat, [directory.into(), sys::word(path), flags.into(), mode.into()]))
     }
@@ -327,8 +328,8 @@ replaced! {
     }
 }
 
-/// Opening for writing is a change. A faked success would return an invalid descriptor, so it fails
-/// instead.
+/// Handles an open call. Opening for writing counts as `Class::Change`. `Fate::Lie` fails with EIO
+/// here, because a faked success would return an invalid descriptor.
 fn opened(path: *const c_char, flags: c_int, real: impl FnOnce() -> c_long) -> c_int {
     let writes = flags & (libc::O_WRONLY | libc::O_RDWR | libc::O_CREAT | libc::O_TRUNC) != 0;
     let decision = if writes { fate_of_path(path) } else { None };
@@ -373,7 +374,7 @@ pub(crate) mod sys {
         let (base, count) = (word(buffers.as_ptr()), buffers.len() as c_long);
         match at {
             None => call(libc::SYS_writev, [file.into(), base, count, 0]),
-            // The offset's upper half is a fifth word, which is 0 where words have 64 bits.
+            // The fifth argument is the offset's upper half, which is 0 on 64-bit targets.
             Some(offset) => call(libc::SYS_pwritev, [file.into(), base, count, offset]),
         }
     }
@@ -384,8 +385,7 @@ pub(crate) mod sys {
         if count == 0 || buffers.is_null() {
             return Some(&[]);
         }
-        // SAFETY: writev(2) demands an array of `count` buffers, and the caller waits for this call
-        // to return.
+        // SAFETY: writev(2) requires an array of `count` buffers that is valid throughout the call.
         Some(unsafe { std::slice::from_raw_parts(buffers, count) })
     }
 
@@ -394,18 +394,18 @@ pub(crate) mod sys {
         if path.is_null() {
             return None;
         }
-        // SAFETY: every caller's function demands a string with a zero at its end, and waits for
-        // this call to return.
+        // SAFETY: every hooked function requires a NUL-terminated string that is valid throughout
+        // the call.
         Some(unsafe { CStr::from_ptr(path) }.to_bytes())
     }
 
     pub(super) fn fail(errno: c_int) -> c_int {
-        // SAFETY: the C library gives each thread an errno of its own, valid as long as the thread.
+        // SAFETY: errno is thread-local and valid for the thread's lifetime.
         unsafe { *libc::__errno_location() = errno };
         -1
     }
 
-    /// `kill -9` of this process.
+    /// Kills this process with SIGKILL.
     pub(super) fn die() -> c_int {
         let own = c_long::from(std::process::id());
         call(libc::SYS_kill, [own, libc::SIGKILL.into(), 0, 0]);
@@ -418,12 +418,11 @@ pub(crate) mod sys {
         std::thread::sleep(std::time::Duration::from_nanos(nanos));
     }
 
-    /// The path of a descriptor.
     pub(super) fn path_of(file: c_int, buffer: &mut [u8; PATH_MAX]) -> Option<&[u8]> {
         let mut link = [0_u8; 32];
         let mut digits = 0;
         let mut rest = u32::try_from(file).ok()?;
-        // Without an allocation: this runs before every write.
+        // Avoid allocating, because this runs before every write.
         while digits == 0 || rest > 0 {
             digits += 1;
             link[link.len() - 1 - digits] = b'0' + (rest % 10) as u8;
@@ -455,7 +454,7 @@ pub(crate) mod sys {
             close(file);
             return None;
         }
-        // SAFETY: no address is asked for, so no existing mapping is touched.
+        // SAFETY: no fixed address is requested, so no existing mapping is affected.
         let base = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -470,8 +469,8 @@ pub(crate) mod sys {
         if base == libc::MAP_FAILED {
             return None;
         }
-        // SAFETY: a page, page aligned, never unmapped, and every word of it is only reached
-        // through atomics.
+        // SAFETY: the mapping is one aligned page, is never unmapped, and is only accessed
+        // atomically.
         Some(unsafe { &*base.cast::<[AtomicU64; PAGE / 8]>() })
     }
 
@@ -507,7 +506,7 @@ pub(crate) mod sys {
 
     /// Inode and size of a regular file.
     pub(crate) fn inode_and_size(file: c_int) -> Option<(u64, u64)> {
-        // SAFETY: all zeros is a value of this plain struct.
+        // SAFETY: all zeros is a valid value for this C struct.
         let mut stat: libc::stat = unsafe { std::mem::zeroed() };
         let out = word(&raw mut stat);
         let result = quietly(|| call(libc::SYS_fstat, [file.into(), out, 0, 0]));

@@ -1,4 +1,4 @@
-//! Decides the fate of an operation from the control page. No system calls.
+//! Decides which fault applies to an operation, based on the control page. No system calls.
 
 use core::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,21 +11,21 @@ pub(crate) type Page = [AtomicU64; PAGE / 8];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     Pass,
-    /// Perform it after this many nanoseconds.
+    /// Perform the operation after this many nanoseconds.
     After(u64),
     /// Block while [`hangs`] returns `true`.
     Wait,
     /// Fail with this errno.
     Fail(i32),
-    /// Report success without performing it.
+    /// Report success without performing the operation.
     Lie,
-    /// Perform this many thousandths, then fail with this errno.
+    /// Perform this many thousandths of the write, then fail with this errno.
     Torn(u64, i32),
-    /// Perform this many thousandths, then kill the process.
+    /// Perform this many thousandths of the write, then kill the process.
     Kill(u64),
 }
 
-/// Counts the operation and decides.
+/// Counts the operation and decides its fate.
 pub(crate) fn fate(page: &Page, class: Class) -> Fate {
     let read = |word| page[class.word(word)].load(Ordering::Acquire);
     let number = page[class.word(word::SEEN)].fetch_add(1, Ordering::Relaxed);
@@ -57,12 +57,12 @@ pub(crate) fn fate(page: &Page, class: Class) -> Fate {
     }
 }
 
-/// Whether operations of this class hang still.
+/// Returns whether operations of this class still hang.
 pub(crate) fn hangs(page: &Page, class: Class) -> bool {
     Mode::from_number(page[class.word(word::MODE)].load(Ordering::Acquire)) == Mode::Hang
 }
 
-/// Bytes of a write of `len` that are done.
+/// Returns how many of `len` bytes a torn write stores.
 pub(crate) fn kept(len: usize, thousandths: u64) -> usize {
     let kept = (len as u128) * u128::from(thousandths) / 1000;
     usize::try_from(kept).unwrap_or(len).min(len)

@@ -8,16 +8,16 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::hooks::sys;
 
-/// Words in front of each record's bytes.
+/// Length of a record's header, in words.
 const WORDS: usize = 4;
 
-/// Most bytes saved when a file is truncated. Test logs hold far less data.
+/// Maximum number of bytes saved when a file is truncated. Test logs are far smaller.
 const KEPT_MAX: u64 = 128 << 20;
 
-/// Serializes writes and syncs. The process's own system calls never run under it.
+/// Serializes writes and syncs. Never held during the process's own system calls.
 static LOCK: Mutex<()> = Mutex::new(());
 
-/// Keeps what a write of `len` bytes at `offset` will replace.
+/// Saves the data that a write of `len` bytes at `offset` will overwrite.
 pub(crate) fn keep(directory: i32, file: i32, offset: u64, len: u64) {
     let Some((inode, size)) = sys::inode_and_size(file) else {
         return;
@@ -29,7 +29,7 @@ pub(crate) fn keep(directory: i32, file: i32, offset: u64, len: u64) {
     record(directory, inode, [offset, len, size], &old);
 }
 
-/// Keeps what cutting the file to `len` bytes will throw away.
+/// Saves the data that truncating the file to `len` bytes will discard.
 pub(crate) fn keep_cut(directory: i32, file: i32, len: u64) {
     let Some((_, size)) = sys::inode_and_size(file) else {
         return;
@@ -51,8 +51,8 @@ fn record(directory: i32, inode: u64, words: [u64; 3], old: &[u8]) {
     }
 }
 
-/// Returns the length of the file's records at the start of a sync, which makes those writes
-/// durable.
+/// Returns the file's inode and the length of its undo records when a sync starts. The sync makes
+/// the writes recorded up to that length durable.
 pub(crate) fn begin_sync(directory: i32, file: i32) -> Option<(u64, u64)> {
     let (inode, _) = sys::inode_and_size(file)?;
     let _held = LOCK.lock().unwrap_or_else(PoisonError::into_inner);

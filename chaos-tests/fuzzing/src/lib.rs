@@ -1,7 +1,7 @@
-//! Gives the fuzz tests a seed for a whole run, which bolero lacks.
+//! Lets one seed determine a whole fuzz run, which bolero does not support.
 //!
 //! If `PROPTEST_RNG_SEED` is set, as in `make test`, the inputs depend on that seed alone.
-//! Otherwise bolero draws new ones for a second, and shrinks one that fails.
+//! Otherwise bolero generates random inputs for one second, and shrinks any input that fails.
 
 use std::{env, thread};
 
@@ -10,8 +10,8 @@ use rand_pcg::Pcg32;
 
 /// Calls a closure with many byte strings. The calling crate must depend on bolero.
 ///
-/// `inputs:` is their number in a run with a seed, by default 4000. Keep such a run to about a
-/// second. `len_max:` bounds their length, by default to 4096 bytes.
+/// `inputs:` sets the number of strings in a seeded run (default 4000). Keep such a run to about a
+/// second. `len_max:` limits their length (default 4096 bytes).
 #[macro_export]
 macro_rules! bytes {
     (inputs: $inputs:expr, len_max: $len_max:expr, $test:expr) => {{
@@ -35,7 +35,7 @@ pub fn seed() -> Option<u64> {
     Some(text.parse().expect("PROPTEST_RNG_SEED is a number"))
 }
 
-/// Calls `test` with byte strings of at most `len_max` bytes. Prints the one that makes it panic.
+/// Calls `test` with byte strings of at most `len_max` bytes. If it panics, prints the input.
 pub fn run(seed: u64, inputs: usize, len_max: usize, mut test: impl FnMut(&[u8])) {
     let mut rng = Pcg32::seed_from_u64(seed);
     for _ in 0..inputs {

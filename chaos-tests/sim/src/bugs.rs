@@ -1,4 +1,4 @@
-//! Mutation tests: the runs in which each planted bug can show, and the search for one that does.
+//! Mutation tests: defines which runs can expose each planted bug, and searches for a failing seed.
 
 use std::time::Instant;
 
@@ -12,16 +12,17 @@ use crate::{Options, Result};
 
 /// The runs that expose a bug.
 enum Exposure {
-    /// Passing faults, with these lists of pins. Any checker may detect the bug.
+    /// Runs with transient faults and these two lists of pinned features. Any checker may detect
+    /// the bug.
     Passing(&'static str, &'static str),
     /// A lasting fault in a shape, and the check that must detect the bug.
     Lasting(&'static str, Kind, Victim, &'static str),
-    /// None. Simulated connections never time out, are never short and never fill the table, and
-    /// the fence is part of the kernel that the simulator replaces.
+    /// No simulated run exposes the bug. Simulated connections never time out, are never short and
+    /// never fill the table, and the fence is part of the kernel, which the simulator replaces.
     Elsewhere,
 }
 
-/// The pins for the rules of Raft and the lease, of pairs, of homes, of node leases and of ECMP.
+/// The pinned features for testing Raft and the lease, pairs, homes, node leases and ECMP.
 const RAFT: &str = "simple,atms=3,method=mixed,scheduler=wrr,pings=no,churn=no,pace=overlapping";
 const PAIR: &str = "pair,programs=no,scheduler=wrr,pings=no,churn=no";
 const HOMES: &str = "simple,atms=3,method=mixed,pings=yes,churn=yes,pace=overlapping,\
@@ -48,7 +49,7 @@ const fn exposure(bug: Bug) -> Exposure {
             RAFT,
             "busy=yes,faults=leaves+leaves+crash-active+transfer+slow-disk",
         ),
-        // A witness that leads hands over, unless no other ATM is fit.
+        // A witness hands over leadership unless no other ATM is fit.
         Bug::WitnessClaims => Passing(
             RAFT,
             "witness=yes,programs=yes,faults=transfer+failing-checks",
@@ -74,15 +75,15 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::OrphansForgotten
         | Bug::HomeBeforeEntry
         | Bug::LastingNotRecorded => Passing(HOMES, ""),
-        // These need a server whose connections have no records, so there must be few.
+        // These bugs need a server with only unrecorded connections, so keep the load low.
         Bug::HomeServerDropped => Passing(HOMES, "busy=no,onset=early"),
-        // Any failover would leave orphans, and then no `Settle` follows.
+        // Avoid failovers: they leave orphans, which prevent a `Settle`.
         Bug::SettleAnyVersion => Passing(HOMES, "busy=no,onset=early,faults=no-new-connections"),
         Bug::WishUnfenced => Passing(ECMP, "busy=yes,faults=stalled-engine+hung-disk+hold"),
         Bug::KnownAtOnce | Bug::WatchedGoesHome | Bug::LastRecordWins | Bug::SharedSettleEarly => {
             Passing(ECMP, "")
         }
-        // These concern records, and `wrr` makes one for every connection.
+        // These bugs involve records, and `wrr` creates one for every connection.
         Bug::AnyUserCloses => Passing(ECMP, "scheduler=wrr,timeout=short"),
         Bug::ForwardWithoutJoin => Passing(ECMP, "scheduler=wrr,faults=cut-from-active"),
         Bug::FaultKeepsRole => Lasting("nat", Kind::NoCarrierInside, Victim::Active, SERVED),
@@ -100,8 +101,9 @@ const fn exposure(bug: Bug) -> Exposure {
     }
 }
 
-/// Prints one line for each of `bugs`, or for all if it is empty. Returns whether a checker
-/// detected each within `seeds` seeds. The pins of `options` override those of a bug.
+/// Tests each of `bugs`, or every bug if the list is empty, and prints one line per bug. Returns
+/// whether all were detected within `seeds` seeds. Features pinned in `options` override those
+/// pinned for a bug.
 pub(crate) fn test(options: &Options, seeds: u64, mut bugs: Vec<Bug>, jobs: usize) -> Result<bool> {
     if bugs.is_empty() {
         bugs.extend(Bug::ALL);

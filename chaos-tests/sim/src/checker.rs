@@ -8,7 +8,6 @@ use model::ids::Epoch;
 use node::GroupMember;
 use serde::Serialize;
 
-/// A violated promise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Violation {
     /// The name of the checker that reported the violation.
@@ -20,7 +19,7 @@ pub(crate) struct Violation {
 
 /// Two ATMs hold a lease at the same time (P1).
 pub(crate) const LEASES: &str = "leases";
-/// An epoch is older than its predecessor, or has two holders.
+/// An epoch is older than its predecessor, or has two owners.
 pub(crate) const EPOCHS: &str = "epochs";
 /// Two ATMs have different states at the same log index (P4).
 pub(crate) const DIGESTS: &str = "digests";
@@ -40,15 +39,15 @@ pub(crate) const REGISTER: &str = "register";
 pub(crate) const MEMBERS: &str = "members";
 /// The cluster does not form, or does not recover after all faults are healed.
 pub(crate) const LIVENESS: &str = "liveness";
-/// A kernel has a floating address that it should not have, or lacks one (P1).
+/// A kernel has a floating address that it should not have, or lacks one that it should (P1).
 pub(crate) const FLOATING_ADDRESS: &str = "floating-address";
-/// A fault elsewhere interrupts the active ATM of a pair.
+/// The active ATM of a pair is interrupted by a fault that does not affect it directly.
 pub(crate) const NO_GAP: &str = "no-gap";
-/// No ATM goes alone although one could, or one does although another host has the VIP.
+/// No ATM serves alone when one could, or one serves alone while another host has the VIP.
 pub(crate) const TAKEOVER: &str = "takeover";
 /// An ATM promotes before another has demoted, or with an old fencing token (ADR-0030).
 pub(crate) const NOTIFY: &str = "notify";
-/// A sticky client gets another server, although nothing has happened to its own.
+/// A sticky client is sent to another server, although no fault affected its previous one.
 pub(crate) const STICKY: &str = "sticky";
 /// Clients of an address fail, although an ATM could serve it (P11).
 pub(crate) const SERVED: &str = "served";
@@ -58,7 +57,7 @@ pub(crate) const STABLE: &str = "stable";
 pub(crate) const STATUS_TRUE: &str = "status-true";
 /// The status is not OK again soon after a fault has ended (P13).
 pub(crate) const STATUS_RECOVERS: &str = "status-recovers";
-/// The status is OK, but the crash of an ATM is an outage (P13).
+/// The status is OK, but crashing one ATM causes an outage (P13).
 pub(crate) const SURVIVES_CRASH: &str = "survives-crash";
 /// Code on a simulated host panicked.
 pub(crate) const PANIC: &str = "panic";
@@ -75,7 +74,7 @@ pub(crate) struct Held {
     pub(crate) epoch: Epoch,
     /// The expiry in true time.
     pub(crate) until: Duration,
-    /// The newest epoch that the ATM has to know, if it may have missed later ones.
+    /// The newest epoch that the ATM must have seen, or `None` if it cannot have missed any.
     pub(crate) newest_known: Option<Epoch>,
 }
 
@@ -91,7 +90,7 @@ impl fmt::Display for Held {
 pub(crate) struct Checker {
     /// The time with which violations are recorded.
     pub(crate) now_ms: u64,
-    /// The run stops as soon as this is not empty.
+    /// The violations found. The run stops at the first one.
     pub(crate) violations: Vec<Violation>,
     /// The last epoch of each ATM.
     epochs: BTreeMap<usize, Epoch>,
@@ -131,7 +130,7 @@ impl Checker {
         }
     }
 
-    /// Records that an ATM's process is down. The next one needs a new epoch.
+    /// Records that an ATM's process is down. After a restart, it needs a new epoch.
     pub(crate) fn forget_epoch(&mut self, atm: usize) {
         self.epochs.remove(&atm);
     }

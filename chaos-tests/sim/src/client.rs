@@ -12,7 +12,6 @@ use tonic_types::StatusExt;
 
 use crate::machine::{OPERATORS_PORT, connect};
 
-/// The error of a failed call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CallError {
     /// The call had no effect and never will.
@@ -86,7 +85,7 @@ impl Client {
             .map(drop)
     }
 
-    /// Returns the cluster's judgement of itself, as `atmctl status` shows it.
+    /// Returns the cluster's assessment, as `atmctl status` shows it.
     pub(crate) async fn assessment(&mut self) -> Result<v1::Assessment, CallError> {
         let status = self.admin.get_status(v1::GetStatusRequest::default());
         Ok(within(self.deadline, status)

@@ -16,17 +16,17 @@ use crate::shape::{Method, Placement, Scheduler, Shape, VirtualHost};
 pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 16, 0, 1);
 pub(crate) const TIE_BREAKER: (MacAddr, Ipv4Addr) =
     (MacAddr([2, 0, 0, 0, 3, 1]), Ipv4Addr::new(10, 0, 0, 254));
-/// The MAC address behind which all clients are.
+/// The MAC address of the router in front of all clients.
 pub(crate) const ROUTER_MAC: MacAddr = MacAddr([2, 0, 0, 0, 2, 1]);
 pub(crate) const HEARTBEAT_MS: u64 = 100;
-/// The `ConnectionTimeout` and the longest silence with `timeout=short`.
+/// The value of `ConnectionTimeout`, and of the longest silence, in runs with `timeout=short`.
 pub(crate) const SHORT_TIMEOUT_MS: u64 = 2000;
-/// The port of the first virtual host's service. The others follow.
+/// The port of the first virtual host's service. The others use consecutive ports.
 pub(crate) const PORT: u16 = 7000;
-/// The number of servers in a pool. No fault concerns the first, so a service always has one. The
-/// last is not configured until a fault adds it.
+/// The number of servers in a pool. No fault affects the first, so a service always has a server.
+/// The last is not configured until a fault adds it.
 pub(crate) const POOL_SERVERS: u8 = 4;
-/// The number of servers: a pool each by `direct`, `tunnel` and `nat`.
+/// The number of servers: one pool each for `direct`, `tunnel` and `nat`.
 pub(crate) const SERVERS: u8 = 3 * POOL_SERVERS;
 /// The number of client addresses in each of [`client`] and [`prober`].
 const CLIENTS: u16 = 8;
@@ -79,7 +79,7 @@ pub(crate) fn client(serial: u16) -> Ipv4Addr {
     Ipv4Addr::new(10, 9, 0, number((serial % CLIENTS).into(), 1))
 }
 
-/// Returns the address from which the probe with this serial number comes.
+/// Returns the source address of the probe with this serial number.
 pub(crate) fn prober(serial: u16) -> Ipv4Addr {
     Ipv4Addr::new(10, 9, 1, number((serial % CLIENTS).into(), 1))
 }
@@ -123,7 +123,7 @@ pub(crate) fn servers_of(host: &VirtualHost) -> impl Iterator<Item = u8> + use<>
     })
 }
 
-/// Returns the address by which ATMs and operators call an ATM. It is also the ATM's name.
+/// Returns the address at which peers and operators reach an ATM. It is also the ATM's name.
 pub(crate) fn peer(shape: &Shape, index: usize) -> IpAddr {
     atm(index, shape.peer_iface).into()
 }
@@ -132,7 +132,7 @@ pub(crate) fn peer(shape: &Shape, index: usize) -> IpAddr {
 #[derive(Clone)]
 pub(crate) struct Pool {
     pub(crate) shape: Shape,
-    /// The servers that are omitted, and the spare ones that are not.
+    /// The regular servers that were removed, and the spare servers that were added.
     pub(crate) toggled: BTreeSet<u8>,
     pub(crate) has_spare_vip: bool,
     /// The ATM that is omitted, if any.
@@ -198,7 +198,7 @@ impl Pool {
         text
     }
 
-    /// Returns the request that gives the part its objects, if there is a part.
+    /// Returns the request that configures the part, or `None` if the shape has no part.
     pub(crate) fn part(&self) -> Option<v1::ChangePartRequest> {
         let index = self.shape.hosts.iter().position(|host| host.is_in_part)?;
         let servers = self.servers(&self.shape.hosts[index]);
@@ -296,7 +296,8 @@ impl Pool {
                 "  Track program {TRACK_PROGRAM} args=own {TRACK_TIMES}"
             );
         }
-        // A line that a new draw removes would never run its demotion.
+        // Omit `Notify` if faults can change the virtual host's options. If such a change removed
+        // the line, the demotion program would never run.
         if self.shape.has_programs && !self.shape.redraws && host.placement != Placement::All {
             let _ = writeln!(text, "  Notify {NOTIFY_PROGRAM}");
         }

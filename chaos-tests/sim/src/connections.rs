@@ -16,8 +16,8 @@ const KEEPALIVE_MS: u64 = 400;
 /// The number of SYNs after which an undisturbed ATM must have served a connection.
 const SYNS_ENOUGH: u32 = 4;
 
-/// The time between a client's FIN and its next SYN from the same port. An earlier SYN could be a
-/// delayed one, and would keep its server (ADR-0016).
+/// The time between a client's FIN and its next SYN from the same port. If the SYN came sooner, the
+/// ATM could treat it as a delayed duplicate and keep the old server (ADR-0016).
 const RECONNECT_MS: u64 = 700;
 /// The distance between the sequence numbers of two connections from one port.
 const SEQUENCE_STEP: u32 = 1 << 24;
@@ -36,13 +36,14 @@ struct Connection {
     syns: u32,
     opened_ms: u64,
     next_ms: u64,
-    /// The silence that follows the handshake.
+    /// The idle time after the handshake.
     idle_ms: u64,
-    /// The time of the last packet, until that packet reaches a server.
+    /// The send time of the last packet. Cleared when that packet reaches a server.
     unforwarded_ms: Option<u64>,
     /// The time of the last packet that reached the server after the SYN.
     forwarded_ms: u64,
-    /// The only ATM that can know the connection, because it had no other voter at the time.
+    /// The only ATM that can have a record of the connection. Set if that ATM was the sole voter
+    /// when the connection opened.
     only_at: Option<usize>,
 }
 
@@ -76,14 +77,14 @@ pub(crate) struct Connections {
     next: u16,
     /// The clients that were acknowledged since [`Self::take_new`].
     new: Vec<Endpoint>,
-    /// The mistakes of ATMs since [`Self::take_broken`].
+    /// The forwarding errors that ATMs have made since [`Self::take_broken`].
     mistakes: Vec<(Endpoint, String)>,
 }
 
 impl Connections {
     /// Adds a connection whose first SYN is due at once. After its handshake, it sends nothing for
-    /// `idle_ms`. Behind ECMP, the ACK may reach an ATM that has not heard of the SYN yet, so there
-    /// it follows at once.
+    /// `idle_ms`. Behind ECMP, the ACK is sent immediately, so that it may reach an ATM that has no
+    /// record of the SYN yet.
     pub(crate) fn open(&mut self, host: usize, is_shared: bool, now_ms: u64, idle_ms: u64) {
         self.next += 1;
         let client = configuration::client(self.next);
@@ -118,7 +119,7 @@ impl Connections {
         chosen.step_by(one_in.max(1)).map(close).collect()
     }
 
-    /// Ends the silence of all idle connections.
+    /// Makes all idle connections resume sending.
     pub(crate) fn wake(&mut self, now_ms: u64) {
         for connection in self.all.values_mut() {
             connection.idle_ms = 0;
@@ -149,7 +150,7 @@ impl Connections {
     }
 
     /// Records that a client's packet has reached `server`. Fails if the client is unknown.
-    /// `only_at` is the sender, if no other ATM learns its connections.
+    /// `only_at` is the forwarding ATM, if its connections are not being replicated.
     pub(crate) fn arrived(
         &mut self,
         now_ms: u64,
@@ -219,12 +220,13 @@ impl Connections {
         }
     }
 
-    /// Ends the acknowledged connections that no promise covers any more. `is_lost` also gets the
-    /// only ATM that knows the connection, if there is just one.
+    /// Abandons the acknowledged connections that are no longer guaranteed to survive, as selected
+    /// by `is_lost`. If only one ATM tracks a connection, that ATM is passed as the second
+    /// argument.
     pub(crate) fn abandon(&mut self, mut is_lost: impl FnMut(Acknowledged, Option<usize>) -> bool) {
         for (client, connection) in &mut self.all {
             if acknowledged(*client, connection).is_some_and(|it| is_lost(it, connection.only_at)) {
-                // Packets that are still on their way must not revive it.
+                // Packets still in flight must not revive the connection.
                 *connection = Connection {
                     sequence: connection.sequence + SEQUENCE_STEP,
                     syns: SYNS_MAX,

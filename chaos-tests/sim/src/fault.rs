@@ -9,28 +9,28 @@ use crate::configuration::POOL_SERVERS;
 use crate::machine::DiskFault;
 pub(crate) use kind::{Dice, Kind};
 
-/// A fault. ATMs are numbered from 0, and `atms` has a bit for each ATM that is meant.
+/// A fault. ATMs are numbered from 0, and `atms` is a bitmask of the affected ATMs.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Fault {
     /// An ATM crashes and loses its unsynced writes. It restarts when the fault ends.
     Crash { atm: usize },
-    /// The active ATM crashes, or else the next one that becomes active.
+    /// The active ATM crashes. If there is none, the next ATM to become active crashes.
     CrashActive,
     /// All ATMs crash at once.
     PowerCut,
-    /// An ATM's process is killed. Its kernel goes on.
+    /// An ATM's process is killed. Its kernel keeps running.
     Kill { atm: usize },
-    /// An ATM's process shuts down in order.
+    /// An ATM's process shuts down gracefully.
     Stop { atm: usize },
-    /// An ATM's process sends and receives nothing, and does not reach its kernel, as after
-    /// SIGSTOP. Its timers still run.
+    /// An ATM's process cannot send, receive or make kernel requests, as after SIGSTOP. Unlike
+    /// after SIGSTOP, its timers still run.
     Pause { atm: usize },
     /// An ATM's packet engine gets no CPU time.
     StalledEngine { atm: usize },
     /// The network drops all messages between two ATMs.
     Cut { a: usize, b: usize },
-    /// The network drops all messages between the active ATM and one of its backups, which are
-    /// numbered from 0 and counted round.
+    /// The network drops all messages between the active ATM and one backup. The `backup` index
+    /// starts at 0 and wraps around.
     CutFromActive { backup: usize },
     /// The network drops all messages in one direction between two ATMs.
     OneWay { from: usize, to: usize },
@@ -45,9 +45,9 @@ pub(crate) enum Fault {
     /// Each message breaks its link with a probability of `permille` / 1000. A later message may
     /// repair the link.
     Loss { permille: u64 },
-    /// Firewalls let only the open connections between the ATMs through.
+    /// Firewalls block new connections between the ATMs, but not established ones.
     NoNewConnections,
-    /// A fault of one of an ATM's interfaces, or of both with `None`.
+    /// A fault on one of an ATM's interfaces. `None` means both.
     Link {
         atm: usize,
         iface: Option<usize>,
@@ -68,11 +68,11 @@ pub(crate) enum Fault {
     LimitedArp { interval_ms: u64 },
     /// The switch replies to ARP requests for a VIP with the MAC address that last announced it.
     CachedArp,
-    /// A host that is no ATM replies to ARP requests for the first VIP.
+    /// A host that is not an ATM replies to ARP requests for the first VIP.
     ForeignOwner,
     /// The disks of some ATMs are slow, hang or fail.
     Disk { atms: u16, fault: DiskFault },
-    /// Each change of an ATM's firewall takes `delay_ms`, or until the fault ends.
+    /// Each update of an ATM's firewall blocks for `delay_ms`, or until the fault ends.
     SlowFirewall { atm: usize, delay_ms: u64 },
     /// An ATM's tracked checks fail.
     FailingChecks { atm: usize },
@@ -88,7 +88,7 @@ pub(crate) enum Fault {
     Switchover { to: usize },
     /// New configuration versions omit an ATM, which removes it from the cluster.
     Leaves { atm: usize },
-    /// An operator gives a virtual host other options, which `seed` determines.
+    /// An operator changes a virtual host's options to values drawn from `seed`.
     Redraw { seed: u64 },
     /// An operator adds an address to the first virtual host.
     SpareAddress,
@@ -96,14 +96,13 @@ pub(crate) enum Fault {
     Reconfigure { server: u8 },
     /// An operator drains a server.
     Drain { server: u8 },
-    /// A server replies to no ping. It keeps its connections.
+    /// A server stops answering pings, but keeps its connections.
     DeadServer { server: u8 },
-    /// Clients open connections at once, which are silent from their handshakes until the end of
-    /// the fault.
+    /// Clients open a burst of connections, which stay idle until the fault ends.
     Burst { host: usize, count: u16 },
     /// Some clients close their connections, and connect again from the same ports.
     Reconnect { one_in: usize },
-    /// The router spreads the connections over the ATMs anew.
+    /// The router redistributes the connections across the ATMs.
     Rehash,
     /// The router sends each packet for a BGP address to a random ATM, even without a route.
     Spray,
@@ -111,24 +110,24 @@ pub(crate) enum Fault {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LinkFault {
-    /// Nothing passes, and the kernel reports that.
+    /// All frames are lost, and the kernel reports loss of carrier.
     NoCarrier,
-    /// Nothing passes, but the carrier stays.
+    /// All frames are lost, but the carrier stays up.
     Silent,
     /// The ATM receives nothing.
     Deaf,
-    /// Nothing that the ATM sends arrives.
+    /// All frames that the ATM sends are lost.
     Mute,
-    /// A quarter of the frames are lost in each direction. TCP repeats them, and is slow.
+    /// A quarter of the frames are lost in each direction. Retransmissions slow TCP down.
     Lossy,
 }
 
-/// How much a fault excuses. Each promise of uninterrupted service holds up to some severity.
+/// A fault's severity. Each promise of uninterrupted service holds up to some severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Severity {
-    /// Clients, servers and the router change. No ATM may notice.
+    /// Only clients, servers or the router change. This must not disrupt any ATM.
     Workload,
-    /// An ATM ends or hands over. No other ATM may lose its node lease.
+    /// An ATM goes down or hands over. No other ATM may lose its node lease.
     Failover,
     /// A host or its network fails outright. A pair must still have an active ATM (ADR-0031).
     Host,
@@ -139,7 +138,7 @@ pub(crate) enum Severity {
 impl Fault {
     pub(crate) const fn severity(self) -> Severity {
         match self {
-            // Without its first server, a service may have none.
+            // If a pool's first server dies, the service may have no server left.
             Self::DeadServer { server } if server % POOL_SERVERS == 0 => Severity::Gray,
             Self::Reconfigure { .. }
             | Self::Drain { .. }

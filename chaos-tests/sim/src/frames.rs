@@ -18,10 +18,9 @@ const IPIP: u8 = 4;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// An address and a port.
 pub(crate) type Endpoint = (Ipv4Addr, u16);
 
-/// A client's TCP segment, or a UDP datagram that has the flags and the sequence number as data.
+/// A client's TCP segment, or a UDP datagram with the flags and sequence number in its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Segment {
     pub(crate) client: Endpoint,
@@ -34,7 +33,7 @@ pub(crate) struct Segment {
 /// The kind of a frame that an ATM has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FrameKind {
-    /// An ARP request from the ATM's own address, or a probe from no address.
+    /// An ARP request from the ATM's own address, or an ARP probe with no sender address.
     ArpRequest {
         target: Ipv4Addr,
         sender: (MacAddr, Ipv4Addr),
@@ -43,13 +42,13 @@ pub(crate) enum FrameKind {
     ArpClaim { address: Ipv4Addr },
     /// An ARP reply for the ATM's own address, which carries a message to other ATMs.
     Beacon,
-    /// A client's packet, in the form that the method of its server requires.
+    /// A client's packet, in the form that its server's forwarding method requires.
     Forwarded { server: u8, segment: Segment },
     /// A client's packet that no server would accept.
     Misdirected { to: MacAddr, segment: Segment },
     /// The reply of a `nat` server, translated for the client.
     Reply { client: Endpoint },
-    /// The RST that tells a client that its connection is unknown.
+    /// An RST sent to a client for an unknown connection.
     Reset { client: Endpoint },
     /// A packet that is relayed to another ATM.
     Relayed { atm: usize },
@@ -79,7 +78,7 @@ pub(crate) fn from_server(to: MacAddr, server: u8, first: Segment, is_udp: bool)
     )
 }
 
-/// Builds a frame with 20 bytes of TCP or UDP. Both have the flags at the same place.
+/// Builds a frame with 20 bytes of TCP or UDP. The flags are at the same offset in both.
 fn build(macs: [MacAddr; 2], [from, to]: [Endpoint; 2], data: Segment, is_udp: bool) -> Vec<u8> {
     let mut segment = vec![0; 20];
     segment[0..2].copy_from_slice(&from.1.to_be_bytes());

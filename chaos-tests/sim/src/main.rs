@@ -62,7 +62,8 @@ enum Command {
         #[arg(long, conflicts_with = "stays")]
         print_schedule: bool,
     },
-    /// Let each fault stay in each named shape. Exits with 1 unless exactly the known checks fail.
+    /// Test each lasting fault in each named shape. Exits with 1 unless the failures match the
+    /// known ones.
     Matrix {
         /// Run only this shape; may be repeated
         #[arg(long = "shape", value_name = "NAME")]
@@ -102,10 +103,10 @@ struct Options {
     /// Length of the fault phase, in milliseconds of simulated time
     #[arg(long, default_value_t = 20_000)]
     ms: u64,
-    /// Liveness mode: inject only this fault, let it stay, and judge what clients get
+    /// Liveness mode: inject only this fault, leave it in place, and check that clients are served
     #[arg(long, value_name = "FAULT")]
     stays: Option<Kind>,
-    /// The ATM that has the fault of `--stays`
+    /// The ATM into which `--stays` injects its fault
     #[arg(long, default_value_t, requires = "stays")]
     on: Victim,
     /// Read the faults from this file, in the format of `--print-schedule`

@@ -9,7 +9,7 @@ use crate::processes::in_parallel;
 use crate::run::Victim;
 use crate::{Options, Result};
 
-/// The features that the named shapes leave open.
+/// Values for the features that the named shapes do not pin.
 pub(crate) const PINS: &str = "scheduler=auto,pings=yes,busy=no";
 
 const SHAPES: [&str; 6] = ["pair", "two-networks", "two-owners", "nat", "bgp", "ecmp"];
@@ -50,8 +50,8 @@ const KNOWN: &str = include_str!("../known-failures.txt");
 /// One run of the matrix.
 type Cell = (&'static str, Kind, Victim);
 
-/// Runs the cells of `shapes` and `kinds`, or of all if a list is empty. Returns whether exactly
-/// the known checks fail.
+/// Runs the cells for `shapes` and `kinds`; an empty list means all. Returns whether the failures
+/// exactly match the known ones.
 pub(crate) fn run(shapes: &[String], kinds: &[Kind], jobs: usize) -> Result<bool> {
     let mut cells = cells();
     let known = parse_known(KNOWN, &cells)?;
@@ -123,7 +123,7 @@ fn options((shape, kind, victim): Cell) -> Options {
     }
 }
 
-/// Returns each cell of the list of known failures, with each check that fails there.
+/// Parses the list of known failures into pairs of cell and failing check.
 fn parse_known<'a>(text: &'a str, cells: &[Cell]) -> Result<Vec<(Cell, &'a str)>> {
     let mut known = Vec::new();
     let lines = (1..).zip(text.lines());

@@ -23,7 +23,7 @@ use crate::configuration::{self, Pool};
 
 /// The timeout of each call.
 const DEADLINE: Duration = Duration::from_secs(3);
-/// The number of calls after which an operator gives a change up.
+/// The number of attempts after which an operator abandons a change.
 const ATTEMPTS_MAX: usize = 10;
 
 /// One call by an operator. Times are simulated time.
@@ -53,11 +53,11 @@ pub(crate) struct Operators {
     /// The configuration that the next write applies.
     pub(crate) pool: RefCell<Pool>,
     pub(crate) history: RefCell<Vec<Operation>>,
-    /// Whether an ATM is alone. It reports the version that it uses, which the group may not have.
+    /// Whether an ATM serves alone, and so may report a version that the cluster lacks.
     pub(crate) may_be_stale: Cell<bool>,
     /// The results of [`Request::Status`], each with the millisecond in which it arrived.
     pub(crate) assessments: RefCell<Vec<(u64, Assessment)>>,
-    /// The requests that no operator has begun yet, each with the ATM to ask first.
+    /// The pending requests, each with the ATM to try first.
     requests: RefCell<Vec<(usize, Request)>>,
     requested: Notify,
 }
@@ -67,9 +67,9 @@ pub(crate) struct Operators {
 pub(crate) enum Request {
     Drain(u8),
     Enable(u8),
-    /// Applies the configuration that the [`Pool`] has by now.
+    /// Applies the current configuration from the [`Pool`].
     Reconfigure,
-    /// Applies the part's objects that the [`Pool`] has by now.
+    /// Applies the part's current objects from the [`Pool`].
     ChangePart,
     Switchover {
         to: usize,
@@ -94,7 +94,7 @@ impl Operators {
         self.requested.notify_one();
     }
 
-    /// Carries out the requests until the simulation ends. They may overtake each other.
+    /// Executes requests until the simulation ends. They may complete out of order.
     pub(crate) async fn serve_requests(self: Rc<Self>) {
         loop {
             self.requested.notified().await;
@@ -104,7 +104,7 @@ impl Operators {
         }
     }
 
-    /// Asks each ATM in turn until one makes a change. Other requests are made only once.
+    /// Tries each ATM in turn until the request succeeds. Switchover and status are not retried.
     async fn carry_out(self: Rc<Self>, first_atm: usize, request: Request) {
         for atm in (first_atm..).take(ATTEMPTS_MAX) {
             let (mut client, pool) = (self.client(atm), self.pool.borrow().clone());
@@ -118,7 +118,7 @@ impl Operators {
                 },
                 Request::Switchover { to } => {
                     let to = configuration::peer(&pool.shape, to).to_string();
-                    // The checkers watch the effects.
+                    // Ignore the result; the checkers verify the effects.
                     client.switchover(&to).await.or(Ok(()))
                 }
                 Request::Status => {
@@ -137,7 +137,7 @@ impl Operators {
         }
     }
 
-    /// Connects to an ATM. They are counted round.
+    /// Connects to an ATM. The index wraps around.
     fn client(&self, atm: usize) -> Client {
         let shape = &self.pool.borrow().shape;
         Client::new(configuration::peer(shape, atm % shape.atms), DEADLINE)

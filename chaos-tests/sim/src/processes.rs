@@ -10,7 +10,7 @@ use crate::{Options, Result};
 
 /// The result of a run in another process.
 pub(crate) struct Outcome {
-    /// The line of JSON that it has printed.
+    /// The JSON line that the process printed.
     pub(crate) summary: Value,
     /// The name of the checker and the message, for each violation.
     pub(crate) violations: Vec<(String, String)>,
@@ -43,9 +43,9 @@ impl Options {
         arguments
     }
 
-    /// Runs this seed in a new process. Fails if that prints no summary.
+    /// Runs this seed in a new process. Fails if the process prints no summary.
     pub(crate) fn run_process(&self, bug: Option<Bug>) -> Result<Outcome> {
-        // A build may replace the program's file meanwhile, with or without the planted bugs.
+        // Use /proc/self/exe, because a rebuild may replace the binary and its planted bugs.
         let (mut command, arguments) = (Command::new("/proc/self/exe"), self.arguments(bug));
         let output = command.args(&arguments).stderr(Stdio::inherit()).output()?;
         let summary: Value = serde_json::from_slice(&output.stdout).map_err(|_| {
@@ -67,8 +67,8 @@ impl Options {
     }
 }
 
-/// Calls `work` for each item on `jobs` threads, and returns the results in any order. After an
-/// error, no further item is begun.
+/// Calls `work` for each item on `jobs` threads, and returns the results in any order. No new items
+/// are started after an error.
 pub(crate) fn in_parallel<I: Iterator + Send, T: Send>(
     jobs: usize,
     items: I,

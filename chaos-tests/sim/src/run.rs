@@ -49,12 +49,12 @@ use promises::Promises;
 use router::Router;
 use tables::Tables;
 
-/// The time that the cluster gets to form before the first fault.
+/// The time allowed for the cluster to form before the first fault.
 const FORMING_MS: u64 = 3_000;
-/// The time at which clients begin, and at which the part gets its objects.
+/// The time at which the clients start and the part is configured.
 const CLIENTS_MS: u64 = 1_000;
-/// The shortest and the longest time that a run continues after all faults are healed. The cluster
-/// must recover within the longer one.
+/// The minimum and maximum time that a run continues after all faults are healed. The cluster must
+/// recover within the maximum.
 const HEALING_MS: (u64, u64) = (1_000, 12_000);
 /// The delay before an ATM that exited is restarted, as a service manager would do.
 const RESTART_MS: u64 = 500;
@@ -81,13 +81,14 @@ pub(crate) struct Plan {
 pub(crate) enum Faults {
     /// Many faults come and go, and all are healed after `for_ms`.
     Passing { schedule: Schedule, for_ms: u64 },
-    /// One fault stays, and clients must be served all the same.
+    /// One fault persists, and clients must still be served.
     Lasting(Kind, Victim),
 }
 
 impl Plan {
-    /// Draws the features that are not pinned, and faults for `for_ms` unless one is `lasting`.
-    /// Fails if the pins are wrong, or if the lasting fault cannot happen in the shape.
+    /// Picks random values for the unpinned features. Unless `lasting` is set, also generates a
+    /// fault schedule of length `for_ms`. Fails if the pins are invalid, or if the lasting fault
+    /// cannot occur in the shape.
     pub(crate) fn draw(
         seed: u64,
         pins: Pins,
@@ -138,19 +139,19 @@ pub(crate) struct Summary {
     outages: Vec<Outage>,
     /// The number of acknowledged connections.
     connections: usize,
-    /// The number of connections that had no record when their server got the SYN.
+    /// The number of connections that were unrecorded when their SYN reached the server.
     at_home: u64,
     /// The number of connections without a record, summed over all takeovers.
     orphans: u64,
     /// The number of times that the agreed server set of the homes has changed.
     settles: u64,
-    /// The number of times that the homes have stopped waiting for orphans.
+    /// The number of times that a service's wait for orphans ended after a crash.
     settles_after_crashes: u64,
     /// The number of times that an ATM kept its node lease through the crash of another.
     survived_crashes: u64,
-    /// The number of holdings under which an ATM with a node lease served an address alone.
+    /// The number of times that an ATM with a node lease began sending as an address's sole owner.
     holders: u64,
-    /// The number of times that the cluster has got node leases, or has given them up.
+    /// The number of times that the cluster turned node leases on or off.
     mode_changes: u64,
     /// The number of `Notify` runs for `MASTER`.
     promotions: u64,
@@ -175,24 +176,24 @@ pub(crate) fn run(plan: &Plan) -> io::Result<Summary> {
     Ok(world.summary())
 }
 
-/// The run has ended at a violation, which the checker has.
+/// The run stopped at a violation. The checker holds the details.
 struct Violated;
 
 struct Atm {
     address: IpAddr,
     machine: Arc<Machine>,
-    /// The result with which the ATM exited, until the simulation has handled it.
+    /// The ATM's exit result. Cleared once the simulation has handled it.
     ended: Rc<RefCell<Option<Result<(), String>>>>,
-    /// The time that the ATM stays down after the shutdown that is under way, in milliseconds.
+    /// How long the ATM stays down after its current shutdown completes, in milliseconds.
     stops_for: Option<u64>,
     /// The time of the pending restart, in milliseconds.
     starts_at: Option<u64>,
     /// Whether the whole machine is down, so that not even its kernel replies.
     is_off: bool,
-    /// The lease of the active ATM, and the one by which the engine forwards.
+    /// The lease for the active role, and the lease under which the engine forwards.
     lease: Option<Lease>,
     forwarding: Option<Lease>,
-    /// The role for each virtual host, which counts only with a lease.
+    /// The ATM's role for each virtual host. Valid only while it holds a lease.
     roles: Vec<AddressRole>,
     /// The log index of the last state digest.
     digested: u64,
@@ -263,7 +264,7 @@ impl Atm {
         self.machine.atm().is_some_and(|view| view.is_alone())
     }
 
-    /// Returns the names of the voters, as this ATM knows them.
+    /// Returns the names of the voters, according to this ATM.
     fn voters(&self) -> Vec<String> {
         let members = self.machine.atm().map(|view| view.members());
         let voters = members.into_iter().flatten().filter(|member| member.votes);

@@ -1,5 +1,5 @@
-//! The features of a simulated cluster. Each is drawn independently, unless the command line pins
-//! it, and `conf` rejects the combinations that are not allowed.
+//! The features of a simulated cluster. Each is chosen at random unless the command line pins it.
+//! `conf` rejects invalid combinations.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +11,7 @@ use rand_pcg::Pcg64;
 
 use crate::configuration::{self, Pool};
 
-/// The number of draws after which the pins count as impossible.
+/// The number of failed draws after which the pins are considered unsatisfiable.
 const ATTEMPTS_MAX: usize = 1000;
 
 /// The named shapes. Later pins override earlier ones.
@@ -34,15 +34,15 @@ const NAMED: [(&str, &str); 9] = [
     ("ecmp", "tunnel,placement=all"),
 ];
 
-/// The values that the user has chosen, by feature. A feature of a virtual host applies to all of
-/// them, unless its name ends in the number of one.
+/// The values that the user has pinned, by feature name. A virtual host feature applies to all
+/// virtual hosts, unless the name ends in a number that selects one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pins(BTreeMap<String, String>);
 
 impl FromStr for Pins {
     type Err = String;
 
-    /// Parses a list of `FEATURE=VALUE` and of named shapes, with commas.
+    /// Parses a comma-separated list of `FEATURE=VALUE` pairs and named shapes.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut pins = BTreeMap::new();
         for word in text.split(',').filter(|word| !word.is_empty()) {
@@ -89,8 +89,8 @@ impl<'a> Draws<'a> {
         value.to_owned()
     }
 
-    /// Chooses one of the words of `values`, in which likely ones are repeated. Fails if the pinned
-    /// value is not among them.
+    /// Picks a word from `values`; repeating a word makes it more likely. Fails if the pinned value
+    /// is not listed.
     pub(crate) fn word(&mut self, feature: &str, values: &str) -> Result<String, String> {
         let mut values: Vec<&str> = values.split(' ').collect();
         let drawn = values[self.rng.random_range(0..values.len())];
@@ -102,7 +102,7 @@ impl<'a> Draws<'a> {
         Err(format!("{feature}={value}: use {}", values.join(", ")))
     }
 
-    /// Returns true once in `one_in` draws. `one_in` is at least 2.
+    /// Returns true with a probability of 1/`one_in`. `one_in` is at least 2.
     pub(crate) fn flag(&mut self, feature: &str, one_in: usize) -> Result<bool, String> {
         let values = format!("yes{}", " no".repeat(one_in - 1));
         Ok(self.word(feature, &values)? == "yes")
@@ -117,7 +117,7 @@ impl<'a> Draws<'a> {
         T::from_str(&self.word(feature, values)?, false)
     }
 
-    /// Returns the values of all features. Fails if a pin names none of them.
+    /// Returns the values of all features. Fails if a pin names an unknown feature.
     pub(crate) fn finish(self) -> Result<Pins, String> {
         let mut known: Vec<&str> = self.drawn.0.keys().map(|it| without_number(it)).collect();
         known.dedup();
@@ -140,23 +140,23 @@ pub(crate) struct Shape {
     pub(crate) atms: usize,
     pub(crate) has_witness: bool,
     pub(crate) has_tie_breaker: bool,
-    /// The interface on which the ATMs call each other.
+    /// The interface that carries traffic between the ATMs.
     pub(crate) peer_iface: usize,
-    /// The virtual hosts. A part's comes last.
+    /// The virtual hosts. If one belongs to a part, it comes last.
     pub(crate) hosts: Vec<VirtualHost>,
     pub(crate) scheduler: Scheduler,
     pub(crate) has_pings: bool,
-    /// Whether `AtmPool` has a `Track` line, and there are `Notify` lines.
+    /// Whether the configuration has `Notify` lines and a `Track` line in `AtmPool`.
     pub(crate) has_programs: bool,
     /// Whether `ConnectionTimeout` and the longest silence are seconds instead of hours.
     pub(crate) has_short_timeout: bool,
-    /// Whether faults draw the virtual hosts' options again.
+    /// Whether faults randomly change the virtual hosts' options.
     pub(crate) redraws: bool,
     /// Whether clients and operators are busy. Otherwise, nearly all Raft messages are heartbeats.
     pub(crate) is_busy: bool,
 }
 
-/// A virtual host with one address. Unless that is floating, it has one service.
+/// A virtual host with one address. It has one service, unless the address is floating.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct VirtualHost {
     pub(crate) placement: Placement,
@@ -170,13 +170,13 @@ pub(crate) struct VirtualHost {
 /// The ATMs that serve a virtual host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Placement {
-    /// The active ATM, by ARP.
+    /// The active ATM, which announces the address by ARP.
     Default,
-    /// The active ATM, by BGP.
+    /// The active ATM, which announces the address by BGP.
     Bgp,
-    /// The ATM of `prefer=`.
+    /// The ATM named by `prefer=`.
     Prefer,
-    /// An ATM that passes the virtual host's own `Track` line.
+    /// An ATM that passes the virtual host's own `Track` check.
     Track,
     /// All ATMs, behind ECMP.
     All,
@@ -187,13 +187,13 @@ pub(crate) enum Method {
     Direct,
     Tunnel,
     Nat,
-    /// Servers of all three methods.
+    /// A mix of `direct`, `tunnel` and `nat` servers.
     Mixed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Scheduler {
-    /// Every connection waits for its record.
+    /// Every connection is held until its record is committed.
     Wrr,
     /// Connections go to their homes while the service is busy or the log is slow.
     Auto,
@@ -202,7 +202,7 @@ pub(crate) enum Scheduler {
 }
 
 impl Shape {
-    /// Draws shapes until `conf` accepts one. Fails if the pins are wrong or allow none.
+    /// Draws shapes until `conf` accepts one. Fails if the pins are invalid or unsatisfiable.
     pub(crate) fn draw(draws: &mut Draws<'_>) -> Result<Self, String> {
         Self::first_allowed(|| {
             draws.drawn = Pins::default();
@@ -210,7 +210,7 @@ impl Shape {
         })
     }
 
-    /// Draws the placement, the method and the stickiness of one virtual host again.
+    /// Redraws the placement, method and stickiness of one virtual host.
     pub(crate) fn redraw(&self, draws: &mut Draws<'_>) -> Result<Self, String> {
         Self::first_allowed(|| {
             let mut shape = self.clone();

@@ -28,7 +28,8 @@ fn a_switchover_that_the_disks_cannot_commit_stops_nothing() {
     assert!(outages.is_empty(), "{outages:?}");
 }
 
-/// The hung ATM cannot store its successor's term, and is the only backup after the crash.
+/// The ATM with the hung disk cannot store its successor's term. Once the witness crashes, that ATM
+/// is the only backup.
 #[test]
 fn an_atm_whose_disk_hangs_hands_over_and_supports_its_successor() {
     let faults = [
@@ -45,7 +46,8 @@ fn a_witness_does_not_slow_a_failover() {
     // The backup misses the last entries, so only the witness can be elected.
     let cut = step(FAULT_MS - 100, 3000, json!({"Cut": {"a": 0, "b": 1}}));
     for faults in [vec![isolate.clone()], vec![cut, isolate]] {
-        // The old lease lasts almost until the detection, so a second lease wait would show.
+        // The old lease expires just before the failure is detected, so a second lease wait would
+        // noticeably lengthen the outage.
         let outages = outages("witness=yes", &faults, FAULT_MS + 2000);
         let is_short = matches!(outages[..], [ms] if ms < DETECTION_MS * 3 / 4);
         assert!(is_short, "{faults:?}: {outages:?}");
@@ -70,9 +72,10 @@ fn outages(pins: &str, faults: &[Value], until_ms: u64) -> Vec<u64> {
     let first = step(3000, 0, json!({"Switchover": {"to": 0}}));
     let schedule = tempfile::NamedTempFile::new().expect("a file");
     serde_json::to_writer(&schedule, &[&[first], faults].concat()).expect("room for it");
-    // With `wrr`, each new connection needs the log.
+    // With `wrr`, each new connection has to be committed to the log.
     let shape = format!("simple,atms=3,scheduler=wrr,busy=yes,pings=no,{pins}");
-    // The faults are healed a second after `until_ms`, because the cluster forms for 3 seconds.
+    // `--ms` excludes the 3 s in which the cluster forms, so faults are healed 1 s after
+    // `until_ms`.
     let ms = (until_ms - 2000).to_string();
     let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
     program.args(["run", "--shape", &shape, "--ms", &ms, "--schedule"]);

@@ -130,8 +130,8 @@ fn an_atm_whose_netlink_hangs_gives_up_its_floating_address() {
     succeed("matrix --shape pair --stays hung-netlink");
 }
 
-/// Runs the first `seeds` seeds of a shape with faults for `ms`. They must pass, and their sums
-/// must reach `counts`, which shows that the faults have had an effect.
+/// Runs the first `seeds` seeds of a shape, injecting faults for `ms` milliseconds. Every seed must
+/// pass, and the summed counters must reach `counts` to prove that the faults had an effect.
 fn check(shape: &str, seeds: usize, ms: u64, counts: &[(&str, u64)]) {
     let all = summaries(&format!("run --shape={shape} --seeds {seeds} --ms {ms}"));
     assert_eq!(all.len(), seeds);

@@ -1,5 +1,5 @@
-//! `chaos`: tries to break the cluster's promises, in a lab of network namespaces, and judges what
-//! it saw.
+//! `chaos`: injects faults into a cluster in a lab of network namespaces, and checks that its
+//! promises hold.
 
 #[path = "chaos/bugs.rs"]
 mod bugs;
@@ -22,7 +22,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// Break clusters on purpose, and judge whether they keep their promises.
+/// Inject faults into clusters, and check that their promises hold.
 #[derive(Parser)]
 #[command(name = "chaos", version, after_help = EXIT_CODES)]
 struct Arguments {
@@ -40,13 +40,13 @@ Exit codes:
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run real daemons in a lab, break them in every way, and judge what they did.
+    /// Run real daemons in a lab, inject faults, and check the results.
     Run(run::Args),
-    /// Let each fault stay in each cluster shape, beside keepalived, and judge what clients get.
+    /// Test each lasting fault in each cluster shape, and compare availability with keepalived.
     Matrix(matrix::Args),
     /// Repeat the faults of an earlier run.
     Replay(replay::Args),
-    /// Judge an earlier run again.
+    /// Check the results of an earlier run again.
     Check(check::Args),
     /// Check that the lab detects each planted bug. `make bugs-e2e` builds what this needs.
     Bugs(bugs::Args),

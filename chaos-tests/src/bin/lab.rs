@@ -358,7 +358,7 @@ fn mail_up(up: &Up) -> Result<ExitCode, ClusterError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Passes on a lab error, and prints any other.
+/// Propagates a lab error, and prints any other error.
 fn failure(error: ClusterError) -> Result<ExitCode, LabError> {
     if let ClusterError::Lab { source } = error {
         return Err(source);
@@ -367,7 +367,7 @@ fn failure(error: ClusterError) -> Result<ExitCode, LabError> {
     Ok(ExitCode::FAILURE)
 }
 
-/// Returns the `--dir` option for suggested commands, or nothing for the default.
+/// Returns the `--dir` option for suggested commands, or an empty string for the default directory.
 fn said_dir(at: &At) -> String {
     if at.dir == Path::new("lab-run") {
         String::new()

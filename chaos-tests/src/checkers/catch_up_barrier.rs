@@ -2,9 +2,9 @@
 //! entries, and has installed them in its forwarding table.
 //!
 //! Each ownership's timeline is compared with the start of its lease and with the captured active
-//! periods. A period belongs to its ATM's first epoch after all those that others had claimed by
-//! then, provided that every epoch in between is known to be another ATM's. Otherwise it is counted
-//! as unproved.
+//! periods. To match a period to an epoch, take the newest epoch that another ATM had claimed by
+//! then, and find the sender's next epoch. If an epoch in between is not known to belong to another
+//! ATM, the period counts as unproved.
 
 use std::collections::BTreeMap;
 
@@ -147,7 +147,7 @@ impl<'a> Known<'a> {
         self.failover.get(&(epoch, atm)).copied()
     }
 
-    /// Returns the ownership in which `period` started, if that is certain.
+    /// Returns the ownership in which `period` started, or `None` if it cannot be determined.
     fn belongs_to(&self, period: &ActivePeriod) -> Option<&'a Ownership> {
         let others = self
             .claims
@@ -207,8 +207,8 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// An ownership that applied at `applied`, whose table held it 10 ms later, and that claimed 20
-    /// ms later.
+    /// Returns an ownership applied at `applied`, installed in the table 10 ms later, and claimed
+    /// 20 ms after `applied`.
     fn ownership(epoch: u64, atm: &str, applied: u64) -> Ownership {
         Ownership {
             atm: atm.to_owned(),
@@ -260,7 +260,7 @@ mod tests {
             lease("a", 3, 2120),
             fact(ownership(4, "b", 3000)),
             period("b", 3021),
-            // This epoch began but never sent.
+            // This epoch began, but its ATM never sent a frame.
             fact(Ownership {
                 table_index: 0,
                 claimed_ns: None,
@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn a_frame_that_may_belong_to_another_epoch_accuses_nobody() {
-        // Epoch 2 is unknown, so it may be a's and explain the period.
+        // Epoch 2 is unknown, so it may belong to `a`, which would explain the period.
         let ops = vec![
             fact(ownership(1, "b", 10)),
             fact(ownership(3, "a", 1000)),

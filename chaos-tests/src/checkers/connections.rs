@@ -1,10 +1,10 @@
-//! Checks P2 and P8: once a client has its SYN-ACK, the connection keeps its server in the table of
-//! every ATM that has applied its record, and its data flows until the client closes it.
+//! Checks P2 and P8. Once a client has received its SYN-ACK, every ATM that has applied the
+//! connection's record must list the same server, and data must flow until the client closes.
 //!
-//! A client does not know the log index of its connection, but listings give upper bounds: any
-//! listing that shows it, and the listings at the end of a run, which wait for the records of
-//! connections at their homes (ADR-0032). Every listing at or after the lowest bound must show it.
-//! Before that, an ATM may lag.
+//! A client cannot see the log index of that record, but two kinds of listing give an upper bound.
+//! One is any listing that shows the connection. The other is a listing at the end of a run, which
+//! waits until connections at their homes are recorded (ADR-0032). Every listing at or after the
+//! lowest bound must show the connection. Earlier listings may omit it, because an ATM may lag.
 
 use std::collections::BTreeMap;
 
@@ -15,20 +15,20 @@ use crate::history::{Event, Flow, Link, Listing, Op, Operation, Outcome as Done}
 struct Connection<'a> {
     link: Link,
     process: u64,
-    /// The server, as reported by the connection or else by the first table.
+    /// The server that the connection reported or, failing that, the one in the first listing.
     server: Option<&'a str>,
     open_ns: u64,
     /// Time at which the client closes the connection or reuses its port. Nothing is required after
     /// that.
     until_ns: u64,
-    /// Whether this is the first connection with these endpoints, so that a table entry cannot be
-    /// an older one.
+    /// Whether this is the first connection with these endpoints. If so, a matching table entry
+    /// cannot belong to an older connection.
     first: bool,
-    /// An index by which the connection is certainly in the log.
+    /// An upper bound on the log index of the connection's record.
     index: Option<u64>,
 }
 
-/// A listing that an ATM answered.
+/// A connection listing returned by an ATM.
 struct Table<'a> {
     listing: &'a Listing,
     servers: BTreeMap<&'a Link, &'a str>,
@@ -66,7 +66,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation<'_>]) -> Verdict {
             excused += 1;
             continue;
         }
-        // Take the latest connection with these endpoints; they are in opening order.
+        // Take the latest connection with these endpoints. The list is sorted by opening time.
         let same = by_link.get(&flow.connection).map_or(&[][..], Vec::as_slice);
         let opened = |at: &&usize| {
             connections
@@ -105,7 +105,7 @@ fn opened<'a>(operations: &[Operation<'a>]) -> Vec<Connection<'a>> {
     // The index of the current connection for each pair of endpoints.
     let mut latest: BTreeMap<Link, usize> = BTreeMap::new();
     let mut ordered: Vec<_> = operations.iter().collect();
-    // Sort an open by its completion, when the port is known, and a close by its invocation.
+    // Sort opens by completion time, when the port becomes known, and closes by invocation time.
     ordered.sort_by_key(|operation| match operation.outcome {
         Done::Ok {
             return_ns,
@@ -146,7 +146,7 @@ fn opened<'a>(operations: &[Operation<'a>]) -> Vec<Connection<'a>> {
     connections
 }
 
-/// Every listing that was answered.
+/// Returns every successful listing.
 fn listed<'a>(operations: &[Operation<'a>]) -> Vec<Table<'a>> {
     let tables = operations.iter().filter_map(|operation| {
         let Done::Ok {
@@ -248,7 +248,7 @@ fn bound_index(connection: &mut Connection<'_>, tables: &[Table<'_>]) {
     connection.index = proofs.map(|table| table.listing.applied).min();
 }
 
-/// Checks `table` against the connection. Returns whether the table had to show it.
+/// Checks `table` against the connection. Returns whether the table was required to list it.
 fn judge_table<'a>(
     connection: &mut Connection<'a>,
     table: &Table<'a>,

@@ -76,7 +76,7 @@ mod tests {
             judged(Checker::Digests, &history(&drifted)),
             (Outcome::Violated, expected)
         );
-        // An ATM that contradicts itself has a state that its log does not explain.
+        // Two different digests from the same ATM at one index are also a violation.
         let (outcome, _) = judged(
             Checker::Digests,
             &history(&[("atm1", 5, "a"), ("atm1", 5, "b")]),

@@ -1,5 +1,5 @@
-//! Checks that each epoch has one holder and one log index, and that epochs increase with the log
-//! and with time.
+//! Checks that each epoch has one owner and one log index, and that epochs increase with the log
+//! index and over time.
 
 use std::collections::BTreeMap;
 
@@ -188,10 +188,10 @@ mod tests {
         let ops = vec![
             epoch(1, "a", 10, "a"),
             epoch(2, "b", 20, "b"),
-            // A lagging ATM learns of it later.
+            // A lagging ATM reports epoch 1 late.
             epoch(1, "a", 10, "c"),
             ownership(3, "a", 30, Some(500)),
-            // This epoch began but was lost before it was held.
+            // This epoch began, but its ATM never acquired the lease.
             ownership(4, "b", 40, None),
             ownership(5, "a", 50, Some(700)),
             lease(3, "a", 500),

@@ -8,7 +8,7 @@ use crate::history::{Event, Lease, Op};
 /// The ATM and epoch of an interval.
 type Owner<'a> = (&'a str, u64);
 
-/// An interval seen, with its exclusive end.
+/// An observed lease interval. Its end is exclusive.
 #[derive(Clone, Copy)]
 struct Held<'a> {
     owner: Owner<'a>,
@@ -32,7 +32,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
     }
     intervals.sort_by_key(|held| (held.from, held.end));
     let mut findings = Findings::default();
-    // The latest-ending interval of each owner whose lease has not expired.
+    // For each owner with an unexpired lease, the interval that ends last.
     let mut open: BTreeMap<Owner<'_>, Held<'_>> = BTreeMap::new();
     for held in &intervals {
         open.retain(|_, other| other.end > held.from);
@@ -60,7 +60,6 @@ pub(super) fn check(events: &[Event]) -> Verdict {
     findings.verdict(Checker::Leases, summary)
 }
 
-/// Every lease among `events`.
 pub(super) fn leases(events: &[Event]) -> impl Iterator<Item = &Lease> {
     events.iter().filter_map(|event| {
         if let Op::Lease(lease) = &event.op {
@@ -88,7 +87,7 @@ mod tests {
     use super::*;
     use crate::checkers::testing::{History, judged};
 
-    /// Leases from words such as `atm1/3:10-20` or `atm1/3:10-20x15` (given up at 15).
+    /// Parses leases such as `atm1/3:10-20` or `atm1/3:10-20x15` (revoked at 15).
     fn history(text: &str) -> History {
         let lease = |word: &str| {
             let (atm, rest) = word.split_once('/').unwrap();
@@ -113,9 +112,9 @@ mod tests {
             "a/1:0-10 b/2:10-20 a/3:25-30",
             "a/1:0-10 a/1:5-15 a/1:7-12 b/2:15-16",
             "a/1:0-100x50 b/2:50-60",
-            // Given up before it began: never held.
+            // A lease revoked before its start was never held.
             "a/1:0-10 b/2:5-20x5 c/3:10-20",
-            // Given up after its deadline.
+            // A lease revoked after its deadline.
             "a/1:0-10x30 b/2:10-20",
         ] {
             assert_eq!(
@@ -137,7 +136,7 @@ mod tests {
             ("b/2:9-20 a/1:0-10", 1),
             ("a/1:0-100x50 b/2:49-60", 1),
             ("a/1:0-100 a/1:5-15 b/2:50-60", 1),
-            // Two ownerships of one ATM: the deadline of one extended the other.
+            // Leases of the same ATM must not overlap if their epochs differ.
             ("a/1:0-10 a/2:9-20", 1),
             ("a/1:0-10 b/2:1-9 c/3:2-8", 3),
             ("a/1:5-6 b/2:5-6", 1),

@@ -8,14 +8,14 @@ use super::outages::{FaultSpan, charged, fault_spans, outages, series};
 use super::verdict::{Checker, Findings, Verdict, seconds};
 use crate::history::{History, Lasting, Op};
 
-/// Most moves of an address for one fault: a failover, and another if the successor is unfit.
+/// Maximum moves of an address per fault: a failover, and another if the successor is unfit.
 const MOVES_MAX: usize = 2;
 
-/// Shorter outages count neither as flapping nor as a failed recovery, because a pause of the test
-/// machine causes them, too.
+/// The minimum length of an outage that counts as flapping or as a failed recovery. A pause of the
+/// test machine can cause shorter outages.
 const FLAP_NS_MIN: u64 = 500_000_000;
 
-/// The time for recovery in a history without a lasting fault.
+/// The time limit for recovery in a history without a lasting fault.
 const RECOVERY_NS_MAX: u64 = 30_000_000_000;
 
 /// Returns the lasting faults that began while no other was in effect.
@@ -32,8 +32,8 @@ pub(super) fn is_on_top(span: &FaultSpan, all: &[FaultSpan]) -> bool {
     all.iter().any(|it| it.lasting.is_some() && covers(it))
 }
 
-/// Returns the end of the last fault and the deadline for recovery, or `None` unless there were
-/// faults and all have ended.
+/// Returns the end of the last fault and the recovery deadline. Returns `None` if there were no
+/// faults or one has not ended.
 pub(super) fn recovery_time(spans: &[FaultSpan]) -> Option<(u64, u64)> {
     let healed = spans.iter().map(|span| span.to_ns).max()?;
     let lasting = spans.iter().filter_map(|span| span.lasting.as_ref());
@@ -43,7 +43,7 @@ pub(super) fn recovery_time(spans: &[FaultSpan]) -> Option<(u64, u64)> {
     have_ended.then_some((healed, deadline))
 }
 
-/// Checks that no lasting fault costs an address more than its bound.
+/// Checks that no lasting fault causes an outage longer than the fault's bound.
 pub(super) fn served(history: &History) -> Verdict {
     let (spans, outages) = (fault_spans(history), outages(history));
     let (faults, probed) = (first_faults(&spans), series(history).len());
@@ -99,8 +99,8 @@ pub(super) fn stable(history: &History) -> Verdict {
     findings.verdict(Checker::Stable, format!("{moved} moves"))
 }
 
-/// Returns the changes of each address's owner and of its route between `from_ns` and `to_ns`. An
-/// address with a split brain has no owner to follow.
+/// Returns each address's owner changes and route changes between `from_ns` and `to_ns`. Owner
+/// changes are omitted for an address with a split brain.
 fn moves(history: &History, from_ns: u64, to_ns: u64) -> BTreeMap<String, Vec<(u64, String)>> {
     let mut moves: BTreeMap<String, Vec<(u64, String)>> = BTreeMap::new();
     let mut routes: BTreeMap<IpAddr, &[String]> = BTreeMap::new();
@@ -160,7 +160,7 @@ mod tests {
     use crate::checkers::testing::{History, MS, judged};
     use crate::history::ActivePeriod;
 
-    /// Returns a minute with a fault from 5 s to 25 s, in which `web` fails during `out`.
+    /// Returns a one-minute history with a fault from 5 s to 25 s. `web` fails during `out`.
     fn trial(out: &[Range<u64>]) -> History {
         History::default()
             .probes("web", 0..60_000, |ms| {

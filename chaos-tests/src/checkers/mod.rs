@@ -28,8 +28,8 @@ pub use verdict::{Checker, FINDINGS_MAX, Finding, Moment, Outcome, Verdict, Verd
 
 use crate::history::{History, pairs};
 
-/// Tolerance between the observer's and an ATM's time for one instant. Frames carry wall-clock
-/// timestamps, and NTP may slew that clock by 0.5 ms per second.
+/// The allowed difference between the observer's and an ATM's timestamps for the same instant.
+/// Frames carry wall-clock timestamps, and NTP may slew that clock by 0.5 ms per second.
 const CLOCK_TOLERANCE_NS: u64 = 1_000_000;
 
 /// Runs all checkers on `history`.

@@ -1,4 +1,4 @@
-//! Finds the outages that the probes of a history saw, and charges each to one fault.
+//! Finds the outages in a history's probes, and attributes each to one fault.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +6,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::{History, Kind, Lasting, Op};
 
-/// An outage ends when this many probes in a row are answered. A path that fails one probe in six,
-/// such as one of three ATMs that misses one of two servers, passes this once in 1,500 tries.
+/// An outage ends when this many consecutive probes are answered. If one probe in six fails, as
+/// when one of three ATMs cannot reach one of two servers, the chance of such a streak is 1 in
+/// 1,500.
 pub const STEADY_PROBES: usize = 40;
 
-/// A probe that was sent this long before a fault may still be in flight when it begins.
+/// A probe sent up to this long before a fault may still be in flight when the fault begins.
 const FLIGHT_NS: u64 = 500_000_000;
 
-/// An outage that begins within this time after the end of a fault is charged to that fault.
+/// An outage that begins within this time after a fault ends is attributed to that fault.
 const SETTLE_NS: u64 = 5_000_000_000;
 
-/// A longer time between two probes of a series means that the client did not get the CPU.
+/// If two consecutive probes are further apart than this, the client was starved of CPU time.
 const STALL_NS_MIN: u64 = 150_000_000;
 
 /// A fault from its start to its end.
@@ -28,21 +29,21 @@ pub(crate) struct FaultSpan {
     pub from_ns: u64,
     /// End of the fault, or of the history if it was never healed.
     pub to_ns: u64,
-    /// Whether its end was recorded.
+    /// Whether the history records the end of the fault.
     pub ended: bool,
     pub lasting: Option<Lasting>,
 }
 
-/// A time in which some or all probes of one series failed.
+/// A period in which some or all probes of one series failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outage {
     /// The name of the series.
     pub probe: String,
     /// Send time of the first failed probe.
     pub from_ns: u64,
-    /// Send time of the probe after the last failed one, or of that one if it was the last of all.
+    /// Send time of the probe after the last failed one, or of the last failed one if none follows.
     pub to_ns: u64,
-    /// The fault that it is charged to, or `None` if no fault explains it.
+    /// The fault blamed for the outage, or `None` if no fault explains it.
     pub fault: Option<u64>,
 }
 
@@ -51,7 +52,7 @@ impl Outage {
         self.to_ns.saturating_sub(self.from_ns)
     }
 
-    /// Returns the part of the length that lies between `from_ns` and `to_ns`.
+    /// Returns how much of the outage lies between `from_ns` and `to_ns`.
     pub fn length_between(&self, from_ns: u64, to_ns: u64) -> u64 {
         let end = self.to_ns.min(to_ns);
         end.saturating_sub(self.from_ns.max(from_ns))
@@ -132,11 +133,12 @@ pub(crate) fn series(history: &History) -> BTreeMap<&str, Vec<Sample>> {
     all
 }
 
-/// Returns the total time for which the most delayed series sent no probes, beyond the time that is
-/// normal. The stand-ins for the servers share the client's process, so they were as slow.
+/// Returns the total length of the abnormally long gaps between probes, for the worst series. The
+/// stand-in servers run in the client's process, so they stalled too.
 pub(crate) fn client_stall_ns(history: &History) -> u64 {
     let stall = |samples: Vec<Sample>| {
-        // At the end, the probes that were still waiting for a reply are missing.
+        // Ignore the end of the series. It has gaps, because probes still awaiting a reply were not
+        // recorded.
         let end = samples
             .last()
             .map_or(0, |last| last.0.saturating_sub(2 * FLIGHT_NS));
@@ -156,7 +158,7 @@ pub fn outages(history: &History) -> Vec<Outage> {
     let mut found = Vec::new();
     for (probe, samples) in series(history) {
         for (from_ns, to_ns) in failing_times(&samples, &edges) {
-            // An outage that began for no reason must not hide that of the next fault.
+            // An unexplained outage must not mask an outage caused by the next fault.
             let next = spans
                 .iter()
                 .find(|it| (from_ns..to_ns).contains(&it.from_ns));
@@ -172,10 +174,11 @@ pub fn outages(history: &History) -> Vec<Outage> {
     found
 }
 
-/// Returns the start and end of each outage in `samples`. Both arguments must be sorted.
+/// Returns the start and end of each outage in `samples`. `edges` are the times at which faults
+/// start or end. Both arguments must be sorted.
 ///
-/// Failures belong to one outage unless [`STEADY_PROBES`] answers lie between them, or one answer
-/// and one of `edges`, at which a fault starts or ends.
+/// Two failures belong to the same outage unless they are separated by [`STEADY_PROBES`] answers,
+/// or by one answer and an edge.
 pub fn failing_times(samples: &[Sample], edges: &[u64]) -> Vec<(u64, u64)> {
     let edges_before = |at: u64| edges.partition_point(|edge| *edge <= at);
     let mut found: Vec<(u64, u64)> = Vec::new();
@@ -208,7 +211,7 @@ fn cause(at: u64, spans: &[FaultSpan]) -> Option<u64> {
     candidates.max().map(|(_, id)| id)
 }
 
-/// Returns for each series how long it was out between `from_ns` and `to_ns` because of `fault`.
+/// Returns each series' downtime caused by `fault` between `from_ns` and `to_ns`.
 pub(crate) fn charged(
     outages: &[Outage],
     fault: u64,
@@ -221,8 +224,8 @@ pub(crate) fn charged(
     totals
 }
 
-/// Returns the outage that each fault caused in its worst series, by the kind of fault. Outages
-/// without a cause are listed under `no fault`.
+/// Returns the outage lengths by kind of fault, using each fault's worst-affected probe series.
+/// Outages without a cause are listed under `no fault`.
 pub fn outages_by_fault(history: &History) -> BTreeMap<String, Distribution> {
     let outages = outages(history);
     let mut lengths: BTreeMap<String, Vec<u64>> = BTreeMap::new();
@@ -255,7 +258,7 @@ mod tests {
     use super::*;
     use crate::checkers::testing::{History, MS};
 
-    /// Returns the start and end in ms, and the fault, of each outage.
+    /// Returns each outage as (start in ms, end in ms, fault).
     fn found(history: &History) -> Vec<(u64, u64, Option<u64>)> {
         let outages = outages(&history.build()).into_iter();
         let in_ms = |it: Outage| (it.from_ns / MS, it.to_ns / MS, it.fault);

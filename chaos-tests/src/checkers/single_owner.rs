@@ -1,8 +1,8 @@
 //! Checks P1 from the capture: at most one ATM sends for a VIP at any time.
 //! [`split_brains`](crate::observer::split_brains) finds the candidates.
 //!
-//! The capture alone cannot distinguish an ATM that quickly regains the VIP from two that announce
-//! in turn. If the ATMs' leases are known, they settle that case.
+//! The capture alone cannot distinguish an ATM that quickly regains the VIP from two ATMs that
+//! announce alternately. The ATMs' leases, if known, resolve this ambiguity.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -210,8 +210,8 @@ mod tests {
         }
     }
 
-    /// a holds the VIP, b takes it at 10 ms, and a takes it back at 80 ms. The leases decide the
-    /// verdict.
+    /// ATM `a` owns the VIP, `b` takes it at 10 ms, and `a` takes it back at 80 ms. The leases
+    /// decide the verdict.
     #[test]
     fn a_quick_return_is_judged_by_the_leases() {
         const MS: u64 = 1_000_000;

@@ -1,7 +1,7 @@
-//! Checks P13: the status is not OK while clients fail, is OK again after a fault, and is OK only
-//! if the cluster survives the loss of any ATM.
+//! Checks P13. The status must not be OK while clients fail, and must return to OK after a fault.
+//! It may be OK only if the cluster can survive the loss of any one ATM.
 //!
-//! An operator may ask any ATM, so the status counts as OK if one of them says so.
+//! An operator may query any ATM, so the status counts as OK if any ATM reports OK.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,14 +15,15 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// How long an ATM must have reported OK before a crash.
 const OK_FOR_NS: u64 = 2 * SECOND_NS;
 
-/// The time that the cluster has to notice a fault of a random schedule.
+/// The time within which the cluster must detect a fault in a random schedule.
 const NOTICE_NS: u64 = 5 * SECOND_NS;
 
-/// The bound for a kill of a random schedule. That is over 30 leases, because this checker does not
-/// judge speed.
+/// The longest outage allowed after a kill in a random schedule. It exceeds 30 lease periods,
+/// because this checker does not test speed.
 const FAILOVER_NS_MAX: u64 = 5 * SECOND_NS;
 
-/// The faults of a random schedule that the cluster must report if they matter.
+/// The faults in a random schedule that the cluster must report if they leave it unable to survive
+/// a kill.
 const VISIBLE: [&str; 5] = ["bridge", "shatter", "hanging-fsync", "kill", "stop"];
 
 /// One ATM's assessment of the cluster.
@@ -54,7 +55,7 @@ fn reports(history: &History) -> Vec<Report<'_>> {
     reports
 }
 
-/// Checks that no ATM reports OK once an outage has lasted for half of its fault's bound.
+/// Checks that no ATM reports OK once an outage has reached half the time limit for its fault.
 pub(super) fn is_true(history: &History) -> Verdict {
     let (spans, reports) = (fault_spans(history), reports(history));
     if first_faults(&spans).is_empty() || reports.is_empty() {
@@ -66,7 +67,7 @@ pub(super) fn is_true(history: &History) -> Verdict {
         let Some(lasting) = cause.and_then(|span| span.lasting.as_ref()) else {
             continue;
         };
-        // The cluster may know of the end a moment before a client is served again.
+        // The cluster may detect the end of the outage just before a client is served again.
         let noticed = outage.from_ns + lasting.bound_ns / 2..outage.to_ns.saturating_sub(SECOND_NS);
         let is_wrong = |report: &&Report<'_>| report.ok && noticed.contains(&report.t_ns);
         let wrong: Vec<_> = reports
@@ -97,8 +98,8 @@ pub(super) fn recovers(history: &History) -> Verdict {
     for report in reports.iter().filter(|report| report.t_ns <= deadline) {
         latest.insert(report.atm, report);
     }
-    // A trial ends early once all ATMs report OK. A brief warning may arrive while it stops, and
-    // says nothing about the deadline.
+    // A trial ends early once all ATMs report OK. A brief warning during its shutdown does not mean
+    // that the deadline was missed.
     let has_ended_early = reports.iter().all(|report| report.t_ns <= deadline);
     let was_ok = |atm| {
         reports
@@ -115,7 +116,7 @@ pub(super) fn recovers(history: &History) -> Verdict {
     findings.verdict(Checker::StatusRecovers, format!("{} ATMs", latest.len()))
 }
 
-/// Checks that the loss of an ATM after a report of OK is no outage beyond the bound.
+/// Checks that losing an ATM after an OK report causes no outage longer than the bound.
 pub(super) fn survives_crash(history: &History) -> Verdict {
     let (spans, reports) = (fault_spans(history), reports(history));
     let outages = outages(history);
@@ -151,9 +152,9 @@ pub(super) fn survives_crash(history: &History) -> Verdict {
     findings.verdict(Checker::SurvivesCrash, summary)
 }
 
-/// Returns whether `kill` takes one host away for long enough to judge, and every other fault
-/// around it is one that the cluster has had time to report. The
-/// [schedules](crate::nemesis::generate) contain such kills on purpose.
+/// Returns whether `kill` can be checked. It must keep a single host down for long enough, and the
+/// cluster must have had time to report any other fault around that time. The
+/// [schedules](crate::nemesis::generate) deliberately contain such kills.
 fn is_lone_kill(kill: &FaultSpan, all: &[FaultSpan]) -> bool {
     let (from, to) = (kill.from_ns, kill.from_ns + FAILOVER_NS_MAX);
     let is_harmless = |other: &FaultSpan| {
@@ -176,8 +177,8 @@ mod tests {
     use super::*;
     use crate::checkers::testing::{History, judged};
 
-    /// Returns seventy seconds without a fault. The cluster reports OK except in the seconds
-    /// `warned`, and answers probes except in the seconds `silent`.
+    /// Returns a 70-second history without faults. The cluster reports OK except during `warned`,
+    /// and answers probes except during `silent`. Both ranges are in seconds.
     fn history(warned: Range<u64>, silent: Range<u64>) -> History {
         let report = |second| {
             let report = Op::Assessment {
@@ -192,12 +193,12 @@ mod tests {
             .facts((0..70).map(report))
     }
 
-    /// As [`history`], with a kill from 10 s to 16 s.
+    /// Like [`history`], with a kill from 10 s to 16 s.
     fn killed(warned: Range<u64>, silent: Range<u64>) -> History {
         history(warned, silent).fault(1, "kill", 10_000..16_000)
     }
 
-    /// As [`history`], with a lasting fault from 10 s to 40 s.
+    /// Like [`history`], with a lasting fault from 10 s to 40 s.
     fn deaf(warned: Range<u64>, silent: Range<u64>) -> History {
         history(warned, silent).lasting(1, "deaf", 10_000..40_000, &[])
     }

@@ -36,7 +36,7 @@ impl History {
             .fold(self, |history, (t_ns, op)| history.fact(t_ns, op))
     }
 
-    /// Adds a probe every 50 ms of `ms`.
+    /// Adds a probe every 50 ms throughout the range `ms`.
     pub(crate) fn probes(
         self,
         name: &str,
@@ -57,12 +57,12 @@ impl History {
         })
     }
 
-    /// Adds a fault of atm1 during `ms`.
+    /// Adds a fault on atm1 that spans the time range `ms`.
     pub(crate) fn fault(self, id: u64, name: &str, ms: Range<u64>) -> Self {
         self.span(id, name, ms, None)
     }
 
-    /// Adds a lasting fault of atm1 with a bound of ten seconds.
+    /// Adds a lasting fault on atm1 that may cause at most ten seconds of outage.
     pub(crate) fn lasting(self, id: u64, name: &str, ms: Range<u64>, excused: &[&str]) -> Self {
         let lasting = Lasting {
             bound_ns: 10_000 * MS,

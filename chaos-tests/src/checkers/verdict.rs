@@ -4,10 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Most findings kept per checker. One violation often makes every later operation fail too.
+/// Maximum findings kept per checker. One violation often makes every later operation fail too.
 pub const FINDINGS_MAX: usize = 100;
 
-/// Most moments printed per finding. The JSON file has all of them.
+/// Maximum number of moments printed per finding. The JSON file has all of them.
 const MOMENTS_SHOWN: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -17,19 +17,20 @@ pub enum Checker {
     SingleOwner,
     /// Lease intervals never overlap (P1).
     Leases,
-    /// Epochs are unique, have one holder, and grow with the log and with time.
+    /// Epochs are unique, have one owner, and increase with the log index and over time.
     Epochs,
     /// An ATM sends in an epoch only after its table includes that epoch's BeginEpoch (P3).
     CatchUpBarrier,
-    /// Same index, same state (P4).
+    /// ATMs that have applied the same log index have the same state (P4).
     Digests,
     /// Every acknowledged connection keeps its server, on every ATM (P2, P8).
     Connections,
-    /// Versions of the configuration are one linear history, and no acknowledged one is lost (P7).
+    /// Configuration versions form a linear history, and no acknowledged version is lost (P7).
     Versions,
-    /// While one fault lasts, every address that some ATM could serve is served in time (P11).
+    /// During a single fault, each address is served within the time limit if any ATM can serve it
+    /// (P11).
     Served,
-    /// While one fault lasts, no address keeps moving or failing (P11).
+    /// During a single fault, no address moves or fails repeatedly (P11).
     Stable,
     /// Every address is served again after the last fault.
     Recovery,
@@ -82,7 +83,7 @@ pub enum Outcome {
     NothingToCheck,
 }
 
-/// An event or operation that a finding points at.
+/// An event or operation that a finding cites as evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moment {
     pub t_ns: u64,
@@ -108,12 +109,12 @@ pub struct Verdict {
     pub summary: String,
     /// The first [`FINDINGS_MAX`] violations.
     pub findings: Vec<Finding>,
-    /// Number of further violations.
+    /// The number of violations omitted from `findings`.
     pub more: u64,
 }
 
 impl Verdict {
-    /// A verdict over a history that cannot be judged.
+    /// Returns the verdict for a history that cannot be judged.
     pub(super) fn invalid(checker: Checker, why: String) -> Self {
         Self {
             checker,
@@ -174,7 +175,7 @@ impl Verdicts {
             .all(|verdict| matches!(verdict.outcome, Outcome::Holds | Outcome::NothingToCheck))
     }
 
-    /// The checkers that found a promise broken.
+    /// Returns the checkers that found a violation.
     pub fn violated(&self) -> impl Iterator<Item = Checker> + '_ {
         let broken = self
             .0
@@ -223,7 +224,7 @@ impl Findings {
         self.kept.is_empty()
     }
 
-    /// Returns the verdict, which holds if nothing was added.
+    /// Returns the verdict: `Holds` if no violation was added.
     pub(super) fn verdict(self, checker: Checker, summary: String) -> Verdict {
         let outcome = if self.is_empty() {
             Outcome::Holds

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use super::verdict::{Checker, Findings, Outcome, Verdict, seconds};
 use crate::history::{Op, Operation, Outcome as Done};
 
-/// An operation with its place in the order.
+/// An operation and its position in the version order.
 struct Placed<'a> {
     operation: &'a Operation<'a>,
     version: u64,
@@ -81,8 +81,8 @@ pub(super) fn check(operations: &[Operation<'_>]) -> Verdict {
     verdict
 }
 
-/// Returns the operations with a known version, sorted by invocation. A change with an unknown
-/// outcome has one if it was read.
+/// Returns the operations with a known version, sorted by invocation. This includes a change with
+/// an unknown outcome if its value was read.
 fn placed<'a>(operations: &'a [Operation<'a>]) -> Vec<Placed<'a>> {
     let read = |value: u64| {
         operations.iter().any(|operation| match operation.outcome {
@@ -123,7 +123,7 @@ fn placed<'a>(operations: &'a [Operation<'a>]) -> Vec<Placed<'a>> {
     operations.iter().filter_map(place).collect()
 }
 
-/// Rule 1.
+/// Checks rule 1 of the module documentation.
 fn places(placed: &[Placed<'_>], findings: &mut Findings) {
     let mut first: BTreeMap<u64, &Placed<'_>> = BTreeMap::new();
     for this in placed {
@@ -147,7 +147,7 @@ fn places(placed: &[Placed<'_>], findings: &mut Findings) {
     }
 }
 
-/// Rules 2 and 3. The value 0 is that of the text the cluster began with.
+/// Checks rules 2 and 3. The initial configuration has the value 0.
 fn values(placed: &[Placed<'_>], changes: &BTreeMap<u64, &Operation<'_>>, findings: &mut Findings) {
     let mut by_version: Vec<(&Placed<'_>, u64)> = Vec::new();
     for this in placed {
@@ -198,7 +198,7 @@ fn values(placed: &[Placed<'_>], changes: &BTreeMap<u64, &Operation<'_>>, findin
     }
 }
 
-/// Rule 4.
+/// Checks rule 4 of the module documentation.
 fn time(placed: &[Placed<'_>], findings: &mut Findings) {
     let mut by_end: Vec<_> = placed
         .iter()
@@ -284,7 +284,8 @@ mod tests {
         text.split_whitespace().fold(History::default(), add)
     }
 
-    /// Version 2 has the value 10; a change to 20 was refused, one to 30 has an unknown outcome.
+    /// A history in which version 2 has the value 10. A change to 20 was refused, and a change to
+    /// 30 has an unknown outcome.
     const BASE: &str = "1-2:read1=0 3-4:from1=10 5-6:from2=20! 7-8:from2=30?";
 
     #[test]

@@ -1,4 +1,4 @@
-//! Texts of `clusterserver.conf` with other heartbeats than the lab's default.
+//! Variants of the lab's `clusterserver.conf` with different heartbeat settings.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use conf::Scheduler;
 
 use crate::lab::{LabError, default_configuration, read_configuration, with_tie_breaker};
 
-/// HeartBeatDelay and MaxLostHeartbeats that outlast the pauses of a busy machine, and so let
-/// several clusters run side by side.
+/// HeartBeatDelay and MaxLostHeartbeats that tolerate the pauses of a busy machine, so that several
+/// clusters can run in parallel.
 const STEADY: (Duration, u32) = (Duration::from_millis(200), 5);
 
 /// Returns a configuration that fails over after a second of silence. Most tests use this one.
@@ -37,8 +37,8 @@ pub fn steady_configuration_on(
     set_heartbeats(&text, STEADY.0, STEADY.1)
 }
 
-/// Returns a configuration that fails over after three heartbeats of 50 ms. Any pause of a busy
-/// machine is then a failover, so a test that uses it must tolerate extra failovers.
+/// Returns a configuration that fails over after three missed heartbeats of 50 ms. Any pause of a
+/// busy machine then causes a failover, so the test must tolerate extra failovers.
 pub fn fast_configuration(atms: usize, servers: usize) -> Result<String, LabError> {
     with_heartbeats(atms, servers, Duration::from_millis(50), 3)
 }
@@ -53,8 +53,8 @@ pub fn with_heartbeats(
     set_heartbeats(&default_configuration(atms, servers, 1)?, delay, lost_max)
 }
 
-/// Removes all offers but those of `lines`. No server of a lab runs the other services, so only
-/// such a cluster can report OK.
+/// Removes every service except `lines`. Lab servers run no other service, so the cluster cannot
+/// report OK otherwise.
 pub fn only_lines(text: &str) -> Result<String, LabError> {
     let mut config = read_configuration("generated", text)?;
     config.services.retain(|service| service.name == "lines");
@@ -82,8 +82,8 @@ fn set_heartbeats(text: &str, delay: Duration, lost_max: u32) -> Result<String, 
     Ok(conf::print(&config))
 }
 
-/// Adds `servers` servers and `vips` virtual hosts, at most 256, to a lab's configuration. The
-/// servers do not exist and are not checked. Each offers two services in one virtual host.
+/// Adds `servers` servers and `vips` virtual hosts (at most 256) to a lab's configuration. The
+/// servers do not exist and have no health checks. Each offers two services in one virtual host.
 pub fn enlarged(text: &str, servers: usize, vips: usize) -> String {
     let lines = (0..servers).map(|n| {
         let (high, low) = (100 + n / 200, 1 + n % 200);

@@ -5,7 +5,7 @@ use proto::admin::v1::GetCountersResponse;
 use super::error::ClusterError;
 use super::running::Cluster;
 
-/// The endings of the counters of frames that an ATM discards because it or its disk was paused.
+/// Name suffixes of the counters for frames dropped because an ATM or its disk was paused.
 const AFTER_A_PAUSE: [&str; 5] = [
     "stale",
     "hold-expired",

@@ -1,4 +1,4 @@
-//! Lets faults change the configuration while a workload changes it all the time.
+//! Lets faults edit the configuration while a workload is continuously changing it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,15 +11,16 @@ use super::running::{Cluster, CommandOutput};
 use super::status::Applied;
 use super::wait::wait_until;
 
-/// Says whether a fault is editing the configuration. Clones share that state.
+/// Tracks whether a fault is editing the configuration. Clones share the state.
 ///
-/// An edit runs `atmctl` twice, which takes longer than the time between two changes of the
-/// workload. Its compare-and-set would nearly always fail, so the workload only reads meanwhile.
+/// An edit runs `atmctl` twice, which takes longer than the interval between the workload's
+/// changes. Its compare-and-set would nearly always fail, so the workload only reads during an
+/// edit.
 #[derive(Clone, Debug, Default)]
 pub struct Edits(Arc<AtomicUsize>);
 
 impl Edits {
-    /// Runs `work`, which counts as an edit.
+    /// Runs `work`, and marks an edit as in progress until it returns.
     pub fn during<T>(&self, work: impl FnOnce() -> T) -> T {
         self.0.fetch_add(1, Ordering::SeqCst);
         let result = work();
@@ -33,8 +34,8 @@ impl Edits {
 }
 
 impl Cluster {
-    /// Applies `change` to the current configuration through `host`, unless another version
-    /// replaces that meanwhile. A refusal is not an error.
+    /// Applies `change` to the current configuration through `host`, using compare-and-set. A
+    /// refusal is not an error.
     pub fn edit(
         &self,
         host: &str,
@@ -49,8 +50,8 @@ impl Cluster {
         self.apply(host, &text, &["--expect-version", &version])
     }
 
-    /// Applies `text` through the active ATM, and returns its version. Repeats the call if a
-    /// failover interrupts it, which is safe because the same text makes no further version.
+    /// Applies `text` through the active ATM, and returns its version. Retries if a failover
+    /// interrupts the call. This is safe because identical text creates no new version.
     pub fn put_in_force(&self, text: &str) -> Result<u64, ClusterError> {
         let attempt = || -> Result<Applied, ClusterError> {
             let (active, _) = self.active()?;

@@ -11,11 +11,12 @@ use crate::clock::realtime_ns;
 use crate::nemesis::{Fault, Nemesis, Target, Undo};
 use crate::worker::lock;
 
-/// Time limit for a failover or an ATM's return on a busy machine. Other tests measure the speed.
-/// TCP's backoff can keep a connection silent for as long again as the outage lasted.
+/// Time limit for a failover, or for an ATM to rejoin, on a busy machine. It is generous because
+/// TCP's backoff can stall a connection for twice the length of the outage. Other tests measure
+/// failover speed.
 pub const SETTLE_MAX: Duration = Duration::from_secs(60);
 
-/// Attempts to cause a failover, in case spontaneous ones come first.
+/// Maximum attempts to cause a failover, because a spontaneous one may happen first.
 const ATTEMPTS_MAX: usize = 5;
 
 /// A fault that has caused a failover.
@@ -58,8 +59,8 @@ impl Cluster {
         })
     }
 
-    /// Returns the times of the failover that made `host` active. An ATM is active a moment before
-    /// it has announced the VIP, so this waits for the announcement.
+    /// Returns the timeline of the failover that made `host` active. Waits for the VIP
+    /// announcement, which comes shortly after the ATM becomes active.
     pub fn failover_times(&self, host: &str) -> Result<FailoverTimeline, ClusterError> {
         wait_until("the first gratuitous ARP", SETTLE_MAX, || {
             let status = self.quick_status(host).map_err(|error| error.to_string())?;
@@ -121,15 +122,15 @@ impl Cluster {
         lock(&injected.undo).run(&Nemesis::new(self))
     }
 
-    /// Heals the fault and waits until its ATM has caught up as a backup. It does not preempt the
-    /// active ATM.
+    /// Heals the fault and waits until the affected ATM has caught up as a backup. The active ATM
+    /// does not change.
     pub fn heal(&self, injected: &InjectedFault) -> Result<Status, ClusterError> {
         self.end_fault(injected)?;
         let name = self.name_of(&injected.before)?;
         let survivors = self.others(&injected.before);
         let is_active = |status: &Status| status.active.is_some();
         let there = self.wait_for("an active ATM", &survivors, SETTLE_MAX, is_active)?;
-        // Under load the log keeps growing, so compare with the index at the time of the return.
+        // Under load the log keeps growing, so compare with the index when the ATM came back.
         let has_it = |atm: &AtmStatus| atm.reachable && atm.applied_index >= there.applied_index;
         let what = "the struck ATM back as a backup that has caught up";
         self.wait_for(what, &survivors, SETTLE_MAX, |status| {

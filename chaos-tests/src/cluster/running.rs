@@ -29,7 +29,7 @@ const ATMCTL_MAX: Duration = Duration::from_secs(20);
 
 /// A running cluster: ATMs, servers with `lines` behind the VIP, and a client.
 pub struct Cluster {
-    /// Declared before the lab, so that they stop while their hosts still exist.
+    /// Declared before the lab, so that the servers stop while their hosts still exist.
     _servers: Vec<Server>,
     lab: Lab,
     pub(super) atmctl: PathBuf,
@@ -37,8 +37,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Three ATMs, three servers and a client with [`steady_configuration`], once one ATM is active
-    /// and the others have caught up.
+    /// Starts three ATMs, three servers and a client with [`steady_configuration`]. Returns once
+    /// one ATM is active and the others have caught up.
     pub fn start() -> Result<Self, ClusterError> {
         let text = steady_configuration(3, 3)?;
         Self::start_with(Lab::builder().conf(text))
@@ -54,7 +54,7 @@ impl Cluster {
         Self::start_with(Lab::builder().gateway().conf(pair_configuration(3)?))
     }
 
-    /// Like [`Self::start`], with a custom lab. It always gets a client and daemons.
+    /// Like [`Self::start`], with a custom lab. A client and the daemons are always added.
     pub fn start_with(builder: Builder) -> Result<Self, ClusterError> {
         Self::start_running(builder, &program(ATMD)?, &[])
     }
@@ -82,7 +82,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// As [`Self::start_with`], after `prepare` has changed the hosts: their interfaces, or their
+    /// Like [`Self::start_with`], but first calls `prepare` to modify the hosts' interfaces or
     /// atmd.toml.
     pub fn start_prepared(
         builder: Builder,
@@ -91,7 +91,7 @@ impl Cluster {
         Self::start_prepared_running(builder, &program(ATMD)?, prepare)
     }
 
-    /// As [`Self::start_prepared`], with another program as atmd.
+    /// Like [`Self::start_prepared`], but runs another program in place of atmd.
     pub fn start_prepared_running(
         builder: Builder,
         daemon: &Path,
@@ -258,12 +258,12 @@ impl Cluster {
         })
     }
 
-    /// `atmctl status` on `host`.
+    /// Runs `atmctl status` on `host`.
     pub fn status(&self, host: &str) -> Result<Status, ClusterError> {
         self.atmctl(host, &["--timeout", "10", "status"])?.json()
     }
 
-    /// Like [`Self::status`], but gives up soon, for callers that can ask again or ask another ATM.
+    /// Like [`Self::status`] with a short timeout, for callers that can retry or ask another ATM.
     pub(crate) fn quick_status(&self, host: &str) -> Result<Status, ClusterError> {
         self.atmctl(host, &["--timeout", "2", "status"])?.json()
     }
@@ -297,8 +297,8 @@ impl Cluster {
         self.wait_until_caught_up(what, &self.atms(), limit, |_| true)
     }
 
-    /// Polls `hosts` until an ATM is active and the selected ATMs have applied the log as it was
-    /// when they all first responded. Under load, the log keeps growing.
+    /// Polls `hosts` until an ATM is active and the selected ATMs have caught up. The target is the
+    /// log index at the time they all first responded, because the log keeps growing under load.
     pub(crate) fn wait_until_caught_up(
         &self,
         what: &str,
@@ -318,8 +318,8 @@ impl Cluster {
         })
     }
 
-    /// Runs `atmctl config apply` with `text` and the options `further` on `host`. A refusal is not
-    /// an error.
+    /// Runs `atmctl config apply` with `text` on `host`. `further` holds extra options. A rejected
+    /// configuration is not an error.
     pub fn apply(
         &self,
         host: &str,
@@ -398,8 +398,8 @@ impl Cluster {
             .unwrap_or_default())
     }
 
-    /// Waits until the log of atmd on `host` contains `text`, and returns it. A thread of its own
-    /// writes the log, so a line can appear after the effect that it reports.
+    /// Waits until the log of atmd on `host` contains `text`, and returns the log. A separate
+    /// thread writes the log, so a line can appear after the effect that it reports.
     pub fn wait_for_log(&self, host: &str, text: &str) -> Result<String, ClusterError> {
         wait_until(
             &format!("{text:?} in the log of {host}"),
@@ -436,7 +436,7 @@ fn serve_lines(lab: &Lab, is_chosen: fn(&Host<'_>) -> bool) -> Result<Vec<Server
         .collect()
 }
 
-/// Returns the wildcard address that accepts both IP versions, where the kernel has IPv6.
+/// Returns a wildcard address. It accepts both IP versions if the kernel supports IPv6.
 pub fn on_every_address(port: u16) -> SocketAddr {
     if has_ipv6() {
         SocketAddr::from(([0_u16; 8], port))

@@ -1,4 +1,4 @@
-//! The output of `atmctl --output json`. Most of it is the messages of the API.
+//! The output of `atmctl --output json`, which mostly consists of API messages.
 
 pub use proto::admin::v1::atm_status::Role;
 pub use proto::admin::v1::{
@@ -7,20 +7,20 @@ pub use proto::admin::v1::{
 };
 use serde::Deserialize;
 
-/// `atmctl config apply`.
+/// The output of `atmctl config apply`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Applied {
-    /// The version in force; `None`: refused.
+    /// The version in effect, or `None` if the configuration was refused.
     pub version: Option<u64>,
-    /// Where it was committed.
+    /// The log index at which the version was committed.
     pub index: Option<u64>,
-    /// Whether it changed nothing.
+    /// Whether the configuration was already in effect.
     pub unchanged: bool,
-    /// What is wrong with the file.
+    /// The errors and warnings found in the file.
     pub problems: Vec<Problem>,
 }
 
-/// A problem of a file.
+/// An error or warning in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Problem {
     /// `error` or `warning`.

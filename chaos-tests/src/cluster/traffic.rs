@@ -15,14 +15,15 @@ use crate::lines::{Churn, ChurnOptions, Client, Options};
 /// Interval between a connection's lines, in each direction.
 pub const LINES_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Lines that prove progress: more than can have been in flight when the wait began.
+/// The number of lines that proves progress. It exceeds what can be in flight when a wait begins.
 const LINES_ENOUGH: u64 = 5;
 
 /// Time limit for connecting. A SYN lost in a failover is retransmitted after 1, 3 and 7 s.
 pub const OPEN_MAX: Duration = Duration::from_secs(15);
 
 impl Cluster {
-    /// Opens `count` connections with lines both ways, and returns once all were welcomed.
+    /// Opens `count` connections that exchange numbered lines, and waits for each server's
+    /// greeting.
     pub fn lines(&self, count: usize) -> Result<Client, ClusterError> {
         self.lines_to(self.target(), count)
     }
@@ -40,7 +41,7 @@ impl Cluster {
             what: "open connections".to_owned(),
             source,
         })?;
-        // They open one after another, so all of them together get more time than each.
+        // The connections open sequentially, so allow more time than for a single one.
         if client.wait_open(SETTLE_MAX) {
             return Ok(client);
         }
@@ -52,13 +53,12 @@ impl Cluster {
         })
     }
 
-    /// Opens `rate` connections a second until it is finished, each of which exchanges `lines`
-    /// lines, 20 ms apart.
+    /// Opens `rate` connections a second until stopped. Each exchanges `lines` lines, 20 ms apart.
     pub fn churn(&self, rate: u32, lines: u64) -> Result<Churn, ClusterError> {
         let options = ChurnOptions {
             lines,
             in_flight: 192,
-            // A connection stalls for as long as a failover and the sender's back-off after it.
+            // A connection may stall for a whole failover plus the sender's backoff.
             talk_max: Duration::from_secs(20),
             ..ChurnOptions::new(rate)
         };
@@ -77,7 +77,7 @@ impl Cluster {
         self.wait_until_flow(client, None, limit)
     }
 
-    /// Like [`Self::wait_until_all_flow`], but ignores connections to the server `but`.
+    /// Like [`Self::wait_until_all_flow`], but ignores connections to the server named by `but`.
     pub fn wait_until_flow(
         &self,
         client: &Client,
@@ -120,12 +120,12 @@ impl Cluster {
         for host in self.lab().hosts() {
             let printed = host.exec(["sh", "-c", &ask]);
             let printed = printed.map(|output| output.stdout).unwrap_or_default();
-            // The test has failed in any case.
+            // Ignore errors; the test has already failed.
             let _ = fs::write(host.dir().join("sockets"), printed);
         }
     }
 
-    /// Returns a connector for the client's namespace. It moves the calling thread there for good.
+    /// Returns a connector that permanently moves its calling thread into the client's namespace.
     pub fn connector(
         &self,
     ) -> Result<impl Fn() -> io::Result<TcpStream> + Send + Sync + 'static, ClusterError> {

@@ -10,8 +10,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Longest pause between polls.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 
-/// Calls `poll` until it returns `Ok`, for at most `limit`. Its last `Err` goes into the timeout
-/// error.
+/// Calls `poll` until it returns `Ok`, for at most `limit`. The timeout error includes the last
+/// `Err`.
 pub fn wait_until<T>(
     what: &str,
     limit: Duration,
@@ -29,8 +29,8 @@ pub fn wait_until<T>(
                     last,
                 });
             }
-            // A poll often starts half a dozen processes. Backing off with its cost, and with the
-            // length of the wait, leaves the CPU to the daemons.
+            // A poll often starts half a dozen processes. Back off in proportion to its cost and to
+            // the time waited, to leave the CPU to the daemons.
             Err(_) => {
                 let pause = (3 * begun.elapsed()).max(started.elapsed() / 8);
                 thread::sleep(pause.clamp(PAUSE, PAUSE_MAX));

@@ -1,4 +1,4 @@
-//! Loses the active ATM in four ways: kill, pause, partition and switchover.
+//! Takes the active ATM out of service in four ways: kill, pause, partition and switchover.
 
 use std::time::{Duration, Instant};
 

@@ -11,7 +11,7 @@ use crate::lab::with_causes;
 use crate::lines::realtime_ns;
 use crate::observer::{Event, Observer, Prober, split_brains};
 
-/// Interval between ARP probes. Any longer split brain is detected.
+/// Interval between ARP probes. Any split brain longer than this is detected.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct Checklist<'a> {
@@ -76,7 +76,7 @@ impl<'a> Checklist<'a> {
         });
     }
 
-    /// Reports a time, without judging it.
+    /// Reports a duration without checking it against a limit.
     pub(super) fn time(&mut self, what: &str, took: Duration) {
         self.row(what, format!("{} ms", took.as_millis()), "", true);
     }

@@ -18,7 +18,8 @@ const CLIENTS_PY: &str = include_str!("../../mail/clients.py");
 /// Time limit for one client, including its own timeouts.
 const CLIENT_MAX: Duration = Duration::from_secs(60);
 
-/// Attempts to reach both servers. Health checks disturb the round robin, so two may not suffice.
+/// Maximum attempts to reach both servers. Two may not be enough, because health checks disturb the
+/// round-robin order.
 const TRIES: usize = 8;
 
 /// Runs one client and returns the name of the server that handled it.
@@ -96,7 +97,7 @@ fn served(
     Ok(())
 }
 
-/// Checks that mail for the rest of my.org is relayed to serv4.
+/// Checks that mail for other hosts in my.org is relayed to serv4.
 fn relayed(checklist: &mut Checklist<'_>, servers: &MailServers<'_>) -> Result<(), ClusterError> {
     checklist.progress("mail for the rest of my.org");
     let begun = Instant::now();

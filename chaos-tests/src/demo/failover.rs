@@ -17,7 +17,7 @@ pub struct Failover {
     pub milestones: Vec<Milestone>,
 }
 
-/// An instant of a failover.
+/// A point in time during a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Milestone {
     pub name: &'static str,
@@ -68,8 +68,8 @@ impl WireTimes {
         ms(self.last_old.unwrap_or(since), self.first_new)
     }
 
-    /// Returns the known milestones, relative to `since`. Without `timeline`, these are only the
-    /// captured ones.
+    /// Returns the known milestones, relative to `since`. Without `timeline`, returns only those
+    /// seen in the capture.
     pub(super) fn milestones(
         &self,
         timeline: Option<&FailoverTimeline>,

@@ -29,7 +29,7 @@ const SERVER_SH: &str = include_str!("../../mail/server.sh");
 /// User id that owns all mailboxes.
 const VMAIL: u32 = 5000;
 
-/// The host that is neither ATM nor server of the cluster.
+/// The host that is neither an ATM nor a server in the cluster.
 const REST_OF_MY_ORG: &str = "serv4";
 
 /// Time limit for a daemon to start serving. It takes a second on an idle machine.
@@ -66,7 +66,6 @@ const SERVERS: [(&str, [Service; 2], &str); 3] = [
     ("serv3", [IMAP, POP3], "imap pop3"),
 ];
 
-/// The servers that offer `service`.
 pub(super) fn servers_of(service: Service) -> Vec<&'static str> {
     let offering = SERVERS.iter().filter(|(_, all, _)| all.contains(&service));
     offering.map(|(name, _, _)| *name).collect()
@@ -83,7 +82,7 @@ pub(super) struct Daemon {
 pub(super) const POSTFIX: Daemon = Daemon {
     name: "postfix",
     pid_file: "/var/spool/postfix/pid/master.pid",
-    // As Debian's unit does.
+    // Start postfix the same way as Debian's systemd unit.
     start: "/usr/lib/postfix/configure-instance.sh - && postfix start",
 };
 pub(super) const DOVECOT: Daemon = Daemon {
@@ -254,7 +253,7 @@ impl<'a> MailServers<'a> {
         self.await_greetings(name, services)
     }
 
-    /// Waits until the server greets at its own address.
+    /// Waits until the server sends a greeting on its own address.
     fn await_greetings(&self, name: &str, services: &[Service]) -> Result<(), ClusterError> {
         let address = self.lab.host(&self.host_of(name))?.address();
         for service in services {
@@ -267,7 +266,7 @@ impl<'a> MailServers<'a> {
         Ok(())
     }
 
-    /// Connects to the VIP and returns the name of the server that greets.
+    /// Connects to the VIP and returns the server name from the greeting.
     pub(super) fn greeting_server(&self, service: Service) -> io::Result<String> {
         let vip = self.lab.vips().first().copied();
         let line = self.greeting(vip.unwrap_or(Ipv4Addr::UNSPECIFIED), service)?;

@@ -1,9 +1,9 @@
 //! Checks that every accepted mail was delivered exactly once. No I/O.
 //!
-//! A duplicate is legitimate in two cases. The sender saw no response and sent the mail again (RFC
-//! 5321 section 4.5.3.2.6). Or postfix was killed between delivering the mail and recording that,
-//! in which case the copies have the same server and queue id, and that server must be one that was
-//! killed.
+//! A duplicate is legitimate in two cases. In the first, the sender saw no response and sent the
+//! mail again (RFC 5321 section 4.5.3.2.6). In the second, postfix was killed after delivering the
+//! mail but before recording the delivery. The copies must then have the same queue id and come
+//! from the same killed server.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub(super) struct Sent {
     /// A unique subject.
     pub(super) subject: String,
-    /// The server that accepted it with 250, or `None` if the client gave up.
+    /// The server that accepted the mail with reply code 250, or `None` if the client gave up.
     pub(super) server: Option<String>,
     /// Attempts that sent the whole mail but got no response.
     pub(super) unknown: usize,
@@ -33,7 +33,7 @@ pub(super) struct Found {
 /// Counts of the mails sent while ATMs and servers failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Mails {
-    /// Mails whose client read 250 after DATA.
+    /// Mails for which the client received reply code 250 after DATA.
     pub accepted: usize,
     pub found: usize,
     /// Subjects of accepted mails that were not delivered.
@@ -133,8 +133,8 @@ mod tests {
     fn twice_is_right_only_after_an_answer_that_nobody_saw_or_in_a_queue_that_killed() {
         type Case<'a> = (&'a str, &'a [(&'a str, &'a str)], usize, Option<[usize; 2]>);
         let (one, another) = (("s1", "1"), ("s2", "9"));
-        // Name, copies, unanswered attempts, and the expected (sent twice, redelivered) unless it
-        // is a failure. s1 was killed.
+        // Each case is (name, copies, unanswered attempts, expected counts). The counts are [sent
+        // twice, redelivered], or `None` if the check must fail. Server s1 was killed.
         let cases: [Case<'_>; 9] = [
             ("once", &[one], 0, Some([0, 0])),
             ("no answer, sent again", &[one, another], 1, Some([1, 0])),

@@ -1,8 +1,10 @@
 //! The demo runs the tutorial's mail cluster with real clients, plus 100 connections with numbered
-//! lines, while the nemesis fails servers and ATMs. The observer checks for split brain throughout.
+//! lines, while the nemesis injects faults into servers and ATMs. The observer checks for split
+//! brain throughout.
 //!
-//! The demo succeeds only if all checks in the final tables pass. Times are not checks, so that a
-//! busy machine passes, too. If the mail daemons are not available, it says so and runs the rest.
+//! The demo succeeds only if all checks in the final tables pass. Durations are reported but not
+//! checked, so that it also passes on a busy machine. If the mail daemons are unavailable, the demo
+//! reports this and runs the remaining sections.
 
 mod atms_fail;
 mod checklist;
@@ -51,7 +53,7 @@ pub const RESULT_FILE: &str = "demo.json";
 /// EX_UNAVAILABLE of sysexits(3): this machine cannot run the demo.
 const EXIT_UNAVAILABLE: u8 = 69;
 
-/// Exit code of a program that Ctrl-C ended, as a shell reports it.
+/// The exit code that a shell reports for a program interrupted by Ctrl-C.
 const EXIT_INTERRUPTED: i32 = 130;
 
 /// Interval for polling the Ctrl-C flag.
@@ -104,9 +106,9 @@ pub struct Outcome {
     pub rows: Vec<Row>,
     /// Every failover, by phase.
     pub failovers: Vec<Failover>,
-    /// The numbered lines of the 100 connections.
+    /// The results of the 100 connections that carry numbered lines.
     pub lines: Report,
-    /// The short connections.
+    /// The results of the short connections.
     pub churn: ChurnReport,
     pub mails: Option<Mails>,
     /// Number of frames that the observer captured.
@@ -250,8 +252,8 @@ fn run_sections(
         None => None,
     };
     checklist.begin("long-lived connections", "");
-    // If the failing ATM is also a server, its connections stall until it returns;
-    // `forwarding::atm_is_server` tests that.
+    // Skip this traffic if the ATMs are also servers, because connections to a failed host stall
+    // until it recovers. `forwarding::atm_is_server` tests that case.
     let traffic = (!combined).then(|| Traffic::open(checklist)).transpose()?;
     if let Some((_, sessions)) = &mail {
         let servers = sessions.servers()?;

@@ -7,7 +7,7 @@ use serde::Serialize;
 /// Longest cell, in characters. Failed checks are printed in full below the tables.
 const CELL_MAX: usize = 48;
 
-/// A check, which is a measurement with a bound, or a time, which is only reported.
+/// Either a check (a measurement with a bound) or a duration that is only reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Row {
     #[serde(rename = "act")]
@@ -16,7 +16,8 @@ pub struct Row {
     pub case: String,
     pub what: String,
     pub measured: String,
-    /// Empty for a time. Times depend on the machine and its load, so they never fail the demo.
+    /// Empty for a duration. Durations depend on the machine and its load, so they never fail the
+    /// demo.
     pub bound: String,
     pub ok: bool,
 }
@@ -47,7 +48,7 @@ pub(super) fn tables(rows: &[Row]) -> String {
     let failed = rows.iter().filter(|row| !row.ok).count();
     let checks = rows.iter().filter(|row| row.is_check()).count();
     text += &match failed {
-        // A run without checks proved nothing.
+        // A run without any checks does not count as a success.
         0 if checks > 0 => format!("all {checks} checks held"),
         _ => format!("{failed} of {checks} checks FAILED"),
     };

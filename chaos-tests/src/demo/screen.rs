@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::Output;
 
-/// A live line must not wrap on the smallest usual terminal.
+/// Maximum width of the progress line, so that it does not wrap on an 80-column terminal.
 const LIVE_COLUMNS_MAX: usize = 79;
 
 /// Carriage return and "erase in line" (ECMA-48 §8.3.41).
@@ -33,7 +33,6 @@ impl Screen {
         }
     }
 
-    /// Starts a step.
     pub(crate) fn step(&mut self, title: &str) {
         title.clone_into(&mut self.title);
         if self.live {

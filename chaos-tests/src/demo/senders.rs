@@ -23,7 +23,7 @@ const ANSWER_SECONDS: &str = "5";
 /// Time limit for the clients to exit. It exceeds the time to give up on a mail.
 const FINISH_MAX: Duration = Duration::from_secs(90);
 
-/// Fewest mails for a meaningful result: ten per client.
+/// Minimum number of mails for a meaningful result: ten per client.
 pub(super) const MAILS_MIN: usize = 200;
 
 /// Time limit for delivering the queue that a power cut left behind.
@@ -69,8 +69,8 @@ impl<'a> Senders<'a> {
         })
     }
 
-    /// Stops the clients after at least [`MAILS_MIN`] mails, and looks for these in the mailboxes.
-    /// `killed` names the hosts whose postfix was killed.
+    /// Stops the clients after at least [`MAILS_MIN`] mails, and checks that the mails are in the
+    /// mailboxes. `killed` names the hosts whose postfix was killed.
     pub(super) fn finish(self, killed: &[&str]) -> Result<Mails, ClusterError> {
         self.wait_until_accepted(MAILS_MIN)?;
         let sent = self.program.finish(FINISH_MAX)?;

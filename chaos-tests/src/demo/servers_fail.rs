@@ -27,7 +27,7 @@ const FAILURES: [(&str, &str, Loss, &[Service]); 3] = [
 /// The hosts whose postfix these failures kill.
 pub(super) const KILLED: [&str; 2] = ["serv1.my.org", "serv2.my.org"];
 
-/// Connections per service that must reach the other server.
+/// The number of connections per service that must reach the surviving server.
 const CONNECTIONS: usize = 6;
 
 pub(super) fn run(

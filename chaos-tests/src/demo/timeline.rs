@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::failover::Failover;
 
-/// Columns of the bars; with labels and figures a line fits into 100 columns.
+/// Width of the bars, chosen so that a whole line fits in 100 columns.
 const BAR_COLUMNS: usize = 44;
 
 /// Draws `failover` on a scale from the fault to the last milestone.
@@ -24,7 +24,7 @@ pub(super) fn draw(failover: &Failover) -> String {
     for milestone in milestones {
         let begin = column(before, end);
         let stop = column(milestone.at_ms, end);
-        // A phase that ended before the previous one has no length.
+        // A phase that ended before the previous one is drawn with zero length.
         let bar = if stop > begin {
             format!("{}{}", " ".repeat(begin), "#".repeat(stop - begin))
         } else {
@@ -46,7 +46,7 @@ fn column(at: f64, end: f64) -> usize {
     if end <= 0.0 {
         return 0;
     }
-    // Counting the few columns avoids a lossy cast.
+    // Iterate over the columns to avoid a lossy cast from `f64`. There are only a few.
     (0..BAR_COLUMNS)
         .take_while(|column| {
             let reached = f64::from(u32::try_from(*column).unwrap_or(u32::MAX)) + 0.5;

@@ -20,7 +20,7 @@ const LINE_INTERVAL: Duration = Duration::from_millis(100);
 const CHURN_PER_SECOND: u32 = 50;
 const CHURN_LINES: u64 = 3;
 
-/// Duration and rate for measuring the time to connect.
+/// The duration and connection rate of the connect time measurement.
 const OPENING: Duration = Duration::from_secs(2);
 const OPENINGS_PER_SECOND: u32 = 100;
 
@@ -44,7 +44,7 @@ pub(super) fn time_to_open(checklist: &mut Checklist<'_>) -> Result<(), ClusterE
     Ok(())
 }
 
-/// Everything that is sent to the service `lines`.
+/// All of the demo's traffic to the service `lines`.
 pub(super) struct Traffic {
     lines: Client,
     churn: Churn,
@@ -55,7 +55,7 @@ impl Traffic {
         let options = Options::new(CONNECTIONS, LINE_INTERVAL);
         let lines = Client::open(options, checklist.cluster.connector()?)
             .map_err(LabError::io("open connections"))?;
-        // The report shows whether all opened.
+        // Ignore the result; the report shows whether all connections opened.
         let _ = lines.wait_open(OPEN_MAX);
         let report = lines.snapshot();
         let spread = report.servers.iter();

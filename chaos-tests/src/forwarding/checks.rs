@@ -25,23 +25,24 @@ pub const HTTP: [(&str, Check); 3] = [
     ("bulk to the servers", bulk_up),
     ("bulk from the servers", bulk_down),
 ];
-/// See `conversation`.
+/// Checks that numbered lines arrive once and in order in both directions.
 pub const CONVERSATION: (&str, Check) = ("conversation", conversation);
 /// The checks of UDP.
 pub const UDP: [(&str, Check); 2] = [("UDP", udp), ("UDP in fragments", udp_fragments)];
-/// See `dns`.
+/// Checks that every server answers DNS queries through the VIP.
 pub const DNS: (&str, Check) = ("DNS", dns);
 
-/// Size of a bulk transfer: many windows, but under a second.
+/// Size of a bulk transfer. It spans many TCP windows, but takes less than a second.
 const BULK_BYTES: usize = 4 << 20;
 
 /// Time limit for a UDP reply on a busy machine.
 const SESSION_MAX: Duration = Duration::from_secs(10);
 
-/// Rounds over all servers; with equal weights each server is met in each of them.
+/// The number of rounds over all servers. With equal weights, each round reaches every server.
 const ROUNDS: usize = 2;
 
-/// Size of a datagram that needs no fragmentation. The large one needs at least three fragments.
+/// Datagram sizes. The small one needs no fragmentation, and the large one needs at least three
+/// fragments.
 const SMALL_BYTES: usize = 512;
 const LARGE_BYTES: usize = 4000;
 
@@ -52,14 +53,14 @@ const IPV6_MTU_MIN: u16 = 1280;
 const LINES: usize = 40;
 const FLOWS: usize = 20;
 
-/// Lookups of a name's addresses.
+/// The number of DNS lookups in a check.
 const LOOKUPS: usize = 100;
 
-/// Attempts of a step that no pause of an ATM may disturb.
+/// Maximum attempts for a step that can fail if an ATM pauses.
 const ATTEMPTS_MAX: usize = 5;
 
-/// Runs a step that sends each datagram only once. An ATM rightly discards packets that have waited
-/// for 100 ms, so a failure does not count if the counters show such a loss during the step.
+/// Runs a step that sends each datagram only once. An ATM deliberately drops packets that have been
+/// queued for 100 ms, so a failure is ignored if the counters show such drops during the step.
 pub(super) fn without_a_pause(
     rig: &Rig,
     step: impl Fn() -> Result<(), String>,
@@ -75,7 +76,7 @@ pub(super) fn without_a_pause(
     step()
 }
 
-/// Every server answers, at every virtual address.
+/// Checks that every server answers on every VIP.
 fn all_servers_serve(rig: &Rig) -> Result<Option<String>, String> {
     for target in rig.targets() {
         meet_all(rig, target, ROUNDS * servers(rig), || {
@@ -135,7 +136,7 @@ fn conversation(rig: &Rig) -> Result<Option<String>, String> {
             };
             let options = Options::new(ROUNDS * servers(rig), LINES_INTERVAL);
             let lines = Client::open(options, connect).map_err(text)?;
-            // The report shows whether all opened.
+            // Ignore the result; the report shows whether all connections opened.
             let _ = lines.wait_open(OPEN_MAX);
             rig.cluster()
                 .wait_until_all_flow(&lines, SETTLE_MAX)
@@ -150,7 +151,7 @@ fn conversation(rig: &Rig) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// Datagrams of one flow are answered by one server, those of many flows by all of them.
+/// Checks that each UDP flow stays on one server, and that flows spread over all servers.
 fn udp(rig: &Rig) -> Result<Option<String>, String> {
     flows(rig, SMALL_BYTES)
 }
@@ -170,7 +171,7 @@ fn flows(rig: &Rig, length: usize) -> Result<Option<String>, String> {
                 flow.exchange(length, SESSION_MAX)?;
             }
             let server = flow.exchange(length, SESSION_MAX)?;
-            // The next flow must get another port.
+            // Keep the socket open, so that the next flow gets a different port.
             flows.push(flow);
             Ok([server])
         })?;
@@ -178,10 +179,10 @@ fn flows(rig: &Rig, length: usize) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// Calls `ask`, which names the servers that replied, `times` times and then until all servers
-/// have. Any error ends the check.
+/// Calls `ask` at least `times` times, and until every server has replied. `ask` returns the names
+/// of the servers that replied. Any error ends the check.
 ///
-/// No fixed number of calls is enough: a slow log or a failover makes a service go by hash
+/// No fixed number of calls is enough: a slow log or a failover switches a service to hashing
 /// (ADR-0032), and a passive check may eject a server that was paused.
 fn meet_all<Names: IntoIterator<Item = String>>(
     rig: &Rig,
@@ -205,8 +206,9 @@ fn meet_all<Names: IntoIterator<Item = String>>(
     waited.map_err(text)?
 }
 
-/// Looks NAME up COUNT times at SERVER as programs do, and prints how often both addresses came.
-/// The C library asks for both from one port, without waiting in between.
+/// A script that queries SERVER for NAME a total of COUNT times, and prints how many lookups
+/// returned both addresses. It uses the C library, which sends both queries back to back from one
+/// port.
 ///
 /// Arguments: SERVER, a file to write, COUNT, NAME, ADDRESS, ADDRESS.
 const LOOKUPS_SH: &str = r#"
@@ -219,7 +221,7 @@ for _ in $(seq "$3"); do
 done | wc -l
 "#;
 
-/// Every server answers its name through the VIP, and no lookup of addresses loses an answer.
+/// Checks that every server answers DNS queries through the VIP, and that no reply is lost.
 fn dns(rig: &Rig) -> Result<Option<String>, String> {
     if dnsmasq().is_none() {
         return Ok(Some(
@@ -282,7 +284,8 @@ pub fn content_passes_path_mtu(rig: &Rig) -> Result<Option<String>, String> {
             let known = known_mtu(rig, target)?;
             let expected = match target {
                 IpAddr::V4(_) => mtu - beyond_the_atm,
-                // An IPv6 client is never given less (RFC 8200 section 5), so the tunnel fragments.
+                // An IPv6 path MTU has a minimum (RFC 8200 section 5); below it, the tunnel
+                // fragments.
                 IpAddr::V6(_) => (mtu - beyond_the_atm).max(IPV6_MTU_MIN),
             };
             if known != Some(expected) {
@@ -295,8 +298,8 @@ pub fn content_passes_path_mtu(rig: &Rig) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// Flushes every host's cached path MTUs. A host that knows one advertises it in its MSS, which
-/// leaves the peer nothing to learn.
+/// Flushes every host's cached path MTUs. A cached MTU lowers the advertised MSS, so the peer would
+/// never need path MTU discovery.
 fn forget_path_mtus(rig: &Rig) -> Result<(), String> {
     for host in rig.cluster().lab().hosts() {
         let both = "ip route flush cache; ip -6 route flush cache";
@@ -315,7 +318,7 @@ fn overhead(rig: &Rig) -> u16 {
     }
 }
 
-/// The MTU of the client's route to `target`, if it differs from that of its link.
+/// Returns the MTU of the client's route to `target`, if it differs from the link MTU.
 fn known_mtu(rig: &Rig, target: IpAddr) -> Result<Option<u16>, String> {
     let client = rig.cluster().lab().host("client").map_err(text)?;
     let shown = client

@@ -8,7 +8,7 @@ use super::ftp;
 use super::scenario::{Family, Method, Path, Scenario, Vips};
 use crate::lab::{LINES_PORT, Network, twin};
 
-/// Ports of the services, besides `lines`.
+/// The ports of all services except `lines`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ports;
 
@@ -23,10 +23,11 @@ impl Ports {
     pub(super) const QUIC: u16 = 443;
 }
 
-/// Short, so that a check can outlast it.
+/// Kept short, so that a check can wait for it to expire.
 pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Networks of the scenario: ATMs, VIPs and most servers; NAT servers; servers behind a router.
+/// The scenario's three networks: one for the ATMs, VIPs and most servers, one for NAT servers, and
+/// one for servers behind a router.
 const CLUSTER: Network = Network([10, 1, 0]);
 const PRIVATE: Network = Network([192, 168, 7]);
 const BEYOND: Network = Network([10, 5, 0]);
@@ -90,7 +91,7 @@ pub fn configuration(scenario: &Scenario) -> String {
         }
         text.push('\n');
     }
-    // Rare checks keep the servers in rotation on a busy machine.
+    // Infrequent health checks keep the servers in rotation on a busy machine.
     text += " CheckPortFrequency 30\nEndServerPool\nAtmPool ATMs\n";
     let peers = match family {
         Family::V4 | Family::V6 => Family::V4,

@@ -19,17 +19,17 @@ pub const FTP: (&str, Check) = ("FTP", ftp);
 /// The service's ports and agent, as written in the configuration.
 pub(super) const SERVICE: &str = "tcp:20,21,30000-30100 ftpAgent sticky";
 
-/// Bytes of a file: hundreds of segments.
+/// Size of the test file: hundreds of segments.
 const FILE_BYTES: usize = 1 << 20;
 
-/// A client. `active`: the server opens the connections of its transfers.
+/// An FTP client. With `active`, the server opens the data connections.
 struct Client {
     name: &'static str,
     active: bool,
     argv: &'static [&'static str],
 }
 
-/// Each sends a file with `-T FILE URL` and writes one to its standard output with `URL`.
+/// Each client uploads with `-T FILE URL`, and downloads to standard output with `URL`.
 const CLIENTS: [Client; 4] = [
     Client {
         name: "curl, passive",
@@ -53,7 +53,8 @@ const CLIENTS: [Client; 4] = [
     },
 ];
 
-/// A client that takes curl's arguments, after a word that selects active or passive mode.
+/// A Python FTP client. The first argument selects active or passive mode, and the rest are the
+/// same as curl's.
 const FTPLIB: &str = "
 import ftplib, sys, urllib.parse
 mode, *send, url = sys.argv[1:]
@@ -73,7 +74,7 @@ fn vsftpd() -> Option<PathBuf> {
     tool_path("vsftpd")
 }
 
-/// Starts vsftpd, if it is installed. It serves its own name in the file `name`.
+/// Starts vsftpd, if it is installed. It serves a file called `name` that contains the host's name.
 pub(super) fn start(host: &Host<'_>, method: Method, vips: &[IpAddr]) -> Result<(), RigError> {
     let Some(program) = vsftpd() else {
         return Ok(());
@@ -86,7 +87,7 @@ pub(super) fn start(host: &Host<'_>, method: Method, vips: &[IpAddr]) -> Result<
          connect_from_port_20=YES\npasv_min_port=30000\npasv_max_port=30100\n",
         root.display()
     );
-    // A server behind NAT would name its own address.
+    // A server behind NAT would otherwise advertise its own address for passive mode.
     if let (Method::Nat | Method::NatSource, Some(IpAddr::V4(vip))) = (method, vips.first()) {
         text += &format!("pasv_address={vip}\n");
     }
@@ -139,7 +140,8 @@ fn ftp(rig: &Rig) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// Returns whether `client` can work. A server behind NAT cannot connect from the VIP.
+/// Returns whether `client` can work in `scenario`. A server behind NAT cannot open data
+/// connections from the VIP.
 fn is_possible(scenario: &Scenario, client: &Client) -> bool {
     !client.active || !(scenario.has(Method::Nat) || scenario.has(Method::NatSource))
 }

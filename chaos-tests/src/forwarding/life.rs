@@ -13,8 +13,8 @@ use super::rig::Rig;
 use crate::cluster::OPEN_MAX;
 use crate::services::{get, towards};
 
-/// Opens the connections that `silence` tests later. It runs first, so they idle during the other
-/// checks.
+/// Opens the connections that `silence` tests later. This step runs first, so that the connections
+/// stay idle during the other checks.
 pub const FALL_SILENT: (&str, Check) =
     ("connections to be silent", |rig| rig.silent().map(|_| None));
 
@@ -26,8 +26,8 @@ pub const LIFE: [(&str, Check); 3] = [
 
 /// A port that no scenario serves.
 const CLOSED: u16 = 9;
-/// Datagrams of a first flight, and the bytes of each: a QUIC client begins so (RFC 9000 section
-/// 14.1).
+/// The number and size of the datagrams in a first flight, as sent by a QUIC client (RFC 9000
+/// section 14.1).
 const FLIGHT: usize = 3;
 const DATAGRAM_BYTES: u16 = 1200;
 
@@ -69,7 +69,7 @@ impl Silent {
     }
 }
 
-/// Checks that a connection outlives its idle timeout while the table has room.
+/// Checks that a connection outlives its idle timeout while the table has spare capacity.
 fn silence(rig: &Rig) -> Result<Option<String>, String> {
     let silent = rig.silent()?;
     sleep((CONNECTION_TIMEOUT * 3).saturating_sub(silent.since.elapsed()));

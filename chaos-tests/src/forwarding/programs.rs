@@ -13,14 +13,14 @@ use crate::cluster::{SETTLE_MAX, on_every_address, wait_until};
 use crate::lab::{Host, Lab, tool_path};
 use crate::services::{EchoServer, HttpServer};
 
-/// The name whose TXT record is the name of the server. It has these addresses, too.
+/// The test domain and its addresses. Its TXT record holds the responding server's name.
 pub(super) const DNS_NAME: &str = "id.my.org";
 pub(super) const DNS_ADDRESSES: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 
 /// Time limit for a server's daemon to add the VIPs.
 const ADDRESS_MAX: Duration = SETTLE_MAX;
 
-/// Running programs. Dropping it ends them; dnsmasq ends with the lab.
+/// The running programs. They stop on drop, except dnsmasq, which stops with the lab.
 #[derive(Default)]
 pub(super) struct Programs {
     http: Vec<HttpServer>,

@@ -22,7 +22,7 @@ const BYTES: usize = 100_000;
 /// Connections to each virtual address.
 const SESSIONS: usize = 4;
 
-/// The certificate of all servers, and its key.
+/// The certificate and private key that all servers share.
 static IDENTITY: LazyLock<(CertificateDer<'static>, PrivatePkcs8KeyDer<'static>)> =
     LazyLock::new(|| {
         let made = rcgen::generate_simple_self_signed([NAME.to_owned()]);
@@ -30,7 +30,7 @@ static IDENTITY: LazyLock<(CertificateDer<'static>, PrivatePkcs8KeyDer<'static>)
         (made.cert.into(), made.signing_key.serialize_der().into())
     });
 
-/// A running server. Dropping it ends it.
+/// A running server, which stops when dropped.
 pub(super) struct QuicServer(#[expect(dead_code, reason = "it runs")] Runtime);
 
 impl QuicServer {
@@ -50,7 +50,7 @@ impl QuicServer {
 async fn serve(endpoint: Endpoint, name: Arc<str>) {
     while let Some(incoming) = endpoint.accept().await {
         let name = Arc::clone(&name);
-        // The client notices any error.
+        // Ignore errors here, because the client detects them.
         tokio::spawn(async move {
             let Ok(connection) = incoming.await else {
                 return;

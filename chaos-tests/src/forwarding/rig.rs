@@ -12,7 +12,7 @@ use crate::lab::{Builder, Lab, LabError, has_ipv6, require_decapsulation};
 
 /// A running scenario.
 pub struct Rig {
-    /// Declared before the cluster, so that they stop while their hosts still exist.
+    /// Declared before the cluster, so that the programs stop while their hosts still exist.
     _programs: Programs,
     cluster: Cluster,
     scenario: Scenario,
@@ -54,7 +54,7 @@ impl Rig {
         Self::start_prepared(builder, scenario, |_| Ok(()))
     }
 
-    /// As [`Self::start_with`], after `prepare` has changed the hosts.
+    /// Like [`Self::start_with`], but first calls `prepare` to modify the hosts.
     pub fn start_prepared(
         builder: Builder,
         scenario: &Scenario,
@@ -95,7 +95,7 @@ impl Rig {
         self.cluster.lab().virtual_addresses()
     }
 
-    /// A port of each virtual address.
+    /// Returns each VIP paired with `port`.
     pub fn targets_at(&self, port: u16) -> Vec<SocketAddr> {
         let at = |address| SocketAddr::from((address, port));
         self.targets().into_iter().map(at).collect()
@@ -114,7 +114,7 @@ impl Rig {
         for host in lab.hosts() {
             let from = host.log(crate::lab::ATMD);
             let kept = to.join(format!("{}.log", host.name()));
-            // Routers and clients have none.
+            // Routers and clients have no atmd log.
             let _ = std::fs::create_dir_all(&to).and_then(|()| std::fs::copy(from, kept));
         }
         eprintln!("{}: logs are kept in {}", self.scenario, to.display());

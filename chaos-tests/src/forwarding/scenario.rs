@@ -1,4 +1,4 @@
-//! The table of scenarios, and running a check over rows of it.
+//! Defines the scenarios, and runs checks on a selection of them.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ pub enum Method {
     Tunnel,
     /// Direct server return: only the MAC address changes.
     Direct,
-    /// Destination NAT. Replies return because the cluster is the server's gateway.
+    /// Destination NAT. Replies return through the ATM, because it is the server's gateway.
     Nat,
     /// Destination and source NAT. The server needs no route to the clients.
     NatSource,
@@ -24,11 +24,11 @@ pub enum Method {
 pub enum Family {
     V4,
     V6,
-    /// IPv6, also between the ATMs. With IPv6 VIPs, no host has an IPv4 address.
+    /// IPv6 is also used between the ATMs. If the VIPs are IPv6 too, no host has an IPv4 address.
     V6Only,
 }
 
-/// Virtual addresses.
+/// The IP versions of a scenario's VIPs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Vips {
     V4,

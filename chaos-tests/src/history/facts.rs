@@ -19,13 +19,13 @@ pub struct Link {
 /// The connection table of one ATM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
-    /// The ATM that is asked.
+    /// The ATM that was queried.
     pub atm: String,
     /// Result: the index that the ATM had applied.
     #[serde(default)]
     pub applied: u64,
-    /// Result: whether the ATM had applied everything that was committed when it was asked (a
-    /// linearizable read).
+    /// Result: whether the read was linearizable, that is, the ATM had applied every entry
+    /// committed before the request.
     #[serde(default)]
     pub barrier: bool,
     /// Result: every connection and its server.
@@ -37,11 +37,11 @@ pub struct Listing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
     pub connection: Link,
-    /// The server that answers on it.
+    /// The server that handles the connection.
     pub server: String,
     /// Whether the connection is open, or was closed by its client.
     pub alive: bool,
-    /// How it ended, if it did.
+    /// The reason why the connection ended, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<String>,
     /// Numbered lines sent to the server.
@@ -52,18 +52,18 @@ pub struct Flow {
     pub acknowledged: u64,
     #[serde(default)]
     pub received: u64,
-    /// Lines, both ways, that never came although a later one did.
+    /// Lines in either direction that never arrived, although a later one did.
     #[serde(default)]
     pub lost: u64,
-    /// Lines, both ways, that came twice.
+    /// Lines in either direction that arrived twice.
     #[serde(default)]
     pub repeated: u64,
-    /// Lines, both ways, that came after a later one.
+    /// Lines in either direction that arrived after a later one.
     #[serde(default)]
     pub out_of_order: u64,
 }
 
-/// Consecutive frames of one ATM for one VIP.
+/// A run of consecutive frames that one ATM sent for one VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActivePeriod {
     pub vip: Ipv4Addr,
@@ -84,7 +84,7 @@ pub struct SplitBrain {
     pub how: Evidence,
 }
 
-/// The completeness of a capture up to the event.
+/// Statistics that show whether the capture was complete at the time of the event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observation {
     pub frames: u64,
@@ -129,7 +129,7 @@ pub struct Ownership {
     pub index: u64,
     /// Time at which the ATM had applied that index.
     pub applied_ns: u64,
-    /// The index that the forwarding table included at `table_ns`.
+    /// The log index that the forwarding table reflected at `table_ns`.
     pub table_index: u64,
     pub table_ns: u64,
     /// Start of the lease.
@@ -142,14 +142,14 @@ pub struct Ownership {
 pub struct Probe {
     /// The name of the series, such as `connect`.
     pub probe: String,
-    /// From sending to the event's time, in nanoseconds.
+    /// The time from sending the probe to this event, in nanoseconds.
     pub latency_ns: u64,
 }
 
 /// The injection of a fault.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultStart {
-    /// The fault's number, which [`FaultStop`](super::Op::FaultStop) repeats.
+    /// The fault's number. The matching [`FaultStop`](super::Op::FaultStop) has the same number.
     pub id: u64,
     /// The fault's name, such as `kill`. Outages are grouped by it.
     pub fault: String,
@@ -158,29 +158,30 @@ pub struct FaultStart {
     pub target: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub with: BTreeMap<String, String>,
-    /// Present if the fault stays until clients have been served or the bound has passed.
+    /// Set for a lasting fault, which stays in place until clients are served or its time limit
+    /// expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lasting: Option<Lasting>,
 }
 
-/// The demands on a cluster while one fault stays.
+/// The requirements that a cluster must meet during a lasting fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lasting {
     /// The longest total outage that the fault may cause in one series of probes.
     pub bound_ns: u64,
-    /// The series that no ATM could serve during the fault.
+    /// The probe series that may fail, because no ATM could serve them during the fault.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub excused: Vec<String>,
 }
 
 impl Lasting {
-    /// Returns whether the series `probe` may fail for as long as the fault lasts.
+    /// Returns whether the series `probe` is allowed to fail throughout the fault.
     pub fn excuses(&self, probe: &str) -> bool {
         self.excused.iter().any(|excused| excused == probe)
     }
 
-    /// Returns the time after the fault within which all must be well again. A returning ATM has to
-    /// start and to catch up, so this is twice the bound.
+    /// Returns the time limit for full recovery after the fault. It is twice the bound, because a
+    /// returning ATM has to start and catch up.
     pub const fn recovery_ns(&self) -> u64 {
         2 * self.bound_ns
     }

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use super::event::Event;
 
-/// The longest line read or written: a listing of 100,000 connections is 9 MB.
+/// The maximum line length for reading and writing. A listing of 100,000 connections takes 9 MB.
 pub const LINE_BYTES_MAX: usize = 16 << 20;
 
-/// Events read or written at most: 100 bytes each in memory and somewhat more on disk, so about 1
-/// GB. An hour of 1000 probes a second is 3.6 million.
+/// Maximum number of events read or written. Each takes 100 bytes in memory and somewhat more on
+/// disk, about 1 GB in total. An hour at 1000 probes a second yields 3.6 million.
 pub const EVENTS_MAX: usize = 8_000_000;
 
 /// A history in recording order, which is exact within a process and approximate between processes.
@@ -88,7 +88,7 @@ impl History {
         Ok(Self { events })
     }
 
-    /// The time of the first event and of the last.
+    /// Returns the times of the first and last events.
     pub fn span(&self) -> Option<(u64, u64)> {
         let times = || self.events.iter().map(|event| event.t_ns);
         Some((times().min()?, times().max()?))

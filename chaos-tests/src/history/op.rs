@@ -8,29 +8,28 @@ use super::facts::{
     ActivePeriod, FaultStart, Flow, Lease, Link, Listing, Observation, Ownership, Probe, SplitBrain,
 };
 
-/// An operation or a fact. In a file it is an object whose field `f` names the variant in
-/// kebab-case; variants and fields are only ever added, and fields that a reader does not know are
-/// passed over.
+/// An operation or a fact. It is stored as an object whose field `f` names the variant in
+/// kebab-case. Variants and fields are only ever added, and readers ignore unknown fields.
 ///
-/// *Client operations* are invoked by a process and completed by the same one. Results are absent
-/// on invocation and count on completion. *Facts* are [`Info`](super::Kind::Info) of the
+/// A *client operation* is invoked and completed by the same process. Its result fields are valid
+/// only on completion. *Facts* are [`Info`](super::Kind::Info) events of the
 /// [`HARNESS`](super::HARNESS).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "f", rename_all = "kebab-case")]
 pub enum Op {
-    /// Client operation: reads the version of the configuration that is in force.
+    /// Client operation: reads the current configuration version.
     VersionRead {
         #[serde(default)]
         version: u64,
-        /// Result: the value that its text carries; 0: none.
+        /// Result: the value stored in the configuration text, or 0 if there is none.
         #[serde(default)]
         value: u64,
     },
-    /// Client operation: puts another value into the configuration if the expected version is in
-    /// force.
+    /// Client operation: writes a new value to the configuration if the expected version is
+    /// current.
     VersionChange {
         expected: u64,
-        /// The value; each is written once in a run.
+        /// The value to write, unique within a run.
         value: u64,
         /// Result: the number of the new version.
         #[serde(default)]
@@ -39,15 +38,16 @@ pub enum Op {
     /// Client operation: opens a connection. [`Ok`](super::Kind::Ok) as soon as the client has its
     /// SYN-ACK.
     ConnectionOpen {
-        /// Result: which connection it is.
+        /// Result: the connection's endpoints.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         connection: Option<Link>,
     },
-    /// Client operation: closes a connection. From the invocation on it may be gone from any table.
+    /// Client operation: closes a connection. Once this is invoked, any ATM may remove the
+    /// connection from its table.
     ConnectionClose { connection: Link },
     /// Client operation: asks an ATM for its connection table.
     ConnectionListing(Box<Listing>),
-    /// Fact: the state of one connection, so far or at its end.
+    /// Fact: the current or final state of one connection.
     ConnectionFlow(Box<Flow>),
     /// Fact: consecutive frames of one ATM for one VIP; see
     /// [`active_periods`](crate::observer::active_periods).
@@ -57,24 +57,24 @@ pub enum Op {
     /// Fact: the router of a routed lab has a new route to a VIP.
     Route {
         address: IpAddr,
-        /// The hosts that are its next hops. Empty means that there is no route.
+        /// The route's next hops, as host names. Empty if there is no route.
         hops: Vec<String>,
     },
     /// Fact: the completeness of the capture.
     Observation(Observation),
     /// Fact: an interval in which an ATM held the lease, from its own trace.
     Lease(Lease),
-    /// Fact: an epoch as the replicated state has it.
+    /// Fact: an epoch as recorded in the replicated state.
     Epoch {
         epoch: u64,
-        /// The ATM whose ownership it is.
+        /// The ATM that owns the epoch.
         atm: String,
-        /// Log index of its BeginEpoch.
+        /// Log index of the epoch's BeginEpoch entry.
         index: u64,
-        /// The ATM that reported it.
+        /// The ATM that reported the epoch.
         seen_by: String,
     },
-    /// Fact: how an ownership began, from the timeline of the ATM that holds it.
+    /// Fact: the start of an ownership, from the owning ATM's timeline.
     Ownership(Box<Ownership>),
     /// Fact: the digest of an ATM's replicated state at one applied index.
     Digest {
@@ -89,8 +89,8 @@ pub enum Op {
         ok: bool,
         summary: String,
     },
-    /// Client operation without invocation: one sample of availability. [`Ok`](super::Kind::Ok)
-    /// answered, [`Fail`](super::Kind::Fail) not.
+    /// Client operation without an invocation: one availability sample. [`Ok`](super::Kind::Ok) if
+    /// it was answered, otherwise [`Fail`](super::Kind::Fail).
     Probe(Probe),
     /// Fact: a fault begins.
     FaultStart(Box<FaultStart>),
@@ -99,7 +99,7 @@ pub enum Op {
         /// The id from the fault's start.
         id: u64,
     },
-    /// Fact: something worth a line in the report, such as `all healed`.
+    /// Fact: a note to include in the report, such as `all healed`.
     Mark { text: String },
 }
 
@@ -117,9 +117,9 @@ impl Op {
         )
     }
 
-    /// Whether `self` may complete `invoked`: the same operation with the same arguments. Results
-    /// are not compared, nor the connection of a [`ConnectionOpen`](Op::ConnectionOpen), whose port
-    /// the kernel chooses.
+    /// Returns whether `self` may complete `invoked`, that is, has the same operation and
+    /// arguments. Ignores results, including the connection of a
+    /// [`ConnectionOpen`](Op::ConnectionOpen), whose port the kernel chooses.
     pub fn completes(&self, invoked: &Self) -> bool {
         match (self, invoked) {
             (Self::VersionRead { .. }, Self::VersionRead { .. })
@@ -159,7 +159,7 @@ impl Op {
         }
     }
 
-    /// An invocation of opening a connection, from whatever port the kernel chooses.
+    /// Returns the invocation that opens a connection from a kernel-chosen port.
     pub const fn open() -> Self {
         Self::ConnectionOpen { connection: None }
     }

@@ -40,8 +40,8 @@ pub enum PairError {
     Backwards { process: u64, t_ns: u64 },
 }
 
-/// Every client operation of `events`, in the order of invocation times. One that never completes
-/// is [`Unknown`](Outcome::Unknown).
+/// Returns every client operation in `events`, sorted by invocation time. An operation that never
+/// completes is [`Unknown`](Outcome::Unknown).
 pub fn pairs(events: &[Event]) -> Result<Vec<Operation<'_>>, PairError> {
     let mut operations: Vec<Operation<'_>> = Vec::new();
     let mut under_way: BTreeMap<u64, usize> = BTreeMap::new();

@@ -75,18 +75,18 @@ impl Recorder {
         self.shared.next_process.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Records that `process` begins `op` now. To be called before anything is sent.
+    /// Records that `process` begins `op`. Call this before sending anything.
     pub fn invoke(&self, process: u64, op: Op) {
         self.record(monotonic_ns(), process, Kind::Invoke, op);
     }
 
-    /// Records that `op` of `process` has taken effect. To be called after everything was received.
+    /// Records that `op` of `process` took effect. Call this after receiving the whole reply.
     pub fn ok(&self, process: u64, op: Op) {
         self.record(monotonic_ns(), process, Kind::Ok, op);
     }
 
-    /// Records that `op` of `process` has taken no effect and never will. Where there is doubt, it
-    /// is [`info`](Self::info).
+    /// Records that `op` of `process` had no effect and never will. If in doubt, use
+    /// [`info`](Self::info).
     pub fn fail(&self, process: u64, op: Op) {
         self.record(monotonic_ns(), process, Kind::Fail, op);
     }
@@ -96,17 +96,17 @@ impl Recorder {
         self.record(monotonic_ns(), process, Kind::Info, op);
     }
 
-    /// Records a fact, seen now.
+    /// Records a fact at the current time.
     pub fn fact(&self, op: Op) {
         self.fact_at(monotonic_ns(), op);
     }
 
-    /// Records a fact of the time `t_ns`.
+    /// Records a fact at the time `t_ns`.
     pub fn fact_at(&self, t_ns: u64, op: Op) {
         self.record(t_ns, HARNESS, Kind::Info, op);
     }
 
-    /// Records any event; its order among those of its process is the order of the calls.
+    /// Records any event. The events of one process are stored in call order.
     pub fn record(&self, t_ns: u64, process: u64, kind: Kind, op: Op) {
         let event = Event {
             t_ns,
@@ -119,7 +119,7 @@ impl Recorder {
         self.sink().write(text);
     }
 
-    /// Writes everything out; returns the number of events.
+    /// Flushes the history and returns the number of events.
     pub fn finish(&self) -> Result<u64, RecordError> {
         let mut sink = self.sink();
         if let Err(source) = sink.to.flush() {

@@ -1,7 +1,7 @@
 //! Limits or freezes one process with cgroups, version 1 or 2.
 //!
-//! A group's name contains the lab's prefix and the host. It is removed when its fault is healed
-//! or, if the harness was killed, when the next group is created.
+//! A cgroup's name contains the lab's prefix and the host. The cgroup is removed when its fault is
+//! healed. If the harness was killed, it is removed when the next cgroup is created.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -49,7 +49,7 @@ impl Controller {
 /// The mount point of a controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Hierarchy {
-    /// cgroup-v1: a hierarchy of its own.
+    /// cgroup-v1: each controller has its own hierarchy.
     One(PathBuf),
     /// cgroup-v2.
     Two(PathBuf),
@@ -63,8 +63,7 @@ pub struct Group {
 }
 
 impl Group {
-    /// Makes the group `name` of a lab and moves the process `pid` into it, with all of its
-    /// threads.
+    /// Creates the lab's cgroup `name`, and moves the process `pid` with all its threads into it.
     pub fn for_process(
         controller: Controller,
         name: &str,
@@ -126,7 +125,7 @@ impl Group {
         match &self.hierarchy {
             Hierarchy::One(_) => self.write("memory.limit_in_bytes", &bytes.to_string()),
             Hierarchy::Two(_) => {
-                // With swap, the process would only slow down.
+                // Disable swap. Otherwise the process would slow down instead of being killed.
                 let _ = self.write("memory.swap.max", "0");
                 self.write("memory.max", &bytes.to_string())
             }
@@ -196,12 +195,12 @@ fn sweep(root: &Path) {
     for entry in fs::read_dir(root).into_iter().flatten().flatten() {
         let ours = entry.file_name().to_string_lossy().starts_with(NAME);
         let age = entry.metadata().and_then(|m| m.modified()).ok();
-        // A group that is just being created is also empty.
+        // Skip recent groups, because a newly created group is also empty.
         let old = age
             .and_then(|time| time.elapsed().ok())
             .is_some_and(|age| age > Duration::from_secs(60));
         if ours && old {
-            // The kernel refuses to remove one that has processes.
+            // The kernel refuses to remove a group that still has processes.
             let _ = fs::remove_dir(entry.path());
         }
     }

@@ -15,7 +15,6 @@ pub const RATE_MAX: i64 = 100_000;
 #[derive(Debug)]
 pub struct ClockPage(RawPage);
 
-/// One clock's setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Setting {
     since: u64,
@@ -71,7 +70,7 @@ impl ClockPage {
         })
     }
 
-    /// Steps CLOCK_REALTIME by `ms` either way, as an operator or a time server would.
+    /// Steps CLOCK_REALTIME forward or back by `ms`, as an operator or a time server would.
     pub fn step_wall(&self, ms: i64) -> Result<(), InjectorError> {
         self.change(|clock, now, setting| match clock {
             Clock::Realtime => Setting {

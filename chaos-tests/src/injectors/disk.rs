@@ -1,12 +1,12 @@
 //! A host's disk: a plain directory, a small tmpfs, or a disk image.
 //!
-//! The lab process `disk` holds the file system in its own mount namespace, and the daemon starts
-//! inside it. The file system therefore outlives the daemon, is invisible elsewhere, and disappears
-//! with the lab.
+//! The lab process `disk` keeps the file system mounted in a private mount namespace, and the
+//! daemon starts in that namespace. The file system therefore outlives the daemon, is invisible
+//! elsewhere, and disappears with the lab.
 //!
-//! A power cut kills the daemon and copies the image, which omits whatever the kernel has not
-//! written back. The image's journal commits only every ten minutes, so only synced data is there.
-//! The copy is compared with the image again to make sure that it is a consistent snapshot.
+//! A power cut kills the daemon and copies the image. The copy lacks any data that the kernel has
+//! not written back. The journal commits only every ten minutes, so the copy contains only synced
+//! data. It is then compared with the image to verify that it is a consistent snapshot.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,16 +22,16 @@ use super::unsynced::{Tail, lose_unsynced};
 use super::{injectors_dir, undo_dir};
 use crate::lab::{ATMD, Condition, Lab, LabError, Privileges, available, tool};
 
-/// Name of the process that holds a file system.
+/// Name of the process that keeps a file system mounted.
 pub const HOLDER: &str = "disk";
 
 /// Time limit for mounting on a busy machine, including journal replay.
 const MOUNT_MAX: Duration = Duration::from_secs(15);
 
-/// Attempts to copy an image that is being written.
+/// Maximum attempts to copy an image while it is being written.
 const COPIES_MAX: usize = 10;
 
-/// File that fills a disk.
+/// Name of the file used to fill a disk.
 const FILLER: &str = "filler";
 
 /// The storage behind a data directory.
@@ -43,17 +43,17 @@ pub enum DiskKind {
     Directory,
     /// A resizable tmpfs.
     Memory {
-        /// MiB, at least 1.
+        /// The size in MiB, at least 1.
         mib: u32,
     },
     /// An ext4 image, which loses unsynced data in a power cut.
     Image {
-        /// MiB, at least 16.
+        /// The size in MiB, at least 16.
         mib: u32,
     },
 }
 
-/// The disk of a host of a lab.
+/// A lab host's disk.
 pub struct Disk<'a> {
     lab: &'a Lab,
     host: String,
@@ -86,7 +86,8 @@ impl<'a> Disk<'a> {
             }
         };
         disk.hold(&script)?;
-        // Read the pid from a file, so that a restart finds a new holder.
+        // Read the holder process's pid from a file, because it may change before the daemon
+        // restarts.
         let enter = "exec nsenter --target \"$(cat \"$0\")\" --mount -- \"$@\"";
         let holder = disk.holder_file();
         Ok(["sh", "-c", enter, &holder.to_string_lossy()]
@@ -94,7 +95,6 @@ impl<'a> Disk<'a> {
             .to_vec())
     }
 
-    /// The disk of `host`.
     pub fn at(lab: &'a Lab, host: &str) -> Result<Self, InjectorError> {
         let place = lab.host(host)?;
         Ok(Self {
@@ -105,8 +105,8 @@ impl<'a> Disk<'a> {
         })
     }
 
-    /// Returns the path of the data directory for the harness. It is valid until the next power
-    /// cut.
+    /// Returns the path at which the harness can access the data directory. The path is valid until
+    /// the next power cut.
     pub fn data(&self) -> Result<PathBuf, InjectorError> {
         if !self.is_mounted() {
             return Ok(self.data.clone());
@@ -148,7 +148,7 @@ impl<'a> Disk<'a> {
         fill().map_err(InjectorError::io(format!("fill {}", data.display())))
     }
 
-    /// Undoes [`Self::fill`]; no error where nothing was filled.
+    /// Undoes [`Self::fill`]. Succeeds even if the disk was not filled.
     pub fn make_room(&self) -> Result<(), InjectorError> {
         if self.is_memory() {
             let size = fs::read_to_string(self.size_file());
@@ -202,7 +202,7 @@ impl<'a> Disk<'a> {
         }
         let copy = self.dir.join("disk.img.copy");
         self.copy_image(&copy)?;
-        // The old mount flushes the rest into the old image, which is now unlinked.
+        // This unlinks the old image, so any writes that the old mount still flushes are lost.
         fs::rename(&copy, self.image())
             .map_err(InjectorError::io(format!("rename {}", copy.display())))?;
         match self.lab.kill(&self.host, HOLDER) {
@@ -244,7 +244,7 @@ impl<'a> Disk<'a> {
         "mount -t ext4 -o loop,commit=600,errors=remount-ro \"$2\" \"$1\"".to_owned()
     }
 
-    /// Starts the process that holds what `script` mounts at `$1`, and waits until it is mounted.
+    /// Starts the holder process, in which `script` mounts the disk at `$1`. Waits for the mount.
     fn hold(&self, script: &str) -> Result<(), InjectorError> {
         let ready = self.dir.join("disk-ready");
         let _ = fs::remove_file(&ready);

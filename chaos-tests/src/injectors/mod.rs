@@ -1,7 +1,7 @@
-//! Injectors let a daemon's resources fail: a private disk, preloaded libraries for disk and clock,
-//! and cgroups.
+//! Injectors make a daemon's resources fail, using a private disk, preloaded disk and clock
+//! libraries, and cgroups.
 //!
-//! All their state is in the host's directory or in processes of the lab. A fault therefore needs
+//! All their state is in the host's directory or in the lab's processes. A fault therefore needs
 //! only the host's name, and the state disappears with the lab. A feature that the machine lacks
 //! yields [`InjectorError::Unavailable`].
 
@@ -42,8 +42,8 @@ const FAULTY_DISK: &str = "libfaulty_disk.so";
 /// The library that fakes a daemon's clocks.
 const FAULTY_CLOCK: &str = "libfaulty_clock.so";
 
-/// Drops the capabilities for the BPF egress gate. The gate compares deadlines with the real clock,
-/// which a daemon with faked clocks does not share.
+/// Drops the capabilities needed to load the BPF egress gate. The gate compares deadlines with the
+/// real clock, which differs from the daemon's faked clocks.
 const WITHOUT_GATE: [&str; 4] = [
     "setpriv",
     "--bounding-set=-bpf,-sys_admin",
@@ -58,16 +58,16 @@ pub struct Injectors {
     pub disk: DiskKind,
     /// Whether to preload `faulty-disk`.
     pub faulty_disk: bool,
-    /// Whether `faulty-disk` records what unsynced writes replace, for power cuts without an image.
-    /// This slows writes.
+    /// Whether `faulty-disk` saves the data that unsynced writes overwrite. This allows power cuts
+    /// without a disk image, but slows writes.
     pub keep_unsynced: bool,
     /// Whether to preload `faulty-clock`. The daemon then runs without the BPF egress gate.
     pub faulty_clock: bool,
 }
 
 impl Injectors {
-    /// Returns the injectors for all disk faults: an image if the machine can mount one, otherwise
-    /// records of unsynced writes.
+    /// Returns the injectors needed for all disk faults. They use a disk image if the machine can
+    /// mount one, and undo records otherwise.
     pub fn for_disk_faults() -> Self {
         let image = image_available().is_ok();
         Self {

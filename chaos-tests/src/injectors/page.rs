@@ -30,15 +30,15 @@ pub struct Effect {
     pub skip: u64,
     /// Number of operations affected; 0 means all.
     pub times: u64,
-    /// Share of a torn write that is written, in thousandths.
+    /// The fraction of a torn write that reaches the file, in thousandths.
     pub keep: u64,
-    /// Affects only files whose path contains this. At most 255 bytes are used.
+    /// Limits the fault to files whose path contains this string. At most 255 bytes are used.
     pub name: String,
 }
 
 impl Effect {
-    /// Applies `mode` to every operation of `class`. Failures return EIO, and torn writes keep
-    /// half.
+    /// Applies `mode` to every operation of `class`. Failures return EIO, and torn writes store
+    /// half of their data.
     pub fn new(class: Class, mode: Mode) -> Self {
         Self {
             class,
@@ -67,7 +67,7 @@ pub struct Count {
 }
 
 impl DiskPage {
-    /// Makes a page on which every operation passes.
+    /// Creates a page with no faults set.
     pub fn create(path: &Path) -> Result<Self, InjectorError> {
         RawPage::create(path, MAGIC, PAGE).map(Self)
     }
@@ -77,7 +77,8 @@ impl DiskPage {
         RawPage::open(path).map(Self)
     }
 
-    /// Starts a fault, replacing the one of its class. All classes share one file name and seed.
+    /// Starts a fault, replacing any existing fault of the same class. The file name filter and the
+    /// seed are shared by all classes.
     pub fn set(&self, effect: &Effect) -> Result<(), InjectorError> {
         let mut name = [0_u8; NAME_MAX];
         let text = effect.name.as_bytes();
@@ -107,7 +108,7 @@ impl DiskPage {
         self.0.write(class.word(word::MODE), Mode::Pass as u64)
     }
 
-    /// Lets everything pass.
+    /// Clears the faults of all classes.
     pub fn clear_all(&self) -> Result<(), InjectorError> {
         Class::ALL
             .into_iter()

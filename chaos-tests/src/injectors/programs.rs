@@ -19,7 +19,7 @@ const FAILS: &str = "script-fails";
 pub enum StandIn {
     /// Runs the real `nft`. A daemon finds it through [`StandIn::search_path`].
     Nft,
-    /// Succeeds, in place of a tracked check or a `Notify` program.
+    /// A script that succeeds. It replaces a tracked check or a `Notify` program.
     Script,
 }
 
@@ -52,7 +52,7 @@ impl StandIn {
         ("PATH".to_owned(), path)
     }
 
-    /// Makes each run of the program on `host` hang, or lets all of them continue.
+    /// Makes every run of the program on `host` hang, or releases the hung runs.
     pub fn set_hanging(self, lab: &Lab, host: &str, hangs: bool) -> Result<(), LabError> {
         set_flag(lab, host, &self.hang_flag(), hangs)
     }

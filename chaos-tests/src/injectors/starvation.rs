@@ -11,7 +11,7 @@ use super::error::InjectorError;
 use crate::lab::tool;
 use crate::worker::Worker;
 
-/// Busy threads at most, whatever the machine has.
+/// Maximum number of busy threads, regardless of the CPU count.
 const THREADS_MAX: usize = 64;
 
 /// Spinning threads, one per CPU. They stop when this is dropped.
@@ -29,7 +29,7 @@ impl Busy {
             Worker::start(&format!("busy-{cpu}"), move |stop| {
                 let mut only = CpuSet::new();
                 only.set(cpu);
-                // An unpinned thread still adds load.
+                // Ignore errors, because an unpinned thread still adds load.
                 let _ = sched_setaffinity(None, &only);
                 while !stop.load(Ordering::Relaxed) {
                     std::hint::spin_loop();

@@ -8,24 +8,24 @@ use std::path::{Path, PathBuf};
 
 use super::error::InjectorError;
 
-/// Most files under a data directory. This also stops a loop of symbolic links.
+/// Maximum number of files under a data directory. This also stops symbolic link loops.
 const FILES_MAX: usize = 100_000;
 
-/// How much of a file's unsynced writes survives a power cut.
+/// The portion of a file's unsynced writes that survives a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tail {
     /// All unsynced writes are lost.
     Lost,
-    /// All survive but the last, of which this many thousandths survive.
+    /// All writes survive, but the last is truncated to this many thousandths.
     Torn(u64),
 }
 
-/// One write.
+/// The undo record of one write.
 #[derive(Debug)]
 struct Written {
     offset: u64,
     len: u64,
-    /// Size of the file before.
+    /// Size of the file before the write.
     size: u64,
     /// The bytes that the write replaced.
     old: Vec<u8>,
@@ -48,7 +48,7 @@ pub fn lose_unsynced(undo: &Path, data: &Path, tail: Tail) -> Result<usize, Inje
             .to_str()
             .and_then(|name| name.parse().ok());
         let cannot = || InjectorError::io(format!("take back what {} says", journal.display()));
-        // A file that was removed has nothing left to lose.
+        // Skip files that have been removed.
         if let Some(path) = inode.and_then(|inode: u64| files.get(&inode)) {
             let bytes = fs::read(&journal).map_err(cannot())?;
             let records = parse(&bytes);
@@ -59,7 +59,7 @@ pub fn lose_unsynced(undo: &Path, data: &Path, tail: Tail) -> Result<usize, Inje
     Ok(taken)
 }
 
-/// Parses the complete records. The write of a truncated record never happened.
+/// Parses the complete records. A truncated record means that its write never happened.
 fn parse(mut bytes: &[u8]) -> Vec<Written> {
     let mut records = Vec::new();
     while let Some((offset, rest)) = take_word(bytes) {

@@ -25,16 +25,16 @@ use super::teardown::{end, end_stale_labs};
 /// How long a new daemon must survive to be considered started.
 const SETTLE: Duration = Duration::from_millis(300);
 
-/// How long to wait for the first line of the daemons' logs. A daemon may have nothing to say.
+/// Time limit for the daemons' first log line. A daemon may log nothing at all.
 const FIRST_LINE_MAX: Duration = Duration::from_secs(10);
 
-/// Kernel settings for every host. A new namespace may inherit the machine's, such as IP
-/// forwarding.
+/// Kernel settings for every host. Without them, a new namespace may inherit settings such as IP
+/// forwarding from the machine.
 const SYSCTLS: [(&str, &str); 4] = [
     ("/proc/sys/net/ipv4/ip_forward", "0"),
     ("/proc/sys/net/ipv4/conf/all/rp_filter", "0"),
     ("/proc/sys/net/ipv4/conf/default/rp_filter", "0"),
-    // Reno is available everywhere, so connections recover alike on every machine.
+    // Reno is available everywhere, so connections recover in the same way on every machine.
     ("/proc/sys/net/ipv4/tcp_congestion_control", "reno"),
 ];
 
@@ -113,8 +113,8 @@ impl Builder {
         self
     }
 
-    /// Gives each ATM 1 to 3 interfaces. With 2, NAT servers get their own network; with 3, so do
-    /// the ATMs.
+    /// Gives each ATM 1 to 3 interfaces. The second connects to a separate network for NAT servers,
+    /// and the third to a network between the ATMs.
     pub fn networks(mut self, networks: usize) -> Self {
         self.around.ifaces = networks;
         self
@@ -129,26 +129,26 @@ impl Builder {
         self
     }
 
-    /// Adds the host `rogue`, which has no part in the cluster.
+    /// Adds the host `rogue`, which is not part of the cluster.
     pub fn rogue(mut self) -> Self {
         self.rogue = true;
         self
     }
 
-    /// Adds the host `gateway` as the ATMs' default gateway, unless a router already is. It answers
-    /// ARP and forwards nothing. The generated configuration makes it the tie-breaker.
+    /// Adds the host `gateway` as the ATMs' default gateway, unless a router has that role. It
+    /// answers ARP and forwards nothing. The generated configuration makes it the tie-breaker.
     pub fn gateway(self) -> Self {
         self.gateway_on(Segment::Cluster)
     }
 
-    /// As [`Self::gateway`], on another segment: [`Segment::Peers`] in a lab with three networks,
-    /// or [`Segment::Uplink`], for which each ATM gets one more interface.
+    /// Like [`Self::gateway`], but on another segment. Use [`Segment::Peers`] in a lab with three
+    /// networks, or [`Segment::Uplink`], which adds an interface to each ATM.
     pub fn gateway_on(mut self, segment: Segment) -> Self {
         self.gateway = Some(segment);
         self
     }
 
-    /// Adds a host of this name, beside ATMs and servers, that has no part in the cluster.
+    /// Adds a host that shares the network of the ATMs and servers but is not in the cluster.
     pub fn further_host(mut self, name: impl Into<String>) -> Self {
         self.further.push(name.into());
         self
@@ -173,7 +173,7 @@ impl Builder {
         self.conf_named("clusterserver.conf", text)
     }
 
-    /// Like [`Self::conf`]; `file` is its name in messages.
+    /// Like [`Self::conf`], but uses `file` as the file name in messages.
     pub fn conf_named(mut self, file: impl Into<String>, text: impl Into<String>) -> Self {
         self.conf = Some((file.into(), text.into()));
         self
@@ -198,7 +198,7 @@ impl Builder {
         self
     }
 
-    /// Starts no atmd.
+    /// Builds the lab without starting atmd.
     pub fn without_daemons(mut self) -> Self {
         self.daemons = false;
         self
@@ -273,7 +273,7 @@ impl Builder {
         Ok(lab)
     }
 
-    /// Writes the record before creating anything, so that a later run can clean up.
+    /// Writes the lab's record before creating anything, so that a later run can clean up.
     fn reserve(&self, plan: &Plan) -> Result<Lab, LabError> {
         let given = self.dir.as_deref().map(own_directory).transpose()?;
         let prefix = reserve_prefix()?;
@@ -325,7 +325,7 @@ impl Builder {
         ))
     }
 
-    /// Makes namespaces, links and the hosts' files.
+    /// Creates the namespaces, the links and the hosts' files.
     fn furnish(&self, lab: &Lab, plan: &Plan, conf: &str) -> Result<(), LabError> {
         let record = lab.record();
         network::build(&record)?;
@@ -373,8 +373,8 @@ impl Builder {
                 {
                     toml += &format!("offload = {offload:?}\n");
                 }
-                // Stay root even if this machine has the package's user, and accept the programs
-                // and logins that a test puts into the lab's directory.
+                // Make atmd stay root even if the package's user account exists. Also allow the
+                // programs and login files that tests put in the lab's directory.
                 let files = format!(
                     "[{:?}]",
                     Path::new(&*dir).parent().unwrap_or(Path::new("/"))
@@ -398,7 +398,7 @@ impl Builder {
     }
 }
 
-/// Starts atmd on every ATM and server, and makes sure that none ends at once.
+/// Starts atmd on every ATM and server, and checks that none exits immediately.
 fn start_daemons(lab: &Lab, daemon: &Path) -> Result<(), LabError> {
     let daemon = daemon.to_string_lossy().into_owned();
     let hosts: Vec<_> = lab
@@ -410,7 +410,7 @@ fn start_daemons(lab: &Lab, daemon: &Path) -> Result<(), LabError> {
         let config = host.dir().join("atmd.toml").to_string_lossy().into_owned();
         host.spawn(ATMD, [daemon.as_str(), "--config", &config], &[])?;
     }
-    // On a busy machine, entering a host can take longer than `SETTLE`.
+    // On a busy machine, entering a host's namespaces can take longer than `SETTLE`.
     let give_up = Instant::now() + FIRST_LINE_MAX;
     for host in &hosts {
         let is_silent = || fs::metadata(host.log(ATMD)).is_ok_and(|log| log.len() == 0);
@@ -433,8 +433,8 @@ fn start_daemons(lab: &Lab, daemon: &Path) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Returns `dir` as an absolute path. Fails if a running lab uses it, and cleans up after a dead
-/// one.
+/// Returns `dir` as an absolute path. Fails if a running lab uses the directory. If a dead lab used
+/// it, cleans that lab up.
 fn own_directory(dir: &Path) -> Result<PathBuf, LabError> {
     let dir = std::path::absolute(dir).map_err(LabError::io(format!("use {}", dir.display())))?;
     match Record::read(&dir.join(RECORD_FILE)) {

@@ -8,7 +8,7 @@ use super::error::PlanError;
 use super::place::{PREFIX_LENGTH_V6, has_ipv6, twin};
 use super::plan::{PREFIX_LENGTH, routed_address};
 
-/// Parses `text`, calling it `file` in errors. Ignores warnings.
+/// Parses `text`, using `file` as the file name in errors. Ignores warnings.
 pub fn read_configuration(file: &str, text: &str) -> Result<Config, PlanError> {
     let checked = check(file, text);
     checked.config.ok_or_else(|| {
@@ -54,7 +54,7 @@ pub fn with_routing(text: &str) -> Result<String, PlanError> {
     Ok(print(&config).lines().map(announce).collect())
 }
 
-/// Lets all ATMs forward the VIPs of a configuration from [`with_routing`].
+/// Edits a configuration from [`with_routing`] so that all ATMs forward its VIPs.
 pub fn with_all_active(text: &str) -> String {
     text.replace(" announce=bgp\n", " announce=bgp active=all\n")
 }

@@ -25,7 +25,7 @@ pub fn require_decapsulation() -> Result<(), NoDecapsulation> {
 
 /// Returns whether the kernel can create IPIP devices.
 pub fn kernel_has_ipip() -> bool {
-    // Try it in a new namespace, which leaves nothing behind.
+    // Probe in a temporary namespace, so that nothing is left behind.
     Command::new("unshare")
         .args(["-n", "ip", "link", "add", "probe", "type", "ipip"])
         .args(["local", "127.0.0.1"])

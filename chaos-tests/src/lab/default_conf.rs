@@ -12,30 +12,31 @@ use conf::{
 use super::configuration::read_configuration;
 use super::error::PlanError;
 
-/// Most ATMs in a cluster. More voters slow every commit and add little fault tolerance.
+/// Maximum number of ATMs. More voters slow every commit and add little fault tolerance.
 pub const ATMS_MAX: usize = 7;
 
-/// Most servers in a lab. Their addresses, .11 to .74, avoid the VIP (.100) and the client (.200).
+/// Maximum number of servers. Their addresses, .11 to .74, avoid the VIP (.100) and the client
+/// (.200).
 pub const SERVERS_MAX: usize = 64;
 
-/// Most networks in a lab: one each for clients, servers and ATMs.
+/// Maximum number of networks in a lab: one each for clients, servers and ATMs.
 pub const NETWORKS_MAX: usize = 3;
 
 /// Port of the service `lines`, which every server offers; see [`crate::lines`].
 pub const LINES_PORT: u16 = 7000;
 
-/// The example that supplies everything but the number of hosts.
+/// The example configuration, which supplies every setting except the number of hosts.
 const EXAMPLE: &str = include_str!("../../../docs/examples/three-atms.conf");
 
-/// Text of a `clusterserver.conf` with `atms` ATMs (10.1.0.1 …) and `servers` servers (10.1.0.11
-/// …), VIP 10.1.0.100.
+/// Returns a `clusterserver.conf` with `atms` ATMs (10.1.0.1 …), `servers` servers (10.1.0.11 …)
+/// and the VIP 10.1.0.100.
 ///
-/// Servers offer what those of the example offer, in turn, and `lines`; the last one also what none
-/// before it did. Services are checked by a plain connect: the hosts of a lab have no agent
-/// programs installed.
+/// The servers take their service lists from the example's servers in rotation, and all offer
+/// `lines`. The last server also offers any remaining services. Health checks only open a
+/// connection, because lab hosts have no agent programs.
 ///
-/// With two networks the servers are behind NAT in 172.16.0.0/24; with three the ATMs are 10.3.0.1
-/// and so on.
+/// With two networks, the servers are behind NAT in 172.16.0.0/24. With three, the ATMs' addresses
+/// are 10.3.0.1 and so on.
 pub fn default_configuration(
     atms: usize,
     servers: usize,

@@ -21,10 +21,11 @@ use super::teardown::{end, end_sessions, survived};
 use crate::switch::Switch;
 use crate::worker::lock;
 
-/// Most processes recorded per lab: two for every host of the largest lab.
+/// Maximum number of recorded processes: two for every host of the largest lab.
 pub const PROCESSES_MAX: usize = 256;
 
-/// A running lab. Dropping it in the process that built it tears it down, unless it is persistent.
+/// A running lab. In the process that built the lab, dropping this value tears the lab down unless
+/// it is persistent.
 pub struct Lab {
     record: Mutex<Record>,
     children: Mutex<Vec<Child>>,
@@ -36,7 +37,7 @@ pub struct Lab {
 
 /// State that exists only in the process that built the lab.
 pub(crate) struct Owned {
-    /// Whether the lab's processes die with this one. False for a lab that will persist.
+    /// Whether the lab's processes die with the current process. False for a persistent lab.
     pub(crate) binding: bool,
     pub(crate) spawner: Spawner,
     pub(crate) janitor: Option<Janitor>,
@@ -240,8 +241,8 @@ impl Lab {
         survived(host, &survivors)
     }
 
-    /// Starts the process `name` of `host` again as it was started before, killing it first if it
-    /// runs.
+    /// Restarts the process `name` of `host` with its original command. Kills it first if it is
+    /// running.
     pub fn restart(&self, host: &str, name: &str) -> Result<ProcessRecord, LabError> {
         match self.kill(host, name) {
             Ok(()) | Err(LabError::NotRunning { .. }) => {}
@@ -286,7 +287,7 @@ impl Lab {
         }
     }
 
-    /// Starts the userspace switch. The links must exist already.
+    /// Starts the userspace switch. The links must already exist.
     pub(crate) fn start_switch(&self, seed: u64) -> Result<(), LabError> {
         let record = self.record();
         let ports: Vec<(String, String)> = record
@@ -309,7 +310,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Collects children that have ended.
+    /// Reaps child processes that have exited.
     pub(crate) fn reap(&self) {
         lock(&self.children).retain_mut(|child| matches!(child.try_wait(), Ok(None)));
     }

@@ -1,4 +1,4 @@
-//! One host of a lab: its addresses, and running commands on it.
+//! One host of a lab, with its addresses and methods to run commands on it.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::process::CommandExt as _;
@@ -144,7 +144,8 @@ impl<'a> Host<'a> {
         })
     }
 
-    /// A command that runs `argv` here with the caller's terminal and without a time limit.
+    /// Returns a command that runs `argv` on this host, with the caller's terminal and no time
+    /// limit.
     pub fn foreground(&self, argv: &[String]) -> Result<Command, LabError> {
         let argv = self.inside(argv.to_vec())?;
         Ok(command_in(
@@ -180,7 +181,7 @@ impl<'a> Host<'a> {
         self.lab.signal(self.name(), ATMD, signal)
     }
 
-    /// Runs `work` on a thread inside its network namespace; see [`Lab::in_netns`].
+    /// Runs `work` on a thread in the host's network namespace; see [`Lab::in_netns`].
     pub fn in_netns<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, LabError> {
         netns::in_namespace(self.namespace(), work)
     }

@@ -55,9 +55,9 @@ pub struct Effect {
     pub delay_us: u32,
     /// Largest extra random delay. It does not reorder frames.
     pub jitter_us: u32,
-    /// Share of frames that are held back so that later ones overtake them.
+    /// The fraction of frames that are delayed so that later frames overtake them.
     pub reorder_ppm: u32,
-    /// How long such a frame is held back.
+    /// The extra delay of a reordered frame.
     pub reorder_us: u32,
 }
 
@@ -98,7 +98,7 @@ fn either(one: u32, other: u32) -> u32 {
 }
 
 impl Impairment {
-    /// Loses every frame from `from` to `to`.
+    /// Drops every frame from `from` to `to`.
     pub fn cut(from: &[String], to: &[String]) -> Self {
         Self {
             from: from.to_vec(),
@@ -119,7 +119,7 @@ impl Impairment {
 }
 
 impl Lab {
-    /// Applies `impairments` under `name`, replacing any of that name.
+    /// Applies `impairments` under `name`, replacing any existing impairments with that name.
     pub fn impair(&self, name: &str, impairments: &[Impairment]) -> Result<(), LabError> {
         check_name(name)?;
         let record = self.record();
@@ -149,7 +149,7 @@ impl Lab {
         )
     }
 
-    /// Makes the bridges drop the frames that fit one of the nft expressions `matches`, until
+    /// Makes the bridges drop frames that match any nft expression in `matches`, until
     /// [`Self::unimpair`] is called for `name`.
     pub(crate) fn drop_frames(&self, name: &str, matches: &[String]) -> Result<(), LabError> {
         check_name(name)?;
@@ -164,7 +164,7 @@ impl Lab {
         network::nft(&self.record().switch(), &table)
     }
 
-    /// Returns the names of the switch ports of `host`, beginning with that of `eth0`.
+    /// Returns the names of `host`'s switch ports, with the port for `eth0` first.
     pub(crate) fn switch_ports(&self, host: &str) -> Result<Vec<String>, LabError> {
         Ok(bridge_ports(self.record().host(host)?).collect())
     }
@@ -178,15 +178,16 @@ impl Lab {
         })
     }
 
-    /// Makes the bridge of the client's network answer ARP requests in place of `hosts`, or stop
-    /// doing so. It learns the VIPs by asking for them, and then from gratuitous ARP.
+    /// Sets whether the client network's bridge answers ARP requests on behalf of `hosts`. The
+    /// bridge learns the VIPs first by ARP request, and later from gratuitous ARP.
     pub(crate) fn set_arp_cache(&self, hosts: &[String], is_on: bool) -> Result<(), LabError> {
         let record = self.record();
         let (bridge, mode) = (Segment::Cluster.bridge(), if is_on { "on" } else { "off" });
         let mut script = format!("ip address flush dev {bridge}\nip neigh flush dev {bridge}\n");
         if is_on {
             let own = Network::containing(record.host("client")?.address).host(SWITCH_HOST);
-            // The entries must outlive their owner, as those of a fabric's control plane do.
+            // Keep the ARP entries after an address's owner has failed, as a fabric's control plane
+            // does.
             let _ = writeln!(
                 script,
                 "ip address add {own}/24 dev {bridge}\n\
@@ -228,7 +229,7 @@ impl Lab {
         network::set_carrier(&record, &[record.host(host)?], up)
     }
 
-    /// As [`Self::set_carrier`], for one of its interfaces.
+    /// Like [`Self::set_carrier`], but for a single interface of `host`.
     pub fn set_carrier_of(&self, host: &str, interface: &str, up: bool) -> Result<(), LabError> {
         let record = self.record();
         network::set_carrier_of(&record, record.host(host)?, interface, up)
@@ -259,7 +260,7 @@ impl Lab {
     }
 }
 
-/// Host part of the address of a switch that caches ARP.
+/// The last octet of the switch's own address, which it uses when it caches ARP.
 const SWITCH_HOST: u8 = 250;
 
 /// Prefix of the impairments' table names.
@@ -282,8 +283,8 @@ fn tables(record: &Record) -> Result<String, LabError> {
     network::in_namespace(&record.switch(), "nft", &["list", "tables"])
 }
 
-/// Returns commands that delete the tables of `name` listed in `there`. Naming a missing table
-/// would fail the whole batch on a kernel without its family.
+/// Returns commands that delete the tables for `name`. Only tables listed in `there` are included,
+/// because naming a table whose family the kernel lacks would fail the whole batch.
 fn removal(name: &str, there: &str) -> String {
     let mut text = String::new();
     for family in ["bridge", "netdev"] {
@@ -337,8 +338,8 @@ fn router_removal(name: &str) -> String {
     format!("table inet {TABLE}{name}\ndelete table inet {TABLE}{name}\n")
 }
 
-/// Returns the rules for the router of a routed lab. They leave out impairments that include the
-/// router itself, because the bridges already apply those to all that it forwards.
+/// Returns the rules for the router of a routed lab. Omits impairments that involve the router
+/// itself, because the bridges already apply those to everything it forwards.
 fn router_ruleset(
     record: &Record,
     router: &HostRecord,
@@ -373,7 +374,8 @@ fn router_ruleset(
     )
 }
 
-/// Returns the matches for the frames of `sender`. A router replaces their MAC address.
+/// Returns the nft matches for frames from `sender`. In a routed lab, hosts are matched by IP
+/// address, because the router rewrites the source MAC address.
 fn sent_by(record: &Record, sender: &HostRecord) -> Vec<String> {
     if record.central_router().is_some() && !sender.place.router {
         let address = sender.address;
@@ -424,8 +426,8 @@ fn name_set(names: impl Iterator<Item = String>) -> Option<String> {
     (!names.is_empty()).then(|| format!("{{ {} }}", names.join(", ")))
 }
 
-/// Returns one match per rule needed. nft cannot compare two fields of a frame, so gratuitous ARP
-/// takes one per VIP.
+/// Returns the nft matches for `frames`, one per rule. nft cannot compare two fields of a frame, so
+/// gratuitous ARP needs one rule per VIP.
 fn match_of(record: &Record, frames: Frames) -> Vec<String> {
     match frames {
         Frames::All => vec![String::new()],

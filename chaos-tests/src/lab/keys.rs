@@ -10,7 +10,7 @@ use super::error::LabError;
 use super::handle::Lab;
 use super::plan::KEY_FILE;
 
-/// Longer than any lab.
+/// The keys' validity period, longer than any lab's lifetime.
 const VALID: Duration = Duration::from_hours(365 * 24);
 
 const HIDDEN_KEY_FILE: &str = "cluster.key.hidden";
@@ -21,8 +21,8 @@ impl Lab {
         self.give_keys(&Authority::create().map_err(failed(Path::new(KEY_FILE)))?)
     }
 
-    /// Installs this authority on each ATM and a key issued by it on each server, replacing their
-    /// keys.
+    /// Installs `authority` on each ATM, and a key that it has issued on each server. Existing keys
+    /// are replaced.
     pub fn give_keys(&self, authority: &Authority) -> Result<(), LabError> {
         let hosts = self.record().hosts;
         hosts
@@ -30,7 +30,8 @@ impl Lab {
             .try_for_each(|host| self.give_key(&host.name, authority, VALID))
     }
 
-    /// Like [`Self::give_keys`], for one host and with a given validity for a server's key.
+    /// Like [`Self::give_keys`], but for one host. The caller sets the validity period of a
+    /// server's key.
     pub fn give_key(
         &self,
         host: &str,
@@ -52,7 +53,7 @@ impl Lab {
         fs::rename(&new, &path).map_err(LabError::io(format!("make {}", path.display())))
     }
 
-    /// Moves the key file of `host` aside, if it is in place.
+    /// Hides the key file of `host` by renaming it, if the file exists.
     pub fn hide_key(&self, host: &str) -> Result<(), LabError> {
         self.rename_key(host, KEY_FILE, HIDDEN_KEY_FILE)
     }

@@ -38,10 +38,10 @@ pub struct MachineSpec {
     pub setup: String,
 }
 
-/// A machine that runs.
+/// A running machine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Machine {
-    /// The process that holds its namespaces.
+    /// The process that keeps the machine's namespaces alive.
     holder: Identity,
 }
 
@@ -53,7 +53,7 @@ impl Machine {
             "nsenter".to_owned(),
             format!("--mount=/proc/{pid}/ns/mnt"),
             format!("--uts=/proc/{pid}/ns/uts"),
-            // The machine's PID namespace is that of the holder's children.
+            // Only the holder's children are in the machine's PID namespace, not the holder itself.
             format!("--pid=/proc/{pid}/ns/pid_for_children"),
             "--".to_owned(),
         ];
@@ -76,8 +76,8 @@ impl Lab {
         }
         let earlier_output = fs::read(&log).map_or(0, |bytes| bytes.len());
         let mut argv: Vec<String> = [
-            // The kernel kills the machine when this process exits, and this process when the lab's
-            // owner does.
+            // The kernel kills the machine when `unshare` exits, and kills `unshare` when the
+            // process that owns the lab exits.
             "unshare",
             "--mount",
             "--uts",

@@ -12,10 +12,10 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::error::LabError;
 
-/// Runs `work` on a thread that has entered the network namespace called `namespace`.
+/// Runs `work` on a thread in the network namespace `namespace`.
 ///
-/// Sockets opened by `work` stay in that namespace wherever they are used afterwards. Panics of
-/// `work` go on in the caller.
+/// Sockets opened by `work` stay in that namespace wherever they are used afterwards. A panic in
+/// `work` propagates to the caller.
 pub fn in_namespace<T: Send>(
     namespace: &str,
     work: impl FnOnce() -> T + Send,
@@ -31,8 +31,8 @@ pub fn in_namespace<T: Send>(
     })
 }
 
-/// Returns a function that connects to `to` from `namespace`. It moves the calling thread there for
-/// good.
+/// Returns a function that permanently moves its calling thread into `namespace` and connects to
+/// `to`.
 pub fn connector(
     namespace: &str,
     to: SocketAddr,
@@ -51,7 +51,7 @@ pub fn connector(
     }
 }
 
-/// Moves the calling thread into `namespace` for good.
+/// Moves the calling thread into `namespace` permanently.
 pub(crate) fn enter(namespace: &str) -> Result<(), LabError> {
     let path = Path::new("/run/netns").join(namespace);
     let file = File::open(&path).map_err(LabError::io(format!("open {}", path.display())))?;

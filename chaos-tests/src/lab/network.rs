@@ -14,7 +14,8 @@ use super::plan::{CLIENT_NAME, PREFIX_LENGTH};
 use super::privileges::tool;
 use super::record::{HostRecord, Record};
 
-/// The client's second interface, fed with a copy of every ARP and IP frame an ATM sends.
+/// The client's second interface, which receives a copy of every ARP and IP frame that an ATM
+/// sends.
 pub const OBSERVER_INTERFACE: &str = "obs0";
 
 /// Builds all namespaces and links of `record`.
@@ -30,7 +31,8 @@ pub(crate) fn build(record: &Record) -> Result<(), LabError> {
         let observes = observing(record).is_some_and(|client| client.name == host.name);
         ip_batch(Some(&host.namespace), &host_settings(host, ipv6, observes))?;
         if record.switched && host.atm {
-            // The switch reads packet sockets, which cannot describe a tunnelled GSO frame.
+            // Disable GSO. The switch reads from packet sockets, which cannot represent tunnelled
+            // GSO frames.
             ip_batch(Some(&host.namespace), "link set eth0 gso_max_segs 1\n")?;
         }
         if host.place.path_mtu.is_some() {
@@ -87,8 +89,8 @@ fn creation(record: &Record) -> String {
         );
     }
     for host in &record.hosts {
-        // All interfaces share one MAC address, like VLANs on one card, so it identifies the host
-        // on every network.
+        // A host's interfaces share one MAC address, like VLANs on one card. That address
+        // identifies the host on every network.
         for (port, (interface, _)) in bridge_ports(host).zip(host.place.interfaces()) {
             let _ = writeln!(
                 batch,
@@ -139,7 +141,7 @@ fn switch_settings(record: &Record) -> String {
     batch
 }
 
-/// The bridges that the hosts' interfaces need; none with the userspace switch.
+/// Returns the bridges that the hosts' interfaces need. Empty if the lab uses the userspace switch.
 fn bridges(record: &Record) -> BTreeSet<String> {
     if record.switched {
         return BTreeSet::new();
@@ -212,7 +214,7 @@ fn host_settings(host: &HostRecord, ipv6: bool, observes: bool) -> String {
 }
 
 /// Limits the packets that a router forwards to `mtu` bytes. Only its routes change, so it sends
-/// the ICMP errors as if a narrower link followed.
+/// ICMP errors as if the next link had that MTU.
 pub(crate) fn set_path_mtu(host: &HostRecord, mtu: Option<u16>) -> Result<(), LabError> {
     if !host.place.router {
         return Err(LabError::NotARouter(host.name.clone()));
@@ -230,7 +232,7 @@ pub(crate) fn set_path_mtu(host: &HostRecord, mtu: Option<u16>) -> Result<(), La
         }
         let _ = writeln!(batch, "route replace {v4} dev {interface}{limit}");
         if has_ipv6() {
-            // 256 is the metric of the route that came with the address, which this one replaces.
+            // Use metric 256 to replace the route that the kernel added with the address.
             let _ = writeln!(
                 batch,
                 "route replace {v6} dev {interface} metric 256{locked}"
@@ -240,7 +242,7 @@ pub(crate) fn set_path_mtu(host: &HostRecord, mtu: Option<u16>) -> Result<(), La
     ip_batch(Some(&host.namespace), &batch)
 }
 
-/// The client's own stack must not act on the copies; packet sockets see frames before this hook.
+/// Hides mirrored frames from the client's own stack. Packet sockets see them before this hook.
 const SILENT_OBSERVER: &str = "
 table netdev observer {
  chain in {
@@ -249,8 +251,8 @@ table netdev observer {
 }
 ";
 
-/// Copies what ATMs send to the observer. The hook runs before the bridge, so frames of a cut port
-/// are copied as well.
+/// Returns rules that mirror the ATMs' frames to the observer. They run before bridging, so they
+/// also mirror frames that a fault then drops.
 fn mirror(record: &Record) -> String {
     let mut text = String::from("\ntable netdev mirror {\n");
     let floating = record.floating.iter().filter(|address| address.is_ipv6());
@@ -284,7 +286,7 @@ pub(crate) fn set_carrier(
     ip_batch(Some(&record.switch()), &batch)
 }
 
-/// Carrier of one interface of a host.
+/// Sets the carrier of one of a host's interfaces.
 pub(crate) fn set_carrier_of(
     record: &Record,
     host: &HostRecord,

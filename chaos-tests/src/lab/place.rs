@@ -9,38 +9,38 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// Length of the prefix of every IPv6 network of the lab.
+/// Prefix length of the lab's IPv6 networks.
 pub const PREFIX_LENGTH_V6: u8 = 64;
 
-/// First part of every IPv6 address of the lab: a unique local one (RFC 4193 section 3.1, L = 1).
+/// The first 16 bits of the lab's IPv6 unique local addresses (RFC 4193 section 3.1, L = 1).
 const ULA: u16 = 0xfd00;
 
 /// Smallest path MTU of a lab's router: the IPv6 minimum (RFC 8200 section 5).
 pub const PATH_MTU_MIN: u16 = 1280;
-/// Largest path MTU of a lab's router: that of ordinary Ethernet.
+/// Largest path MTU of a lab's router: the standard Ethernet MTU.
 pub const PATH_MTU_MAX: u16 = 1500;
 
 /// An Ethernet network of the lab: one bridge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Segment {
-    /// The ATMs, and the servers that are not behind a router, including NAT servers.
+    /// The network of the ATMs and of all servers that are not behind a router, including NAT
+    /// servers.
     #[default]
     Cluster,
     /// Clients behind a router.
     Clients,
-    /// Servers behind a router, or behind the ATMs.
+    /// The network of the servers that are behind a router or behind the ATMs.
     Servers,
     /// The ATMs' own network for Raft.
     Peers,
-    /// The ATMs' own network to their default gateway.
+    /// A dedicated network between the ATMs and their default gateway.
     Uplink,
-    /// In a routed lab, the network of one host and of the router's interface with this number.
+    /// In a routed lab, the network between one host and the router interface with this number.
     Routed(usize),
 }
 
 impl Segment {
-    /// Returns the name of the segment's bridge.
     pub(crate) fn bridge(self) -> String {
         let number = match self {
             Self::Cluster => 0,
@@ -54,7 +54,7 @@ impl Segment {
     }
 }
 
-/// A /24 of the lab, and the /64 that is its twin.
+/// An IPv4 /24 network of the lab, and the corresponding IPv6 /64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network(pub [u8; 3]);
 
@@ -71,7 +71,7 @@ impl Network {
         Ipv4Addr::new(a, b, c, host)
     }
 
-    /// `10.1.0.0/24` and `fd00:10:1::/64`.
+    /// Returns both prefixes, such as `10.1.0.0/24` and `fd00:10:1::/64`.
     pub(crate) fn prefixes(self) -> [String; 2] {
         let first = self.host(0);
         [
@@ -86,7 +86,7 @@ impl Network {
 pub struct Route {
     /// The destination, or `None` for the default route.
     pub to: Option<Network>,
-    /// The next hop. IPv6 uses its twin.
+    /// The next hop. The IPv6 route uses the IPv6 twin of this address.
     pub via: Ipv4Addr,
 }
 
@@ -96,7 +96,7 @@ pub struct Route {
 pub struct Place {
     /// The segment of `eth0`.
     pub segment: Segment,
-    /// Further addresses of `eth0`.
+    /// Additional addresses of `eth0`.
     pub further: Vec<Ipv4Addr>,
     /// Segments and addresses of `eth1` and so on.
     pub others: Vec<(Segment, Ipv4Addr)>,
@@ -111,7 +111,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// Returns `address` if the host has IPv4, and otherwise its twin.
+    /// Returns `address` if the host has IPv4, and otherwise the corresponding IPv6 address.
     pub(crate) fn assigned(&self, address: Ipv4Addr) -> IpAddr {
         if self.ipv6_only {
             twin(address).into()
@@ -152,7 +152,7 @@ pub fn twin(address: Ipv4Addr) -> Ipv6Addr {
     Ipv6Addr::new(ULA, a, b, c, 0, 0, 0, d)
 }
 
-/// The IPv4 address whose twin `address` is; `None` if there is none.
+/// Returns the IPv4 address that has `address` as its twin, if any.
 pub fn twin_of(address: Ipv6Addr) -> Option<Ipv4Addr> {
     let [ULA, a, b, c, 0, 0, 0, d] = address.segments() else {
         return None;
@@ -165,7 +165,7 @@ pub fn twin_of(address: Ipv6Addr) -> Option<Ipv4Addr> {
     (octets[0] != 0 && twin(found) == address).then_some(found)
 }
 
-/// `11` becomes `0x11`.
+/// Reinterprets decimal digits as hexadecimal: `11` becomes `0x11`.
 fn spelled(byte: u8) -> u16 {
     let byte = u16::from(byte);
     ((byte / 100) << 8) | ((byte / 10 % 10) << 4) | (byte % 10)

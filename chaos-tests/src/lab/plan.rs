@@ -1,8 +1,8 @@
 //! Derives a lab's hosts, with their names, addresses and roles, from a configuration. No I/O.
 //!
-//! Invariant: no two hosts share an address, and no host has a VIP. All are in one /24, except NAT
-//! servers, which are in their gateway's, and hosts behind a router. In a routed lab, each host has
-//! a /24 of its own.
+//! Invariant: no two hosts share an address, and no host has a VIP. All hosts share one /24, except
+//! those behind a router and NAT servers, which use their gateway's subnet. In a routed lab, each
+//! host has its own /24.
 
 mod addresses;
 
@@ -18,43 +18,43 @@ use super::record::PortKind;
 pub(crate) use addresses::routed_address;
 use addresses::{Addresses, DEFAULT_NETWORK, ipv4};
 
-/// Length of the network's prefix; one /24 holds every host the limits allow.
+/// The network's prefix length. One /24 is large enough for the maximum number of hosts.
 pub const PREFIX_LENGTH: u8 = 24;
 
 /// TCP port on which ATMs talk to one another.
 pub const PEER_PORT: u16 = 7410;
 
-/// The keys of a host, in its directory.
+/// Name of the key file in a host's directory.
 pub(crate) const KEY_FILE: &str = "cluster.key";
 
-/// Host part of the first ATM, server, VIP and of the client, where the file gives names instead of
-/// addresses.
+/// The last octets of the addresses of the first ATM, first server, first VIP and client. Used when
+/// the configuration has names instead of addresses.
 const FIRST_ATM: u8 = 1;
 const FIRST_SERVER: u8 = 11;
 const FIRST_VIP: u8 = 100;
 const CLIENT: u8 = 200;
 const ROGUE: u8 = 201;
 
-/// Host part of the first host outside the cluster.
+/// The last octet of the address of the first host outside the cluster.
 const FIRST_FURTHER: u8 = 31;
 
-/// Host part of the default gateway that leads nowhere.
+/// The last octet of the dummy default gateway's address. This gateway forwards nothing.
 const DEFAULT_GATEWAY: u8 = 252;
 
 /// The network of [`Segment::Uplink`].
 const UPLINK: Network = Network([10, 9, 0]);
 
-/// Host part of the servers' router on the cluster's side.
+/// The last octet of the server router's address on the cluster's network.
 const SERVER_ROUTER: u8 = 253;
 const ROUTER: u8 = 254;
 
-/// Added to the number of an ATM for its address in the subnet of NAT servers.
+/// The last octet of the first ATM's address in the NAT servers' subnet.
 const FIRST_ATM_IN_SUBNET: u8 = 240;
 
 /// Name of the host that clients run in.
 pub(crate) const CLIENT_NAME: &str = "client";
 
-/// Name of the host that has no part in the cluster.
+/// Name of the host that is not part of the cluster.
 pub const ROGUE_NAME: &str = "rogue";
 
 /// Name of the ATMs' default gateway in a lab without routers.
@@ -69,23 +69,22 @@ pub const SERVER_ROUTER_NAME: &str = "srouter";
 /// The parts of a lab that the configuration does not describe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Surroundings {
-    /// The host `client`.
+    /// Whether the lab has the host `client`.
     pub client: bool,
     /// A router between the client and the cluster.
     pub client_router: Option<Router>,
-    /// A router between the cluster and the servers in another network than the ATMs'.
+    /// A router between the cluster and any servers outside the ATMs' network.
     pub server_router: Option<Router>,
-    /// Interfaces per ATM, up to 3: for the clients' network, the NAT servers' network, and the
-    /// ATMs' own.
+    /// The number of interfaces per ATM, up to 3. They connect to the clients, the NAT servers and
+    /// the other ATMs.
     pub ifaces: usize,
     /// Whether each host has a network of its own, with one router between all of them.
     pub routed: bool,
 }
 
-/// A router of the lab.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Router {
-    /// The largest packet that it passes on, in bytes; see [`Place::path_mtu`].
+    /// The largest packet that the router forwards, in bytes; see [`Place::path_mtu`].
     pub path_mtu: Option<u16>,
 }
 
@@ -96,11 +95,11 @@ pub struct Plan {
     pub hosts: Vec<HostPlan>,
     /// IPv4 addresses of the virtual hosts, in file order.
     pub vips: Vec<Ipv4Addr>,
-    /// `Gateway` of the NAT block, which the active ATM also owns.
+    /// The `Gateway` address of the NAT block. Like the VIPs, it belongs to the active ATM.
     pub gateway: Option<Ipv4Addr>,
     /// All addresses of the virtual hosts, in file order.
     pub virtual_addresses: Vec<IpAddr>,
-    /// Those of [`Self::virtual_addresses`] that the active ATM has in its kernel.
+    /// The subset of [`Self::virtual_addresses`] that is configured in the active ATM's kernel.
     pub floating: Vec<IpAddr>,
     /// The address of each name in the configuration.
     pub names: BTreeMap<String, Ipv4Addr>,
@@ -108,21 +107,21 @@ pub struct Plan {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPlan {
-    /// `atm1`, `serv1`, `client`.
+    /// The host's name in the lab, such as `atm1`, `serv1` or `client`.
     pub name: String,
     /// Address of `eth0`.
     pub address: Ipv4Addr,
-    /// Listed in the ATM pool.
+    /// Whether the host is listed in the ATM pool.
     pub atm: bool,
     pub server: bool,
     /// The host's name in the configuration; `None` for the client and the rogue.
     pub written: Option<String>,
-    /// The host's segment, further addresses and routes.
+    /// The host's segment, additional addresses and routes.
     pub place: Place,
 }
 
 impl Plan {
-    /// Lays `config` out in one network; see [`Self::within`].
+    /// Plans a lab for `config` on a single network; see [`Self::within`].
     pub fn new(config: &Config, client: bool) -> Result<Self, PlanError> {
         Self::within(
             config,
@@ -133,12 +132,12 @@ impl Plan {
         )
     }
 
-    /// Lays `config` out. The n-th ATM is `atm<n>`, and the n-th server is `serv<n>` unless it is
-    /// also an ATM or an earlier server.
+    /// Plans a lab for `config`. The n-th ATM is named `atm<n>`. The n-th server is named
+    /// `serv<n>`, unless it is the same host as an ATM or an earlier server.
     ///
-    /// A server in the network of the NAT `Gateway` uses it as its only route. If there is a server
-    /// router, servers outside the ATMs' network go behind it. If all ATMs, servers and VIPs are
-    /// written as IPv6 addresses, no host gets an IPv4 address.
+    /// A server in the NAT `Gateway`'s network has that gateway as its only route. If there is a
+    /// server router, servers outside the ATMs' network are placed behind it. If all ATMs, servers
+    /// and VIPs are written as IPv6 addresses, no host gets an IPv4 address.
     pub fn within(config: &Config, surroundings: &Surroundings) -> Result<Self, PlanError> {
         let mut addresses = Addresses::of_literals(config, surroundings)?;
         let mut plan = Self {
@@ -155,7 +154,7 @@ impl Plan {
             if let (HostAddr::Address(IpAddr::V6(vip)), true) =
                 (&virtual_host.host, virtual_host.addresses.is_empty())
             {
-                // An IPv6 VIP needs no place in the IPv4 network.
+                // An IPv6 VIP does not use up an IPv4 address.
                 plan.virtual_addresses.push((*vip).into());
             } else if virtual_host.addresses.is_empty() {
                 let vip = addresses.resolve(&virtual_host.host, FIRST_VIP, &mut plan.names)?;
@@ -231,7 +230,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Adds the routers: `eth0` towards the ATMs, `eth1` away from them.
+    /// Adds the routers. On each, `eth0` faces the ATMs and `eth1` faces the other network.
     fn add_routers(
         &mut self,
         addresses: &Addresses,
@@ -339,13 +338,12 @@ impl Plan {
         Ok(())
     }
 
-    /// Adds the host `rogue`.
     pub(crate) fn add_rogue(&mut self) -> Result<(), PlanError> {
         self.add_neighbour(ROGUE_NAME, ROGUE)
     }
 
-    /// Adds the host `gateway` on `segment` as the ATMs' default gateway, unless a router already
-    /// is. For [`Segment::Uplink`], each ATM gets one more interface.
+    /// Adds the host `gateway` on `segment` as the ATMs' default gateway, unless a router has that
+    /// role. For [`Segment::Uplink`], each ATM gets one more interface.
     pub(crate) fn add_gateway(&mut self, segment: Segment) -> Result<(), PlanError> {
         if segment == Segment::Uplink {
             for (n, atm) in (FIRST_ATM..).zip(self.hosts.iter_mut().filter(|host| host.atm)) {
@@ -374,7 +372,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Adds a host of this name that has no part in the cluster.
+    /// Adds a host called `name` that is not part of the cluster.
     pub(crate) fn add_further(&mut self, name: &str) -> Result<(), PlanError> {
         if self.hosts.iter().any(|host| host.name == name) {
             return Err(PlanError::SharedName(name.to_owned()));
@@ -382,7 +380,7 @@ impl Plan {
         self.add_neighbour(name, FIRST_FURTHER)
     }
 
-    /// Gives the host `host` one more name.
+    /// Adds an alias for `host`.
     pub(crate) fn add_name(&mut self, host: &str, name: &str) -> Result<(), PlanError> {
         let known = self.hosts.iter().find(|known| known.name == host);
         let address = known.ok_or_else(|| PlanError::NoHost(host.to_owned()))?;
@@ -397,7 +395,7 @@ impl Plan {
         }
         let hosts = self.hosts.iter().map(|host| host.address);
         let taken: Vec<Ipv4Addr> = hosts.chain(self.vips.iter().copied()).collect();
-        // The first host is an ATM, so its network and routes suit a neighbour.
+        // Reuse the network and routes of the first host, which is an ATM.
         let network = taken
             .first()
             .map_or(DEFAULT_NETWORK, |a| Network::containing(*a));
@@ -415,7 +413,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Adds a host, or the role of server to the ATM or server that already has this address.
+    /// Adds a host. If an ATM or server already has this address, marks that host as a server
+    /// instead.
     fn add(
         &mut self,
         name: String,
@@ -454,7 +453,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Text of the hosts file every host sees as `/etc/hosts`.
+    /// Returns the contents of `/etc/hosts`, which all hosts share.
     pub fn hosts_file(&self) -> String {
         let mut text = String::from("127.0.0.1 localhost\n");
         for host in &self.hosts {
@@ -471,7 +470,7 @@ impl Plan {
     }
 }
 
-/// Text of a host's `atmd.toml`; `directory` is the host's own directory in the lab's.
+/// Returns a host's `atmd.toml`. `directory` is the host's subdirectory of the lab.
 pub fn atmd_toml(
     written: &str,
     address: Ipv4Addr,
@@ -485,7 +484,7 @@ pub fn atmd_toml(
         [only] => format!("interface = {only:?}"),
         several => format!("interfaces = {several:?}"),
     };
-    // An ATM with an IPv6 address keeps the default, which is all addresses.
+    // An ATM with an IPv6 address keeps the default and listens on all addresses.
     let listen = match written.parse() {
         Ok(IpAddr::V6(_)) => String::new(),
         Ok(IpAddr::V4(_)) | Err(_) => format!("peer_listen = \"{address}:{PEER_PORT}\"\n"),

@@ -1,4 +1,5 @@
-//! Detects whether this process can create network namespaces, and gets them without root.
+//! Detects whether this process can create network namespaces, and makes that possible without
+//! root.
 
 use std::env;
 use std::ffi::OsString;
@@ -6,7 +7,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// Set in a process that was re-executed inside a user namespace of its own.
+/// The environment variable that marks a process as re-executed in its own user namespace.
 const INSIDE: &str = "ATM_LAB_USER_NAMESPACE";
 
 /// The programs the lab calls.
@@ -19,10 +20,10 @@ const PROGRAMS: [(&str, &str); 6] = [
     ("mount", "mount"),
 ];
 
-/// How this process can create namespaces.
+/// The means by which this process can create namespaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Privileges {
-    /// Root of the machine, or of a container that may make namespaces.
+    /// Running as root on the machine, or in a container that may create namespaces.
     Root,
     /// Already inside a user namespace made for the lab.
     UserNamespace,
@@ -36,13 +37,13 @@ pub enum Privileges {
 pub struct Unavailable(String);
 
 impl Unavailable {
-    /// For a process that has not entered its user namespace yet.
+    /// Returns the error for a process that has not entered its user namespace yet.
     pub(crate) fn not_entered() -> Self {
         Self("not root; `lab` and `lab::ready` enter a user namespace first".to_owned())
     }
 }
 
-/// Detects the privileges by trying, without leaving anything behind.
+/// Detects the privileges by trying to create namespaces. Leaves nothing behind.
 pub fn available() -> Result<Privileges, Unavailable> {
     for (program, package) in PROGRAMS {
         if locate(program).is_none() {
@@ -67,7 +68,7 @@ pub fn available() -> Result<Privileges, Unavailable> {
     }
 }
 
-/// Describes what a lab cannot do inside a user namespace, one sentence each.
+/// Returns one sentence for each lab feature that is unavailable inside a user namespace.
 pub fn left_out() -> Vec<String> {
     let mut missing = vec!["no eBPF or XDP: packets take the portable path".to_owned()];
     let tun = Path::new("/dev/net/tun");
@@ -82,9 +83,9 @@ pub fn left_out() -> Vec<String> {
     missing
 }
 
-/// Replaces this process by itself in new user, network and mount namespaces, with an empty `/run`.
+/// Re-executes this process in new user, network and mount namespaces, with an empty `/run`.
 ///
-/// Returns only if that fails. `args` are the arguments after the program's name.
+/// Returns only on failure. `args` are the arguments after the program's name.
 pub fn enter_user_namespace(args: &[OsString]) -> std::io::Error {
     user_namespace_command(args).map_or_else(|e| e, |mut command| command.exec())
 }
@@ -107,9 +108,9 @@ pub(crate) fn user_namespace_command(args: &[OsString]) -> std::io::Result<Comma
     Ok(command)
 }
 
-/// Replaces this process by itself inside the namespaces that the process `anchor` holds.
+/// Re-executes this process in the namespaces of the process `anchor`.
 ///
-/// Returns only if that fails.
+/// Returns only on failure.
 pub fn join_user_namespace(anchor: u32, args: &[OsString]) -> std::io::Error {
     let run = || -> std::io::Result<std::io::Error> {
         let program = env::current_exe()?;

@@ -33,7 +33,7 @@ pub enum Condition {
 }
 
 impl Identity {
-    /// The identity of the process that has `pid` at the moment; `None` if there is none.
+    /// Returns the identity of the process that currently has `pid`, if any.
     pub fn from_pid(pid: u32) -> Option<Self> {
         Stat::read(pid).map(|stat| Self {
             pid,
@@ -50,7 +50,7 @@ impl Identity {
         })
     }
 
-    /// Returns the process's state. If its pid was reused, that is [`Condition::Dead`].
+    /// Returns the process's state, or [`Condition::Dead`] if its pid was reused.
     pub fn condition(self) -> Condition {
         match Stat::read(self.pid) {
             Some(stat) if stat.start == self.start => match stat.state {
@@ -82,10 +82,9 @@ impl Identity {
     }
 }
 
-/// Returns the live processes that are in a session led by one of `recorded` and in one of
-/// `namespaces`.
+/// Returns the live processes in `namespaces` whose session leader is in `recorded`.
 ///
-/// Each process of a lab leads its own session, so no outside process can match both.
+/// The lab starts each process in its own session, so no outside process can meet both conditions.
 pub(crate) fn members(recorded: &BTreeSet<u32>, namespaces: &BTreeSet<u64>) -> Vec<Identity> {
     if namespaces.is_empty() {
         return Vec::new();

@@ -1,7 +1,7 @@
 //! The lab's state on disk: `lab.json` in its directory, and a copy in the registry.
 //!
 //! The registry entry (`/run/atm-lab/PREFIX.json`) is written before anything is created, so the
-//! next start can clean up however the owner dies.
+//! next lab can clean up no matter how the owning process died.
 
 use std::fmt;
 use std::fs;
@@ -21,7 +21,7 @@ pub const REGISTRY: &str = "/run/atm-lab";
 /// Name of the record in the lab's directory.
 pub const RECORD_FILE: &str = "lab.json";
 
-/// Largest record that is read. Even the largest lab stays far below it.
+/// The maximum size of a record file. Even the largest lab's record is far smaller.
 const RECORD_BYTES_MAX: u64 = 4 << 20;
 
 /// The packet port that `atmd` uses.
@@ -36,7 +36,7 @@ pub enum PortKind {
 }
 
 impl PortKind {
-    /// Reads the environment variable `ATM_PORT`. Panics if it names no port.
+    /// Reads the environment variable `ATM_PORT`. Panics if its value is not a known packet port.
     pub(super) fn from_env() -> Self {
         std::env::var("ATM_PORT").map_or(Self::Ring, |name| {
             clap::ValueEnum::from_str(&name, false).expect("ATM_PORT is ring or pnet")
@@ -62,32 +62,32 @@ pub struct Record {
     pub dir: PathBuf,
     /// Whether teardown removes the directory.
     pub dir_is_temporary: bool,
-    /// The process that built it.
+    /// The process that built the lab.
     pub owner: Identity,
-    /// Whether it outlives its owner.
+    /// Whether the lab outlives its owner.
     pub persistent: bool,
     /// The boot id. Pids and namespaces from another boot are meaningless.
     pub boot: String,
-    /// A process that holds the user namespace of a lab without root.
+    /// The process that keeps a rootless lab's user namespace alive.
     pub anchor: Option<Identity>,
-    /// Port of the ATMs.
+    /// The ATMs' packet port.
     pub port: PortKind,
     /// Whether the userspace switch connects the hosts instead of a bridge.
     #[serde(default)]
     pub switched: bool,
     /// IPv4 addresses of the virtual hosts.
     pub vips: Vec<Ipv4Addr>,
-    /// The router of servers behind NAT, which moves with the VIPs.
+    /// The NAT servers' gateway address, which moves with the VIPs.
     #[serde(default)]
     pub gateway: Option<Ipv4Addr>,
     /// All addresses of the virtual hosts, in file order.
     #[serde(default)]
     pub virtual_addresses: Vec<IpAddr>,
-    /// Those of [`Self::virtual_addresses`] that the active ATM has in its kernel.
+    /// The subset of [`Self::virtual_addresses`] that is configured in the active ATM's kernel.
     #[serde(default)]
     pub floating: Vec<IpAddr>,
     pub hosts: Vec<HostRecord>,
-    /// Inode of each of its network namespaces, the switch's included.
+    /// Inodes of the lab's network namespaces, including the switch's.
     pub namespace_inodes: Vec<u64>,
     /// The latest process started under each name.
     pub processes: Vec<ProcessRecord>,
@@ -96,19 +96,19 @@ pub struct Record {
 /// One host of a lab.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostRecord {
-    /// `atm1`, `serv1`, `client`.
+    /// The host's name in the lab, such as `atm1`, `serv1` or `client`.
     pub name: String,
     pub namespace: String,
     /// Address of `eth0`.
     pub address: Ipv4Addr,
     /// MAC of `eth0`.
     pub mac: [u8; 6],
-    /// Listed in the ATM pool.
+    /// Whether the host is listed in the ATM pool.
     pub atm: bool,
     pub server: bool,
     /// The host's name in the configuration.
     pub written: Option<String>,
-    /// The host's segment, further addresses and routes.
+    /// The host's segment, additional addresses and routes.
     #[serde(default)]
     pub place: Place,
 }
@@ -119,7 +119,7 @@ pub struct ProcessRecord {
     pub host: String,
     /// The process's name. Its log is `<dir>/<host>/<name>.log`.
     pub name: String,
-    /// Pid and start time. It leads a session of its own.
+    /// Pid and start time. The process is a session leader.
     pub identity: Identity,
     pub argv: Vec<String>,
     /// Extra environment variables.
@@ -185,13 +185,13 @@ impl Record {
         self.host_dir(host).join(format!("{name}.log"))
     }
 
-    /// Returns whether the lab is abandoned: it is from another boot, or its owner died and it is
-    /// not persistent.
+    /// Returns whether the lab is abandoned. This is the case after a reboot, or if the owner of a
+    /// non-persistent lab has died.
     pub fn is_stale(&self) -> bool {
         self.boot != boot_id() || (!self.persistent && !self.owner.is_alive())
     }
 
-    /// Whether its namespaces still exist, as seen from this mount namespace.
+    /// Returns whether the lab's namespaces still exist, as seen from this mount namespace.
     pub fn is_up(&self) -> bool {
         self.boot == boot_id() && Path::new("/run/netns").join(self.switch()).exists()
     }
@@ -209,7 +209,7 @@ impl Record {
             .collect()
     }
 
-    /// Writes both copies, each atomically.
+    /// Atomically writes each copy of the record: in the lab's directory and in the registry.
     pub(crate) fn save(&self) -> Result<(), LabError> {
         let text = serde_json::to_string_pretty(self).map_err(|e| LabError::Record {
             path: self.dir.join(RECORD_FILE),
@@ -242,17 +242,17 @@ impl Record {
         }
         let text = fs::read_to_string(path).map_err(|e| bad(e.to_string()))?;
         let record: Self = serde_json::from_str(&text).map_err(|e| bad(e.to_string()))?;
-        // The prefix becomes part of commands and paths.
+        // Validate the prefix, because it is used in commands and paths.
         if record.prefix.is_empty() || !record.prefix.bytes().all(|b| b.is_ascii_alphanumeric()) {
             return Err(bad(format!("{:?} is no prefix", record.prefix)));
         }
         Ok(record)
     }
 
-    /// Removes both copies.
+    /// Removes the record from the lab's directory and from the registry.
     pub(crate) fn forget(&self) {
         let _ = fs::remove_file(registry_path(&self.prefix));
-        // Another lab may have taken the directory since.
+        // Another lab may have reused the directory in the meantime.
         let own = self.dir.join(RECORD_FILE);
         if Self::read(&own).is_ok_and(|r| r.prefix == self.prefix) {
             let _ = fs::remove_file(own);
@@ -272,9 +272,9 @@ pub fn registered() -> Vec<Record> {
         .collect()
 }
 
-/// Reserves a prefix no other lab of this machine has.
+/// Reserves a prefix that is unique among this machine's labs.
 pub(crate) fn reserve_prefix() -> Result<String, LabError> {
-    /// 36^5 prefixes: a few tries suffice unless the registry is broken.
+    /// There are 36^5 prefixes, so a few attempts are enough unless the registry is broken.
     const TRIES_MAX: usize = 16;
     fs::create_dir_all(REGISTRY).map_err(LabError::io(format!("create {REGISTRY}")))?;
     for _ in 0..TRIES_MAX {
@@ -290,7 +290,6 @@ pub(crate) fn reserve_prefix() -> Result<String, LabError> {
     ))
 }
 
-/// Returns the kernel's boot id.
 pub(crate) fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .map(|s| s.trim().to_owned())

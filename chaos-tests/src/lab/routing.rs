@@ -24,7 +24,7 @@ const BIRD_CONF: &str = include_str!("../../../packaging/bgp/bird.conf");
 const FRR_CONF: &str = include_str!("../../../packaging/bgp/frr.conf");
 const FRR_SCRIPT: &str = include_str!("frr.sh");
 
-/// The networks of the VIPs in both files.
+/// The VIP networks used in both example configurations.
 const EXAMPLE_IPV4: &str = "198.51.100.0/24";
 const EXAMPLE_IPV6: &str = "2001:db8:7::/64";
 
@@ -41,13 +41,13 @@ protocol kernel { merge paths; ipv6 { export where source = RTS_BGP; }; }
 template bgp atm { local as 65001; passive; bfd on; error wait time 1, 2; }
 ";
 
-/// ECMP by chosen fields (ip-sysctl.rst). Policy 1 would use the hash that the sender's socket left
-/// on a packet, which a veth preserves and each retransmission changes.
+/// Hashes ECMP flows on custom fields (ip-sysctl.rst). Policy 1 would use the sending socket's
+/// hash, which survives a veth and changes with each retransmission.
 const HASH_POLICY: &str = "3";
 
-/// The fields for that hash, of which the first are the addresses, the protocol and the ports. All
-/// have the client's address and port, so each spreads the connections, but in a different way.
-/// Unlike `fib_multipath_hash_seed`, this works before Linux 6.11.
+/// Field masks for the ECMP hash. The first selects the addresses, protocol and ports. Every mask
+/// includes the client's address and port, and gives a different distribution of connections.
+/// Unlike `fib_multipath_hash_seed`, changing the mask works before Linux 6.11.
 const HASH_FIELDS: [u32; 8] = [0x37, 0x17, 0x33, 0x13, 0x35, 0x15, 0x31, 0x11];
 
 /// The daemon that passes an ATM's routes on to the router.
@@ -60,7 +60,7 @@ pub enum RoutingDaemon {
 }
 
 impl RoutingDaemon {
-    /// Returns the name of its process on a host, and of its configuration and log there.
+    /// Returns the name used for the daemon's process, configuration and log on a host.
     pub fn name(self) -> &'static str {
         match self {
             Self::Bird => "bird",
@@ -68,7 +68,7 @@ impl RoutingDaemon {
         }
     }
 
-    /// Fails unless this daemon is installed, and BIRD for the router.
+    /// Fails unless both this daemon and BIRD, which the router runs, are installed.
     pub fn require(self) -> Result<(), LabError> {
         tool_path("bird").ok_or(LabError::MissingPackage("bird2"))?;
         if self == Self::Frr && !Path::new("/usr/lib/frr/bgpd").exists() {
@@ -132,8 +132,8 @@ pub(super) fn start(lab: &Lab, daemon: RoutingDaemon) -> Result<(), LabError> {
     atms().try_for_each(|atm| daemon.spawn(lab, &atm.name, &daemon.configuration(atm, vips)))
 }
 
-/// Repeats a line that lists an example's network for each such network of `vips`. Returns any
-/// other line as it is.
+/// If `line` contains an example network, returns a copy for each corresponding network in `vips`.
+/// Otherwise returns it unchanged.
 fn for_networks(line: &str, vips: &[IpAddr]) -> BTreeSet<String> {
     if !line.contains(EXAMPLE_IPV4) && !line.contains(EXAMPLE_IPV6) {
         return BTreeSet::from([line.to_owned()]);
@@ -156,14 +156,13 @@ fn for_networks(line: &str, vips: &[IpAddr]) -> BTreeSet<String> {
 }
 
 impl Lab {
-    /// Makes the router of a routed lab spread the connections over its next hops anew. With N next
-    /// hops, all but 1/N of them move.
+    /// Makes a routed lab's router redistribute connections across its next hops. With N next hops,
+    /// all but 1/N of the connections move.
     pub fn rehash(&self) -> Result<(), LabError> {
         netns::in_namespace(&require_router(&self.record())?.namespace, use_next_hash)?
     }
 
-    /// Makes the router of a routed lab shut down its BGP sessions with `host`, or allow them
-    /// again.
+    /// Disables or re-enables the BGP sessions between `host` and the router of a routed lab.
     pub(crate) fn set_sessions(&self, host: &str, is_allowed: bool) -> Result<(), LabError> {
         let router = self.host(&require_router(&self.record())?.name)?;
         let verb = if is_allowed { "enable" } else { "disable" };
@@ -172,7 +171,7 @@ impl Lab {
         router.capture_stdout(command).map(drop)
     }
 
-    /// Returns the hosts to which the router of a routed lab has a host route for `address`.
+    /// Returns the next hops of the router's host route for `address`, in a routed lab.
     pub fn next_hops(&self, address: IpAddr) -> Result<Vec<String>, LabError> {
         let record = self.record();
         let family = if address.is_ipv4() { "-4" } else { "-6" };

@@ -18,7 +18,7 @@ use super::record::Record;
 /// Name of the daemon's program, and of its process on a host.
 pub const ATMD: &str = "atmd";
 
-/// Name of the process of a peer product, such as keepalived, that runs in place of [`ATMD`].
+/// Process name of a competing product, such as keepalived, that runs in place of [`ATMD`].
 pub const VRRPD: &str = "vrrpd";
 
 /// Bind-mounts the lab's hosts file and the host's socket directory, then executes the program.
@@ -26,7 +26,7 @@ pub const VRRPD: &str = "vrrpd";
 const HOST_SCRIPT: &str = "mkdir -p \"$2\" /run/atmd && mount --bind \"$1\" /etc/hosts && mount --bind \"$2\" /run/atmd && \
                            shift 2 && exec \"$@\"";
 
-/// File of the lab's directory that hosts see as `/etc/hosts`.
+/// The file in the lab's directory that hosts see as `/etc/hosts`.
 pub(crate) const HOSTS_FILE: &str = "hosts";
 
 /// Finds one of this project's programs in `$ATM_BIN_DIR` or beside the running executable.
@@ -50,7 +50,7 @@ pub fn program(name: &str) -> Result<PathBuf, LabError> {
         .ok_or_else(|| missing(beside))
 }
 
-/// How a program is started in a host.
+/// The way a program is started on a host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// In the foreground of the caller, with its terminal.
@@ -114,7 +114,7 @@ pub(crate) fn with_log(command: &mut Command, log: &Path) -> io::Result<()> {
 
 /// A thread that starts processes and lives as long as the lab.
 ///
-/// The kernel's parent-death signal follows the *thread* that made a process, not its program.
+/// The kernel sends the parent-death signal when the parent *thread* exits, not its whole process.
 pub(crate) struct Spawner {
     requests: Option<mpsc::Sender<Request>>,
     thread: Option<JoinHandle<()>>,
@@ -161,8 +161,8 @@ impl Drop for Spawner {
 
 /// A shell that removes the lab's namespaces when the owner exits for any reason.
 ///
-/// It waits for the end of a pipe that only the owner can write to. It has its own session, so
-/// Ctrl-C spares it.
+/// It waits for EOF on a pipe that only the owner can write to. It has its own session, so Ctrl-C
+/// does not reach it.
 pub(crate) struct Janitor(Child);
 
 impl Janitor {

@@ -17,7 +17,7 @@ pub struct Status {
     /// Prefix of the lab's namespace names.
     pub prefix: String,
     pub dir: PathBuf,
-    /// Whether it stays until `lab down`.
+    /// Whether the lab keeps running until `lab down`.
     pub persistent: bool,
     /// Addresses of the virtual hosts.
     pub vips: Vec<IpAddr>,
@@ -34,8 +34,8 @@ pub struct HostStatus {
     pub address: IpAddr,
     /// MAC of `eth0`.
     pub mac: String,
-    /// `atm`, `server`, `atm+server`, `client`, `router`, `rogue`, or `other` for a host without a
-    /// part in the cluster.
+    /// `atm`, `server`, `atm+server`, `client`, `router`, `rogue`, or `other` for a host outside
+    /// the cluster.
     pub role: &'static str,
     pub link: Link,
     pub processes: Vec<ProcessStatus>,

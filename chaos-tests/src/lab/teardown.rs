@@ -25,10 +25,10 @@ pub fn end_stale_labs() -> Vec<String> {
     stale.into_iter().map(|r| r.prefix).collect()
 }
 
-/// Kills the recorded processes and what they started, waits until all of it is gone, and removes
-/// namespaces, records and a temporary directory.
+/// Kills the recorded processes and their descendants, and waits for them to exit. Then removes the
+/// namespaces, the records and any temporary directory.
 ///
-/// `reap` is called while waiting, so that the owner can collect its children.
+/// `reap` is called while waiting, so that the owner can reap its children.
 pub(crate) fn end(record: &Record, mut reap: impl FnMut()) {
     // Pids and namespaces from an earlier boot may have been reused.
     if record.boot == boot_id() {
@@ -50,16 +50,16 @@ pub(crate) fn end(record: &Record, mut reap: impl FnMut()) {
     }
 }
 
-/// Kills `leaders` and the members of their sessions in `namespaces`, and waits until they are
-/// dead, at most [`DEATH_WAIT`]. Returns those that are not.
+/// Kills `leaders` and the members of their sessions in `namespaces`. Waits up to [`DEATH_WAIT`]
+/// for them to exit, and returns the survivors.
 pub(crate) fn end_sessions(
     leaders: &[Identity],
     namespaces: &BTreeSet<u64>,
     reap: &mut impl FnMut(),
 ) -> Vec<Identity> {
     let sessions: BTreeSet<u32> = leaders.iter().map(|leader| leader.pid).collect();
-    // List the members before killing. A machine's init process leaves its network namespace and
-    // then waits for the others.
+    // List the members before killing them. An exiting init process leaves its network namespace
+    // before it waits for the machine's other processes, so a later search would miss it.
     let mut ending = members(&sessions, namespaces);
     ending.extend(leaders);
     let give_up = Instant::now() + DEATH_WAIT;

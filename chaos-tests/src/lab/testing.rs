@@ -1,5 +1,5 @@
-//! For tests: namespaces here, in a user namespace, or a word that the test was skipped; and
-//! programs of a test's own.
+//! Test helpers that obtain namespaces (directly or in a user namespace), report skipped tests, and
+//! write test programs.
 
 use std::env;
 use std::ffi::OsString;
@@ -12,8 +12,7 @@ use std::thread;
 
 use super::privileges::{Privileges, available, left_out, user_namespace_command};
 
-/// Says that something is not tested here, past the test harness: a test that passes shows it as
-/// well.
+/// Reports that something was skipped. Bypasses output capture, so passing tests show it too.
 pub fn skipped(reason: impl Display) {
     let _ = writeln!(io::stderr(), "skipped: {reason}");
 }
@@ -40,11 +39,11 @@ pub fn ready() -> bool {
     }
 }
 
-/// Waits until no other test holds this lock. Take it in a test whose workload needs most of a CPU:
-/// several of them at once would overload the machine, and their clients would time out.
+/// Acquires the lock for CPU-heavy tests, blocking until it is free. Use it in any test that needs
+/// most of a CPU. Several such tests at once would overload the machine and time out their clients.
 ///
-/// Tests run in separate processes, so this locks the file of the test program. Call [`ready`]
-/// first, because the process that it may start needs the lock.
+/// Tests run in separate processes, so this is a file lock on the test executable. Call [`ready`]
+/// first, because it may start a child process that needs the lock.
 pub fn heavy_load_lock() -> File {
     let program = env::current_exe().and_then(File::open);
     let program = program.expect("a test can read its own program");
@@ -52,11 +51,11 @@ pub fn heavy_load_lock() -> File {
     program
 }
 
-/// Makes an executable file with this content, which can be run at once.
+/// Creates an executable file that can be run immediately.
 ///
-/// Another process writes it. Whatever this one has open for writing is open in a child, too, that
-/// another thread has just forked, until that child runs its own program; and a file that somebody
-/// has open for writing cannot be run (ETXTBSY, execve(2)).
+/// A separate process writes the file. Otherwise a child forked by another thread could inherit the
+/// open descriptor until its exec, and a file that is open for writing cannot be run (ETXTBSY,
+/// execve(2)).
 pub fn write_program(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut install = Command::new("install")
         .args(["--mode=755", "/dev/stdin"])
@@ -78,8 +77,8 @@ pub fn write_program(path: &Path, content: &[u8]) -> io::Result<()> {
 }
 
 fn run_inside() {
-    // libtest names the thread of a test after it; with --test-threads=1 it is the main thread and
-    // the name is lost.
+    // libtest names each test's thread after the test. With --test-threads=1, the test runs on the
+    // main thread and its name is lost.
     let current = thread::current();
     let Some(name) = current.name().filter(|n| *n != "main") else {
         skipped("without root the tests need more than one test thread");

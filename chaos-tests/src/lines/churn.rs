@@ -14,18 +14,19 @@ use serde::Serialize;
 use super::protocol::{FromClient, FromServer, LINE_BYTES_MAX};
 use crate::worker::lock;
 
-/// Most concurrent connections. Each needs a thread.
+/// Maximum number of concurrent connections. Each needs a thread.
 const IN_FLIGHT_MAX: usize = 256;
-/// Highest rate. Above it, the generator mostly measures itself.
+/// The maximum connection rate. Above it, the results mostly reflect the generator's own overhead.
 const RATE_MAX: u32 = 5_000;
-/// A connection that is this late is skipped, because it would measure this process's load.
+/// A connection is skipped if it would start this late, because its result would only reflect this
+/// process's load.
 const LATE_MAX: Duration = Duration::from_millis(500);
-/// Latencies that are kept for the percentiles, 4 bytes each.
+/// Maximum number of latencies kept for the percentiles, 4 bytes each.
 const LATENCIES_MAX: usize = 1_000_000;
 /// Interval for polling the stop flag.
 const STOP_CHECK: Duration = Duration::from_millis(50);
-/// Interval between two lines of the server. The server sends whether or not the client keeps up,
-/// so with all connections stalled by a failover, a shorter interval overloads a busy machine.
+/// Interval between the server's lines. The server keeps sending even if the client falls behind. A
+/// shorter interval would overload a busy machine when a failover stalls all connections.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// Options for a [`Churn`].
@@ -33,17 +34,17 @@ const INTERVAL: Duration = Duration::from_millis(20);
 pub struct ChurnOptions {
     /// Connections per second, 1 to 5000.
     pub rate: u32,
-    /// Most concurrent connections, 1 to 256. Further ones are skipped and counted.
+    /// Maximum concurrent connections, 1 to 256. Excess connections are skipped and counted.
     pub in_flight: usize,
     /// Lines in each direction per connection.
     pub lines: u64,
-    /// How long each connection may take after it was opened. The connector bounds the opening
-    /// itself.
+    /// Time limit for each connection once it is open. The connector limits the connect time.
     pub talk_max: Duration,
 }
 
 impl ChurnOptions {
-    /// `rate` openings per second, 3 lines each way, 64 at a time, 5 s for each.
+    /// Returns options for `rate` connections per second, with 3 lines each way, at most 64 at a
+    /// time, and a 5 s limit each.
     pub fn new(rate: u32) -> Self {
         Self {
             rate,
@@ -54,7 +55,7 @@ impl ChurnOptions {
     }
 }
 
-/// The outcome of a churn.
+/// The results of a stream of short connections.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ChurnReport {
     /// Connection attempts.
@@ -67,9 +68,9 @@ pub struct ChurnReport {
     pub unanswered: u64,
     /// Attempts skipped because too many were in flight.
     pub skipped: u64,
-    /// Opened connections whose lines all came, once and in order.
+    /// Opened connections whose lines all arrived exactly once and in order.
     pub talks_ok: u64,
-    /// Opened connections that were reset, closed early, or showed a wrong line.
+    /// Opened connections that were reset, closed early, or delivered an unexpected line.
     pub talks_broken: u64,
     /// Opened connections that were not done in time.
     pub talks_unanswered: u64,
@@ -77,7 +78,7 @@ pub struct ChurnReport {
     pub open_us_median: u32,
 }
 
-/// A running generator of short connections. Dropping it stops it.
+/// A running generator of short connections, which stops when dropped.
 #[derive(Debug)]
 pub struct Churn {
     shared: Arc<Shared>,
@@ -165,7 +166,7 @@ struct Seen {
     latencies: Vec<u32>,
 }
 
-/// How an exchange of lines failed.
+/// The reason why an exchange of lines failed.
 enum Fault {
     /// The connection broke or delivered a wrong line.
     Broken,
@@ -293,7 +294,7 @@ fn line(from: &mut BufReader<&TcpStream>, by: Instant) -> Result<String, Fault> 
     match from.take(LINE_BYTES_MAX as u64).read_line(&mut line) {
         Ok(0) => Err(Fault::Broken),
         Ok(_) => Ok(line.trim_end().to_owned()),
-        // A socket timeout is reported as either error, depending on the system.
+        // Depending on the system, a socket timeout is reported as `WouldBlock` or `TimedOut`.
         Err(error)
             if matches!(
                 error.kind(),

@@ -16,7 +16,7 @@ use super::report::Report;
 use super::run::Run;
 use crate::worker::lock;
 
-/// Connections of one client; see the same limit of the server.
+/// Maximum number of connections per client. The server has the same limit.
 const CONNECTIONS_MAX: usize = 10_000;
 
 /// Options for a [`Client`].
@@ -30,14 +30,14 @@ pub struct Options {
     pub server_interval: Option<Duration>,
     /// Longest silence before a connection is considered stalled.
     pub stall_max: Duration,
-    /// First part of the connections' names, which end in their number; at most 40 of
+    /// Prefix of each connection's name, before its number. At most 40 characters of
     /// `[A-Za-z0-9._-]`.
     pub prefix: String,
 }
 
 impl Options {
-    /// `count` connections with a line per `interval` in each direction, stalled after 3 s of
-    /// silence.
+    /// Returns options for `count` connections that send one line per `interval` in each direction.
+    /// A connection counts as stalled after 3 s of silence.
     pub fn new(count: usize, interval: Duration) -> Self {
         let stall_max = Duration::from_secs(3);
         Self {
@@ -58,8 +58,8 @@ pub fn tcp_connector(
     move || TcpStream::connect_timeout(&address, timeout)
 }
 
-/// Connections that send and check numbered lines in the background. Dropping it closes them at
-/// once.
+/// Connections that send and check numbered lines in the background. They close immediately on
+/// drop.
 #[derive(Debug)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -74,11 +74,11 @@ struct Shared {
 }
 
 impl Client {
-    /// Starts to open the connections, one after the other by calling `connector`, and to send
-    /// lines on each as soon as it is open. Returns at once; see [`Client::wait_open`].
+    /// Opens the connections one by one in the background, and sends lines on each as soon as it is
+    /// open. Returns immediately; see [`Client::wait_open`].
     ///
-    /// `connector` runs in a thread of its own, always the same: it may enter another network
-    /// namespace there.
+    /// `connector` always runs on the same dedicated thread, so it may enter another network
+    /// namespace.
     pub fn open<C>(options: Options, connector: C) -> io::Result<Self>
     where
         C: Fn() -> io::Result<TcpStream> + Send + 'static,
@@ -99,7 +99,7 @@ impl Client {
             run: Mutex::new(Run::new(options)),
             changed: Condvar::new(),
         });
-        // The bound makes the opener wait when the loop falls behind.
+        // The channel is bounded, so the connecting thread blocks if the event loop falls behind.
         let (opened, to_take) = sync_channel(16);
         let mut client = Self {
             shared: Arc::clone(&shared),
@@ -126,8 +126,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Waits up to `deadline` until every connection is welcomed or has failed. Returns whether all
-    /// were welcomed.
+    /// Waits up to `deadline` until every connection has received the server's greeting or failed.
+    /// Returns whether all received it.
     pub fn wait_open(&self, deadline: Duration) -> bool {
         let by = Instant::now() + deadline;
         let mut run = lock(&self.shared.run);
@@ -172,8 +172,8 @@ impl Client {
     /// returns the report.
     pub fn finish(mut self, deadline: Duration) -> Report {
         lock(&self.shared.run).finish_by = Some(Instant::now() + deadline);
-        // The opener may be waiting for a connection; its thread ends by itself once the loop is
-        // gone.
+        // Do not join the connecting thread, which may be blocked. It exits once the event loop has
+        // ended.
         if let Some(worker) = self.threads.pop() {
             let _ = worker.join();
         }
@@ -220,7 +220,7 @@ fn work(shared: &Shared, epoll: &OwnedFd, opened: Receiver<(usize, io::Result<Tc
         if run.is_over(now) {
             run.over = true;
             run.ended_at = Some(now);
-            // Closes what is still open.
+            // Close the remaining connections.
             run.connections
                 .values_mut()
                 .for_each(|connection| connection.link = None);

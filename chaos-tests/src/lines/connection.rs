@@ -36,7 +36,7 @@ pub(super) enum Ended {
 }
 
 impl Connection {
-    /// Reads what came, and returns whether it included a numbered line or an acknowledgement.
+    /// Reads pending input, and returns whether it included a numbered line or an acknowledgement.
     pub(super) fn read(&mut self, epoll: &OwnedFd, now: Instant) -> bool {
         let Some(link) = &mut self.link else {
             return false;

@@ -9,10 +9,10 @@ use rustix::event::epoll;
 
 use super::protocol::LINE_BYTES_MAX;
 
-/// Size of the send buffer: about 2,000 lines, or minutes of outage. When it is full, the sender
-/// pauses.
+/// Size of the send buffer. It holds about 2,000 lines, enough for minutes of outage. The sender
+/// pauses when it is full.
 const OUTBOX_BYTES_MAX: usize = 64 * 1024;
-/// Read per turn, so that one busy connection does not starve the others.
+/// Maximum bytes per read, so that one busy connection does not starve the others.
 const READ_BYTES: usize = 16 * 1024;
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Link {
         })
     }
 
-    /// Reads once what is there.
+    /// Reads the available data with a single call.
     pub(super) fn fill(&mut self) -> io::Result<Input> {
         let mut chunk = [0; READ_BYTES];
         match self.stream.read(&mut chunk) {
@@ -91,7 +91,7 @@ impl Link {
             .collect())
     }
 
-    /// Returns whether the send buffer has room for another line.
+    /// Returns whether the send buffer has capacity for another line.
     pub(super) fn has_room(&self) -> bool {
         self.outbox.len() < OUTBOX_BYTES_MAX
     }
@@ -100,7 +100,7 @@ impl Link {
         self.outbox.extend_from_slice(line.as_bytes());
     }
 
-    /// Sends what it can, and waits for writability if data remains.
+    /// Sends as much as possible, and waits for writability if data remains.
     pub(super) fn flush(&mut self, epoll: &OwnedFd) -> io::Result<()> {
         let mut sent = 0;
         while let Some(rest) = self.outbox.get(sent..).filter(|rest| !rest.is_empty()) {
@@ -113,7 +113,7 @@ impl Link {
         }
         self.outbox.drain(..sent);
         let mut wanted = epoll::EventFlags::empty();
-        // Stop reading from a peer that does not read, which bounds the send buffer.
+        // Stop reading while the peer is not consuming its input. This bounds the send buffer.
         wanted.set(epoll::EventFlags::IN, self.has_room());
         wanted.set(epoll::EventFlags::OUT, !self.outbox.is_empty());
         if wanted != self.watched {
@@ -135,8 +135,8 @@ impl Link {
     }
 }
 
-/// Returns when the line after `due` is due. A late sender skips missed lines, because a burst
-/// would delay it further and starve its reads.
+/// Returns the next send time after `due`. A late sender skips missed lines, because a burst would
+/// delay it further and starve its reads.
 pub(super) fn due_after(due: Instant, interval: Duration, now: Instant) -> Instant {
     let next = due + interval;
     if next > now { next } else { now + interval }
@@ -154,6 +154,6 @@ pub(super) fn raise_descriptor_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // If this fails, the connections that cannot open are reported.
+    // Ignore errors. Any connection that then fails to open shows up in the report.
     let _ = setrlimit(Resource::Nofile, limit);
 }

@@ -3,14 +3,13 @@
 use std::fmt;
 use std::time::Duration;
 
-/// Longest line in bytes, its end included: the longest kind has a token and a number of 20 digits.
+/// Maximum line length in bytes, including the newline. It fits a token and a 20-digit number.
 pub(super) const LINE_BYTES_MAX: usize = 128;
-/// Longest token and longest name of a server.
+/// Maximum length of a token or a server name.
 const NAME_BYTES_MAX: usize = 64;
-/// Allowed intervals. A shorter one would measure only the scheduler.
+/// The range of allowed intervals. A shorter interval would only measure scheduling delays.
 const INTERVAL_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
 
-/// A line from the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FromClient {
     Hello { token: String, interval: Duration },
@@ -18,7 +17,6 @@ pub(super) enum FromClient {
     Bye { token: String, count: u64 },
 }
 
-/// A line from the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FromServer {
     Welcome { server: String },
@@ -95,7 +93,7 @@ impl fmt::Display for FromServer {
     }
 }
 
-/// Whether `text` can be a token or the name of a server: 1 to 64 of `[A-Za-z0-9._-]`.
+/// Returns whether `text` is a valid token or server name: 1 to 64 characters of `[A-Za-z0-9._-]`.
 pub(super) fn is_name(text: &str) -> bool {
     let fits = (1..=NAME_BYTES_MAX).contains(&text.len());
     fits && text
@@ -103,7 +101,7 @@ pub(super) fn is_name(text: &str) -> bool {
         .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
-/// The interval as the protocol can carry it: whole milliseconds within its bounds.
+/// Converts `interval` to whole milliseconds and clamps it to the protocol's range.
 pub(super) fn interval_in_bounds(interval: Duration) -> Duration {
     let ms = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX);
     Duration::from_millis(ms.clamp(*INTERVAL_MS.start(), *INTERVAL_MS.end()))

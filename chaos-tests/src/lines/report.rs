@@ -8,7 +8,7 @@ use serde::Serialize;
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
     pub connections: usize,
-    /// Connections that were opened and welcomed by a server.
+    /// Connections that opened and received the server's WELCOME.
     pub opened: usize,
     /// Connections that are open, or closed gracefully after
     /// [`Client::finish`](super::Client::finish).
@@ -19,18 +19,19 @@ pub struct Report {
     pub lines_acknowledged: u64,
     /// Numbered lines received from the servers.
     pub lines_received: u64,
-    /// Lines, of both directions, that never came although a later one or the end did.
+    /// Lines in either direction that never arrived, although a later line or the closing message
+    /// did.
     pub lost: u64,
-    /// Lines, of both directions, that came more than once.
+    /// Lines in either direction that arrived more than once.
     pub repeated: u64,
-    /// Lines, of both directions, that came after a later one.
+    /// Lines in either direction that arrived after a later one.
     pub out_of_order: u64,
     /// Lines that belong to another connection.
     pub foreign: u64,
     /// Lines that violate the protocol.
     pub malformed: u64,
-    /// Sent lines not acknowledged so far; at the end: on connections that broke or did not end in
-    /// time.
+    /// Sent lines not yet acknowledged. In the final report, these belong to connections that broke
+    /// or did not finish in time.
     pub unacknowledged: u64,
     /// Connections that were reset, or closed by the server before the end.
     pub resets: usize,
@@ -48,15 +49,15 @@ pub struct Report {
     pub longest_silence: Option<Silence>,
     /// The first ten connection errors.
     pub open_failures: Vec<String>,
-    /// How many connections each server has.
+    /// The number of connections per server.
     pub servers: BTreeMap<String, usize>,
-    /// Each connection, in the order of their numbers.
+    /// The report of each connection, sorted by connection number.
     pub per_connection: Vec<ConnectionReport>,
 }
 
 impl Report {
-    /// Returns whether all connections opened and survived, with no line lost, repeated, reordered
-    /// or foreign. Ignores stalls.
+    /// Returns whether all connections opened and survived, and no line was lost, repeated,
+    /// reordered or delivered to the wrong connection. Ignores stalls.
     pub fn is_unbroken(&self) -> bool {
         let faults = [
             self.lost,
@@ -92,16 +93,16 @@ pub struct ConnectionReport {
     pub out_of_order: u64,
     /// Longest time without a line, in milliseconds.
     pub longest_stall_ms: u64,
-    /// How it ended, if it has.
+    /// The reason why the connection ended, if it has.
     pub ended: Option<String>,
 }
 
 /// A period in which no line arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Silence {
-    /// The last line before, in nanoseconds since 1970.
+    /// Arrival of the last line before the silence, in nanoseconds since 1970.
     pub from_ns: u64,
-    /// The first line after.
+    /// Arrival of the first line after the silence.
     pub to_ns: u64,
 }
 

@@ -16,7 +16,7 @@ use crate::clock::realtime_ns;
 
 /// Longest wait before the loop checks for new connections or a request to finish.
 const TURN_MAX: Duration = Duration::from_millis(5);
-/// Reasons of failed openings that are kept.
+/// Maximum number of connect errors kept.
 const OPEN_FAILURES_MAX: usize = 10;
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) struct Run {
     pub(super) due: BTreeSet<(Instant, u64)>,
     pub(super) open_failures: Vec<String>,
     pub(super) failed: usize,
-    /// When the last line came on any connection, by both clocks.
+    /// The monotonic and wall-clock time at which a line last arrived on any connection.
     pub(super) last_line: Option<(Instant, u64)>,
     pub(super) longest_silence: Option<(Duration, Silence)>,
     pub(super) finish_by: Option<Instant>,
@@ -61,7 +61,7 @@ impl Run {
             .min(TURN_MAX)
     }
 
-    /// Connections that were welcomed, and those that never will be.
+    /// Returns how many connections received WELCOME, and how many failed before it.
     pub(super) fn openings(&self) -> (usize, usize) {
         let welcomed = self
             .connections
@@ -128,7 +128,7 @@ impl Run {
         }
     }
 
-    /// Reads from a connection. Returns whether it was just welcomed or has just ended.
+    /// Reads from a connection. Returns whether it has just received WELCOME or ended.
     pub(super) fn read(&mut self, key: u64, epoll: &OwnedFd, now: Instant) -> bool {
         let Some(connection) = self.connections.get_mut(&key) else {
             return false;
@@ -144,7 +144,7 @@ impl Run {
         before != after
     }
 
-    /// Sends the lines that are due, or the goodbyes.
+    /// Sends the lines that are due, or BYE when finishing.
     pub(super) fn tick(&mut self, epoll: &OwnedFd, now: Instant) {
         if self.finish_by.is_some() {
             if !self.said_bye {

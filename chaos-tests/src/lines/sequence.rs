@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-/// Most missing numbers remembered, to distinguish late from repeated ones. Beyond it, a late
-/// number is reported as repeated.
+/// Maximum count of missing numbers tracked, to distinguish late ones from duplicates. Beyond this
+/// limit, a late number is reported as repeated.
 const MISSING_MAX: usize = 4096;
 
 /// Checks one stream of numbers that should be 0, 1, 2, ...
@@ -24,7 +24,7 @@ impl Sequence {
             self.skip_to(number);
             self.next = number.saturating_add(1);
         } else if self.missing.remove(&number) {
-            // It was counted as lost when a later one overtook it.
+            // This number was counted as lost when a later one overtook it.
             self.lost = self.lost.saturating_sub(1);
             self.out_of_order += 1;
         } else {

@@ -14,16 +14,16 @@ use super::link::{Input, Link, due_after, raise_descriptor_limit};
 use super::protocol::{FromClient, FromServer, is_name};
 use crate::worker::Worker;
 
-/// Connections at one time: half of what one process may usually open at most, some 3 kB each.
+/// Maximum concurrent connections, about 3 kB each. This is half the usual descriptor limit.
 const CONNECTIONS_MAX: usize = 10_000;
 /// Time limit for HELLO. It exceeds any outage plus the client's retransmission backoff.
 const HELLO_MAX: Duration = Duration::from_secs(120);
-/// A connection whose peer acknowledges nothing for this long is given up: longer than any outage
+/// A connection is closed if its peer acknowledges nothing for this long. This exceeds any outage
 /// under test.
 const UNACKNOWLEDGED_MS_MAX: u32 = 120_000;
 /// Interval for polling the stop flag.
 const STOP_CHECK: Duration = Duration::from_millis(50);
-/// Connections taken in one turn, so that those that are open are not starved.
+/// Maximum connections accepted per iteration, so that open ones are not starved.
 const ACCEPT_MAX: usize = 64;
 const LISTENER: u64 = 0;
 
@@ -31,7 +31,7 @@ const LISTENER: u64 = 0;
 #[derive(Clone, Debug)]
 pub struct ServerArgs {
     pub listen: SocketAddr,
-    /// Name of this server, told to every client: at most 64 of `[A-Za-z0-9._-]`.
+    /// The server name sent to every client: at most 64 characters of `[A-Za-z0-9._-]`.
     pub name: String,
 }
 
@@ -55,7 +55,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Binds the address and starts to serve in a thread of its own.
+    /// Binds the address and starts serving on a new thread.
     pub fn start(args: ServerArgs) -> Result<Self, LinesError> {
         if !is_name(&args.name) {
             return Err(LinesError::Name(args.name));
@@ -103,7 +103,7 @@ struct Engine {
     listener: TcpListener,
     epoll: OwnedFd,
     connections: BTreeMap<u64, Connection>,
-    /// When each connection sends its next line, or is given up for want of HELLO.
+    /// The time at which each connection sends its next line, or times out waiting for HELLO.
     due: BTreeSet<(Instant, u64)>,
     next_key: u64,
 }
@@ -114,7 +114,8 @@ struct Connection {
     hello: Option<Hello>,
     sent: u64,
     seen: u64,
-    /// END was sent: only its delivery and the client's close are awaited.
+    /// Whether END was sent. The server then only waits for END to be delivered and for the client
+    /// to close.
     ending: bool,
 }
 
@@ -123,11 +124,11 @@ struct Hello {
     interval: Duration,
 }
 
-/// A connection that is over.
+/// Signals that a connection has ended.
 struct Over;
 
 impl Engine {
-    /// Waits for the next thing to do, and does it.
+    /// Runs one iteration of the event loop.
     fn turn(&mut self) {
         let now = Instant::now();
         let wait = self
@@ -169,8 +170,8 @@ impl Engine {
             let stream = match self.listener.accept() {
                 Ok((stream, _)) => stream,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // Out of descriptors, most likely: the listener stays readable, and this must not
-                // become a hot loop.
+                // Probably out of descriptors. The listener stays readable, so sleep to avoid a
+                // busy loop.
                 Err(_) => return thread::sleep(Duration::from_millis(1)),
             };
             if self.connections.len() >= CONNECTIONS_MAX {
@@ -240,7 +241,8 @@ impl Connection {
                     });
                     self.due = now + HELLO_MAX;
                 }
-                // A second HELLO, a line before HELLO or after BYE, or one of another connection.
+                // Protocol error: a second HELLO, a line before HELLO or after BYE, or another
+                // connection's line.
                 _ => return Err(Over),
             }
         }
@@ -254,7 +256,7 @@ impl Connection {
 
     fn tick(&mut self, epoll: &OwnedFd, now: Instant) -> Result<(), Over> {
         let Some(hello) = self.hello.as_ref().filter(|_| !self.ending) else {
-            // Neither HELLO nor, after BYE, the client's close came in time.
+            // Timed out waiting for HELLO, or for the client to close after BYE.
             return Err(Over);
         };
         self.due = due_after(self.due, hello.interval, now);

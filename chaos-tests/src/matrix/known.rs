@@ -1,7 +1,6 @@
 //! The list of the cells in which ATM is known to fail. No I/O.
 //!
-//! The list has to be exact: a run fails if a check fails that is not listed, and also if a listed
-//! check has begun to pass.
+//! The list must be exact: a run fails if an unlisted check fails or a listed check passes.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! The availability matrix: a [trial] for each shape, fault and product.
 //!
-//! Every cell gets a lab of its own. Its result is saved when it ends, so an interrupted run
-//! continues where it stopped.
+//! Each cell runs in its own lab. Results are saved as each trial ends, so an interrupted run can
+//! resume.
 
 mod known;
 mod picture;
@@ -123,7 +123,7 @@ impl Cell {
         }
     }
 
-    /// Returns whether the cell has the fault and the host of `row`.
+    /// Returns whether the cell's fault and target host match `row`.
     pub fn is_in(&self, row: Row) -> bool {
         (self.fault.as_str(), self.on) == (row.kind.name, row.on)
     }
@@ -166,12 +166,12 @@ impl fmt::Display for Cell {
     }
 }
 
-/// Selects the saved cells that are not measured again.
+/// Selects which saved cells are reused instead of being measured again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Reuse {
-    /// Those of the same programs, shape and options.
+    /// Reuse cells measured with the same programs, shape and options.
     Same,
-    /// Also those of other builds of the programs.
+    /// Also reuse cells measured with other builds of the programs.
     Any,
     None,
 }
@@ -181,12 +181,12 @@ pub enum Reuse {
 pub struct Options {
     /// The directory of the saved cells, and of each cell's history and logs.
     pub dir: PathBuf,
-    /// The number of labs at a time, at least 1.
+    /// The number of concurrent labs, at least 1.
     pub jobs: usize,
     pub reuse: Reuse,
-    /// The expected failures of [`SHAPES`], or `None` for an operator's own file.
+    /// The expected failures of [`SHAPES`], or `None` when testing an operator's own configuration.
     pub known: Option<KnownFailures>,
-    /// The time for which each fault stays, in place of [`trial::Options::hold`].
+    /// The duration of each fault. Overrides [`trial::Options::hold`].
     pub hold: Option<Duration>,
 }
 
@@ -244,8 +244,8 @@ pub fn run(
     Ok(outcome)
 }
 
-/// Measures `jobs` with `labs` at a time, and passes each result to `report`. The jobs for which
-/// the machine was too busy follow at the end with half as many labs, down to one.
+/// Measures `jobs` in `labs` concurrent labs, and passes each result to `report`. Jobs that failed
+/// because the machine was too busy are retried at the end with half as many labs, down to one.
 fn schedule<J: Copy + Send + fmt::Display, T>(
     mut jobs: Vec<J>,
     mut labs: usize,

@@ -1,4 +1,4 @@
-//! Draws the matrix as SVG. A cell's tooltip has its findings.
+//! Draws the matrix as SVG. Each cell's tooltip shows its findings.
 
 use super::Cell;
 use super::table::{EXCUSED, Grid, MARKS, OUT, label, seconds};
@@ -6,7 +6,7 @@ use crate::checkers::Checker;
 use crate::svg::{Anchor, Svg};
 use crate::trial::Report;
 
-/// Pixels.
+/// Sizes in pixels.
 const LABELS: f64 = 190.0;
 const COLUMN: f64 = 66.0;
 const GAP: f64 = 8.0;

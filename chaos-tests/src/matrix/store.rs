@@ -1,4 +1,4 @@
-//! The saved cells, from which a run continues.
+//! Stores measured cells, so that an interrupted run can resume.
 
 use std::env;
 use std::fmt;
@@ -21,7 +21,7 @@ const CELLS_FILE: &str = "cells.jsonl";
 /// The environment variables that change the settings of a lab's daemons.
 const SETTINGS: [&str; 2] = ["ATM_PORT", "ATM_OFFLOAD"];
 
-/// The saved cells of one directory, which stays locked until this is dropped.
+/// The saved cells in one directory. The directory stays locked until this value is dropped.
 pub(super) struct Store<'a> {
     options: &'a Options,
     file: File,
@@ -51,8 +51,8 @@ impl<'a> Store<'a> {
         })
     }
 
-    /// Returns the saved result of `job`, or `None` if it has to be measured. Like a test that has
-    /// failed, a cell that differs from the known failures is measured again.
+    /// Returns the saved result of `job`, or `None` if it must be measured. A result that disagrees
+    /// with the known failures is never reused.
     pub(super) fn reusable(&self, job: Job<'_>) -> Option<&Cell> {
         let cell = self.saved.iter().rfind(|cell| job.is(cell))?;
         let is_current = match self.options.reuse {
@@ -63,11 +63,12 @@ impl<'a> Store<'a> {
         (is_current && self.is_expected(cell)).then_some(cell)
     }
 
-    /// Saves a result. If it is unexpected, its logs move to where no later run overwrites them.
+    /// Saves a result. If it is unexpected, moves its logs aside so that later runs do not
+    /// overwrite them.
     pub(super) fn save(&self, job: Job<'_>, report: Report) -> Result<Cell, RunError> {
         let cell = Cell::new(job, self.build(job), report);
         let line = serde_json::to_string(&cell).map_err(io::Error::other);
-        // The line feed comes first, in case the last line is incomplete.
+        // Write the newline first, in case the file ends with an incomplete line.
         let written = line.and_then(|line| (&self.file).write_all(format!("\n{line}").as_bytes()));
         written.map_err(RunError::file("write", self.options.dir.join(CELLS_FILE)))?;
         if !self.is_expected(&cell) {
@@ -92,7 +93,7 @@ impl<'a> Store<'a> {
     }
 }
 
-/// Returns the size and the time of modification of `atmd` and of this program.
+/// Returns the size and modification time of `atmd` and of this program.
 fn identify_programs() -> Result<Vec<(u64, SystemTime)>, RunError> {
     let own = env::current_exe().map_err(RunError::file("find", "this program"))?;
     let identify = |path: PathBuf| {

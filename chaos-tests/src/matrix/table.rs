@@ -8,7 +8,7 @@ use super::Cell;
 use crate::checkers::Checker;
 use crate::trial::{Product, Report, Row};
 
-/// The mark that a cell gets for each failed check, and its meaning.
+/// The symbol shown in a cell for each failed check, and its legend text.
 pub(super) const MARKS: [(Checker, char, &str); 7] = [
     (Checker::SingleOwner, 'S', "split brain"),
     (Checker::Connections, 'L', "balanced connections lost"),
@@ -27,7 +27,7 @@ pub(super) const MARKS: [(Checker, char, &str); 7] = [
     ),
 ];
 
-/// Stands for an outage beyond the bound.
+/// The label for an outage that exceeds the time limit.
 pub(super) const OUT: &str = "out";
 
 /// The legend for an outage in parentheses.
@@ -121,7 +121,7 @@ pub fn format_table(cells: &[Cell]) -> String {
     text
 }
 
-/// The numbers of cells of one product, by result. A cell may count in several.
+/// One product's cell counts, by result. A cell may count in several fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Totals {
     pub cells: usize,
@@ -130,12 +130,13 @@ pub struct Totals {
     pub split_brain: usize,
     pub lost_connections: usize,
     pub wrong_status: usize,
-    /// Cells with an outage in which the other product serves without a split brain.
+    /// Cells in which this product has an outage, while the other product serves without a split
+    /// brain.
     pub outage_where_the_other_serves: usize,
 }
 
 impl Totals {
-    /// Returns the totals of ATM in all cells, of ATM in those that keepalived has too, and of
+    /// Returns three totals: ATM in all cells, ATM in the cells shared with keepalived, and
     /// keepalived.
     pub fn all(cells: &[Cell]) -> [Self; 3] {
         let mut totals = [Self::default(); 3];

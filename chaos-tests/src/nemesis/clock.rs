@@ -1,7 +1,8 @@
-//! Clock faults: a wrong rate, a jump as after a suspend, and a step of the wall clock. They affect
-//! one daemon, never the machine's own clocks.
+//! Clock faults: a wrong rate, a jump like that after a suspend, and a step of the wall clock. They
+//! affect one daemon, never the machine's own clocks.
 //!
-//! The daemons must run with `faulty_clock` of [`crate::injectors::Injectors`], or injection fails.
+//! Injection fails unless the daemons run with `faulty_clock` set in
+//! [`crate::injectors::Injectors`].
 
 use std::time::Duration;
 
@@ -25,10 +26,9 @@ pub enum ClockFault {
         /// Rate error in parts per million; negative is slow. The cluster tolerates ±50,000.
         millionths: i32,
     },
-    /// Moves CLOCK_BOOTTIME and the wall clock forward for good, as a suspend does.
+    /// Moves CLOCK_BOOTTIME and the wall clock forward permanently, as a suspend does.
     Suspend { ms: u32 },
-    /// Steps the wall clock either way, and back when healed. This must have no effect on the
-    /// cluster.
+    /// Steps the wall clock forward or back until healed. This must not affect the cluster.
     Wall { ms: i64 },
 }
 

@@ -17,18 +17,19 @@ use crate::lab::{ATMD, Signal};
 use super::inject::{Injection, Undo};
 use super::process::take_down;
 
-/// Time after which a fault is skipped, because another one keeps an ATM from voting.
+/// Time limit for all ATMs to become voters. If another fault prevents this, the fault that is
+/// waiting is skipped.
 pub(super) const VOTES_MAX: Duration = Duration::from_secs(20);
 
 const SECTOR_BYTES: usize = 512;
 
-/// The damage of one file.
+/// The damage to apply to one file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Damage {
     pub file: DataFile,
     pub harm: Harm,
-    /// The position among the file's nonzero bytes, in thousandths.
+    /// The position of the damage, in thousandths of the file's nonzero bytes.
     pub at: u16,
 }
 
@@ -36,7 +37,7 @@ pub struct Damage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DataFile {
-    /// The newest segment of the log. It also stands in for a file that does not exist yet.
+    /// The newest log segment. Also used if the chosen file does not exist yet.
     Journal,
     Snapshot,
     Identity,
@@ -73,8 +74,8 @@ impl Damage {
         Self { file, harm, at }
     }
 
-    /// Kills the ATM on `host` and damages its file. Healing starts it, and waits until it votes
-    /// again without help.
+    /// Kills the ATM on `host` and damages its file. Healing restarts the ATM and waits until it
+    /// has rejoined as a voter by itself.
     pub(super) fn begin(
         self,
         host: &str,
@@ -87,7 +88,7 @@ impl Damage {
             let all_respond = status.atms.iter().all(|atm| atm.reachable);
             status.active.is_some() && status.membership_change.is_empty() && all_respond
         };
-        // The ATM may need a majority of the others to get its data back.
+        // The damaged ATM may need a majority of the other ATMs to restore its data.
         let hosts = [host.to_owned()];
         let settled = cluster.wait_for("a vote for every ATM", &hosts, VOTES_MAX, all_vote);
         settled.map_err(|why| ClusterError::Ineffective(why.to_string()))?;
@@ -102,7 +103,7 @@ impl Damage {
         self.apply(&data).map_err(failed)
     }
 
-    /// Damages the file in the data directory `data`, durably.
+    /// Damages the file in the data directory `data`, and syncs the change to disk.
     pub fn apply(self, data: &Path) -> io::Result<()> {
         let path = self.file.find(data)?;
         let bytes = fs::read(&path)?;

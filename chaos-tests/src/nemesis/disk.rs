@@ -40,7 +40,7 @@ pub enum DiskFault {
     FailWrite,
     /// Performs part of one write, then fails it with EIO.
     TornWrite {
-        /// Share of the write that reaches the disk, in thousandths.
+        /// The fraction of the write that reaches the disk, in thousandths.
         keep: u16,
     },
     /// Fills the disk until only `left_kib` are free.
@@ -150,7 +150,7 @@ fn fatal_errors(lab: &Lab, host: &str) -> Result<usize, ClusterError> {
     Ok(String::from_utf8_lossy(&log).matches("fatal error").count())
 }
 
-/// Waits for a daemon that has failed. It runs on while its routes drain.
+/// Waits for a failed daemon to exit. It keeps running while its routes drain.
 fn await_exit(lab: &Lab, host: &str) -> Result<(), ClusterError> {
     wait_until("the exit of atmd", Duration::from_secs(15), || {
         match lab.condition(host, ATMD) {
@@ -171,7 +171,7 @@ impl Draw for DiskFault {
         let target = bounds.some_atm(rng);
         let lasts_ms = rng.random_range(500..=5_000);
         let fault = match rng.random_range(0..13_u32) {
-            // Ranges from an ordinary busy disk to a delay that costs the lease.
+            // The shortest delays resemble a busy disk, and the longest make the lease expire.
             0..4 => Self::SlowSync {
                 ms: rng.random_range(5..=800),
                 jitter_ms: rng.random_range(0..=100),

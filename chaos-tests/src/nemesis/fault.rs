@@ -1,4 +1,4 @@
-//! The one list of faults, grouped by family.
+//! The list of all faults, grouped by family.
 
 use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};

@@ -1,14 +1,15 @@
 //! Generates random schedules from seeds.
 //!
-//! A schedule alternates between storms, in which faults overlap, and calms, in which the cluster
-//! must recover. It never takes more ATMs down than the cluster promises to survive, counting the
-//! time that an ATM needs to return. The exception is an audit of P13, which follows some calms:
-//! it kills an ATM, possibly on top of a fault that the cluster must have reported.
+//! A schedule alternates between *storms*, in which faults overlap, and *calms*, in which the
+//! cluster must recover. It never takes down more ATMs than the cluster promises to tolerate. An
+//! ATM counts as down until it has had time to rejoin. The exception is an *audit* of P13, which
+//! follows some calms. An audit kills an ATM, possibly during a fault that the cluster must already
+//! have reported.
 //!
-//! Some storms are preceded by a succession: two active ATMs in a row are killed while servers are
-//! out of rotation. It endangers the connections that have no record (ADR-0032).
+//! Some storms are preceded by a *succession*, in which two active ATMs in a row are killed while
+//! servers are out of rotation. This puts unrecorded connections at risk (ADR-0032).
 //!
-//! In a routed lab, rehashes and changes of servers accompany the other faults (ADR-0037).
+//! In a routed lab, ECMP rehashes and server changes accompany the other faults (ADR-0037).
 
 use std::ops::Range;
 
@@ -24,19 +25,20 @@ use super::rotation::Absence;
 use super::schedule::{STEPS_MAX, Schedule};
 use super::target::Target;
 
-/// Quiet time at the start, while the workloads get going.
+/// The fault-free period at the start, while the workloads start up.
 const START_MS: u64 = 1_000;
 
-/// Length of a storm.
+/// The minimum and maximum length of a storm, a period of overlapping faults.
 const STORM_MS: (u64, u64) = (6_000, 20_000);
 
-/// Length of a calm: enough for a failover with the fast configuration and the return of an ATM.
+/// The minimum and maximum length of a fault-free period. It allows for a failover with the fast
+/// configuration, and for an ATM to rejoin.
 const CALM_MS: (u64, u64) = (3_000, 6_000);
 
 /// Time between the starts of two faults in a storm.
 const GAP_MS: (u64, u64) = (100, 3_000);
 
-/// Most faults in effect at once. With more, the cluster makes no progress that could go wrong.
+/// Maximum number of concurrent faults. With more, the cluster stalls and nothing is tested.
 const OVERLAP_MAX: usize = 3;
 
 /// Time allowed for a restarted ATM to catch up.
@@ -45,22 +47,23 @@ const RETURN_MS: u64 = 3_000;
 /// Time allowed for a wiped ATM to vote again, or for a fully restarted cluster to come up.
 const REJOIN_MS: u64 = 10_000;
 
-/// Length of each half of an audit: the time to notice a fault, and the time to fail over.
+/// Length of each half of an audit. The cluster must detect a fault in the first half, and fail
+/// over in the second.
 const AUDIT_HALF_MS: u64 = 6_000;
 
 /// The number of storms between two audits.
 const AUDIT_EVERY: u64 = 3;
 
-/// Length of a succession.
+/// Length of a succession, in which two active ATMs in a row are killed.
 const SUCCESSION_MS: u64 = 9_000;
 
-/// The time between the starts of two successions, at least.
+/// The minimum time between the starts of two successions.
 const SUCCESSION_EVERY_MS: u64 = 90_000;
 
-/// Draws a schedule of `length_ms` with faults of `families` from `seed`. The same arguments give
-/// the same schedule.
+/// Generates a schedule of length `length_ms` from `seed`, using faults from `families`. The same
+/// arguments give the same schedule.
 ///
-/// It is empty if `length_ms` is too short for a fault or `families` is empty.
+/// The schedule is empty if `length_ms` is too short for a fault or `families` is empty.
 pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64) -> Schedule {
     let mut rng = Pcg64::seed_from_u64(seed);
     let mut schedule = Schedule::new(seed, length_ms);
@@ -111,8 +114,8 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
             && schedule.steps.len() + 4 <= STEPS_MAX
             && planned.iter().all(|other| other.gone_ms <= now)
         {
-            // The first audit has no hidden fault, so that even a short run has a kill after OK.
-            // The second has one, and so do two thirds of the others.
+            // The first audit has no hidden fault, so that even a short run kills an ATM while the
+            // status is OK. The second audit has a hidden fault, as do two thirds of the rest.
             let hides = audits == 1 || (audits > 1 && rng.random_ratio(2, 3));
             let hidden = hides.then(|| hidden_fault(&mut rng, families, bounds));
             let kill = TargetedFault::new(bounds.some_atm(&mut rng), Fault::KILL);
@@ -131,8 +134,8 @@ pub fn generate(seed: u64, families: &[Family], bounds: &Bounds, length_ms: u64)
     schedule
 }
 
-/// Adds two rehashes to each short fault, and takes a server out at about the same time unless one
-/// is out already. The audits, whose faults last longer, must stay undisturbed.
+/// Adds two ECMP rehashes to each short fault. Also takes a server out of rotation at about the
+/// same time, unless one is already out. The longer faults of audits are left undisturbed.
 fn add_rehashes_and_server_changes(schedule: &mut Schedule, rng: &mut Pcg64, bounds: &Bounds) {
     let (mut starts, mut absences) = (Vec::new(), Vec::new());
     for (_, fault, from, until) in schedule.faults() {
@@ -173,8 +176,8 @@ fn add_rehashes_and_server_changes(schedule: &mut Schedule, rng: &mut Pcg64, bou
     }
 }
 
-/// Draws the faults of a succession, each with its start and end. One server leaves around the
-/// first kill, and another between the two.
+/// Generates the faults of a succession, each with its start and end time. One server leaves the
+/// rotation around the first kill, and another between the two kills.
 fn succession(rng: &mut Pcg64, bounds: &Bounds) -> [(u64, u64, TargetedFault); 4] {
     let kill = |at_ms| {
         (
@@ -203,8 +206,9 @@ fn succession(rng: &mut Pcg64, bounds: &Bounds) -> [(u64, u64, TargetedFault); 4
     ]
 }
 
-/// Draws the fault that precedes the kill of an audit, if any. It harms no client by itself, but
-/// may turn the kill into an outage. The cluster must not report OK then.
+/// Picks the fault, if any, that precedes an audit's kill. The fault alone does not affect clients,
+/// but it may cause an outage when combined with the kill. In that case the cluster must not report
+/// OK.
 fn hidden_fault(rng: &mut Pcg64, families: &[Family], bounds: &Bounds) -> Option<TargetedFault> {
     let faults = [
         TargetedFault::new(Target::Active, Fault::Network(NetworkFault::Bridge)),
@@ -214,14 +218,14 @@ fn hidden_fault(rng: &mut Pcg64, families: &[Family], bounds: &Bounds) -> Option
     (bounds.atms >= 3 && families.contains(&fault.family())).then_some(fault)
 }
 
-/// The cost of a fault that is already in the schedule.
+/// The impact on the ATMs of a fault that is already in the schedule.
 struct Planned {
     from_ms: u64,
     until_ms: u64,
-    /// Time at which the ATMs that it took down are back.
+    /// The time by which the affected ATMs have recovered.
     gone_ms: u64,
     impact: Impact,
-    /// Number of ATMs that it takes down.
+    /// The number of ATMs that the fault takes down.
     down: usize,
 }
 
@@ -287,7 +291,7 @@ mod tests {
 
     use super::*;
 
-    /// Ten minutes: `make chaos`.
+    /// Ten minutes, the length of `make chaos`.
     const LENGTH_MS: u64 = 600_000;
 
     fn bounds(seed: u64) -> Bounds {
@@ -343,7 +347,8 @@ mod tests {
                 .map(|(_, fault, from, until)| Planned::new(fault, from, until, &bounds))
                 .collect();
             for fault in &planned {
-                // The count grows only when a fault starts, so those are the instants to check.
+                // The number of ATMs that are down only grows when a fault starts, so check at
+                // those times.
                 let at = |other: &&Planned| {
                     other.from_ms <= fault.from_ms && fault.from_ms < other.gone_ms
                 };
@@ -353,7 +358,8 @@ mod tests {
                     .filter(at)
                     .collect();
                 let down: usize = present.iter().map(|other| other.down).sum();
-                // Only the kill of an audit lasts this long. It may come on top of a hung disk.
+                // Only an audit's kill has this duration. It may overlap a hung disk, so allow one
+                // more ATM down.
                 let is_audit = fault.until_ms - fault.from_ms == AUDIT_HALF_MS;
                 assert!(
                     down <= bounds.down_max() + usize::from(is_audit) || present.len() == 1,

@@ -1,6 +1,6 @@
-//! Gray failures: a host keeps running, but something that it needs works only in part.
+//! Gray failures: a host keeps running, but something that it depends on partly fails.
 //!
-//! They matter only if they last, so [trials](crate::trial) inject them and random schedules do
+//! They matter only if they persist, so [trials](crate::trial) inject them and random schedules do
 //! not. They need a lab with bridges.
 
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use crate::injectors::StandIn;
 use crate::lab::{PEER_PORT, format_mac};
 use crate::observer::PROBER_MAC;
 
-/// IP protocol number of VRRP (RFC 5798 §5.1.1.4), which stands for the Peer port of keepalived.
+/// IP protocol number of VRRP (RFC 5798 §5.1.1.4), keepalived's equivalent of the Peer port.
 const VRRP: u8 = 112;
 
 /// The nftables match for the first segment of a TCP connection.
@@ -22,19 +22,19 @@ const SYN: &str = "tcp flags & (syn | ack) == syn";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum GrayFault {
-    /// The switch port of one interface passes nothing, as in a wrong VLAN.
+    /// The switch port of one interface drops all frames, as if it were in the wrong VLAN.
     SilentPort {
         /// 0 for `eth0`, and so on.
         interface: usize,
     },
     /// One interface loses its carrier.
     PortDown { interface: usize },
-    /// The host's firewall drops all packets to its Peer port, and VRRP. Its own calls work.
+    /// The host's firewall drops VRRP and all packets to its Peer port. Outgoing calls still work.
     PeerPortClosed,
-    /// The host's firewall drops new connections to its Peer port, and VRRP. Open ones go on.
+    /// The host's firewall drops VRRP and new connections to its Peer port, but not open ones.
     StatefulFirewall,
     /// The host's kernel can neither open nor accept a TCP connection, as with a full conntrack
-    /// table. A firewall rule stands in for that, because the table's limit is the whole machine's.
+    /// table. A firewall rule simulates this, because the conntrack limit is machine-wide.
     NoNewConnections,
     /// The network drops the host's IP-in-IP packets.
     TunnelsDropped,
@@ -92,7 +92,7 @@ impl Inject for GrayFault {
             ),
             Self::TunnelsDropped => drop_from_hosts(injection, "meta l4proto { 4, 41 }", undo),
             Self::ArpLimited { per_second } => {
-                // The replies to the observer's requests would use up the whole allowance.
+                // Exempt replies to the observer, which would use up the whole rate limit.
                 let prober = format_mac(PROBER_MAC);
                 let limit = format!("limit rate over {per_second}/second");
                 let frames = format!("ether type arp ether daddr != {prober} {limit}");
@@ -144,7 +144,7 @@ fn drop_in_switch(
         .drop_frames(injection.name, matches)?)
 }
 
-/// Makes each target's firewall drop VRRP, and those `segments` that arrive for its Peer port.
+/// Makes each target's firewall drop VRRP, and any packets to its Peer port that match `segments`.
 fn close_peer_port(
     injection: &Injection<'_>,
     segments: &str,

@@ -8,7 +8,7 @@ use super::state::Nemesis;
 /// The result of [`heal_all`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Healed {
-    /// Hosts whose daemon had exited although no fault kept it down. It was restarted.
+    /// Hosts whose daemon had exited unexpectedly and was restarted.
     pub restarted: Vec<String>,
     /// Errors of the steps that failed.
     pub failed: Vec<String>,

@@ -57,13 +57,13 @@ pub enum HostFault {
         /// At least 576, which every IPv4 host must accept (RFC 791 §3.1).
         bytes: u16,
     },
-    /// Makes the host announce every VIP and discard the traffic that it attracts. Meant for the
+    /// Makes the host announce every VIP and discard the traffic that it receives. Intended for the
     /// host `rogue`.
     Rogue {
         announce_every_ms: u32,
-        /// Whether it also answers ARP requests for the VIPs.
+        /// Whether the host also answers ARP requests for the VIPs.
         answers: bool,
-        /// The one VIP that it claims, in place of all.
+        /// If set, the host claims only this VIP.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         only: Option<Ipv4Addr>,
     },
@@ -77,8 +77,9 @@ pub enum HostFault {
 }
 
 impl HostFault {
-    /// Returns the name under which `lab status` shows this fault of `host`. Injecting such a fault
-    /// twice replaces the first, and [`Lab::heal_link`](crate::lab::Lab::heal_link) finds it.
+    /// Returns the name under which `lab status` shows this fault on `host`. A second injection
+    /// with the same name replaces the first. [`Lab::heal_link`](crate::lab::Lab::heal_link) also
+    /// finds the fault by this name.
     pub(super) fn impairment_name(&self, host: &str) -> Option<String> {
         let label = match self {
             Self::SilentCut | Self::Crash => "cut",
@@ -201,8 +202,9 @@ impl Inject for HostFault {
             } => {
                 let vips = only.map_or_else(|| nemesis.lab().vips(), |vip| vec![vip]);
                 let every = Duration::from_millis(u64::from((*announce_every_ms).max(1)));
-                // Healing runs in reverse. The rogue must stop replying before the hosts flush
-                // their entries, because they send a new ARP request at once.
+                // Healing undoes these steps in reverse order. The rogue must stop replying before
+                // the hosts flush their ARP entries, because they immediately send a new ARP
+                // request.
                 hosts.iter().try_for_each(|host| {
                     announce_vips(nemesis, host, &vips, every, undo)?;
                     if *answers {
@@ -262,8 +264,8 @@ impl Draw for HostFault {
     }
 }
 
-/// Impairs the traffic of each target host. `shape` derives the impairments from a one-way cut from
-/// that host to all others.
+/// Impairs the traffic of each target host. `shape` receives an impairment that drops everything
+/// from that host to all others, and returns the impairments to apply.
 fn isolate(
     injection: &Injection<'_>,
     undo: &mut Undo,
@@ -314,7 +316,7 @@ fn answer_for_vips(
     });
     let mut script = String::from("set -e\n");
     for vip in vips {
-        // The rogue is only a black hole. Its resets would break other hosts' connections.
+        // The rogue must only drop traffic. Its resets would break other hosts' connections.
         script += &format!(
             "nft 'table ip swallow {{ chain out {{ type filter hook output priority 0; ip saddr {vip} drop; }}; }}'\n\
              ip addr replace {vip}/32 dev eth0\n"
@@ -333,7 +335,7 @@ fn announcer(port: RawPort, frames: Vec<Vec<u8>>, every: Duration) -> io::Result
         while !stop.load(Ordering::Relaxed) {
             if Instant::now() >= due {
                 for frame in &frames {
-                    // Sending fails while the link is down, which is just a lost frame.
+                    // Sending fails while the link is down. Treat that as a lost frame.
                     let _ = port.send(frame);
                 }
                 due += every;

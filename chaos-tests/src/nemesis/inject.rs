@@ -16,8 +16,8 @@ pub trait Inject {
     /// generator keeps the total impact within what the cluster promises to survive.
     fn describe(&self) -> (&'static str, Impact);
 
-    /// Returns the second party of the fault, such as the other side of a cut. It is resolved
-    /// together with the target.
+    /// Returns the fault's second target, such as the other side of a cut. Both targets are
+    /// resolved together.
     fn partner(&self) -> Option<Target> {
         None
     }
@@ -42,9 +42,10 @@ pub struct Bounds {
     /// Number of ATMs, at least 1.
     pub atms: usize,
     pub servers: usize,
-    /// Lease length. Pauses are drawn both shorter and longer than this.
+    /// The lease duration. Random pauses may be shorter or longer than this.
     pub lease_ms: u64,
-    /// Whether the lab has the userspace switch, which delay, jitter and reordering need.
+    /// Whether the lab has the userspace switch, which is required for delay, jitter and
+    /// reordering.
     pub switch: bool,
     /// Whether the lab has the host `rogue`.
     pub rogue: bool,
@@ -77,7 +78,7 @@ impl Bounds {
     /// Picks the active ATM or a backup.
     pub fn some_atm(&self, rng: &mut Pcg64) -> Target {
         let backups = u64::try_from(self.atms.saturating_sub(1)).unwrap_or(0);
-        // Half of the faults hit the active ATM, because clients notice those.
+        // Aim half of the faults at the active ATM, because its faults are visible to clients.
         if backups == 0 || rng.random_ratio(50, 100) {
             return Target::Active;
         }
@@ -93,12 +94,12 @@ impl Bounds {
 /// The effect of a fault on an ATM while it lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Impact {
-    /// The ATM loses at most time or packets. Any number of ATMs may be affected at once.
+    /// The ATM only suffers delays or packet loss. Any number of ATMs may be affected at once.
     Tolerated,
-    /// The ATM is down. At most a minority may be, unless the fault is meant to take down more and
-    /// runs alone.
+    /// The ATM is down. Only a minority may be down at once, unless a single fault deliberately
+    /// takes down more and runs alone.
     Down,
-    /// The ATM loses its stored state. At most a minority may, and no other ATM may be down
+    /// The ATM loses its stored state. This is limited to a minority, and no other ATM may be down
     /// meanwhile.
     Amnesia,
 }
@@ -125,7 +126,8 @@ impl Injection<'_> {
 
 type UndoStep = Box<dyn FnMut(&Nemesis<'_>) -> Result<(), ClusterError> + Send>;
 
-/// The steps that heal a fault. They run in reverse order, each until it has succeeded once.
+/// The steps that heal a fault. They run in reverse order, and a step that has succeeded is not run
+/// again.
 #[derive(Default)]
 pub struct Undo {
     steps: Vec<UndoStep>,

@@ -19,7 +19,8 @@ impl Lab {
 
     /// Fails if `host` is unknown, or if `fault` would signal a daemon that is already dead.
     ///
-    /// A schedule tolerates a dead daemon because its faults overlap. In a test it is a crash.
+    /// Schedules tolerate dead daemons, because their faults overlap. In a test, a dead daemon
+    /// indicates an unexpected crash.
     pub(crate) fn require_target(&self, fault: &Fault, host: &str) -> Result<(), LabError> {
         self.host(host)?;
         if [Fault::KILL, Fault::STOP, Fault::TERMINATE].contains(fault) {

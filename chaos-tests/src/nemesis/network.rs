@@ -138,7 +138,7 @@ impl Effect {
         let mut present = parts.iter().filter(|(value, _)| *value > 0);
         match (present.next(), present.next()) {
             (Some((_, name)), None) => name,
-            // A delay that varies.
+            // Delay combined with jitter counts as jitter.
             (Some((_, "jitter")), Some((_, "delay"))) => "jitter",
             (None, _) => "nothing",
             (Some(_), Some(_)) => "disturbance",

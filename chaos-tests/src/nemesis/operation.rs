@@ -23,10 +23,10 @@ use super::process::{take_down, wait_until_back};
 use super::rotation::Absence;
 use super::target::Target;
 
-/// Most changes in one fault. It is small because the fault cannot be interrupted.
+/// Maximum number of changes per fault. Kept small because the fault cannot be interrupted.
 pub const CHANGES_MAX: u32 = 50;
 
-/// The name of a cloned `atmd` among the processes of the host `rogue`.
+/// The process name of the cloned `atmd` on the host `rogue`.
 pub const CLONE: &str = "clone";
 
 /// An action of an operator.
@@ -46,14 +46,14 @@ pub enum OperationFault {
         changes: u32,
         every_ms: u32,
     },
-    /// Kills the ATM and empties its data directory. Healing makes the others forget it, and it
-    /// joins again.
+    /// Kills the ATM and empties its data directory. Healing runs `atm forget` on another ATM, and
+    /// the wiped ATM then rejoins.
     LostDirectory,
     /// Copies the ATM's files to the host `rogue` and starts `atmd` there, as if its virtual
     /// machine had been cloned. Healing stops the clone.
     Clone,
-    /// Takes a server out of rotation, through any ATM. The target is not the server, because its
-    /// connections must survive.
+    /// Takes a server out of rotation through any ATM. The server is not recorded as the fault's
+    /// target, because its connections are still required to survive.
     ServerOut {
         /// The number of the server, counted from 1.
         server: u16,
@@ -177,8 +177,7 @@ fn churn(
     }
 }
 
-/// Changes a comment in the current configuration, provided that no other version replaces it
-/// meanwhile.
+/// Changes a comment in the current configuration, using compare-and-set.
 fn change_comment(cluster: &Cluster, host: &str, mark: &str) -> Result<(), ClusterError> {
     let edit = || cluster.edit(host, |text| with_note(text, "churn", mark));
     let response = cluster.edits().during(edit)?;
@@ -198,7 +197,7 @@ fn lose_directory(
 ) -> Result<(), ClusterError> {
     let nemesis = injection.nemesis;
     let cluster = nemesis.cluster("lost-directory")?;
-    // Losing this directory is only a minority loss once all other ATMs can vote.
+    // Wait until all other ATMs can vote, so that only a minority loses its state.
     let all_vote = |status: &Status| status.active.is_some() && status.membership_change.is_empty();
     let settled = cluster.wait_for(
         "a vote for every ATM",
@@ -213,8 +212,8 @@ fn lose_directory(
     let to_forget = Arc::new(AtomicBool::new(false));
     let lost = Arc::clone(&to_forget);
     undo.push(move |nemesis| {
-        // Forget first: the daemon refuses to start with a new directory while the others know its
-        // old one.
+        // Run `atm forget` first: the daemon refuses to start with a new directory while its old
+        // one is still registered.
         if lost.load(Ordering::Relaxed) {
             forget(nemesis.cluster("lost-directory")?, &name, &written)?;
             lost.store(false, Ordering::Relaxed);
@@ -283,7 +282,7 @@ fn stop_clone(lab: &Lab) -> Result<(), ClusterError> {
     })
 }
 
-/// Copies a file or a directory. Skips files that are missing, because the daemon keeps running.
+/// Copies a file or a directory. Skips missing files, because the running daemon may delete them.
 fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     let copy = || {
         if !from.is_dir() {

@@ -1,7 +1,7 @@
 //! Generates random schedules for two ATMs with a tie-breaker.
 //!
 //! A pair survives one fault at a time. Unlike a larger cluster, it makes no promise if both ATMs
-//! reach the tie-breaker and not each other, so no fault here drops ARP between the ATMs alone.
+//! reach the tie-breaker but not each other. So no fault here drops ARP only between the ATMs.
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
@@ -12,16 +12,16 @@ use super::schedule::{STEPS_MAX, Schedule};
 use super::target::Target;
 use crate::lab::GATEWAY_NAME;
 
-/// Quiet time at the start, while the workloads get going.
+/// The fault-free period at the start, while the workloads start up.
 const START_MS: u64 = 1_000;
 
-/// The longest fault.
+/// The maximum duration of a fault.
 const LASTS_MS_MAX: u64 = 4_000;
 
-/// Time between two faults, in which the ATMs find each other and merge their state.
+/// Time between two faults, in which the ATMs reconnect and merge their state.
 const CALM_MS: (u64, u64) = (4_000, 6_000);
 
-/// The faults of one ATM.
+/// The faults that can be injected into a single ATM.
 const FAULTS: [Fault; 10] = [
     Fault::KILL,
     Fault::STOP,
@@ -54,7 +54,7 @@ pub fn generate_for_pair(
         let Some(fault) = all.choose(&mut rng) else {
             break;
         };
-        // A third of the faults end at about the time at which the other ATM takes over.
+        // Make a third of the faults end at about the time that the other ATM takes over.
         let longest = match rng.random_ratio(1, 3) {
             true => 3 * bounds.lease_ms,
             false => LASTS_MS_MAX,

@@ -17,7 +17,7 @@ use super::process::take_down;
 use super::state::Nemesis;
 use super::target::Target;
 
-/// How long a torn power cut waits for a write before it cuts the power anyway.
+/// How long to wait for a write to interrupt before cutting the power anyway.
 const WRITE_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,14 +27,14 @@ pub enum PowerFault {
     Cut,
     /// Cuts the power during a write, so that only part of it reaches the disk.
     Torn {
-        /// Share of the write that reaches the disk, in thousandths.
+        /// The fraction of the write that reaches the disk, in thousandths.
         keep: u16,
     },
 }
 
 impl Inject for PowerFault {
     fn describe(&self) -> (&'static str, Impact) {
-        // An honest disk loses no acknowledged data, so this is not `Amnesia`.
+        // A disk that honours fsync loses no acknowledged data, so this is not `Amnesia`.
         match self {
             Self::Cut => ("power-cut", Impact::Down),
             Self::Torn { .. } => ("torn-power-cut", Impact::Down),

@@ -20,7 +20,7 @@ const BACK_MAX: Duration = Duration::from_secs(20);
 /// How long a daemon may take to exit after SIGTERM, including its switchover.
 const END_MAX: Duration = Duration::from_secs(15);
 
-/// A fault of the `atmd` process. `Kill` and `Stop` also apply to a peer product in its place.
+/// A fault of the `atmd` process. `Kill` and `Stop` also work on a competing product's daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ProcessFault {
@@ -34,8 +34,8 @@ pub enum ProcessFault {
     Restart,
     /// Terminates and restarts the targets in turn, waiting for each to catch up.
     RollingRestart,
-    /// Kills the daemon and starts it without its key file, which it must refuse. Healing restores
-    /// the file and restarts it.
+    /// Restarts the daemon without its key file; it must refuse to run. Healing restores the file
+    /// and restarts the daemon.
     LostKeys,
 }
 
@@ -90,7 +90,7 @@ impl Draw for ProcessFault {
     fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
         let target = bounds.some_atm(rng);
         if bounds.keys && rng.random_ratio(20, 100) {
-            // Only if all ATMs lose their keys could they form a quorum without them.
+            // Sometimes target all ATMs, because only then could they form a quorum without keys.
             let all = rng.random_ratio(30, 100);
             let target = if all { Target::AllAtms } else { target };
             return (target, Self::LostKeys, rng.random_range(1_500..=5_000));
@@ -114,12 +114,12 @@ impl Draw for ProcessFault {
     }
 }
 
-/// Returns the name of the process that holds the addresses on `host`.
+/// Returns the name of the daemon that manages the VIPs on `host`.
 fn daemon_of(lab: &Lab, host: &str) -> &'static str {
     lab.record().process(host, VRRPD).map_or(ATMD, |_| VRRPD)
 }
 
-/// Signals `atmd` on `host`, or all processes of the peer product that runs in its place.
+/// Signals `atmd` on `host`, or all processes of the competing product that replaces it.
 fn signal_daemon(lab: &Lab, host: &str, signal: Signal) -> Result<(), LabError> {
     if daemon_of(lab, host) == ATMD {
         return lab.signal(host, ATMD, signal);
@@ -130,13 +130,13 @@ fn signal_daemon(lab: &Lab, host: &str, signal: Signal) -> Result<(), LabError> 
     Ok(())
 }
 
-/// Returns the key under which faults hold `process` of `host` down.
+/// Returns the key that tracks which faults are keeping `process` on `host` down.
 fn down(host: &str, process: &str) -> String {
     format!("down {host} {process}")
 }
 
-/// Signals `process` of `host` to exit and pushes its restart onto `undo`. A dead process is only
-/// kept down.
+/// Signals `process` on `host` to exit, and pushes its restart onto `undo`. If the process is
+/// already dead, only prevents it from being restarted.
 pub(super) fn take_down(
     nemesis: &Nemesis<'_>,
     host: &str,
@@ -152,7 +152,7 @@ pub(super) fn take_down(
         let mut holds = nemesis.holds();
         holds.hold(&down(host, process), id);
         let sent = match signal {
-            // Stop all of its processes first, so that none can react to the death of another.
+            // Pause all the product's processes first, so that none can react to another's exit.
             Signal::KILL if process == VRRPD => {
                 signal_daemon(lab, host, Signal::STOP).and_then(|()| lab.kill_all(host, process))
             }
@@ -215,7 +215,8 @@ fn lose_keys(
         Ok(())
     };
     let restore = move |nemesis: &Nemesis<'_>| {
-        // A daemon that is still starting may have missed the file already.
+        // Kill a daemon that is still starting, because it may already have failed to find its key
+        // file.
         match nemesis.lab().kill(&name, ATMD) {
             Ok(()) | Err(LabError::NotRunning { .. }) => Ok(nemesis.lab().restore_key(&name)?),
             Err(error) => Err(error.into()),
@@ -243,7 +244,7 @@ fn stop(
     nemesis.hold(format!("stopped {host}"), id, undo, stop, go_on)
 }
 
-/// Waits until an ATM reports that the one on `host` has caught up.
+/// Waits until any ATM reports that the ATM on `host` has caught up.
 pub(super) fn wait_until_back(nemesis: &Nemesis<'_>, host: &str) -> Result<(), ClusterError> {
     let cluster = nemesis.cluster("rolling-restart")?;
     let name = cluster.name_of(host)?;

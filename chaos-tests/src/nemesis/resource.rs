@@ -12,7 +12,7 @@ use crate::lab::{ATMD, Condition};
 use super::inject::{Bounds, Draw, Drawn, Impact, Inject, Injection, Undo};
 use super::process::{bring_up, keep_down};
 
-/// A shortage that the daemon suffers.
+/// A resource shortage imposed on the daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ResourceFault {
@@ -24,8 +24,8 @@ pub enum ResourceFault {
     },
     /// Keeps every CPU busy and runs the daemon at idle priority.
     Starve,
-    /// Limits the daemon's memory growth. Beyond the limit the kernel kills it or, without cgroups,
-    /// its allocations fail. Healing restarts it.
+    /// Limits the daemon's memory growth. Beyond the limit, the kernel kills the daemon. Without
+    /// cgroups, its allocations fail instead. Healing restarts the daemon.
     Memory {
         /// Allowed growth beyond the current usage.
         more_kib: u32,
@@ -98,7 +98,7 @@ fn freeze(name: &str, pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
     Ok(())
 }
 
-/// Makes healing remove the cgroup, and with it the limits.
+/// Adds a healing step that removes the cgroup and its limits.
 fn release(group: Group, undo: &mut Undo) {
     let mut group = Some(group);
     undo.push(move |_| {

@@ -1,14 +1,15 @@
-//! Takes a server out of rotation and back. It keeps serving the connections that it has.
+//! Takes a server out of rotation and puts it back. It keeps serving its open connections.
 
 use serde::{Deserialize, Serialize};
 
 use super::inject::{Injection, Undo};
 use crate::cluster::{Cluster, ClusterError, CommandOutput, SETTLE_MAX, wait_until};
 
-/// The start of a line that a fault has taken out of the configuration.
+/// The prefix with which a fault comments out a configuration line.
 const REMOVED: &str = "# removed: ";
 
-/// The lab's intervals for pings, and ones that find a dead server in a few seconds.
+/// Replacements for the lab's ping settings, as (old, new). They detect a dead server within
+/// seconds.
 const PINGS: [(&str, &str); 2] = [
     ("CheckServerFrequency 30\n", "CheckServerFrequency 1\n"),
     ("CheckServerTimeout 10\n", "CheckServerTimeout 1\n"),
@@ -17,14 +18,15 @@ const PINGS: [(&str, &str); 2] = [
 const MUTE: &str = "table inet mute { chain out { type filter hook output priority 0; \
                     icmp type echo-reply drop; icmpv6 type echo-reply drop; }; }";
 
-/// The reason for which a server gets no new connections.
+/// The reason why a server gets no new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Absence {
     Drained,
-    /// A new version omits the server. Healing adds it again.
+    /// A new configuration version omits the server. Healing adds it back.
     Removed,
-    /// The server replies to no ping, and a new version pings often enough to notice.
+    /// The server stops answering pings, and the ping interval is shortened so that the ATMs detect
+    /// it.
     Dead,
 }
 
@@ -39,7 +41,7 @@ impl Absence {
         }
     }
 
-    /// Takes out the server with the number `server`, counted from 1.
+    /// Takes server number `server` out of rotation. Servers are numbered from 1.
     pub(super) fn begin(
         self,
         server: u16,

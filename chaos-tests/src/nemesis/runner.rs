@@ -21,7 +21,7 @@ use crate::clock::monotonic_ns;
 use crate::cluster::ClusterError;
 use crate::worker::lock;
 
-/// Attempts to heal a fault. An overlapping fault can make an attempt fail.
+/// Maximum attempts to heal a fault. An overlapping fault can make an attempt fail.
 const UNDO_TRIES: usize = 5;
 
 const UNDO_PAUSE: Duration = Duration::from_millis(500);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::fault::{Fault, TargetedFault};
 use super::process::ProcessFault;
 
-/// Most steps in a schedule: enough for one fault per second for 8 hours.
+/// Maximum number of steps in a schedule: enough for one fault per second for 8 hours.
 pub const STEPS_MAX: usize = 57_600;
 
 /// Identifies one fault in a schedule.
@@ -31,7 +31,7 @@ pub struct Schedule {
     /// The seed that generated the schedule. It also seeds random choices within faults, such as
     /// which packet is lost.
     pub seed: u64,
-    /// Total length. No step is later.
+    /// The schedule's total length. No step is scheduled after it.
     pub length_ms: u64,
     /// Sorted by time.
     pub steps: Vec<Step>,
@@ -93,7 +93,7 @@ impl Schedule {
         id
     }
 
-    /// Inserts a step after all steps of the same time.
+    /// Inserts a step after any others with the same time.
     fn insert(&mut self, at_ms: u64, action: Action) {
         let at = self.steps.partition_point(|step| step.at_ms <= at_ms);
         self.steps.insert(at, Step { at_ms, action });
@@ -123,8 +123,8 @@ impl Schedule {
         faults.any(|(_, fault, ..)| fault.kind == Fault::Process(ProcessFault::LostKeys))
     }
 
-    /// Returns each fault with its id, start and end in ms, sorted by start. The schedule must be
-    /// checked.
+    /// Returns each fault with its id, start and end in ms, sorted by start. The schedule must have
+    /// passed `check`.
     pub fn faults(&self) -> Vec<(FaultId, &TargetedFault, u64, u64)> {
         let ends: BTreeMap<FaultId, u64> = self
             .steps
@@ -182,7 +182,7 @@ impl Schedule {
         }
     }
 
-    /// Reads and checks what [`Self::to_json`] wrote.
+    /// Parses and validates the output of [`Self::to_json`].
     pub fn from_json(text: &str) -> Result<Self, ScheduleError> {
         let schedule: Self =
             serde_json::from_str(text).map_err(|error| ScheduleError::Syntax(error.to_string()))?;
@@ -195,7 +195,7 @@ impl Schedule {
         let steps: Vec<String> = self
             .steps
             .iter()
-            // Maps with string keys and whole numbers always have a JSON form.
+            // Serializing maps with string keys and integers cannot fail.
             .map(|step| format!("  {}", serde_json::to_string(step).unwrap_or_default()))
             .collect();
         format!(

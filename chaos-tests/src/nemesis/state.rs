@@ -1,5 +1,5 @@
-//! The state of the nemesis: its lab, its cluster if there is one, and what the faults in effect
-//! keep broken.
+//! The state of the nemesis: its lab, its cluster if any, and the resources that active faults
+//! hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -28,19 +28,21 @@ pub struct Nemesis<'a> {
     holds: Mutex<Holds>,
 }
 
-/// The faults that hold each resource broken. A resource is healed only when its last holder ends.
+/// The faults that keep each resource broken. A resource is healed when its last fault ends.
 #[derive(Debug, Default)]
 pub struct Holds(BTreeMap<String, BTreeSet<FaultId>>);
 
 impl Holds {
-    /// Records that `by` holds `what`, such as `down atm1`. Returns whether it is the only holder.
+    /// Records that the fault `by` holds the resource `what`, such as `down atm1`. Returns whether
+    /// no other fault holds it.
     pub fn hold(&mut self, what: &str, by: FaultId) -> bool {
         let holders = self.0.entry(what.to_owned()).or_default();
         holders.insert(by);
         holders.len() == 1
     }
 
-    /// Releases the hold of `by`, if any. Returns whether `what` has no holder left.
+    /// Releases the resource `what` if the fault `by` holds it. Returns whether no fault holds it
+    /// any more.
     pub fn release(&mut self, what: &str, by: FaultId) -> bool {
         let Some(holders) = self.0.get_mut(what) else {
             return true;
@@ -76,18 +78,18 @@ impl<'a> Nemesis<'a> {
         self.lab
     }
 
-    /// Returns the cluster, or an error that says that `what` needs one.
+    /// Returns the cluster, or an error stating that `what` needs one.
     pub fn cluster(&self, what: &'static str) -> Result<&'a Cluster, ClusterError> {
         self.cluster.ok_or(ClusterError::NeedsCluster(what))
     }
 
-    /// Locks the holds. Keep the lock while breaking or healing anything that another fault may
-    /// also hold.
+    /// Locks the table of resources that faults hold. Keep the lock while breaking or healing a
+    /// resource that another fault may also hold.
     pub fn holds(&self) -> MutexGuard<'_, Holds> {
         lock(&self.holds)
     }
 
-    /// Breaks `what` by calling `begin`. `end` heals it when its last holder ends.
+    /// Calls `begin` to break the resource `what`, and `end` when the last fault releases it.
     pub(super) fn hold(
         &self,
         what: String,
@@ -126,7 +128,8 @@ impl<'a> Nemesis<'a> {
         target: Target,
         fault: Fault,
     ) -> Result<(Vec<String>, Undo), ClusterError> {
-        // Unique in the process, so that the faults of two nemeses in one lab never share a name.
+        // Ids are unique within the process, so faults from two `Nemesis` values in one lab never
+        // share a name.
         static NEXT_ID: AtomicU32 = AtomicU32::new(1);
         let id = FaultId(NEXT_ID.fetch_add(1, Ordering::Relaxed));
         let name = match (&target, &fault) {
@@ -192,7 +195,8 @@ fn find_active(cluster: &Cluster) -> Option<String> {
                     return;
                 };
                 let itself = status.active.as_ref() == Some(&status.answered_by);
-                // A backup relays the request, so use the ATM that answered.
+                // A backup relays the request, so use the ATM that answered rather than the one
+                // that was queried.
                 if itself
                     && status.lease_left_ms > 0
                     && let Ok(host) = cluster.host_of(&status.answered_by)

@@ -70,7 +70,7 @@ pub enum TargetError {
 }
 
 impl Target {
-    /// Returns whether resolving this target needs to know the active ATM.
+    /// Returns whether this target depends on which ATM is active.
     pub fn needs_active(&self) -> bool {
         match self {
             Self::Active
@@ -89,8 +89,8 @@ impl Target {
         }
     }
 
-    /// Returns the most ATMs that this target can match, out of `atms`. A named host is taken to be
-    /// one.
+    /// Returns the maximum number of ATMs, out of `atms`, that this target can match. A named host
+    /// counts as one ATM.
     pub fn atms_max(&self, atms: usize) -> usize {
         let minority = minority_of(atms);
         match self {

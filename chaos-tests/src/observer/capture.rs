@@ -23,8 +23,8 @@ use crate::history::{self, HARNESS, Op, facts};
 use crate::lab::{Lab, LabError, OBSERVER_INTERFACE, in_namespace, twin_of};
 use crate::worker::{Worker, lock};
 
-/// Most events kept: 160 MB at 40 bytes each, or 100 s at 40,000 packets per second. More make the
-/// verdict invalid.
+/// Maximum number of events kept: 160 MB at 40 bytes each, or 100 s at 40,000 packets per second.
+/// Exceeding it invalidates the verdict.
 pub const EVENTS_MAX: usize = 4_000_000;
 
 /// Socket receive buffer: enough for 100 ms at full speed while the thread is not scheduled.
@@ -47,7 +47,7 @@ const MARKER: [u8; 20] = [
 /// A running capture. Dropping it discards the events.
 pub struct Observer {
     shared: Arc<Shared>,
-    /// The switch's end of the observer's link, for markers.
+    /// The switch's end of the observer's link, used to send end markers.
     marker: RawPort,
     worker: Worker,
 }
@@ -74,7 +74,7 @@ pub struct Observation {
     pub overflow: u64,
     /// Frames the kernel dropped because the observer was too slow.
     pub missed: u64,
-    /// Whether the end marker arrived, and so everything sent before it.
+    /// Whether the end marker arrived, which means that the capture has caught up.
     pub complete: bool,
 }
 

@@ -61,11 +61,11 @@ pub struct Flow {
     pub service_port: u16,
 }
 
-/// The addresses that [`classify`] needs to know.
+/// The addresses that [`classify`] uses to recognise frames.
 #[derive(Clone, Debug, Default)]
 pub struct Scope {
     pub vips: Vec<Ipv4Addr>,
-    /// Those of `vips` that are floating addresses. An IPv6 address is given by its twin.
+    /// The subset of `vips` that are floating. An IPv6 address is represented by its IPv4 twin.
     pub floating: Vec<Ipv4Addr>,
     /// MAC addresses of the ATMs.
     pub atms: Vec<Mac>,

@@ -1,11 +1,11 @@
 //! The observer detects split brain by capturing which ATM sends for a VIP, and when.
 //!
 //! It runs in the client's namespace and receives a copy of every ARP and IP frame that an ATM
-//! sends. The copy is taken before any cut, so it also sees frames that are then dropped.
-//! [`split_brains`] analyses the capture.
+//! sends. Frames are copied before network faults apply, so it also sees those that are later
+//! dropped. [`split_brains`] analyses the capture.
 //!
-//! A capture proves something only while the ATMs have a reason to send, so keep a client or a
-//! [`Prober`] running. For a floating address, a [`Sender`] does the same for the ATMs' kernels.
+//! A capture is meaningful only while the ATMs are sending, so keep a client or a [`Prober`]
+//! running. For a floating address, use a [`Sender`] to make the ATMs' kernels send.
 
 mod capture;
 mod event;

@@ -1,4 +1,4 @@
-//! Builds ARP frames, and gives every ATM that considers itself active a reason to send.
+//! Builds ARP frames, and elicits traffic from every ATM that considers itself active.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,13 +18,14 @@ use crate::worker::Worker;
 /// The prober's MAC address. No host has it, so replies do not change the client's neighbour table.
 pub const PROBER_MAC: Mac = [0x02, 0xff, 0, 0, 0, 1];
 
-/// Host part of the prober's source address. The lab assigns it last.
+/// The last octet of the prober's source address. It is the last one that the lab would assign to a
+/// host.
 const PROBER_HOST: u8 = 254;
 
 /// The port of the discard service (RFC 863).
 const DISCARD_PORT: u16 = 9;
 
-/// Sends ARP requests or neighbour solicitations for a VIP from the client until it is dropped.
+/// Sends ARP requests or neighbour solicitations for a VIP from the client. Stops when dropped.
 pub struct Prober {
     _worker: Worker,
 }
@@ -42,7 +43,8 @@ impl Prober {
         };
         let ask = move |stop: &AtomicBool| {
             while !stop.load(Ordering::Relaxed) {
-                // A full queue loses one request, and the next follows soon.
+                // Ignore errors. A full queue drops only this request, and the next one follows
+                // soon.
                 let _ = port.send(&request);
                 thread::sleep(interval);
             }
@@ -52,8 +54,8 @@ impl Prober {
     }
 }
 
-/// A program on each ATM that binds a floating address as soon as it can. From then on it sends
-/// from that address to the client, whether or not its ATM is active, until it is dropped.
+/// A program on each ATM that binds a floating address as soon as possible. Until dropped, it sends
+/// from that address to the client, whether or not its ATM is active.
 pub struct Sender {
     _workers: Vec<Worker>,
 }

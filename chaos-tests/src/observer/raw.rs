@@ -10,7 +10,7 @@ use nix::sys::socket::{
 
 use crate::lab::{LabError, in_namespace};
 
-/// More frames than the default receive buffer holds.
+/// The maximum number of frames to discard after binding. The default receive buffer holds fewer.
 const EARLY_FRAMES_MAX: usize = 4096;
 
 /// A packet socket that only sends.
@@ -59,7 +59,7 @@ pub fn listen(interface: &str) -> io::Result<OwnedFd> {
         SockProtocol::EthAll,
     )?;
     bind(fd.as_raw_fd(), &link_address(interface)?)?;
-    // Until it was bound, the socket received from all interfaces.
+    // Discard queued frames, because the socket received from all interfaces before it was bound.
     for _ in 0..EARLY_FRAMES_MAX {
         if recv(fd.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT).is_err() {
             break;

@@ -1,15 +1,14 @@
 //! Detects split brain in captured frames. No I/O.
 //!
-//! Gratuitous ARP from an ATM other than the holder makes that ATM the holder. Any other frame from
-//! an ATM that is not the holder is a split brain. Two ATMs that announce in turn would look like a
-//! series of failovers, so it is also reported if an ATM regains the VIP within
-//! [`OWNERSHIP_NS_MIN`] of losing it. The exception is an ATM that had already been silent for that
-//! long: with `prefer=`, a failback may follow a failover at once. If the other ATM still acts as
-//! the owner then, its own next frame shows that.
+//! An ATM becomes the owner by sending gratuitous ARP. Any other frame from a non-owner is a split
+//! brain. Two ATMs that announce in turn would look like a series of failovers, so regaining the
+//! VIP within [`OWNERSHIP_NS_MIN`] of losing it is also reported. The exception is an ATM that had
+//! already been silent for that long: with `prefer=`, a failback may directly follow a failover. If
+//! the other ATM still acts as the owner, its next frame reveals the split brain.
 //!
-//! The kernel of a new owner may use a floating address before `atmd` has announced it. That is
-//! accepted only if the announcement follows within [`ANNOUNCEMENT_NS_MAX`], and no other ATM sends
-//! in between.
+//! A new owner's kernel may use a floating address before `atmd` has announced it. This is accepted
+//! only if the announcement follows within [`ANNOUNCEMENT_NS_MAX`], and no other ATM sends in
+//! between.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -18,13 +17,13 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Event, Kind, Mac};
 
-/// Shortest time in which a VIP can leave a working ATM and return, which takes two elections.
+/// The minimum time in which a working ATM can lose a VIP and regain it. This takes two elections.
 const OWNERSHIP_NS_MIN: u64 = 100_000_000;
 
 /// Longest time from the start of a lease to its first announcement, on a busy machine.
 const ANNOUNCEMENT_NS_MAX: u64 = 1_000_000_000;
 
-/// Most split brains reported. A broken lease would produce one per packet.
+/// Maximum number of split brains reported. A broken lease would produce one per packet.
 pub const SPLIT_BRAINS_MAX: usize = 1000;
 
 /// A frame that shows two ATMs acting as owner of one VIP.
@@ -42,13 +41,13 @@ pub struct SplitBrain {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Evidence {
-    /// A frame of this kind from an ATM that does not hold the VIP.
+    /// A frame of this kind from an ATM that does not own the VIP.
     Sent(Kind),
     /// An announcement by an ATM that lost the VIP only this many nanoseconds earlier.
     Alternated(u64),
 }
 
-/// Consecutive frames of one ATM for one VIP. Times are nanoseconds since 1970.
+/// A run of consecutive frames that one ATM sent for one VIP. Times are nanoseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ActivePeriod {
     pub vip: Ipv4Addr,
@@ -85,14 +84,14 @@ pub(super) fn detect(events: &[Event]) -> Detector {
 
 /// Analyses frames incrementally, in time order, and reduces hours of traffic to a few periods.
 ///
-/// The first sender is taken to be the holder, because a capture may start at any time.
+/// The first sender is assumed to be the owner, because a capture may start at any time.
 #[derive(Debug, Default)]
 pub struct Detector {
     over: Vec<ActivePeriod>,
     current: BTreeMap<Ipv4Addr, ActivePeriod>,
     holders: BTreeMap<Ipv4Addr, Mac>,
     last_sent: BTreeMap<(Ipv4Addr, Mac), u64>,
-    /// The time at which an ATM last lost a VIP for which it was still sending.
+    /// The last time that each ATM lost a VIP while it was still sending for that VIP.
     lost: BTreeMap<(Ipv4Addr, Mac), u64>,
     /// The first frame from the kernel of an ATM that has yet to announce the address.
     unannounced: BTreeMap<Ipv4Addr, SplitBrain>,

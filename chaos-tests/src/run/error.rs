@@ -39,7 +39,7 @@ pub enum RunError {
 }
 
 impl RunError {
-    /// For `map_err`.
+    /// Wraps a file error for `map_err`.
     pub(crate) fn file(
         what: &'static str,
         path: impl Into<PathBuf>,

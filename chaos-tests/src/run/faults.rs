@@ -14,8 +14,8 @@ use crate::nemesis::{
 };
 use crate::worker::lock;
 
-/// Lead time of those connections. Each takes a millisecond to open, so the fault hits in their
-/// midst.
+/// The lead time for opening connections before a fault. Each takes a millisecond to open, so the
+/// fault hits partway through the burst.
 const BEFORE: Duration = Duration::from_millis(4);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -29,7 +29,8 @@ pub(super) fn inject(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder
             return;
         }
         let mut why = missed.get(&id).cloned();
-        // Other faults may have been in the way, as when a switchover finds no quorum.
+        // Retry the fault on its own, because other faults may have blocked it. For example, a
+        // switchover fails without a quorum.
         if !is_of_succession(fault) && cluster.wait_until_whole(HEALED_MAX).is_ok() {
             let mut alone = Schedule::new(schedule.seed, lasts_ms);
             alone.add(0, lasts_ms, fault.clone());
@@ -43,7 +44,8 @@ pub(super) fn inject(schedule: &Schedule, cluster: &Cluster, recorder: &Recorder
     }
 }
 
-/// Returns the first fault of each kind that was missed every time, and its length in ms.
+/// For each kind of fault that could never be injected, returns its first occurrence and its
+/// duration in ms.
 fn never_injected<'a>(
     schedule: &'a Schedule,
     missed: &BTreeMap<FaultId, String>,
@@ -59,7 +61,8 @@ fn never_injected<'a>(
         .collect()
 }
 
-/// Returns whether a fault proves nothing unless it coincides with the kills of its succession.
+/// Returns whether a fault is meaningful only in a succession, in which two active ATMs in a row
+/// are killed.
 const fn is_of_succession(fault: &TargetedFault) -> bool {
     matches!(
         fault.kind,
@@ -67,7 +70,7 @@ const fn is_of_succession(fault: &TargetedFault) -> bool {
     )
 }
 
-/// Returns why the injection that `report` describes does not count, if it does not.
+/// Returns the reason, if any, why the injection in `report` does not count.
 fn failure(report: &Report, schedule: &Schedule) -> Option<String> {
     let took_ms = report.done_ns.saturating_sub(report.t_ns) / 1_000_000;
     let is_late =
@@ -77,8 +80,8 @@ fn failure(report: &Report, schedule: &Schedule) -> Option<String> {
     report.error.clone().or(late)
 }
 
-/// Runs `schedule`, whose faults the history numbers from `first`. Returns those that were missed,
-/// with the reasons.
+/// Runs `schedule`, numbering its faults from `first` in the history. Returns the faults that could
+/// not be injected, with the reasons.
 fn play(
     schedule: &Schedule,
     first: FaultId,

@@ -13,16 +13,16 @@ use super::picture;
 use crate::checkers::{Distribution, Verdicts, answered_shares, check_all, outages_by_fault};
 use crate::history::History;
 
-/// The history in a report folder.
+/// The name of the history file in a report directory.
 pub const HISTORY_FILE: &str = "history.jsonl";
 
-/// The schedule in a report folder.
+/// The name of the schedule file in a report directory.
 pub const SCHEDULE_FILE: &str = "schedule.json";
 
-/// The judgement in a report folder.
+/// The name of the results file in a report directory.
 const JUDGEMENT_FILE: &str = "judgement.json";
 
-/// The picture in a report folder.
+/// The name of the timeline image in a report directory.
 pub const PICTURE_FILE: &str = "run.svg";
 
 /// The result of a run.
@@ -33,19 +33,20 @@ pub struct Judgement {
     pub missing: Vec<String>,
     /// Outages by kind of fault.
     pub outages: BTreeMap<String, Distribution>,
-    /// The share of each series of probes that was answered.
+    /// The fraction of probes that were answered, for each series.
     pub available: BTreeMap<String, f64>,
     /// Number of events in the history.
     pub events: usize,
 }
 
-/// Checks the history in `folder`, adds `missing`, and writes the judgement and a picture there.
+/// Checks the history in `folder`, and writes the result and a timeline image there. `missing`
+/// lists failed expectations to include in the result.
 pub fn judge(folder: &Path, missing: Vec<String>) -> Result<Judgement, RunError> {
     judge_and_draw(folder, missing, (None, None))
 }
 
-/// Checks a stored run again, keeping `missing` from its earlier judgement. `shown` limits the
-/// picture to a time range, in the findings' clock.
+/// Checks a stored run again, keeping the failed expectations (`missing`) from its earlier result.
+/// `shown` limits the image to a time range, using the same clock as the findings.
 pub fn check(
     folder: &Path,
     shown: (Option<Duration>, Option<Duration>),
@@ -86,13 +87,13 @@ fn judge_and_draw(
 }
 
 impl Judgement {
-    /// Returns whether all checkers passed and nothing is missing.
+    /// Returns whether all checkers passed and no expectation failed.
     pub fn passed(&self) -> bool {
         self.verdicts.passed() && self.missing.is_empty()
     }
 
     pub fn json(&self) -> String {
-        // Maps with string keys, numbers and texts always have a JSON form.
+        // Serializing numbers, strings and maps with string keys cannot fail.
         serde_json::to_string_pretty(self).unwrap_or_default()
     }
 }

@@ -20,14 +20,14 @@ pub(super) struct Live {
     pub(super) workloads: Workloads,
     /// Failed expectations.
     pub(super) missing: Vec<String>,
-    /// Faults under way, by number.
+    /// The faults in effect, keyed by id.
     pub(super) faults: UnderWay,
     interrupt: Interrupt,
     screen: Screen,
     followed: Instant,
 }
 
-/// Faults under way, by number.
+/// The faults in effect, keyed by id.
 pub(super) type UnderWay = std::sync::Arc<Mutex<BTreeMap<u64, String>>>;
 
 impl Live {

@@ -36,13 +36,13 @@ use crate::workload::{self, LOG_FILTER, Workloads};
 use live::Live;
 use progress::Screen;
 
-/// Number of servers: enough to notice a connection that moves to the wrong one.
+/// Number of servers. Several are needed to detect a connection that moves to the wrong server.
 pub const SERVERS: usize = 3;
 
-/// Time limit for recovery after healing. TCP retries late after a long outage.
+/// Time limit for recovery after healing. It allows for TCP's backoff after a long outage.
 const HEALED_MAX: Duration = Duration::from_secs(60);
 
-/// How long new connections are opened into the healed cluster.
+/// The time for which new connections are opened after healing.
 const AFTER: Duration = Duration::from_secs(1);
 
 /// The floating address of a pair, and the interval at which each ATM sends from it.
@@ -108,8 +108,8 @@ fn play(
     Ok(missing)
 }
 
-/// Makes TCP retransmit at least once a second, for minutes. With the default backoff, a connection
-/// could stay silent for a minute after a long outage.
+/// Sysctls that make TCP retransmit at least once a second and keep trying for minutes. With the
+/// default backoff, a connection could stay silent for a minute after a long outage.
 const TCP: [(&str, &str); 2] = [
     ("/proc/sys/net/ipv4/tcp_rto_max_ms", "1000"),
     ("/proc/sys/net/ipv4/tcp_retries2", "250"),
@@ -169,7 +169,7 @@ pub(crate) fn retransmit_often(lab: &Lab) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Requires the healed cluster to work again.
+/// Checks that the cluster works again after healing.
 fn demand(cluster: &Cluster, live: &mut Live) {
     let whole = cluster.wait_until_whole(HEALED_MAX);
     if let Err(error) = whole {
@@ -184,7 +184,8 @@ fn demand(cluster: &Cluster, live: &mut Live) {
     }
 }
 
-/// Returns the first line with `words` in each daemon's log, as evidence that it did `what`.
+/// Returns the first line that contains `words` from each daemon's log. `what` describes the event
+/// that such a line indicates.
 pub(crate) fn logged(cluster: &Cluster, words: &str, what: &str) -> Result<Vec<String>, RunError> {
     let mut found = Vec::new();
     for host in cluster.lab().hosts() {

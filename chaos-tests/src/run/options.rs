@@ -8,19 +8,19 @@ use clap::ValueEnum as _;
 
 use crate::nemesis::{Bounds, Family, Schedule, generate, generate_for_pair};
 
-/// The lease of [`fast_configuration`](crate::cluster::fast_configuration): 0.9 of three heartbeats
-/// of 50 ms.
+/// The lease duration of [`fast_configuration`](crate::cluster::fast_configuration): 90 % of three
+/// 50 ms heartbeats.
 const LEASE_MS: u64 = 135;
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The number of ATMs. Two get a tie-breaker and a floating address.
+    /// The number of ATMs. With two, the lab adds a tie-breaker and a floating address.
     pub atms: usize,
     /// Whether all ATMs forward, behind a router with ECMP.
     pub routed: bool,
     /// The report directory.
     pub report: PathBuf,
-    /// Another atmd binary, with extra environment variables.
+    /// An alternative atmd binary to run, with extra environment variables.
     pub daemon: Option<(PathBuf, Vec<(String, String)>)>,
 }
 
@@ -48,7 +48,7 @@ pub struct UnknownFault(pub String);
 impl FromStr for Faults {
     type Err = UnknownFault;
 
-    /// `mixed`, or families and names of faults with commas between them: `network,kill`.
+    /// Parses `mixed`, or a comma-separated list of families and faults such as `network,kill`.
     fn from_str(text: &str) -> Result<Self, UnknownFault> {
         if text == "mixed" {
             return Ok(Self::default());
@@ -64,7 +64,7 @@ impl FromStr for Faults {
 }
 
 impl Faults {
-    /// Returns the families and faults as they were written. `mixed` has none.
+    /// Returns the names of the selected families and faults as written. Empty for `mixed`.
     pub fn names(&self) -> Vec<String> {
         let name = |chosen: &Chosen| match chosen {
             Chosen::Family(family) => format!("{family:?}").to_lowercase(),
@@ -85,11 +85,13 @@ impl Faults {
             atms,
             servers: super::SERVERS,
             lease_ms: LEASE_MS,
-            // Use both the bridge, which is faster, and the switch, which has more faults.
+            // Vary the network by seed. The bridge is faster, but the userspace switch supports
+            // more faults.
             switch: seed.is_multiple_of(3) && !routed,
             rogue: !routed,
             routed,
-            // Half of the seeds, both odd and even ones, may lose key files and so run with keys.
+            // Half of the odd seeds and half of the even seeds run with keys, so that faults can
+            // remove key files.
             keys: seed % 4 < 2,
         };
         let length_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);

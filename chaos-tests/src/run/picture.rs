@@ -1,6 +1,6 @@
 //! Draws a run: its faults, outages, leases and active periods.
 //!
-//! The time axis uses the findings' clock. Labels that do not fit appear as tooltips.
+//! The time axis uses the same clock as the findings. Labels that do not fit appear as tooltips.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::checkers::{fault_spans, outages};
 use crate::history::{History, Op};
 use crate::svg::{Anchor, Svg};
 
-/// Pixels.
+/// Sizes in pixels.
 const WIDTH: f64 = 1600.0;
 const LABELS: f64 = 90.0;
 const ROW: f64 = 24.0;
@@ -21,7 +21,7 @@ const SILENCE: &str = "#D55E00";
 const LEASE: &str = "#56B4E9";
 const ACTIVE: &str = "#000";
 
-/// A bar or, if it is `thin`, a line at its foot.
+/// A bar. If `thin`, only its bottom edge is drawn.
 struct Bar {
     from_ns: u64,
     to_ns: u64,
@@ -71,7 +71,7 @@ pub(super) fn draw(history: &History, (from_ns, to_ns): (u64, u64)) -> String {
             );
             let (upper, height) = if bar.thin { (18.0, 3.0) } else { (2.0, 15.0) };
             svg.rect((x, y + upper), (width, height), bar.colour, &hover);
-            // A letter is some 7 pixels wide.
+            // A character is about 7 pixels wide.
             let letters = u32::try_from(bar.label.len()).unwrap_or(u32::MAX);
             if !bar.thin && f64::from(letters) * 7.0 < width {
                 svg.text((x + 3.0, y + 14.0), Anchor::Start, "#000", &bar.label);
@@ -109,7 +109,7 @@ fn rows(history: &History) -> Vec<(String, Vec<Bar>)> {
             colour: FAULT,
             thin: false,
         };
-        // Faults overlap: each goes into the first row that is free by then.
+        // Faults can overlap, so put each in the first row that is free at its start.
         let free = |row: &&mut Vec<Bar>| row.last().is_none_or(|last| last.to_ns < bar.from_ns);
         match faults.iter_mut().find(free) {
             Some(row) => row.push(bar),
@@ -157,7 +157,7 @@ fn rows(history: &History) -> Vec<(String, Vec<Bar>)> {
     faults.chain(outages).chain(atms).collect()
 }
 
-/// Returns about fifteen round tick positions.
+/// Returns about fifteen axis tick positions, at round values.
 fn ticks(from: f64, length: f64) -> Vec<f64> {
     let power = 10_f64.powf((length / 15.0).log10().floor());
     let steps = [1.0, 2.0, 5.0, 10.0].map(|factor| factor * power);

@@ -8,7 +8,7 @@ use crate::workload::Progress;
 /// Interval between lines when standard error is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Standard error of a run.
+/// Writes a run's progress to standard error.
 #[derive(Debug)]
 pub(super) struct Screen {
     begun: Instant,
@@ -27,7 +27,6 @@ impl Screen {
         }
     }
 
-    /// Updates the progress line.
     pub(super) fn show(&mut self, faults: &str, progress: &Progress) {
         if !self.is_terminal && self.last.is_some_and(|last| last.elapsed() < LINE_INTERVAL) {
             return;
@@ -42,7 +41,6 @@ impl Screen {
         };
     }
 
-    /// Ends the progress line.
     pub(super) fn end(&self) {
         if self.is_terminal {
             let _ = writeln!(io::stderr());

@@ -8,8 +8,7 @@ use super::echo::towards;
 /// Retransmission timeout.
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
 
-/// Asks `server` for the TXT record of `name` from a fresh port, and again until there is an
-/// answer.
+/// Queries `server` for the TXT record of `name` from a fresh port, retrying until it answers.
 pub fn ask_txt(server: SocketAddr, name: &str, id: u16, limit: Duration) -> Result<String, String> {
     let cannot = |error: std::io::Error| format!("cannot ask {server}: {error}");
     let socket = towards(server).map_err(cannot)?;
@@ -32,7 +31,7 @@ pub fn ask_txt(server: SocketAddr, name: &str, id: u16, limit: Duration) -> Resu
     Err(format!("{server} did not answer within {limit:?}: {last}"))
 }
 
-/// Recursion desired; one question, for a TXT record of class IN (RFC 1035 sections 4.1, 3.2.2 and
+/// Builds a recursive query for one TXT record of class IN (RFC 1035 sections 4.1, 3.2.2 and
 /// 3.2.4).
 fn question(name: &str, id: u16) -> Vec<u8> {
     let mut bytes = [id, 0x0100, 1, 0, 0, 0].map(u16::to_be_bytes).concat();
@@ -44,8 +43,8 @@ fn question(name: &str, id: u16) -> Vec<u8> {
     bytes
 }
 
-/// The first string of the first record behind the repeated question; its name is a pointer to that
-/// one (section 4.1.4).
+/// Returns the first string of the first answer record. The record follows the echoed question, and
+/// its name is a pointer into that question (section 4.1.4).
 fn string(reply: &[u8], question: &[u8]) -> Option<String> {
     let record = reply.get(question.len()..)?;
     let data = record.strip_prefix(&[0xc0, 12, 0, 16, 0, 1])?.get(6..)?;

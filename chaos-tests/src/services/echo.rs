@@ -10,7 +10,7 @@ use rustix::net::{AddressFamily, SocketType, bind, socket, sockopt};
 
 use crate::worker::Worker;
 
-/// Longest datagram, in bytes: several fragments of an ordinary Ethernet frame.
+/// Maximum datagram size in bytes. On standard Ethernet, such a datagram needs several fragments.
 pub const ECHO_BYTES_MAX: usize = 8192;
 
 /// Interval for polling the stop flag.
@@ -19,7 +19,7 @@ const STOP_CHECK: Duration = Duration::from_millis(50);
 /// Retransmission timeout.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// A running echo server. Dropping it stops it.
+/// A running echo server, which stops when dropped.
 #[derive(Debug)]
 pub struct EchoServer {
     address: SocketAddr,
@@ -27,8 +27,8 @@ pub struct EchoServer {
 }
 
 impl EchoServer {
-    /// Answers each datagram to `address` with `name`, a blank and the datagram, from that very
-    /// address. The host may get the address later.
+    /// Echoes each datagram sent to `address`, prefixed with `name` and a space. Replies are sent
+    /// from `address`, which does not have to be assigned to the host yet.
     pub fn start(address: SocketAddr, name: &str) -> io::Result<Self> {
         let socket = bound(address)?;
         socket.set_read_timeout(Some(STOP_CHECK))?;
@@ -41,7 +41,7 @@ impl EchoServer {
                     continue;
                 };
                 let reply = [name.as_bytes(), b" ", &buffer[..length]].concat();
-                // The client will retransmit.
+                // Ignore errors, because the client retransmits.
                 let _ = socket.send_to(&reply, client);
             }
         });
@@ -72,7 +72,7 @@ fn bound(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(UdpSocket::from(fresh))
 }
 
-/// A socket with a fresh port that talks to `to` only.
+/// Returns a socket with a fresh port, connected to `to`.
 pub fn towards(to: SocketAddr) -> io::Result<UdpSocket> {
     let any: SocketAddr = match to.ip() {
         IpAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
@@ -83,7 +83,7 @@ pub fn towards(to: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// One flow: a client's socket that always asks the same address, and the server that answers it.
+/// A UDP flow: a connected client socket, and the server that answers it.
 #[derive(Debug)]
 pub struct Flow {
     socket: UdpSocket,
@@ -92,7 +92,7 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// A flow from a fresh port to `to`.
+    /// Opens a flow to the address `to` from a new local port.
     pub fn open(to: SocketAddr) -> io::Result<Self> {
         let socket = towards(to)?;
         socket.set_read_timeout(Some(AGAIN_AFTER))?;

@@ -20,17 +20,18 @@ use sha2::{Digest as _, Sha256};
 
 use crate::worker::Worker;
 
-/// A connection on which nothing moves for so long is given up: longer than a failover and the
-/// back-off of TCP after it.
+/// A connection is closed after this long without progress. This exceeds a failover plus TCP's
+/// backoff.
 const PROGRESS_MAX: Duration = Duration::from_secs(10);
 
-/// Time limit for a request to start. One client stays idle during all checks of a scenario.
+/// Time limit for a request to start. It is long because one client stays idle throughout a
+/// scenario's checks.
 const SILENCE_MAX: Duration = Duration::from_mins(10);
 
 /// Interval for polling the listener and the stop flag.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Returns reproducible pseudo-random bytes, in which loss, duplication and reordering all show.
+/// Returns reproducible pseudo-random bytes that make loss, duplication and reordering detectable.
 pub fn content(seed: u64, bytes: usize) -> Vec<u8> {
     let mut content = vec![0; bytes];
     Pcg64::seed_from_u64(seed).fill_bytes(&mut content);
@@ -43,7 +44,7 @@ pub fn digest(bytes: &[u8]) -> String {
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A running HTTP server. Dropping it takes no more connections.
+/// A running HTTP server. It stops accepting connections when dropped.
 #[derive(Debug)]
 pub struct HttpServer {
     _worker: Worker,
@@ -74,19 +75,18 @@ impl HttpServer {
     }
 }
 
-/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     pub server: String,
     pub body: Vec<u8>,
 }
 
-/// Asks for `path`.
+/// Sends a GET request for `path`.
 pub fn get(stream: &TcpStream, path: &str) -> io::Result<Response> {
     exchange(stream, &format!("GET {path}"), &[])
 }
 
-/// Sends `content`.
+/// Uploads `content` with a PUT request.
 pub fn put(stream: &TcpStream, content: &[u8]) -> io::Result<Response> {
     exchange(stream, "PUT /content", content)
 }

@@ -14,13 +14,13 @@ use crate::lab::{Effect, Frames, PPM};
 use super::frame::Frame;
 use super::mac_table::MacTable;
 
-/// Most frames queued per port: 100 ms at 40,000 a second.
+/// Maximum frames queued per port: 100 ms at 40,000 a second.
 pub(super) const QUEUE_FRAMES_MAX: usize = 4096;
 
-/// Most bytes queued per port: a thousand frames of 64 KiB.
+/// Maximum bytes queued per port: a thousand frames of 64 KiB.
 pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
 
-/// A port of the switch, from 0.
+/// The zero-based index of a switch port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct PortId(pub(super) usize);
 
@@ -28,7 +28,7 @@ pub(super) struct PortId(pub(super) usize);
 #[derive(Debug)]
 pub(super) struct Core {
     macs: MacTable,
-    /// From each port to each port, row by row.
+    /// The link for each ordered pair of ports, in row-major order.
     links: Vec<DirectedLink>,
     ports: Vec<Waiting>,
     queue: BinaryHeap<Queued>,
@@ -61,7 +61,6 @@ struct Queued {
 }
 
 impl Core {
-    /// A switch with `ports` ports.
     pub(super) fn new(ports: usize, seed: u64) -> Self {
         let mut root = Pcg64::seed_from_u64(seed);
         Self {
@@ -137,7 +136,7 @@ impl Core {
         }
     }
 
-    /// The next frame that is due at `now`, and the port it leaves by.
+    /// Removes the next frame that is due at `now`, and returns it with its egress port.
     pub(super) fn take_due(&mut self, now: u64) -> Option<(PortId, Frame)> {
         if self.queue.peek()?.due > now {
             return None;
@@ -149,7 +148,7 @@ impl Core {
         Some((to, frame))
     }
 
-    /// When the next frame is due, in ns.
+    /// Returns the time at which the next frame is due, in ns.
     pub(super) fn next_due(&self) -> Option<u64> {
         self.queue.peek().map(|queued| queued.due)
     }

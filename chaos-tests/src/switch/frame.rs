@@ -1,6 +1,6 @@
-//! A frame as AF_PACKET hands it over: a virtio-net header, then Ethernet.
+//! A frame as AF_PACKET delivers it: a virtio-net header, then Ethernet.
 //!
-//! Invariant: both headers are there.
+//! Invariant: both headers are present.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use pnet_packet::tcp::TcpPacket;
 
 use crate::lab::{Frames, PEER_PORT};
 
-/// `struct virtio_net_hdr` (VIRTIO 1.2 §5.1.6), without the number of buffers.
+/// The size of `struct virtio_net_hdr` (VIRTIO 1.2 §5.1.6), without the `num_buffers` field.
 pub(super) const VNET_HEADER_LEN: usize = 10;
 
 /// A frame. Clones share their bytes.

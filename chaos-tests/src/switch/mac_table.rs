@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::core::PortId;
 
-/// Most addresses learned, far more than any lab has. Frames for others are flooded.
+/// The maximum number of MAC addresses learned, far more than any lab has. Frames to unknown
+/// addresses are flooded.
 pub(super) const MACS_MAX: usize = 1024;
 
 /// The port of each learned address. Entries never expire, because labs are short-lived.
@@ -12,7 +13,7 @@ pub(super) const MACS_MAX: usize = 1024;
 pub(super) struct MacTable(BTreeMap<[u8; 6], PortId>);
 
 impl MacTable {
-    /// Records that `source` is behind `port`, if the table has room.
+    /// Records that `source` is behind `port`, unless the table is full.
     pub(super) fn learn(&mut self, source: [u8; 6], port: PortId) {
         if !is_group(source) && (self.0.len() < MACS_MAX || self.0.contains_key(&source)) {
             self.0.insert(source, port);

@@ -18,13 +18,13 @@ use super::core::{Core, PortId};
 use super::frame::VNET_HEADER_LEN;
 use super::socket;
 
-/// Longest frame: GSO and GRO make them up to 64 KiB.
+/// Maximum frame size. GSO and GRO produce frames of up to 64 KiB.
 const FRAME_BYTES_MAX: usize = VNET_HEADER_LEN + 14 + (64 << 10);
 
-/// Frames read from one port before the next one has its turn, and before what is due is sent.
+/// Maximum frames read from one port before serving the next port and sending due frames.
 const BATCH_FRAMES_MAX: usize = 32;
 
-/// A running switch. It ends when it is dropped.
+/// A running switch, which stops when dropped.
 #[derive(Debug)]
 pub struct Switch {
     shared: Arc<Shared>,
@@ -41,8 +41,8 @@ struct Shared {
 }
 
 impl Switch {
-    /// Starts a switch between `ports` of the network namespace `namespace`, each a host's name and
-    /// an interface.
+    /// Starts a switch in the network namespace `namespace`. Each of `ports` is a host name and an
+    /// interface.
     pub fn start(namespace: &str, ports: &[(String, String)], seed: u64) -> Result<Self, LabError> {
         let cannot = || LabError::io(format!("start the switch of {namespace}"));
         let opened: io::Result<Vec<OwnedFd>> = in_namespace(namespace, || {
@@ -67,7 +67,8 @@ impl Switch {
         })
     }
 
-    /// Applies `impairments` under `name`, replacing any of that name. Ignores unknown hosts.
+    /// Applies `impairments` under `name`, replacing any existing impairments with that name.
+    /// Ignores unknown hosts.
     pub fn impair(&self, name: &str, impairments: &[Impairment]) {
         let mut all = lock(&self.impairments);
         all.insert(name.to_owned(), impairments.to_vec());
@@ -146,7 +147,7 @@ fn time_left(shared: &Shared) -> Option<Timespec> {
 
 fn read(shared: &Shared, port: PortId, socket: &OwnedFd, buffer: &mut [u8]) {
     for _ in 0..BATCH_FRAMES_MAX {
-        // With MSG_TRUNC the second number is the frame's own length.
+        // With MSG_TRUNC, the second number is the frame's untruncated length.
         let received = recv(socket, &mut *buffer, RecvFlags::TRUNC);
         let now = monotonic_ns();
         match received {

@@ -18,8 +18,8 @@ use crate::observer::link_address;
 /// Socket buffer size: about 100 frames of 64 KiB. The kernel doubles it for overhead.
 const BUFFER_BYTES: usize = 8 << 20;
 
-/// A socket for every frame that comes in by `interface` of the calling thread's network namespace,
-/// with virtio-net headers.
+/// Opens a socket that receives all incoming frames on `interface`, with virtio-net headers. Uses
+/// the calling thread's network namespace.
 pub(super) fn open(interface: &str) -> io::Result<OwnedFd> {
     let fd = socket(
         AddressFamily::Packet,
@@ -28,9 +28,9 @@ pub(super) fn open(interface: &str) -> io::Result<OwnedFd> {
         SockProtocol::EthAll,
     )?;
     set(&fd, libc::PACKET_VNET_HDR, 1)?;
-    // Otherwise the switch would receive and forward its own output.
+    // Ignore outgoing frames, or the switch would receive and forward its own output.
     set(&fd, libc::PACKET_IGNORE_OUTGOING, 1)?;
-    // Inside a user namespace only the bounded options are allowed.
+    // A user namespace cannot force buffer sizes above the system limit.
     if setsockopt(&fd, sockopt::RcvBufForce, &BUFFER_BYTES).is_err() {
         setsockopt(&fd, sockopt::RcvBuf, &BUFFER_BYTES)?;
     }

@@ -1,4 +1,4 @@
-//! The clients and observers of a trial, and a live view of what they get.
+//! The clients and observers of a trial, and a live view of their results.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,13 +22,14 @@ use crate::workload::{
     Routes, Transport, WireMonitor,
 };
 
-/// The interval between two lines of the sending side of a connection, in probe intervals.
+/// The interval between lines from a connection's sending side, as a multiple of the probe
+/// interval.
 const PROBES_PER_LINE: u32 = 10;
 
-/// The line interval of the receiving side, which is longer than most trials.
+/// The interval between lines from a connection's receiving side. It is longer than most trials.
 const SILENT: Duration = Duration::from_secs(60);
 
-/// An ATM counts as OK after this many reports in a row, which span two seconds.
+/// An ATM counts as OK after this many consecutive OK reports. They span two seconds.
 const OK_REPORTS: u32 = 3;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -36,12 +37,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval for reading the router's routes and the observer's frames.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The recent results of all probes and assessments. The checkers do not use it: it only tells the
-/// trial when to go on.
+/// The recent results of all probes and assessments. The trial uses them to decide when to proceed;
+/// the checkers ignore them.
 #[derive(Debug, Default)]
 pub(super) struct View {
     services: BTreeMap<String, ServiceView>,
-    /// By host. Empty for a product without a status.
+    /// Each host's status. Empty for a product that reports no status.
     statuses: BTreeMap<String, StatusView>,
 }
 
@@ -54,19 +55,19 @@ struct ServiceView {
 #[derive(Debug, Default)]
 struct StatusView {
     ok_in_a_row: u32,
-    /// The number of reports in a row that have had the same summary.
+    /// The number of consecutive reports with the same summary.
     repeats: u64,
     summary: String,
 }
 
 impl View {
-    /// Returns whether all services but those of `excused` answer steadily.
+    /// Returns whether all services not in `excused` answer steadily.
     pub(super) fn is_served(&self, excused: &[String]) -> bool {
         let is_steady = |service: &ServiceView| service.answers_in_a_row >= STEADY_PROBES;
         self.services_but(excused).all(is_steady)
     }
 
-    /// Returns the start of the oldest outage in progress, except those of `excused`.
+    /// Returns the start of the oldest ongoing outage, ignoring the services in `excused`.
     pub(super) fn failing_since(&self, excused: &[String]) -> Option<Instant> {
         let services = self.services_but(excused);
         services.filter_map(|service| service.failing_since).min()
@@ -116,7 +117,7 @@ impl View {
     }
 }
 
-/// Everything that watches a deployment during one trial.
+/// All clients and monitors that observe a deployment during one trial.
 pub(super) struct Clients<'a> {
     deployment: &'a Deployment,
     options: &'a Options,
@@ -127,7 +128,8 @@ pub(super) struct Clients<'a> {
     assessments: Option<Assessments>,
     wire: WireMonitor,
     routes: Routes,
-    /// For each TCP service, the connections on which the client sends and those of the server.
+    /// Two groups of connections per TCP service. The client sends on the first, and the server on
+    /// the second.
     connections: Vec<[Group; 2]>,
     started: Instant,
     followed: Instant,
@@ -195,8 +197,8 @@ impl<'a> Clients<'a> {
         })
     }
 
-    /// Waits until the deployment is healthy, or serves with a warning that does not go away, as a
-    /// single ATM does. Returns that warning. Fails after `limit`.
+    /// Waits until the deployment is healthy, or serves clients despite a permanent warning, as a
+    /// single ATM does. Returns that warning, if any. Fails after `limit`.
     pub(super) fn require_service(&mut self, limit: Duration) -> Result<Option<String>, RunError> {
         let is_expected = self.deployment.shape().failing_host().is_some();
         let patience = if is_expected {
@@ -227,13 +229,14 @@ impl<'a> Clients<'a> {
         }))
     }
 
-    /// Opens the connections that are to last through the trial.
+    /// Opens the connections that stay open throughout the trial.
     pub(super) fn connect(&mut self) -> Result<(), ClusterError> {
         let client = self.deployment.lab().host("client")?;
         let endpoints = self.deployment.shape().endpoints().iter();
         let interval = (self.options.interval * PROBES_PER_LINE).max(Duration::from_millis(50));
         for endpoint in endpoints.filter(|endpoint| endpoint.protocol == Protocol::Tcp) {
-            // A connection to a floating address ends with its host, so no checker gets to see it.
+            // Hide connections to a floating address from the checkers, because they cannot survive
+            // the loss of their host.
             let recorder = match endpoint.keeps_connections {
                 true => self.recorder.clone(),
                 false => Recorder::to(io::sink()),
@@ -258,7 +261,7 @@ impl<'a> Clients<'a> {
         Ok(())
     }
 
-    /// Waits until `holds`, for at most `limit`. Returns whether it holds.
+    /// Waits up to `limit` for `holds` to return true, and returns whether it did.
     pub(super) fn wait(
         &mut self,
         limit: Duration,
@@ -280,7 +283,7 @@ impl<'a> Clients<'a> {
         }
     }
 
-    /// Discards the live view, so that only later results count as service or as OK.
+    /// Resets the live view, so that only later probes and status reports count.
     pub(super) fn forget(&self) {
         let mut view = lock(&self.view);
         let services = view.services.values_mut();
@@ -289,7 +292,8 @@ impl<'a> Clients<'a> {
         statuses.for_each(|status| status.ok_in_a_row = 0);
     }
 
-    /// Returns the latest status of each ATM in one line, or `None` for a product without one.
+    /// Returns the latest status of all ATMs as one line, or `None` if the product reports no
+    /// status.
     pub(super) fn status(&self) -> Option<String> {
         let view = lock(&self.view);
         let mut hosts: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -301,11 +305,13 @@ impl<'a> Clients<'a> {
         (!lines.is_empty()).then(|| lines.join(" | "))
     }
 
-    /// Stops everything. Returns the reports of the connections, as in [`Self::connections`].
+    /// Stops all clients and monitors. Returns the connection reports, grouped like
+    /// [`Self::connections`].
     pub(super) fn finish(self) -> Vec<[lines::Report; 2]> {
         drop((self.probes, self.assessments));
         self.wire.finish(&self.recorder);
-        // TCP doubles its timeout, so it retransmits within the time for which it has waited.
+        // TCP doubles its timeout, so the next retransmission is due within the time already
+        // waited.
         let limit = self.started.elapsed().min(2 * self.options.bound) + Duration::from_secs(1);
         thread::scope(|scope| {
             let end = |groups: [Group; 2]| groups.map(|it| scope.spawn(move || it.end(limit)));

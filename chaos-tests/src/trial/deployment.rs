@@ -1,4 +1,5 @@
-//! A shape in a running lab: a product on the ATMs' hosts, and stand-ins for the servers.
+//! A cluster shape deployed in a lab. The product under test runs on the ATM hosts, and stand-ins
+//! replace the servers.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -25,17 +26,19 @@ use crate::services::EchoServer;
 /// The lines of `atmd.toml` that short heartbeats need.
 const REALTIME: &str = "realtime = 20\nlock_memory = true\n";
 
-/// A tmpfs can be filled without root, and its speed does not depend on the machine's other work.
+/// The disk is a tmpfs, which can be filled without root and is not slowed by the machine's other
+/// work.
 const DISK: DiskKind = DiskKind::Memory { mib: 2048 };
 
-/// The software that holds the addresses.
+/// The product under test, which manages the VIPs.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Product {
     Atm,
-    /// keepalived. For servers, nftables forwards by DNAT and conntrackd replicates.
+    /// keepalived. If the shape has servers, nftables forwards to them by DNAT and conntrackd
+    /// replicates the connections.
     Keepalived,
     /// ucarp, for one floating address.
     #[value(skip)]
@@ -43,7 +46,7 @@ pub enum Product {
 }
 
 impl Product {
-    /// Returns whether the product can do the work of `shape`.
+    /// Returns whether the product supports `shape`.
     pub fn has(self, shape: &Shape) -> bool {
         let is_ipv4 = |address: &SocketAddr| address.is_ipv4();
         let mut endpoints = shape.all_endpoints().iter();
@@ -55,7 +58,7 @@ impl Product {
         }
     }
 
-    /// Returns a Debian package that the product needs for `shape`, and that is not installed.
+    /// Returns a missing Debian package that the product needs for `shape`.
     pub fn missing_package(self, shape: &Shape) -> Option<&'static str> {
         let needed: &[(&str, &str)] = match self {
             Self::Atm if shape.is_routed() => &[("bird", "bird2")],
@@ -85,13 +88,13 @@ impl fmt::Display for Product {
     }
 }
 
-/// The choice of a product, and how it runs.
+/// The product to test and its run-time settings.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub product: Product,
     /// Whether the daemons have real-time priority and locked memory.
     pub is_realtime: bool,
-    /// Another `atmd`, with extra environment variables.
+    /// An alternative `atmd` binary to run, with extra environment variables.
     pub daemon: Option<(PathBuf, Vec<(String, String)>)>,
 }
 
@@ -106,23 +109,23 @@ impl Setup {
     }
 }
 
-/// A running deployment. Dropping it ends the lab.
+/// A running deployment. Dropping it tears down the lab.
 pub struct Deployment {
-    /// Declared before the cluster, so that they stop while their hosts exist.
+    /// Declared before the cluster, so that the stand-ins stop while their hosts still exist.
     _stand_ins: StandIns,
     cluster: Cluster,
     shape: Shape,
     product: Product,
-    /// Whether the configuration in force has the spare VIP.
+    /// Whether the current configuration includes the spare VIP.
     has_spare: Cell<bool>,
-    /// Declared after the cluster, so that the logs are complete.
+    /// Declared after the cluster, so that the daemons have stopped before their logs are moved.
     _dir: LabDir,
 }
 
 /// A temporary directory for a lab. Dropping it moves the logs and the configurations elsewhere.
 ///
-/// The report's own directory does not suit: the path of a socket has at most 107 bytes, and
-/// daemons refuse programs in directories that other users can change.
+/// The report directory cannot be used: socket paths are limited to 107 bytes, and daemons refuse
+/// to run programs from directories that other users can modify.
 struct LabDir {
     path: PathBuf,
     logs: PathBuf,
@@ -229,7 +232,7 @@ impl Deployment {
         Nemesis::new(&self.cluster)
     }
 
-    /// Returns the host of the active ATM, or of the peer product's master.
+    /// Returns the host of the active ATM, or of the competing product's master.
     pub(super) fn active(&self) -> Result<String, ClusterError> {
         match self.product {
             Product::Atm => Ok(self.cluster.active()?.0),
@@ -244,7 +247,7 @@ impl Deployment {
         backup.ok_or_else(|| ClusterError::Ineffective("there is no backup".to_owned()))
     }
 
-    /// Returns the number and the segment of each interface of an ATM, the clients' first.
+    /// Returns the number and segment of each ATM interface, starting with the client-facing one.
     pub(super) fn interfaces(&self) -> Vec<(usize, Segment)> {
         let record = self.lab().record();
         let first = record.hosts.iter().take(1);
@@ -330,7 +333,7 @@ impl StandIns {
                 for server in endpoint.servers.iter().filter(|it| own.contains(&it.ip())) {
                     sockets.extend(match endpoint.protocol {
                         Protocol::Tcp => vec![(Protocol::Tcp, on_every_address(server.port()))],
-                        // A reply must come from the address that the request went to.
+                        // A reply's source address must match the request's destination address.
                         Protocol::Udp => [*server, endpoint.address]
                             .map(|it| (Protocol::Udp, it))
                             .into(),
@@ -339,7 +342,7 @@ impl StandIns {
             }
             let floating = (Protocol::Tcp, on_every_address(LINES_PORT));
             if host.is_server() {
-                // Every server of a cluster serves this port already.
+                // Every server in a cluster already listens on this port.
                 sockets.remove(&floating);
             } else if host.is_atm() && shape.failing_host().as_deref() != Some(host.name()) {
                 sockets.insert(floating);

@@ -11,13 +11,13 @@ use crate::injectors::StandIn;
 use crate::lab::{GATEWAY_NAME, ROGUE_NAME};
 use crate::nemesis::{DiskFault, Fault, GrayFault, HostFault, Target};
 
-/// The host that a fault hits.
+/// The host that a fault targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum On {
     /// The active ATM.
     Active,
-    /// The first backup that is no witness.
+    /// The first backup that is not a witness.
     Backup,
     /// All ATMs, or the network that they share.
     All,
@@ -33,23 +33,23 @@ impl fmt::Display for On {
     }
 }
 
-/// A fault under its name in the matrix.
+/// A named fault in the matrix.
 pub struct FaultKind {
     pub name: &'static str,
     /// A description in a few words.
     pub about: &'static str,
     make: fn(&Deployment) -> Fault,
     on: &'static [On],
-    /// The host that [`On::All`] stands for, if it does not mean the ATMs.
+    /// The host that [`On::All`] targets, or `None` for all ATMs.
     host: Option<&'static str>,
     fits: fn(&Shape) -> bool,
-    /// Whether it hits something that the peer products do not use.
+    /// Whether the fault affects something that the competing products do not use.
     is_atm_only: bool,
-    /// Whether no frame of its target reaches the clients.
+    /// Whether the fault keeps all of its target's frames from reaching the clients.
     pub(super) isolates: bool,
-    /// Whether it shows only when the host crashes.
+    /// Whether the fault has an effect only when the host crashes.
     pub(super) is_latent: bool,
-    /// Whether it shows only when the operator adds a VIP.
+    /// Whether the fault has an effect only when the operator adds a VIP.
     pub(super) needs_change: bool,
 }
 
@@ -273,7 +273,8 @@ fn silent_port<const NETWORK: usize>(deployment: &Deployment) -> Fault {
     })
 }
 
-/// Returns the number of an ATM's interface on a network. The clients' network has the number 0.
+/// Returns the index of the ATM interface that connects to `network`. Network 0 is the clients'
+/// network.
 fn interface(deployment: &Deployment, network: usize) -> usize {
     let found = deployment.interfaces().into_iter().nth(network);
     found.map_or(network, |(number, _)| number)
@@ -288,7 +289,8 @@ fn dead_switch(deployment: &Deployment) -> Fault {
     })
 }
 
-/// Returns a host that announces its address once, as at a boot, and then answers ARP for it.
+/// Returns a fault in which a rogue host announces a VIP once, as at boot, and then answers ARP for
+/// it.
 fn foreign_host(deployment: &Deployment) -> Fault {
     Fault::Host(HostFault::Rogue {
         announce_every_ms: u32::MAX,
@@ -297,7 +299,7 @@ fn foreign_host(deployment: &Deployment) -> Fault {
     })
 }
 
-/// A fault and the host that it hits: one row of the matrix.
+/// One row of the matrix: a fault and its target host.
 #[derive(Clone, Copy)]
 pub struct Row {
     pub kind: &'static FaultKind,
@@ -311,12 +313,12 @@ impl Row {
         FAULTS.iter().flat_map(rows)
     }
 
-    /// Returns the row of the fault called `name`, or `None` if it cannot hit `on`.
+    /// Returns the row for the fault called `name`, or `None` if that fault does not apply to `on`.
     pub fn find(name: &str, on: On) -> Option<Self> {
         Self::all().find(|row| row.kind.name == name && row.on == on)
     }
 
-    /// Returns whether `product` can have this fault in `shape`.
+    /// Returns whether this fault applies to `product` in `shape`.
     pub fn fits(self, shape: &Shape, product: Product) -> bool {
         let is_used = product == Product::Atm || !self.kind.is_atm_only;
         let has_target = self.on != On::Backup || shape.forwarders().len() > 1;

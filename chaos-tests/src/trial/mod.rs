@@ -35,30 +35,32 @@ use report::Judged;
 /// Time limit for a deployment to serve and report OK before the fault, on a busy machine.
 const READY_MAX: Duration = Duration::from_secs(90);
 
-/// Time beyond a limit for which a trial goes on, so that the history shows that it was exceeded.
+/// How long a trial continues after a time limit has expired, so that the history shows the
+/// overrun.
 const MARGIN: Duration = Duration::from_secs(2);
 
-/// The pace and the limits of a trial.
+/// The timing and limits of a trial.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// The longest total outage that one fault may cause.
     pub bound: Duration,
-    /// The least time for which the fault stays. It stays longer while clients still fail.
+    /// The minimum duration of the fault. It is extended while clients still fail.
     pub hold: Duration,
-    /// The time from a healthy deployment to the fault.
+    /// The delay between the deployment becoming healthy and the fault.
     pub delay: Duration,
-    /// Whether the ATMs crash on top of the fault while the status is OK.
+    /// Whether to also crash ATMs during the fault, while the status is OK.
     pub crashes_on_top: bool,
     /// The interval between two probes of a service, and between two ARP requests for an address.
     pub interval: Duration,
-    /// Whether the probes are pings that fail after 100 ms, in place of requests to the service.
+    /// Whether the probes are pings with a 100 ms timeout, instead of service requests.
     pub pings: bool,
-    /// The connections to each TCP service on which the client sends. The server sends on as many.
+    /// The number of connections per TCP service on which the client sends. The server sends on as
+    /// many others.
     pub connections: usize,
 }
 
 impl Options {
-    /// Returns the options of the matrix. With default heartbeats, the bound is 10 s.
+    /// Returns the options that the matrix uses. With default heartbeats, the outage limit is 10 s.
     pub fn for_shape(shape: &Shape) -> Self {
         let bound = Duration::from_secs(7) + 3 * shape.failure_detection();
         Self {
@@ -121,7 +123,7 @@ pub fn run(
 /// The observations of a trial that are not in its history.
 struct Seen {
     standing_warning: Option<String>,
-    /// The status at the end of the fault's hold.
+    /// The status at the end of the fault's hold time.
     status: Option<String>,
     has_recovered: bool,
 }
@@ -168,9 +170,11 @@ impl Trial<'_> {
         })
     }
 
-    /// Crashes one ATM after the other, for as long as the cluster returns to OK in between. The
-    /// `faulty` one comes last: its loss is the least dangerous, and it may not start again. A peer
-    /// product has no status, so its master crashes if the fault leaves every host able to serve.
+    /// Crashes each ATM in turn, as long as the status returns to OK in between. The `faulty` ATM
+    /// comes last, because losing it is least dangerous and it may fail to restart.
+    ///
+    /// Competing products report no status. Their master is crashed only if every host can still
+    /// serve during the fault.
     fn crash_on_top(&mut self, row: Row, faulty: &Target) -> Result<(), RunError> {
         let (excused, is_atm) = (
             self.lasting.excused.clone(),
@@ -199,8 +203,8 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// Waits for `time`, and then until clients are served or have failed for longer than the
-    /// bound.
+    /// Waits for `time`, then keeps waiting until clients are served or the outage exceeds its
+    /// limit.
     fn hold(&mut self, time: Duration) -> Result<(), RunError> {
         self.clients.wait(time, |_| false)?;
         let (excused, limit) = (&self.lasting.excused, self.options.bound + MARGIN);

@@ -1,6 +1,6 @@
-//! Moves a configuration to the addresses of a lab, and keeps its topology. No I/O.
+//! Renumbers a configuration with lab addresses, preserving its topology. No I/O.
 //!
-//! An operator's networks have any size and address, while a lab consists of a few /24s.
+//! An operator's networks can have any size and address, while a lab consists of a few /24s.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,12 +13,13 @@ const CLIENTS: Network = Network([10, 1, 0]);
 const PEERS: Network = Network([10, 3, 0]);
 const SERVERS: Network = Network([172, 16, 0]);
 
-/// The host parts of the first server, VIP and source address of full NAT.
+/// The last octets of the first server address, the first VIP and the first SNAT address.
 const FIRST_SERVER: u8 = 11;
 const FIRST_VIP: u8 = 100;
 const FIRST_SOURCE: u8 = 210;
 
-/// Most VIPs, and most source addresses. Both stay clear of the lab's own hosts.
+/// The maximum number of VIPs, and of SNAT addresses. It keeps both ranges from overlapping the
+/// hosts' addresses.
 pub(super) const ADDRESSES_MAX: usize = 30;
 
 /// An address of the clients' network that [`renumber`] never assigns.
@@ -31,15 +32,15 @@ pub(super) struct Topology {
     pub(super) is_routed: bool,
     /// Whether servers are behind a NAT gateway, on a network of their own.
     pub(super) has_server_network: bool,
-    /// Whether the ATMs' own addresses are not on the network of the VIPs.
+    /// Whether the ATMs' own addresses are on a different network from the VIPs.
     pub(super) has_peer_network: bool,
     /// The segment of the tie-breaker, if there is one.
     pub(super) gateway: Option<Segment>,
 }
 
 impl Topology {
-    /// Reads the topology off the addresses. A host that is given by name counts as a neighbour of
-    /// the VIPs.
+    /// Infers the topology from the addresses. A host given by name is assumed to be on the VIPs'
+    /// network.
     pub(super) fn new(config: &Config) -> Self {
         let is_routed = config.uses_bgp();
         let atm = config
@@ -71,7 +72,7 @@ impl Topology {
     }
 }
 
-/// Returns a note for each group of networks that become one network in a lab.
+/// Returns a note for each set of networks that the lab merges into one.
 pub(super) fn merged_networks(config: &Config) -> Vec<String> {
     let atms = config.atm_pool.atms.iter();
     let atms = atms.filter_map(|atm| Some(network(config, literal(&atm.host)?, None)));
@@ -100,8 +101,8 @@ fn vip_networks(config: &Config) -> Vec<Prefix> {
     networks
 }
 
-/// Returns the network of `address`, by its own prefix length, `NetworkMask`, or else the usual
-/// one.
+/// Returns the network of `address`. The prefix length is `length` if set, then `NetworkMask`, and
+/// otherwise the default.
 fn network(config: &Config, address: IpAddr, length: Option<u8>) -> Prefix {
     let (usual, of_host) = match address {
         IpAddr::V4(_) => (config.network_mask.map_or(PREFIX_LENGTH, |it| it.0), 32),
@@ -117,18 +118,18 @@ const fn literal(host: &HostAddr) -> Option<IpAddr> {
     }
 }
 
-/// The lab's address for each host and address of a configuration, as it was written.
+/// Maps each host and address, as written in the configuration, to its lab address.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Numbering(BTreeMap<HostAddr, IpAddr>);
 
 impl Numbering {
-    /// Returns how the file wrote the address that became `address`.
+    /// Returns the original name or address that was renumbered to `address`.
     pub(super) fn written(&self, address: IpAddr) -> String {
         let found = self.0.iter().find(|(_, new)| **new == address);
         found.map_or_else(|| address.to_string(), |(old, _)| old.to_string())
     }
 
-    /// Returns the lab's address for the host that the file calls `name`.
+    /// Returns the lab address of the host called `name` in the configuration.
     pub(super) fn find(&self, name: &str) -> Option<IpAddr> {
         let mut all = self.0.iter();
         let found = all.find(|(old, _)| old.to_string().eq_ignore_ascii_case(name));
@@ -147,7 +148,7 @@ impl Numbering {
         (!pairs.is_empty()).then(|| format!("in the lab, {}", pairs.join(", ")))
     }
 
-    /// Gives `host` the address `new` or its IPv6 twin, unless it has an address already.
+    /// Gives `host` the address `new` or its IPv6 twin, unless it already has an address.
     fn assign(&mut self, host: &HostAddr, new: Ipv4Addr) -> IpAddr {
         let is_ipv6 = literal(host).is_some_and(|old| old.is_ipv6());
         let new = if is_ipv6 {
@@ -163,8 +164,8 @@ impl Numbering {
     }
 }
 
-/// Replaces every host and address of `config`. It must have at most 64 servers, and at most
-/// [`ADDRESSES_MAX`] VIPs.
+/// Replaces every host and address in `config` with a lab address. The configuration must have at
+/// most 64 servers and at most [`ADDRESSES_MAX`] VIPs.
 pub(super) fn renumber(config: &mut Config, topology: Topology) -> Numbering {
     let mut numbering = Numbering::default();
     let place = |network: Network, host: u8| match topology.is_routed {

@@ -1,4 +1,4 @@
-//! Sums a trial up in a few figures.
+//! Summarizes a trial in a few figures.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,60 +11,65 @@ use crate::lines;
 use crate::observer::SPLIT_BRAINS_MAX;
 use crate::run::Judgement;
 
-/// An outage or a split brain that is seen this close to the end of a fault has lasted to its end.
+/// An outage or split brain seen this close to a fault's end counts as lasting until the end.
 const END_NS: u64 = 250_000_000;
 
-/// The result of one trial. Outages are those of the service that suffered most.
+/// The result of one trial. Outages refer to the worst-affected service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// CLOCK_MONOTONIC at the start of the fault.
     pub fault_at_ns: u64,
     /// The total outage while the fault lasted.
     pub outage_ns: u64,
-    /// Whether no ATM could have served any address, so that the outage fails no check.
+    /// Whether the outage was unavoidable because no ATM could serve any address. If so, it does
+    /// not fail any check.
     pub is_excused: bool,
     /// Whether clients still failed when the fault ended.
     pub outage_to_the_end: bool,
     /// The total outage after the fault had ended.
     pub heal_outage_ns: u64,
-    /// The longest outage of a crash on top of the fault, or `None` if there was no such crash.
+    /// The longest outage caused by a crash during the fault, or `None` if there was no such crash.
     pub crash_outage_ns: Option<u64>,
     /// The time from the first sign of a split brain to the last, or `None` if there was none.
     pub split_brain_ns: Option<u64>,
     pub split_brain_to_the_end: bool,
-    /// The connections on which the client sends, then those on which the server sends.
+    /// The results for connections on which the client sends, and for those on which the server
+    /// sends.
     pub connections: [Survival; 2],
-    /// The status before the fault, if it was not OK. The status checks then prove nothing.
+    /// The status before the fault, if it was not OK. In that case the status checks are
+    /// inconclusive.
     pub standing_warning: Option<String>,
-    /// The status of each ATM during the fault, or `None` for a product without one.
+    /// The status of each ATM during the fault, or `None` if the product reports no status.
     pub status: Option<String>,
     /// Whether the deployment was healthy again after the fault.
     pub has_recovered: bool,
     /// False if the machine was so busy that the observer missed frames, or the client stalled for
-    /// more than a tenth of the bound.
+    /// more than a tenth of the outage limit.
     pub is_valid: bool,
     /// The names of the checkers that did not pass, and `panic` if a daemon panicked.
     pub failed: Vec<String>,
-    /// The first finding of each of those.
+    /// The first finding for each entry in `failed`.
     pub findings: Vec<String>,
 }
 
-/// The fate of the connections that were open before the fault.
+/// The outcome for the connections that were open before the fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survival {
     pub open: usize,
     /// Connections that closed normally, with no line lost, repeated or reordered.
     pub alive: usize,
-    /// The median of the surviving connections' longest stalls, including the line interval.
+    /// The median, over the surviving connections, of each one's longest stall. A stall includes
+    /// the normal interval between lines.
     pub stall_ms: Option<u64>,
 }
 
-/// The product that is judged.
+/// The kind of product under test, which determines how a trial is evaluated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Judged {
     Atm,
-    /// A peer product's split brain counts only during the fault, and only if clients can see it.
-    /// The observer also gets the frames of an isolated host, which ATM promises not to send.
+    /// A competing product. Its split brain counts only during the fault, and only if clients can
+    /// see it. The observer also captures frames from an isolated host, but only ATM promises not
+    /// to send those.
     Peer {
         is_isolated: bool,
     },
@@ -141,7 +146,8 @@ impl Report {
         self.crash_outage_ns = crashes.iter().map(|it| worst(it.id, (0, u64::MAX))).max();
         let bound_ns = fault.lasting.as_ref().map(|lasting| lasting.bound_ns);
         self.is_valid = Some(10 * client_stall_ns(history)) <= bound_ns;
-        // The checker needs a status, and a peer product has none with which it could have warned.
+        // The crash checker needs status reports, which competing products lack. Check their outage
+        // here instead.
         if judged != Judged::Atm && !self.is_excused && self.crash_outage_ns >= bound_ns {
             self.failed.push(Checker::SurvivesCrash.name().to_owned());
             self.findings

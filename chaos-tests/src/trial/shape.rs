@@ -1,7 +1,7 @@
-//! A shape: a `clusterserver.conf`, adapted to run in a lab with stand-ins. No I/O.
+//! A shape is a `clusterserver.conf` adapted to run in a lab with stand-ins. No I/O.
 //!
-//! Everything that decides a failover stays as written: ATMs, witnesses, timers, placement,
-//! forwarding methods and schedulers. Addresses, health check agents and programs are replaced.
+//! All settings that affect failover are preserved: ATMs, witnesses, timers, placement, forwarding
+//! methods and schedulers. Addresses, health check agents and programs are replaced.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -20,16 +20,17 @@ use crate::lab::{
     read_configuration, twin,
 };
 
-/// Most services that are probed. Each takes a thread and twenty connections a second.
+/// Maximum number of services probed. Each takes a thread and twenty connections a second.
 const ENDPOINTS_MAX: usize = 8;
 
-/// The longest delay of `Preempt` for which each trial waits.
+/// The longest `Preempt` delay that a trial waits for.
 const FAILBACK_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// The comment that names an ATM on which the tracked checks of virtual hosts fail.
+/// The name of a configuration comment. Its value is the ATM on which the virtual hosts' tracked
+/// checks should fail.
 const FAILING_NOTE: &str = "lab-tracks-fail-on";
 
-/// A configuration that no lab can run.
+/// The reason why a configuration cannot run in a lab.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ShapeError {
     #[error(transparent)]
@@ -52,18 +53,18 @@ pub enum ShapeError {
 /// A service at one address, as a client sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The address as the file writes it, and the port, such as `www.example.com tcp:80`.
+    /// The address as written in the file, and the port, such as `www.example.com tcp:80`.
     pub name: String,
     /// The address in the lab.
     pub address: SocketAddr,
     pub protocol: Protocol,
     /// The servers in the lab. Empty for a floating address, which the ATM's own host serves.
     pub servers: Vec<SocketAddr>,
-    /// Whether P2 covers its connections.
+    /// Whether P2 covers the service's connections.
     pub keeps_connections: bool,
 }
 
-/// A configuration in the form in which a lab runs it.
+/// A configuration adapted to run in a lab.
 #[derive(Clone, Debug)]
 pub struct Shape {
     name: String,
@@ -131,7 +132,7 @@ impl Shape {
         &self.endpoints[..self.endpoints.len().min(ENDPOINTS_MAX)]
     }
 
-    /// Returns all services, which need their stand-ins whether or not clients use them.
+    /// Returns all services. Each needs stand-in servers, even if no client uses it.
     pub(super) fn all_endpoints(&self) -> &[Endpoint] {
         &self.endpoints
     }
@@ -141,8 +142,8 @@ impl Shape {
         self.config.atm_pool.heartbeat_delay * self.config.atm_pool.max_lost_heartbeats
     }
 
-    /// Returns the time after which a recovered ATM gets its addresses back, or `None` if they stay
-    /// where they are or that takes too long for a trial.
+    /// Returns the delay before addresses fail back to a recovered ATM. Returns `None` if there is
+    /// no failback, or if it takes too long for a trial.
     pub(super) fn failback_delay(&self) -> Option<Duration> {
         let mut hosts = self.config.virtual_hosts.iter();
         let has_preference = hosts.any(|host| !host.prefer.is_empty());
@@ -164,7 +165,7 @@ impl Shape {
         self.endpoints().iter().map(|it| it.address.ip()).collect()
     }
 
-    /// Returns the addresses that clients use and that only one ATM may serve at a time.
+    /// Returns the client-facing addresses that must have a single owner at a time.
     pub(super) fn exclusive_addresses(&self) -> Vec<IpAddr> {
         let hosts = self.config.virtual_hosts.iter();
         let exclusive = hosts
@@ -188,7 +189,7 @@ impl Shape {
         found
     }
 
-    /// Returns the hosts of the ATMs that are no witnesses.
+    /// Returns the hosts of the ATMs that are not witnesses.
     pub(super) fn forwarders(&self) -> Vec<String> {
         let atms = self.config.atm_pool.atms.iter().zip(1..);
         let forwarders = atms.filter(|(atm, _)| !atm.witness);
@@ -222,7 +223,7 @@ impl Shape {
         self.topology.gateway.is_some()
     }
 
-    /// Returns whether the gateway is on another network than the clients.
+    /// Returns whether the gateway and the clients are on different networks.
     pub(super) fn has_gateway_network(&self) -> bool {
         self.topology
             .gateway
@@ -269,7 +270,8 @@ impl Shape {
         }
     }
 
-    /// Returns the configuration of a lab in `dir`. With `has_spare`, it has one more VIP.
+    /// Returns the configuration for a lab in `dir`. If `has_spare` is set, it includes an extra
+    /// VIP.
     pub(super) fn text(&self, dir: &Path, has_spare: bool) -> String {
         let mut config = self.config.clone();
         let path = StandIn::Script.path(dir).to_string_lossy().into_owned();
@@ -326,8 +328,8 @@ fn check_size(file: &str, config: &Config) -> Result<(), ShapeError> {
     Ok(())
 }
 
-/// Replaces all that needs the operator's own hosts or programs. Returns a note for each thing that
-/// the lab then cannot test.
+/// Replaces everything that depends on the operator's own hosts or programs. Returns a note for
+/// each feature that the lab therefore cannot test.
 fn use_stand_ins(config: &mut Config) -> Vec<String> {
     let mut notes = Vec::new();
     let mut note = |applies: bool, text: &str| notes.extend(applies.then(|| text.to_owned()));
@@ -399,7 +401,8 @@ fn use_stand_ins(config: &mut Config) -> Vec<String> {
     }
     let mut count = 0;
     for_each_program(config, |program, args| {
-        // The argument keeps the lines apart. Only root may be able to enter the lab's directory.
+        // Pass a counter as the argument to make each line unique. Also override the user, because
+        // the lab's directory may be accessible only to root.
         count += 1;
         *args = vec![count.to_string()];
         (program.path, program.user) = ("/script".to_owned(), Program::SCRIPT_USER.to_owned());

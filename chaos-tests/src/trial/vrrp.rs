@@ -1,8 +1,8 @@
 //! Runs a shape with keepalived or ucarp in place of ATM.
 //!
-//! Each group of addresses becomes a VRRP instance. If the shape has servers, nftables forwards to
-//! them by DNAT and conntrackd replicates the connections, because many kernels of test machines
-//! lack IPVS. conntrackd is made for two hosts, so only the first two ATMs' hosts take part then.
+//! Each address group becomes a VRRP instance. If the shape has servers, nftables forwards to them
+//! by DNAT and conntrackd replicates the connections, because many test kernels lack IPVS. In that
+//! case only the first two ATM hosts are used, because conntrackd is designed for two.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -22,22 +22,22 @@ use crate::lab::{HostRecord, Lab, LabError, Segment, VRRPD, write_program};
 /// The gateway of servers on the clients' network. It moves with the VIPs.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 251);
 
-/// The head start of each host over the next, so that the first one becomes the master.
+/// The delay between starting one host and the next, so that the first becomes the master.
 const HEAD_START: Duration = Duration::from_millis(300);
 
 /// The addresses that move together.
 struct Instance {
     /// Each address, and its network.
     addresses: Vec<(IpAddr, Segment)>,
-    /// The hosts of `prefer=`, which take the addresses back.
+    /// The hosts named by `prefer=`, to which the addresses fail back.
     preferred: Vec<String>,
     is_tracked: bool,
 }
 
-/// One host of the peer product.
+/// A host that runs the competing product.
 struct Router<'a> {
     host: &'a HostRecord,
-    /// The position among all such hosts, from 0.
+    /// The host's zero-based position among the routers.
     rank: usize,
     dir: &'a Path,
     script: &'a Path,
@@ -76,7 +76,8 @@ pub(super) fn start(lab: &Lab, shape: &Shape, setup: &Setup) -> Result<(), LabEr
     Ok(())
 }
 
-/// Returns the master of the addresses that prefer no host, or else the first host.
+/// Returns the VRRP master for the addresses that have no preferred host. Falls back to the first
+/// host.
 pub(super) fn master(lab: &Lab, shape: &Shape) -> Result<String, ClusterError> {
     let (instances, routers) = (instances(shape), routers(shape));
     let plain = instances.iter().find(|it| it.preferred.is_empty());
@@ -168,7 +169,7 @@ impl Router<'_> {
         Ok(())
     }
 
-    /// Returns the commands of a boot, which first remove what a killed daemon has left.
+    /// Returns the startup script, which first cleans up after a killed daemon.
     fn start_script(&self) -> String {
         let mut script =
             "rm -f *.pid conntrackd.lock conntrackd.ctl\n./del 2>/dev/null\n".to_owned();
@@ -205,7 +206,8 @@ impl Router<'_> {
         instance.addresses.iter().map(change).collect()
     }
 
-    /// Returns the steps of `primary-backup.sh`, which comes with conntrackd, or the stand-in.
+    /// Returns a notify script that either imitates conntrackd's `primary-backup.sh` or runs the
+    /// stand-in program.
     fn notify_script(&self) -> String {
         if !forwards(self.shape) {
             return format!("exec '{}'\n", self.script.display());
@@ -215,8 +217,8 @@ impl Router<'_> {
             .to_owned()
     }
 
-    /// Returns the advertisement interval and the number of lost ones: keepalived's defaults,
-    /// unless the shape changes ATM's.
+    /// Returns the advertisement interval and the limit on lost advertisements. Uses keepalived's
+    /// defaults if the shape uses ATM's defaults.
     fn timers(&self) -> (Duration, u32) {
         let timers = |pool: &AtmPool| (pool.heartbeat_delay, pool.max_lost_heartbeats);
         match timers(&self.shape.config().atm_pool) {
@@ -250,7 +252,8 @@ impl Router<'_> {
             let own = self.host.address.to_string();
             let preferred = instance.preferred.iter().position(|name| *name == own);
             let rank = preferred.unwrap_or(instance.preferred.len() + self.rank);
-            // A backup waits longer the further its priority is below 256 (RFC 5798 §6.1).
+            // The further a backup's priority is below 256, the longer it waits to take over (RFC
+            // 5798 §6.1).
             let priority = 200 - 10 * rank;
             let preempts =
                 !instance.preferred.is_empty() || self.shape.config().atm_pool.preempt.is_some();
@@ -276,7 +279,7 @@ impl Router<'_> {
         text
     }
 
-    /// Returns round-robin DNAT that never picks up a connection in the middle.
+    /// Returns round-robin DNAT rules that never pick up a connection mid-stream.
     fn dnat_rules(&self) -> String {
         let mut rules = String::new();
         for endpoint in self

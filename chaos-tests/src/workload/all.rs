@@ -25,12 +25,12 @@ use crate::history::Recorder;
 use crate::lab::{LINES_PORT, LabError, in_namespace};
 use crate::worker::{Worker, lock};
 
-/// Timeout of one call. It exceeds a failover, so few outcomes stay unknown.
+/// Timeout of one call. It is longer than a failover, so few calls end with an unknown outcome.
 const CALL_MAX: Duration = Duration::from_secs(4);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Interval between the ARP requests that make every active ATM reveal itself.
+/// Interval between ARP probes. Every ATM that considers itself active replies to them.
 const ARP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Options for the workloads.
@@ -41,13 +41,13 @@ pub struct Options {
     pub probe_interval: Duration,
     /// Mean time between two operations of a configuration client.
     pub pace: Duration,
-    /// Whether the ATMs log their leases in this machine's clock.
+    /// Whether the lease times in the ATMs' logs come from this machine's real clock.
     pub leases: bool,
 }
 
 impl Options {
-    /// Returns the options for a run of `time`. Probes go every 20 ms, or less often in runs of
-    /// hours, so the history stays below two million events.
+    /// Returns the options for a run of length `time`. Probes are sent every 20 ms. Runs that take
+    /// hours probe less often, to keep the history below two million events.
     pub fn new(seed: u64, time: Duration) -> Self {
         let hours = u32::try_from(time.as_secs() / 3600).unwrap_or(u32::MAX);
         let factor = 1 + hours.min(24);
@@ -63,7 +63,7 @@ impl Options {
 /// Running totals for the progress line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Reads and changes of the configuration that were begun.
+    /// The number of configuration reads and changes started.
     pub operations: u64,
     /// Connections that were opened.
     pub connections: u64,
@@ -74,7 +74,7 @@ pub struct Progress {
     pub outage: bool,
 }
 
-/// All workloads while they run.
+/// The running workloads.
 pub struct Workloads {
     shared: Shared,
     /// Names, network namespaces and sockets of the ATMs.
@@ -86,7 +86,7 @@ pub struct Workloads {
     probes: Option<Probes>,
     assessments: Option<Assessments>,
     outages: Arc<Mutex<Outages>>,
-    /// `None` in a routed lab. All ATMs forward there, and most connections never get a record.
+    /// `None` in a routed lab, where all ATMs forward and most connections are never recorded.
     wire: Option<WireMonitor>,
     leases: Leases,
 }
@@ -200,8 +200,8 @@ impl Workloads {
     /// Waits until all ATMs have the same state, then records each one's version and connections.
     /// Call [`Self::settle`] first.
     pub fn demand(&self, limit: Duration) -> Result<(), String> {
-        // A connection at its home gets its record later (ADR-0032). The checker reports one that
-        // never does.
+        // A connection at its home is recorded only after a delay (ADR-0032). The checker reports
+        // connections that are never recorded.
         let by = Instant::now() + limit / 2;
         while self.expects_records() && !self.are_all_recorded() && Instant::now() < by {
             std::thread::sleep(POLL_INTERVAL);
@@ -222,7 +222,7 @@ impl Workloads {
         }
     }
 
-    /// Ends everything and records what is left to record.
+    /// Stops all workloads and records their remaining events.
     pub fn finish(mut self) -> io::Result<()> {
         self.settle();
         let recorder = self.shared.recorder.clone();
@@ -327,8 +327,8 @@ impl Workloads {
 
 type Call<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
-/// Returns the tasks for one ATM's host. Each has its own channel, so a hanging call blocks no
-/// other.
+/// Returns the tasks for one ATM's host. Each has its own channel, so a hung call does not block
+/// the others.
 fn tasks(shared: &Shared, host: &str, socket: &Path, paces: [Pace; 3]) -> Vec<Task> {
     let atm = || Atm::new(socket, CALL_MAX).ok();
     let clients = paces
@@ -338,7 +338,7 @@ fn tasks(shared: &Shared, host: &str, socket: &Path, paces: [Pace; 3]) -> Vec<Ta
     clients.chain(digests).collect()
 }
 
-/// A live count of outages for the progress line. The checker computes its own.
+/// A live count of outages for the progress line. The checker counts them independently.
 #[derive(Debug, Default)]
 struct Outages {
     count: u64,

@@ -22,10 +22,11 @@ use crate::worker::Worker;
 /// backlog full.
 const CONNECT_MAX: Duration = Duration::from_millis(500);
 
-/// Largest response. A configuration is far below 1 MiB, and listings come in pages of 1,000.
+/// The maximum response size. A configuration is far below 1 MiB, and listings have 1,000 entries
+/// per page.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// A task of a host's thread.
+/// A task that runs on a host's workload thread.
 pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Builds a single-threaded runtime.
@@ -36,7 +37,7 @@ pub(crate) fn runtime() -> io::Result<Runtime> {
         .build()
 }
 
-/// Runs `tasks` to their ends on a thread of their own inside the network namespace `namespace`.
+/// Runs `tasks` to completion on a new thread in the network namespace `namespace`.
 pub(crate) fn run_inside(
     namespace: &str,
     tasks: impl FnOnce() -> Vec<Task> + Send + 'static,
@@ -103,7 +104,8 @@ impl Atm {
         })
     }
 
-    /// Returns the cluster's current version or, with `local`, the one that this ATM has applied.
+    /// Returns the cluster's current configuration version. If `local` is set, returns the version
+    /// that this ATM has applied instead.
     pub(crate) async fn show(&self, local: bool) -> Result<Version, NoAnswer> {
         let request = self.request(v1::GetConfigRequest { version: 0, local });
         let mut client = self.client.clone();

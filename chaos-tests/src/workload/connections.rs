@@ -22,32 +22,34 @@ use crate::worker::lock;
 /// Connect timeout. A SYN lost in a failover is retransmitted after 1, 3, 7 and 15 s.
 const OPEN_MAX: Duration = Duration::from_secs(20);
 
-/// Between two lines of a connection.
+/// Interval between a connection's lines.
 const LINES_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Between two lines of an idle connection: longer than any of them lives.
+/// Interval between an idle connection's lines. It exceeds the connection's lifetime.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Between two groups of connections.
+/// Interval between groups of connections.
 const GROUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Connections opened together.
 const GROUP: usize = 3;
 
-/// Connections opened right before a fault. As many again are opened that stay idle, so that no
-/// successor learns of those that have no record.
+/// The number of busy connections, and of idle ones, opened just before a fault. Idle connections
+/// send nothing, so the next active ATM cannot adopt them if they are unrecorded.
 const BURST: usize = 8;
 
-/// Connections that last as long as the run.
+/// The number of connections that stay open for the whole run.
 const LASTING: usize = 8;
 
-/// Lifetime of the other connections: some close during a failover, others span several faults.
+/// The lifetime range of the short-lived connections. Some close during a failover, and others span
+/// several faults.
 const LIFE_MS: std::ops::Range<u64> = 500..30_000;
 
-/// Time limit for closing a connection. It exceeds all outages of one storm together.
+/// Time limit for closing a connection. It exceeds the total outage caused by one series of
+/// overlapping faults.
 const FINISH_MAX: Duration = Duration::from_secs(90);
 
-/// The workload while it runs.
+/// The running connection workload.
 pub(crate) struct Connections {
     commands: Sender<Command>,
     keeper: Option<JoinHandle<()>>,
@@ -62,7 +64,7 @@ pub(crate) struct Counts {
 
 enum Command {
     Burst,
-    /// Closes the idle connections, stops opening and closing, and replies with the open ones.
+    /// Closes the idle connections, stops the churn, and replies with the open connections.
     Settle(Sender<BTreeSet<SocketAddr>>),
     Finish,
 }
@@ -98,14 +100,13 @@ impl Connections {
         &self.counts
     }
 
-    /// Opens a burst of connections.
     pub(crate) fn burst(&self) {
         // Sending fails only if the worker has died, and then the run has already failed.
         let _ = self.commands.send(Command::Burst);
     }
 
-    /// Closes the idle connections, stops opening and closing, and waits until no connection is
-    /// half open or half closed. Returns the client addresses of the open ones.
+    /// Closes the idle connections, stops the churn, and waits until no connection is half open or
+    /// half closed. Returns the client addresses of the open ones.
     pub(crate) fn settle(&self) -> BTreeSet<SocketAddr> {
         let (done, is_done) = channel();
         // If the worker has died, the reply channel is dropped with the command.
@@ -191,7 +192,8 @@ impl Keeper {
         }
     }
 
-    /// An idle connection from before a crash gets no record, so no table has to list it.
+    /// Closes the idle connections. A connection that was unrecorded when its ATM crashed is not
+    /// recorded while it stays idle, so it may be missing from the connection tables.
     fn end_idle(&mut self) {
         let idle = self.live.extract_if(.., |(_, group)| group.is_idle);
         for (_, group) in idle.collect::<Vec<_>>() {
@@ -201,7 +203,8 @@ impl Keeper {
 
     fn end(&mut self, group: Group) {
         let ending = thread::Builder::new().name("connections-end".to_owned());
-        // If the spawn fails, the history lacks these closes and the checker reports it.
+        // If the thread cannot be spawned, these closes are missing from the history, which the
+        // checker reports.
         if let Ok(thread) = ending.spawn(move || drop(group.end(FINISH_MAX))) {
             self.ending.push(thread);
         }
@@ -246,7 +249,7 @@ impl Maker {
         }
     }
 
-    /// Begins to open a group of connections. The prefix of `options` is replaced.
+    /// Starts opening a group of connections. Overrides `options.prefix`.
     pub(crate) fn open(&mut self, options: Options) -> io::Result<Group> {
         self.groups += 1;
         let is_idle = options.interval == IDLE_INTERVAL;
@@ -277,7 +280,7 @@ impl Maker {
     }
 }
 
-/// One connection whose opening was answered.
+/// A connection that was established.
 #[derive(Clone, Copy, Debug)]
 struct Opened {
     number: usize,
@@ -388,7 +391,7 @@ impl Group {
     }
 }
 
-/// Converts a connection's report into a fact.
+/// Converts a connection's report into an entry for the history.
 fn flow(connection: Link, reported: Option<&ConnectionReport>) -> Flow {
     let none = ConnectionReport::default();
     let known = reported.unwrap_or(&none);

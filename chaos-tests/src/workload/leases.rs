@@ -25,7 +25,7 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 pub(crate) struct Leases {
     logs: Vec<Log>,
     recorder: Recorder,
-    /// Whether instants of different ATMs can be compared.
+    /// Whether timestamps from different ATMs can be compared.
     comparable: bool,
     /// CLOCK_BOOTTIME minus CLOCK_MONOTONIC: how long the machine was suspended.
     boot_offset_ns: i128,
@@ -93,7 +93,7 @@ impl Leases {
         }
     }
 
-    /// Reads what is new.
+    /// Reads new log lines.
     pub(crate) fn follow(&mut self) -> io::Result<()> {
         for at in 0..self.logs.len() {
             let Some(log) = self.logs.get_mut(at) else {
@@ -129,7 +129,7 @@ impl Leases {
             "held" | "ended" | "claimed" if !self.comparable => {}
             "held" => {
                 match &mut log.held {
-                    // An interval without a gap extends the previous one.
+                    // If the previous interval has not expired yet, extend it.
                     Some(lease) if lease.epoch == fields.epoch && now_ns <= lease.until_ns => {
                         lease.until_ns = lease.until_ns.max(until_ns);
                     }
@@ -142,7 +142,8 @@ impl Leases {
                             revoked_ns: None,
                         };
                         if let Some(mut over) = held.replace(lease) {
-                            // An ATM that rejoins its group changes its epoch without a gap.
+                            // An ATM that rejoins its cluster moves straight to a new epoch, so end
+                            // the old lease here.
                             if over.epoch < fields.epoch && now_ns < over.until_ns {
                                 over.revoked_ns = Some(now_ns);
                             }
@@ -176,8 +177,8 @@ impl Leases {
                 self.recorder.fact_at(at_ns, op);
             }
             "claimed" => {
-                // An ATM must apply its BeginEpoch before claiming. If it did not, index 0 makes
-                // the checker fail.
+                // An ATM must apply its BeginEpoch entry before it claims the epoch. If it did not,
+                // use index 0 so that the checker fails.
                 let index = self.begun.get(&fields.epoch).copied().unwrap_or(0);
                 let atm = log.host.clone();
                 let table_ns = self.monotonic(fields.table_ns);
@@ -186,7 +187,8 @@ impl Leases {
                     epoch: fields.epoch,
                     index,
                     applied_ns: self.monotonic(fields.applied_ns),
-                    // `table_ns` is read after a barrier that covers everything applied.
+                    // `table_ns` is read after a barrier, so the table includes every applied
+                    // entry.
                     table_index: index,
                     table_ns,
                     claimed_ns: Some(now_ns),

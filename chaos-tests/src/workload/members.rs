@@ -18,10 +18,9 @@ const DIGEST_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between two requests for the status at one ATM.
 const ASSESSMENT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time that an ATM has for its status: as much as a monitoring system would give it.
+/// The timeout of a status request, similar to a monitoring system's.
 const ASSESSMENT_MAX: Duration = Duration::from_secs(3);
 
-/// The digest of one state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Digest {
     pub(crate) atm: String,
@@ -29,7 +28,7 @@ pub(crate) struct Digest {
     pub(crate) digest: String,
 }
 
-/// Asks an ATM for the digest of its state until it is stopped.
+/// Returns a task that polls an ATM's state digest until the workload stops.
 pub(crate) fn digests(shared: Shared, host: String, atm: Atm) -> Task {
     Box::pin(async move {
         while !shared.stopped() {
@@ -41,14 +40,14 @@ pub(crate) fn digests(shared: Shared, host: String, atm: Atm) -> Task {
     })
 }
 
-/// Asks every ATM for the assessment of the cluster until it is dropped.
+/// Polls every ATM for the cluster's assessment. Stops when dropped.
 pub(crate) struct Assessments {
     _workers: Vec<Worker>,
 }
 
 impl Assessments {
-    /// Records each assessment, and passes its host, whether it is OK and its summary to
-    /// `on_result`. No response counts as not OK.
+    /// Starts polling. Records each assessment, and calls `on_result` with the host, an OK flag and
+    /// the summary. An ATM that does not respond counts as not OK.
     pub(crate) fn start(
         lab: &Lab,
         recorder: &Recorder,
@@ -92,7 +91,7 @@ impl Digest {
     }
 }
 
-/// The digest of the state that the ATM on `host` has at the moment.
+/// Returns the current state digest of the ATM on `host`.
 pub(crate) async fn digest(host: &str, atm: &Atm) -> Result<Digest, NoAnswer> {
     let reply = atm.digest().await?;
     Ok(Digest {
@@ -102,8 +101,8 @@ pub(crate) async fn digest(host: &str, atm: &Atm) -> Result<Digest, NoAnswer> {
     })
 }
 
-/// Records the connections of the ATM on `host`, which has applied up to `applied`. Returns whether
-/// that index was still current afterwards.
+/// Records the connections of the ATM on `host`, whose applied log index is `applied`. Returns
+/// whether that index was unchanged afterwards.
 pub(crate) async fn listing(shared: &Shared, host: &str, atm: &Atm, applied: u64) -> bool {
     let process = shared.recorder.process();
     let asked = Listing {

@@ -12,7 +12,7 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// One operation every `mean` or so.
+    /// Creates a pace with an average interval of `mean`.
     pub(crate) fn new(seed: u64, mean: Duration) -> Self {
         Self {
             rng: Pcg64::seed_from_u64(seed),
@@ -20,13 +20,13 @@ impl Pace {
         }
     }
 
-    /// Waits between half of the mean and one and a half of it.
+    /// Waits for 0.5 to 1.5 times the mean.
     pub(crate) async fn wait(&mut self) {
         let permille = self.rng.random_range(500..1500);
         tokio::time::sleep(self.mean * permille / 1000).await;
     }
 
-    /// True once in `n` times.
+    /// Returns true with a probability of 1/`n`.
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
         self.rng.random_range(0..n) == 0
     }

@@ -1,5 +1,5 @@
 //! Measures availability by sending a request to a service every few milliseconds, each from a new
-//! socket. A probe times out quickly, so the end of an outage shows at once and not at the next
+//! socket. Probes time out quickly, so the end of an outage is detected without waiting for a
 //! retransmission.
 
 use std::collections::BTreeMap;
@@ -20,14 +20,14 @@ use crate::history::{Kind, Op, Probe as Sample, Recorder};
 use crate::lab::{LabError, in_namespace};
 use crate::worker::Worker;
 
-/// Probe timeout: longer than a healthy cluster holds a SYN, and shorter than the first
-/// retransmission.
+/// The probe timeout. It exceeds the time that a healthy cluster holds a SYN, but expires before
+/// the first retransmission.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The timeout of a ping, which waits for no record in the log.
+/// The ping timeout. It is short because pings are not held for a log commit.
 pub const PING_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A greeting that asks for no lines within the life of a probe.
+/// The probe's greeting. It requests an interval between lines that exceeds the probe's lifetime.
 const HELLO: &[u8] = b"HELLO probe 60000\n";
 
 /// Prefix of the server's response.
@@ -44,13 +44,13 @@ pub enum Transport {
     Ping,
 }
 
-/// The target and the pace of a series of probes.
+/// The target and timing of a series of probes.
 #[derive(Clone, Copy, Debug)]
 pub struct ProbeOptions {
     pub address: SocketAddr,
     pub transport: Transport,
     pub interval: Duration,
-    /// A probe without an answer has failed after this time.
+    /// The time after which an unanswered probe fails.
     pub timeout: Duration,
 }
 
@@ -66,7 +66,7 @@ pub struct ProbeResult {
 }
 
 impl ProbeResult {
-    /// Records the probe as one of the series `name`.
+    /// Records the probe in the series `name`.
     pub(crate) fn record(&self, name: &str, process: u64, recorder: &Recorder) {
         let sample = Sample {
             probe: name.to_owned(),
@@ -77,7 +77,7 @@ impl ProbeResult {
     }
 }
 
-/// A running series of probes. It ends when it is dropped.
+/// A running series of probes, which stops when dropped.
 pub struct Probes {
     _worker: Worker,
 }
@@ -108,7 +108,7 @@ impl Probes {
 struct Series<H> {
     options: ProbeOptions,
     epoll: OwnedFd,
-    /// By number, hence by age. At most timeout / interval.
+    /// The probes in flight by number, oldest first. At most timeout / interval entries.
     under_way: BTreeMap<u64, Probe>,
     on_result: H,
 }
@@ -118,7 +118,7 @@ struct Probe {
     begun: Instant,
     begun_ns: u64,
     greeted: bool,
-    /// How much of [`WELCOME`] has come.
+    /// The number of bytes of [`WELCOME`] received so far.
     welcomed: usize,
 }
 
@@ -165,7 +165,7 @@ impl<H: FnMut(ProbeResult)> Series<H> {
                 let _ = epoll::add(&self.epoll, &probe.socket, key, wanted);
                 self.under_way.insert(number, probe);
             }
-            // No route or no free port is also an outage.
+            // A missing route or port exhaustion also counts as an outage.
             Err(_) => (self.on_result)(ProbeResult {
                 number,
                 begun_ns,
@@ -218,7 +218,8 @@ impl Probe {
         options: &ProbeOptions,
     ) -> io::Result<bool> {
         if !self.greeted {
-            // The first write on a socket always fits. It fails if the connection was refused.
+            // The first write always fits in the socket's send buffer. It fails if the connection
+            // was refused.
             send(&self.socket, request(options), SendFlags::NOSIGNAL)?;
             self.greeted = true;
             let key = epoll::EventData::new_u64(number);

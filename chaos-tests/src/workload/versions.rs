@@ -1,8 +1,8 @@
 //! Uses the configuration as a register. Clients on every ATM read it and then change it with
 //! compare-and-set.
 //!
-//! The value is stored in a comment and the rest of the text stays as read, so no change undoes
-//! another and a late change is refused.
+//! The value is stored in a comment, and the rest of the text is written back unchanged. No change
+//! can therefore undo another, and a change based on an outdated version is rejected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use crate::cluster::Edits;
 use crate::history::{Op, Recorder};
 use crate::lab::{note, with_note};
 
-/// The comment that carries the value.
+/// The name of the configuration comment that stores the register's value.
 const NOTE: &str = "chaos";
 
 /// State shared by all clients.
@@ -22,7 +22,7 @@ pub(crate) struct Shared {
     pub(crate) recorder: Recorder,
     pub(crate) stop: Arc<AtomicBool>,
     edits: Edits,
-    /// The latest value; each is written once.
+    /// The most recently used register value. Each value is written only once.
     value: Arc<AtomicU64>,
     /// Number of operations invoked, for the progress line.
     pub(crate) operations: Arc<AtomicU64>,
@@ -44,8 +44,8 @@ impl Shared {
     }
 }
 
-/// A client that reads, and changes every other version that it reads, until it is stopped. It only
-/// reads while a fault edits the configuration.
+/// Returns a client that reads the configuration until stopped, and changes it after half of its
+/// reads. It makes no changes while a fault is editing the configuration.
 pub(crate) fn client(shared: Shared, atm: Atm, mut pace: Pace) -> Task {
     Box::pin(async move {
         let mut process = shared.recorder.process();
@@ -57,14 +57,16 @@ pub(crate) fn client(shared: Shared, atm: Atm, mut pace: Pace) -> Task {
                 continue;
             };
             if !change(&shared, &atm, process, &found).await {
-                // The change may still be in flight, so continue as a new process.
+                // The change may still be in flight, so record further operations under a new
+                // process number.
                 process = shared.recorder.process();
             }
         }
     })
 }
 
-/// Reads the cluster's current version or, with `local`, the one that this ATM has applied.
+/// Reads the cluster's current configuration version. If `local` is set, reads the version that
+/// this ATM has applied instead.
 pub(crate) async fn read(shared: &Shared, atm: &Atm, process: u64, local: bool) -> Option<Version> {
     shared.operations.fetch_add(1, Ordering::Relaxed);
     shared.recorder.invoke(process, Op::read());

@@ -9,7 +9,7 @@ use crate::history::{Observation, Op, Recorder, facts};
 use crate::lab::{Lab, LabError, twin_of};
 use crate::observer::{Detector, Event, Kind, Mac, Observer, Prober};
 
-/// Largest reordering between frames from different CPUs.
+/// The maximum time by which frames from different CPUs can arrive out of order.
 const DISORDER_NS: u64 = 50_000_000;
 
 pub(crate) struct WireMonitor {
@@ -31,8 +31,8 @@ struct ReorderBuffer {
 }
 
 impl WireMonitor {
-    /// Watches `addresses`, which must have one owner each. On an Ethernet, it asks for each of
-    /// them every `interval`.
+    /// Monitors `addresses`, which must have one owner each. On a shared Ethernet, also probes each
+    /// address every `interval`.
     pub(crate) fn start(
         lab: &Lab,
         addresses: &[IpAddr],
@@ -80,8 +80,9 @@ impl WireMonitor {
     }
 }
 
-/// Removes the events of `ignored` addresses. An address that is routed has no announcement on the
-/// wire, so each of its packets counts as one, and two owners show as two that take turns.
+/// Removes the events for `ignored` addresses. A routed address is not announced on the link, so
+/// each of its packets is treated as an announcement. A split brain then shows up as two
+/// alternating owners.
 fn select(mut events: Vec<Event>, ignored: &[IpAddr], is_routed: bool) -> Vec<Event> {
     let is_ignored = |event: &Event| {
         ignored.iter().any(|address| match *address {
@@ -99,7 +100,7 @@ fn select(mut events: Vec<Event>, ignored: &[IpAddr], is_routed: bool) -> Vec<Ev
 }
 
 impl ReorderBuffer {
-    /// Feeds the detector all frames except those of the last `disorder_ns`.
+    /// Passes frames to the detector, but holds back those from the last `disorder_ns`.
     fn take(&mut self, events: Vec<Event>, disorder_ns: u64) {
         self.frames += events.len() as u64;
         self.waiting.extend(events);

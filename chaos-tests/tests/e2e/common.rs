@@ -23,7 +23,7 @@ macro_rules! require_lab {
 }
 pub(crate) use require_lab;
 
-/// Defines slow tests, each of which is one call.
+/// Defines slow tests whose body is a single function call.
 macro_rules! slow_tests {
     ($($name:ident: $call:expr;)*) => {$(
         #[test]

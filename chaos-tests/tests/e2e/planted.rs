@@ -1,4 +1,4 @@
-//! The daemon that plays a bug or the next version, as `ATM_PLANTED` says.
+//! A daemon that simulates a bug or the next version, as selected by `ATM_PLANTED`.
 
 use std::env;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use chaos_tests::lab::program;
 
 const PLANTED: &str = "atmd-planted";
 
-/// Builds it beside the sound daemon and never in its place: as an example of its crate.
+/// Builds the daemon as a Cargo example, so that it never overwrites the normal binary.
 pub(crate) fn daemon() -> PathBuf {
     let sound = program("atmd").unwrap();
     let directory = sound.parent().unwrap();
@@ -22,9 +22,9 @@ pub(crate) fn daemon() -> PathBuf {
         "--example",
         PLANTED,
     ]);
-    // As `make planted` does: other features would be another build of everything.
+    // Use the same features as `make planted`, to avoid a full rebuild.
     cargo.args(["--features", "node/planted,sim/planted"]);
-    // As from a shell: some libraries are built anew when these change.
+    // Match a shell's environment: some libraries are rebuilt when these variables change.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

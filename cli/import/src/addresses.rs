@@ -14,7 +14,7 @@ use crate::{Error, Origin};
 #[derive(Default)]
 pub(crate) struct Addresses<'a> {
     all: BTreeMap<IpAddr, VrrpAddress<'a>>,
-    /// The interfaces of each router. The first is the default of addresses without `dev`.
+    /// The interfaces of each router. The first is the default for addresses without `dev`.
     pub(crate) interfaces: Vec<Vec<String>>,
     /// The `Route` and `Rule` lines.
     routes: String,
@@ -22,9 +22,9 @@ pub(crate) struct Addresses<'a> {
 
 struct VrrpAddress<'a> {
     prefix: Option<u32>,
-    /// The interface on each router that has the address. `None` is the router's first.
+    /// The address's interface on each router. `None` means the router's first interface.
     devices: Vec<Option<String>>,
-    /// The statement that makes the router drop packets to its own programs at this address.
+    /// The keepalived statement that blocks traffic to the router's local programs at this address.
     no_accept: Option<&'a Statement>,
     line: &'a Statement,
     instance: &'a Statement,
@@ -116,8 +116,9 @@ impl<'a> Addresses<'a> {
         })
     }
 
-    /// Returns the lines of the `NAT` block. A gateway is guessed to be the only address that has
-    /// no service and is on the servers' network. It also floats, so that programs can use it.
+    /// Returns the lines of the `NAT` block. If exactly one address on the servers' network has no
+    /// service, it is assumed to be the gateway. The gateway is also a floating address, so that
+    /// local programs can use it.
     pub(crate) fn write_gateways(&self, farm: &Farm) -> String {
         let mut lines = String::new();
         for (version, width, usual_prefix) in [("IPv4", 32, 24), ("IPv6", 128, 64)] {
@@ -173,7 +174,7 @@ impl<'a> Addresses<'a> {
         unit.name.clone().or(first).unwrap_or_default()
     }
 
-    /// Writes the virtual hosts of all `units`. The first gets the services that no instance has.
+    /// Writes the virtual hosts of all `units`. Services without an instance go to the first unit.
     pub(crate) fn write_hosts(&self, origin: Origin, farm: &Farm, units: &[Unit<'_>]) -> String {
         let units = units.iter().enumerate();
         let hosts = units.map(|(at, unit)| self.write_unit(origin, farm, unit, at == 0));
@@ -250,13 +251,15 @@ impl<'a> Addresses<'a> {
         text + once
     }
 
-    /// Writes the `VirtualHost` line, and `Address` lines if that is not enough.
+    /// Writes the `VirtualHost` line, and an `Address` line for each address that it cannot
+    /// express.
     fn write_head(&self, name: Option<&str>, addresses: &[IpAddr], options: &str) -> String {
         let lines: Vec<String> = addresses
             .iter()
             .map(|address| self.write_address(*address))
             .collect();
-        // Beside `Address` lines, an address without a prefix length is only a name.
+        // If `Address` lines follow, an address without a prefix length on the `VirtualHost` line
+        // is treated only as a name.
         let (name, rest) = match (name, lines.split_first()) {
             (Some(name), _) => (name.to_owned(), lines.as_slice()),
             (None, Some((first, rest)))
@@ -326,7 +329,7 @@ fn parse_prefixed(line: &Statement) -> Result<(IpAddr, Option<u32>), Error> {
     }
 }
 
-/// Reads the options of an address up to the first that cannot be translated. Returns its `dev`.
+/// Reads an address's options up to the first untranslatable one, and returns its `dev`.
 fn read_options(line: &Statement) -> Option<String> {
     let (mut device, mut is_known) = (None, true);
     for index in (1..line.words.len()).step_by(2) {
@@ -343,8 +346,8 @@ fn read_options(line: &Statement) -> Option<String> {
     device
 }
 
-/// Translates routes and rules. Their syntax is nearly that of ip(8), and so is ours. The check of
-/// the whole output finds the options that ATM lacks.
+/// Translates routes and rules. Both syntaxes are close to that of ip(8). Unsupported options are
+/// caught when the whole output is checked.
 fn translate_routes(instance: &Statement) -> Vec<Line<'_>> {
     let mut lines = Vec::new();
     for (list, keyword) in [("virtual_routes", "Route"), ("virtual_rules", "Rule")] {
@@ -355,7 +358,7 @@ fn translate_routes(instance: &Statement) -> Vec<Line<'_>> {
                 "preference" | "order" if keyword == "Rule" => "priority",
                 other => other,
             });
-            // These only choose whether keepalived restores the route.
+            // `no_track` only controls whether keepalived restores the route.
             let mut words: Vec<&str> = words.filter(|word| *word != "no_track").collect();
             if keyword == "Route" {
                 words.retain(|word| *word != "to");

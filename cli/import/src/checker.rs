@@ -24,14 +24,16 @@ pub(crate) struct HealthCheck {
     pub(crate) every_ms: u128,
     pub(crate) timeout_ms: u128,
     pub(crate) fall: u32,
-    /// The original delay between a failed check and its repetition.
+    /// The delay before a failed check is retried, in the original configuration.
     retry_ms: u128,
 }
 
 impl HealthCheck {
-    /// Returns the longest time from a server's failure to its removal, before and after the
-    /// translation, if checks fail without a timeout. An ATM repeats a failed check after a quarter
-    /// of the interval or 1 s, and then doubles that delay up to the interval.
+    /// Returns the worst-case time from a server's failure to its removal, for the original and the
+    /// translated configuration. Assumes that checks fail immediately rather than time out.
+    ///
+    /// An ATM retries a failed check after a quarter of the interval, or 1 s if that is shorter. It
+    /// then doubles the delay on each retry, up to the interval.
     pub(crate) fn detection_ms(&self) -> (u128, u128) {
         let retries = self.fall - 1;
         let first = (self.every_ms / 4).min(1000);
@@ -95,7 +97,7 @@ pub(crate) fn translate(
             (CheckAgent::Missing, 1)
         }
         "TCP_CHECK" => (CheckAgent::BuiltIn("connect"), 1),
-        // Only the reader of ldirectord.cf writes this: `AGENT <built-in agent> [tls]`.
+        // Only the ldirectord.cf parser generates this statement: `AGENT <built-in agent> [tls]`.
         "AGENT" => {
             options = translate_exchange(checker);
             options.extend((checker.take(2) == "tls").then(|| "tls=implicit".to_owned()));
@@ -112,7 +114,7 @@ pub(crate) fn translate(
         checker.get("connect_ip", |word| (word == real.word(1)).then_some(()));
         let own = number(1, 65535)(real.word(2)).unwrap_or(port.into());
         let checked = checker.get("connect_port", number(1, 65535)).unwrap_or(own);
-        // The check of a nat server follows its `port=`.
+        // By default, a nat server is checked at its `port=`.
         let usual = match find_method(service, real) {
             "nat" => own,
             _ => port.into(),
@@ -151,7 +153,8 @@ pub(crate) fn translate(
     })
 }
 
-/// Returns true for a `UDP_CHECK` that lacks a request or needs no reply. `connect` needs both.
+/// Returns true for a `UDP_CHECK` that sends no payload or requires no reply. The `connect` agent
+/// needs both a request and a reply.
 fn is_one_way(checker: &Statement) -> bool {
     let payload = checker.list("payload").last().copied().and_then(parse_hex);
     checker.word(0) == "UDP_CHECK"
@@ -174,7 +177,7 @@ fn translate_datagram(checker: &Statement) -> Vec<String> {
     options
 }
 
-/// Converts the hexadecimal arguments of a line to a text of `clusterserver.conf`.
+/// Converts the hexadecimal arguments of a line to a `clusterserver.conf` string.
 fn parse_hex(line: &Statement) -> Option<String> {
     let digits = line.words[1..].concat().replace(' ', "");
     let byte = |pair: &[u8]| {
@@ -185,7 +188,7 @@ fn parse_hex(line: &Statement) -> Option<String> {
     quote_text(&bytes?)
 }
 
-/// Translates a `regex` that only looks for a fixed text, and returns the text in quotes.
+/// Translates a `regex` that matches only a literal string, and returns the string in quotes.
 fn translate_regex(owner: &Statement) -> Option<String> {
     let line = owner.find("regex")?;
     let mut characters = line.word(1).bytes();

@@ -16,7 +16,7 @@ use crate::{Error, Imported, Origin, Source, mail};
 
 const HEADER: &str =
     "# Made by `atmctl config import`. Resolve each TODO, then run `atmctl config check`.\n";
-/// The maximum number of VRRP instances, which is that of virtual addresses.
+/// The maximum number of VRRP instances. Equals the limit on virtual addresses.
 const INSTANCES_MAX: usize = 256;
 
 pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, Error> {
@@ -41,13 +41,13 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
                    service with a server";
         return Err(Error::at(&sources[0].root.place, why));
     }
-    // Notify programs get the name of the pool, as they got that of the instance.
+    // Notify programs receive the pool's name where keepalived passed the instance's name.
     let leading = routers.iter().find_map(Router::leading);
     let pool = leading.and_then(|instance| parse_name(instance.word(1)));
     let pool = pool.as_deref().unwrap_or("ATMs");
     let has_nat = farm.servers.keys().any(|server| server.method == "nat");
     let mut units = Unit::find_all(&routers, has_nat);
-    // A single unit follows the active ATM, so its lines stand outside of the virtual hosts.
+    // A single unit follows the active ATM, so its lines go outside the virtual hosts.
     let is_split = units.len() > 1;
     let timing = routers::write_timing(&routers);
     let (mut programs, mut tracks) = (Programs::default(), Tracks::new(&routers));
@@ -125,7 +125,7 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
     })
 }
 
-/// Takes a router's address from a service that lists only the router itself.
+/// Infers a router's missing address from a service whose only server is that router.
 fn find_own_addresses(routers: &mut [Router<'_>]) {
     for index in 0..routers.len() {
         let router = &routers[index];
@@ -142,8 +142,8 @@ fn find_own_addresses(routers: &mut [Router<'_>]) {
     }
 }
 
-/// Translates each `virtual_server` once, however many routers have it. Also returns each router's
-/// `Track` lines for the services that list only the router itself.
+/// Translates each `virtual_server` once, even if several routers define it. Also returns each
+/// router's `Track` lines, which replace services whose only server is that router.
 fn translate_services<'a>(
     routers: &[Router<'a>],
     addresses: &Addresses<'_>,
@@ -237,7 +237,7 @@ fn write_limits(farm: &Farm) -> String {
         .collect()
 }
 
-/// Writes the comment with the lines for atmd.toml.
+/// Returns a comment for the output file that lists the settings to add to atmd.toml.
 fn write_settings(
     routers: &[Router<'_>],
     interfaces: &[Vec<String>],
@@ -328,7 +328,7 @@ fn mark_errors(source: &str) -> (String, usize) {
     let mut gaps: BTreeSet<usize> = (0..lines.len())
         .filter(|at| has_placeholder(lines[*at]))
         .collect();
-    // Some checks run only if every line can be parsed.
+    // Fill in the placeholders first, because some checks run only if every line parses.
     let mut filled = String::new();
     for (index, line) in lines.iter().enumerate() {
         let is_ipv6 = index > 0 && lines[index - 1].contains("IPv6 gateway");

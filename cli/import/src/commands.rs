@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use crate::statement::{millis, number, parse_name};
 
-/// Endings of a shell command that do not change whether it succeeds.
+/// Shell command suffixes that do not affect success or failure.
 const IDLE_ENDINGS: [&str; 9] = [
     "2>&1",
     "2>/dev/null",
@@ -50,7 +50,7 @@ fn strip_endings(command: &str) -> &str {
 }
 
 fn split_words(command: &str) -> Option<Vec<String>> {
-    // bash connects to a port for this redirection.
+    // In bash, this redirection opens a network connection.
     let socket = command.strip_prefix('<').map(str::trim);
     if let Some((host, port)) =
         socket.and_then(|path| path.strip_prefix("/dev/tcp/")?.split_once('/'))
@@ -148,7 +148,7 @@ fn translate_curl(arguments: &[&str]) -> Option<BuiltInCheck> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", *url));
     let port = match scheme {
         "http" => 80,
-        // The built-in check verifies no certificate.
+        // The built-in check does not verify certificates.
         "https" if flags.contains('k') => 443,
         _ => return None,
     };
@@ -177,7 +177,8 @@ struct Options<'a> {
     operands: Vec<&'a str>,
 }
 
-/// Reads short options. Returns `None` if one is neither in `known` nor the `timeout` in seconds.
+/// Parses short options. Accepts only the `known` flags and the `timeout` option, whose value is in
+/// seconds. Returns `None` for any other option.
 fn read_options<'a>(arguments: &[&'a str], known: &str, timeout: char) -> Option<Options<'a>> {
     let mut options = Options {
         flags: String::new(),

@@ -1,4 +1,5 @@
-//! Writes the comments that list what the operator must add, and what was changed or left out.
+//! Writes the output file's comments, which list required additions and changed or omitted
+//! statements.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +12,9 @@ const COLUMNS: usize = 100;
 /// 4096-byte line limit of `clusterserver.conf`.
 const QUOTE_MAX: usize = 500;
 
-/// Keywords whose absence changes nothing for clients or scripts. They tune VRRP itself or the old
-/// daemon's process and log, or ask for something that ATM always does. `*` ends a prefix.
+/// Keywords that can be omitted without affecting clients or scripts. They tune VRRP or the old
+/// daemon's process and log, or enable something that ATM always does. A trailing `*` is a
+/// wildcard.
 const NOT_NEEDED: &str = "\
     alpha auth_pass auth_type authentication autoreload check_unicast_src checker_no_swap \
     checker_priority cleanstop debug dynamic_interfaces enable_script_security fork garp_* gna_* \
@@ -67,7 +69,7 @@ const REASONS: &[(&str, &str)] = &[
     ("ops", "per-packet needs UDP, and direct or tunnel."),
 ];
 
-/// Returns the comment that precedes a line which the operator must complete.
+/// Returns a TODO comment to place above a line that the operator must complete.
 pub(crate) fn todo_comment(request: &str) -> String {
     wrap("  ", &format!("{TODO} {request}"))
 }
@@ -110,7 +112,8 @@ pub(crate) fn append_differences(sources: &[Source], text: &mut String) -> usize
             }
         }
         for remark in remarks {
-            // Routers that share a file, and the servers of a range, have the same lines.
+            // Skip duplicates, which occur when routers share a file or a range expands to several
+            // servers.
             let quote = quote(statement);
             if quoted.insert((quote.clone(), remark.clone())) {
                 quotes.entry(remark).or_default().push_str(&quote);

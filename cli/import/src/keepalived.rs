@@ -22,14 +22,15 @@ struct KeepalivedParser {
     current: Statement,
     outer: Vec<Statement>,
     parameters: BTreeMap<String, String>,
-    /// The host for which `@` conditions are evaluated, and all hosts that they name.
+    /// The host for which `@` conditions are evaluated. The next field collects all hosts that they
+    /// name.
     host: Option<String>,
     hosts: BTreeSet<String>,
     files: usize,
     bytes: usize,
 }
 
-/// Parses a file. One with `@` conditions describes several routers, and gives a source for each.
+/// Parses a file into one source per router. A file with `@` conditions describes several routers.
 pub(crate) fn parse(file: &Path, text: &str) -> Result<Vec<Source>, Error> {
     let (unnamed, hosts) = parse_for(file, text, None)?;
     if hosts.len() > ROUTERS_MAX {
@@ -40,7 +41,7 @@ pub(crate) fn parse(file: &Path, text: &str) -> Result<Vec<Source>, Error> {
     for host in hosts {
         sources.push(parse_for(file, text, Some(host))?.0);
     }
-    // A pair needs to name only one host, because `@^host` selects the other.
+    // A file for two routers may name only one of them, because `@^host` selects the other.
     if sources.len() < 2 {
         sources.push(unnamed);
     }
@@ -100,7 +101,8 @@ impl KeepalivedParser {
         Ok(())
     }
 
-    /// Removes `@host` and `@^host` from the start of a line. Returns `None` if they exclude it.
+    /// Strips `@host` and `@^host` conditions from the start of a line. Returns `None` if the line
+    /// does not apply to the current host.
     fn apply_conditions<'a>(&mut self, mut line: &'a str) -> Option<&'a str> {
         while let Some(rest) = line.strip_prefix('@') {
             let (condition, rest) = rest.split_once(char::is_whitespace)?;

@@ -327,15 +327,15 @@ impl<'a> Section<'a> {
                 .block
                 .extend(text("receive", 1).map(|(line, reply)| line.rename("regex", reply)));
         } else if matches!(kind, "connect" | "ping") {
-            // These checks ignore both texts.
+            // These checks ignore `request` and `receive`, so only mark them as used.
             self.find("request");
             self.find("receive");
         }
         Some(check)
     }
 
-    /// Returns the last line with this key, from the section or else from the global lines, and
-    /// marks all lines with this key as used.
+    /// Returns the section's last line with this key, falling back to the global lines. Marks all
+    /// lines with this key as used.
     fn find(&self, key: &str) -> Option<&'a Setting<'a>> {
         let mut last = None;
         for line in self
@@ -355,7 +355,7 @@ impl<'a> Section<'a> {
     }
 }
 
-/// Returns a statement for each line that was not translated, so that the comments list it.
+/// Returns a statement for each untranslated line, so that the output's comments report the line.
 fn list_unused(lines: &[Setting<'_>]) -> Vec<Statement> {
     let unused = lines.iter().filter(|line| !line.is_used.get());
     unused.map(|line| line.restate(line.key)).collect()

@@ -30,7 +30,7 @@ use statement::Statement;
 /// The maximum input size in bytes, after expanding includes and parameters. This is generous,
 /// since a valid `clusterserver.conf` is at most 1 MiB.
 const BYTES_MAX: usize = 4 << 20;
-/// The maximum number of routers, which is that of `AddAtm` lines.
+/// The maximum number of routers. Equals the limit on `AddAtm` lines.
 const ROUTERS_MAX: usize = 7;
 
 /// The program whose configuration is translated.

@@ -8,12 +8,13 @@ pub(crate) const PROGRAM: &str = "/usr/share/atm/notify/mail";
 /// The mail alerts of one router.
 pub(crate) struct Mail<'a> {
     pub(crate) notify: Line<'a>,
-    /// The comment with the lines for mail.conf.
+    /// A comment for the output file that lists the SMTP settings to put in mail.conf.
     pub(crate) settings: Line<'a>,
 }
 
-/// Returns `None` if keepalived sent no mail. Given a relay and a recipient, it reports on servers
-/// by default, and on VRRP only with `smtp_alert`.
+/// Translates a router's mail alerts, or returns `None` if keepalived would send no mail. If a
+/// relay and a recipient are set, keepalived reports server changes by default. It reports VRRP
+/// changes only with `smtp_alert`.
 pub(crate) fn translate<'a>(router: &Router<'a>, has_checks: bool) -> Option<Mail<'a>> {
     let globals = router.root().list("global_defs");
     let find = |keywords: &str| {

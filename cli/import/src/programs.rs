@@ -1,8 +1,8 @@
 //! Translates scripts within the limits of ADR-0028, and writes the `Notify` lines.
 //!
-//! A script of the operator keeps its user, and atmd.toml has to list it. A general tool such as
-//! `systemctl` is never listed, because the configuration could then run it as root.
-//! It runs as `nobody` if that is enough, and otherwise needs a script around it.
+//! An operator's script keeps its user, and must be listed in atmd.toml. A general tool such as
+//! `systemctl` is never listed, because the configuration could then run it as root. Such a tool
+//! runs as `nobody` if that is enough, and otherwise needs a wrapper script.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -28,7 +28,7 @@ const HOOKS: [(&str, &str); 5] = [
     ("notify", ""),
 ];
 
-/// The scripts that the output names.
+/// The scripts that the translated configuration refers to.
 #[derive(Default)]
 pub(crate) struct Programs {
     /// The programs that atmd.toml has to list.
@@ -54,7 +54,8 @@ impl Programs {
             return translate_pipeline(line);
         };
         if words.len() > 2 && file_name(&words[0]) == "pkill" && words[1] == "-0" {
-            // pkill needs the right to send signals, and pgrep finds the same processes.
+            // Replace pkill with pgrep, which finds the same processes without permission to send
+            // signals.
             words.remove(0);
             words[0] = "pgrep".to_owned();
         }
@@ -73,9 +74,11 @@ impl Programs {
         Some(format!("{command} user={user}"))
     }
 
-    /// Translates the notify lines of `owners` on a router. `name` is the name that `Notify` passes.
+    /// Translates the notify lines of `owners` on a router. `name` is the instance name that
+    /// `Notify` passes to scripts.
     ///
-    /// A failed check makes an ATM FAULT. If it `has_weights`, it made keepalived BACKUP.
+    /// A failed check puts an ATM in FAULT. If `has_weights` is set, keepalived entered BACKUP
+    /// instead.
     pub(crate) fn add_notify<'a>(
         &mut self,
         router: &Router<'a>,
@@ -146,7 +149,7 @@ impl Programs {
             .next_back();
         let user = user.or_else(|| take_user(default?, 1));
         if user.as_deref() != Some("nobody") {
-            // An entry of `programs` has its words between single spaces.
+            // The words of a `programs` entry are separated by single spaces.
             let listed = &words[..if are_plain(&words[1..]) {
                 1
             } else {
@@ -168,7 +171,8 @@ impl Programs {
     }
 }
 
-/// Returns the comment above a line whose command needs a shell, or a general tool as root.
+/// Returns a comment that asks the operator for a wrapper script. It is used for commands that need
+/// a shell, or that run a general tool as root.
 pub(crate) fn request_script(indent: &str, line: &Statement) -> String {
     let command: String = line.word(1).chars().take(500).collect();
     let command = command.replace(char::is_control, " ");
@@ -177,11 +181,11 @@ pub(crate) fn request_script(indent: &str, line: &Statement) -> String {
     format!("{}{indent}#   {command}\n", wrap(indent, &request))
 }
 
-/// Leaves a command to the shell, if all its parts give the same result without privileges.
+/// Wraps a command in a shell, provided that all its parts work the same without privileges.
 fn translate_pipeline(line: &Statement) -> Option<String> {
     let command = line.word(1);
     let parts = command.replace("2>&1", "");
-    // `&>` is bash's, and other shells would run the command in the background.
+    // `&>` is specific to bash; other shells would run the command in the background.
     let is_plain = !command.contains(['`', '$', '\\', '<']) && !command.contains("&>");
     if !is_plain || command.trim().is_empty() || !parts.split(['|', '&', ';']).all(is_unprivileged)
     {
@@ -214,8 +218,8 @@ fn take_user(line: &Statement, index: usize) -> Option<String> {
     parse_name(line.word(index))
 }
 
-/// Returns true if no argument could be an option or a path. Any other argument needs
-/// `nobody`, or the whole command in `programs`.
+/// Returns true if no argument could be an option or a path. Otherwise the command must run as
+/// `nobody`, or be listed in full in `programs`.
 fn are_plain(arguments: &[String]) -> bool {
     arguments.iter().all(|word| {
         word.starts_with(|c: char| c.is_ascii_alphanumeric() || "_:".contains(c))
@@ -225,7 +229,7 @@ fn are_plain(arguments: &[String]) -> bool {
     })
 }
 
-/// Returns true for a program of the system, as opposed to a script of the operator.
+/// Returns true for a system program, as opposed to an operator's script.
 fn is_tool(path: &str) -> bool {
     let (directory, name) = path.rsplit_once('/').unwrap_or(("/bin", path));
     let is_script = [".sh", ".py", ".pl"].iter().any(|end| name.ends_with(end))
@@ -251,7 +255,8 @@ fn write_arguments(arguments: &[String]) -> Option<String> {
     Some(format!(" args={}", quote_text(text.as_bytes())?))
 }
 
-/// Adds a TODO if the script is on this host, and seems to do something that would no longer work.
+/// Adds a TODO if the script exists on this host and appears to do something that will not work
+/// under ATM.
 fn review_script(script: &Path, line: &Statement) {
     let text = script.is_file().then(|| crate::read(script).ok()).flatten();
     for code in text.iter().flat_map(|text| text.lines()) {

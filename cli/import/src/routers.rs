@@ -8,7 +8,7 @@ use crate::Source;
 use crate::comments::todo_comment;
 use crate::statement::{Statement, format_millis, millis, number, parse_name};
 
-/// keepalived's priority of an instance that sets none.
+/// keepalived's default instance priority.
 pub(crate) const PRIORITY_DEFAULT: u32 = 100;
 
 /// One router, as its file describes it.
@@ -22,7 +22,7 @@ pub(crate) struct Router<'a> {
 
 /// A translated line of one router.
 pub(crate) struct Line<'a> {
-    /// The output has one line for each key.
+    /// Lines with the same key are merged into one line of output.
     pub(crate) key: String,
     pub(crate) text: String,
     pub(crate) original: &'a Statement,
@@ -39,14 +39,15 @@ impl<'a> Line<'a> {
 }
 
 impl<'a> Router<'a> {
-    /// Reads the routers, and sorts them by falling priority.
+    /// Reads the routers, and sorts them by descending priority.
     pub(crate) fn read_all(sources: &'a [Source]) -> Vec<Self> {
         let mut routers: Vec<Self> = Vec::new();
         for source in sources {
             let leading = routers.first().and_then(Self::leading);
             routers.push(Self::read(source, leading));
         }
-        // A file that does not name its own router is the only one that lacks it as a peer.
+        // Infer a router's missing address: look for a single peer that the other routers list but
+        // this router does not.
         let all: BTreeSet<IpAddr> = routers.iter().flat_map(|one| one.peers.clone()).collect();
         for router in &mut routers {
             let others: Vec<_> = all
@@ -61,8 +62,9 @@ impl<'a> Router<'a> {
         routers
     }
 
-    /// `leading` is the leading instance of the first file. Other instances may list the same hosts
-    /// under other addresses, so every router has to lead with the same one.
+    /// Reads one router. `leading` is the first file's leading VRRP instance. All routers must use
+    /// that same instance, because other instances may list the same hosts under different
+    /// addresses.
     fn read(source: &'a Source, leading: Option<&Statement>) -> Self {
         let mut instances = source.root.enter("vrrp_instance", 2);
         instances.sort_by_key(|instance| match leading {
@@ -104,7 +106,7 @@ impl<'a> Router<'a> {
         self.instances.first().copied()
     }
 
-    /// Returns the name of this router's `AddAtm` line, if the files reveal it.
+    /// Returns the address or host name for this router's `AddAtm` line, if it is known.
     pub(crate) fn name(&self) -> Option<String> {
         let host = self.source.host.as_deref().and_then(parse_name);
         self.address.map(|address| address.to_string()).or(host)
@@ -142,7 +144,7 @@ pub(crate) fn starts_as(instance: &Statement, state: &str) -> bool {
     instance.peek("state") == Some(state)
 }
 
-/// Returns the union of the routers' lines. Each line that is not the same on all gets a TODO.
+/// Returns the union of the routers' lines. A line that differs between routers gets a TODO.
 pub(crate) fn merge(routers: &[Vec<Line<'_>>]) -> String {
     let present: Vec<BTreeSet<&String>> = routers
         .iter()
@@ -165,10 +167,10 @@ pub(crate) fn merge(routers: &[Vec<Line<'_>>]) -> String {
     result
 }
 
-/// Returns the names of the routers, and then of those whose files are missing.
+/// Returns the names of the routers, followed by those of peers whose files are missing.
 pub(crate) fn atm_names(routers: &[Router<'_>]) -> Vec<Option<String>> {
     let mut atms: Vec<Option<String>> = routers.iter().map(Router::name).collect();
-    // With several files, a peer may be the router of a file that does not name itself.
+    // With several files, a peer could duplicate a router whose address is unknown.
     if routers.len() == 1 || routers.iter().all(|router| router.address.is_some()) {
         for peer in routers.iter().flat_map(|router| &router.peers) {
             let peer = Some(peer.to_string());
@@ -183,7 +185,8 @@ pub(crate) fn atm_names(routers: &[Router<'_>]) -> Vec<Option<String>> {
     atms
 }
 
-/// Writes the `AddAtm` lines. `assumption` is appended to the request for missing addresses.
+/// Writes the `AddAtm` lines. `assumption` is appended to the comment that asks for missing
+/// addresses.
 pub(crate) fn write_atms(routers: &[Router<'_>], assumption: &str) -> (String, usize) {
     let mut atms = atm_names(routers);
     let mut order: Vec<String> = routers.iter().map(Router::label).collect();
@@ -218,7 +221,7 @@ pub(crate) fn write_atms(routers: &[Router<'_>], assumption: &str) -> (String, u
     (lines, atms.len())
 }
 
-/// Returns true if the files name all routers, so that the output asks for none.
+/// Returns true if the files name all routers, so the operator need not add any.
 pub(crate) fn are_named(routers: &[Router<'_>]) -> bool {
     !write_atms(routers, "").0.contains("<address>")
 }

@@ -40,7 +40,8 @@ pub(crate) struct ServerKey {
 }
 
 impl ServerKey {
-    /// Reads a `real_server` or `sorry_server` line. Only NAT changes the service's `port`.
+    /// Parses a `real_server` or `sorry_server` line. Only a NAT server can use a port other than
+    /// the service's `port`.
     fn parse(line: &Statement, method: &'static str, port: u16) -> Result<Self, Error> {
         let own = line.take_port(2)?;
         Ok(Self {
@@ -72,7 +73,7 @@ enum PortKey {
 }
 
 impl Farm {
-    /// Adds a `virtual_server`, at those of its addresses that `is_announced` accepts.
+    /// Adds a `virtual_server` at each of its addresses that `is_announced` accepts.
     pub(crate) fn add(
         &mut self,
         root: &Statement,
@@ -88,7 +89,8 @@ impl Farm {
             service.todo("Left out: a service needs TCP or UDP, and at least one server.");
             return Ok(());
         }
-        // The addresses, or the operator in the case of a mark, give the IP version.
+        // `ip_family` is redundant, because the addresses determine the IP version. For a firewall
+        // mark, the operator supplies the addresses.
         service.enter("ip_family", 2);
         let mut is_served = false;
         for (ports, mut hosts) in find_hosts(root, service)? {
@@ -122,7 +124,7 @@ impl Farm {
             }
         }
         if !is_served {
-            // List the block once, and not each of its lines.
+            // Report the whole block as unused, instead of reporting each of its lines.
             service.used.set(0);
         }
         Ok(())
@@ -262,7 +264,7 @@ fn choose_check(service: &Statement, port: u16, udp: bool) -> Option<HealthCheck
     chosen
 }
 
-/// Returns a comment with the new time to detect a failed server, if that differs from the old one.
+/// Returns a comment with the new failure detection time, if it differs from the old one.
 fn compare_detection(service: &Statement, check: &HealthCheck) -> String {
     let (old, new) = check.detection_ms();
     if old.max(new) > 2 * old.min(new) {

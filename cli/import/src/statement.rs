@@ -40,7 +40,8 @@ impl Statement {
         }
     }
 
-    /// Creates the keepalived statement `meaning` for the `original` text of another format.
+    /// Creates a keepalived statement from `meaning`, the translation of the `original` text in
+    /// another format.
     pub(crate) fn restate(place: &str, original: &str, meaning: &str) -> Self {
         let words = meaning.split_whitespace().map(str::to_owned).collect();
         Self {
@@ -71,7 +72,7 @@ impl Statement {
         self.remarks.borrow_mut().insert(Remark::Todo(why.into()));
     }
 
-    /// Records something about this statement that changes no behaviour.
+    /// Records a remark on this statement that involves no change in behaviour.
     pub(crate) fn note(&self, why: impl Into<String>) {
         self.remarks.borrow_mut().insert(Remark::Note(why.into()));
     }
@@ -182,7 +183,7 @@ pub(crate) fn format_millis(millis: u128) -> String {
     }
 }
 
-/// Writes bytes as a quoted text. Returns `None` if there are none, or too many for one line.
+/// Formats bytes as a quoted string. Returns `None` if `bytes` is empty or too long for one line.
 pub(crate) fn quote_text(bytes: &[u8]) -> Option<String> {
     /// Two texts of this length fit into a line, even if every byte is escaped.
     const BYTES_MAX: usize = 400;

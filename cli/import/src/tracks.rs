@@ -11,11 +11,11 @@ use crate::statement::{Statement, format_millis, inherit, millis, number, parse_
 /// Translates the tracked checks of all routers.
 pub(crate) struct Tracks<'r, 'a> {
     routers: &'r [Router<'a>],
-    /// The first instance of the current unit on each router, by falling priority.
+    /// The first instance of the current unit on each router, by descending priority.
     pub(crate) leading: Vec<&'a Statement>,
     /// True if a weight could not be compared with the priorities, because files are missing.
     pub(crate) assumes_failover: bool,
-    /// True if a failed check made a router BACKUP, and not FAULT.
+    /// True if a failed check put a keepalived router in BACKUP rather than FAULT.
     pub(crate) has_weights: bool,
 }
 
@@ -79,7 +79,8 @@ impl<'r, 'a> Tracks<'r, 'a> {
         lines
     }
 
-    /// Returns the interfaces that `owners` track. An ATM watches the links that atmd.toml names.
+    /// Returns the interfaces that `owners` track. They belong in atmd.toml, because an ATM
+    /// monitors the interfaces listed there.
     pub(crate) fn find_interfaces(
         &mut self,
         router: &Router<'a>,
@@ -97,8 +98,9 @@ impl<'r, 'a> Tracks<'r, 'a> {
         names
     }
 
-    /// Compares the effect of a failure with a failover. Returns whether a failure drops the
-    /// address even if no other router can take it, or `None` if the check cannot be translated.
+    /// Checks whether a tracked check's weight amounts to a failover. Returns true if a failed
+    /// check releases the address even when no other router can take over. Returns `None` if the
+    /// check cannot be translated.
     fn judge_weight(
         &mut self,
         router: &Router<'a>,
@@ -137,7 +139,7 @@ impl<'r, 'a> Tracks<'r, 'a> {
                 .enter("sync_group_tracking_weight|global_tracking", 1)
                 .is_empty()
         });
-        // With `nopreempt`, a router leaves the address with a MASTER of lower priority.
+        // With `nopreempt`, a router does not take over from a MASTER of lower priority.
         let waits = leading
             .iter()
             .skip(usize::from(leading.len() > 1))
@@ -258,7 +260,7 @@ fn translate_process(definition: &Statement, drops: bool) -> Option<Line<'_>> {
 }
 
 impl Timing {
-    /// Writes a `Track` line, without the options that have their defaults.
+    /// Writes a `Track` line, omitting options that have their default values.
     fn write<'a>(&self, check: &str, drops: bool, original: &'a Statement) -> Line<'a> {
         let mut text = format!("  Track {check}");
         if self.interval_ms != 1000 {
@@ -309,7 +311,7 @@ pub(crate) fn find_own_server<'a>(
     (!is_shared && router.address.map_or(gives_up, |own| own == address)).then_some(real)
 }
 
-/// Replaces a service of [`find_own_server`] with a check of the local port.
+/// Replaces a service matched by [`find_own_server`] with a check of the local port.
 pub(crate) fn translate_own_server<'a>(
     service: &'a Statement,
     real: &'a Statement,

@@ -1,4 +1,4 @@
-//! Divides the VRRP instances into units, each of which has its addresses on one router.
+//! Groups the VRRP instances into units. A unit's addresses are always on the same router.
 
 use std::collections::BTreeSet;
 
@@ -10,31 +10,33 @@ use crate::statement::Statement;
 pub(crate) struct Unit<'a> {
     /// The unit's instances on each router.
     pub(crate) instances: Vec<Vec<&'a Statement>>,
-    /// The name of its first virtual host, if that is not an address.
+    /// The name of the unit's first virtual host, unless it is named by an address.
     pub(crate) name: Option<String>,
-    /// The options of its `VirtualHost` lines.
+    /// The options of the unit's `VirtualHost` lines.
     pub(crate) options: String,
-    /// The `Track` lines, which each of its virtual hosts has.
+    /// The `Track` lines, repeated in each of the unit's virtual hosts.
     pub(crate) tracks: String,
-    /// The `Notify` lines, which only its first virtual host has.
+    /// The `Notify` lines, written only in the unit's first virtual host.
     pub(crate) notify: String,
 }
 
 /// A reason for two instances to be in one unit.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Bond<'a> {
-    /// They are the same instance on different routers.
+    /// Both are the same instance, on different routers.
     Identity(Identity<'a>),
     SyncGroup(&'a str),
-    /// They track the same things, rank the routers alike, and both preempt or not.
+    /// Both instances have the same tracked checks, router ranking and preemption setting.
     Election(BTreeSet<&'a str>, Vec<u32>, bool),
 }
 
-/// The `virtual_router_id`, and the number of earlier instances that have it on other interfaces.
+/// Identifies an instance by its `virtual_router_id`, and by how many earlier instances use the
+/// same ID on other interfaces.
 type Identity<'a> = (Option<&'a str>, usize);
 
 impl<'a> Unit<'a> {
-    /// Returns at least one unit. With `has_nat` it is the only one, because there is one gateway.
+    /// Groups the instances into one or more units. If `has_nat` is set, there is exactly one unit,
+    /// because there is only one gateway.
     pub(crate) fn find_all(routers: &[Router<'a>], has_nat: bool) -> Vec<Self> {
         let (mut instances, mut bonds) = (Vec::new(), Vec::new());
         for (index, router) in routers.iter().enumerate() {
@@ -80,8 +82,9 @@ impl<'a> Unit<'a> {
         all.any(|own| std::ptr::eq(*own, instance))
     }
 
-    /// Returns the unit's instances and sync groups on the router with this index. Both may track
-    /// checks and notify. `is_first` adds the sync groups that have no instance.
+    /// Returns the unit's instances and sync groups on the router with this index. Both kinds can
+    /// have tracked checks and notify scripts. If `is_first` is set, sync groups without an
+    /// instance are included.
     pub(crate) fn owners(
         &self,
         index: usize,
@@ -99,7 +102,7 @@ impl<'a> Unit<'a> {
         [self.instances[index].clone(), groups].concat()
     }
 
-    /// Returns the unit's first instance on each router that has one, by falling priority.
+    /// Returns the unit's first instance on each router that has one, by descending priority.
     pub(crate) fn leading(&self) -> Vec<&'a Statement> {
         let mut leading: Vec<_> = self
             .instances
@@ -180,8 +183,8 @@ fn identity<'a>(router: &Router<'a>, instance: &'a Statement) -> Identity<'a> {
     )
 }
 
-/// Returns all that decides where an instance is MASTER. With only one file, its priority stands
-/// for the ranking of the routers.
+/// Returns the settings that decide where an instance is MASTER. With only one file, the instance's
+/// priority is used in place of the router ranking.
 fn election<'a>(routers: &[Router<'a>], instance: &'a Statement, own: Identity<'a>) -> Bond<'a> {
     let lists = instance.list("track_script|track_process|track_file");
     let tracked = lists.into_iter().flat_map(|list| &list.block);

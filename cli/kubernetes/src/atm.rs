@@ -1,4 +1,4 @@
-//! Calls the public API of the ATMs, and turns to the next ATM when one fails.
+//! Calls the public API of the ATMs, and tries the next ATM when one fails.
 
 use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
@@ -19,21 +19,21 @@ use crate::controller::{Failure, root_cause};
 const DEFAULT_PORT: u16 = 7410;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Room for thousands of services with 256 source ranges each.
+/// Enough for thousands of services with 256 source ranges each.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 type Client = AdminServiceClient<Channel>;
 
 pub(crate) struct Atm {
-    /// Never empty. The first one is in use.
+    /// The ATMs' endpoints, starting with the one in use. The list is never empty.
     endpoints: Vec<String>,
     key: PathBuf,
     client: Option<Client>,
 }
 
 impl Atm {
-    /// Fails if the key cannot be used. It is read again for each connection, so a renewed key
-    /// needs no restart.
+    /// Fails if the key file is unusable. The file is reread for each connection, so renewing the
+    /// key does not require a restart.
     pub(crate) fn new(endpoints: Vec<String>, key: PathBuf) -> Result<Self, String> {
         read_key(&key)?;
         Ok(Self {
@@ -119,7 +119,7 @@ fn read_key(path: &Path) -> Result<Keys, String> {
     Keys::from_pem(&text).map_err(|error| failed(error.to_string()))
 }
 
-/// Returns `HOST:PORT`.
+/// Parses an endpoint, and returns it as `HOST:PORT`.
 pub(crate) fn parse_endpoint(text: &str) -> Result<String, String> {
     let text = text.trim();
     if text.parse::<Ipv6Addr>().is_ok() {

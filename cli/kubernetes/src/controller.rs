@@ -1,8 +1,8 @@
-//! Carries out the plans.
+//! Executes the plans.
 //!
-//! Invariant: the cache only selects what to look at. Every write is planned from objects that were
-//! read from the API server after the part's version was known, and expects that version. So a
-//! controller that is behind cannot undo the work of another (ADR-0043).
+//! Invariant: the cache only selects which objects to examine. Before a write, the controller notes
+//! the part's version, and then rereads the objects from the API server. The write is conditional
+//! on that version, so a lagging controller cannot undo another controller's work (ADR-0043).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -18,14 +18,14 @@ use crate::atm::Atm;
 use crate::kubernetes::{Cache, Kubernetes, now};
 use crate::plan::{Change, Claims, Context, Key, Note, Part, Settings, Snapshot, nodes, services};
 
-/// The part is read again this often, to notice new ranges, and refused writes are tried again.
+/// The interval for rereading the part to detect new ranges, and for retrying refused writes.
 const RESYNC: Duration = Duration::from_secs(5);
-/// Limits the work in a cluster whose objects never stop changing.
+/// The pause between reconciliations. It limits the load when objects change continuously.
 const PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// Another writer came first.
+    /// The write conflicted with another writer's change.
     Conflict,
     /// This one request was refused. Others may succeed.
     Refused(String),
@@ -38,7 +38,7 @@ pub(crate) struct Controller {
     settings: Settings,
     /// The Services whose writes were refused since the last resync, with their resource versions.
     refused_services: BTreeMap<Key, Option<String>>,
-    /// The changes of servers that were refused, with the reasons.
+    /// The refused server changes, with the reasons.
     refused_servers: Vec<(Change, String)>,
     /// The warnings about nodes that have been published, and still apply.
     node_warnings: BTreeSet<(String, Note)>,
@@ -56,7 +56,7 @@ impl Controller {
         }
     }
 
-    /// Never returns.
+    /// Runs the reconciliation loop forever.
     pub(crate) async fn run(mut self, cache: Cache) {
         cache.wait_until_filled().await;
         info!("watching Services, Nodes and EndpointSlices");
@@ -92,7 +92,8 @@ impl Controller {
         }
     }
 
-    /// Forgets the refusals that no longer hold. A dry run is much cheaper than listing the nodes.
+    /// Retries each refused server change as a dry run, and clears the refusal if it succeeds. A
+    /// dry run is much cheaper than listing the nodes.
     async fn retry_refused_servers(&mut self, part: &Part) -> Result<(), Failure> {
         for (change, _) in std::mem::take(&mut self.refused_servers) {
             let mut request = part.request(Some(&change));
@@ -106,7 +107,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Changes each server in a transaction of its own, so that one bad node holds up no other.
+    /// Changes each server in its own transaction, so that a bad node does not block the others.
     async fn reconcile_nodes(&mut self, cached: &Snapshot, part: &mut Part) -> Result<(), Failure> {
         let mut plan = nodes::plan(cached, part, &self.settings);
         self.refused_servers
@@ -171,7 +172,8 @@ impl Controller {
         let log = |error: &Failure| warn!(%key, %error, "cannot read or write a Service");
         let service = self.kubernetes.get(key).await.inspect_err(log)?;
         if service.is_none() {
-            // An API server that has lost its data also says that the Service does not exist.
+            // Verify the cluster's identity before treating the Service as deleted. The Service
+            // would also be missing if the API server had lost its data.
             let identity = self
                 .kubernetes
                 .get(&Key::identity())
@@ -185,7 +187,8 @@ impl Controller {
         if step.is_empty() {
             return Ok(());
         }
-        // Without a change, this still confirms the version from which the status was derived.
+        // Commit even if there is no change, to confirm the part version that the status is based
+        // on.
         let outcome = self.commit(step.change.as_ref(), part).await;
         match (&outcome, &service) {
             (Ok(()), _) => {}

@@ -34,7 +34,7 @@ pub(crate) struct Kubernetes {
     client: Client,
 }
 
-/// The objects as the watches have last seen them. A list replaces them only once it is complete.
+/// The objects as last seen by the watches. A relist replaces them only once it is complete.
 pub(crate) struct Cache {
     services: Store<Service>,
     nodes: Store<Node>,
@@ -44,7 +44,7 @@ pub(crate) struct Cache {
 
 impl Cache {
     pub(crate) async fn wait_until_filled(&self) {
-        // These fail only if a watch has ended, and so does the process.
+        // These calls fail only if a watch has ended, in which case the process exits.
         let _ = self.services.wait_until_ready().await;
         let _ = self.nodes.wait_until_ready().await;
         let _ = self.slices.wait_until_ready().await;
@@ -86,7 +86,7 @@ impl Kubernetes {
         (cache, watches)
     }
 
-    /// Reads all objects as they are now, past the cache.
+    /// Reads the current state of all objects, bypassing the cache.
     pub(crate) async fn list(&self) -> Result<Snapshot, Failure> {
         let (services, nodes, slices) =
             tokio::try_join!(self.list_all(), self.list_all(), self.list_all())?;
@@ -99,13 +99,13 @@ impl Kubernetes {
         Ok(list.items.into_iter().map(Arc::new).collect())
     }
 
-    /// Reads a Service as it is now, past the cache.
+    /// Reads the current state of a Service, bypassing the cache.
     pub(crate) async fn get(&self, key: &Key) -> Result<Option<Service>, Failure> {
         call(self.services(key).get_opt(&key.name)).await
     }
 
-    /// The status subresource accepts finalizers, too, so the controller needs no right to change
-    /// a Service's spec.
+    /// The status subresource also accepts finalizers, so the controller does not need permission
+    /// to change a Service's spec.
     pub(crate) async fn patch_status(&self, key: &Key, patch: &Value) -> Result<(), Failure> {
         let params = PatchParams {
             field_manager: Some(NAME.to_owned()),

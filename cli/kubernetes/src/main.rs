@@ -84,7 +84,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
     };
     info!(version = env!("CARGO_PKG_VERSION"), ?settings, "starting");
     let (cache, watches) = kubernetes.watch();
-    // Each write is atomic, so the controller may stop between any two.
+    // Each write is atomic, so the controller can safely stop between any two writes.
     tokio::select! {
         () = watches => return Err("a watch has ended".into()),
         () = Controller::new(atm, kubernetes.clone(), settings).run(cache) => {}

@@ -13,7 +13,7 @@ use crate::output::{self, count, printable, some_of};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of servers that a message about the wait names.
+/// The maximum number of servers listed in a message while waiting.
 const NAMES_MAX: usize = 8;
 
 pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<(), CliError> {
@@ -76,7 +76,7 @@ pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<
     Ok(())
 }
 
-/// Waits until the servers have no live connection, or none of `service`.
+/// Waits until the servers have no live connections, counting only `service` if it is given.
 async fn wait(
     global: &Global,
     servers: &[String],
@@ -90,7 +90,7 @@ async fn wait(
             it.atm_pool.connection_timeout
         });
     loop {
-        // A failover is no reason to give up.
+        // Keep waiting through a failover.
         let why = match status::fetch(global).await {
             Ok(status) => match remaining(&status, servers, service, idle_after)? {
                 Some(why) => why,
@@ -110,15 +110,15 @@ async fn wait(
     }
 }
 
-/// Returns what the wait is still for, or `None` if it is over. A connection counts as live until
-/// it has been silent for `idle_after`. Fails if a server is back in rotation.
+/// Returns the reason to keep waiting, or `None` if there is none. A connection counts as live
+/// until it has been idle for `idle_after`. Fails if a server is back in rotation.
 fn remaining(
     status: &v1::GetStatusResponse,
     servers: &[String],
     service: Option<&str>,
     idle_after: Duration,
 ) -> Result<Option<String>, CliError> {
-    // Any other ATM counts all connections as idle.
+    // An ATM that is not active counts all connections as idle.
     let Some(failover) = status.last_failover.filter(|_| status.active.is_some()) else {
         return Ok(Some("no ATM is active".to_owned()));
     };
@@ -129,7 +129,8 @@ fn remaining(
         let entries = status.servers.iter().filter(|it| it.name == *name);
         let offers = entries.flat_map(|it| &it.services);
         let offers = offers.filter(|it| service.is_none_or(|service| it.name == service));
-        // A removed server has no weight, and has lost its admin state.
+        // Require a nonzero weight. A removed server loses its admin state and so appears enabled,
+        // but its weight is 0.
         let mut enabled = offers.clone().filter(|it| it.mode == "enabled");
         if let Some(offer) = enabled.find(|it| it.weight > 0) {
             let why = format!("{} of {name} is enabled, so it will not drain", offer.name);
@@ -149,7 +150,7 @@ fn remaining(
         let atms = status.silent_atms().join(", ");
         busy.push(format!("the connections on {atms} cannot be counted"));
     }
-    // The connections of a lost ATM are known again only with their next packets.
+    // A failed ATM's connections are not counted until their next packets arrive.
     let unchanged_for = Duration::from_millis(status.forwarders_unchanged_ms);
     if busy.is_empty() && status.placed_addresses().next().is_some() && unchanged_for < idle_after {
         busy.push("there may be connections from before the last change of the ATMs".to_owned());

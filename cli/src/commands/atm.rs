@@ -132,8 +132,8 @@ async fn await_quiet(global: &Global, name: &str, time: Duration) -> Result<(), 
     Ok(())
 }
 
-/// Returns the number and the rate of the packets that an ATM has forwarded, or `None` if it has no
-/// lease. Fails with the reason if it still attracts traffic, or if that is unknown.
+/// Returns an ATM's forwarded packet count and rate, or `None` if it has no lease. Fails with the
+/// reason if it still attracts traffic, or if that is unknown.
 fn forwarded(status: &v1::GetStatusResponse, name: &str) -> Result<Option<(u64, f64)>, String> {
     if status.active.is_none() {
         return Err("no ATM is active".to_owned());

@@ -50,7 +50,8 @@ pub(super) async fn wait(
         let mut problems = assessment.problems.iter();
         let why = match problems.find(|problem| prevents(problem, condition)) {
             _ if assessment.level() == Level::Unspecified => assessment.summary,
-            // The summary also names the ATMs that are missing for a majority.
+            // Prefer the summary, because it also names the ATMs that are needed to restore a
+            // majority.
             Some(problem) if problem.kind() == Kind::NoActiveAtm => assessment.summary,
             Some(problem) => problem.text.clone(),
             None => return show(global, &assessment),
@@ -93,17 +94,17 @@ fn show(global: &Global, assessment: &Assessment) -> Result<(), CliError> {
     }
 }
 
-/// Returns true if `wait` has to wait for the end of this problem.
+/// Returns true if `wait` must keep waiting while this problem exists.
 fn prevents(problem: &Problem, condition: WaitCondition) -> bool {
     let kind = problem.kind();
     match condition {
         WaitCondition::Active => kind == Kind::NoActiveAtm,
         WaitCondition::Serving => {
             problem.level() == Level::Critical
-                // An ATM that only hears a beacon knows nothing about the servers.
+                // An ATM that only receives beacons has no information about the servers.
                 || matches!(kind, Kind::ServerDown | Kind::ServerUnchecked | Kind::BeaconOnly)
         }
-        // A newer atmd may know more ways in which the next restart can go wrong.
+        // A newer atmd may report other problems that make the next restart unsafe.
         WaitCondition::Whole => {
             kind.is_unfit_atm()
                 || matches!(

@@ -1,5 +1,5 @@
-//! `atmctl completions`: prints a shell's completion script, and the names that the script asks the
-//! cluster for.
+//! `atmctl completions`: prints a shell's completion script, and fetches names from the cluster for
+//! that script.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::args::{Cli, Global};
 use crate::error::CliError;
 use crate::output;
 
-/// The longest time for which the shell waits for names.
+/// The maximum time that the shell waits for names.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Takes the place of the word at the cursor. It is valid as a name and as a version.
+/// A placeholder for the word at the cursor. It parses as both a name and a version.
 const CURSOR: &str = "18446744073709551557";
 
 /// The first line of the function that clap generates for bash and zsh.
@@ -42,7 +42,8 @@ const ZSH: &str = r#"    local -a names
 const FISH: &str = "-a '(atmctl completions --names (commandline -cp) 2>/dev/null \
                     | string replace -r \"^--.*=\" \"\")'";
 
-/// The options whose values are names. After an option, fish uses only that option's own rule.
+/// The options whose values are names. Each needs its own rule, because fish applies no other rule
+/// when it completes an option's value.
 const FISH_OPTIONS: [&str; 8] = [
     "expect-version",
     "like",
@@ -77,8 +78,8 @@ pub(super) fn script(shell: Shell) -> Result<(), CliError> {
     output::print(&script)
 }
 
-/// Prints the words that complete the last word of `line`, if that is a name in the cluster. Prints
-/// nothing if the cluster does not respond.
+/// Prints completions for the last word of `line`, if that word names something in the cluster.
+/// Prints nothing if the cluster does not respond.
 pub(super) async fn names(line: &str) -> Result<(), CliError> {
     let (before, word) = line.rsplit_once(' ').unwrap_or_default();
     let (option, typed) = match word.split_once('=') {
@@ -94,7 +95,7 @@ pub(super) async fn names(line: &str) -> Result<(), CliError> {
     else {
         return Ok(());
     };
-    // The shell inserts a name into the command line as it is.
+    // The shell inserts names into the command line unquoted.
     let is_safe = |it: char| it.is_ascii_alphanumeric() || "-_.:".contains(it);
     let found = candidates(kind, &current).into_iter();
     let found = found.filter(|name| name.starts_with(typed) && name.chars().all(is_safe));
@@ -103,7 +104,7 @@ pub(super) async fn names(line: &str) -> Result<(), CliError> {
     ))
 }
 
-/// The things that an argument may name.
+/// The kinds of names that an argument can take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Server,
@@ -116,10 +117,12 @@ enum Kind {
     Selection,
 }
 
-/// Returns the global options of an incomplete command line, and the kind of its `CURSOR`.
+/// Parses an incomplete command line. Returns its global options, and the kind of name expected at
+/// `CURSOR`.
 fn parse<'w>(words: impl Iterator<Item = &'w str>) -> Option<(Global, Kind)> {
     let mut words: Vec<&str> = words.collect();
-    // This argument takes only addresses, and the last one of `server weight` only weights.
+    // Handle `--vip` and `server weight` by hand, because `CURSOR` is not a valid address or
+    // weight.
     let stand_in = match words[..] {
         [.., "--vip", CURSOR] => Some(Kind::Vip),
         [.., "weight", CURSOR] => Some(Kind::Server),
@@ -134,7 +137,8 @@ fn parse<'w>(words: impl Iterator<Item = &'w str>) -> Option<(Global, Kind)> {
     Some((Global::from_arg_matches(&matches).ok()?, kind))
 }
 
-/// Finds the argument that got `CURSOR`. `group` is the first subcommand, once it is known.
+/// Returns the kind of the argument whose value is `CURSOR`. `group` is the top-level subcommand,
+/// or empty in the outermost call.
 fn kind(matches: &ArgMatches, group: &str) -> Option<Kind> {
     if let Some((name, inner)) = matches.subcommand() {
         return kind(inner, if group.is_empty() { name } else { group });

@@ -76,7 +76,7 @@ pub(super) async fn run(global: &Global, command: &ConfigCommand) -> Result<(), 
     }
 }
 
-/// Builds a request without its source. `action` is the comment unless the user gave one.
+/// Builds a request without the configuration text. `action` is the default comment.
 fn request(
     options: &VersionOptions,
     expected_version: u64,
@@ -100,7 +100,7 @@ fn request(
     }
 }
 
-/// Fails if a change on top of the current version would keep that from being reverted.
+/// Fails if the current version is unconfirmed, because a change would prevent its rollback.
 fn require_confirmed(status: &v1::GetStatusResponse) -> Result<(), CliError> {
     status.pending_confirmation.map_or(Ok(()), |pending| {
         Err(CliError::Refused(format!(
@@ -267,7 +267,7 @@ async fn diff(global: &Global, what: &[String], local: bool) -> Result<(), CliEr
     }
 }
 
-/// Returns a version of the configuration. Version 0 is the current one.
+/// Fetches a configuration version. Version 0 selects the current one.
 pub(super) async fn fetch(
     global: &Global,
     version: u64,
@@ -377,7 +377,7 @@ async fn apply(
 /// The outcome of an attempt to apply a file.
 enum Submitted {
     Accepted(v1::ApplyConfigResponse),
-    /// The file has errors by itself, and was not sent.
+    /// The file failed local validation, and was not sent.
     Invalid,
     /// The cluster found these errors in the file.
     Rejected(Vec<ConfigProblem>),
@@ -414,7 +414,7 @@ async fn submit(
     reply.await
 }
 
-/// Prints the problems of `checked` and the outcome, and follows a change of the members.
+/// Prints the problems of `checked` and the outcome, then reports on any membership change.
 async fn report(
     global: &Global,
     checked: &ConfigFile,
@@ -515,7 +515,7 @@ async fn follow_members(global: &Global, version: u64) -> Result<(), CliError> {
             output::log(format_args!("members: {}", printable(&what)));
             shown = what;
         }
-        // If the contacted ATM was itself removed, it no longer learns of any progress.
+        // If the contacted ATM was itself removed, it receives no further updates.
         let is_silent = last_response.elapsed() > NO_RESPONSE_MAX;
         if is_silent || Instant::now() > end || shown.contains(NEEDS_OPERATOR) {
             output::log(format_args!(

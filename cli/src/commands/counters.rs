@@ -63,7 +63,7 @@ async fn watch(global: &Global, filter: &CountersArgs) -> Result<(), CliError> {
         tokio::time::sleep(WATCH_EVERY).await;
         let now = fetch(global, filter).await?;
         if sources(&now) != sources(&last) {
-            // The sums are over different ATMs, so their difference is no rate.
+            // The samples cover different ATMs, so no rate can be computed.
             log_source(&now);
             last = now;
             continue;
@@ -210,7 +210,8 @@ const TRAFFIC: [Column; 4] = [
     Column::Right("BYTES OUT"),
 ];
 
-/// Returns the cells under [`TRAFFIC`]. Replies that no ATM sees are not shown as zero.
+/// Returns the cells for the [`TRAFFIC`] columns. If replies bypass the ATMs, their counts are
+/// shown as `bypass` instead of 0.
 fn traffic(traffic: v1::Traffic) -> [Cell; 4] {
     let out = |count: u64| match traffic.replies_bypass && count == 0 {
         true => Cell::from("bypass"),

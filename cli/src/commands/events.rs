@@ -75,8 +75,8 @@ async fn collect(
 struct EventPrinter {
     format: Format,
     header_printed: bool,
-    /// Hides the older events of the first page. Later pages have new events, whatever the clock of
-    /// their ATM says.
+    /// Events before this time are hidden, but only on the first page. Later pages contain only new
+    /// events, whatever their timestamps say.
     since_ms: u64,
     after: u64,
     /// The widths of the server and service columns. They grow with the longest name so far.
@@ -179,8 +179,8 @@ impl EventPrinter {
     }
 }
 
-/// Formats a row on its own, because rows are printed as they arrive. The longest kind of event is
-/// `admin-state-cleared`.
+/// Formats a single row, because rows are printed as they arrive. The column for the kind of event
+/// fits the longest name, `admin-state-cleared`.
 fn row([first, second]: [usize; 2], cells: [&str; 6]) -> String {
     let [number, time, kind, server, service, text] = cells;
     format!("{number:>6}  {time:<24}  {kind:<19}  {server:<first$}  {service:<second$}  {text}")

@@ -247,7 +247,8 @@ struct FramePrinter {
 struct Destinations {
     /// Whether any frame was addressed to the ATM's MAC address.
     addressed: bool,
-    /// The first MAC address other than the ATM's that was sent a frame meant for the ATM.
+    /// The destination MAC address of the first frame that was meant for the ATM but sent
+    /// elsewhere.
     elsewhere: Option<MacAddr>,
 }
 

@@ -128,8 +128,8 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
         let mut owned = certificates.into_iter().filter_map(|issued| {
             let until = issued.not_after.duration_since(SystemTime::UNIX_EPOCH);
             let who = issued.identity?;
-            // An ATM's certificate is accepted even after it expires, and a server may have renewed
-            // its own. So their revocations must never expire.
+            // Revocations of ATM and server certificates must never expire. An ATM's certificate is
+            // accepted even after its expiry, and a server may have renewed its certificate.
             let until = until.ok().filter(|_| who.role >= Role::Part);
             let until = until.unwrap_or_default().as_millis();
             Some(v1::RevokeKeyRequest {

@@ -1,16 +1,16 @@
-//! Renders the parts of a cluster in which several ATMs forward, and amounts of traffic.
+//! Renders traffic volumes, and each ATM's share in a cluster where several ATMs forward.
 
 use proto::admin::v1;
 
 use crate::output::{self, or_dash};
 use crate::table::{Cell, Column, Table, Tone};
 
-/// Returns the shares that are worth showing. A single one would only repeat the totals.
+/// Returns `shares` only if there are several, because a single share would just repeat the totals.
 pub(super) const fn if_several(shares: &[v1::AtmShare]) -> &[v1::AtmShare] {
     if shares.len() > 1 { shares } else { &[] }
 }
 
-/// Lists each forwarding ATM's part of the traffic.
+/// Lists each forwarding ATM's share of the traffic.
 pub(super) fn table(shares: &[v1::AtmShare]) -> Table<6> {
     let mut table = Table::new([
         Column::Left("FORWARDING ATM"),
@@ -40,7 +40,7 @@ pub(super) fn table(shares: &[v1::AtmShare]) -> Table<6> {
     table
 }
 
-/// Returns an ATM's part of the packets or, while there are none, of the connections.
+/// Returns an ATM's share of the packets, or of the connections if there are no packets.
 pub(super) fn percent(all: &[v1::AtmShare], share: &v1::AtmShare) -> String {
     let has_packets = all.iter().any(|it| it.packets_per_second > 0.0);
     let size = |it: &v1::AtmShare| match has_packets {
@@ -54,8 +54,8 @@ pub(super) fn percent(all: &[v1::AtmShare], share: &v1::AtmShare) -> String {
     }
 }
 
-/// Lists the ATMs of each placed address. Neighbouring addresses on the same ATMs share a row,
-/// unless `each` is set.
+/// Lists the ATMs that serve each placed address. Consecutive addresses on the same ATMs share a
+/// row, unless `each` is set.
 pub(super) fn addresses(status: &v1::GetStatusResponse, each: bool) -> Table<3> {
     let mut table = Table::new(["ADDRESS", "SERVED BY", "NOTE"].map(Column::Left));
     let is_alike = |one: &v1::AddressStatus, other: &v1::AddressStatus| {
@@ -99,7 +99,7 @@ fn note(address: &v1::AddressStatus) -> String {
     notes.join("; ")
 }
 
-/// Warns on stderr that a result lacks the part of these ATMs.
+/// Warns on stderr that a result is missing the data from these ATMs.
 pub(super) fn warn_of_silent(atms: &[String]) {
     for atm in atms {
         let atm = output::printable(atm);

@@ -18,10 +18,10 @@ use crate::error::CliError;
 use crate::output;
 use crate::table::{Cell, Column, Table, Tone};
 
-/// The number of members that a folded tree asks for. It shows only a few dozen of them.
+/// The maximum number of members requested for a folded tree, which shows only a few dozen.
 const FOLDED_MEMBERS_MAX: u32 = 10_000;
 
-/// The number of rows after which a table is cut, unless everything was asked for.
+/// Tables are truncated to this many rows, unless the user asked for everything.
 const ROWS_MAX: usize = 10;
 
 /// Returns the status of the cluster. Fails on a host that is only a server.
@@ -98,7 +98,7 @@ async fn render(global: &Global, arguments: &StatusArgs) -> Result<String, CliEr
         let latest = v1::GetTrafficRequest {
             after_unix_ms: u64::MAX,
         };
-        // The status is worth showing without the rates.
+        // Show the status even if the rates are unavailable.
         let traffic = admin.get_traffic(latest).await.ok();
         Ok((status, traffic.map(|it| it.into_inner().paths)))
     });
@@ -155,7 +155,7 @@ fn sections(
     page.text
 }
 
-/// The text of the status, while its tables are added.
+/// The status text under construction.
 struct Page {
     text: String,
     rows_max: usize,
@@ -214,7 +214,7 @@ fn summary(status: &v1::GetStatusResponse, verbose: bool, color: bool) -> String
             ("Unreplicated:", status.unreplicated_connections.into()),
         ]);
     }
-    // Without an active ATM, all of this is the view of one ATM.
+    // Without an active ATM, the status reflects only the responding ATM's view.
     if verbose || status.active.is_none() {
         lines.push(("Answered by:", (&status.answered_by).into()));
     }
@@ -229,7 +229,7 @@ fn summary(status: &v1::GetStatusResponse, verbose: bool, color: bool) -> String
     fields(&lines, color)
 }
 
-/// Renders titles with their values, one to a line.
+/// Renders one title and its value per line.
 fn fields(lines: &[(&str, Cell)], color: bool) -> String {
     lines
         .iter()
@@ -274,7 +274,7 @@ fn atms(status: &v1::GetStatusResponse, verbose: bool) -> Table<7> {
     table
 }
 
-/// Names what keeps an ATM from serving, if anything. The verdict above has the details.
+/// Returns a short reason why an ATM cannot serve, if any. The verdict has the details.
 fn problem(atm: &v1::AtmStatus) -> &'static str {
     match atm.fault.as_str() {
         "" if atm.suspected => "suspected",
@@ -360,7 +360,7 @@ fn interfaces(status: &v1::GetStatusResponse, unfolded: bool) -> Table<4> {
     table
 }
 
-/// Joins names without a space. A long list becomes its first name and the number of the others.
+/// Joins names without spaces. A long list is shortened to its first name and a count of the rest.
 fn list(names: &[String], unfolded: bool) -> Cell {
     match names {
         [] => ABSENT.into(),
@@ -484,7 +484,7 @@ fn state(service: &v1::ServerServiceStatus) -> Cell {
     }
 }
 
-/// Lists the virtual services whose homes have not followed a change of their servers yet.
+/// Lists the virtual services whose homes have not yet settled after a server change.
 fn moving_homes(status: &v1::GetStatusResponse, unfolded: bool) -> Table<4> {
     let mut table = Table::new([
         Column::Left("MOVING HOMES"),
@@ -531,8 +531,8 @@ fn down(status: &v1::GetStatusResponse) -> Table<4> {
     table
 }
 
-/// Yields `whole`, which applies to the entire server, and then `field` of each of its services,
-/// paired with the service name. Values that are `None` are skipped.
+/// Yields the server-wide value `whole`, followed by each service's name and its value of `field`.
+/// Skips values that are `None`.
 fn server_and_services<'s, T: 's>(
     server: &'s v1::ServerStatus,
     whole: &'s Option<T>,

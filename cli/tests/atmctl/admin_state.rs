@@ -217,7 +217,7 @@ fn the_first_call_names_the_servers_that_follow() {
     assert_eq!(Vec::from_iter(calls), expected);
 }
 
-/// A wait that ends early lets a script stop a server that still has clients.
+/// If `--wait` returned too early, a script could stop a server that still has clients.
 #[test]
 fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
     for (mode, connections, active_for_s, code, message) in [

@@ -86,7 +86,7 @@ fn an_atm_is_disabled_and_enabled() {
     }
 }
 
-/// Returns a cluster in which the disabled atm2 has a node lease, and may announce a shared VIP.
+/// Returns a cluster in which the disabled atm2 has a node lease, and may announce an ECMP VIP.
 fn forwarding(announced_by: &[&str], error: &str) -> Double {
     Double::start(Script {
         atm_state: v1::SetAtmStateResponse {

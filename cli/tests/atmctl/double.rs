@@ -34,7 +34,8 @@ pub(crate) struct Script {
     pub(crate) revoked: v1::RevokeKeyResponse,
     pub(crate) atm_state: v1::SetAtmStateResponse,
     pub(crate) shown: v1::GetConfigResponse,
-    /// A version that another writer applies just before the first attempt to change `shown`.
+    /// A concurrent writer's version, which replaces `shown` just before the first attempt to
+    /// change it.
     pub(crate) newer: Option<v1::GetConfigResponse>,
     pub(crate) paths: Vec<v1::TrafficPath>,
     pub(crate) applied: v1::ApplyConfigResponse,

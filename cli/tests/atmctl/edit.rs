@@ -53,8 +53,8 @@ fn applied(double: &Double) -> Vec<(u64, String)> {
     double.calls().into_iter().filter_map(attempt).collect()
 }
 
-/// Runs `config edit` with an editor that runs the next of `rounds` each time. Also returns the
-/// texts of the files that remain.
+/// Runs `config edit` with a fake editor, which runs one command from `rounds` per invocation. Also
+/// returns the contents of any leftover files.
 fn edit(double: &Double, rounds: &[&str]) -> (Outcome, Vec<String>) {
     let [home, temporary] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let cases = (1..)
@@ -95,7 +95,7 @@ fn an_error_reopens_the_editor_with_a_note_that_is_never_applied() {
     assert_eq!(applied(&double), [(3, FILE.replace("tunnel", "direct"))]);
 }
 
-/// kubernetes/kubernetes#20078 and #17631: after an error, there was no way out.
+/// kubernetes/kubernetes#20078 and #17631: after an error, the user could not abort the edit.
 #[test]
 fn every_way_out_applies_nothing_and_keeps_the_work() {
     let (typo, edited) = ("sed -i s/tunnel/tunel/ $1", FILE.replace("tunnel", "tunel"));

@@ -195,7 +195,7 @@ fn what_is_not_forwarded_is_named() {
         ]
     );
     assert!(run.lines.iter().all(|line| line["server"].is_null()));
-    // The reply is written after two rejections.
+    // Search for the reply, because two rejections precede it in the output.
     assert!(
         run.sent
             .windows(response.len())
@@ -248,7 +248,7 @@ fn all_capture_formats_give_the_same_result() {
     }
     let run = explain(CONF, &pcap_big_endian(&records), &[]);
     assert_eq!(lines(&run), expected);
-    // Nanoseconds are kept, so the file that is written has them too.
+    // The output capture keeps the input's nanosecond resolution.
     assert_eq!(run.sent[..4], [0x4d, 0x3c, 0xb2, 0xa1]);
     assert_eq!(run.sent[28..32], 7_u32.to_le_bytes());
     assert_eq!(run.sent.len(), pcap(&sent).len());

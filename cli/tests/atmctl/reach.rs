@@ -12,8 +12,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 use crate::double::{Call, Double, Script};
 use crate::run::{atmctl, atmctl_against, command, outcome};
 
-/// Returns an address with no listener. A port that was just closed would not do, because a child
-/// that another test has forked keeps the listener open until it calls exec.
+/// Returns an address with no listener. A recently closed port is unsuitable, because a child
+/// forked by another test keeps the listener open until it calls exec.
 fn closed_port() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 2], 1))
 }

@@ -7,7 +7,8 @@ use proto::admin::v1::problem::Kind;
 use crate::double::{Double, Script};
 use crate::run::atmctl_against;
 
-/// Spreads `servers` over `vips`, each with the service `web`. `failure` tells why one is down.
+/// Spreads `servers` over `vips`, each with the service `web`. `failure` returns the reason why a
+/// given server is down, if it is.
 fn cluster(vips: usize, servers: usize, failure: fn(usize) -> Option<String>) -> Double {
     let mut status = v1::GetStatusResponse {
         active: Some("atm1".into()),

@@ -57,9 +57,10 @@ HELPER(__u64, ringbuf_query, void *, __u64);
 #define OTHER_VLAN_LEN 12
 // After the fast path loses a packet, it leaves all forwarding to user space for this long (10 s).
 #define PAUSE_NS 10000000000ull
-// The number of interfaces that have a bypass. Their list is searched for each frame.
+// The maximum number of interfaces with a bypass. The list is searched for each frame.
 #define BYPASS_INTERFACES 16
-// The slots of a Maglev table, and the bits of `atm_vetoes`. Both must match dataplane/core.
+// The number of slots in a Maglev table, and of bits in `atm_vetoes`. Both must match
+// dataplane/core.
 #define SLOTS 65537
 #define VETOES (1 << 22)
 
@@ -68,7 +69,7 @@ struct shared {
 	__u64 deadline, dropped, epoch, generation, lost, paused_until, has_roles;
 	// The version of the home maps, or 0 while they are withdrawn.
 	__u64 homes_version;
-	// The number of bytes in `atm_reports` at which user space wants to be woken, or 0.
+	// Wake user space when `atm_reports` holds this many bytes. 0 means no wake-up.
 	__u64 wake_at;
 	__u64 interfaces[256];
 	// Whether some value in `atm_fenced` has the bit FENCE_ALWAYS.
@@ -130,7 +131,8 @@ struct network {
 struct report {
 	__u32 client[4];
 	struct tcphdr tcp;
-	// The length of the segment with its header, and the index in `atm_templates`.
+	// The segment's length including its header, and the index of its template in
+	// `atm_templates`.
 	__u16 len, template;
 };
 
@@ -143,11 +145,12 @@ struct work {
 	// program has sent it.
 	__u32 taken;
 	__u32 interface_in, interface_out, ip_len;
-	// The keys of `atm_roles` and `atm_bypassed`. An IPv4 address is mapped into IPv6.
+	// Lookup keys for `atm_roles` and `atm_bypassed`. IPv4 addresses are stored in IPv4-mapped
+	// form.
 	__u32 address[4], iface;
-	// The length of the largest IP packet that the frame stands for.
+	// The length of the largest IP packet in the frame, after segmentation.
 	__u32 packet_len;
-	// The number of IP packets that the frame stands for, and their total length.
+	// The number of IP packets in the frame after segmentation, and their total length.
 	__u32 packets, bytes;
 	// Set for a SYN, FIN or RST, which no flow entry covers.
 	__u32 changes_state;
@@ -171,8 +174,8 @@ struct bypassed {
 	__u64 host, other_vlan;
 };
 
-// The source of a packet. An IPv4 address is mapped into IPv6, and a later fragment has the
-// protocol IPPROTO_FRAGMENT. The layout must match `FenceKey` in fence.rs.
+// The source of a packet. IPv4 addresses are stored in IPv4-mapped form. Non-first fragments use
+// the protocol IPPROTO_FRAGMENT. The layout must match `FenceKey` in fence.rs.
 struct source {
 	__u32 prefix_len, address[4];
 	__u8 protocol, port[2], zero;
@@ -184,27 +187,30 @@ struct map {
 
 SEC("maps") struct map atm_shared = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct shared), 1, BPF_F_MMAPABLE };
 SEC("maps") struct map atm_work = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct work), 1, 0 };
-// The fence builds its key here. Without CAP_PERFMON, the verifier of Linux 6.1 rejects a partial
-// write to a stack slot that holds a constant.
+// The fence builds its key in this map rather than on the stack. Without CAP_PERFMON, the verifier
+// of Linux 6.1 rejects a partial write to a stack slot that holds a constant.
 SEC("maps") struct map atm_source = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct source), 1, 0 };
 SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct forwarded), 1, 0 };
-// For each counter, the distance of its flow entries' generation from the common one.
+// One offset per counter. The flow entries that share a counter use the global generation plus this
+// offset.
 SEC("maps") struct map atm_offsets = { BPF_MAP_TYPE_ARRAY, 4, 4, 1, 0 };
 // The addresses whose packets user space acts on. Valid only while `has_roles` is set.
 SEC("maps") struct map atm_roles = { BPF_MAP_TYPE_HASH, 16, 4, 1 << 16, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_bypassed = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct bypassed), BYPASS_INTERFACES, 0 };
-// Maps each floating address to the index of its link. Longer prefixes with the value 0 are
-// exceptions. The bit FENCE_ALWAYS marks the addresses of other ATMs.
+// Maps each floating address to its interface index. A longer prefix with the value 0 exempts
+// matching packets from the fence. The FENCE_ALWAYS bit marks addresses that other ATMs own.
 #define FENCE_ALWAYS 0x80000000u
 SEC("maps") struct map atm_fenced = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct source), 4, 1 << 18, BPF_F_NO_PREALLOC };
-// The home maps, which the loader sizes. `atm_services` maps a key without a source to the first
-// word of a table in `atm_slots`. A word has four slots, each an index in `atm_templates` plus one.
+// The home maps. The loader sets their sizes. `atm_services` maps a flow key with a zeroed source
+// to the start of the service's table in `atm_slots`. Each word there holds four slots, and each
+// slot holds a 1-based index into `atm_templates`.
 SEC("maps") struct map atm_services = { BPF_MAP_TYPE_HASH, sizeof(struct key), 4, 1, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_slots = { BPF_MAP_TYPE_ARRAY, 4, 8, 1, BPF_F_MMAPABLE };
 SEC("maps") struct map atm_templates = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct flow_entry), 1, BPF_F_MMAPABLE };
 // A bitmap of the client hashes whose segments must go to user space.
 SEC("maps") struct map atm_vetoes = { BPF_MAP_TYPE_ARRAY, 4, 8, 1, BPF_F_MMAPABLE };
-// Maps a network to the only interface on which its hosts are ordinary clients, or to 256 for none.
+// Maps a source network to an interface. The network's hosts count as ordinary clients only on that
+// interface. The value 256 matches no interface.
 SEC("maps") struct map atm_sources = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct network), 4, 1, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_reports = { BPF_MAP_TYPE_RINGBUF, 0, 0, 4096, 0 };
 // The map of flow entries is the only element of this array, so that `Kernel::resize` can replace
@@ -347,7 +353,7 @@ INLINE bool has_flow_entry(struct work *work, volatile struct shared *shared, bo
 	return true;
 }
 
-// This and `hash_client` mirror dataplane/core/src/scheduler/hash.rs.
+// This function and `hash_client` must match dataplane/core/src/scheduler/hash.rs.
 INLINE __u64 hash_word(__u64 hash, __u64 word)
 {
 	word = (hash ^ word) + 0x9e3779b97f4a7c15;
@@ -379,8 +385,9 @@ INLINE void memory_barrier(struct work *work)
 	__sync_lock_test_and_set(&work->barrier, 0);
 }
 
-// Copies the template of the segment's home to `work->entry`, and leaves its index in
-// `work->index`. Returns false if there is none, or if the connection or its source is special.
+// Copies the template for the segment's home to `work->entry`, and stores the template's index in
+// `work->index`. Returns false if there is no template, or if user space must handle this
+// connection or source.
 INLINE bool find_template(struct work *work)
 {
 	work->service = work->key;
@@ -407,8 +414,8 @@ INLINE bool find_template(struct work *work)
 	       !is_same_address(work->in.link, work->in.link + 3);
 }
 
-// Voids the flow entry of a connection that ends. User space removes it only when it reads the
-// report, and until then it would hide the handshake of a new connection on the same ports.
+// Invalidates the flow entry of a closing connection. User space removes the entry only when it
+// reads the report. Until then, the entry would hide a new handshake on the same ports.
 INLINE void void_flow_entry(struct work *work)
 {
 	void *entries = only(&atm_entries);
@@ -429,7 +436,8 @@ INLINE bool goes_home(struct work *work, volatile struct shared *shared, bool is
 	struct report *report = ringbuf_reserve(&atm_reports, sizeof(*report), 0);
 	if (!report)
 		return false;
-	// Either user space sees the reservation, or this program sees that the maps were withdrawn.
+	// The barrier ensures that either user space sees the reserved report, or this program sees
+	// that the maps were withdrawn.
 	memory_barrier(work);
 	if (shared->homes_version != work->homes_version) {
 		ringbuf_discard(report, BPF_RB_NO_WAKEUP);
@@ -473,7 +481,7 @@ INLINE bool decide(struct work *work, void *frame, bool is_xdp, __u32 len, __u32
 	if (segment && (work->key.protocol != IPPROTO_TCP || segment < SEGMENT_MIN))
 		return false;
 	work->packet_len = segment ? headers + segment : work->ip_len;
-	// Each further segment of a GSO frame repeats the headers. `Volume::of_frame` does the same.
+	// Count the headers once for each segment of a GSO frame, as `Volume::of_frame` does.
 	__u32 further = segment && work->ip_len > headers ? (work->ip_len - headers - 1) / segment : 0;
 	work->packets = 1 + further;
 	work->bytes = work->ip_len + further * headers;
@@ -656,8 +664,8 @@ INLINE __u32 roles_of(struct work *work, const void *address, bool is_ipv6)
 	return roles ? *roles : 0;
 }
 
-// Returns whether user space is certain to leave this frame to the host, and to learn nothing from
-// it. This mirrors `Forwarder::classify`.
+// Returns true if user space would certainly leave this frame to the host, without updating any
+// state. This mirrors `Forwarder::classify`.
 INLINE bool is_for_host(struct __sk_buff *skb, struct work *work, volatile struct shared *shared)
 {
 	const struct iphdr *v4 = &work->in.v4.ip;
@@ -690,7 +698,7 @@ INLINE bool is_other_vlan(struct __sk_buff *skb)
 	return skb->vlan_present && skb->vlan_tci & VLAN_ID_MASK;
 }
 
-// Returns whether user space has no use for this frame, and counts the frame if so.
+// Returns whether the frame can bypass user space, and counts it if so.
 INLINE bool bypass(struct __sk_buff *skb)
 {
 	struct work *work = only(&atm_work);
@@ -786,7 +794,8 @@ SEC("classifier") int atm_gate(struct __sk_buff *skb)
 	return TC_ACT_SHOT;
 }
 
-// Copies bytes from behind the link's header, which not every link has. Returns true on success.
+// Copies bytes at an offset from the network header, because some links have no link-layer header.
+// Returns true on success.
 INLINE bool load_network(struct __sk_buff *skb, __u32 offset, void *to, __u32 len)
 {
 	return !skb_load_bytes_relative(skb, offset, to, len, BPF_HDR_START_NET);
@@ -798,7 +807,8 @@ INLINE bool is_fenced(struct __sk_buff *skb, const struct source *source, bool h
 	if (!value || (has_lease && !(*value & FENCE_ALWAYS)))
 		return false;
 	const __u32 link = *value & ~FENCE_ALWAYS;
-	// A packet that this host routes from the address's link to another comes from its holder.
+	// Allow packets that arrived on the address's link and are being routed to another link.
+	// They were sent by the address's current owner.
 	return link && (skb->ingress_ifindex != link || skb->ifindex == link);
 }
 
@@ -841,14 +851,15 @@ INLINE bool names_floating(struct __sk_buff *skb, bool has_lease)
 	load_network(skb, transport, source->port, 2);
 	if (is_fenced(skb, source, has_lease))
 		return true;
-	// An advertisement may come from another address than its target (RFC 4861, section 4.4).
+	// An advertisement's source may differ from its target (RFC 4861, section 4.4).
 	return source->protocol == IPPROTO_ICMPV6 && source->port[0] == NEIGHBOUR_ADVERTISEMENT &&
 	       load_network(skb, transport + 8, source->address, 16) &&
 	       is_fenced(skb, source, has_lease);
 }
 
-// Runs at the tc egress hook, also after atmd has ended. Once the lease has expired, it drops the
-// packets of floating addresses. Before that, it drops those of the other ATMs' addresses.
+// Runs at the tc egress hook, even after atmd has exited. While the lease is valid, it drops only
+// packets from addresses that other ATMs own. Once the lease has expired, it drops packets from all
+// floating addresses.
 SEC("classifier") int atm_fence(struct __sk_buff *skb)
 {
 	struct shared *shared = only(&atm_shared);

@@ -1,5 +1,5 @@
-//! Tells the packet socket's filter which frames the engine needs, so that the host's own traffic
-//! bypasses it (ADR-0033).
+//! Configures the packet socket's filter so that the host's own traffic bypasses the engine
+//! (ADR-0033).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -50,11 +50,11 @@ impl Roles {
 }
 
 impl Kernel {
-    /// Lets TCP and UDP packets bypass the engine, except those to `balanced`, those from
-    /// `behind_nat`, and those to `floating` once the deadline has passed.
+    /// Lets TCP and UDP packets bypass the engine. The engine still receives packets to `balanced`
+    /// and from `behind_nat`. After the lease deadline, it also receives packets to `floating`.
     ///
-    /// Fails for more than 65,536 addresses, or if the kernel has no memory. The engine then gets
-    /// all packets until a later call succeeds.
+    /// Fails for more than 65,536 addresses, or if the kernel is out of memory. The engine then
+    /// receives all packets until a later call succeeds.
     pub fn set_bypass(
         &self,
         balanced: &[IpAddr],
@@ -102,7 +102,7 @@ impl Kernel {
     }
 }
 
-/// Returns an address as the maps store it: an IPv4 address is mapped into IPv6.
+/// Converts an address to a map key. IPv4 addresses are stored in IPv4-mapped form.
 pub(crate) const fn address_key(address: IpAddr) -> [u8; 16] {
     match address {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),

@@ -1,6 +1,6 @@
 //! Loads the fence, which drops the packets of floating addresses after the lease's deadline.
 //!
-//! It is a tc filter on every kernel, so that it stays when this process ends (ADR-0030).
+//! The fence is a tc filter on every kernel, so that it outlives this process (ADR-0030).
 
 use std::io;
 use std::net::IpAddr;
@@ -19,14 +19,14 @@ use crate::{Kernel, flatten_error};
 /// The handle of the fence's tc filter, at the egress hook.
 pub const FENCE_HANDLE: u32 = 0x4154_0002;
 
-/// The bit of a link's index that fences an address before the deadline, too. It must match
-/// `FENCE_ALWAYS` in atm.bpf.c.
+/// Setting this flag in a link index fences the address even while the lease is valid. It must
+/// match `FENCE_ALWAYS` in atm.bpf.c.
 pub const FENCE_ALWAYS: u32 = 1 << 31;
 
 /// The priority of the fence's tc filter, just ahead of the gate's.
 const PRIORITY: u16 = 6;
 
-/// The protocol that the fence gives to fragments other than the first (IPPROTO_FRAGMENT).
+/// The protocol number that the fence uses for non-first fragments (IPPROTO_FRAGMENT).
 const LATER_FRAGMENT: u8 = 44;
 
 pub(crate) type FenceMap = LpmTrie<MapData, [u8; 20], u32>;
@@ -44,12 +44,12 @@ impl FenceKey {
         Self::new(address, 0, 0, 0)
     }
 
-    /// Matches the fragments from an address that have no ports.
+    /// Matches the non-first fragments from an address, which carry no ports.
     pub fn later_fragments(address: IpAddr) -> Self {
         Self::new(address, LATER_FRAGMENT, 0, u8::BITS)
     }
 
-    /// Returns the at most 30 keys that match a range of source ports of an IP protocol.
+    /// Returns up to 30 keys that together match a range of source ports of an IP protocol.
     pub fn ports(address: IpAddr, protocol: u8, ports: RangeInclusive<u16>) -> Vec<Self> {
         let (mut next, last) = (Some(*ports.start()), *ports.end());
         let mut keys = Vec::new();
@@ -74,8 +74,9 @@ impl FenceKey {
 }
 
 impl Kernel {
-    /// Fences the sources of `key`, whose address belongs on the link with the index `link`. An
-    /// index of 0 makes them an exception to a shorter key, and `None` removes the key.
+    /// Fences the packets that match `key`. `link` is the index of the interface that the address
+    /// belongs on. `Some(0)` exempts the packets from a less specific key, and `None` removes the
+    /// key.
     pub fn set_fenced(&self, key: &FenceKey, link: Option<u32>) -> io::Result<()> {
         let (mut map, key) = (self.fenced.lock(), Key::new(key.bits, key.bytes));
         match link {
@@ -85,8 +86,8 @@ impl Kernel {
         .map_err(flatten_error)
     }
 
-    /// Says whether some address has [`FENCE_ALWAYS`]. If none has, the fence reads no packet before
-    /// the deadline.
+    /// Sets whether any address has [`FENCE_ALWAYS`]. If none does, the fence inspects no packets
+    /// before the deadline.
     pub fn set_fence_always(&self, is_used: bool) {
         let field = self.shared.field(SharedField::FenceAlways);
         field.store(is_used.into(), Ordering::SeqCst);
@@ -109,7 +110,7 @@ impl Kernel {
                 program.attach_with_options(interface, TcAttachType::Egress, options)
             })
             .map_err(flatten_error)?;
-        // Dropping the link would detach the filter. It owns no memory and no descriptor.
+        // Dropping the link would detach the filter. Forgetting it leaks no memory or descriptor.
         std::mem::forget(program.take_link(link).map_err(flatten_error)?);
         // An `ingress` qdisc accepts egress filters, but runs them on incoming frames.
         if filter(interface, TcAttachType::Ingress)?.detach().is_ok() {
@@ -121,13 +122,13 @@ impl Kernel {
     }
 }
 
-/// Detaches the fence of any process from an interface. This needs only CAP_NET_ADMIN.
+/// Detaches the fence from an interface, whichever process attached it. Needs only CAP_NET_ADMIN.
 pub fn detach_fence(interface: &str) -> io::Result<()> {
     let filter = filter(interface, TcAttachType::Egress)?;
     filter.detach().map_err(flatten_error)
 }
 
-/// Refers to the fence's filter at a hook. Dropping the result detaches the filter.
+/// Returns a handle to the fence's filter at a hook. Dropping it detaches the filter.
 fn filter(interface: &str, hook: TcAttachType) -> io::Result<SchedClassifierLink> {
     SchedClassifierLink::attached(interface, hook, PRIORITY, FENCE_HANDLE.into(), None)
 }

@@ -23,7 +23,7 @@ pub(crate) const RING_LEN: u32 = 1 << 20;
 /// The bits in a record's header (`BPF_RINGBUF_BUSY_BIT`, `BPF_RINGBUF_DISCARD_BIT`).
 const BUSY: u64 = 1 << 31;
 const DISCARDED: u64 = 1 << 30;
-/// The words of a record: its header and a report.
+/// The size of a ring record in words, including its header.
 const RECORD_WORDS: usize = 1 + size_of::<ReportBytes>() / 8;
 
 /// The prefix length and the bytes of a key of `atm_sources`.
@@ -42,7 +42,7 @@ pub(crate) struct Homes {
     records: Mapping,
 }
 
-/// The maps that need system calls, each with a copy of its contents.
+/// The maps that can be updated only through system calls, each with a copy of its contents.
 struct Keyed {
     services: HashMap<MapData, FlowKeyBytes, u32>,
     known_services: BTreeMap<FlowKeyBytes, u32>,
@@ -94,7 +94,7 @@ impl Homes {
 }
 
 impl Kernel {
-    /// Returns the ring of reports, which is readable while it has any. Returns `None` if the
+    /// Returns the report ring, which is readable when it is not empty. Returns `None` if the
     /// programs were loaded without home maps.
     pub fn reports(&self) -> Option<BorrowedFd<'_>> {
         Some(self.homes.as_ref()?.ring.fd().as_fd())
@@ -113,7 +113,7 @@ impl Kernel {
     }
 
     /// Stops sending segments to their homes. The next [`read_reports`](Self::read_reports) returns
-    /// the last of those that were sent.
+    /// all remaining reports.
     pub fn withdraw_homes(&self) {
         self.store(SharedField::HomesVersion, 0);
         fence(Ordering::SeqCst);
@@ -160,8 +160,8 @@ impl Kernel {
         Ok(())
     }
 
-    /// Passes all reports so far to `each`, in order, and returns their number. It waits for those
-    /// that a program on another CPU is still writing.
+    /// Passes all pending reports to `each`, in order, and returns their count. Waits for reports
+    /// that are still being written on another CPU.
     pub fn read_reports(&self, mut each: impl FnMut(&ReportBytes)) -> usize {
         let Some(homes) = &self.homes else {
             return 0;
@@ -172,7 +172,7 @@ impl Kernel {
         while position < end {
             let header = homes.read(position, 0);
             if header & BUSY != 0 {
-                // The verifier ensures that the program ends. It may need this CPU for that.
+                // Yield the CPU to the BPF program. The verifier guarantees that it terminates.
                 thread::sleep(Duration::from_micros(1));
                 continue;
             }
@@ -199,7 +199,7 @@ impl Kernel {
     }
 }
 
-/// Makes a map whose contents are `known` equal to `wanted`. `set` changes or removes one entry.
+/// Changes a map's contents from `known` to `wanted`, calling `set` to write or remove each entry.
 pub(crate) fn update<K: Copy + Ord>(
     known: &mut BTreeMap<K, u32>,
     wanted: &BTreeMap<K, u32>,

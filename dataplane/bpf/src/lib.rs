@@ -85,7 +85,7 @@ struct Entries {
     max: u32,
     /// The time at which this map replaced the previous one.
     since: Option<u64>,
-    /// Set until the caller has learned that the previous map's entries are lost.
+    /// Set until the caller has been notified that the previous map's entries are lost.
     is_new: bool,
 }
 
@@ -97,14 +97,14 @@ struct Programs {
 }
 
 impl Kernel {
-    /// Loads the BPF object, with room for `entries_max` flow entries and `counters_max` counters.
-    /// The egress gate drops all marked frames until a deadline is set.
+    /// Loads the BPF object, with capacity for `entries_max` flow entries and `counters_max`
+    /// counters. The egress gate drops all marked frames until a deadline is set.
     pub fn load(entries_max: u32, counters_max: u32) -> io::Result<Self> {
         Self::load_with_homes(entries_max, counters_max, &[])
     }
 
-    /// Like [`load`](Self::load), but also with home maps unless `sizes` is empty. It has the name
-    /// of each map and its number of entries.
+    /// Like [`load`](Self::load), but also creates home maps unless `sizes` is empty. `sizes` gives
+    /// each map's name and number of entries.
     pub fn load_with_homes(
         entries_max: u32,
         counters_max: u32,
@@ -161,21 +161,22 @@ impl Kernel {
         })
     }
 
-    /// Returns the number of flow entries for which there is room.
+    /// Returns the maximum number of flow entries.
     pub fn entries_max(&self) -> u32 {
         self.entries.lock().max
     }
 
-    /// Replaces the map of flow entries with an empty one that has room for `max` entries. The
-    /// caller must then start a new generation, so that the entries are created again.
+    /// Replaces the map of flow entries with an empty one of capacity `max`. The caller must then
+    /// start a new generation, so that the entries are recreated.
     ///
     /// This blocks for tens of milliseconds, but does not delay other calls. On an error, the old
     /// map stays in use. `now` reads the clock.
     pub fn resize(&self, max: u32, now: impl FnOnce() -> u64) -> io::Result<()> {
         let mut current = self.current.lock();
         let map = EntryMap::create(max.max(1), NO_PREALLOC).map_err(flatten_error)?;
-        // The programs switch first, so that every removal reaches the map that they read. The
-        // system call returns when no program uses the old map any more.
+        // Switch the BPF programs to the new map first, so that an entry is never removed from the
+        // new map while they still read the old one. The system call waits until the old map is no
+        // longer in use.
         current.set(0, &map, 0).map_err(flatten_error)?;
         let new = Entries {
             map,
@@ -193,7 +194,8 @@ impl Kernel {
     }
 
     /// Attaches the egress gate to an interface in the calling thread's network namespace. Any
-    /// earlier gate for `iface` is detached first, so do not send on it meanwhile.
+    /// earlier gate for `iface` is detached first, so do not send on the interface during this
+    /// call.
     pub fn attach_gate(&self, iface: Option<u8>, interface: &str) -> io::Result<()> {
         self.programs
             .lock()
@@ -265,8 +267,8 @@ impl Kernel {
         self.store(SharedField::Generation, generation.into());
     }
 
-    /// Sets the offset that is added to the current generation for the flow entries that share
-    /// `counter`. Fails only if there is no such counter.
+    /// Sets the generation offset for the flow entries that share `counter`. The offset is added to
+    /// the current generation. Fails only if there is no such counter.
     pub fn set_offset(&self, counter: u32, offset: u32) -> io::Result<()> {
         let mut offsets = self.offsets.lock();
         offsets.set(counter, offset, 0).map_err(flatten_error)
@@ -282,8 +284,9 @@ impl Kernel {
         entry.is_none()
     }
 
-    /// Returns when a flow entry last forwarded a packet, if it ever did. An entry that is missing
-    /// may have been in use until the last [`resize`](Self::resize), so that time is returned.
+    /// Returns when a flow entry last forwarded a packet, if ever. For a missing entry, returns the
+    /// time of the last [`resize`](Self::resize), because the entry may have been in use until
+    /// then.
     pub fn last_use(&self, key: &FlowKeyBytes) -> Option<u64> {
         let entries = self.entries.lock();
         let Ok(entry) = entries.map.get(key, 0) else {
@@ -293,8 +296,8 @@ impl Kernel {
         (machine != 0).then(|| machine.saturating_add_signed(self.ahead))
     }
 
-    /// Returns the numbers of frames, IP packets and bytes, in this order, that the flow entries
-    /// and templates with this `counter` have forwarded.
+    /// Returns `[frames, IP packets, bytes]` forwarded by the flow entries and templates that use
+    /// `counter`.
     pub fn forwarded(&self, counter: u32) -> [u64; 3] {
         let by_cpu = self.counters.get(&counter, 0);
         by_cpu.map_or([0; 3], |by_cpu| {

@@ -84,10 +84,10 @@ const SCENARIOS: [Scenario; 8] = [
 /// The kinds of frames, in the order in which they are measured.
 const FRAMES: [&str; 3] = ["hit", "miss", "drop"];
 const SIZES: [u32; 3] = [1_000, 100_000, 1_000_000];
-/// The number of frames per timing. It fits into the quarter of the smallest table that may be
-/// half-open, and into the L2 cache, where a port's frames would be.
+/// The number of frames per measurement. A batch stays within the half-open limit, which is a
+/// quarter of the smallest table. It also fits in the L2 cache, like the frames of a real port.
 const BATCH: u32 = 256;
-/// Odd, so that the median is one of the samples.
+/// The number of batches is odd, so that the median is one of the samples.
 const BATCHES: usize = 401;
 
 #[derive(Clone, Copy)]
@@ -313,8 +313,8 @@ impl<'a> Bench<'a> {
         elapsed.as_secs_f64() * 1e9 / f64::from(self.batch)
     }
 
-    /// Returns how many frames get this verdict. It is never inlined, so that callgrind can count
-    /// the instructions in it.
+    /// Processes `frames`, and returns how many had the `expected` verdict. This function is never
+    /// inlined, so that callgrind can count its instructions.
     #[inline(never)]
     fn decide_all(&mut self, frames: &mut [Vec<u8>], expected: Verdict) -> u32 {
         let mut as_expected = 0;
@@ -381,8 +381,8 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
         let address = server_address(scenario.server, server);
         real_server(server.into(), address, scenario.method)
     });
-    // The clients are behind a router. On the link, they would never answer ARP requests, and the
-    // forwarder would take that for a flood.
+    // Put the clients behind a router. On-link clients that never answer ARP requests would look
+    // like a flood to the forwarder.
     let router = server_address(scenario.server, 0);
     let share: Vec<_> = (0..SERVERS).map(|id| (id.into(), 1)).collect();
     ForwardingTable {

@@ -5,8 +5,8 @@
 //! Sending on behalf of a VIP needs a [`TxPermit`], which exists only within a call whose `now` is
 //! before the lease's deadline.
 //!
-//! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]), tell
-//! its group what it does ([`broadcast`]), and pass packets to another ATM ([`relay`]).
+//! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]), report
+//! its role to the cluster ([`broadcast`]), and pass packets to another ATM ([`relay`]).
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -46,7 +46,7 @@ pub(crate) struct Gate {
     lease: Option<Lease>,
     /// The newest epoch seen. Leases of older epochs are rejected.
     newest: Option<Epoch>,
-    /// Set from the table of a snapshot until its connections are loaded.
+    /// Set between installing a snapshot's table and loading the last of its connections.
     pub(crate) is_loading: bool,
 }
 
@@ -101,7 +101,7 @@ impl Gate {
         self.check_lease(now)
     }
 
-    /// As [`check_role`](Self::check_role), for the VIP of a service.
+    /// Like [`check_role`](Self::check_role), but for the VIP of a service.
     #[inline]
     pub(crate) fn check_service(
         &self,
@@ -115,8 +115,8 @@ impl Gate {
         self.check_role(table, table.service_of(service)?.vip, now)
     }
 
-    /// As [`check_role`](Self::check_role), for the address through which a server's packet came:
-    /// a source address of full NAT, or else the gateway.
+    /// Like [`check_role`](Self::check_role), for the address that received a server's packet:
+    /// either a full NAT source address or the gateway.
     pub(crate) fn check_reverse_path(
         &self,
         table: &ServiceTable,
@@ -258,8 +258,8 @@ pub(crate) fn broadcast<S: Sink>(
     counters.count_event(Event::ArpRequest);
 }
 
-/// A sink that passes everything on, except the IP packets for [`UNRESOLVED`] next hops. The caller
-/// queues those, and needs a new permit to send them.
+/// A sink that forwards all output except IP packets for [`UNRESOLVED`] next hops. The caller
+/// queues those packets, and needs a new permit to send them.
 #[derive(Debug)]
 pub(crate) struct Resolving<'a, S> {
     out: &'a mut S,
@@ -353,7 +353,7 @@ pub(crate) fn relay<S: Sink, T>(
     send(&mut TxPermit { out: &mut to_atm })
 }
 
-/// A sink that reaches one other ATM and nothing else.
+/// A sink that can send only to one other ATM.
 #[derive(Debug)]
 pub(crate) struct ToAtm<'a, S> {
     iface: IfaceId,

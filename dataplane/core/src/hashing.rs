@@ -18,12 +18,12 @@ pub(crate) type ConfigMap<K, V> = rustc_hash::FxHashMap<K, V>;
 /// A set with the same restriction as [`ConfigMap`].
 pub(crate) type ConfigSet<K> = rustc_hash::FxHashSet<K>;
 
-/// The secret key of the hash tables that the network fills.
+/// The secret key for hash tables whose keys come from the network.
 #[derive(Clone)]
 pub struct HashSeed {
     initial: u64,
-    /// foldhash multiplies by its input XOR a word of this seed. If that word were known, as it is
-    /// in `FixedState`, a client could make the product zero.
+    /// foldhash XORs its input with a word of this seed, and uses the result as a multiplier. If
+    /// the word were known, as it is in `FixedState`, a client could force the product to zero.
     shared: SharedSeed,
 }
 

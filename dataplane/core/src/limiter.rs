@@ -51,14 +51,14 @@ impl Limiter {
     }
 }
 
-/// The number of senders that a [`SenderLimiter`] remembers is 2 to this power.
+/// The base-2 logarithm of the number of senders that a [`SenderLimiter`] tracks.
 const SENDER_BITS: u32 = 8;
 
 /// A [`Limiter`] for each sender, so that no sender can use up the tokens of another.
 ///
-/// A sender that takes over the slot of another starts with a full bucket. A collision therefore
-/// never denies anything, and the hash needs no secret. In return, a flood from many addresses is
-/// not limited, so use this only for replies that do not amplify.
+/// A sender that takes over another sender's slot starts with a full bucket. A hash collision
+/// therefore never blocks a sender, and the hash needs no secret. The drawback is that a flood from
+/// many addresses is not limited, so use this only for replies that do not amplify traffic.
 #[derive(Debug)]
 pub(crate) struct SenderLimiter {
     interval: Duration,

@@ -1,9 +1,9 @@
-//! Passive health checks: finds the servers at which the handshakes of clients do not complete, and
-//! ejects them from a service for a while (ADR-0014).
+//! Passive health checks: finds servers whose client handshakes do not complete, and temporarily
+//! ejects them from a service (ADR-0014).
 //!
-//! Invariant: SYNs alone never eject a server. They only make it suspect, and a client that repeats
-//! its SYN to a suspect is tried at another server. The evidence is a handshake that then completes
-//! there. At most half of a service's servers are ejected.
+//! Invariant: SYNs alone never eject a server; they only make it suspect. A client that retransmits
+//! its SYN to a suspect is sent to another server, and only a handshake that completes there counts
+//! as evidence. At most half of a service's servers are ejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,16 +16,16 @@ use crate::conntrack::Flow;
 /// The number of repeated SYNs, with no handshake in between, that make a server suspect.
 const REPEATS_MIN: u32 = 3;
 
-/// The initial retransmission timeout (RFC 6298 §2.1). A SYN that is repeated this long after
-/// another server worked did not fail because of an outage that all servers had.
+/// The initial retransmission timeout (RFC 6298 §2.1). If a SYN is retransmitted this long after
+/// another server completed a handshake, an outage of all servers is ruled out.
 const RETRANSMISSION: Duration = Duration::from_secs(1);
 
-/// The time for which a server must have been suspect before a known sticky client is tried
-/// elsewhere. That costs the client its session, and its SYN may be forged.
+/// The time a server must be suspect before a known sticky client is sent elsewhere. Moving the
+/// client loses its session, and its SYN may be forged.
 const STICKY_PATIENCE: Duration = Duration::from_secs(30);
 
-/// The number of successful trials that eject a server, and the time that they must span. A burst
-/// of lost packets is shorter.
+/// The number of successful trials needed to eject a server, and the minimum time that they must
+/// span. That time is longer than a burst of packet loss.
 const RESCUES_MIN: u32 = 3;
 const RESCUES_SPAN: Duration = Duration::from_secs(2);
 
@@ -38,16 +38,17 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const EJECTION_MIN: Duration = Duration::from_secs(10);
 const EJECTION_MAX: Duration = Duration::from_mins(5);
 
-/// The time after which a server is forgotten if no client has failed at it. It exceeds
-/// [`EJECTION_MAX`], so that the next ejection is not a first one.
+/// A server's history is dropped after this long without a failure. This exceeds [`EJECTION_MAX`],
+/// so that the backoff carries over to the next ejection.
 const MEMORY: Duration = Duration::from_mins(10);
 
-/// A server at which the handshakes of a service do not complete, while they do at others.
+/// A server that fails to complete a service's handshakes while other servers succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outlier {
     pub service: VirtualServiceId,
     pub server: ServerId,
-    /// Set if the server stays in rotation, because half of the service's servers are ejected.
+    /// Set if the server stays in rotation because half of the service's servers are already
+    /// ejected.
     pub is_kept: bool,
 }
 
@@ -58,7 +59,6 @@ pub(crate) struct Outliers {
     servers: BTreeMap<ServerId, Failures>,
     /// The ejected servers, each with the time at which it is tried again.
     ejected: BTreeMap<ServerId, Instant>,
-    /// The limit on `ejected`.
     ejected_max: usize,
     trials: Vec<Trial>,
     /// The time of the latest handshake at any server. It is kept only while `servers` has entries.
@@ -70,7 +70,7 @@ struct Failures {
     first: Instant,
     last: Instant,
     repeats: u32,
-    /// The time by which another server had completed a handshake after `first`.
+    /// The time at which another server was first seen to have completed a handshake after `first`.
     others_worked: Option<Instant>,
     first_rescue: Option<Instant>,
     rescues: u32,
@@ -80,7 +80,7 @@ struct Failures {
     ejection: Duration,
 }
 
-/// A connection that has been moved away from a suspect.
+/// A connection that has been moved away from a suspect server.
 #[derive(Clone, Copy, Debug)]
 struct Trial {
     flow: Flow,
@@ -89,8 +89,9 @@ struct Trial {
 }
 
 impl Outliers {
-    /// Follows a new table, in which `count` servers satisfy `takes`. Any other server is
-    /// forgotten, so that it starts afresh when it returns.
+    /// Applies a new table. `takes` selects the servers that accept connections, and `count` is
+    /// their number. The state of all other servers is dropped, so they start afresh if they
+    /// rejoin.
     pub(crate) fn configure(&mut self, count: usize, takes: impl Fn(ServerId) -> bool) {
         self.servers.retain(|server, _| takes(*server));
         self.ejected.retain(|server, _| takes(*server));
@@ -100,7 +101,6 @@ impl Outliers {
         }
     }
 
-    /// Forgets all observations.
     pub(crate) fn clear(&mut self) {
         *self = Self {
             ejected_max: self.ejected_max,
@@ -108,7 +108,7 @@ impl Outliers {
         };
     }
 
-    /// Returns whether completed handshakes are of interest.
+    /// Returns whether any server has failures, in which case completed handshakes matter.
     pub(crate) fn has_failures(&self) -> bool {
         !self.servers.is_empty()
     }
@@ -121,7 +121,7 @@ impl Outliers {
         self.ejected.contains_key(&server)
     }
 
-    /// Returns whether the next repeated SYN may find this server suspect.
+    /// Returns whether one more retransmitted SYN may be enough to treat this server as suspect.
     pub(crate) fn may_move_repeat(&self, server: ServerId) -> bool {
         let failures = self.servers.get(&server);
         failures.is_some_and(|it| it.repeats >= REPEATS_MIN - 1)
@@ -149,7 +149,7 @@ impl Outliers {
         })
     }
 
-    /// Ends the ejections that are over, and calls `returned` for each.
+    /// Ends expired ejections, and calls `returned` for each affected server.
     pub(crate) fn expire(&mut self, now: Instant, mut returned: impl FnMut(ServerId)) {
         self.ejected.retain(|server, until| {
             if *until <= now {
@@ -159,8 +159,8 @@ impl Outliers {
         });
     }
 
-    /// Records that a client repeated its SYN to `server`. Returns whether the connection should be
-    /// tried at another server.
+    /// Records that a client retransmitted its SYN to `server`. Returns whether the connection
+    /// should be tried on another server.
     pub(crate) fn note_repeat(&mut self, flow: Flow, server: ServerId, now: Instant) -> bool {
         if self.is_ejected(server) {
             return true;
@@ -181,7 +181,7 @@ impl Outliers {
         self.trials.len() < TRIALS_MAX && self.trials.iter().all(|trial| trial.flow != flow)
     }
 
-    /// Returns whether even the known sticky clients of a suspect may be moved.
+    /// Returns whether even known sticky clients may be moved away from this suspect server.
     pub(crate) fn releases_sticky_clients(&self, server: ServerId, now: Instant) -> bool {
         self.servers.get(&server).is_some_and(|failures| {
             let since = failures.others_worked;
@@ -198,8 +198,8 @@ impl Outliers {
         }
     }
 
-    /// Records a completed handshake. It clears its own server, and counts against the server from
-    /// which the connection was moved.
+    /// Records a completed handshake. This clears the failures of `server`, and counts against the
+    /// server that the connection was moved from.
     pub(crate) fn note_handshake(&mut self, flow: Flow, server: ServerId, now: Instant) {
         self.last_handshake = Some(now);
         self.ejected.remove(&server);

@@ -47,14 +47,14 @@ pub trait Sink {
     /// forwarder retries later.
     fn close(&mut self, key: ConnectionKey) -> bool;
 
-    /// Requests a change to the record of a shared address (ADR-0037). `seen` is the last version
-    /// of the homes in the table. Returns `false` if the queue is full.
+    /// Requests a change to a connection record at an ECMP address (ADR-0037). `seen` is the latest
+    /// version of the homes in the table. Returns `false` if the queue is full.
     fn share(&mut self, _key: ConnectionKey, _change: SharedChange, _seen: u32) -> bool {
         false
     }
 
-    /// Asks the other ATMs which server got the first fragment of a datagram (ADR-0037). Returns
-    /// `false` if the queue is full.
+    /// Asks the other ATMs which server received the first fragment of a datagram (ADR-0037).
+    /// Returns `false` if the queue is full.
     fn find_datagram(&mut self, _key: DatagramKey) -> bool {
         false
     }

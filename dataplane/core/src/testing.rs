@@ -39,9 +39,9 @@ pub struct Recorder {
     pub opened: Vec<(ConnectionKey, Binding)>,
     /// The requested close records.
     pub closed: Vec<ConnectionKey>,
-    /// The requests for shared addresses, each with the last version of the homes.
+    /// The requested ECMP record changes, each with the latest version of the homes.
     pub shared: Vec<(ConnectionKey, SharedChange, u32)>,
-    /// The datagrams about which the other ATMs were asked.
+    /// The datagrams that the forwarder asked the other ATMs to look up.
     pub datagrams: Vec<DatagramKey>,
     /// The requested unstick records.
     pub unstuck: Vec<StickyKey>,
@@ -231,7 +231,8 @@ impl Packet {
         self.seal(16);
     }
 
-    /// Leaves the TCP checksum to the device, as a local stack does, and returns the offload.
+    /// Leaves the TCP checksum for the device to complete, as a local stack does. Returns the
+    /// offload metadata.
     pub fn set_partial_checksum(&mut self) -> Offload {
         let pseudo = !self.checksum(&vec![0; self.payload.len()], 0);
         set_word(&mut self.payload, 16, pseudo);
@@ -341,7 +342,8 @@ impl Packet6 {
         self
     }
 
-    /// Leaves the checksum at offset `at` of the payload to the device, and returns the offload.
+    /// Leaves the checksum at payload offset `at` for the device to complete. Returns the offload
+    /// metadata.
     pub fn set_partial_checksum(&mut self, at: u16) -> Offload {
         let pseudo = !self.checksum(&vec![0; self.payload.len()], 0);
         set_word(&mut self.payload, at.into(), pseudo);

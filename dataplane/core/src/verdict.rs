@@ -15,13 +15,13 @@ pub enum Verdict {
     Held,
     /// The ATM replied to an ARP request, a neighbour solicitation or a ping for a VIP.
     Replied,
-    /// Too big for the path. The sender got fragmentation-needed (RFC 1191) or packet-too-big (RFC
-    /// 4443).
+    /// The packet is too big for the path. The ATM replied with fragmentation-needed (RFC 1191) or
+    /// packet-too-big (RFC 4443).
     FragmentationNeeded,
-    /// A NAT packet's TTL or hop limit ran out. The sender got time-exceeded (RFC 792, RFC 4443
-    /// §3.3).
+    /// A NAT packet's TTL or hop limit expired. The ATM replied with time-exceeded (RFC 792, RFC
+    /// 4443 §3.3).
     TimeExceeded,
-    /// The connection's server is down, and the client got a TCP reset (`on-down=reset`).
+    /// The connection's server is down, so the ATM sent the client a TCP reset (`on-down=reset`).
     Reset,
     /// This ATM is a backup, and passed the frame to the active ATM.
     Relayed,
@@ -63,7 +63,7 @@ pub enum DropReason {
     HoldExpired,
     /// The frame was held, but the replicated state rejected its sync record.
     RecordRefused,
-    /// The segment needs a record at a shared address, and too many unknown ones have come.
+    /// The segment needs an ECMP record, but the rate limit for unknown connections was reached.
     RecordLimited,
     /// There is no route to the server, or the next hop's MAC address is not resolved.
     NoNeighbour,
@@ -71,8 +71,8 @@ pub enum DropReason {
     NoRoute,
     /// This ATM has no address of the IP version that the tunnel runs over.
     NoOwnAddress,
-    /// The server is this host, which requires the `tunnel` method. This happens if it has another
-    /// method and an address that is not configured as an ATM's.
+    /// The server is this host, but does not use the required `tunnel` method. This can happen if
+    /// its address is not configured as an ATM address.
     NotByTunnel,
     /// The connection's server is not in the forwarding table.
     UnknownServer,
@@ -84,18 +84,19 @@ pub enum DropReason {
     NatCollision,
     /// Every port of the NAT source address is in use towards this destination.
     NatPortsExhausted,
-    /// All servers of the service are NAT servers whose rules the host firewall does not have yet.
+    /// All of the service's servers use NAT, and their firewall rules are not installed yet.
     FirewallPending,
     /// The frame needs an unsupported kind of segmentation.
     UnsupportedOffload,
     /// The IP fragment is inconsistent, could overwrite a transport header (RFC 1858, RFC 3128), or
     /// is part of an ICMP message.
     Fragment,
-    /// The first fragment has not arrived, and too many others are already held.
+    /// The datagram's first fragment has not arrived, and the limit on held fragments has been
+    /// reached.
     FragmentFull,
     /// The fragment was held, but the first fragment did not arrive in time.
     FragmentExpired,
-    /// The fragment was held, and then evicted for newer ones.
+    /// The fragment was held, and then evicted to free space for newer fragments.
     FragmentDisplaced,
     /// The protocol is not TCP, UDP or ICMP.
     UnsupportedProtocol,
@@ -113,7 +114,7 @@ pub enum DropReason {
     Martian,
     /// An operator has blocked the client.
     ClientBlocked,
-    /// The client is outside the service's `allow=` ranges, and the packet is of no open connection.
+    /// The client is outside the service's `allow=` ranges, and the packet matches no connection.
     ClientNotAllowed,
     /// Another MAC address claims a VIP while this ATM holds the lease.
     ForeignClaim,

@@ -627,7 +627,7 @@ mod tests {
         for (at, byte) in [(8, 1), (4, 37), (20, 200), (good.len() - begin - 4, 44)] {
             let mut bad = good.clone();
             bad[begin + at] = byte;
-            // Pad the file, so that the error is not an early end.
+            // Pad the file, so that the error is not reported as truncation.
             bad.resize(bad.len() + 64, 0);
             let message = read_error(&bad).unwrap();
             let is_damaged = message.ends_with(": the file is damaged here or before");

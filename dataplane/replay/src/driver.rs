@@ -77,14 +77,14 @@ pub enum Outcome {
     RecordedHere,
     /// The frame was held, and then dropped.
     HeldDropped(DropReason),
-    /// The capture has only part of the frame, so it cannot be replayed.
+    /// The frame was truncated in the capture, so it cannot be replayed.
     CutOff,
     /// The frame belongs to a VLAN other than that of the ATM's interface.
     OtherVlan,
 }
 
 impl Outcome {
-    /// Returns the verdict's name, or else `cut-off` or `other-vlan`.
+    /// Returns the verdict's name, or `cut-off` or `other-vlan` if the frame has no verdict.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Decided(verdict) => verdict.name(),
@@ -446,12 +446,12 @@ impl Sink for ReplaySink<'_, '_> {
         true
     }
 
-    /// The table of a replay never changes, so its services are marked from the start.
+    /// A replay's table never changes, so its services are marked as hashed from the start.
     fn mark_hashed(&mut self, _service: VirtualServiceId) -> bool {
         true
     }
 
-    /// The servers of a replay never change and it has no earlier epoch, so it is always settled.
+    /// A replay is always settled, because its servers never change and it has no earlier epoch.
     fn settle(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
         true
     }

@@ -10,7 +10,7 @@ use dataplane_wire::ipv4;
 use dataplane_wire::ipv6::{self, Ipv6};
 use dataplane_wire::nd::{self, Neighbour};
 
-/// Clients beyond this number get generated MAC addresses.
+/// The maximum number of learned MAC addresses. Further clients are assigned generated ones.
 const HOSTS_MAX: usize = 1 << 20;
 
 /// The MAC addresses of the simulated hosts.
@@ -26,9 +26,8 @@ impl SimulatedHosts {
         Self { given }
     }
 
-    /// Gives the sender of a captured IP packet the frame's source address, unless it has one
-    /// already or `is_server`. A capture has no routing table, and this sends the replies to the
-    /// client's router.
+    /// Learns a client's MAC address from a captured IP packet, skipping servers and known hosts. A
+    /// capture has no routing table, so this is how replies reach the client's router.
     pub(crate) fn learn_client(&mut self, frame: &[u8], is_server: impl Fn(IpAddr) -> bool) {
         let Some((link, packet)) = Ethernet::parse(frame) else {
             return;

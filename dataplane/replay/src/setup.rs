@@ -137,7 +137,6 @@ pub(crate) fn replicated(
     Ok((state, epoch))
 }
 
-/// An interface of the ATM.
 pub(crate) struct ReplayIface {
     pub(crate) interface: Interface,
     /// The IP address that determines the interface's MAC address.

@@ -63,7 +63,7 @@ fn run(file: &[u8]) -> Run {
         *verdicts.entry(explained.outcome.name()).or_default() += 1;
         let emitted = usize::try_from(explained.emitted).unwrap();
         assert!(before + emitted <= sent.len());
-        // The frames caused by this one come last, and have its timestamp.
+        // The output for this frame comes last, and carries this frame's timestamp.
         let own = sent.iter().rev().take(emitted);
         assert!(own.map(|(time, _)| *time).all(|time| time == captured.time));
     }

@@ -1,5 +1,5 @@
-//! The engine's part in sending segments to their homes in the kernel (ADR-0034): it publishes and
-//! withdraws the maps, and passes the reports to the core.
+//! Publishes and withdraws the kernel's home maps, and passes the kernel's reports to the core
+//! (ADR-0034).
 
 use std::time::Duration;
 
@@ -10,26 +10,27 @@ use super::Engine;
 use crate::offload::KernelOffload;
 use crate::tx_queue::TxQueue;
 
-/// While reports come, the engine reads them at least this often, and they do not wake it.
+/// While reports keep arriving, the engine polls them at least this often instead of being woken.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The times at which the engine reads the reports.
+/// Tracks when the kernel's reports were last replayed, and when to poll for more.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
-    /// The time at which to look again, if any have come lately.
+    /// The time of the next poll, if reports have arrived recently.
     pub(super) due: Option<Instant>,
     /// All reports before this time have been replayed.
     replayed: Option<Instant>,
 }
 
 impl Reports {
-    /// Returns whether all reports that precede a frame have been replayed. Such a frame must not
-    /// wait for later ones: under a flood, every batch would find the ring full.
+    /// Returns whether all reports that predate a frame have been replayed. `waited` is the frame's
+    /// age. Frames must not wait for newer reports, because during a flood the report ring would be
+    /// full in every batch.
     pub(super) fn are_ahead_of(&self, waited: Duration, now: Instant) -> bool {
         self.replayed.is_some_and(|at| now <= at + waited)
     }
 
-    /// Passes all reports so far to the core.
+    /// Passes all pending reports to the core.
     pub(super) fn replay(
         &mut self,
         offload: &KernelOffload,
@@ -55,7 +56,7 @@ impl Engine {
             .replay(&self.offload, &mut self.forwarder, &mut self.tx_queue, now);
     }
 
-    /// Withdraws the maps. The core then knows every segment that the kernel has sent by them.
+    /// Withdraws the home maps, then passes the kernel's remaining reports to the core.
     pub(super) fn withdraw_homes(&mut self, now: Instant) {
         if let Some(kernel) = self.offload.fast_path() {
             kernel.withdraw_homes();
@@ -64,13 +65,15 @@ impl Engine {
         self.forwarder.forget_home_maps();
     }
 
-    /// Returns when the maps must be reviewed. A trace and a snapshot keep them withdrawn.
+    /// Returns when the home maps are next due for review. They stay withdrawn while a trace is
+    /// running or a snapshot is loading.
     pub(super) fn next_review(&self) -> Option<Instant> {
         let may_publish = self.traces.is_empty() && self.replacement.is_none();
         self.forwarder.next_review().filter(|_| may_publish)
     }
 
-    /// Writes this batch's punts to the kernel, and new maps if they are due.
+    /// Writes this batch's changed punt bits to the kernel, and publishes new home maps if an
+    /// update is due.
     pub(super) fn update_homes(&mut self, now: Instant) {
         let is_due = self.next_review().is_some_and(|due| due <= now);
         let is_stale = is_due && self.forwarder.review_home_maps(now);

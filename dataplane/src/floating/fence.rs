@@ -1,4 +1,4 @@
-//! Keeps the fence on the host's links, and its map up to date.
+//! Keeps the fence attached to the host's links, and keeps its map up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -41,7 +41,7 @@ pub(super) struct Fence {
     sources: Sources,
     /// The indexes of the links to which this process has attached its program.
     attached: BTreeSet<u32>,
-    /// Whether all links have been searched for the fence of an earlier process.
+    /// Whether all links have been checked for a fence left by an earlier process.
     is_swept: bool,
 }
 
@@ -55,8 +55,7 @@ impl Fence {
         }
     }
 
-    /// Fences `sources` on `links`, in addition to all that is fenced already. Returns the reason
-    /// if some of that is not fenced.
+    /// Adds `sources` and `links` to the fence. Fails with the reason if any cannot be fenced.
     pub(super) fn extend(&mut self, sources: &Sources, links: &[&Link]) -> Result<(), String> {
         if sources.0.is_empty() {
             return Ok(());
@@ -75,7 +74,7 @@ impl Fence {
         }
         self.set_always();
         for Link { index, name, .. } in links {
-            // A request that fails says nothing about the filter.
+            // If the query fails, assume that the filter is still attached.
             if self.attached.contains(index)
                 && has_tc_filter(*index, true, FENCE_HANDLE).unwrap_or(true)
             {
@@ -96,8 +95,8 @@ impl Fence {
         }
     }
 
-    /// Stops fencing all but `sources` on `links`. This also removes what remains of an earlier
-    /// process's fence, whose deadline has passed for good.
+    /// Removes everything except `sources` and `links` from the fence. Also removes any permanently
+    /// expired fence that an earlier process left behind.
     pub(super) fn retain(
         &mut self,
         sources: &Sources,

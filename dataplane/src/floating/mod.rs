@@ -1,6 +1,6 @@
 //! Makes the kernel's floating addresses, routes and rules match a [`FloatingSpec`] (ADR-0030).
 //!
-//! Invariant: an address is fenced before it is added, and until it has been removed.
+//! Invariant: an address is fenced before it is added, and stays fenced until it has been removed.
 
 mod fence;
 mod spec;
@@ -28,16 +28,16 @@ use crate::network::{Address, Link, Network};
 use fence::{Fence, Sources};
 pub use spec::{FloatingAddress, FloatingReport, FloatingSpec};
 
-/// The lifetime of an address in seconds. Each renewal notifies every program that follows the
-/// host's addresses, so it is not shorter than it has to be.
+/// The lifetime of an address in seconds. A shorter one would need more renewals, and each renewal
+/// notifies every program that monitors the host's addresses.
 const LIFETIME_S: u32 = 6;
-/// The lifetime without a fence, when nothing else ends a split brain. The kernel counts whole
-/// seconds, and may round down.
+/// The address lifetime when no fence is available, in which case only expiry can end a split
+/// brain. The kernel counts whole seconds, and may round down.
 const UNFENCED_LIFETIME_S: u32 = 2;
-/// The longest wait for new IPv6 addresses to become usable, which takes the kernel a moment even
+/// The maximum time to wait for new IPv6 addresses to become usable. There is a short delay even
 /// without duplicate address detection.
 const USABLE_WAIT_MAX: Duration = Duration::from_millis(200);
-/// The priority of the first rule that names none. As with ip-rule(8), later ones precede it.
+/// The default priority of the first rule. As with ip-rule(8), later rules take precedence.
 const FIRST_PRIORITY: u32 = 32_765;
 /// The index of the loopback interface in every network namespace.
 const LOOPBACK: u32 = 1;
@@ -49,11 +49,12 @@ pub struct FloatingKeeper {
     interfaces: Vec<String>,
     fence: Fence,
     lifetime_s: u32,
-    /// The addresses that this process has added. Linux before 5.18 does not label them.
+    /// The addresses that this process has added. They are tracked here because Linux before 5.18
+    /// cannot tag an address with its origin.
     added: BTreeMap<Placed, Added>,
     /// The name of each address's link. It stays the same if the link's network disappears briefly.
     links: BTreeMap<IpAddr, String>,
-    /// The routes and rules of the last pass.
+    /// The routes and rules from the previous update.
     routes: Vec<Route>,
     rules: Vec<Rule>,
     /// Set while the kernel is known to have none of our routes and rules.
@@ -105,7 +106,7 @@ impl FloatingKeeper {
             let address = wanted.address;
             let own = self.own(&network).filter(|own| own.address == address);
             let own_links: Vec<_> = own.map(|own| own.link).collect();
-            // A fence would cut this host off, or a keepalived that still serves.
+            // Fencing this address would cut off the host, or a keepalived that still uses it.
             if own_links.iter().any(|link| *link != LOOPBACK) {
                 failures.push(format!(
                     "another program has added {address}: remove it there"
@@ -140,7 +141,8 @@ impl FloatingKeeper {
             LIFETIME_S
         };
         let mut refused = self.update(&network, &held, &spec.routes, &spec.rules)?;
-        // The kernel refuses much on a link that is down, and the self-check reports that itself.
+        // Many changes fail while a link is down. Omit those errors: the self-check reports the
+        // link.
         let is_running = |name: &String| network.link(name).is_some_and(|link| link.running);
         if held.is_empty() || self.interfaces.iter().all(is_running) {
             failures.append(&mut refused);
@@ -168,8 +170,8 @@ impl FloatingKeeper {
         })
     }
 
-    /// Removes the addresses, routes and rules that a killed process has left, but not its fence.
-    /// Returns lines for the operator, or none if there was nothing to remove.
+    /// Removes the addresses, routes and rules left by a killed process, but keeps its fence.
+    /// Returns messages for the operator, or none if there was nothing to remove.
     pub fn clean_up() -> Vec<String> {
         let clean_up = || {
             let addresses = Network::read()?.floating.len();
@@ -185,7 +187,7 @@ impl FloatingKeeper {
         clean_up().unwrap_or_else(|error| vec![format!("cannot read the network: {error}")])
     }
 
-    /// Returns the host's own addresses.
+    /// Returns the host's addresses, excluding the floating ones that this process added.
     fn own<'a>(&'a self, network: &'a Network) -> impl Iterator<Item = &'a Address> + Clone {
         let all = network.addresses.iter();
         all.filter(|found| !self.added.contains_key(&placed(found)))
@@ -219,8 +221,8 @@ impl FloatingKeeper {
         }
     }
 
-    /// Returns the links by which the host is likely to send. Those of containers are not among
-    /// them, because they can be many, and their qdiscs belong to other programs.
+    /// Returns the links on which the host is likely to send. Container links are excluded, because
+    /// there can be many and other programs own their qdiscs.
     fn links_to_fence<'a>(&self, network: &'a Network, spec: &FloatingSpec) -> Vec<&'a Link> {
         let is_routable = |own: &Address| match own.address {
             IpAddr::V4(v4) => !v4.is_link_local(),
@@ -236,7 +238,7 @@ impl FloatingKeeper {
         links.filter(is_used).collect()
     }
 
-    /// Returns one clause for each change that the kernel refused.
+    /// Updates the kernel, and returns an error message for each rejected change.
     fn update(
         &mut self,
         network: &Network,
@@ -258,7 +260,7 @@ impl FloatingKeeper {
         Ok(failures)
     }
 
-    /// Removes the addresses that are not wanted, and those that have to be added anew.
+    /// Removes unwanted addresses, and those that must be re-added.
     fn remove_addresses(&mut self, network: &Network, held: &[Placed], failures: &mut Vec<String>) {
         let unlabelled = network.addresses.iter();
         let unlabelled = unlabelled.filter(|found| self.added.contains_key(&placed(found)));
@@ -274,7 +276,8 @@ impl FloatingKeeper {
             let place = placed(found);
             let needs_route = self.needs_prefix_route(network, place);
             let is_as_wanted = |added: &Added| added.has_prefix_route == needs_route;
-            // The host's address must be the primary of its network, or the kernel sends from ours.
+            // The host's own address must be primary, or the kernel sends from the floating
+            // address.
             let displaces_own = found.address.is_ipv4()
                 && !found.flags.contains(AddressHeaderFlags::Secondary)
                 && self.own(network).any(|own| {
@@ -302,14 +305,15 @@ impl FloatingKeeper {
         let mut new6 = Vec::new();
         for place in held {
             let before = self.added.get(place).map(|added| added.renewed);
-            // A renewal causes a notification, and so the next pass, which must not renew again.
+            // Skip recently renewed addresses. Each renewal causes a netlink notification, which
+            // triggers another update, so renewing every time would loop.
             if before.is_some_and(|renewed| now < renewed + self.interval() / 2) {
                 continue;
             }
             let (address, interface) = (place.address, link_name(network, place.link));
             let interface = interface.unwrap_or_default();
             if before.is_none() && address.is_ipv4() {
-                // Otherwise the other addresses of its network would go with a primary address.
+                // By default, removing a primary address also removes the others in its network.
                 let path = format!("/proc/sys/net/ipv4/conf/{interface}/promote_secondaries");
                 let _read_only = fs::write(path, "1");
             }
@@ -330,7 +334,7 @@ impl FloatingKeeper {
         wait_until_usable(&new6);
     }
 
-    /// Returns whether the address's network is more than the host reaches on its link anyway.
+    /// Returns whether none of the host's own networks on the link covers this address's network.
     fn needs_prefix_route(&self, network: &Network, place: Placed) -> bool {
         !self.own(network).any(|own| {
             own.link == place.link
@@ -374,7 +378,7 @@ impl FloatingKeeper {
         if self.rules == rules && found.len() == rules.len() {
             return Ok(());
         }
-        // Add all before removing any, so that a rule that stays is never missing.
+        // Add new rules before removing old ones, so that an unchanged rule is never missing.
         for (rule, priority) in rules.iter().zip((1..=FIRST_PRIORITY).rev()) {
             if let Err(error) = add_rule(rule, priority) {
                 failures.push(format!("it cannot add the rule `{rule}`: {error}"));
@@ -400,7 +404,7 @@ fn link_name(network: &Network, index: u32) -> Option<&str> {
     link.map(|link| link.name.as_str())
 }
 
-/// Waits until programs can bind to these new IPv6 addresses, and routes can name them.
+/// Waits until these new IPv6 addresses can be used by sockets and routes.
 fn wait_until_usable(new: &[Placed]) {
     let end = boottime() + USABLE_WAIT_MAX;
     let is_tentative = |found: &Address| {

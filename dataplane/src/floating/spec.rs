@@ -1,18 +1,18 @@
-//! The floating addresses, routes and rules that a host should have, and the outcome.
+//! A host's desired floating addresses, routes and rules, and the result of applying them.
 
 use std::net::IpAddr;
 
 use conf::{Route, Rule};
 use model::server::ServicePorts;
 
-/// The wanted state of one host's kernel.
+/// The desired state of one host's kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FloatingSpec {
-    /// All floating addresses of the cluster. Each is fenced, whether or not this host holds it.
+    /// All floating addresses of the cluster. Each is fenced, whether or not this host owns it.
     pub addresses: Vec<FloatingAddress>,
-    /// Those of the virtual hosts that this ATM holds.
+    /// The routes of the virtual hosts that this ATM owns.
     pub routes: Vec<Route>,
-    /// Those of the virtual hosts that this ATM holds.
+    /// The policy rules of the virtual hosts that this ATM owns.
     pub rules: Vec<Rule>,
 }
 
@@ -21,23 +21,24 @@ pub struct FloatingSpec {
 pub struct FloatingAddress {
     pub address: IpAddr,
     pub prefix_len: u8,
-    /// The configured interface. The default is the one on the address's network, or the first.
+    /// The configured interface. Defaults to the interface on the address's network, or to the
+    /// first interface if there is none.
     pub device: Option<String>,
     /// Whether the kernel should have the address.
     pub is_held: bool,
-    /// Whether the address is fenced even under the lease, because it is not this ATM's.
+    /// Whether the address stays fenced despite a valid lease, because this ATM does not own it.
     pub is_elsewhere: bool,
-    /// The ports from which a server on this host replies without a lease.
+    /// The source ports from which a server on this host may reply even without a lease.
     pub server_ports: ServicePorts,
 }
 
 /// The differences that remain between a [`FloatingSpec`] and the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FloatingReport {
-    /// One clause for each address, route or rule that is not as wanted.
+    /// An error message for each address, route or rule that differs from the spec.
     pub failures: Vec<String>,
-    /// The addresses of the spec that the kernel does not have, whether or not it should.
+    /// The spec's addresses that are absent from the kernel, whether or not that is intended.
     pub absent: Vec<IpAddr>,
-    /// The reason why the kernel does not enforce the lease, if it does not.
+    /// The reason why the kernel is not enforcing the lease, or `None` if it is.
     pub unfenced: Option<String>,
 }

@@ -98,8 +98,8 @@ fn tap() -> OwnedFd {
     .unwrap()
 }
 
-/// Sends a datagram of `len` bytes to the neighbour `host`, and returns the number of different
-/// frames that left with the address `from` in them.
+/// Sends a datagram of `len` bytes to the neighbour `host`, and counts the distinct outgoing frames
+/// that contain the address `from`.
 fn frames(from: &str, port: u16, host: u8, len: usize) -> usize {
     let (address, to) = match ip(from) {
         IpAddr::V4(v4) => (v4.octets().to_vec(), format!("10.0.0.{host}")),
@@ -125,7 +125,7 @@ fn after_the_deadline_nothing_leaves_with_the_address_even_without_the_process()
     on_a_host(|| {
         let (mut keeper, kernel) = start();
         put(&mut keeper, &held(""));
-        // A slow machine must not outlast the lifetime.
+        // Make the addresses permanent, so that they cannot expire on a slow machine.
         shell(&format!(
             "ip addr change {V4}/24 dev e0; ip addr change {V6}/64 dev e0 nodad"
         ));
@@ -267,7 +267,8 @@ fn the_address_of_another_atm_is_fenced_under_a_valid_lease() {
             for (index, address) in spec.addresses.iter_mut().enumerate() {
                 address.is_elsewhere = index == moved;
             }
-            // The address stays in the kernel, like the source of an open IPv6 socket.
+            // Keep the address in the kernel, to mimic an open IPv6 socket that still sends from
+            // it.
             put(&mut keeper, &spec);
             shell(&format!(
                 "ip addr change {V4}/24 dev e0; ip addr change {V6}/64 dev e0 nodad"

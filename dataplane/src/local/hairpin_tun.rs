@@ -19,7 +19,6 @@ use crate::local::tun::Tun;
 use crate::network::{set_mtu, set_up};
 use crate::port::{ETHERNET_OVERHEAD, VNET_HDR_LEN};
 
-/// The name of the TUN device.
 pub(crate) const DEVICE: &str = "atmvip0";
 /// The maximum number of stale packets to discard when the ATM becomes active. This is twice the
 /// device's `txqueuelen`.
@@ -62,12 +61,13 @@ impl HairpinTun {
         })
     }
 
-    /// Follows a change of the first interface's MTU.
+    /// Updates the device after the first interface's MTU has changed.
     pub(crate) fn set_mtu(&mut self, mtu: u16) {
         if std::mem::replace(&mut self.mtu, mtu) == mtu {
             return;
         }
-        // With a smaller MTU, the kernel would discard the device's IPv6 settings and routes.
+        // Below the IPv6 minimum MTU, the kernel would discard the device's IPv6 settings and
+        // routes.
         let mtu = mtu.max(ipv6::MTU_MIN);
         // The buffer never shrinks, because longer packets may still be queued.
         let frame_len = ETHERNET_OVERHEAD + usize::from(mtu);

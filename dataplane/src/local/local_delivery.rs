@@ -64,7 +64,7 @@ impl LocalDelivery {
         })
     }
 
-    /// Follows a change of the maximum frame length on any interface, in bytes.
+    /// Updates the maximum frame length across all interfaces, in bytes.
     pub(crate) fn set_frame_len_max(&mut self, frame_len_max: usize) {
         self.outbox.set_frame_len_max(frame_len_max + OUTER_LEN_MAX);
     }

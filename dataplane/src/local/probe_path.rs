@@ -37,16 +37,15 @@ use crate::local::tun::Tun;
 use crate::network::{self, Network};
 use crate::port::{VNET_HDR_LEN, probe_replies};
 
-/// The name of the TUN device.
 const DEVICE: &str = "atmchk0";
 
 /// The MTU of the TUN device. Packets of this size fit into a tunnel on any path that carries IPv6
 /// (RFC 8200, section 5).
 const MTU: u16 = 1280;
 
-/// This host's address and prefix length in each alias network. The host cannot reach other users
-/// of these networks, so they are arbitrary parts of reserved ranges (RFC 1112 §4, RFC 5180). The
-/// usual choice, 198.18.0.0/15, is in use in many private networks.
+/// This host's address and prefix length in each alias network. Aliases would shadow real hosts, so
+/// these networks are arbitrary parts of reserved ranges (RFC 1112 §4, RFC 5180). The usual choice,
+/// 198.18.0.0/15, is avoided because private networks often use it.
 const HOST4: (Ipv4Addr, u8) = (Ipv4Addr::new(247, 84, 0, 1), 15);
 const HOST6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2001, 2, 0, 0x4154, 0, 0, 0, 1), 110);
 
@@ -66,8 +65,8 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 /// The interval at which the idle forwarding thread checks whether its `ProbePath` still exists.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long neighbours' MAC addresses are cached. After a cache miss, the neighbour table is read
-/// again sooner, once `NEIGHBOURS_PAUSE` has passed.
+/// The cache lifetime of neighbours' MAC addresses. After a cache miss, the neighbour table is
+/// reread as soon as `NEIGHBOURS_PAUSE` has passed.
 const NEIGHBOURS_TIME: Duration = Duration::from_secs(2);
 const NEIGHBOURS_PAUSE: Duration = Duration::from_millis(200);
 
@@ -83,8 +82,8 @@ struct ProbeTargets {
     targets: Vec<ProbeTarget>,
     /// The last time that a check found no free source port.
     exhausted_at: Option<Instant>,
-    /// For an alias and port, the latest UDP reply that came from another address than the VIP: its
-    /// source and time.
+    /// The source and time of the latest UDP reply that did not come from the VIP, by alias and
+    /// port.
     wrong_sources: HashMap<SocketAddr, (IpAddr, Instant)>,
     /// Set when the forwarding thread has stopped.
     ended: bool,
@@ -111,7 +110,7 @@ impl ProbePath {
         let ports = ports.collect::<io::Result<Vec<_>>>()?;
         let mut own = ifaces.iter().flat_map(|iface| &iface.addresses);
         let tun = Tun::create(DEVICE)?;
-        // With any IPv4 address, getaddrinfo(3) would take an IPv6-only host for dual-stack.
+        // Add no IPv4 address to an IPv6-only host, or getaddrinfo(3) would treat it as dual-stack.
         if own.clone().any(IpAddr::is_ipv4) {
             network::add_address(DEVICE, HOST4.0.into(), HOST4.1)?;
         }
@@ -142,8 +141,8 @@ impl ProbePath {
         !self.0.lock().ended
     }
 
-    /// Returns the address from which a UDP service has replied instead of the VIP, if it has done
-    /// so after `since`. `alias` is the alias address and port that the check was sent to.
+    /// Returns the source of a UDP reply that arrived after `since` from an address other than the
+    /// VIP. `alias` is the alias address and port that the check was sent to.
     pub fn wrong_source(&self, alias: SocketAddr, since: Instant) -> Option<IpAddr> {
         let targets = self.0.lock();
         let (source, at) = targets.wrong_sources.get(&alias)?;
@@ -260,15 +259,16 @@ impl ProbeForwarder {
         };
         let mut target = None;
         let length = readdress(packet, |ends| {
-            // Accept a packet from another address only if it is a reply of this host's server.
+            // A packet that does not come from the TUN device's own address is accepted only if it
+            // is a reply from the local server.
             let host = [IpAddr::V4(HOST4.0), IpAddr::V6(HOST6.0)];
             if !host.contains(&ends.source.ip()) {
                 return self.flows.translate_reply(ends);
             }
             let mut targets = targets.lock();
             let found = *target.insert(targets.at(ends.destination.ip())?);
-            // This host's server has let the kernel choose the source of its reply, which for a
-            // client would be the server's own address.
+            // The local server let the kernel choose its reply's source address. A real client
+            // would see the server's own address instead of the VIP.
             if let Some(alias) = self.flows.alias_of_stray(ends) {
                 let reply = (found.server, Instant::now());
                 targets.wrong_sources.insert(alias, reply);
@@ -337,7 +337,7 @@ impl ProbeForwarder {
     }
 }
 
-/// Passes a translated reply to its check. `frame` begins with room for a virtio-net header.
+/// Passes a translated reply to its check. `frame` has headroom for a virtio-net header.
 fn deliver_reply(tun: &mut Tun, frame: &mut [u8]) {
     // An all-zero header requests no offloads.
     frame[..VNET_HDR_LEN].fill(0);
@@ -476,7 +476,7 @@ struct ProbeFlows {
     /// The translated source port of each health check connection, keyed by its untranslated
     /// 5-tuple.
     ports: HashMap<FiveTuple, u16>,
-    /// The latest UDP check that was given each source port.
+    /// The latest UDP check to use each source port.
     udp_checks: HashMap<u16, FiveTuple>,
     next: u16,
     swept: Option<Instant>,
@@ -525,7 +525,7 @@ impl ProbeFlows {
         Some((flow.ends.source, flow.ends.destination))
     }
 
-    /// Returns the 5-tuple with which a reply reaches its health check.
+    /// Translates a reply's 5-tuple to the one that its health check expects.
     fn translate_reply(&mut self, reply: FiveTuple) -> Option<FiveTuple> {
         let (check, at) = self.check(reply, Instant::now())?;
         Some(FiveTuple {
@@ -535,7 +535,8 @@ impl ProbeFlows {
         })
     }
 
-    /// Finds the alias of the UDP check that a reply would belong to if it came from the VIP.
+    /// Matches a reply with the wrong source address (not the VIP) to its UDP check, and returns
+    /// that check's alias.
     fn alias_of_stray(&self, reply: FiveTuple) -> Option<SocketAddr> {
         let check = self.udp_checks.get(&reply.destination.port())?;
         let fits = reply.protocol == Protocol::Udp

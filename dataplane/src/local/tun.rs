@@ -29,7 +29,8 @@ impl Tun {
             if error.kind() != io::ErrorKind::PermissionDenied {
                 return error;
             }
-            // The daemon does not run as root, and creating a device still needs CAP_NET_ADMIN.
+            // The daemon is not root. Mode 0666 is safe, because creating a device needs
+            // CAP_NET_ADMIN.
             let remedy = "/dev/net/tun needs mode 0666, as udev sets it";
             io::Error::new(error.kind(), format!("{error}; {remedy}"))
         })?;

@@ -38,17 +38,17 @@ pub(crate) fn add_address(link: &str, address: IpAddr, prefix_len: u8) -> io::Re
     )
 }
 
-/// Adds a /32 or /128 address to a link, unless the link has it already.
+/// Adds a /32 or /128 address to a link, unless it is already present.
 pub fn ensure_address(link: &str, address: IpAddr) -> io::Result<()> {
     let prefix_len = if address.is_ipv4() { 32 } else { 128 };
     unless(libc::EEXIST, add_address(link, address, prefix_len)).map(drop)
 }
 
-/// Adds a VIP to the link with this index. Returns `false` if it was there already.
+/// Adds a VIP to the link with this index. Returns `false` if it was already present.
 ///
-/// An IPv4 VIP has host scope, so `arp_ignore=3` hides it and it is never chosen as a source.
-/// An IPv6 VIP skips duplicate address detection, because the ATM owns it. It is deprecated from
-/// the start (RFC 4862 section 5.5.4), so the host does not use it for outgoing connections.
+/// An IPv4 VIP has host scope, so `arp_ignore=3` hides it and it is never chosen as a source. An
+/// IPv6 VIP skips duplicate address detection, because the ATM owns it. It is added as deprecated
+/// (RFC 4862 section 5.5.4), so the host does not use it for outgoing connections.
 pub fn add_vip(link: u32, vip: IpAddr) -> io::Result<bool> {
     let mut message = vip_message(link, vip);
     if vip.is_ipv6() {
@@ -117,7 +117,8 @@ pub(super) fn address_message(link: u32, address: IpAddr, prefix_len: u8) -> Add
     let mut message = AddressMessage::default();
     message.header.family = family(address.is_ipv6());
     (message.header.index, message.header.prefix_len) = (link, prefix_len);
-    // Unlike ip(8), the kernel would give a loopback address global scope.
+    // Set the scope of a loopback address explicitly, as ip(8) does. The kernel would default to
+    // global scope.
     if address.is_loopback() {
         message.header.scope = AddressScope::Host;
     }

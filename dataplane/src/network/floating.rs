@@ -1,6 +1,6 @@
 //! Adds, finds and removes floating addresses, and their routes and rules (ADR-0030).
 //!
-//! All of them carry a protocol number of their own, by which any later process recognizes them.
+//! All are tagged with a dedicated protocol number, so that a later process can recognize them.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,15 +24,15 @@ use super::hairpin_routes::route_address;
 use super::message::RouteAttributes;
 use super::{apply, dump, family, routes_in};
 
-/// The protocol number, which iproute2's rt_protos does not assign. Linux stores it for addresses
-/// from 5.18 on.
+/// A protocol number that is unassigned in iproute2's rt_protos. Linux 5.18 and later also store it
+/// for addresses.
 const PROTOCOL: u8 = 174;
 
-/// The default metric of an IPv6 route. It is just below the kernel's, so that the route is
-/// preferred to the host's own. With an equal metric, the kernel would merge the two.
+/// The default metric of an IPv6 route. It is just below the kernel's default, so that our route
+/// takes precedence over the host's own. The kernel would merge routes with equal metrics.
 const METRIC6: u32 = 1023;
 
-/// A floating address at its place in the kernel.
+/// A floating address, with its link and prefix length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Placed {
     /// The link's index.
@@ -64,7 +64,7 @@ impl Placed {
         apply(NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
-    /// Removes the address, unless it has gone already.
+    /// Removes the address if it still exists.
     pub(crate) fn remove(self) -> io::Result<()> {
         let message = address_message(self.link, self.address, self.prefix_len);
         unless(libc::EADDRNOTAVAIL, apply(DelAddress(message), 0)).map(drop)
@@ -91,7 +91,7 @@ impl FoundRoute {
         })
     }
 
-    /// Returns whether this may be the result of [`add_route`] with the same arguments.
+    /// Returns whether [`add_route`] could have created this route from the same arguments.
     pub(crate) fn matches(&self, route: &Route, link: Option<u32>) -> bool {
         let (header, fields) = (&self.0.header, RouteAttributes::from_message(&self.0));
         let to = route.to.address();
@@ -108,8 +108,8 @@ impl FoundRoute {
     }
 }
 
-/// Adds a route, whose device has the index `link`. An IPv4 route goes ahead of any other with the
-/// same destination and metric, and so replaces none.
+/// Adds a route through the device with index `link`. An IPv4 route is inserted ahead of any with
+/// the same destination and metric, instead of replacing them.
 pub(crate) fn add_route(route: &Route, link: Option<u32>) -> io::Result<()> {
     let to = route.to.address();
     let mut message = RouteMessage::default();
@@ -152,7 +152,7 @@ pub(crate) fn add_route(route: &Route, link: Option<u32>) -> io::Result<()> {
 
 fn metric(route: &Route) -> u32 {
     match route.metric {
-        // The kernel would turn 0 into its own default.
+        // The kernel would replace a metric of 0 with its own default.
         None | Some(0) if route.to.address().is_ipv6() => METRIC6,
         metric => metric.unwrap_or(0),
     }
@@ -174,7 +174,7 @@ impl FoundRule {
         })
     }
 
-    /// Removes the rule. If there are several like it, the kernel removes the oldest.
+    /// Removes the rule. If there are duplicates, the kernel removes the oldest.
     pub(crate) fn remove(self) -> io::Result<()> {
         unless(libc::ENOENT, apply(DelRule(self.0), 0)).map(drop)
     }
@@ -185,7 +185,7 @@ pub(super) fn is_our_rule(rule: &RuleMessage) -> bool {
     rule.attributes.contains(&ours)
 }
 
-/// Adds a rule, even if there is one like it. `default_priority` applies if it names none.
+/// Adds a rule, even if it is a duplicate. Uses `default_priority` if it has no priority.
 pub(crate) fn add_rule(rule: &Rule, default_priority: u32) -> io::Result<()> {
     let mut message = RuleMessage::default();
     let header = &mut message.header;

@@ -1,4 +1,4 @@
-//! Gives the host's guests the same way to the VIPs as the host itself (ADR-0017).
+//! Routes guests' traffic to the VIPs in the same way as the host's own (ADR-0017).
 //!
 //! A guest is a container, a virtual machine or a VPN client whose packets this host routes. A host
 //! without guests gets none of these rules.
@@ -28,9 +28,8 @@ pub(super) struct Guests {
 }
 
 impl Guests {
-    /// Finds the guests behind all links but `interfaces`. `routes` yields each VIP with this
-    /// host's source address for it. VIPs of an IP version that the host does not forward are left
-    /// out.
+    /// Finds guests on all links except `interfaces`. `routes` yields each VIP with this host's
+    /// source address for it. Skips VIPs of an IP version that the host does not forward.
     pub(super) fn find(
         interfaces: &[String],
         routes: impl Iterator<Item = (IpAddr, IpAddr)>,
@@ -93,8 +92,8 @@ impl Guests {
                  th sport <= {last_port} notrack\n"
             );
         }
-        // This chain precedes the host's own masquerading, which would end a connection when a
-        // failover changes its outgoing device, and might choose a VIP as the source.
+        // Run before the host's own masquerading, which might choose a VIP as the source, and would
+        // drop connections when a failover changes their outgoing device.
         let mut chains = chain("source", "nat hook postrouting priority 90", &source_nat);
         match routes {
             // The policy rule matches a mark instead of the link, so that a strict reverse path
@@ -104,8 +103,9 @@ impl Guests {
                 chains += &chain("routed", "filter hook forward priority -1000", &unmark);
                 chains += &chain("local", "filter hook input priority -1000", &unmark);
             }
-            // The ATM may choose this very server. If the connection were tracked a second time,
-            // the replies would not be translated back to the guest.
+            // Exempt returning packets from conntrack, because the ATM may choose this host as the
+            // server. If the connection were tracked twice, replies would not be translated back to
+            // the guest.
             HairpinRoutes::Network => {
                 chains += &chain("returned", "filter hook prerouting priority raw", &untrack);
             }
@@ -124,8 +124,8 @@ fn chain(name: &str, kind: &str, rules: &str) -> String {
     format!("  chain {name} {{\n    type {kind}; policy accept;\n{rules}  }}\n")
 }
 
-/// Returns the name of a link if it is of a kind that leads to guests. Ports of a bridge, our own
-/// devices and names that nft cannot quote are left out.
+/// Returns a link's name if guests may be attached to this type of link. Skips bridge ports, our
+/// own devices and names that nft cannot quote.
 fn guest_link(link: LinkMessage) -> Option<String> {
     let (mut name, mut is_virtual, mut is_port) = (None, false, false);
     for attribute in link.attributes {

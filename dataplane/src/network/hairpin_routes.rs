@@ -82,7 +82,7 @@ enum PolicyRule {
     Ours(HairpinRoutes, Option<IpProtocol>),
     /// A rule for the packets that this host sends to a floating address with services.
     Mixed(MixedRule),
-    /// A rule for the packets of guests: those from one link, or else those with `ROUTING_MARK`.
+    /// A rule for guest packets. Matches the given link, or `ROUTING_MARK` if that is `None`.
     Guests(HairpinRoutes, Option<String>),
     /// The rule for the table `local`.
     Local,
@@ -109,7 +109,8 @@ impl HairpinRoutes {
     /// VIP is skipped if `interfaces` have no route to it or no source address for it. Blocks for a
     /// few milliseconds.
     ///
-    /// `mixed` has the floating addresses with balanced ports, and applies only to `Engine`.
+    /// `mixed` maps each floating address that also has virtual services to the ports of those
+    /// services. It is used only for `Engine`.
     ///
     /// If the host has guests, returns the transaction for [`nft_table`](Self::nft_table), which
     /// the caller must install.
@@ -124,7 +125,8 @@ impl HairpinRoutes {
         let links = interfaces.iter().filter_map(|name| network.link(name));
         let links: Vec<Link> = links.cloned().collect();
         let indexes: Vec<u32> = links.iter().map(|link| link.index).collect();
-        // Each route searches these for its source, and a server has every VIP on `lo`.
+        // Ignore other links' addresses to speed up source address selection, because a server has
+        // every VIP on `lo`.
         network.addresses.retain(|it| indexes.contains(&it.link));
         let routes = routes(&indexes, false).or_else(|_too_many| routes(&indexes, true))?;
         let route = |towards: Self, vip: &IpAddr| {
@@ -140,7 +142,7 @@ impl HairpinRoutes {
                 },
             })
         };
-        // This host reaches a floating address that it holds in its own kernel.
+        // Skip the floating addresses that this host owns, because it reaches them locally.
         let is_held = |vip: &IpAddr| network.floating.iter().any(|held| held.address == *vip);
         let vips = vips.iter().filter(|vip| !is_held(vip));
         let vip_routes: BTreeSet<VipRoute> = vips.filter_map(|vip| route(self, vip)).collect();
@@ -160,7 +162,8 @@ impl HairpinRoutes {
         self.update_routes(&none, &guests, &mixed, &mixed_routes, &mut written)
     }
 
-    /// `mixed_routes` are the routes to `mixed` through the engine, and those through the network.
+    /// Updates the routes and policy rules. `mixed_routes` holds two sets of routes to the
+    /// addresses in `mixed`: one via the engine and one via the network.
     fn update_routes(
         self,
         wanted: &BTreeSet<VipRoute>,
@@ -220,8 +223,8 @@ impl HairpinRoutes {
                 NLM_F_CREATE,
             )?;
         }
-        // The old rules for `local` go first. They would otherwise precede all hairpin rules for a
-        // moment, and this host would reset its own connections.
+        // Delete the old `local` rules first. Otherwise they would briefly precede all hairpin
+        // rules, and this host would reset its own connections.
         let mut old: Vec<&RuleMessage> = here.map(|(_, _, old)| old).collect();
         old.sort_by_key(|rule| table_of(rule) != LOCAL_TABLE);
         for old in old {
@@ -283,8 +286,9 @@ impl HairpinRoutes {
     /// protocols so that they do not affect the reverse path filter, whose route lookups have no
     /// protocol. Otherwise the filter would reject servers' replies from the network.
     ///
-    /// All IPv6 rules list protocols and ports. Netfilter tests whether an IPv6 address is local by
-    /// a route lookup without ports, and Docker publishes ports only on addresses that pass.
+    /// All IPv6 rules list both protocols and ports, so that they do not affect netfilter's test
+    /// for local addresses, which is a route lookup without ports. Docker publishes ports only on
+    /// addresses that this test considers local.
     fn protocols(self, ipv6: bool) -> Vec<Option<IpProtocol>> {
         let icmp = if ipv6 {
             IpProtocol::Other(libc::IPPROTO_ICMPV6)
@@ -300,7 +304,7 @@ impl HairpinRoutes {
     }
 }
 
-/// Gives a table exactly these routes. Returns whether it had any before.
+/// Replaces a table's routes with `wanted`. Returns whether the table had any routes before.
 fn update_table(
     table: u32,
     wanted: &BTreeSet<VipRoute>,
@@ -331,8 +335,8 @@ fn update_table(
 }
 
 impl VipRoute {
-    /// Builds the route to a VIP through `next_hop` on `link`. The source is the link's address in
-    /// the next hop's network, or else another of its addresses.
+    /// Builds the route to a VIP through `next_hop` on `link`. The source is one of the link's
+    /// addresses, preferably one in the next hop's network.
     fn on(network: &Network, link: &Link, next_hop: IpAddr, vip: IpAddr) -> Option<Self> {
         let near = network
             .addresses_of(link.index)
@@ -411,9 +415,9 @@ pub(super) fn route_address(address: IpAddr) -> RouteAddress {
     }
 }
 
-/// Returns whether any policy rule refers to a routing table other than `local`, `main`, `default`
-/// and the hairpin tables, apart from the configured `Rule` lines. The engine ignores such rules
-/// and uses only `main`.
+/// Returns whether the host has a policy rule that refers to a custom routing table. The `local`,
+/// `main`, `default` and hairpin tables do not count, nor do configured `Rule` lines. The engine
+/// ignores policy rules and uses only `main`.
 pub fn has_policies() -> io::Result<bool> {
     // The ID of the `default` routing table (linux/rtnetlink.h).
     const LAST_TABLE: u32 = 253;
@@ -525,7 +529,7 @@ impl PolicyRule {
                 let from_here = RuleAttribute::Iifname("lo".to_owned());
                 message.attributes.push(from_here);
                 if ipv6 && matches!(protocol, Some(IpProtocol::Tcp | IpProtocol::Udp)) {
-                    // The kernel accepts no range that includes 65535.
+                    // The kernel rejects port ranges that include 65535.
                     let (start, end) = (1, u16::MAX - 1);
                     let ports = RuleAttribute::DestinationPortRange(RulePortRange { start, end });
                     message.attributes.push(ports);

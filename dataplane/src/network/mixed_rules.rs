@@ -1,5 +1,5 @@
-//! The policy rules by which a host reaches the balanced ports of a floating address, although its
-//! kernel may have that address (ADR-0030).
+//! Policy rules that let a host reach the load-balanced ports of a floating address, even while
+//! that address is assigned to the host itself (ADR-0030).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,8 +15,9 @@ pub(super) const TO_ENGINE: u32 = 7413;
 /// The table of routes to the network.
 pub(super) const TO_NETWORK: u32 = 7414;
 
-/// The most port ranges that get rules, because the kernel walks the rules for every route lookup.
-/// The active host reaches its own programs at any further ports.
+/// The maximum number of port ranges with policy rules. The kernel walks all rules for every route
+/// lookup. For ports beyond the limit, the active host's own connections go to its local programs
+/// instead of being load-balanced.
 const RANGES_MAX: usize = 128;
 
 /// A rule for the packets that this host sends to one floating address.
@@ -44,7 +45,7 @@ impl MixedRule {
             };
             let tcp = ports.tcp.ranges().map(|range| (IpProtocol::Tcp, range));
             let udp = ports.udp.ranges().map(|range| (IpProtocol::Udp, range));
-            // The kernel accepts no range that includes 65535.
+            // The kernel rejects port ranges that include 65535.
             let ranges = tcp
                 .chain(udp)
                 .filter(|(_, range)| *range.start() < u16::MAX);
@@ -55,8 +56,9 @@ impl MixedRule {
                     [TO_ENGINE, TO_NETWORK].map(|table| rule(Some(protocol), ports, table)),
                 );
             }
-            // The kernel drops a server's reply as a martian if the way back to its source is
-            // local. That lookup has no protocol, so only it reaches the last rule.
+            // The kernel drops a server's reply as a martian if the reverse path to its source is
+            // local, so the last rule points that path at the network. Ordinary TCP, UDP and ICMP
+            // lookups match the earlier rules, but a reverse path lookup has no protocol.
             if !ipv6 {
                 let local = [IpProtocol::Tcp, IpProtocol::Udp, IpProtocol::Icmp];
                 rules.extend(local.map(|protocol| rule(Some(protocol), None, LOCAL_TABLE)));
@@ -66,7 +68,7 @@ impl MixedRule {
         rules
     }
 
-    /// Parses a rule that leads to `table`. Returns `None` unless it is one of these.
+    /// Parses a rule that points to `table`. Returns `None` if it is not a `MixedRule`.
     pub(super) fn from_message(message: &RuleMessage, table: u32) -> Option<Self> {
         let (mut to, mut protocol, mut ports) = (None, None, None);
         for attribute in &message.attributes {

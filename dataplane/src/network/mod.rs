@@ -69,7 +69,6 @@ pub struct Network {
     pub floating: Vec<Address>,
 }
 
-/// A network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
     /// The kernel's interface index.
@@ -253,8 +252,8 @@ fn links() -> io::Result<Vec<Link>> {
     })
 }
 
-/// Requests the routes of one table, or of all if `table` is 0. The `local` table and the hairpin
-/// tables have a route for each VIP.
+/// Builds a request for the routes of one table, or of all tables if `table` is 0. A full dump can
+/// be large, because the `local` and hairpin tables have a route for each VIP.
 fn routes_in(table: u32) -> RouteNetlinkMessage {
     let mut request = RouteMessage::default();
     request.attributes.push(RouteAttribute::Table(table));
@@ -339,8 +338,8 @@ pub(crate) fn neighbours(link: u32) -> io::Result<HashMap<IpAddr, MacAddr>> {
     })
 }
 
-/// Returns whether a link's `clsact` qdisc has a filter with this handle at its egress hook, or
-/// else at its ingress hook. A link without such a qdisc has no filters.
+/// Returns whether a link's `clsact` qdisc has a filter with this handle. `egress` selects the
+/// egress or ingress hook. A link without that qdisc has no filters.
 pub(crate) fn has_tc_filter(link: u32, egress: bool, handle: u32) -> io::Result<bool> {
     let mut request = TcMessage::with_index(link.cast_signed());
     request.header.parent = TcHandle::CLSACT;
@@ -370,7 +369,7 @@ fn family(ipv6: bool) -> AddressFamily {
 fn send_request(request: RouteNetlinkMessage, flags: u16) -> io::Result<Socket> {
     let socket = Socket::new(NETLINK_ROUTE)?;
     if flags == NLM_F_DUMP && matches!(request, RouteNetlinkMessage::GetRoute(_)) {
-        // Without this option, the kernel ignores the table in the request.
+        // Without strict checking, the kernel ignores the requested table ID and dumps all tables.
         let _callers_filter_too = socket.set_netlink_get_strict_chk(true);
     }
     let mut request = NetlinkMessage::from(request);
@@ -571,8 +570,8 @@ mod tests {
         }
         // An optimistic address is usable, but a tentative one is not.
         assert_eq!(chosen(&network, 3, None), [some("2001:db8::99"), None]);
-        // After a permanent global address comes a permanent unique local one, and then one with a
-        // lifetime. Temporary, deprecated, tentative and duplicate addresses are never chosen.
+        // The order of preference is permanent global, permanent unique local, then addresses with
+        // a lifetime. Temporary, deprecated, tentative and duplicate addresses are never chosen.
         for (gone, next) in [
             ("2001:db8::20", some("fd00::1")),
             ("fd00::1", some("2001:db8::10")),

@@ -39,7 +39,7 @@ pub struct RouteTable {
     len: usize,
 }
 
-/// The table has no room for another prefix.
+/// The table has reached its limit of prefixes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TableFull;
 
@@ -85,7 +85,7 @@ impl RouteTable {
         Ok(())
     }
 
-    /// Returns the routers that the routes lead to.
+    /// Returns the routers that the routes use as next hops.
     pub fn routers(&self) -> BTreeSet<Hop> {
         let routes = self.by_length.values().flat_map(BTreeMap::values);
         let routers = routes.filter_map(|(_, action)| match action {
@@ -260,7 +260,7 @@ mod tests {
             near in any::<prop::sample::Index>(),
         ) {
             let routes: Vec<Route> = routes.iter().enumerate().map(|(at, &(prefix, prefix_len, metric, nowhere))| Route {
-                // Few distinct high bits, so that prefixes nest.
+                // Keep only a few high bits, so that prefixes are likely to nest.
                 prefix: IpAddr::V4((prefix & 0x8181_ffff).into()),
                 prefix_len,
                 metric,

@@ -142,7 +142,7 @@ pub(crate) fn set_mark(socket: &impl AsFd, mark: u32) -> io::Result<()> {
     socket::set_mark(socket, mark)
 }
 
-/// Gives any socket the same send buffer size as a port.
+/// Sets a socket's send buffer to the size that packet ports use.
 pub(crate) fn enlarge_send_buffer(socket: &impl AsFd) -> io::Result<()> {
     socket::enlarge_send_buffer(socket)
 }

@@ -15,7 +15,7 @@ pub(crate) const VNET_HDR_LEN: usize = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Push {
     Stored,
-    /// The outbox must be sent before it can take this frame.
+    /// The outbox must be flushed before it can accept this frame.
     Full,
     /// The frame exceeds the interface's MTU.
     TooLong,
@@ -43,7 +43,7 @@ impl Outbox {
         outbox
     }
 
-    /// Changes the maximum length of further frames. The stored frames are kept.
+    /// Sets the maximum length of subsequent frames. Stored frames are kept.
     pub(crate) fn set_frame_len_max(&mut self, frame_len_max: usize) {
         let capacity = (VNET_HDR_LEN + frame_len_max) * FRAMES_MAX + FRAME_LEN_MAX;
         self.bytes
@@ -59,7 +59,7 @@ impl Outbox {
         self.store([&[0; VNET_HDR_LEN], head, body])
     }
 
-    /// Stores a frame that the device must segment. An empty outbox has room for any such frame.
+    /// Stores a frame that the device must segment. Any such frame fits into an empty outbox.
     pub(crate) fn push_tso(&mut self, head: &[u8], body: &[u8], tso: TsoParams) -> Push {
         self.store([&offload::to_vnet_header(tso), head, body])
     }

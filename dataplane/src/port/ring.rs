@@ -125,7 +125,7 @@ impl RingReceiver {
         }
         let at = self.offset(index);
         let header = self.header(at);
-        // If the wall clock jumps, the queueing time comes out too long or zero, but only for one
+        // If the wall clock jumps, the computed queueing time is too long or zero, but only for one
         // batch.
         let stamp = u64::from(header.tp_sec) * 1_000_000_000 + u64::from(header.tp_nsec);
         let waited = Duration::from_nanos(self.taken_at.saturating_sub(stamp));

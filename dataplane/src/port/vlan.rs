@@ -1,5 +1,6 @@
-//! Lets the pnet port recognize frames of other VLANs. The kernel strips the tag, and pnet cannot
-//! read `PACKET_AUXDATA`, so a socket filter truncates those frames to a telltale length.
+//! Lets the pnet port recognize frames from other VLANs. The kernel strips the tag, and pnet cannot
+//! read `PACKET_AUXDATA`, so a socket filter marks those frames by truncating them to a fixed
+//! length.
 
 use std::io;
 use std::os::fd::AsFd;

@@ -1,4 +1,4 @@
-//! Selects the frames of a trace.
+//! Selects which frames a trace includes.
 
 use std::net::IpAddr;
 

@@ -31,7 +31,7 @@ const HEAD_BYTES: usize = 128;
 /// An error from starting a trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TraceError {
-    /// [`TRACES_MAX`] traces are running already.
+    /// [`TRACES_MAX`] traces are already running.
     #[error("this ATM already has {TRACES_MAX} traces: end one of them")]
     TooMany,
     /// The engine has stopped. [`Handle::closed`](crate::Handle::closed) returns the reason.
@@ -94,8 +94,7 @@ pub struct Trace {
     decisions: mpsc::Receiver<Decision>,
     /// The number of lost decisions that have not been reported yet.
     missed: Arc<AtomicU64>,
-    /// The next decision, held back until the reader has been told about the lost decisions before
-    /// it.
+    /// The next decision, held back until the preceding lost decisions have been reported.
     next: Option<Decision>,
     waker: Arc<Waker>,
 }
@@ -344,7 +343,7 @@ mod tests {
             pass(&traces, &frame(1));
         }
         assert!(source(read(&mut trace)).is_some());
-        // The queue now has room for one decision.
+        // The queue now has capacity for one decision.
         pass(&traces, &frame(2));
         pass(&traces, &frame(3));
         for _ in 1..DECISIONS_MAX {
@@ -352,7 +351,7 @@ mod tests {
         }
         assert!(matches!(read(&mut trace), Some(Traced::Missed(5))));
         assert_eq!(source(read(&mut trace)), Some([192, 0, 2, 2].into()));
-        // A gap at the end is reported, too.
+        // Decisions lost at the end of the trace are also reported.
         assert!(matches!(read(&mut trace), Some(Traced::Missed(1))));
         assert!(read(&mut trace).is_none());
         pass(&traces, &frame(4));

@@ -31,16 +31,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::MacAddr;
 use crate::arp::{self, Arp, Operation};
 
-/// The most VIPs in one beacon. With these, it fits an MTU of 576 bytes.
+/// The maximum number of VIPs per beacon. A full beacon fits an MTU of 576 bytes.
 pub const VIPS_MAX: usize = 32;
 
 const MAGIC: [u8; 4] = *b"ATM1";
 const MEMBER_MAGIC: [u8; 4] = *b"ATM2";
 
-/// The target of an ARP request that only carries a beacon. No host has it (RFC 7600 §4.8).
+/// A dummy target address for ARP requests that only carry a beacon (RFC 7600 §4.8).
 pub const NOBODY: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 
-/// Identifies a group. Of two groups that serve one VIP, the one with the lower rank keeps it.
+/// Identifies a cluster. If two clusters serve the same VIP, the one with the lower rank keeps it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank(pub [u8; 16]);
 
@@ -54,7 +54,7 @@ pub struct Beacon<'a> {
 }
 
 impl<'a> Beacon<'a> {
-    /// Parses the bytes that follow an ARP packet. Returns `None` if they are no complete beacon.
+    /// Parses the bytes after an ARP packet. Returns `None` unless they form a complete beacon.
     pub fn parse(packet: &'a [u8]) -> Option<Self> {
         let rest = packet.get(arp::PACKET_LEN..)?.strip_prefix(&MAGIC)?;
         let (rank, rest) = rest.split_first_chunk()?;
@@ -102,7 +102,7 @@ pub fn frame(mac: MacAddr, address: IpAddr, rank: Rank, vips: &[IpAddr]) -> Vec<
     frame
 }
 
-/// The beacon with which an ATM tells the others of its group whether it serves.
+/// A beacon that announces to the rest of the cluster whether an ATM is serving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberBeacon {
     pub rank: Rank,
@@ -114,7 +114,7 @@ pub struct MemberBeacon {
 }
 
 impl MemberBeacon {
-    /// Parses the bytes that follow an ARP packet. Returns `None` if they are no complete beacon.
+    /// Parses the bytes after an ARP packet. Returns `None` unless they form a complete beacon.
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let rest = packet.get(arp::PACKET_LEN..)?.strip_prefix(&MEMBER_MAGIC)?;
         let (rank, rest) = rest.split_first_chunk()?;

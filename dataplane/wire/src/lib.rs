@@ -1,7 +1,7 @@
 //! Parsers, builders and checksums for Ethernet, ARP, IP, ICMP, TCP and UDP.
 //!
 //! A packet is validated once, by the constructor of its view. The accessors rely on that, and
-//! cannot panic. The crate has no dependencies, and knows nothing of load balancing.
+//! cannot panic. The crate has no dependencies and no load-balancing logic.
 
 pub mod arp;
 pub mod beacon;

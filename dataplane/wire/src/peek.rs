@@ -9,9 +9,9 @@ use crate::{ipv4, ipv6, word};
 #[derive(Clone, Copy, Debug)]
 pub struct Peek {
     pub version: u8,
-    /// The header's length in bytes, which may exceed the input.
+    /// The header's declared length in bytes, which may exceed the length of the input.
     pub header_len: usize,
-    /// The packet's length in bytes, which may exceed the input.
+    /// The packet's declared length in bytes, which may exceed the length of the input.
     pub total_len: usize,
     /// The type of service, or the traffic class.
     pub tos: u8,
@@ -25,7 +25,7 @@ pub struct Peek {
 }
 
 impl Peek {
-    /// Reads an IPv4 header. Returns `None` for fewer than 20 bytes.
+    /// Reads an IPv4 header. Returns `None` if `packet` is shorter than 20 bytes.
     pub fn v4(packet: &[u8]) -> Option<Self> {
         let header = packet.first_chunk::<{ ipv4::MIN_HEADER_LEN }>()?;
         Some(Self {
@@ -41,7 +41,8 @@ impl Peek {
         })
     }
 
-    /// Reads an IPv6 header without its extension headers. Returns `None` for fewer than 40 bytes.
+    /// Reads an IPv6 header without its extension headers. Returns `None` if `packet` is shorter
+    /// than 40 bytes.
     pub fn v6(packet: &[u8]) -> Option<Self> {
         let header = packet.first_chunk::<{ ipv6::HEADER_LEN }>()?;
         Some(Self {

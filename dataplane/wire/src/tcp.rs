@@ -28,7 +28,7 @@ pub struct Tcp {
     pub source_port: u16,
     pub destination_port: u16,
     pub sequence: u32,
-    /// The acknowledgement number, which has a meaning only with the ACK flag.
+    /// The acknowledgement number, which is valid only if the ACK flag is set.
     pub acknowledgement: u32,
     pub flags: u8,
     /// The header's size in bytes, at least 20 and at most the segment's length.

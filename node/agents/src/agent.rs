@@ -10,7 +10,7 @@ use std::path::Path;
 pub enum BuiltInAgent {
     /// HTTP/1.1: `http` and `httpAgent`.
     Http,
-    /// Opens a TCP connection, and sends and expects the texts of the options, if any: `connect`.
+    /// Opens a TCP connection, and optionally sends a request and checks the reply: `connect`.
     Connect,
     /// SMTP (RFC 5321): `smtpAgent`.
     Smtp,
@@ -70,7 +70,7 @@ impl BuiltInAgent {
         }
     }
 
-    /// Returns true if the agent cannot run over UDP. `connect` can if it has a text to send.
+    /// Returns true if the agent cannot run over UDP. `connect` supports UDP if `send` is set.
     #[must_use]
     pub fn is_tcp_only(self) -> bool {
         match self {

@@ -81,7 +81,6 @@ impl<'p> CheckSession<'p> {
         }
     }
 
-    /// Returns the local address of the connection.
     pub(crate) fn own_address(&self) -> IpAddr {
         self.own_address
     }
@@ -206,7 +205,7 @@ impl<'p> CheckSession<'p> {
 
     /// Reads between one and `count` bytes, or none if the server has closed the connection.
     ///
-    /// This restarts the limits on bytes and lines, so the caller has to bound the total.
+    /// This resets the byte and line limits, so the caller must bound the total.
     pub(crate) async fn read_piece(
         &mut self,
         step: &Step,

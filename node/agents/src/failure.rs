@@ -95,8 +95,8 @@ impl CheckFailure {
     /// Removes the server's text, except for its status code. Use this once a password may have
     /// been sent.
     ///
-    /// A server may echo a command in part, in another case or in another encoding, so searching
-    /// its reply for the password would not be enough.
+    /// Searching the reply for the password is not enough, because a server may echo only part of a
+    /// command, or change its case or encoding.
     pub(crate) fn without_text(self) -> Self {
         let cause = match self.cause {
             Cause::Response(text) => Cause::Response(match status_code(&text) {
@@ -120,7 +120,7 @@ impl CheckFailure {
 
 const WITHHELD: &str = "its text may contain the password, and is not shown";
 
-/// Returns the status code with which the text of a [`Cause::Response`] begins.
+/// Extracts the leading status code from a [`Cause::Response`] text.
 fn status_code(text: &str) -> Option<String> {
     let is_number = |word: &str| word.len() <= 3 && word.parse::<u16>().is_ok();
     let mut words = text.trim_start_matches('"').split([' ', '"']);
@@ -206,7 +206,7 @@ fn after(partial: &[u8]) -> String {
 #[derive(Default)]
 pub(crate) struct CurrentStep {
     step: Mutex<Option<Step>>,
-    /// The quoted start of a reply in which the expected text has not appeared yet.
+    /// The start of the reply, quoted, while the check is still waiting for the expected text.
     reply: Mutex<Option<String>>,
 }
 
@@ -219,7 +219,7 @@ impl CurrentStep {
         *self.reply.lock() = Some(quoted(start));
     }
 
-    /// Returns the failure of a check that has used up its time limit.
+    /// Returns the error for a check that has timed out.
     pub(crate) fn timed_out(&self, limit: Duration) -> CheckFailure {
         let reply = self.reply.lock();
         self.step().failed(match reply.as_deref() {

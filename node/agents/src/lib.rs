@@ -63,8 +63,8 @@ pub use options::{BadOption, Options, Statuses, Tls};
 
 use failure::CurrentStep;
 
-/// How long to wait for the reply to the quit command. The reply does not affect the result, but
-/// servers log an error if the client closes before they send it.
+/// The timeout for the reply to the quit command. The reply does not affect the result, but servers
+/// log an error if the client closes before they send it.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the health check `agent` against `target`.

@@ -26,13 +26,13 @@ pub struct Options {
     pub path: String,
     /// The HTTP status codes that indicate a healthy server.
     pub expect: Statuses,
-    /// The text that `connect` sends. With a [`login`](Self::login), `{name}` and `{password}` in
-    /// it are replaced.
+    /// The text that `connect` sends. If [`login`](Self::login) is set, it fills in the `{name}`
+    /// and `{password}` placeholders.
     pub send: Option<Vec<u8>>,
-    /// The text that a healthy server's reply to `connect`, or its HTTP body, contains.
+    /// The text expected in a healthy server's HTTP body or reply to `connect`.
     pub expect_text: Option<Vec<u8>>,
-    /// The text by which a standby server is recognised, in the reply to `connect` or anywhere in
-    /// an HTTP response. If it comes before the expected text, the check ends with
+    /// The text that identifies a standby server, in the reply to `connect` or anywhere in an HTTP
+    /// response. If it precedes the expected text, the check ends with
     /// [`Cause::Standby`](crate::Cause::Standby).
     pub standby_text: Option<Vec<u8>>,
     /// The name that the DNS agent looks up.

@@ -30,7 +30,7 @@ pub use rights::{Privileges, scripts_have_units};
 use crate::agent::Target;
 use crate::text::quoted;
 
-/// How long to wait for a killed program to exit. A process blocked on a disk or file server may
+/// The time to wait for a killed program to exit. A process blocked on a disk or file server may
 /// never exit, so after this time it is reaped in the background.
 const REAP_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -85,7 +85,8 @@ impl ProgramExit {
         matches!(self, Self::Exited { code: 0, .. })
     }
 
-    /// Returns true if the program exited, with any status, and its kept output contains `text`.
+    /// Returns true if the program exited, with any status, and its captured output contains
+    /// `text`.
     #[must_use]
     pub fn has_printed(&self, text: &[u8]) -> bool {
         let Self::Exited { output, .. } = self else {
@@ -144,12 +145,12 @@ pub struct Call {
     pub arguments: Vec<String>,
     /// The standard input. Must not exceed 4096 bytes, the minimum capacity of a pipe (pipe(7)).
     pub input: String,
-    /// The value of the environment variable `ATM_EPOCH`, if the program gets it.
+    /// The value of the `ATM_EPOCH` environment variable, or `None` to leave it unset.
     pub epoch: Option<u64>,
 }
 
 impl Call {
-    /// Returns the call `<ip> <port> <socktype>`, without input.
+    /// Builds a call with the arguments `<ip> <port> <socktype>` and no input.
     #[must_use]
     pub fn for_target(target: &Target) -> Self {
         Self {

@@ -31,7 +31,7 @@ pub fn write_with(
     let directory = directory.unwrap_or(Path::new("."));
     let mut prefix = path.file_name().unwrap_or_default().to_owned();
     prefix.push(".atm-tmp-");
-    // Without this, a daemon that keeps crashing during a snapshot would fill its disk.
+    // Remove leftover temporary files, or repeated crashes during snapshots would fill the disk.
     for entry in fs::read_dir(directory)?.flatten() {
         if entry.file_name().as_bytes().starts_with(prefix.as_bytes()) {
             drop(fs::remove_file(entry.path()));
@@ -44,7 +44,7 @@ pub fn write_with(
         .make_in(directory, |name| options.open(name))?;
     fill(new.as_file_mut())?;
     new.as_file().sync_all()?;
-    // `persist` bypasses libc, where the tests inject their disk faults.
+    // Avoid `persist`, because it bypasses libc, where the tests inject disk faults.
     fs::rename(new.path(), path)?;
     new.disable_cleanup(true);
     File::open(directory)?.sync_all()

@@ -16,23 +16,24 @@ use crate::cluster::Node;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A condition whose age the status reports.
+/// An ongoing condition whose duration is shown in the status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Wait {
-    /// The node leases and holders stay as they are: the last epoch, and the number of leases.
+    /// The node leases and address owners are unchanged. Holds the last epoch and the lease count.
     Unchanged(Epoch, usize),
     /// The move of an address, with the epoch at which it began.
     Move(IpAddr, Epoch),
-    /// A version of the homes of a service at a shared VIP.
+    /// A version of a service's homes at an ECMP address.
     Homes(VirtualServiceId, u32),
 }
 
-/// The time at which this ATM first saw each condition that still holds. The state has no clock.
+/// The time when this ATM first saw each current condition. Tracked locally, because the replicated
+/// state has no clock.
 #[derive(Default)]
 pub(crate) struct Waits(Mutex<BTreeMap<Wait, Instant>>);
 
 impl Waits {
-    /// Follows the state. Never returns.
+    /// Polls the replicated state for conditions that begin or end. Never returns.
     pub(super) async fn watch(self: Arc<Self>, node: Arc<Node>) {
         loop {
             self.update(&node.read(waits));
@@ -48,7 +49,7 @@ impl Waits {
         }
     }
 
-    /// Returns the age of a condition in milliseconds, or 0 if it is new or over.
+    /// Returns the age of a condition in milliseconds, or 0 if it is new or has ended.
     fn age_ms(&self, wait: Wait) -> u64 {
         let age = self.since().get(&wait).map(Instant::elapsed);
         u64::try_from(age.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
@@ -78,7 +79,7 @@ fn unconfirmed_homes(state: &State, service: VirtualServiceId) -> Option<Wait> {
         .then_some(Wait::Homes(service, version))
 }
 
-/// Returns the `node_lease` of an ATM's status.
+/// Returns the value of the `node_lease` field in an ATM's status.
 pub(super) fn lease_state(state: &State, atm: &str) -> &'static str {
     let own = state.node_leases().filter(|lease| lease.name == atm);
     match own.map(|lease| lease.is_revoked).min() {
@@ -89,7 +90,7 @@ pub(super) fn lease_state(state: &State, atm: &str) -> &'static str {
     }
 }
 
-/// Adds the addresses to a status that has its ATMs and virtual hosts.
+/// Adds the addresses to `status`, which must already list the ATMs and virtual hosts.
 pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits: &Waits) {
     let leader = status.active.as_ref().unwrap_or(&status.heard_active);
     status.forwarders_unchanged_ms = waits.age_ms(unchanged(state));

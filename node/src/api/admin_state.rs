@@ -15,7 +15,7 @@ use super::errors;
 use super::usage::Forwarders;
 use crate::cluster::Node;
 
-/// The longest `followed_by`. Each server costs one trial of the change.
+/// The maximum length of `followed_by`. Each listed server costs one dry run of the change.
 const FOLLOWED_BY_MAX: usize = 1000;
 
 /// Commits the admin state, and returns the number of connections that the server still has.
@@ -27,9 +27,11 @@ pub(super) async fn set_server_state(
 ) -> Result<v1::SetServerStateResponse, Status> {
     let action = action(&request)?;
     let by = author(node, &request.comment)?;
-    // Two drains in parallel must not both count on the other's server.
+    // Serialize changes, or two concurrent drains could each assume that the other server stays in
+    // rotation.
     let _turn = turn.lock().await;
-    // Only the active ATM is sure to have applied the changes of earlier leaders.
+    // Catch up first unless this ATM is active. Only the active ATM is guaranteed to have applied
+    // all changes from earlier leaders.
     if !request.force && !node.has_leader_lease() {
         await_linearizable(node).await?;
     }
@@ -90,10 +92,10 @@ pub(super) async fn set_server_state(
     })
 }
 
-/// Fails if `change` takes the last server that accepts connections from a virtual service.
+/// Fails if `change` would leave a virtual service with no server that accepts connections.
 fn keep_last_server(before: &State, server: &str, change: &Control) -> Result<(), Status> {
     let mut after = before.clone();
-    // A refused change has no effect here, and the commit reports why.
+    // Ignore a refusal in this dry run. It changes nothing, and the real commit reports the reason.
     let _outcome = after.apply(Command::Control(change.clone()));
     lost_service(before, &after).map_or(Ok(()), |service| {
         Err(Status::failed_precondition(format!(
@@ -103,7 +105,8 @@ fn keep_last_server(before: &State, server: &str, change: &Control) -> Result<()
     })
 }
 
-/// Names a virtual service that takes new connections in `before`, but not in `after`.
+/// Returns the name of a virtual service that accepts new connections in `before` but not in
+/// `after`.
 fn lost_service(before: &State, after: &State) -> Option<String> {
     let mut services = before.services().iter();
     let (_, service) = services
@@ -142,8 +145,8 @@ fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
     sum(loads.filter(|((service, server), _)| is_named(state, key, *service, *server)))
 }
 
-/// Returns true if the server, or one of its services, is a home of a service with orphans. A TCP
-/// service that has always taken turns has recorded its connections, so it does not count.
+/// Returns true if the server, or one of its services, may be the home of an orphan. A TCP service
+/// that has only used round robin has no orphans, because it recorded all connections.
 fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
     state.services().iter().any(|(service, entry)| {
         let is_shared = state.ownership(entry.vip).is_some_and(|it| it.is_shared);
@@ -246,7 +249,7 @@ mod tests {
             assert!(refusal.message().starts_with("b is the last server"));
             keep_last_server(&state, "b", &change("b", AdminState::Weight(Some(5)))).unwrap();
 
-            // Repeating a forced change takes nothing more away.
+            // Repeating a forced change is allowed, because it removes no further server.
             let _changed = state.apply(Command::Control(change("b", action)));
             keep_last_server(&state, "b", &change("b", action)).unwrap();
         }

@@ -11,7 +11,7 @@ use tracing::debug;
 
 use crate::cluster::Node;
 
-/// The interval between two looks at the sessions, and the time allowed for a commit.
+/// The polling interval for BGP sessions, and the timeout for a commit.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Records the events while this ATM is active. Never returns.
@@ -39,8 +39,8 @@ pub(super) async fn record(node: Arc<Node>) {
     }
 }
 
-/// Returns an event if the session differs from the latest event about it. The log is the only
-/// memory, so a failover neither repeats nor loses one.
+/// Returns an event if the session has changed since its last event. The event log is the only
+/// state, so a failover neither duplicates nor loses events.
 fn missing_event(state: &State, atm: &str, session: &BgpSession) -> Option<(EventKind, String)> {
     let subject = format!("{atm}: ");
     let was_down = state.events().since(0).fold(false, |was_down, event| {

@@ -1,4 +1,4 @@
-//! Describes the ATMs for a status, from this ATM's state and its peers' responses.
+//! Builds the ATM section of the cluster status from this ATM's state and its peers' responses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,14 +20,14 @@ use crate::cluster::raft::Atm;
 use crate::cluster::readiness::Warning;
 use crate::cluster_file::peer_addrs;
 
-/// The cluster as this ATM saw it at one moment, so that the parts of a status agree.
+/// A point-in-time view of the cluster from this ATM, so that all parts of a status report agree.
 pub(super) struct ClusterView<'n> {
     node: &'n Node,
     pub(super) state: State,
     pub(super) applied: u64,
     pub(super) lease_left: Duration,
     pub(super) leads: bool,
-    /// The ATM that serves according to its beacon.
+    /// The active ATM, according to received beacons.
     pub(super) heard_active: Option<String>,
     peers: HelloResults,
     members: Vec<(u64, Atm)>,
@@ -63,7 +63,8 @@ impl<'n> ClusterView<'n> {
         self.peers.iter().filter_map(|(_, it)| it.as_ref().ok())
     }
 
-    /// Lists the members, and then the ATMs that wait to join. `announced` is this ATM's.
+    /// Lists the members, followed by the ATMs waiting to join. `announced` contains the VIPs that
+    /// this ATM announces.
     pub(super) fn atms(
         &self,
         announced: &[(IpAddr, IfaceId)],
@@ -176,7 +177,7 @@ impl<'n> ClusterView<'n> {
         }
     }
 
-    /// Names the ATMs that are running, but that `peer` cannot reach.
+    /// Returns the names of running ATMs that `peer` cannot reach.
     fn unreached_by(&self, peer: &HelloResponse) -> Vec<String> {
         self.hellos()
             .filter(|it| it.group == self.node.group && self.voters.contains(&it.node))
@@ -187,7 +188,7 @@ impl<'n> ClusterView<'n> {
             .collect()
     }
 
-    /// Says why the members differ from `AtmPool`. The text is empty if they do not.
+    /// Explains why the members differ from `AtmPool`. Returns an empty string if they match.
     pub(super) fn membership_change(&self) -> String {
         let wanted = peer_addrs(&self.state, self.node.peer_port);
         let is_wanted = |(id, atm): &(u64, Atm)| {
@@ -204,7 +205,7 @@ impl<'n> ClusterView<'n> {
         reported.next().unwrap_or_else(|| pending.to_owned())
     }
 
-    /// Returns the notices about the ATMs. `obstacle` says why the leader could not be asked.
+    /// Returns the notices about the ATMs. `obstacle` explains why the leader was unavailable.
     pub(super) fn notices(&self, atms: &[v1::AtmStatus], obstacle: Option<String>) -> Vec<String> {
         // Several ATMs may report the same notice.
         let mut reported = BTreeSet::from_iter(self.node.local.readiness.notices());
@@ -216,7 +217,8 @@ impl<'n> ClusterView<'n> {
         }
         let silent = self.peers.iter().filter(|(_, hello)| hello.is_err());
         match relay::no_majority(self.node, silent.map(|(peer, _)| peer.name.as_str())) {
-            // Its advice to recover the group would cause a split brain.
+            // Omit the no-quorum notice: its advice to recover the cluster would cause a split
+            // brain.
             Some(_) if self.heard_active.is_some() => {}
             Some(why) => notices.push(why),
             None => notices.extend(obstacle),
@@ -224,7 +226,7 @@ impl<'n> ClusterView<'n> {
         notices
     }
 
-    /// Returns the notices of all ATMs that need an operator.
+    /// Returns the notices that need operator action, from all ATMs.
     pub(super) fn warnings(&self) -> Vec<Warning> {
         let mut warnings = self.node.local.readiness.warnings(&self.node.local.name);
         for hello in self.hellos() {

@@ -8,11 +8,12 @@ use super::errors;
 use super::relay::{CHANGE_TIMEOUT, READ_TIMEOUT};
 use crate::cluster::{Node, ProposeError};
 
-/// The maximum length of an operator's comment, in bytes. It leaves room for the rest of the event
-/// log message.
+/// The maximum length of an operator's comment, in bytes. The rest of the event log message must
+/// also fit.
 const COMMENT_BYTES_MAX: usize = 200;
 
-/// The error message for a response of the wrong kind for its command, which indicates a bug.
+/// The error message used when the state machine's response does not match the command, which
+/// indicates a bug.
 const UNEXPECTED_RESPONSE: &str = "unexpected response from the state machine";
 
 /// Commits a change, and returns its outcome and log index. `late` is the error message on timeout.
@@ -41,7 +42,7 @@ pub(super) async fn commit_command(
     })
 }
 
-/// Fails at once if this ATM serves alone, for a change that needs the group.
+/// Fails immediately if this ATM serves alone. Used for changes that need a quorum.
 pub(super) fn require_group(node: &Node) -> Result<(), Status> {
     if node.serves_alone() {
         return Err(refused_alone());
@@ -66,7 +67,7 @@ pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Sta
 
 /// Waits until the leader has applied everything that was acknowledged before the call. A quorum
 /// confirms that there is no newer leader (ReadIndex; Raft dissertation, section 6.4). An ATM that
-/// serves alone has applied its whole log, and has nobody to ask.
+/// serves alone skips this, because it has applied its whole log and has no quorum.
 pub(super) async fn await_linearizable(node: &Node) -> Result<(), Status> {
     if node.serves_alone() {
         return Ok(());

@@ -109,8 +109,8 @@ pub(super) async fn apply_config(
     if let Some((number, source, hosts)) = &current
         && *source == file.source
         && *hosts == file.hosts
-        // Do not skip an identical version that is unconfirmed: reapplying it confirms it or
-        // extends its deadline.
+        // Do not skip an identical version while it is unconfirmed. Applying it again either
+        // confirms it or extends its deadline.
         && node.read(|state| state.confirmed_commit().is_none())
         && expected.is_none_or(|expected| expected == *number)
     {
@@ -153,12 +153,12 @@ pub(super) async fn apply_config(
     })
 }
 
-/// Warns of VIPs that `file` newly announces by ARP, although they are on no network of this ATM.
+/// Warns about VIPs that `file` newly announces by ARP but that are outside this ATM's networks.
 async fn off_link_vips(node: &Node, dataplane: &Dataplane, file: &ClusterFile) -> Vec<v1::Warning> {
     let before = node.read(model::bgp::configured_vips);
     let is_arp = |announce| announce == conf::Announce::Arp;
     let (mut vips, mut warnings) = (Vec::new(), Vec::new());
-    // `dev` and the prefix of a floating address say that the operator knows the link.
+    // Skip floating addresses and VIPs with `dev`, whose link the operator has specified.
     let hosts = file.config.virtual_hosts.iter();
     for host in hosts.filter(|host| !host.is_floating) {
         let addresses = host.virtual_addresses().filter_map(|it| file.address(&it));
@@ -237,8 +237,8 @@ async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::
     found
 }
 
-/// Refuses IPv4 VIPs and servers while an ATM that would have to serve them has only IPv6. That ATM
-/// would not start again.
+/// Rejects IPv4 VIPs and servers if an IPv6-only ATM would have to serve them, because that ATM
+/// would fail to restart.
 fn check_ipv4(node: &Node, file: &ClusterFile) -> Result<(), Status> {
     let Some(needed_by) = file.first_ipv4() else {
         return Ok(());

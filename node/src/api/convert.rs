@@ -78,8 +78,7 @@ pub(super) fn expand_name<'n>(given: &str, known: impl Iterator<Item = &'n str>)
     }
 }
 
-/// Returns the name of the server that `given` means. Returns `given` unchanged if it is ambiguous
-/// or unknown.
+/// Resolves `given` to a server name. Returns it unchanged if it is ambiguous or unknown.
 pub(super) fn server_name(state: &State, given: &str) -> String {
     match Vec::from_iter(servers_called(state, given))[..] {
         [one] => one.to_owned(),
@@ -87,8 +86,8 @@ pub(super) fn server_name(state: &State, given: &str) -> String {
     }
 }
 
-/// Returns the names of the servers that `given` may mean. It is a name, a short name (see
-/// [`expand_name`]), the host name of a `Server` line, an address, or an address with the `port=`.
+/// Returns the names of the servers that match `given`, which may be a name, a short name (see
+/// [`expand_name`]), the host name in a `Server` line, or an address with or without its `port=`.
 pub(super) fn servers_called<'s>(state: &'s State, given: &str) -> BTreeSet<&'s str> {
     let names = || state.servers().values().map(|entry| entry.name.as_str());
     let name = expand_name(given, names());
@@ -102,13 +101,14 @@ pub(super) fn servers_called<'s>(state: &'s State, given: &str) -> BTreeSet<&'s 
     let there = state.servers().values().filter(|entry| {
         Some(entry.address) == address && with_port.is_none_or(|at| entry.port == Some(at.port()))
     });
-    // A removed server stays while it has connections, and its successor may have its address.
+    // Prefer configured servers. A removed server that still has connections may have the same
+    // address.
     let is_reused = there.clone().any(|entry| entry.configured);
     let there = there.filter(|entry| entry.configured || !is_reused);
     there.map(|entry| entry.name.as_str()).collect()
 }
 
-/// Fails with `InvalidArgument` if `given` is an address that several servers have.
+/// Fails with `InvalidArgument` if `given` is an address shared by several servers.
 pub(super) fn unambiguous_server(state: &State, given: &str) -> Result<(), Status> {
     let names = Vec::from_iter(servers_called(state, given));
     if names.len() < 2 {
@@ -200,8 +200,8 @@ pub(super) fn service_counter(names: &NameTable, row: &ServiceCount) -> v1::Serv
     }
 }
 
-/// Lists the virtual hosts with their services and connection counts. `holder` names the ATM that
-/// has a floating address, if any.
+/// Lists the virtual hosts with their services and connection counts. `holder` returns the ATM that
+/// owns a floating address, if any.
 pub(super) fn virtual_hosts(
     state: &State,
     loads: &Loads,
@@ -365,14 +365,14 @@ fn homes(state: &State, service: VirtualServiceId) -> Option<v1::HomesStatus> {
     })
 }
 
-/// Returns the servers that take the connections of new clients of a virtual service.
+/// Returns the servers of a virtual service that accept new clients.
 pub(super) fn accepting(state: &State, service: VirtualServiceId) -> Vec<ServerId> {
     let share = state.share(service).into_iter();
     let weighted = share.filter(|(_, weight)| *weight > 0);
     weighted.map(|(server, _)| server).collect()
 }
 
-/// The role of a server that reports that it is a primary, but is not the writer.
+/// The role of a server that claims to be a primary but is not the writer.
 pub(super) const SECOND_PRIMARY: &str = "second-primary";
 
 /// Lists the servers with their services. A removed server is listed while it has connections.
@@ -395,7 +395,7 @@ pub(super) fn servers(
                 continue;
             }
             let (connections, idle_connections) = (usage.load.live.into(), usage.load.idle.into());
-            // Such a server is listed like a removed one: only while it has connections.
+            // Like a removed server, an unselected one is listed only while it has connections.
             let is_unselected = state.availability().is_unselected(*id, name);
             if is_unselected && (connections, idle_connections) == (0, 0) {
                 continue;
@@ -462,8 +462,8 @@ struct ServerUse {
     load: Load,
 }
 
-/// Returns the virtual services that each server offers or has connections of. The first service of
-/// a group stands for the offers of all.
+/// Returns the virtual services that each server is configured for or has connections for. If
+/// several services share a server group, the configuration is reported only under the first.
 fn uses_by_server(
     state: &State,
     loads: &Loads,

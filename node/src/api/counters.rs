@@ -19,7 +19,8 @@ use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
 
-/// The longest wait for `min_revision`. A follower learns of a commit with the next heartbeat.
+/// The time to wait for this ATM to reach `min_revision`. A follower learns of a commit from the
+/// next heartbeat.
 const REVISION_WAIT: Duration = Duration::from_millis(600);
 const REVISION_POLL: Duration = Duration::from_millis(10);
 

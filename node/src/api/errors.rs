@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn an_error_fits_into_a_header_that_clients_take() {
-        // Produce the most errors possible, each with the longest text in four-byte characters.
+        // Build the largest possible report: the maximum number of errors, each with a
+        // maximum-length text of four-byte characters.
         let word = "\u{10ffff}".repeat(1000);
         let source = format!("{word}\n").repeat(200);
         let found = conf::check("a file", &source).diagnostics;

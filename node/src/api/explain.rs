@@ -26,10 +26,10 @@ use crate::forwarding::dataplane::ServerRoute;
 /// The interval between the two counter samples from which the frame rate is computed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time allowed for another ATM's facts.
+/// The timeout for fetching facts from another ATM.
 const FACTS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The topics in which the forwarding ATMs may differ.
+/// The topics whose facts may differ between forwarding ATMs.
 const LOCAL_TOPICS: [&str; 4] = ["route", "neighbour", "handshakes", "packets"];
 
 /// Lists every fact that decides whether a server gets new connections.
@@ -69,7 +69,7 @@ pub(super) async fn explain_server(
     let health = health.details();
     let mut known = convert::servers(&state, &now.loads, &health);
     servers.add_reports(&mut known);
-    // After a change of its line, a server's former entry stays while it has connections.
+    // After a `Server` line changes, the old entry remains for as long as it has connections.
     let all = known.into_iter().zip(state.servers());
     let named = all.filter(|(server, _)| server.name == name);
     let Some((server, (id, entry))) = named.max_by_key(|(_, (_, entry))| entry.configured) else {
@@ -155,15 +155,16 @@ fn forwarders_to<'s>(state: &'s State, server: &str) -> BTreeSet<&'s str> {
     atms.collect()
 }
 
-/// Replaces the facts that differ between ATMs with those of each forwarding ATM, under its name.
-/// `own_name` is set if this ATM is one of them. `service` is empty for the whole server.
+/// Replaces ATM-specific facts with those from each forwarding ATM, labelled with its name.
+/// `own_name` is set if this ATM also forwards. An empty `service` means the whole server.
 fn with_others(
     own: Vec<v1::ServerFact>,
     own_name: Option<&str>,
     service: &str,
     others: &[Answer<v1::ExplainServerResponse>],
 ) -> Vec<v1::ServerFact> {
-    // The response already names this ATM.
+    // If no other ATM forwards, the facts need no labels, because the response already names this
+    // ATM.
     if others.is_empty() {
         return own;
     }

@@ -1,7 +1,7 @@
-//! Sends one Admin request to several ATMs at once, and says which of them did not answer.
+//! Sends one Admin request to several ATMs concurrently, and reports which did not respond.
 //!
-//! Invariant: a request has a deadline, is not repeated, and is not passed on again. It never uses
-//! a connection of Raft or of the leases, so a large or stalled response cannot delay those (P13).
+//! Invariant: a request has a deadline, and is never retried or relayed further. It never shares a
+//! connection with Raft or lease traffic, so a large or stalled response cannot delay them (P13).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use super::relay::{self, Client};
 use crate::cluster::Node;
 use crate::cluster::rpc::channels;
 
-/// The name of an ATM with its response, or with the reason why there is none.
+/// An ATM's name, and its response or error message.
 pub(super) type Answer<R> = (String, Result<R, String>);
 
 /// The kind of connection that a request uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Link {
-    /// One that stays open, for frequent requests.
+    /// A persistent connection, for frequent requests.
     Kept,
-    /// One of its own. A stream whose reader stalls would block the other calls of its connection.
+    /// A dedicated connection, so that a stalled stream cannot block other calls.
     Own,
 }
 
@@ -54,10 +54,11 @@ impl FanOut {
         names.contains(self.node.local.name.as_str())
     }
 
-    /// Returns the answers of all forwarding ATMs, sorted by name. `own` gives this ATM's.
+    /// Returns the responses of all forwarding ATMs, sorted by name. `own` produces the local one.
     ///
-    /// If no other ATM answers, this one stands in even if it does not forward, and its error is
-    /// that of the call. So an invalid request, which all ATMs refuse, keeps its status code.
+    /// If no other ATM responds, the local result is used even if this ATM does not forward, and a
+    /// local error fails the call. This preserves the status code of a request that all ATMs
+    /// reject.
     pub(super) async fn ask_forwarders<M, R, F>(
         &self,
         message: M,
@@ -91,8 +92,8 @@ impl FanOut {
         Ok(answers)
     }
 
-    /// Sends `message` to each of `atms`, and returns their answers in that order. For a stream,
-    /// `deadline` covers only its opening.
+    /// Sends `message` to each of `atms`, and returns their responses in the same order. For a
+    /// stream, `deadline` applies only to opening it.
     pub(super) async fn ask<M, R, F>(
         &self,
         atms: Vec<String>,
@@ -152,7 +153,7 @@ async fn answer<R>(
     (atm, response.map(Response::into_inner))
 }
 
-/// The reason for an ATM that has missed a deadline.
+/// The error message for an ATM that missed the deadline.
 pub(super) const LATE: &str = "no answer in time";
 
 /// Describes why a call has failed.
@@ -163,7 +164,7 @@ pub(super) fn reason(status: &Status) -> String {
     }
 }
 
-/// Names an ATM that did not answer, as the `silent_atms` of the API do.
+/// Formats an unresponsive ATM for the API's `silent_atms` field.
 pub(super) fn silent(atm: &str, why: &str) -> String {
     format!("{atm} ({why})")
 }

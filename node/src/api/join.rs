@@ -1,7 +1,7 @@
-//! The Join service, which hands out and renews the keys of hosts (ADR-0038).
+//! The Join service, which issues and renews host keys (ADR-0038).
 //!
-//! Invariant: a call reaches the leader, the log or the CA's signature only after its token's
-//! secret or its certificate has been checked.
+//! Invariant: a call's token secret or certificate is checked before the call reaches the leader or
+//! the log, and before the CA signs anything.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -31,14 +31,15 @@ const NAME_BYTES_MAX: usize = 253;
 
 const ADDRESSES_MAX: usize = 256;
 
-/// Old tokens together cost the leader and the audit log at most one call in this time.
+/// The minimum interval between calls whose token appears expired or revoked. It protects the
+/// leader and the audit log from floods.
 const DOUBTFUL_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
 pub(crate) struct JoinService {
     admin: AdminService,
     access: Arc<Access>,
-    /// Serializes the pauses of calls whose token this ATM does not know to be valid.
+    /// Serializes the delays for calls whose token this ATM cannot confirm as valid.
     doubtful: Arc<Mutex<()>>,
 }
 
@@ -52,8 +53,8 @@ impl JoinService {
         }
     }
 
-    /// Limits the rate of calls with a token that has probably expired or been revoked. Its secret
-    /// stays right for ever, and only the leader can tell, because this ATM may lag behind.
+    /// Rate-limits calls whose token has probably expired or been revoked. Such a token's secret
+    /// still verifies, and only the leader can reject it, because this ATM may lag behind.
     async fn delay_if_doubtful(&self, node: &Node, token: &Token) {
         let until_ms = node.read(|state| state.tokens().get(token.id()).map(|it| it.until_ms));
         if until_ms.is_none_or(|until_ms| until_ms <= node.unix_ms()) {
@@ -73,7 +74,7 @@ impl JoinService {
         if Issued::parse(&certificate.into()).ok().as_ref() != Some(&**issued) {
             return refuse("a host can renew only its own certificate");
         }
-        // An ATM's expired certificate still works. A server's must not come back to life.
+        // Only an ATM may renew an expired certificate, since ATM certificates work after expiry.
         let now = SystemTime::now();
         if who.role != Role::Peer && issued.invalid_at(now).is_some() {
             return refuse("the certificate has expired: join again");
@@ -130,7 +131,8 @@ impl join_service_server::JoinService for JoinService {
             addresses: request.addresses,
             dry_run: request.dry_run,
         });
-        // The connection stays on probation: the secret may be that of a revoked token.
+        // Do not end the connection's probation (the limits on unauthenticated connections),
+        // because the token may have been revoked.
         let who = format!("{address} with the token {}", token.id());
         let admitted = access::on_behalf_of(&who, None, self.admin.admit_host(admission));
         let admitted = admitted.await?.into_inner();
@@ -188,7 +190,8 @@ fn key_file(
     }
 }
 
-/// Returns true if the current version lists the owner of a certificate in its role.
+/// Returns true if the current configuration lists the certificate's owner in the role that the
+/// certificate names.
 fn is_listed(node: &Node, who: &Identity) -> bool {
     node.read(|state| {
         state.current().is_some_and(|current| {

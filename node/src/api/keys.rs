@@ -1,4 +1,4 @@
-//! Revokes certificates, and keeps them revoked across restarts and groups (ADR-0021).
+//! Revokes certificates, and keeps them revoked across restarts and clusters (ADR-0021).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::host::Caller;
 
 const LATE: &str = "no quorum committed it in time; it may still take effect: see `atmctl events`";
 
-/// The interval between comparisons of this host's revocations with those of the group.
+/// The interval between comparisons of this host's revocations with the cluster's.
 const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Revokes a certificate permanently, by its serial number. Returns once every reachable ATM
@@ -57,7 +57,8 @@ pub(super) async fn revoke_key(
         expected_revision: 0,
         ..request
     };
-    // The caller may have revoked their own key.
+    // Use this ATM's own identity for these calls, because the caller may have just revoked their
+    // own key.
     let others = access::on_behalf_of(&node.local.name, None, await_others(node, &request));
     tokio::join!(save_revocations(node), others);
     Ok(v1::RevokeKeyResponse { changed, index })
@@ -107,7 +108,7 @@ pub(super) async fn confirm_caller(node: &Node) -> Result<(), Status> {
     Ok(())
 }
 
-/// Keeps this host's revocations and those of the group in step, until shutdown.
+/// Keeps this host's revocations in sync with the cluster's, until shutdown.
 pub(super) async fn keep_revocations(node: Arc<Node>) {
     let mut state_watches = node.state_machine.watch();
     let copy = async {
@@ -133,7 +134,7 @@ pub(super) async fn keep_revocations(node: Arc<Node>) {
     }
 }
 
-/// Copies the group's revocations to the keyring.
+/// Copies the cluster's revocations to the keyring.
 fn copy_revocations(node: &Node) {
     let keyring = node.channels.keyring();
     node.read(|state| {
@@ -149,12 +150,12 @@ async fn save_revocations(node: &Node) {
     let _reported = node.channels.keyring().save().await;
 }
 
-/// Commits the revocations that this host knows from an earlier group, or from serving alone.
-/// Returns a notice if the group refuses one.
+/// Commits the revocations that this host saved in an earlier cluster or while serving alone.
+/// Returns a notice if the cluster rejects one.
 async fn restore_revocations(node: &Node) -> Option<String> {
     let mut notice = None;
     for (serial, revocation) in node.channels.keyring().revoked().iter() {
-        // The group may drop an expired entry to make room, so that is not restored.
+        // Do not restore expired entries, which the cluster may have dropped to free capacity.
         if node.read(|state| state.revoked().contains_key(serial))
             || revocation.until_ms <= node.unix_ms()
         {

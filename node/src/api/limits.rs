@@ -69,7 +69,7 @@ pub(crate) async fn watch_limits(
             .notice("limits", notices.chain(needs_restart(&node)).collect());
         published.send_replace(limits);
         let notice = unroutable.notice(&node.local.name, &dataplane).await;
-        // A witness installs every connection, but has no routes and forwards nothing.
+        // Omit the notice on a witness, which stores every connection but has no routes.
         let notice = notice.filter(|_| !node.is_portless);
         node.local
             .readiness

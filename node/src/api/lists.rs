@@ -24,7 +24,7 @@ use crate::forwarding::dataplane::Dataplane;
 /// dataplane for about 50 microseconds.
 pub(super) const PAGE: usize = 1000;
 
-/// The entries that the engine examines between two batches, which takes about 50 microseconds.
+/// The number of entries that the engine scans between two batches, in about 50 microseconds.
 const SCAN_STEP: usize = 4096;
 
 /// The response stream of a list request.
@@ -84,7 +84,8 @@ pub(super) async fn list_connections(
         wanted.clients.is_none_or(|it| it.contains(key.client))
             && wanted.offer(&state, key.service, *server)
     };
-    // A witness has only the records, and may have to stand in for the forwarding ATMs.
+    // A witness has no engine to scan, so it lists its sync records when it responds in place of
+    // the forwarding ATMs.
     let mut found = if request.local || node.is_portless {
         let records = state.connections().iter().map(|(key, it)| (key, it.server));
         records.filter(is_wanted).collect()
@@ -120,7 +121,8 @@ pub(super) async fn list_connections(
     Ok(first.chain(pages).boxed())
 }
 
-/// Returns the engine's connections to this ATM's addresses, with or without a record, sorted.
+/// Returns the engine's connections to the addresses that this ATM serves, sorted. Includes
+/// unrecorded connections.
 async fn scan_engine(
     api: &Api,
     state: &State,
@@ -140,7 +142,7 @@ async fn scan_engine(
         found.append(&mut entries);
         next = rest;
     }
-    // Sorting a million keys would keep the other calls waiting.
+    // Sort on another thread, because sorting a million keys would block other calls.
     let sorting = tokio::task::spawn_blocking(move || {
         found.sort_by_cached_key(|(key, _)| key.rank());
         found.dedup_by_key(|(key, _)| *key);

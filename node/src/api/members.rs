@@ -1,5 +1,5 @@
-//! Narrows a status to the part that a request selects, and lists the servers of each virtual
-//! service. The lists are optional, because 4,096 VIPs may share 1,000 servers.
+//! Filters a status by the request's selection, and lists the servers of each virtual service.
+//! These lists are optional because they can be huge: 4,096 VIPs may share 1,000 servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use tonic::Status;
 use super::convert::{self, Loads};
 use super::errors;
 
-/// Applies `select` and `members_max` of `request` to `status`.
+/// Applies the request's `select` and `members_max` fields to `status`.
 pub(super) fn refine(
     status: &mut v1::GetStatusResponse,
     state: &State,
@@ -79,7 +79,7 @@ pub(super) fn refine(
     Ok(())
 }
 
-/// Yields the wanted servers of a virtual service, each with its name.
+/// Yields the selected servers of a virtual service, with their names.
 fn members<'s>(
     state: &'s State,
     loads: &Loads,

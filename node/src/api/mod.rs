@@ -69,9 +69,10 @@ pub(crate) struct Api {
     traffic: Arc<TrafficHistory>,
     event_followers: EventFollowers,
     switchovers: mpsc::Sender<SwitchoverRequest>,
-    /// Serializes changes of servers' admin states, so that each is checked against the last one.
+    /// Serializes changes to servers' admin states, so that each is validated against the result of
+    /// the previous one.
     admin_state_turn: Mutex<()>,
-    /// Serializes the admissions of hosts, so that they do not abort each other's versions.
+    /// Serializes host admissions, so that their configuration changes do not conflict.
     admission_turn: Mutex<()>,
     pub(crate) replicator: Arc<ReplicatorCounters>,
     pub(crate) notified: Arc<NotifyCounters>,
@@ -93,8 +94,8 @@ impl Api {
         }
     }
 
-    /// Starts the tasks that watch the limits and the moves, record traffic and BGP events, revert
-    /// unconfirmed commits and keep the revocations.
+    /// Starts the tasks that monitor limits and address moves, record traffic and BGP events,
+    /// revert unconfirmed commits, and sync revocations.
     pub(crate) fn spawn(&self, tasks: &mut JoinSet<()>, host: Arc<dyn Host>, data_dir: PathBuf) {
         let (node, dataplane) = (|| Arc::clone(&self.node), || Arc::clone(&self.dataplane));
         let usage = self.status.limits.clone();

@@ -72,8 +72,8 @@ pub(super) fn leadership(node: &Node) -> Leadership {
     leader.map_or(Leadership::Unknown, Leadership::Other)
 }
 
-/// Handles a request with `here` if this ATM leads or the request was relayed to it. Otherwise
-/// relays it to the leader with `there`.
+/// Handles a request locally by calling `here` if this ATM is the leader or the request has already
+/// been relayed. Otherwise relays it to the leader by calling `there`.
 pub(super) async fn at_leader<M, R, There, Here>(
     node: &Node,
     request: Request<M>,
@@ -104,7 +104,7 @@ where
 }
 
 /// Replaces a timeout or connection error with "no quorum" if that is the real cause. openraft
-/// keeps naming a dead leader, and a connection error would mislead the operator.
+/// keeps reporting a dead node as the leader, and a connection error would mislead the operator.
 async fn explain_no_quorum(node: &Node, status: Status) -> Status {
     if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
         return status;
@@ -185,7 +185,8 @@ pub(super) fn relayed_request<M>(message: M, deadline: Duration) -> Request<M> {
     let who = who.unwrap_or(MetadataValue::from_static("somebody"));
     request.metadata_mut().insert(RELAYED, who);
     if let Some(key) = access::original_caller().and_then(|it| relayed_key::encode(&it)) {
-        // The receiver refuses an empty value, whereas it would trust a call without the header.
+        // If the key cannot be encoded, send an empty value, which the receiver rejects. Omitting
+        // the header would make the receiver trust the call.
         let key = MetadataValue::try_from(key).unwrap_or(MetadataValue::from_static(""));
         request.metadata_mut().insert(RELAYED_KEY, key);
     }

@@ -1,8 +1,8 @@
-//! Relates this host's clusterserver.conf to the version in force, and applies the file when it has
+//! Compares this host's clusterserver.conf with the current version, and applies the file if it has
 //! been edited.
 //!
-//! Invariant: a file that nobody has edited is never applied. It may be outdated, and would undo
-//! changes that were made through another ATM.
+//! Invariant: an unedited file is never applied. It may be outdated, and would undo changes made
+//! through another ATM.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ struct Tracked {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Baseline {
     /// The last version that the file matched. `None` if the ATM started with this file and has
-    /// never seen it in force.
+    /// never seen it applied.
     version: Option<ConfigNumber>,
     digest: ConfigDigest,
 }
@@ -87,11 +87,11 @@ enum FileError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileState {
     InForce,
-    /// The file has not been edited, and another version is in force.
+    /// The file has not been edited, but a different version is in force.
     Outdated,
     /// The file was in force until it was edited, and no version has been applied since.
     Edited,
-    /// The file has been edited, but it was or has become outdated.
+    /// The file has been edited, but the edit is based on an outdated version.
     Conflicting,
 }
 
@@ -137,10 +137,10 @@ impl Reloader {
     /// Keeps the notice about the file up to date, and reloads for each message on `hangups`. Never
     /// returns.
     ///
-    /// A file that was edited before this process started is applied as soon as the other ATMs have
-    /// it, too. So a rolling restart applies a file that was copied to all hosts, but the reboot of
-    /// one host does not apply an edit that was left unfinished there. Any newer version cancels
-    /// the wait.
+    /// If the file was edited before this process started, it is applied only once the other ATMs
+    /// have the same file. A rolling restart therefore applies a file that was copied to all hosts,
+    /// but rebooting one host does not apply an unfinished edit. The pending file is not applied if
+    /// a newer version is committed first.
     pub(crate) async fn run(&self, admin: &AdminService, mut hangups: mpsc::Receiver<()>) {
         let mut at_start = self.read().await.ok().map(|(file, _)| file.digest);
         let mut first_version = None;
@@ -167,14 +167,14 @@ impl Reloader {
             }
             tokio::select! {
                 () = sleep(POLL_INTERVAL) => {}
-                // The outcome is logged, and a signal has no other way to report it.
+                // Discard the result: it is already logged, and a signal cannot be replied to.
                 Some(()) = hangups.recv() => drop(self.reload(admin).await),
             }
         }
     }
 
-    /// Puts the file into force. Succeeds only if it is in force afterwards, or if this ATM still
-    /// waits for a group with the file that it was started with.
+    /// Applies the file. Succeeds only if it then matches the current version, or if the file is
+    /// unchanged since startup and this ATM is still waiting to join a cluster.
     pub(super) async fn reload(
         &self,
         admin: &AdminService,
@@ -225,7 +225,7 @@ impl Reloader {
         )))
     }
 
-    /// Fails if atmd.toml has changed, because a reload cannot put it into force.
+    /// Fails if atmd.toml has changed, because a reload cannot apply it.
     async fn check_settings(&self) -> Result<(), Status> {
         let Some(path) = self.settings.path.clone() else {
             return Ok(());
@@ -260,7 +260,7 @@ impl Reloader {
         };
         let applied = admin.apply_config(Request::new(request)).await?;
         let applied = applied.into_inner();
-        // Record the match now, because the next edit may come before the next poll.
+        // Update the baseline now, because the file may be edited again before the next poll.
         let version = Some(ConfigNumber(applied.version));
         self.set_baseline(&mut *self.tracked.lock().await, version, file)
             .await;
@@ -383,8 +383,8 @@ fn parse(name: &str, bytes: &[u8]) -> Result<ValidFile, FileError> {
     })
 }
 
-/// Returns true if a majority of the ATMs responds, and all that do have this file waiting to be
-/// applied.
+/// Returns true if a majority of the ATMs respond, and all that respond have this same file waiting
+/// to be applied.
 async fn is_on_all_atms(node: &Node, file: ConfigDigest) -> bool {
     let responses = node.query_peers().await;
     let mut hellos = responses.iter().filter_map(|(_, it)| it.as_ref().ok());
@@ -392,8 +392,8 @@ async fn is_on_all_atms(node: &Node, file: ConfigDigest) -> bool {
         && hellos.all(|hello| *hello.unapplied_file == file)
 }
 
-/// Returns true if the same request may succeed in a moment. Reloads on several hosts at once abort
-/// each other, and all but the first then find their file in force.
+/// Returns true if a retry may succeed shortly. Concurrent reloads on several hosts conflict: the
+/// first wins, and the others then find their file already applied.
 fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -423,7 +423,7 @@ mod tests {
             (Some(1), a, (2, b), Outdated),
             (Some(1), b, (1, a), Edited),
             (Some(1), c, (2, b), Conflicting),
-            // Version 2 had this file and was reverted while the ATM was down.
+            // This file was applied as version 2, which was reverted while the ATM was down.
             (Some(1), b, (3, a), Conflicting),
             (None, a, (5, b), Outdated),
             (None, b, (5, a), Edited),

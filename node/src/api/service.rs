@@ -21,7 +21,7 @@ use super::{
 use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
 
-/// The Admin service. It refuses every request until the ATM has joined its Raft group.
+/// The Admin service. It refuses every request until the ATM has joined its cluster.
 #[derive(Clone)]
 pub(crate) struct AdminService {
     api: Arc<OnceLock<Api>>,
@@ -272,7 +272,8 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
         let node = &self.api()?.node;
-        // A relayed call gets no secret. Otherwise a witness could obtain the CA by relaying.
+        // Never return the token's secret on a relayed call. Otherwise a witness could relay a
+        // request and use the token to obtain the CA.
         let keys = (!relay::is_relayed(&request)).then(|| tokens::issuing_keys(node));
         let keys = keys.transpose()?;
         let there = |mut client: Client, request| async move { client.create_token(request).await };
@@ -299,7 +300,7 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenResponse>, Status> {
         let node = &self.api()?.node;
-        // This comes before the audit, because the caller may have sent a whole token.
+        // Validate before auditing, so that a whole token sent as the ID is never logged.
         tokens::check_id(&request.get_ref().id)?;
         let there = |mut client: Client, request| async move { client.revoke_token(request).await };
         let audit = Audit::begin(&request);

@@ -1,7 +1,8 @@
 //! Lists the connections of the whole cluster.
 //!
-//! Each ATM lists those that it forwards, with or without a record, in the order of their keys. The
-//! called ATM merges these streams, so it holds one page of each and lists a connection only once.
+//! Each ATM streams the connections that it forwards, recorded or not, in key order. The ATM that
+//! received the request merges these streams. It buffers one page per stream and removes
+//! duplicates.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ use super::fan_out::{self, Answer, Link};
 use super::lists::{self, PAGE, Pages};
 use super::relay::Client;
 
-/// The time allowed for each page. For the first one, an ATM searches and sorts its table.
+/// The timeout for each page. The first page includes scanning and sorting the ATM's table.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 type ConnectionPages = Pages<v1::ListConnectionsResponse>;
@@ -41,7 +42,7 @@ pub(super) async fn merged(
 /// One ATM's stream of connections.
 struct Source {
     atm: String,
-    /// `None` once it has ended.
+    /// `None` once the stream has ended.
     pages: Option<ConnectionPages>,
     rows: VecDeque<(ConnectionKey, v1::Connection)>,
     total: u64,
@@ -91,7 +92,7 @@ impl Merge {
         pages.boxed()
     }
 
-    /// Returns the next page, and whether it is the last one. Only that one can have a token.
+    /// Returns the next page, and whether it is the last. Only the last page can have a token.
     async fn next_page(&mut self) -> (v1::ListConnectionsResponse, bool) {
         let mut page = v1::ListConnectionsResponse::default();
         self.fill().await;
@@ -118,7 +119,7 @@ impl Merge {
         (page, is_last)
     }
 
-    /// Reads from each source until it has a connection, or has ended.
+    /// Reads from each source until it has buffered a connection or reached its end.
     async fn fill(&mut self) {
         for source in &mut self.sources {
             while source.rows.is_empty()
@@ -145,8 +146,8 @@ impl Merge {
         }
     }
 
-    /// Removes the first connection from all sources that have it. The ATM that has seen its latest
-    /// packet describes it.
+    /// Removes the connection with the lowest key from every source that lists it. Returns the copy
+    /// from the ATM that saw the most recent packet.
     fn take_first(&mut self) -> Option<v1::Connection> {
         let heads = self.sources.iter().filter_map(|it| it.rows.front());
         let first = heads.map(|(key, _)| *key).min_by_key(|key| key.rank())?;
@@ -182,7 +183,7 @@ fn key_of(row: &v1::Connection) -> Option<ConnectionKey> {
 mod tests {
     use super::*;
 
-    /// Returns the answer of an ATM that has these client ports, followed by `failure`.
+    /// Builds an ATM's response, with connections from these client ports and then `failure`.
     fn answer(
         atm: &str,
         ports: std::ops::Range<u16>,

@@ -46,7 +46,8 @@ impl StatusSources {
         self.collect_with_sources(asked_leader).await.0
     }
 
-    /// Like [`Self::collect`], but with the selection and the members that `request` asks for.
+    /// Like [`Self::collect`], but applies the selection in `request` and adds the server lists
+    /// that it asks for.
     pub(super) async fn respond(
         &self,
         asked_leader: Option<String>,
@@ -62,7 +63,7 @@ impl StatusSources {
         asked_leader: Option<String>,
     ) -> (v1::GetStatusResponse, State, convert::Loads) {
         let responses = self.node.query_peers();
-        // A follower that is not standing in for the leader reports only what it has itself.
+        // A follower reports only local usage, unless it is responding in place of the leader.
         let is_leader = self.node.raft.metrics().borrow_watched().state.is_leader();
         let asks_others = is_leader || self.node.has_leader_lease() || asked_leader.is_some();
         let others = async {
@@ -85,7 +86,8 @@ impl StatusSources {
         let unrecorded = snapshot.iter().flat_map(|it| it.unrecorded.values());
         let unrecorded = unrecorded.copied().map(u64::from).sum::<u64>();
         let usage = self.forwarders.combine(state, snapshot.as_ref(), &others);
-        // If no forwarding ATM has answered, this ATM's copies of the records are the best guess.
+        // If no forwarding ATM has responded, estimate the usage from this ATM's replicated sync
+        // records.
         let stand_in = snapshot.filter(|_| usage.parts.iter().all(|(_, it)| it.is_err()));
         let total =
             stand_in.map_or_else(|| usage.sum(), |it| AtmUsage::own(&self.node, state, &it));
@@ -167,7 +169,7 @@ impl StatusSources {
     fn timeline(&self, state: &State) -> v1::FailoverTimeline {
         let timeline = *self.timeline.lock();
         let stats = self.dataplane.engine().stats();
-        // Until the engine has sent a frame in this epoch, its times are those of an earlier one.
+        // Until the engine sends a frame in this epoch, its timestamps refer to an earlier epoch.
         let is_current = stats.epoch() == Some(timeline.epoch);
         let nanos = |at: Option<model::Instant>| {
             at.filter(|_| is_current)
@@ -206,8 +208,8 @@ impl StatusSources {
         }
     }
 
-    /// Returns the monotonic and the wall-clock time of one moment. The thread may be preempted
-    /// between the two, so this takes the quicker of two attempts.
+    /// Reads the monotonic and wall clocks together. The thread may be preempted between the reads,
+    /// so this uses the faster of two attempts.
     fn read_clocks(&self) -> (model::Instant, Duration) {
         let clock = &self.node.clock;
         let [first, second] = [(); 2].map(|()| {
@@ -219,7 +221,7 @@ impl StatusSources {
     }
 }
 
-/// Returns false while the winner of an election still waits for its first lease in `epoch`.
+/// Returns false while a newly elected leader is still waiting for its first lease in `epoch`.
 fn has_served(timeline: &Timeline, epoch: model::ids::Epoch) -> bool {
     timeline.epoch == epoch && timeline.claimed > model::Instant::BOOT
 }

@@ -20,8 +20,8 @@ use crate::cluster_file::{ClusterFile, peer_address};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// A join that is repeated within this time gets no further event, so that a token's holder cannot
-/// push the other events out.
+/// Repeated joins within this time produce only one event, so that a token holder cannot flood the
+/// event log.
 const REPEAT_MS: u64 = 3600 * 1000;
 
 const LATE: &str = "no quorum committed it in time; it may still take effect: see `atmctl events`";
@@ -81,7 +81,8 @@ pub(super) async fn create_token(
     })
 }
 
-/// Completes a response of [`create_token`] on the ATM that the administrator called.
+/// Adds the token's secret to a response from [`create_token`]. Runs on the ATM that the
+/// administrator called.
 pub(super) fn add_secret(node: &Node, authority: &Authority, to: &mut v1::CreateTokenResponse) {
     if let Some(details) = &to.details {
         to.token = authority.token(&details.role, &details.id).reveal();
@@ -97,7 +98,7 @@ pub(super) async fn list_tokens(node: &Node) -> Result<v1::ListTokensResponse, S
     Ok(v1::ListTokensResponse { tokens })
 }
 
-/// Fails unless `id` has the form of a token's ID. The error does not quote it.
+/// Fails unless `id` is a well-formed token ID. The error never includes `id`.
 pub(super) fn check_id(id: &str) -> Result<(), Status> {
     if id.len() == 8 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(());
@@ -124,8 +125,8 @@ pub(super) async fn revoke_token(
     revoked.ok_or_else(|| Status::not_found(why))
 }
 
-/// Decides whether a host may have a key, and adds it to the configuration if it is new. Repeating
-/// the call is harmless, because the host is listed by then.
+/// Decides whether to issue a key to a host, and adds a new host to the configuration. The call is
+/// idempotent, because a retry finds the host already listed.
 pub(super) async fn admit_host(
     api: &Api,
     request: v1::AdmitHostRequest,
@@ -196,7 +197,7 @@ pub(super) async fn admit_host(
             HostRole::Atm => "the CA's key".to_owned(),
             HostRole::Witness | HostRole::Server => format!("the key {serial}"),
         };
-        // A host name has at most 253 bytes, which is more than an event holds.
+        // Truncate the host name, which at up to 253 bytes may not fit into an event.
         let name: String = place.name.chars().take(64).collect();
         let text = format!("{id}, by the {} {name} at {from}, for {key}", token.role);
         record_use(node, text).await?;
@@ -217,8 +218,8 @@ pub(super) async fn admit_host(
     })
 }
 
-/// Logs and commits the use of a token. The log outlasts the events, and a stolen key can only be
-/// revoked by the serial number in `text`.
+/// Records a token's use in the event log and in the audit log, which is retained longer. `text`
+/// includes the key's serial number, which is needed to revoke the key if it is stolen.
 async fn record_use(node: &Node, text: String) -> Result<(), Status> {
     let (at_ms, kind) = (node.unix_ms(), EventKind::TokenUsed);
     let is_same = |old: &ClusterEvent| {
@@ -246,7 +247,7 @@ fn valid_token(node: &Node, request: &v1::AdmitHostRequest) -> Result<JoinToken,
     )))
 }
 
-/// Fails unless the applicant has proven the address of `place`, and no other host holds it.
+/// Fails if the applicant is not calling from the address of `place`, or if `place` is taken.
 fn check_claim(applicant: &Applicant<'_>, place: &Place, is_held: bool) -> Result<(), Status> {
     let Place { name, address, .. } = place;
     let why = if applicant.address != *address {
@@ -263,7 +264,7 @@ fn check_claim(applicant: &Applicant<'_>, place: &Place, is_held: bool) -> Resul
     Err(Status::failed_precondition(why))
 }
 
-/// Fails unless the configuration `added` can be applied, and lists the host at its address.
+/// Checks that the configuration `added` can be applied and lists the host at its address.
 async fn check_addition(node: &Node, added: &str, place: &Place) -> Result<(), Status> {
     let Place { name, address, .. } = place;
     let refuse = |why| Status::failed_precondition(format!("{name} cannot be added: {why}"));

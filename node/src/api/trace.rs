@@ -51,10 +51,10 @@ pub(super) async fn trace(
     Ok(replies.boxed())
 }
 
-/// Traces all forwarding ATMs. The frames of different ATMs are in the order of their arrival here.
+/// Traces all forwarding ATMs, interleaving their frames in order of arrival at this ATM.
 pub(super) async fn trace_all(api: &Api, request: &v1::TraceRequest) -> Result<Decisions, Status> {
     let (node, fan_out) = (&api.node, &api.status.forwarders.fan_out);
-    // A backup that stood in for the forwarding ATMs would show no frames.
+    // Fail instead of falling back to a local trace on a backup, which would show no frames.
     let own = async {
         if node.read(|state| filter(state, request).map(|_| fan_out.is_forwarder(state)))? {
             return trace(node, &api.dataplane, request).await;

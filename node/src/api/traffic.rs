@@ -87,7 +87,7 @@ impl TrafficHistory {
         let Leadership::Other(leader) = relay::leadership(&self.node) else {
             return None;
         };
-        // The leader refuses an ATM that has left the group or has not joined it yet.
+        // The leader refuses an ATM that has left the cluster or has not joined it yet.
         let is_known = self.node.read(|state| {
             peer_addrs(state, self.node.peer_port)
                 .iter()
@@ -123,8 +123,8 @@ impl TrafficHistory {
     }
 }
 
-/// Computes one sample, without its time. Each ATM is compared with itself, so one that starts,
-/// restarts or stops answering causes no spike.
+/// Computes one sample, without its timestamp. Deltas are computed per ATM, so an ATM that starts,
+/// restarts or stops responding causes no spike.
 fn measure(state: &State, before: &Usage, now: &Usage, time: Duration) -> v1::GetTrafficResponse {
     let rate = |before: u64, now: u64| now.saturating_sub(before) as f64 / time.as_secs_f64();
     let mut sample = v1::TrafficSample::default();

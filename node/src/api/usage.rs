@@ -1,6 +1,6 @@
 //! Adds up the connections and the traffic of all forwarding ATMs.
 //!
-//! Invariant: each forwarding ATM is either in the sums or named as silent.
+//! Invariant: each forwarding ATM is either included in the totals or reported as unresponsive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use super::relay::Client;
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 
-/// The time allowed for an ATM's counters. A status may wait for two rounds, and must still reach
-/// the ATM that relayed the request within its `READ_TIMEOUT`.
+/// The timeout for fetching an ATM's counters. A status request may wait for two rounds, and must
+/// still finish within the relaying ATM's `READ_TIMEOUT`.
 pub(super) const COUNTERS_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// The name of the counter that carries [`AtmUsage::unreplicated`].
@@ -38,18 +38,17 @@ pub(super) type Path = (VirtualServiceId, ServerId);
 pub(super) struct AtmUsage {
     pub(super) loads: Loads,
     pub(super) traffic: BTreeMap<Path, v1::Traffic>,
-    /// Frames by the name of their verdict.
+    /// Frame counts by verdict name.
     pub(super) verdicts: BTreeMap<&'static str, u64>,
     pub(super) opened: u64,
     /// The number of live connections that a crash of the ATM would lose.
     pub(super) unreplicated: u64,
-    /// The services whose scheduler `auto` works like `maglev`.
+    /// The services whose `auto` scheduler currently works like `maglev`.
     pub(super) hashing: BTreeSet<VirtualServiceId>,
 }
 
 impl AtmUsage {
-    /// Takes this ATM's counts from its engine. Its copies of the records of other ATMs' addresses
-    /// do not count.
+    /// Reads this ATM's counts from its engine, excluding records for addresses it does not serve.
     pub(super) fn own(node: &Node, state: &State, snapshot: &EngineSnapshot) -> Self {
         let lease = node.own_lease(state);
         let mut loads = snapshot.loads.clone();
@@ -65,9 +64,9 @@ impl AtmUsage {
             let at_home = snapshot.unrecorded.get(&service).copied().unwrap_or(0);
             let paths = recorded.range((service, ServerId(0))..=(service, ServerId(u16::MAX)));
             match role {
-                // Each connection is recorded or at its home, however long it lasts (ADR-0037).
+                // An ECMP connection is always either recorded or at its home (ADR-0037).
                 Some(AddressRole::Shared { .. }) => u64::MAX,
-                // No other ATM gets the records of a fork.
+                // A fork's records are not replicated to any other ATM.
                 _ if is_alone => at_home.into(),
                 _ => u64::from(at_home) + paths.map(|(_, count)| count).sum::<u64>(),
             }
@@ -89,7 +88,7 @@ impl AtmUsage {
             traffic: traffic.collect(),
             verdicts: verdicts.into(),
             opened: counters.event(Event::ConnectionOpened),
-            // The client of a pending connection has had no reply yet, and will try again.
+            // Exclude pending connections, whose clients have had no reply yet and will retry.
             unreplicated: at_risk.saturating_sub(snapshot.pending as u64),
             hashing: snapshot.hashing.clone(),
         }
@@ -156,8 +155,8 @@ impl AtmUsage {
     }
 }
 
-/// Counts the live connections that a successor would not find. `safe` returns how many entries of
-/// a service, live or idle, have a record or are at their homes.
+/// Counts the live connections that a failover would lose. `safe` returns how many of a service's
+/// entries, live or idle, have a record or are at their homes.
 fn at_risk(loads: &Loads, safe: impl Fn(VirtualServiceId) -> u64) -> u64 {
     let mut by_service = BTreeMap::<VirtualServiceId, (u64, u64)>::new();
     for ((service, _), load) in loads {
@@ -184,7 +183,7 @@ fn no_traffic(state: &State, server: ServerId) -> v1::Traffic {
     }
 }
 
-/// The counts of every forwarding ATM, sorted by its name.
+/// The counts of every forwarding ATM, sorted by name.
 pub(super) struct Usage {
     pub(super) parts: Vec<Answer<Arc<AtmUsage>>>,
 }
@@ -208,14 +207,14 @@ impl Usage {
         sum
     }
 
-    /// Names the ATMs that the sum lacks, each with the reason.
+    /// Lists the ATMs that are missing from the sum, with the reason for each.
     pub(super) fn silent_atms(&self) -> Vec<String> {
         let parts = self.parts.iter();
         let silent = parts.filter_map(|(atm, it)| Some(fan_out::silent(atm, it.as_ref().err()?)));
         silent.collect()
     }
 
-    /// Returns each ATM's share without its rates.
+    /// Returns each ATM's connection and traffic totals, leaving the rates unset.
     pub(super) fn shares(&self) -> Vec<v1::AtmShare> {
         let shares = self.parts.iter().map(|(atm, part)| {
             let mut share = v1::AtmShare {
@@ -228,7 +227,7 @@ impl Usage {
                     let total = share.traffic.insert(v1::Traffic::default());
                     part.traffic.values().for_each(|it| total.include(it));
                 }
-                // An empty reason would pass for an answer.
+                // An empty error string would be mistaken for success.
                 Err(why) if why.is_empty() => "no answer".clone_into(&mut share.error),
                 Err(why) => share.error.clone_from(why),
             }
@@ -238,7 +237,7 @@ impl Usage {
     }
 }
 
-/// Adds the traffic to the virtual services and the servers' services of a status.
+/// Adds traffic counts to a status, for each virtual service and each server's service.
 pub(super) fn add_traffic(
     status: &mut v1::GetStatusResponse,
     state: &State,
@@ -282,7 +281,7 @@ pub(super) fn add_traffic(
     }
 }
 
-/// Says of each service with the scheduler `auto` which one it works like.
+/// Adds the effective scheduler to the status of each service that uses `auto`.
 pub(super) fn add_auto_modes(
     status: &mut v1::GetStatusResponse,
     state: &State,
@@ -298,7 +297,7 @@ pub(super) fn add_auto_modes(
     }
 }
 
-/// The answers of the other ATMs in one round, and the time at which it began.
+/// The start time of one polling round, and the other ATMs' responses.
 type Round = (Instant, Vec<Answer<Arc<AtmUsage>>>);
 
 /// Collects the [`Usage`] of the cluster.
@@ -306,9 +305,9 @@ pub(crate) struct Forwarders {
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
     pub(super) fan_out: FanOut,
-    /// Locked during a round, so that all callers together keep one request in flight to each ATM.
+    /// Locked during a round, so that at most one request to each ATM is in flight.
     latest: Mutex<Option<Round>>,
-    /// The shares of the latest traffic sample, which have rates.
+    /// Each ATM's share of the latest traffic sample, including rates.
     pub(super) sampled: watch::Sender<Vec<v1::AtmShare>>,
 }
 
@@ -323,7 +322,7 @@ impl Forwarders {
         }
     }
 
-    /// Returns the usage of all forwarding ATMs, none of it older than this call.
+    /// Returns the usage of all forwarding ATMs, measured after this call began.
     pub(super) async fn usage(&self) -> Usage {
         let others = self.ask_others().await;
         let snapshot = self.dataplane.engine().snapshot().await.ok();
@@ -331,8 +330,8 @@ impl Forwarders {
         self.combine(&state, snapshot.as_ref(), &others)
     }
 
-    /// Returns the usage with this ATM's `snapshot`. A forwarding ATM that is not among `others`
-    /// counts as silent.
+    /// Combines this ATM's `snapshot` with `others`. A forwarding ATM that is missing from `others`
+    /// is reported as unresponsive.
     pub(super) fn combine(
         &self,
         state: &State,
@@ -354,8 +353,8 @@ impl Forwarders {
         Usage { parts }
     }
 
-    /// Asks the other forwarding ATMs for their counts. An ATM answers only once it has this ATM's
-    /// latest event, so it no longer sends new connections to a server that was drained before.
+    /// Fetches the counts of the other forwarding ATMs. Each responds only after it has caught up
+    /// with this ATM's latest event, so its counts reflect any earlier drain.
     pub(super) async fn ask_others(&self) -> Vec<Answer<Arc<AtmUsage>>> {
         let called = Instant::now();
         let mut latest = self.latest.lock().await;
@@ -446,7 +445,7 @@ pub(super) mod tests {
     fn only_live_connections_without_a_record_or_a_home_are_at_risk() {
         let load = |service, live, idle| ((VirtualServiceId(service), PATH.1), Load { live, idle });
         let loads = [load(1, 12, 231), load(2, 5, 40), load(3, 9, 1)].into();
-        // The spare records of one service do not hide the connections of another.
+        // Surplus records of one service do not offset unrecorded connections of another.
         let safe = |service: VirtualServiceId| [u64::MAX, 0, 8][usize::from(service.0) - 1];
         assert_eq!(at_risk(&loads, safe), 5 + 2);
     }

@@ -60,7 +60,7 @@ pub(crate) struct Resources {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) name: String,
     pub(crate) file: ClusterFile,
-    /// The ATMs in the local file, which may be newer than `file`.
+    /// The ATMs listed in this host's own configuration file, which may be newer than `file`.
     pub(crate) listed_atms: Vec<(String, IpAddr)>,
     pub(crate) keyring: Keyring,
     pub(crate) store: LogStore,
@@ -102,13 +102,13 @@ impl Prepared {
         let listed_atms = file.atms();
         let directory = &settings.data_dir;
         let last = last_in_force(directory);
-        // A single ATM has no source for its data, so its operator must decide what to do.
+        // A single ATM has no peer to restore damaged data from, so the operator must decide.
         let (data, store) = if last.as_ref().unwrap_or(&file).atms().len() > 1 {
             storage::open_or_replace(directory, name, &*host)?
         } else {
             storage::open(directory, name, &*host)?
         };
-        // The file matters only before the ATM has joined a group.
+        // The local file applies only until the ATM has joined a cluster.
         let has_joined = data.member().is_some() || data.damage().is_some();
         let file = last.filter(|_| has_joined).unwrap_or(file);
         let host: Arc<dyn Host> = if file.has_witness(name) {
@@ -177,7 +177,8 @@ impl Prepared {
     }
 }
 
-/// Returns `peer_listen`. Fails if it lacks the IP version at which the others call the ATM `name`.
+/// Returns the `peer_listen` address. Fails if it does not accept the IP version that peers use to
+/// reach ATM `name`.
 pub(super) fn peer_listen(
     settings: &Settings,
     file: &ClusterFile,
@@ -195,7 +196,7 @@ pub(super) fn peer_listen(
     }
 }
 
-/// Fails if `file` needs IPv4 and none of `interfaces` has it.
+/// Fails if `file` needs IPv4 but none of `interfaces` has an IPv4 address.
 pub(super) fn check_ipv4(file: &ClusterFile, interfaces: &[Interface]) -> Result<(), ExitReason> {
     let has_ipv4 = interfaces.iter().any(|iface| iface.address.is_some());
     let needed_by = file.first_ipv4().filter(|_| !has_ipv4);
@@ -208,7 +209,7 @@ pub(super) fn keyring(settings: &Settings, role: Role, name: &str) -> Result<Key
     Ok(Keyring::open(path, &state_dir, role, name.to_owned())?)
 }
 
-/// Loads the keys of the ATM `name`, unless they would cut it off from the other ATMs of `file`.
+/// Loads the keys of ATM `name`. Fails if they would isolate it from the other ATMs in `file`.
 pub(super) async fn atm_keyring(
     settings: &Settings,
     name: &str,
@@ -342,9 +343,9 @@ impl AtmRole {
         }
     }
 
-    /// Switches over if this ATM is active, gives up its vote if it is one of two, drains its BGP
-    /// routes, and then stops all tasks and the engine. Returns the dataplane so that the caller
-    /// can remove the firewall once no VIP is left on this host.
+    /// Shuts down the ATM. Switches over if it is active, gives up its vote in a two-ATM cluster,
+    /// drains its BGP routes, and then stops all tasks and the engine. Returns the dataplane so
+    /// that the caller can remove the firewall once no VIP is left on this host.
     pub(crate) async fn shutdown(mut self) -> Arc<Dataplane> {
         let node = self.node.try_recv().ok().and_then(|node| node.upgrade());
         if let Some(node) = &node {
@@ -352,7 +353,7 @@ impl AtmRole {
         }
         self.stop_phase.send_replace(StopPhase::SwitchingOver);
         let (respond_to, wait) = oneshot::channel();
-        // Before Raft has started, no task would answer.
+        // Skip the switchover if Raft has not started, because no task would respond.
         if node.is_some()
             && self
                 .switchovers
@@ -377,8 +378,8 @@ impl AtmRole {
             planned_stop::give_up_vote(&node).await;
             bgp::drain(&node).await;
         }
-        // The Peer port stays open, because the successor asks it whether the demotion has ended.
-        // The notifier has time limits of its own.
+        // Keep the Peer port open, so that the successor can ask whether the demotion has ended.
+        // The notifier enforces its own timeouts.
         self.stop_phase.send_replace(StopPhase::Notifying);
         self.stop_phase.closed().await;
         self.stop.cancel();

@@ -46,7 +46,7 @@ impl App {
         if roles.is_empty() {
             return Err(ExitReason::NoPart.into());
         }
-        // This affects only the process that checks.
+        // Applying these settings affects only the `--check` process.
         realtime::apply(settings)?;
         let (path, roles) = (settings.cluster_config.display(), roles.join(" and "));
         let mut report = vec![format!("{path} is valid; this host is {roles}")];
@@ -88,7 +88,8 @@ impl App {
             let endpoint = Endpoint::from_shared(format!("unix:{socket}")).map_err(failed)?;
             let channel = endpoint.timeout(RELOAD_TIMEOUT).connect().await;
             let mut connected = admin_client(channel.map_err(failed)?);
-            // A host that is only a server listens on the socket, too.
+            // Check the daemon's role, because a daemon that runs only as a server also listens on
+            // this socket.
             let is_server = !identity::is_member(&settings.data_dir)
                 && (connected.get_status(v1::GetStatusRequest::default()).await)
                     .is_ok_and(|status| status.get_ref().agent.is_some());
@@ -159,7 +160,7 @@ async fn check_server(
     let version = file.resolved();
     let part = ServerSpec::from_config(&version, name).ok_or(ExitReason::NoPart)?;
     if let Some(who) = keyring.now().and_then(|keys| keys.own.identity.clone()) {
-        // The ATMs accept the name of any `Server` line with this host's address.
+        // The ATMs accept a key whose name matches any `Server` line with this host's address.
         let certified = Names {
             given: Some(who.name().to_owned()),
             ..Names::default()
@@ -176,7 +177,7 @@ async fn check_server(
     Ok(role::check(interface, &part.vips).await?)
 }
 
-/// Returns true if a daemon listens on the admin socket, or may do so unknown to this user.
+/// Returns true if a daemon listens on the admin socket, or if this user cannot check.
 fn is_running(settings: &Settings) -> bool {
     match UnixStream::connect(&settings.admin_socket) {
         Ok(_) => true,

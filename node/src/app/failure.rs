@@ -25,7 +25,7 @@ pub(crate) enum ExitReason {
     ClusterFile(ClusterFileError),
     /// The configuration lists this host neither as an ATM nor as a server.
     NoPart,
-    /// The configuration lists none of the addresses that this host has so far.
+    /// The configuration lists none of this host's current addresses.
     NoAddress,
     /// The data directory belongs to the ATM at this address, which this host does not have yet.
     NoAtmAddress(IpAddr),
@@ -37,7 +37,7 @@ pub(crate) enum ExitReason {
     StillServed(IpAddr, String),
     /// `--recover` could not probe the VIPs.
     NotProbed(io::Error),
-    /// atmd.toml names no interface, and none can be chosen for this reason.
+    /// atmd.toml names no interface, and none could be chosen. Contains the reason.
     NoInterface(String),
     /// No interface has an IPv4 address, and the configuration has this IPv4 VIP or server.
     NoIpv4(IpAddr),
@@ -45,16 +45,16 @@ pub(crate) enum ExitReason {
     MissingPrograms(Vec<String>),
     /// `--check` found a program or a login file that atmd.toml does not allow.
     NotAllowed(String),
-    /// `--reload` did not put the file into force, for this reason.
+    /// `--reload` did not apply the file. Contains the reason.
     NotReloaded(String),
-    /// `--found` is not possible, for this reason.
+    /// `--found` cannot create a cluster. Contains the reason.
     NotFounded(String),
     DataDir(DataDirError),
     Store(StoreError),
     Snapshot(SnapshotError),
     /// A listening address is in use or is not local.
     Listen(String, io::Error),
-    /// `peer_listen` is of another IP version than this ATM's address in `AtmPool`.
+    /// `peer_listen` and this ATM's address in `AtmPool` use different IP versions.
     ListenVersion(SocketAddr, IpAddr),
     Key(KeyringError),
     Engine(dataplane::StartError),
@@ -79,7 +79,7 @@ impl Failure {
     }
 
     /// Returns true if the daemon should restart at once. That is the case when its ATM was removed
-    /// from the group, or the group never formed, and it has to join again.
+    /// from the cluster, or the cluster never formed, and it has to join again.
     pub fn needs_restart(&self) -> bool {
         matches!(
             self.0,
@@ -128,7 +128,8 @@ impl ExitReason {
             | Self::Store(_)
             | Self::Key(KeyringError::Invalid(..) | KeyringError::State { .. })
             | Self::Snapshot(_) => 78,
-            // The file may be mounted late, and the other ATMs may come to accept the keys.
+            // These errors may be temporary: the key file may not be mounted yet, and the other
+            // ATMs may accept the keys later.
             Self::Key(KeyringError::Missing { .. } | KeyringError::OtherAuthority { .. }) => 69,
             Self::Bootstrap(BootstrapError::DataDir(_)) => 69,
             Self::Bootstrap(_) => 78,
@@ -144,7 +145,7 @@ impl ExitReason {
             Self::DataDir(_) | Self::Listen(..) | Self::Engine(_) => 69,
             Self::StillServed(..) | Self::NotProbed(..) => 69,
             Self::NoAddress | Self::NoAtmAddress(_) => 69,
-            // The address may come late, for example by DHCP.
+            // The address may be assigned later, for example by DHCP.
             Self::NoIpv4(_) | Self::NoInterface(_) => 69,
             Self::Runtime(_) => 71,
             Self::EngineEnded(_) | Self::ServerEnded(_) | Self::ConsensusEnded(_) => 70,

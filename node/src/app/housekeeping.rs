@@ -38,7 +38,7 @@ pub(crate) async fn run_housekeeping(
             changed = state_watches.changed() => if changed.is_err() { return },
             _ = tick.tick() => trim_log(&node, log_limits).await,
         }
-        // The files are newer than such a state.
+        // Save nothing during the log replay, because the state is older than the saved files.
         if node.state_machine.is_replaying() {
             continue;
         }
@@ -109,7 +109,7 @@ async fn save_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool 
     saved.is_ok()
 }
 
-/// Saves the group's format level, so that an older atmd that cannot read it refuses to start.
+/// Saves the cluster's format level, so that an older atmd that cannot read it refuses to start.
 fn save_level(data: &mut DataDir, level: Level) {
     let Some(member) = data.member().cloned() else {
         return;

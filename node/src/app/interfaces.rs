@@ -1,7 +1,8 @@
 //! Chooses this host's interfaces if atmd.toml names none.
 //!
-//! An interface is chosen only if an address in the configuration is on its network, or if the host
-//! has no other. The default route proves nothing: it often leads to a management network.
+//! An interface is chosen only if its network contains a configured address, or if it is the host's
+//! only interface. The default route is not a reliable guide, because it often leads to a
+//! management network.
 
 use std::net::IpAddr;
 
@@ -12,8 +13,9 @@ use crate::cluster_file::{ClusterFile, Part};
 use crate::host::{EthernetLink, Host};
 use crate::settings::Settings;
 
-/// Returns `settings` with the interfaces that the roles in `part` need, unless it names some.
-/// `files` has the configuration in force first. A later one only adds interfaces.
+/// Returns a copy of `settings`. If it names no interfaces, adds those that the roles in `part`
+/// need. The first entry of `files` is the current configuration, and later entries can only add
+/// interfaces.
 pub(super) fn complete(
     settings: &Settings,
     host: &dyn Host,
@@ -26,7 +28,7 @@ pub(super) fn complete(
     }
     let links = host.ethernet_links();
     let mut chosen = files.iter().map(|file| choose(&links, file, part));
-    // A server that only follows the ATMs may have no file.
+    // A server that receives its configuration from the ATMs may have no local file.
     let first = chosen
         .next()
         .unwrap_or_else(|| only(&links).map(|it| vec![it]));
@@ -40,8 +42,8 @@ pub(super) fn complete(
     Ok(settings)
 }
 
-/// Returns the interfaces, possibly with repetitions, or the reason why they are not clear. The
-/// server role uses the first.
+/// Returns the interfaces, possibly with duplicates, or the reason why none can be chosen. The
+/// server role uses the first one.
 fn choose(links: &[EthernetLink], file: &ClusterFile, part: &Part) -> Result<Vec<String>, String> {
     let config = &file.config;
     let required = |address: IpAddr| match on_network(links, address)? {
@@ -71,7 +73,7 @@ fn choose(links: &[EthernetLink], file: &ClusterFile, part: &Part) -> Result<Vec
         let device = range.device.clone();
         chosen.push(device.map_or_else(|| required(range.first), Ok)?);
     }
-    // These may also be behind a router.
+    // The following addresses may be behind a router, so they need no matching interface.
     let servers = config.servers.iter();
     let servers = servers.flat_map(|server| [file.address(&server.host), server.source]);
     let gateways = config.nat.iter().flat_map(Nat::gateways);
@@ -127,7 +129,8 @@ fn only(links: &[EthernetLink]) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    /// Chooses for an ATM of a pair. Each link is `name=network`, and the first has the gateway.
+    /// Chooses the interfaces for an ATM in a cluster of two. Each link has the form
+    /// `name=network`, and the first link has the default gateway.
     fn chosen(links: &[&str], lines: &str) -> Result<String, String> {
         let links = links.iter().enumerate().map(|(at, link)| {
             let (name, network) = link.split_once('=').unwrap();
@@ -152,7 +155,7 @@ mod tests {
 
     const TWO: &[&str] = &["mgmt=10.1.0.0/24", "lan=10.2.0.0/24"];
 
-    /// As in kube-vip/kube-vip#903, where the VIP went to the interface of the default route.
+    /// Covers kube-vip/kube-vip#903, where the VIP was added to the interface of the default route.
     #[test]
     fn the_network_of_a_vip_decides() {
         let vip = "EndAtmPool\nVirtualHost 10.2.0.80";

@@ -44,7 +44,8 @@ pub use view::{AtmView, GroupMember, RaftRole};
 
 /// The running daemon.
 pub struct App {
-    /// The task of the [`AgentSupervisor`]. It ends before `stop_server` only if it fails.
+    /// The task of the [`AgentSupervisor`]. Unless it fails, it runs until `stop_server` is
+    /// cancelled.
     server: JoinHandle<Result<(), ExitReason>>,
     stop_server: CancellationToken,
     agent: watch::Receiver<Option<AgentView>>,
@@ -54,7 +55,7 @@ pub struct App {
 }
 
 impl App {
-    /// Forms a new single-member group from this ATM's data after a permanent loss of quorum.
+    /// Forms a new single-member cluster from this ATM's data after a permanent loss of quorum.
     /// Returns a report for the operator.
     pub async fn recover(
         settings: &Settings,
@@ -104,8 +105,8 @@ impl App {
         let mut server = AgentSupervisor::new(given, Arc::clone(&host), shared);
         match shared {
             Some(atm) if part.server.is_some() => server.resume(&atm.file).await?,
-            // A role that only the cluster has given must not keep the ATM from starting. The
-            // supervisor tries again, and reports the failure.
+            // A server role that is not in the local file must not prevent the ATM from starting.
+            // The supervisor retries and reports the failure.
             Some(atm) => drop(server.resume(&atm.file).await),
             None => server.start(file.as_ref(), part.server).await?,
         }
@@ -120,7 +121,7 @@ impl App {
                     let router = channels::server().add_service(view);
                     socket.serve(router).await.map_err(std::io::Error::other)
                 };
-                // The server does its job without the socket.
+                // An error is not fatal, because the server role works without the admin socket.
                 if let Err(error) = served.await {
                     warn!(path = %path.display(), %error, "this server cannot answer atmctl");
                 }
@@ -237,14 +238,15 @@ impl HostRoles {
         if !is_named && !follows && settings.name.is_some() {
             return Err(ExitReason::NoPart);
         }
-        // Without its address, a host that is ATM and server would take itself for a server only.
+        // Fail if the ATM's address is missing. Otherwise a host with both roles would start
+        // without its ATM role.
         if part.atm.is_none()
             && let Some(address) = identity::member_address(&settings.data_dir)
             && !own.addresses.contains(&address)
         {
             return Err(ExitReason::NoAtmAddress(address));
         }
-        // At boot, any address may still be missing, whichever others the host has.
+        // At boot, the configured address may be missing even if others are already assigned.
         if !(is_named || (follows && has_address)) {
             return Err(ExitReason::NoAddress);
         }

@@ -49,15 +49,15 @@ pub fn run_process(main: impl FnOnce() -> Result<(), Failure>) -> u8 {
     outcome.map_or_else(|failure| failure.exit_code(), |()| 0)
 }
 
-/// Names the process after its first argument if it has restarted itself. The kernel names it after
-/// the path that it executed, and `pgrep atmd` would not find a process called `exe`.
+/// Restores the process name from the first argument after a self-restart. The kernel uses the
+/// executed path as the name, and `pgrep atmd` would not find a process called `exe`.
 fn restore_name() {
     if rustix::thread::name().is_ok_and(|name| name.as_c_str() == c"exe")
         && let Some(first) = env::args_os().next()
         && let Some(name) = Path::new(&first).file_name()
         && let Ok(name) = CString::new(name.as_encoded_bytes())
     {
-        // The name matters only to monitoring tools.
+        // Ignore errors, because only monitoring tools use the process name.
         let _ = rustix::thread::set_name(&name);
     }
 }

@@ -1,5 +1,5 @@
 //! Recovers from a permanent loss of quorum by turning one ATM's data into a new single-member
-//! group.
+//! cluster.
 //!
 //! There is no way to prove that the other ATMs are gone, so the operator must ensure it. As a
 //! safeguard against split brain, recovery first checks that no host answers for the VIPs.
@@ -29,7 +29,7 @@ use crate::timing::unix_ms;
 /// How long to wait for a host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// Creates the new group and returns a report for the operator. On error, nothing is changed.
+/// Creates the new cluster and returns a report for the operator. On error, nothing is changed.
 pub(super) async fn recover(
     settings: &Settings,
     name: &str,
@@ -78,7 +78,8 @@ pub(super) async fn recover(
     };
     let made = state_machine.recover_as_new_group(&store, &incarnation, event, note);
     made.await.map_err(ended)?;
-    // The directory may have been moved to another host, and no ATM is left to confirm that.
+    // Clear the stored address: the directory may have been moved to another host, and no other ATM
+    // is left to confirm the move.
     data.set_address(None)?;
     let (version, connections, applied) = state_machine.read_at(|state, applied| {
         let connections = state.connections().len();
@@ -111,7 +112,7 @@ pub(super) async fn recover(
 }
 
 /// Probes every VIP on every interface, and returns the first VIP that a host answers for, with
-/// that host's MAC address. Takes `wait` if there is no reply.
+/// that host's MAC address. Gives up after `wait` if no host replies.
 pub(super) async fn find_vip_owner(
     host: &Arc<dyn Host>,
     interfaces: &[String],
@@ -135,7 +136,8 @@ fn vips(file: &ClusterFile) -> Vec<IpAddr> {
     let hosts = file.config.virtual_hosts.iter();
     let by_arp = hosts.flat_map(|host| {
         let vips = host.virtual_addresses().filter_map(|it| file.address(&it));
-        // A BGP address may be anycast, and a router with proxy ARP would reply for it.
+        // Skip VIPs announced by BGP: they may be anycast, and a router with proxy ARP would reply
+        // for them.
         vips.filter(move |vip| host.announce_of(*vip) == conf::Announce::Arp)
     });
     by_arp.collect()

@@ -1,8 +1,8 @@
 //! Starts and stops this host's server agent.
 //!
-//! On an ATM, the agent runs while the version in force has a `Server` line for the host, and then
-//! until that server's connections have drained. On any other host it always runs, because only the
-//! agent receives new versions there.
+//! On an ATM, the agent runs while the current configuration has a `Server` line for the host, and
+//! then until that server's connections have drained. On any other host it always runs, because
+//! only the agent receives new versions there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,8 @@ use crate::real_server::agent::{AgentView, ServerAgent};
 use crate::real_server::role;
 use crate::settings::Settings;
 
-/// The interval between checks for a new version. It is well below TCP's first retransmission.
+/// The interval between checks for a new configuration version. It is well below TCP's initial
+/// retransmission timeout.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The interval between attempts after a failure, and between checks for the end of a drain.
@@ -32,16 +33,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Owns the server agent, if this host has one.
 pub(super) struct AgentSupervisor {
-    /// The settings without chosen interfaces, because the choice depends on the `Server` line.
+    /// The settings before interfaces are chosen, because that choice depends on the `Server` line.
     settings: Settings,
     host: Arc<dyn Host>,
-    /// The host's names at its start. An address that is missing for a moment must not end a role.
+    /// The host's names at startup, so that briefly losing an address does not end a role.
     names: Names,
     atm: Option<AtmView>,
     /// The dataplane whose firewall must cover the server's VIPs.
     dataplane: Option<Arc<Dataplane>>,
     agent: Option<ServerAgent>,
-    /// The name under which the agent was last started, until the host has been restored.
+    /// The name under which the agent was last started. Cleared once the host is restored.
     name: Option<String>,
     pub(super) view: watch::Sender<Option<AgentView>>,
 }
@@ -62,14 +63,15 @@ impl AgentSupervisor {
         }
     }
 
-    /// Starts the agent of a starting ATM if `file` lists the host, or if it was still draining.
+    /// Starts the agent at ATM startup if `file` lists the host or the server was still draining.
     pub(super) async fn resume(&mut self, file: &ClusterFile) -> Result<(), ExitReason> {
         match file
             .server_of_atm(&self.names)
             .or_else(|| self.cached_name())
         {
             Some(name) => {
-                // Even if the start fails, a killed process may have left VIPs to remove.
+                // Set the name first: even if the start fails, VIPs left by a killed process must
+                // be removed.
                 self.name = Some(name.clone());
                 self.start(Some(file), Some(name)).await
             }
@@ -77,7 +79,7 @@ impl AgentSupervisor {
         }
     }
 
-    /// Starts the agent as the server `name` of `file`, in place of a running one.
+    /// Starts the agent as the server `name` in `file`, replacing any running agent.
     pub(super) async fn start(
         &mut self,
         file: Option<&ClusterFile>,
@@ -93,7 +95,8 @@ impl AgentSupervisor {
         if self.agent.is_some() {
             self.restore_host().await?;
         }
-        // A plan for another name would hide the right one, which may have the same version.
+        // Discard a plan that was cached under another server name. It could be used instead of the
+        // correct plan with the same version number.
         if self.atm.is_some() && self.cached_name() != part.server {
             ServerAgent::forget_plan(&self.settings, &*self.host).await;
         }
@@ -106,8 +109,8 @@ impl AgentSupervisor {
         Ok(())
     }
 
-    /// Follows the configuration until `stop` is cancelled, and then restores the host. If this
-    /// fails, the host may still have the VIPs.
+    /// Applies configuration changes until `stop` is cancelled, and then restores the host. After
+    /// an error, the VIPs may still be assigned to the host.
     pub(super) async fn run(mut self, stop: CancellationToken) -> Result<(), ExitReason> {
         let (mut reached, mut pause) = (None, POLL_INTERVAL);
         loop {
@@ -117,7 +120,7 @@ impl AgentSupervisor {
                 why = ended(&mut self.agent, async |it| it.ended().await.into()) => return Err(why),
                 () = sleep(pause), if self.atm.is_some() => {}
             }
-            // The versions that an ATM applies while it catches up are history.
+            // Ignore the outdated versions that an ATM applies while it catches up.
             let node = self.atm.as_ref().and_then(AtmView::node);
             let Some(node) = node.filter(|node| node.has_caught_up()) else {
                 continue;
@@ -148,7 +151,7 @@ impl AgentSupervisor {
         let Some(current) = state.current() else {
             return Ok(true);
         };
-        // Only the operator's file gives a role. A part must not be able to reconfigure an ATM.
+        // Only the operator's file assigns roles. A part must not be able to reconfigure an ATM.
         let file = ClusterFile {
             source: String::new(),
             config: (*current.file).clone(),
@@ -184,7 +187,7 @@ impl AgentSupervisor {
         Some(plan.part?.name)
     }
 
-    /// Stops the agent, or else undoes what a failed or killed one has left.
+    /// Stops the agent, or cleans up after one that failed or was killed.
     async fn restore_host(&mut self) -> Result<(), ExitReason> {
         self.view.send_replace(None);
         match self.agent.take() {

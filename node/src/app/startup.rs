@@ -1,4 +1,4 @@
-//! Starts an ATM: finds its group, starts Raft, and spawns and stops the subsystems.
+//! Starts an ATM: finds its cluster, starts Raft, and spawns and stops the subsystems.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -54,7 +54,7 @@ use crate::reconcile::notify::{StopPhase, notify};
 use crate::reconcile::{bgp, floating, rivals};
 use crate::timing::{Timing, unix_ms};
 
-/// Before bootstrapping a group, wait this long for another host to answer for a VIP.
+/// Before bootstrapping a cluster, wait this long for another host to answer for a VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The channels through which the daemon sends commands to a running ATM.
@@ -62,7 +62,7 @@ pub(super) struct Commands {
     pub(super) switchovers: Switchovers,
     pub(super) reloads: mpsc::Receiver<()>,
     pub(super) stop_phase: watch::Sender<StopPhase>,
-    /// Gives the daemon the node, once Raft runs.
+    /// Passes the node to the daemon once Raft is running.
     pub(super) started: oneshot::Sender<Weak<Node>>,
 }
 
@@ -71,10 +71,10 @@ type Switchovers = (
     mpsc::Receiver<SwitchoverRequest>,
 );
 
-/// The founding members of a new group, keyed by node ID. Empty if the group already exists.
+/// The founding members of a new cluster, keyed by node ID. Empty if the cluster already exists.
 type Founders = BTreeMap<u64, Atm>;
 
-/// Finds the group, starts Raft and all subsystems, and runs until `stop` or a fatal error.
+/// Finds the cluster, starts Raft and all subsystems, and runs until `stop` or a fatal error.
 pub(super) async fn run_atm(
     prepared: Prepared,
     commands: Commands,
@@ -104,17 +104,18 @@ pub(super) async fn run_atm(
         () = stop.cancelled() => return Ok(()),
         found = atm.find_group(&mut data) => found?,
     };
-    // Once there is a group, each ATM compares its own file with the version in force.
+    // Clear the notices about other ATMs. Once the cluster exists, each ATM compares its own file
+    // with the current version.
     for other in &atm.atms {
         atm.local.note(&other.name, None);
     }
-    // The membership must be on disk before the first vote, and the start count before the group
+    // The membership must be on disk before the first vote, and the start count before the cluster
     // learns of this start.
     data.set_member(member.clone())?;
     data.note_start()?;
     atm.local.set_damage(None);
     let rank = rivals::rank(&member.group(), placement == Placement::Unconfirmed);
-    // If the engine has ended, another task reports that.
+    // Ignore errors, because another task reports a stopped engine.
     let _gone = atm.shared.dataplane.engine().set_rank(rank).await;
     let (node, pause) = atm.start_raft(&member, &founders).await?;
     atm.shared.view.set_node(&node);
@@ -158,7 +159,7 @@ pub(super) async fn run_atm(
     outcome
 }
 
-/// The components of an ATM that are created before it joins a group.
+/// The components of an ATM that are created before it joins a cluster.
 struct Startup {
     shared: Resources,
     /// The ATMs listed in the startup configuration.
@@ -293,7 +294,7 @@ impl Startup {
         }
     }
 
-    /// Tracks clusterserver.conf on the API thread, because parsing a large file takes long.
+    /// Watches clusterserver.conf on the API thread, because parsing a large file is slow.
     fn watch_file(&mut self, hangups: mpsc::Receiver<()>) {
         let (admin, thread) = (self.admin_service.clone(), self.shared.api_thread.clone());
         let watch = async move { admin.reloader.run(&admin, hangups).await };
@@ -326,7 +327,7 @@ impl Startup {
         Ok(placement)
     }
 
-    /// Returns the other ATMs that the local file lists, but the last version in force does not.
+    /// Returns the other ATMs that are in the local file but not in the last applied version.
     fn unknown_atms(&self) -> Vec<PeerAddr> {
         let port = self.shared.settings.peer_listen.port();
         let mut listed = peer_addrs_of(self.shared.listed_atms.clone(), port);
@@ -334,7 +335,7 @@ impl Startup {
         listed
     }
 
-    /// Rejoins the group recorded in the data directory, or else joins or bootstraps a group.
+    /// Rejoins the cluster recorded in the data directory, or else joins or bootstraps a cluster.
     async fn find_group(&self, data: &mut DataDir) -> Result<(Member, Founders), ExitReason> {
         let (local, peers, shared) = (&self.local, &self.peers, &self.shared);
         let found = if let Some(member) = data.member().cloned() {
@@ -382,7 +383,7 @@ impl Startup {
         lease.update(|leases, _| {
             let rules = &mut leases.leader;
             rules.epoch_saved(standalone_epoch);
-            // A sole voter must not serve before it knows whether its learner could.
+            // A sole voter must not serve until it knows whether its learner could be serving.
             rules.set_needs_second(file.config.atm_pool.tie_breaker != TieBreaker::None);
         });
         store.set_lease(lease.clone());
@@ -450,7 +451,8 @@ impl Startup {
         let (reports, arrived) = mpsc::channel(REPORTS_MAX);
         let (health, timeline) = (HealthView::default(), Arc::default());
 
-        // This comes first, so that no election can prefer this ATM before it has been checked.
+        // Start the tracker first, so that no election prefers this ATM before its tracked checks
+        // have run.
         let tracker = Tracker::start(node(), &shared.file.config);
         tasks.spawn(tracker.run(shared.dataplane.engine().clone()));
         self.peer_service.start(Consensus {
@@ -540,8 +542,8 @@ impl Startup {
     }
 }
 
-/// Bootstraps the group if there are `founders`. Returns only when this ATM can no longer be a
-/// member. A majority of `atms` must join a new group. `unknown` lists the ATMs that only the
+/// Bootstraps the cluster if there are `founders`. Returns only when this ATM can no longer be a
+/// member. A majority of `atms` must join a new cluster. `unknown` lists the ATMs that only the
 /// local file names.
 async fn stay_member(
     node: &Node,
@@ -632,7 +634,7 @@ fn give_up(data: &mut DataDir, error: BootstrapError) -> ExitReason {
 
 /// Waits until Raft has stopped permanently, for example after a failed write, and returns why.
 async fn consensus_end(raft: &Raft) -> String {
-    // The server metrics rarely change, and their channel closes when the Raft task ends.
+    // Watch the server metrics, which rarely change. Their channel closes when the Raft task ends.
     let mut role = raft.server_metrics();
     while role.changed().await.is_ok() {}
     let ended = raft.metrics().borrow_watched().running_state.clone();

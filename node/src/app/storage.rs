@@ -109,7 +109,7 @@ mod tests {
         journal.unwrap().set_len(8704).unwrap();
     }
 
-    /// Returns everything that the group relies on.
+    /// Formats the durable state that the cluster relies on: identity, vote, log and snapshot.
     async fn describe(data: &DataDir, store: &mut LogStore) -> String {
         let identity = (data.incarnation(), data.member(), data.next_start());
         let vote = store.read_vote().await.unwrap();

@@ -39,7 +39,7 @@ pub struct RaftRole {
     pub applied: u64,
 }
 
-/// A member of the Raft group.
+/// A member of the Raft cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMember {
     /// The Raft node ID.
@@ -63,13 +63,13 @@ impl AtmView {
     }
 
     pub(super) fn set_raft(&self, raft: Raft, state_machine: StateMachine, leases: LeaseKeeper) {
-        // This is called only once per process.
+        // `set` cannot fail, because this function is called only once per process.
         let _ = self.leases.set(leases);
         let _ = self.consensus.set((raft, state_machine));
     }
 
     pub(super) fn set_node(&self, node: &Arc<Node>) {
-        // This is called only once per process.
+        // `set` cannot fail, because this function is called only once per process.
         let _ = self.node.set(Arc::downgrade(node));
     }
 
@@ -109,7 +109,8 @@ impl AtmView {
         self.forwarding_lease.read()
     }
 
-    /// Returns this ATM's role for an address by the state in use, even if its lease has expired.
+    /// Returns this ATM's role for `address`, according to the state used for forwarding. Ignores
+    /// lease expiry.
     pub fn address_role(&self, address: IpAddr) -> AddressRole {
         let role = self.leases.get().and_then(|leases| {
             self.state_in_use(|state| {
@@ -121,7 +122,7 @@ impl AtmView {
         role.unwrap_or(AddressRole::None)
     }
 
-    /// Returns this ATM's latest lease as the active one, which may have expired.
+    /// Returns the latest lease that this ATM held while active. It may have expired.
     pub fn lease(&self) -> Option<Lease> {
         self.leases.get()?.current()
     }
@@ -139,7 +140,7 @@ impl AtmView {
         })
     }
 
-    /// Returns the members of the group according to the applied log entries.
+    /// Returns the members of the cluster according to the applied log entries.
     pub fn members(&self) -> Vec<GroupMember> {
         let Some((raft, state_machine)) = self.consensus.get() else {
             return Vec::new();
@@ -175,7 +176,7 @@ impl AtmView {
         Some(state_machine.read_at(read))
     }
 
-    /// Calls `read` with the state by which this ATM forwards: its fork while it has one.
+    /// Calls `read` with the state used for forwarding, which is the fork if there is one.
     pub fn state_in_use<T>(&self, read: impl FnOnce(&State) -> T) -> Option<T> {
         let (_, state_machine) = self.consensus.get()?;
         Some(state_machine.read(read))
@@ -188,8 +189,7 @@ impl AtmView {
     }
 
     /// Transfers Raft leadership to the ATM named `to` without giving up the lease. Does nothing on
-    /// a follower. The daemon never does this itself. Tests use it to show that it causes no split
-    /// brain.
+    /// a follower. Only tests call this, to show that such a transfer causes no split brain.
     pub fn transfer_leadership(&self, to: &str) {
         let Some((raft, _)) = self.consensus.get() else {
             return;

@@ -28,16 +28,16 @@ pub(crate) struct LeaseKeeper {
     clock: Arc<dyn Clock>,
     /// The longest gap between two appends from the current leader, in nanoseconds.
     longest_silence: Arc<AtomicU64>,
-    /// The last table that the engine was sent, while the renewals have to report it.
+    /// The last table sent to the engine, or `None` if renewals need not report it.
     pub(super) sent_table: watch::Sender<Option<SentTable>>,
-    /// The renewal to send, or `None` while there is nothing to renew or to ask for.
+    /// The renewal to send, or `None` if there is no lease to renew or request.
     pub(super) renewal: watch::Sender<Option<Renewal>>,
-    /// Wakes the controller when a lease begins or ends, or a report or an age has arrived.
+    /// Wakes the controller when a lease begins or ends, or when a report or lease age arrives.
     pub(crate) news: Arc<Notify>,
 }
 
 impl LeaseKeeper {
-    /// Creates the leases for the run of `me` with the token `start`, which begins now.
+    /// Creates the leases for a new run of the node `me`. The token `start` identifies the run.
     pub(crate) fn new(
         me: NodeId,
         start: String,
@@ -93,7 +93,8 @@ impl LeaseKeeper {
         self.leases.lock().log_truncated(from);
     }
 
-    /// Records the arrival of an append of this age. Must be called before Raft sees the append.
+    /// Records the arrival of an append with the given `age`. Must be called before Raft processes
+    /// the append.
     pub(crate) fn append_received(&self, age: Duration) {
         let now = self.clock.now();
         let mut rules = self.rules();
@@ -121,7 +122,7 @@ impl LeaseKeeper {
         rules.vote_granted(term, self.clock.now())
     }
 
-    /// Returns true if a heartbeat of `term` may be acknowledged without the disk. See
+    /// Returns true if a heartbeat of `term` may be acknowledged without waiting for the disk. See
     /// [`LeaseRules::may_acknowledge`].
     pub(crate) fn may_acknowledge(&self, term: Term, stored: Term) -> bool {
         self.rules().may_acknowledge(term, stored)
@@ -149,7 +150,7 @@ impl LeaseKeeper {
         Some(self.clock.now().saturating_since(last_append_at))
     }
 
-    /// Starts a round of `term`. Must be called before its bytes are sent.
+    /// Starts a round in `term`. Must be called before the round's messages are sent.
     pub(crate) fn start_round(&self, term: Term) -> Round {
         self.rules().start_round(term, self.clock.now())
     }
@@ -159,7 +160,7 @@ impl LeaseKeeper {
         self.update(|it, now| it.leader.response_received(round, from, report, now));
     }
 
-    /// Returns the report for an acknowledgement, whose append must already be recorded.
+    /// Returns the report to send in an acknowledgement. The append must already be recorded.
     pub(crate) fn standalone_report(&self) -> StandaloneReport {
         self.rules().standalone_report(self.clock.now())
     }
@@ -180,23 +181,24 @@ impl LeaseKeeper {
         self.read(|it| it.own_lease(state))
     }
 
-    /// Follows the state in use. Must be called before the engine is sent the table of that state.
+    /// Updates the leases from the state in use. Call this before sending that state's forwarding
+    /// table to the engine.
     pub(crate) fn state_changed(&self, state: &State) {
         self.update(|it, _| it.state_changed(state));
     }
 
-    /// Records that the engine has been sent everything of `state`.
+    /// Records that all of `state` has been sent to the engine.
     pub(crate) fn table_sent(&self, state: &State) {
         self.sent_table
             .send_replace(self.read(|it| it.sent_table(state)));
     }
 
-    /// Sends the renewal at once, although it has not changed.
+    /// Sends the renewal immediately, even if it has not changed.
     pub(crate) fn renew_now(&self) {
         self.renewal.send_if_modified(|renewal| renewal.is_some());
     }
 
-    /// Returns this ATM's latest lease as the active one, which may have expired.
+    /// Returns the latest lease that this ATM held while active. It may have expired.
     pub(crate) fn current(&self) -> Option<Lease> {
         self.read(Leases::leader_lease)
     }

@@ -1,5 +1,5 @@
 //! Executes the membership changes that [`model::ha::members`] plans. The leader moves the Raft
-//! group towards the current configuration, one step at a time.
+//! cluster towards the current configuration, one step at a time.
 //!
 //! Invariant: two leaders cannot both change the same membership, because each step is conditional
 //! on the log ID of the membership entry that it replaces.
@@ -304,7 +304,7 @@ impl Members {
         None
     }
 
-    /// Returns a node ID that has never been used in this group.
+    /// Returns a node ID that has never been used in this cluster.
     fn next_node_id(&self, view: &MembershipView) -> NodeId {
         if planted::is(Bug::NumberReused) {
             let free = |id: &NodeId| !view.members.contains_key(id);
@@ -315,7 +315,8 @@ impl Members {
         next.max(NodeId(last + 1))
     }
 
-    /// Asks a member whether it has applied this ATM's entries, allowing for the usual lag.
+    /// Asks a member whether it has applied as many log entries as this ATM, allowing for the usual
+    /// lag.
     async fn has_applied(&self, node: NodeId, name: &str) -> bool {
         let applied = self.node.state_machine.read_at(|_, applied| applied);
         let Some(other) = self.node.peers.named(name) else {
@@ -323,7 +324,8 @@ impl Members {
         };
         let response = self.node.query_peer(&other).await;
         // Check the node ID, because an ATM with a new data directory may respond under the same
-        // name. A leader that has restarted may not have heard of a stop in any other way.
+        // name. Check `is_stopping`, because a restarted leader may have missed the member's
+        // shutdown announcement.
         response.is_ok_and(|response| {
             response.node == node.0
                 && !response.is_stopping

@@ -1,4 +1,4 @@
-//! The Raft group of the ATMs: consensus, membership, the lease and the RPC layer.
+//! The Raft cluster of the ATMs: consensus, membership, the lease and the RPC layer.
 
 pub(crate) mod lease;
 pub(crate) mod members;

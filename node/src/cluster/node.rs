@@ -29,10 +29,10 @@ use crate::timing::{Timing, unix_ms};
 /// The timeout for committing an entry to the event log. A lost entry is harmless.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// This ATM as a member of its Raft group. It is built once, when Raft has started.
+/// This ATM as a member of its Raft cluster. It is built once, when Raft has started.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
-    /// The random identifier of the Raft group.
+    /// The random identifier of the Raft cluster.
     pub(crate) group: Bytes,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) peers: Peers,
@@ -43,15 +43,16 @@ pub(crate) struct Node {
     pub(crate) store: LogStore,
     pub(crate) state_machine: StateMachine,
     pub(crate) lease: LeaseKeeper,
-    /// The packet engine, for the other ATMs' questions about fragments. Unset until it replicates.
+    /// The packet engine, for fragment queries from other ATMs. Unset until replication starts.
     pub(crate) engine: OnceLock<dataplane::Handle>,
-    /// The addresses that this ATM should serve, as the controller has last decided.
+    /// The addresses that this ATM should serve, according to the controller's latest decision.
     pub(crate) serving: watch::Sender<Arc<Serving>>,
-    /// The state that the floating addresses, routes and rules have reached in the kernel.
+    /// The floating addresses, routes and rules as last applied to the kernel.
     pub(crate) floating: watch::Sender<FloatingReached>,
-    /// Set at shutdown to withdraw the BGP routes. Its receiver is dropped once they have drained.
+    /// Set at shutdown to withdraw the BGP routes. The receiver is dropped once the routes have
+    /// drained.
     pub(crate) bgp_stopping: watch::Sender<bool>,
-    /// The latest epoch in which this ATM has sent its BGP routes, and when it first did.
+    /// The latest epoch in which this ATM sent its BGP routes, and the time they were first sent.
     pub(crate) routes_sent: watch::Sender<Option<(Epoch, model::Instant)>>,
     pub(crate) why_elected: WhyElected,
     /// Heartbeat and lease intervals. They are fixed until the process restarts.
@@ -64,23 +65,23 @@ pub(crate) struct Node {
     pub(crate) stop: CancellationToken,
 }
 
-/// The result of the latest pass over the kernel. It follows [`Serving`] even if there are no
-/// floating addresses.
+/// The result of the latest reconciliation of the kernel's state. It tracks [`Serving`] even if
+/// there are no floating addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FloatingReached {
     pub(crate) serving: Arc<Serving>,
     /// The floating addresses that the kernel lacks, although this ATM has a lease.
     pub(crate) absent: Vec<IpAddr>,
-    /// The state's last epoch up to which the kernel has lost everything that this ATM no longer
-    /// owns. A move waits for it (ADR-0036).
+    /// The latest epoch for which cleanup is complete: everything that this ATM stopped owning by
+    /// then has been removed from the kernel. An address move waits for this epoch (ADR-0036).
     pub(crate) released: Epoch,
 }
 
 /// The results of this ATM's latest requests to its tie-breaker (ADR-0031).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TieBreakerStatus {
-    /// `None` if it is not on the network of an interface, is an ATM or a VIP, or is the default
-    /// gateway of a host that has none.
+    /// `None` if the tie-breaker is not on a directly connected network, is an ATM or a VIP, or is
+    /// set to the default gateway and the host has none.
     pub(crate) address: Option<IpAddr>,
     pub(crate) answers: bool,
     /// The other ATM whose recent beacon says that it is active.
@@ -99,7 +100,7 @@ pub(crate) enum ProposeError {
     /// The commit timed out. The command may still be committed later.
     #[error("no quorum within {0:?}")]
     Timeout(Duration),
-    /// This ATM serves alone, and the command needs the group. Nothing was changed.
+    /// This ATM serves alone, and the command needs a quorum. Nothing was changed.
     #[error(
         "this ATM serves alone, so it accepts no change of the configuration or of the ATMs; start \
          the other ATMs, or repair the network between them (if their disks are lost, `atmd \
@@ -120,7 +121,7 @@ impl Node {
         self.state_machine.read_group(read)
     }
 
-    /// Returns true while this ATM holds the active ATM's lease, and that has not expired.
+    /// Returns true while this ATM holds an unexpired lease as the active ATM.
     pub(crate) fn has_leader_lease(&self) -> bool {
         !self.lease.left().is_zero()
     }
@@ -141,8 +142,8 @@ impl Node {
 
     /// Returns the addresses that this ATM should serve now.
     pub(crate) fn serving(&self) -> Arc<Serving> {
-        // After a pause of the process, the caller may run before the controller does. The expiry
-        // is published, so that a renewal wakes the caller again.
+        // Check for expiry here: after a process pause, the caller may run before the controller.
+        // Publish the expiry, so that a renewal wakes the caller again.
         self.serving.send_if_modified(|serving| {
             let has_expired = serving.lease.is_some() && !self.is_forwarding();
             if has_expired {
@@ -158,7 +159,8 @@ impl Node {
         self.local.tie_breaker.lock().clone()
     }
 
-    /// Returns the name of an ATM that is heard to serve, but sends this one no heartbeats.
+    /// Returns the name of an ATM whose beacons say that it is active, but whose heartbeats do not
+    /// reach this ATM.
     pub(crate) fn serving_peer(&self) -> Option<String> {
         let silence = self.lease.silence();
         let is_cut_off = silence.is_none_or(|silence| silence >= self.timing.detection);
@@ -171,7 +173,7 @@ impl Node {
         unix_ms(&*self.clock)
     }
 
-    /// Returns the name of a member, or "node N" if the group has no such member.
+    /// Returns the name of a member, or "node N" if the cluster has no such member.
     pub(crate) fn name_of(&self, member: NodeId) -> String {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

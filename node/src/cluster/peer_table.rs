@@ -26,10 +26,10 @@ pub(crate) const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest pause between two queries of one peer, however often it reports a change.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
-/// A peer counts as reached for this long after a reply, which allows for the loss of one.
+/// A peer counts as reachable for this long after a reply, which tolerates one lost reply.
 const REACHED_FOR: Duration = Duration::from_millis(2500);
 
-/// The wire form of each need.
+/// Maps each `Need` to its protobuf value.
 const NEEDS: [(Need, v1::fault::Need); 12] = [
     (Need::Permission, v1::fault::Need::Permission),
     (Need::Ipv4, v1::fault::Need::Ipv4),
@@ -58,7 +58,7 @@ pub(crate) struct Entry {
     at: Instant,
     /// The time at which the latest recorded query was sent.
     sent: Instant,
-    /// True if a later query has failed.
+    /// True if a query has failed since this reply.
     is_silent: bool,
 }
 
@@ -84,7 +84,7 @@ impl PeerTable {
         self.entries.subscribe()
     }
 
-    /// Has all peers queried now, and returns without waiting for them.
+    /// Triggers an immediate query of all peers, without waiting for the replies.
     pub(crate) fn refresh(&self) {
         self.is_due.notify_one();
     }
@@ -144,7 +144,7 @@ impl Entry {
     }
 }
 
-/// Keeps the table up to date. A silent peer delays no other. Never returns.
+/// Keeps the table up to date. An unresponsive peer does not delay the others. Never returns.
 pub(crate) async fn run(node: Arc<Node>) {
     let (node, table) = (&*node, &node.local.peer_table);
     let mut tick = interval(QUERY_INTERVAL);
@@ -185,7 +185,7 @@ pub(crate) fn faults_to(mut faults: BTreeMap<Need, String>) -> Vec<v1::Fault> {
     NEEDS.into_iter().filter_map(convert).collect()
 }
 
-/// Converts the faults of a Hello response. A need of a later release counts as a failed check.
+/// Converts the faults in a Hello response. An unknown `Need` counts as a failed tracked check.
 pub(crate) fn faults_from(faults: &[v1::Fault]) -> BTreeMap<Need, String> {
     let convert = |fault: &v1::Fault| {
         let known = NEEDS.iter().find(|(_, code)| *code == fault.need());

@@ -1,8 +1,9 @@
-//! Planned stops in a group of two voters (ADR-0019). The ATM that stops gives up its vote first,
+//! Planned stops in a cluster of two voters (ADR-0019). The stopping ATM gives up its vote first,
 //! so that the other still has a quorum. [`model::ha::members`] plans the change.
 //!
-//! Invariant: the leader releases an ATM only from the task that changes the membership, and after
-//! it has planned with the news of the stop. So no promotion of that ATM is under way, or follows.
+//! Invariant: the leader releases an ATM only from the task that changes the membership, and only
+//! after its plan has accounted for the stop. The ATM therefore cannot be promoted to voter during
+//! or after its release.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,24 +25,24 @@ use crate::cluster::raft::voters;
 /// The time allowed for one change of the voters. It takes two commits.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The pause between two Hello requests of an ATM that waits for such a change.
+/// The delay between Hello requests while an ATM waits for a change of voters.
 const ASK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The other ATM counts as gone after this many unanswered requests in a row.
 const ATTEMPTS_MAX: usize = 2;
 
-/// The ATMs that are shutting down, as far as this process has heard.
+/// The ATMs that are known to be shutting down.
 #[derive(Debug, Default)]
 pub(crate) struct PlannedStops {
     is_own: AtomicBool,
-    /// At most one entry for each member.
+    /// The announced stops of the other members, with at most one entry per member.
     others: Mutex<BTreeMap<NodeId, Stop>>,
     news: Notify,
 }
 
 #[derive(Debug)]
 struct Stop {
-    /// The start count of the run that ends.
+    /// The start count of the process that is stopping.
     start_count: u64,
     /// True once the ATM may exit without costing the leader its quorum.
     is_released: bool,
@@ -61,7 +62,7 @@ impl PlannedStops {
     /// Records a member's Hello request. Returns true if the member has been released.
     pub(crate) fn record(&self, member: NodeId, start_count: u64, is_stopping: bool) -> bool {
         let mut others = self.others();
-        // Only a later run ends a stop, because the requests of one run can arrive out of order.
+        // Only a higher start count clears a stop, because requests can arrive out of order.
         others.retain(|id, stop| *id != member || stop.start_count >= start_count);
         if !is_stopping {
             return false;
@@ -92,8 +93,8 @@ impl PlannedStops {
     }
 }
 
-/// Announces that this ATM is shutting down. If it has the only vote and the other ATM has just
-/// returned, waits until that one votes, because only a voter can take over.
+/// Announces that this ATM is shutting down. If it is the sole voter and the other ATM has just
+/// rejoined, waits for that ATM to become a voter, because only a voter can take over.
 pub(crate) async fn announce(node: &Node) {
     node.local.stops.is_own.store(true, Ordering::Relaxed);
     node.local.readiness.announce_change();
@@ -109,18 +110,18 @@ pub(crate) async fn announce(node: &Node) {
             sleep(ASK_INTERVAL).await;
         }
     };
-    // The switchover that follows reports that there is no successor.
+    // On timeout, the subsequent switchover reports that there is no successor.
     let _late = timeout(CHANGE_TIMEOUT, promoted).await;
 }
 
-/// Has the leader take this ATM's vote, if the leader would otherwise lose its quorum. Returns
-/// early if the other ATM is gone or is shutting down too.
+/// Asks the leader to remove this ATM from the voters, if the leader would otherwise lose its
+/// quorum. Returns early if the other ATM is gone or is also shutting down.
 pub(crate) async fn give_up_vote(node: &Node) {
     if !has_no_spare_voter(node) {
         return;
     }
     let released = async {
-        // An ATM that still leads has found no successor.
+        // If this ATM is still the leader, it has found no successor.
         while !node.raft.is_leader()
             && let Some(may_stop) = ask(node).await
         {
@@ -142,13 +143,13 @@ fn voters_in_log(node: &Node) -> Voters {
     voters(&metrics.membership_config)
 }
 
-/// Returns true if the group has at most two voters, so that it can lose none.
+/// Returns true if the cluster has at most two voters, so losing one would break the quorum.
 fn has_no_spare_voter(node: &Node) -> bool {
     voters_in_log(node).iter().any(|set| set.len() <= 2)
 }
 
-/// Tells the other members of the stop. Returns whether one of them has released this ATM, or
-/// `None` if none of them keeps running.
+/// Notifies the other members of the stop. Returns whether one of them has released this ATM, or
+/// `None` if none of them will keep running.
 async fn ask(node: &Node) -> Option<bool> {
     for _ in 0..ATTEMPTS_MAX {
         let replies = node.query_peers().await;
@@ -171,7 +172,7 @@ mod tests {
     fn a_stop_lasts_until_the_next_start() {
         let (stops, member) = (PlannedStops::default(), NodeId(2));
         assert!(!stops.record(member, 7, true));
-        // This request was sent before the stop, and has been overtaken.
+        // This request was sent before the stop, but arrives after it.
         stops.record(member, 7, false);
         assert!(stops.contains(member));
         stops.record(member, 8, false);

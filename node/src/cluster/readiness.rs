@@ -20,10 +20,10 @@ const REFUSED_FOR: Duration = Duration::from_mins(10);
 /// addresses.
 const REFUSED_MAX: usize = 16;
 
-/// A notice that needs an operator. The cluster is not OK while there is one (ADR-0027).
+/// A notice that requires operator action. The cluster is not OK while one exists (ADR-0027).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Warning {
-    /// The name of the ATM or server that it comes from.
+    /// The name of the ATM or server that raised the warning.
     pub(crate) host: String,
     pub(crate) topic: String,
     pub(crate) text: String,
@@ -40,19 +40,19 @@ struct ReadinessState {
     changes: watch::Sender<()>,
     /// Notices for operators, keyed by topic.
     notices: BTreeMap<String, BTreeSet<String>>,
-    /// The topics whose notices are advice, and not warnings.
+    /// The topics whose notices are advisory and do not count as warnings.
     advisory: BTreeSet<&'static str>,
     /// The time and the reason of the latest refusal, for each caller address.
     refused: BTreeMap<IpAddr, (Instant, String)>,
 }
 
 impl Readiness {
-    /// Returns why this ATM cannot serve clients, or `None` if it knows of no problem.
+    /// Returns why this ATM cannot serve clients, or `None` if no fault is known.
     pub(crate) fn fault(&self) -> Option<String> {
         self.lock().faults.values().next().cloned()
     }
 
-    /// Like [`fault`](Self::fault), without the conditions that are no reason to give up the role.
+    /// Like [`fault`](Self::fault), but only for faults that justify giving up the active role.
     pub(crate) fn failure(&self) -> Option<(Need, String)> {
         let state = self.lock();
         let found = state.faults.iter().find(|(need, _)| need.is_failure());
@@ -69,20 +69,21 @@ impl Readiness {
         self.lock().changes.subscribe()
     }
 
-    /// Announces a change of this ATM's fitness that is neither a fault nor a check.
+    /// Notifies subscribers of a fitness change that does not come from a fault or a check.
     pub(crate) fn announce_change(&self) {
         self.lock().changes.send_replace(());
     }
 
-    /// Publishes the state of the tracked checks. The faults change first, so whoever has seen the
-    /// new state also sees them.
+    /// Publishes the state of the tracked checks. Faults are updated first, so a reader that sees
+    /// the new state also sees the new faults.
     pub(crate) fn set_tracked(&self, results: Vec<TrackedCheck>) {
         let of_pool = || results.iter().filter(|check| check.is_of_pool());
         let down = of_pool().find(|check| check.is_down());
         let down = down.map(|it| format!("the tracked check `{}` fails: {}", it.name, it.failure));
         let new = of_pool().find(|check| check.up.is_none());
         let new = new.map(|it| format!("the tracked check `{}` has not passed yet", it.name));
-        // A check that goes from no verdict to down must not look fit in between.
+        // Update the faults in this order, so that the ATM does not briefly appear fit when a
+        // check's first verdict is down.
         if new.is_some() {
             self.set_fault(Need::Checked, new.clone());
         }
@@ -104,8 +105,7 @@ impl Readiness {
         self.lock().tracked.subscribe()
     }
 
-    /// Returns why this ATM could not even vote. Only such a fault matters at a witness or a
-    /// disabled ATM.
+    /// Returns why this ATM cannot vote. No other fault matters on a witness or a disabled ATM.
     pub(crate) fn vote_fault(&self) -> Option<String> {
         self.lock().faults.get(&Need::Disk).cloned()
     }
@@ -148,15 +148,15 @@ impl Readiness {
         }
     }
 
-    /// Like [`notice`](Self::notice), for a condition with which a cluster may run for good. It
-    /// does not keep the cluster from being OK.
+    /// Like [`notice`](Self::notice), but for a condition that is acceptable indefinitely. The
+    /// cluster can still be OK.
     pub(crate) fn advise(&self, topic: &'static str, sentences: BTreeSet<String>) {
         self.lock().advisory.insert(topic);
         self.notice(topic, sentences);
     }
 
-    /// Returns the notices that need an operator, with `host` as their origin. Refused callers are
-    /// not among them, because any host on the network could raise those.
+    /// Returns the notices that require operator action, with `host` as their origin. Refused
+    /// callers are excluded, because any host on the network could cause a refusal.
     pub(crate) fn warnings(&self, host: &str) -> Vec<Warning> {
         let state = self.lock();
         let topics = state.notices.iter();

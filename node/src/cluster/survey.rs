@@ -1,5 +1,5 @@
-//! Tries out the disk, which an election needs and an idle backup does not use, and samples the
-//! applied index (ADR-0027). The results never cause a failover.
+//! Probes the disk and samples the applied index (ADR-0027). An idle backup does not use its disk,
+//! but needs it for an election. The results never cause a failover.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ const DISK_INTERVAL: Duration = Duration::from_secs(5);
 /// committing in the meantime.
 pub(crate) const WRITE_MAX: Duration = Duration::from_secs(3);
 
-/// The fault of an ATM whose write has exceeded [`WRITE_MAX`].
+/// The fault message for a disk write that takes longer than [`WRITE_MAX`].
 pub(crate) const DISK_HANGS: &str = "the disk of its data_dir hangs";
 
-/// The latest results.
+/// The latest disk probe result and samples of the applied index.
 #[derive(Debug, Default)]
 pub(crate) struct Survey(Mutex<Results>);
 
@@ -36,8 +36,8 @@ struct Results {
 }
 
 impl Survey {
-    /// Returns an index that this ATM had applied at least a second ago. An ATM that lacks it is
-    /// behind, whereas later entries may still be in flight.
+    /// Returns an index that this ATM had applied at least a second ago. An ATM that has not
+    /// reached this index is lagging. Later entries may simply still be in flight.
     pub(crate) fn settled_index(&self) -> u64 {
         self.results().applied[0]
     }
@@ -75,7 +75,7 @@ async fn probe_disk(node: &Node, host: &dyn Host, data_dir: &Path) {
             Ok(outcome) => outcome,
             Err(_) => {
                 report(Some(DISK_HANGS.to_owned()));
-                // Wait for this probe, because every further one would block another thread.
+                // Wait for this probe to finish, because each new probe would block another thread.
                 probe.await
             }
         };

@@ -46,23 +46,24 @@ struct TableInputs {
     last: Option<AppliedState>,
     /// The kernel's routes and addresses, or `None` if they cannot be read.
     view: Option<View>,
-    /// True until the firewall has been told of `view`.
+    /// True until `view` has been passed to the firewall.
     is_view_new: bool,
-    /// The last table's servers and waiting services, while anything in it waits for the firewall.
+    /// A partial copy of the last table: its servers, and the services that are waiting for
+    /// firewall rules. `None` if nothing is waiting.
     awaiting: Option<ForwardingTable>,
-    /// The lookup in the routes of `view`. Tables that share it keep their flow entries.
+    /// The next-hop lookup for `view`. Flow entries survive a table change if this is unchanged.
     next_hop: NextHop,
     /// The configuration version and table sizes that were last logged.
     logged: (u64, Option<Sizes>),
     /// The VIPs of the last table, each with the interface that announces it.
     announced: Vec<(IpAddr, IfaceId)>,
-    /// Those of them that are announced by BGP instead.
+    /// The VIPs of the last table that are announced by BGP.
     routed: Vec<IpAddr>,
     /// An IPv6-only interface, and an IPv4 VIP or server that the last table reaches through it.
     without_ipv4: Option<(IfaceId, IpAddr)>,
     /// Configured interfaces that this ATM does not use. Each is logged only once.
     unknown_interfaces: BTreeSet<String>,
-    /// The other ATMs on each interface, as the engine knows them.
+    /// The other ATMs on each interface, as last sent to the engine.
     other_atms: BTreeMap<IfaceId, OtherAtms>,
 }
 
@@ -127,11 +128,11 @@ impl Dataplane {
         }
     }
 
-    /// Keeps `node_leases` informed of the tables from now on. `state` is that of the last one.
+    /// Reports all future tables to `node_leases`. `state` is the source of the current table.
     pub(crate) fn attach_leases(&self, node_leases: &LeaseKeeper, state: &State) {
         node_leases.state_changed(state);
         node_leases.table_sent(state);
-        // This is called only once per process.
+        // `set` cannot fail, because this function is called only once per process.
         let _ = self.node_leases.set(node_leases.clone());
     }
 
@@ -140,7 +141,8 @@ impl Dataplane {
         self.node_leases.get()?.own_lease(state)
     }
 
-    /// Lets the renewals report the last table. The engine must have been sent its connections.
+    /// Allows lease renewals to report the latest forwarding table. Call this after sending the
+    /// table's connections to the engine.
     async fn report_table(&self) {
         let inputs = self.inputs.lock().await;
         if let (Some(node_leases), Some(last)) = (self.node_leases.get(), &inputs.last) {
@@ -195,8 +197,8 @@ impl Dataplane {
         .collect()
     }
 
-    /// Returns each VIP with the interface on which this ATM announces it while active. VIPs that
-    /// are announced by BGP have none, and are left out.
+    /// Returns each VIP with the interface on which this ATM announces it while active. VIPs
+    /// announced by BGP have no such interface and are omitted.
     pub(crate) async fn announced(&self) -> Vec<(IpAddr, IfaceId)> {
         let inputs = self.inputs.lock().await;
         let routed = BTreeSet::from_iter(&inputs.routed);
@@ -204,8 +206,8 @@ impl Dataplane {
         all.filter(|(vip, _)| !routed.contains(vip)).collect()
     }
 
-    /// Returns a balanced VIP that is announced by BGP, although it is on the network of an
-    /// interface.
+    /// Returns a balanced VIP that is announced by BGP even though it is on a directly connected
+    /// network.
     pub(crate) async fn routed_on_link(&self) -> Option<IpAddr> {
         let inputs = self.inputs.lock().await;
         let view = inputs.view.as_ref().filter(|_| !inputs.routed.is_empty())?;
@@ -235,7 +237,7 @@ impl Dataplane {
     /// [independent](Self::is_independent).
     pub(crate) async fn independent_neighbour(&self, address: IpAddr) -> Option<Hop> {
         let hop = match &self.inputs.lock().await.view {
-            // Every interface has a route to these.
+            // Skip the route lookup: every interface has a route to link-local addresses.
             _ if matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()) => address.into(),
             Some(view) => view.routes.next_hop(address)?,
             None => Hop::from(address),
@@ -265,7 +267,7 @@ impl Dataplane {
         })
     }
 
-    /// Returns the host's replacement for pings, if it has one.
+    /// Returns the function that the host provides in place of ICMP pings, if any.
     pub(crate) fn pings(&self) -> Option<crate::host::Pings> {
         self.host.pings()
     }
@@ -281,7 +283,7 @@ impl Dataplane {
             .collect()
     }
 
-    /// Returns the interfaces on which another ATM does not reply, each with its name.
+    /// Returns the name and details of each interface on which another ATM does not reply.
     pub(crate) fn silences(&self) -> Vec<(&str, Silence)> {
         let named = |silence: Silence| {
             let name = self.interfaces.get(usize::from(silence.iface.0))?;
@@ -298,7 +300,7 @@ impl Dataplane {
         let mut used = self.handle.interfaces().iter().enumerate();
         used.find_map(|(at, iface)| {
             let used = iface.addresses().next()?;
-            // The engine follows changes of the IPv6 address, so any other will do.
+            // The engine tracks IPv6 address changes, so any IPv6 address is sufficient.
             let seen = view.ifaces.get(at).and_then(|seen| seen.link.ours6.address);
             let is_kept = match used {
                 IpAddr::V4(_) => view.own.contains(&used),
@@ -350,8 +352,8 @@ impl Dataplane {
         &self.firewall
     }
 
-    /// Until `stop`, releases the objects whose rules have been written, and restores the firewall
-    /// and the hairpin routes whenever another program changes them.
+    /// Enables VIPs and NAT servers once their rules are written, and restores the firewall and the
+    /// hairpin routes whenever another program changes them. Runs until `stop`.
     pub(crate) async fn watch_firewall(self: Arc<Self>, stop: CancellationToken) {
         let mut coverage = self.firewall.coverage();
         let release = async {
@@ -368,8 +370,8 @@ impl Dataplane {
         }
     }
 
-    /// Waits until the engine has everything that has been applied (P3). Just after the start, when
-    /// no VIP has its rules yet, this also waits for those.
+    /// Waits until the engine has all applied changes (P3). At startup, also waits for the initial
+    /// firewall rules of the VIPs.
     pub(crate) async fn barrier(&self) -> Result<(), Gone> {
         if self.inputs.lock().await.awaiting.is_some() {
             self.firewall.coverage().wait_for_table().await;
@@ -410,7 +412,7 @@ impl Dataplane {
         let sizes = self.install(&mut inputs).await;
         // Health and admin state changes also recompile the table, but are logged elsewhere.
         let before = std::mem::replace(&mut inputs.logged, (version, sizes));
-        // The changes of parts are in the audit log, and may come ten times a second.
+        // Do not log changes to parts: they are audited, and may occur ten times a second.
         if let (version, Some(table)) = inputs.logged
             && inputs.logged != before
             && (version != before.0 || before.1.is_none() || !is_amended)
@@ -457,7 +459,7 @@ impl Dataplane {
         let view = inputs.view.as_ref();
         let next_hop = inputs.next_hop.clone();
         let own = view.map_or_else(|| self.host.addresses(), |view| view.own.clone());
-        // An ARP request for one of this host's own addresses would be an announcement.
+        // Skip this host's own addresses: an ARP request for one would act as an announcement.
         let routers = view.into_iter().flat_map(|view| view.routes.routers());
         let next_hop = next_hop.with_routers(routers.filter(|hop| !own.contains(&hop.address)));
         let (next, lease) = (next_hop.clone(), self.own_lease(&last.state));
@@ -476,8 +478,8 @@ impl Dataplane {
             inputs.announced.push((*vip, iface.unwrap_or_default()));
         }
         table.vip_ifaces.clone_from(&inputs.announced);
-        // A removed VIP stays in the table while it has connections. It gets no ARP meanwhile,
-        // unless this process has never seen it configured.
+        // A removed BGP VIP stays in the table while it has connections. ARP stays disabled for
+        // that VIP, unless the removal happened before this process started.
         let configured = LazyLock::new(|| model::bgp::configured_vips(&last.state));
         let removed = inputs.routed.iter().filter(|vip| {
             let mut services = table.services.iter();
@@ -548,7 +550,8 @@ impl Dataplane {
     ) {
         for iface in (0..).map(IfaceId).take(self.interfaces.len().max(1)) {
             let ours = |address| self.is_ours(own, address);
-            // The kernel may have got an IPv4 address, and its route, after the engine started.
+            // Use the engine's view of the interface: the kernel may have gained an IPv4 address
+            // and route since the engine started.
             let used = self.handle.interfaces().get(usize::from(iface.0));
             let has_ipv4 = used.is_some_and(|used| used.address.is_some());
             let is_here = |address: IpAddr| {

@@ -1,7 +1,7 @@
-//! Keeps the host firewall and the hairpin routes in line with the forwarding table (ADR-0044).
+//! Keeps the host firewall and the hairpin routes in sync with the forwarding table (ADR-0044).
 //!
-//! Invariant: a new VIP or NAT server gets clients only once its rules are written or overdue.
-//! Everything else is served meanwhile.
+//! Invariant: a new VIP or NAT server receives traffic only once its rules are written or overdue.
+//! Other traffic is not delayed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,10 +22,11 @@ use tokio::time::timeout;
 use super::reconciler::{DEADLINE, Progress, Reconciler};
 use crate::host::HostFirewall;
 
-/// The longest time by which the host delays the reply to a committed change.
+/// The maximum time that the reply to a committed change waits for the host to apply it.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Checking the routes of thousands of VIPs takes at most a third of a CPU (ADR-0042).
+/// The pause after each route check, as a multiple of the check's duration. It limits the checks to
+/// a third of a CPU, even with thousands of VIPs (ADR-0042).
 const ROUTES_PAUSE_FACTOR: u32 = 2;
 
 /// The reconcilers of the firewall rules and of the hairpin routes.
@@ -37,7 +38,8 @@ pub(crate) struct Firewall {
 
 #[derive(Clone, Default)]
 struct Rules {
-    /// The rules of the forwarding table, once there is one. Its VIPs are sorted.
+    /// The firewall rules for the forwarding table, with sorted VIPs. `None` until the first table
+    /// arrives.
     table: Option<Arc<FirewallSpec>>,
     /// The VIPs that the server role has added to this host or is about to add.
     served: Vec<IpAddr>,
@@ -47,12 +49,13 @@ struct Rules {
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Routes {
     vips: Vec<IpAddr>,
-    /// The floating addresses that have balanced ports.
+    /// The floating addresses on which some ports are load-balanced, each mapped to those ports.
     mixed: BTreeMap<IpAddr, ServicePorts>,
 }
 
 impl Firewall {
-    /// Starts the reconcilers. The rules of an earlier process stay until the first change.
+    /// Starts the reconcilers. Rules left by an earlier process stay in place until the first
+    /// change.
     pub(super) fn spawn(host: Arc<dyn HostFirewall>) -> Self {
         let (for_rules, for_routes) = (Arc::clone(&host), Arc::clone(&host));
         let rules = Reconciler::spawn(0, move |rules: Arc<Rules>| {
@@ -73,8 +76,9 @@ impl Firewall {
         }
     }
 
-    /// Requests the rules `spec` and the routes of `table`, and returns the objects that must wait.
-    /// Set `is_view_new` if the kernel's routes or interfaces have changed: both depend on those.
+    /// Requests the rules in `spec` and the routes of `table`. Returns the VIPs and NAT servers
+    /// that must wait for their rules. Set `is_view_new` if the kernel's routes or interfaces have
+    /// changed, because the rules and hairpin routes depend on them.
     pub(super) fn set_table(
         &self,
         table: &ForwardingTable,
@@ -93,15 +97,16 @@ impl Firewall {
         self.still_awaiting(table)
     }
 
-    /// Returns the objects of the last table that must still wait. `table` needs only its servers
-    /// and the services that have waited so far.
+    /// Returns the VIPs and NAT servers of the last table that still await their rules. `table`
+    /// only needs to contain the servers and the pending services.
     pub(super) fn still_awaiting(&self, table: &ForwardingTable) -> AwaitingFirewall {
         let wanted = self.rules.wanted().table.clone().unwrap_or_default();
         find_awaiting(table, &wanted, &self.coverage().rules())
     }
 
-    /// Adds the server role's VIPs to the rules, whether or not the table has them, and waits until
-    /// they are written. Call this before adding a VIP to the host and after removing one.
+    /// Adds the server role's VIPs to the rules, even if they are not in the forwarding table, and
+    /// waits until the rules are written. Call this before adding a VIP to the host and after
+    /// removing one.
     pub(crate) async fn set_served_vips(&self, vips: &[IpAddr]) {
         self.rules
             .update(|wanted| std::mem::replace(&mut wanted.served, vips.to_vec()) != vips);
@@ -112,14 +117,15 @@ impl Firewall {
         Coverage(self.rules.progress())
     }
 
-    /// Waits briefly until the host has all changes so far, so that an operator can use a new VIP
+    /// Waits briefly for all pending changes to be applied, so that an operator can use a new VIP
     /// as soon as the command returns.
     pub(crate) async fn flush(&self) {
         let both = async { tokio::join!(self.rules.reached(), self.routes.reached()) };
         let _status_reports_it = timeout(REPLY_DELAY_MAX, both).await;
     }
 
-    /// Returns the fault of this ATM if the rules of a balanced VIP or a NAT server are overdue.
+    /// Returns a fault message if the firewall rules for a balanced VIP or a NAT server are
+    /// overdue.
     pub(crate) fn fault(&self) -> Option<String> {
         let progress = self.rules.progress().borrow().clone();
         let wanted = progress
@@ -143,24 +149,24 @@ impl Firewall {
         self.host.keep().await;
     }
 
-    /// Removes the rules and routes. No change may follow.
+    /// Removes the rules and routes. Do not request any changes afterwards.
     pub(super) async fn remove(&self) {
         tokio::join!(self.rules.reached(), self.routes.reached());
         self.host.remove().await;
     }
 }
 
-/// Follows the rules that are written or overdue.
+/// Tracks which firewall rules are written or overdue.
 #[derive(Clone)]
 pub(crate) struct Coverage(watch::Receiver<Progress<Rules>>);
 
 impl Coverage {
-    /// Returns true if traffic for `vip` may be attracted to this host.
+    /// Returns true if the rules for `vip` are written or overdue, so that it may be announced.
     pub(crate) fn has_vip(&self, vip: IpAddr) -> bool {
         self.rules().vips.binary_search(&vip).is_ok()
     }
 
-    /// Waits until the kernel leaves the replies to health checks at `vip` alone.
+    /// Waits until the firewall keeps the kernel from handling replies to health checks at `vip`.
     pub(crate) async fn wait_for_probes(&mut self, vip: IpAddr) {
         let covered = async {
             while !(self.rules().probes && self.has_vip(vip)) {
@@ -199,8 +205,8 @@ pub(super) fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
     own.chain(vips.into_iter().flatten().copied()).collect()
 }
 
-/// Returns the addresses and ports from which NAT servers reply. This includes services that a
-/// server no longer offers but still has connections for, or is still a home of.
+/// Returns the addresses and ports from which NAT servers reply. A service that was removed from a
+/// server is included while the server still has connections or homes for it.
 pub(super) fn nat_servers(state: &State) -> Vec<NatServer> {
     let is_nat = |server: &&ServerEntry| server.method == ForwardingMethod::Nat;
     if !state.servers().values().any(|server| is_nat(&server)) {
@@ -265,8 +271,9 @@ pub(super) fn nat_servers(state: &State) -> Vec<NatServer> {
     servers.collect()
 }
 
-/// Returns the objects of `table` that have rules in `wanted` and none in `written`. An object that
-/// only gains ports does not wait, because it has clients on its other ports.
+/// Returns the VIPs and NAT servers of `table` that have rules in `wanted` but none in `written`. A
+/// VIP or server that only gains ports is not included, because it already serves clients on other
+/// ports.
 fn find_awaiting(
     table: &ForwardingTable,
     wanted: &FirewallSpec,
@@ -300,8 +307,8 @@ fn find_awaiting(
     awaiting
 }
 
-/// Returns the VIPs with balanced ports that `written` lacks. The kernel is meant to get all
-/// traffic of any other floating address.
+/// Returns the VIPs that have balanced ports but are missing from `written`. Floating addresses
+/// without balanced ports are skipped, because the kernel should receive all their traffic.
 fn new_vips(wanted: &FirewallSpec, written: &FirewallSpec) -> impl Iterator<Item = IpAddr> {
     wanted.vips.iter().copied().filter(|vip| {
         written.vips.binary_search(vip).is_err()
@@ -397,7 +404,7 @@ pub(super) mod tests {
             own,
         })));
         let nat = config("nat");
-        // Each version lists the numbers of VIPs and of services that wait.
+        // Each case is a configuration and the expected numbers of waiting VIPs and services.
         for (text, expected) in [
             (config("tunnel"), (1, 0)),
             (nat.clone(), (1, 2)),

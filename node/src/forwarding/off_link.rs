@@ -1,14 +1,14 @@
-//! Finds VIPs that are announced by ARP, although no router would ask an ATM for them.
+//! Finds VIPs that are announced by ARP but lie outside the ATMs' networks.
 //!
-//! A router can be told that any address is on the ATMs' link, so such a VIP may well work. It
-//! cannot if the ATMs share no link.
+//! Such a VIP can work if the router has an on-link route for it, but only if the ATMs share a
+//! link.
 
 use std::net::IpAddr;
 
 use super::dataplane::{Dataplane, ServerRoute};
 use crate::cluster::Node;
 
-/// Returns true if `address` is on a network of this ATM's interfaces, or is its own.
+/// Returns true if `address` is on a directly connected network or belongs to this ATM.
 pub(crate) async fn is_on_link(dataplane: &Dataplane, address: IpAddr) -> bool {
     match dataplane.route_to(address).await {
         ServerRoute::Local => true,
@@ -17,8 +17,7 @@ pub(crate) async fn is_on_link(dataplane: &Dataplane, address: IpAddr) -> bool {
     }
 }
 
-/// Returns a warning if another ATM is on none of this ATM's networks, and neither is a VIP that
-/// is announced by ARP.
+/// Returns a warning if another ATM and an ARP-announced VIP are both outside this ATM's networks.
 pub(crate) async fn notice(node: &Node, dataplane: &Dataplane) -> Option<String> {
     let atms: Vec<(String, IpAddr)> = node.read(|state| {
         let Some(current) = state.current() else {
@@ -30,7 +29,8 @@ pub(crate) async fn notice(node: &Node, dataplane: &Dataplane) -> Option<String>
         atms.collect()
     });
     let own = &node.local.name;
-    // Without a link or its addresses, the self-check reports the real cause.
+    // Do not warn if this ATM has a fault, such as a lost link or address. The self-check reports
+    // the real cause.
     if !atms.iter().any(|(name, _)| name == own) || node.fault().is_some() {
         return None;
     }

@@ -1,4 +1,4 @@
-//! Brings one part of the host to the latest wanted value, in a task of its own (ADR-0044).
+//! Applies the latest desired value to one part of the host, in a separate task (ADR-0044).
 //!
 //! Invariant: passes run one at a time and are never cancelled, so an older value never replaces a
 //! newer one. Values that are replaced during a pass are skipped.
@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-/// A pass that takes longer is late. `nft` needs well under a second for the largest
-/// configuration, and a busy host must not look faulty.
+/// The deadline for one pass. `nft` needs well under a second for the largest configuration, but a
+/// busy host must not look faulty.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
 
 /// The longest pause between two passes.
@@ -26,7 +26,7 @@ pub(super) struct Reconciler<T> {
     _task: AbortOnDropHandle<()>,
 }
 
-/// A wanted value. Each change raises the generation.
+/// A desired value. Each change increments the generation.
 #[derive(Clone, Default)]
 struct Goal<T> {
     generation: u64,
@@ -38,7 +38,7 @@ struct Goal<T> {
 pub(super) struct Progress<T> {
     reached: Goal<T>,
     released: Goal<T>,
-    /// True from a missed deadline until a pass is in time, or nothing is left to do.
+    /// Set by a missed deadline. Cleared when a pass finishes on time or no work remains.
     pub(super) is_late: bool,
 }
 
@@ -48,7 +48,7 @@ impl<T> Progress<T> {
         &self.reached.value
     }
 
-    /// Returns the latest value that needs no more waiting: it is on the host, or overdue.
+    /// Returns the latest value that has been applied to the host or is overdue.
     pub(super) fn released(&self) -> &T {
         &self.released.value
     }
@@ -61,8 +61,8 @@ impl<T> Progress<T> {
 }
 
 impl<T: Clone + Default + Send + Sync + 'static> Reconciler<T> {
-    /// Starts the task. It calls `apply` after each change, and then pauses for `pause_factor`
-    /// times as long as that took, which bounds its share of a CPU.
+    /// Starts the task, which calls `apply` after each change. To bound CPU use, it then sleeps for
+    /// `pause_factor` times the duration of the call.
     pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
         pause_factor: u32,
         apply: impl Fn(Arc<T>) -> F + Send + 'static,
@@ -89,7 +89,7 @@ impl<T: Clone + Default + Send + Sync + 'static> Reconciler<T> {
         }
     }
 
-    /// Changes the wanted value, and returns at once. A pass follows if `change` returns true.
+    /// Updates the desired value without waiting. If `change` returns true, a pass is scheduled.
     pub(super) fn update(&self, change: impl FnOnce(&mut T) -> bool) {
         self.wanted.send_if_modified(|goal| {
             let is_changed = change(Arc::make_mut(&mut goal.value));
@@ -106,10 +106,10 @@ impl<T: Clone + Default + Send + Sync + 'static> Reconciler<T> {
         self.progress.clone()
     }
 
-    /// Waits until the host has all changes so far, for as long as that takes.
+    /// Waits, without a timeout, until all pending changes have been applied to the host.
     pub(super) async fn reached(&self) {
         let (generation, mut progress) = (self.wanted.borrow().generation, self.progress());
-        // The task lives as long as `self`.
+        // The wait cannot fail, because the task lives as long as `self`.
         let _never_closed = progress
             .wait_for(|it| it.reached.generation >= generation)
             .await;
@@ -126,7 +126,8 @@ pub(crate) async fn run_pass<T>(pass: impl Future<Output = T>, overdue: impl Fut
     }
 }
 
-/// Releases each goal at once, because it is behind a late pass. Ends with the [`Reconciler`].
+/// Releases each new goal immediately while a pass is overdue. Returns when the [`Reconciler`] is
+/// dropped.
 async fn release_overdue<T: Clone>(
     mut goals: watch::Receiver<Goal<T>>,
     reports: &watch::Sender<Progress<T>>,
@@ -145,12 +146,12 @@ async fn release_overdue<T: Clone>(
 mod tests {
     use super::*;
 
-    /// Returns a reconciler whose pass takes as many seconds as the value says.
+    /// Returns a reconciler whose value is the duration of its pass in seconds.
     fn reconciler() -> Reconciler<u64> {
         Reconciler::spawn(0, |seconds| sleep(Duration::from_secs(*seconds)))
     }
 
-    /// Wants `value`, and returns the progress after `ms` milliseconds.
+    /// Requests `value`, and returns the progress after `ms` milliseconds.
     async fn want(reconciler: &Reconciler<u64>, value: u64, ms: u64) -> (u64, bool) {
         reconciler.update(|wanted| std::mem::replace(wanted, value) != value);
         sleep(Duration::from_millis(ms)).await;

@@ -1,8 +1,8 @@
 //! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
-//! Changes that arrive while an entry is in flight go into the next one. Requests to
-//! settle homes (ADR-0032) have an entry of their own, which no sync record waits for. So
-//! have those to mark a service as hashed.
+//! Changes that arrive while an entry is in flight go into the next one. Requests to settle homes
+//! (ADR-0032) or to mark a service as hashed use separate entries, so sync records never wait for
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use crate::cluster::peer::datagrams;
 /// the buffered packet by then.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The most requests to settle that wait, and that one entry carries. The engine repeats a request
-/// each second, so one that does not fit is dropped.
+/// The maximum number of settle requests in the queue and in one entry. Excess requests are
+/// dropped, because the engine repeats them every second.
 const SETTLES_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
 
 /// The fields of [`SyncEvent::Settle`].
@@ -36,7 +36,7 @@ type SettleRequest = (Epoch, VirtualServiceId, u32);
 /// Replication counters since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicatorCounters {
-    /// Log entries of sync records proposed.
+    /// Proposed log entries that carry sync records.
     pub(crate) entries: AtomicU64,
     /// Connection changes committed.
     pub(crate) committed: AtomicU64,
@@ -87,7 +87,7 @@ impl Replicator {
         self.node.stop.run_until_cancelled(all).await;
     }
 
-    /// Commits the sync records, and passes on each request to settle after those before it.
+    /// Commits sync records, and forwards each settle request after the records that precede it.
     async fn replicate(
         &self,
         mut events: SyncEvents,
@@ -110,7 +110,7 @@ impl Replicator {
                         change,
                         seen,
                     } => {
-                        // The engine has given up the requests of an earlier lease.
+                        // Skip requests from an earlier lease, which the engine has abandoned.
                         if current.is_none_or(|current| current == epoch) {
                             oldest_seen.get_or_insert(seen);
                             changes.push(ConnectionChange::Shared(key, change));
@@ -137,7 +137,8 @@ impl Replicator {
         }
     }
 
-    /// Commits the requests to settle. None is retried, because the engine repeats them.
+    /// Commits settle requests. Failed requests are not retried here, because the engine repeats
+    /// them.
     async fn settle(&self, mut requests: mpsc::Receiver<SettleRequest>) {
         let mut batch = Vec::new();
         while requests.recv_many(&mut batch, SETTLES_MAX).await > 0 {
@@ -156,7 +157,7 @@ impl Replicator {
         }
     }
 
-    /// Commits the requests to mark services as hashed. The engine repeats these, too.
+    /// Commits requests to mark services as hashed. The engine repeats any that fail.
     async fn mark_hashed(&self, mut requests: mpsc::Receiver<VirtualServiceId>) {
         let mut batch = Vec::new();
         while requests.recv_many(&mut batch, SETTLES_MAX).await > 0 {
@@ -240,7 +241,8 @@ impl Replicator {
     }
 }
 
-/// Builds the command for the latest request of each service in `epoch`, if there is any.
+/// Builds one command from each service's latest request in `epoch`. Returns `None` if there is no
+/// such request.
 fn settlement(epoch: Epoch, requests: &[SettleRequest]) -> Option<Control> {
     let mut latest = BTreeMap::new();
     for (_, service, version) in requests.iter().filter(|(found_in, ..)| *found_in == epoch) {

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use super::dataplane::Dataplane;
 
-/// The warning stays for this long after the last such client.
+/// The warning is kept for this long after the last unroutable client.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
-/// Follows the counters that show a missing route.
+/// Tracks the counters that indicate a missing route.
 #[derive(Debug, Default)]
 pub(crate) struct UnroutableClients {
     count: u64,
@@ -21,7 +21,7 @@ pub(crate) struct UnroutableClients {
 }
 
 impl UnroutableClients {
-    /// Reads the counters, and returns the notice for the ATM named `atm` if there is a reason.
+    /// Reads the counters, and returns a notice for the ATM `atm` if a route is missing.
     pub(crate) async fn notice(&mut self, atm: &str, dataplane: &Dataplane) -> Option<String> {
         let engine = dataplane.engine();
         let count = engine

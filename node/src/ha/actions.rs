@@ -85,7 +85,7 @@ impl Driver {
                 saved.map_err(|error| format!("cannot save the epoch: {error}"))?;
             }
             Action::Merge(epoch, first) => {
-                // A large merge computes for too long to share a task with the renewals.
+                // Use a separate task, because a large merge would delay lease renewals.
                 let node = Arc::clone(node);
                 let merge = tokio::spawn(async move { node.rejoin(epoch, first).await });
                 let merged = AbortOnDropHandle::new(merge).await?;
@@ -116,8 +116,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Waits until a member has replicated the log. The log keeps growing while this ATM has its
-    /// lease, so only the entries that exist now are awaited then.
+    /// Waits until a member has replicated the log. While this ATM holds the lease, the log keeps
+    /// growing, so this waits only for the entries that already exist.
     async fn await_log(&self, member: u64, deadline: Instant) -> Result<(), Failure> {
         let node = &self.node;
         let last = node.raft.metrics().borrow_watched().last_log_index;

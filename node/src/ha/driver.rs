@@ -1,7 +1,7 @@
 //! Drives the [`Controller`]: collects its inputs, starts its actions, and publishes what this ATM
 //! serves.
 //!
-//! Invariant: the controller makes all decisions, and the loop that calls it waits for no action.
+//! Invariant: the controller makes all decisions, and its loop never blocks on an action.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -35,14 +35,14 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::health::HealthView;
 use crate::host::Host;
 
-/// The most requests to the tie-breaker that wait for a busy engine. Any further one is lost.
+/// The maximum number of tie-breaker requests queued for a busy engine. Any more are dropped.
 const REQUESTS_MAX: usize = 2;
 
 pub(super) type Responder = oneshot::Sender<Result<SwitchedOver, SwitchoverError>>;
 
 #[derive(Debug)]
 pub(crate) struct SwitchoverRequest {
-    /// The name of the successor, or `None` for the best one.
+    /// The name of the successor, or `None` to choose the best candidate.
     pub(crate) to: Option<String>,
     /// The reason for the switchover, which is written to the event log.
     pub(crate) why: String,
@@ -54,7 +54,7 @@ pub(crate) struct Driver {
     pub(crate) node: Arc<Node>,
     pub(crate) dataplane: Arc<Dataplane>,
     pub(crate) host: Arc<dyn Host>,
-    /// The last version in force before the start, or else the file that becomes the first version.
+    /// The last version applied before startup or, if there is none, the initial file.
     pub(crate) file: ClusterFile,
     pub(crate) data_dir: PathBuf,
     pub(crate) health: HealthView,
@@ -69,14 +69,14 @@ impl Driver {
         let (requests, mut unsent) = mpsc::channel(REQUESTS_MAX);
         let send = async {
             while let Some((hop, request)) = unsent.recv().await {
-                // If the engine has ended, another task reports that.
+                // Ignore errors, because another task reports a stopped engine.
                 let _gone = self.dataplane.engine().ask_tie_breaker(hop, request).await;
             }
         };
         tokio::select! {
             biased;
             () = self.node.stop.cancelled() => {}
-            // This comes first, because a flood of frames can use up the task's budget.
+            // Poll this branch first, because a flood of frames can exhaust the task's budget.
             _ = async { tokio::join!(send, self.survey_link(&surveyed)) } => {}
             _ = self.drive(switchovers, surveys, requests) => {}
         }
@@ -90,7 +90,7 @@ impl Driver {
         requests: mpsc::Sender<(Hop, Request)>,
     ) -> Option<()> {
         let node = &self.node;
-        // A sole voter must not serve before it knows whether its learner could.
+        // A sole voter must not serve until it knows whether its learner could be serving.
         surveys.changed().await.ok()?;
         let settings = Settings {
             me: node.id,
@@ -137,7 +137,7 @@ impl Driver {
                 }
                 changed = roles.changed() => {
                     changed.ok()?;
-                    // The winner of an election may need a successor at once.
+                    // Refresh the peers' status: a new leader may need a successor immediately.
                     node.local.peer_table.refresh();
                 }
                 Ok(()) = states.changed() => {}
@@ -182,11 +182,12 @@ impl Driver {
             })
     }
 
-    /// Returns this ATM's fitness, and all members with theirs.
+    /// Returns this ATM's fitness, and a list of all members with their fitness.
     fn describe_members(&self, membership: &StoredMembership) -> (Fitness, Vec<Member>) {
         let (node, local) = (&self.node, &self.node.local);
         let (checks, bgp) = (local.readiness.tracked(), local.bgp());
-        // A peer that lacks the latest version must still pass the checks that this ATM runs.
+        // Require each peer to pass this ATM's tracked checks too, because the peer may not have
+        // the latest configuration yet.
         let describe = |faults, theirs: &[v1::TrackedCheck], session: Option<&v1::BgpSession>| {
             let mut fitness = fitness_from(faults, theirs);
             let mut of_pool = checks.iter().chain(theirs).filter(|it| it.is_of_pool());
@@ -204,7 +205,8 @@ impl Driver {
             let (status, id) = (statuses.iter().find(|it| it.node == *id), NodeId(*id));
             let fitness = status.map(|it| {
                 let mut fitness = describe(faults_from(&it.faults), &it.tracked, it.bgp.as_ref());
-                // A suspected ATM may not have noticed its own fault yet.
+                // Count an ATM as unproven if it seems unable to reach the servers. It may not have
+                // noticed the fault itself yet.
                 fitness
                     .unproven
                     .extend(suspected.get(&id).map(|_| Need::Servers));

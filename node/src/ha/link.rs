@@ -1,6 +1,6 @@
-//! Finds the tie-breaker, and whether this ATM would hear the other ATMs' beacons (ADR-0031).
+//! Finds the tie-breaker, and checks whether this ATM can receive other ATMs' beacons (ADR-0031).
 //!
-//! These lookups can wait for a disk or a lock, so they run beside the controller's steps.
+//! These lookups can block on a disk or a lock, so they run concurrently with the controller.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -27,7 +27,7 @@ use crate::host;
 /// The interval at which the tie-breaker's address and the members are looked up.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause after the unheard members could not be saved.
+/// The retry delay after a failure to save the list of members with missing beacons.
 const SAVE_RETRY: Duration = Duration::from_secs(10);
 
 /// The conditions that change slowly, or take a while to look up.
@@ -37,9 +37,9 @@ pub(super) struct Survey {
     pub(super) hop: Option<Hop>,
     has_peer: bool,
     has_link: bool,
-    /// True if a router separates this ATM from another, which then cannot hear its beacons.
+    /// True if another ATM is behind a router, and so cannot receive this ATM's beacons.
     is_apart: bool,
-    /// True if this ATM would not hear another that serves (rule 12).
+    /// True if this ATM would miss the beacons of another serving ATM (rule 12).
     is_deaf: bool,
 }
 
@@ -111,7 +111,8 @@ impl Driver {
         }
     }
 
-    /// Saves the unheard members, because both ATMs may restart while they cannot reach each other.
+    /// Saves the list of members with missing beacons whenever it changes. The list must be on
+    /// disk, because both ATMs may restart during a partition.
     async fn keep_saving(&self, mut verdicts: watch::Receiver<BTreeSet<NodeId>>) {
         while verdicts.changed().await.is_ok() {
             let (directory, members) =
@@ -151,8 +152,9 @@ impl Driver {
                 current.config.uses_bgp(),
             ))
         };
-        // A fork never learns that the group has turned the tie-breaker off. Such a group sends no
-        // beacons, so nothing else would stop this ATM.
+        // Prefer Raft's state to the fork, which is not updated if the cluster disables the
+        // tie-breaker. Such a cluster sends no beacons, so nothing else would stop this ATM from
+        // serving alone.
         let configured = if node.local.is_registered() {
             node.read_group(read)
         } else {
@@ -170,7 +172,7 @@ impl Driver {
         for candidate in candidates {
             hop = hop.or(self.dataplane.independent_neighbour(candidate).await);
         }
-        // The kernel removes the routes of an interface that goes down.
+        // Fall back to the last hop, because an interface that goes down loses its routes.
         let last = before.hop.filter(|last| match configured {
             TieBreaker::Address(address) => address == last.address,
             TieBreaker::Gateway | TieBreaker::None => true,
@@ -180,12 +182,13 @@ impl Driver {
             Some(_) | None => None,
         };
         let has_link = self.dataplane.without_link().await.is_empty();
-        // Without BGP, the ATMs may share an Ethernet across subnets, so a beacon refutes the
-        // routes. An ATM that has not caught up may not know the addresses of the others'
-        // interfaces.
+        // Decide whether to rely on the routes. Without BGP, ATMs in different subnets may share an
+        // Ethernet segment, so a received beacon takes precedence. The routes may also mislead
+        // before this ATM has caught up, because it may not have the other ATMs' interface
+        // addresses.
         let has_heard = self.listen(hearing);
         let goes_by_routes = uses_bgp || (node.local.is_registered() && !has_heard);
-        // Without a link, no route is known.
+        // No routes are known while a link is down, so keep the previous result.
         let is_apart = goes_by_routes
             && if has_link {
                 self.is_apart().await
@@ -202,7 +205,7 @@ impl Driver {
         }
     }
 
-    /// Returns true if another ATM that may serve has no address on a network of this one.
+    /// Returns true if another eligible ATM has no address on any of this ATM's networks.
     async fn is_apart(&self) -> bool {
         let is_current = self.node.has_caught_up();
         let others: Vec<Vec<IpAddr>> = self.node.read(|state| {
@@ -235,7 +238,7 @@ impl Driver {
         false
     }
 
-    /// Returns true if another member has run with this group, and is no witness.
+    /// Returns true if another member that is not a witness has ever run in this cluster.
     fn has_peer(&self) -> bool {
         self.node.read(|state| {
             let atms = state.current().map(|current| &current.config.atm_pool.atms);
@@ -276,7 +279,8 @@ impl Driver {
             )
         });
         self.node.local.note("beacons", deaf);
-        // An older claim is that of the ATM that this one replaces.
+        // Ignore VIP claims older than one lease period, because they come from the previously
+        // active ATM.
         let is_current = |at: Instant| now < at + self.node.timing.lease;
         let claim = heard.claim;
         let claim = claim.filter(|(.., at)| rules.is_probing() && is_current(*at));

@@ -12,13 +12,13 @@ use tracing::warn;
 use crate::cluster::Node;
 use crate::reconcile::bgp;
 
-/// The interval at which a wait looks at the state.
+/// The interval at which the state is polled while waiting for a move.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The longest wait for a planned move. It covers an election and the lease wait after it.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Lets this stopping ATM's addresses and traffic move to the others, and gives up its lease.
+/// At shutdown, lets this ATM's addresses and traffic move to other ATMs, and releases its lease.
 pub(crate) async fn leave(node: &Node) {
     // After Raft has failed, this ATM would never see its addresses move or its lease close.
     let has_raft = node.raft.metrics().borrow_watched().running_state.is_ok();
@@ -32,7 +32,7 @@ pub(crate) async fn leave(node: &Node) {
     node.release_lease().await;
 }
 
-/// Waits until the ATM `name` holds no address, or no other ATM could take it. Returns false after
+/// Waits until the ATM `name` owns no address that another ATM could take over. Returns false after
 /// [`MOVE_TIMEOUT`].
 pub(crate) async fn await_vacated(node: &Node, name: &str) -> bool {
     await_state(node, |state| {
@@ -51,7 +51,7 @@ pub(crate) async fn await_vacated(node: &Node, name: &str) -> bool {
     .await
 }
 
-/// Waits until the ATM `name` holds the default group, for at most [`MOVE_TIMEOUT`].
+/// Waits until the ATM `name` owns the default group, for at most [`MOVE_TIMEOUT`].
 pub(crate) async fn await_default_group(node: &Node, name: &str) {
     await_state(node, |state| {
         let groups = state.address_groups().into_iter();

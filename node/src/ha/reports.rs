@@ -1,4 +1,4 @@
-//! Tells operators what the controller has decided, in the log, the events and `status`.
+//! Reports the controller's decisions in the log, the events and `status`.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(super) struct Reporter {
     pub(super) requester: Option<Responder>,
     /// The reason why a quorum suspected the last leader. Empty if the election had another cause.
     suspicion: String,
-    /// The time from the last append to that election, if this process has received one.
+    /// The time from the last append to the election, or `None` if no append was received.
     silence: Option<Duration>,
     /// The latest epoch in which this process was active.
     held: Option<Epoch>,
@@ -125,8 +125,8 @@ impl Reporter {
         (self.is_fenced, self.lapses) = (is_fenced, lapses);
     }
 
-    /// Describes the cause of an election for operators. The epoch must have begun, because only
-    /// then has this ATM applied the end of the previous one.
+    /// Describes the cause of an election for operators. Call this after the new epoch has begun,
+    /// because only then has this ATM applied the end of the previous epoch.
     fn why_elected(&self, node: &Node) -> String {
         let suspicion = self.suspicion.clone();
         match (node.state_machine.predecessor(), self.silence) {

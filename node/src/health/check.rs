@@ -57,8 +57,8 @@ struct ProbePathState {
     opened: Option<Instant>,
     /// The time and the error of the last failed attempt to open the path.
     failed: Option<(Instant, String)>,
-    /// The VIPs that cannot be checked at present, each with the reason. The flag is true for the
-    /// path to a server on this host.
+    /// The VIPs that cannot currently be checked, each with the reason. The `bool` in the key is
+    /// true if the server is on this host.
     lacking: BTreeMap<(IpAddr, bool), String>,
     /// The time of the last reply from a VIP, per [`kind`] of path.
     worked: BTreeMap<(&'static str, bool), Instant>,
@@ -83,8 +83,8 @@ impl CheckSlots {
         }
     }
 
-    /// Runs `work` when a slot is free. `is_slow` selects the pool on entry. On return, it is true
-    /// if `work` ran for at least `time`.
+    /// Runs `work` when a slot is free. On entry, `is_slow` selects the pool. On return, `is_slow`
+    /// is true if `work` ran for at least `time`.
     async fn within<T>(
         &self,
         time: Duration,
@@ -100,8 +100,8 @@ impl CheckSlots {
     }
 }
 
-/// Returns the forwarding method and whether the VIP is IPv4. Paths that have both in common tend
-/// to fail together.
+/// Classifies a probe path by its forwarding method and by whether the VIP is IPv4. Paths of the
+/// same kind tend to fail together.
 fn kind(spec: &CheckSpec, vip: IpAddr) -> (&'static str, bool) {
     (spec.method.as_str(), vip.is_ipv4())
 }
@@ -207,8 +207,8 @@ impl Checks {
         }
     }
 
-    /// Returns the address from which a UDP service has replied to a check at the probe address
-    /// `at` after `since`, if that was not the VIP.
+    /// Returns the source address of a UDP service's reply if it was not the VIP. Considers only
+    /// replies received after `since`, for checks sent to the probe address `at`.
     fn wrong_source(&self, spec: &CheckSpec, at: IpAddr, since: Instant) -> Option<IpAddr> {
         let Check::Agent {
             port,
@@ -226,8 +226,8 @@ impl Checks {
     fn note_reply(&self, spec: &CheckSpec, vip: IpAddr) {
         let mut path = self.path.lock();
         path.lacking.remove(&(vip, self.is_local(spec)));
-        // The reply of this host's server has not crossed the network, so it proves nothing about
-        // the path to the others.
+        // A reply from a local server does not cross the network, so it proves nothing about the
+        // path to other servers.
         if !self.is_local(spec) {
             path.worked.insert(kind(spec, vip), Instant::now());
         }
@@ -238,8 +238,8 @@ impl Checks {
         self.addresses.contains(&spec.address)
     }
 
-    /// Decides the result for a server that replies at its own address, but has been silent at the
-    /// VIP from the time `since`.
+    /// Decides the result for a server that replies at its own address, but has not replied at the
+    /// VIP after the time `since`.
     ///
     /// The check fails only if another server has replied over the same kind of path in that time.
     /// Otherwise this ATM's probe path is probably broken, for example by a firewall or a network
@@ -262,7 +262,7 @@ impl Checks {
         if has_path {
             let why = format!("no server answers at {vip} by {method}: {why}");
             path.lacking.insert((vip, self.is_local(spec)), why);
-            // Another program may have reconfigured the TUN device.
+            // Recreate the probe path, in case another program has reconfigured the TUN device.
             if path.opened.is_some_and(|at| at.elapsed() >= RECREATE_AFTER) {
                 path.open = None;
             }
@@ -270,7 +270,7 @@ impl Checks {
         Ok(())
     }
 
-    /// Forgets the probe path errors of all VIPs except `vips`.
+    /// Discards the probe path errors of all VIPs except `vips`.
     pub(super) fn keep(&self, vips: &BTreeSet<IpAddr>) {
         let mut path = self.path.lock();
         path.lacking.retain(|(vip, _), _| vips.contains(vip));
@@ -390,7 +390,8 @@ impl Checks {
                     }
                     _ if ended.is_healthy() => Ok(passed),
                     ProgramExit::NotStarted(error) => {
-                        // A lack of memory or descriptors passes, but a bad file needs an operator.
+                        // A memory or descriptor shortage is temporary, but a bad file must be
+                        // fixed.
                         let is_shortage = agents::is_local_error(error)
                             && error.kind() != io::ErrorKind::PermissionDenied;
                         let error = error.to_string();

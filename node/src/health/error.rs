@@ -33,7 +33,7 @@ pub(super) enum Reason {
     ProgramNotStarted { path: String, error: String },
     #[error("{path}: {exit}")]
     ProgramFailed { path: String, exit: String },
-    /// A UDP service replies from an address that its clients have not asked.
+    /// A UDP service replies from an address other than the VIP.
     #[error(
         "replies from {address} instead of {vip}: make it listen on the VIP (unbound: \
          interface-automatic, BIND: listen-on, CoreDNS: bind, OpenVPN: multihome)"

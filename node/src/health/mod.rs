@@ -64,7 +64,7 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(100);
 /// The maximum number of proposals in flight.
 const PROPOSALS_MAX: usize = 64;
 
-/// The maximum number of verdicts in one log entry, which then has about 100 kB at most.
+/// The maximum number of verdicts per log entry, which limits an entry to about 100 kB.
 const VERDICTS_MAX: usize = 256;
 
 /// A shared handle through which the API reads health details that are not replicated.
@@ -159,7 +159,7 @@ struct HealthTask {
     is_isolated: bool,
     /// The generation of the configuration that the checks follow.
     generation: Option<u64>,
-    /// The inputs of the checks, and the generation since which they have been the same.
+    /// The inputs of the checks, and the generation in which they last changed.
     plan: Option<(CheckPlan, u64)>,
     /// The version of the operator's file, and the first generation in which it was seen.
     version: Option<(ConfigNumber, u64)>,
@@ -233,7 +233,8 @@ pub(crate) async fn run(
             task.events = events;
             task.scripts_are_due = true;
         }
-        // A stale version may name a program that must no longer run.
+        // Ignore the configuration during the log replay: an old version may name a program that
+        // must no longer run.
         let is_stale = node.state_machine.is_history();
         if task.generation != Some(generation) && !is_stale {
             task.follow_config();
@@ -285,7 +286,7 @@ impl HealthTask {
                 return None;
             }
             self.plan = Some((plan, generation));
-            // Parts have no roles, and their frequent changes must not keep voiding the votes.
+            // Changes to parts do not reset the votes: they are frequent, and parts have no roles.
             let number = state.config_number();
             if self.version.is_none_or(|(known, _)| known != number) {
                 self.version = Some((number, generation));
@@ -353,8 +354,8 @@ impl HealthTask {
         }
         let since = *self.isolated_since.get_or_insert(now);
         // Wait before declaring this ATM isolated: if the servers really are down, the other ATMs
-        // find out within `patience`. The active ATM waits twice as long, so that it does not
-        // switch over to an ATM that has yet to notice.
+        // detect it within `patience`. The active ATM waits twice as long, so that it does not
+        // switch over to an ATM that has not yet detected the outage.
         let mut patience = self.fresh_for.values().max().copied().unwrap_or_default();
         if self.judging.is_some() {
             patience *= 2;
@@ -389,7 +390,8 @@ impl HealthTask {
                 Some(format!("{name} cannot check {what}{more}: {reason}"))
             };
             let unable = reasons.into_iter().filter_map(notice);
-            // A script may not be due for months, so report now that it would not run.
+            // Report programs that atmd.toml does not allow right away, because a script may not be
+            // needed for months.
             let current = state.current().into_iter();
             let refused = current.flat_map(|current| self.node.programs.refusals(&current.config));
             let refused = refused.map(|why| format!("{name} will not use {why}"));
@@ -408,9 +410,9 @@ impl HealthTask {
         }
     }
 
-    /// Computes the majority results, and proposes those that differ from the replicated state.
-    /// Only one entry is in flight, so that other commands never queue behind many. Another
-    /// judgement follows it.
+    /// Computes the majority results, and proposes those that differ from the replicated state. At
+    /// most one verdict proposal is in flight, so that verdicts cannot hold up other commands. The
+    /// results are recomputed when that proposal completes.
     fn judge(&mut self, leader_epoch: ActivePeriod) {
         let Some((_, judge)) = &self.judging else {
             return;
@@ -450,8 +452,8 @@ impl HealthTask {
         }
     }
 
-    /// Proposes the roles that differ from the replicated state. Any that find no free slot are
-    /// proposed after the next judgement.
+    /// Proposes the roles that differ from the replicated state. Proposals over the in-flight limit
+    /// are deferred until the next judgement.
     fn propose_roles(&mut self, leader_epoch: ActivePeriod) {
         let (atms, now) = (self.node.peers.now().len() + 1, self.node.clock.now());
         let mut roles = self.role_votes.count(&self.fresh_for, atms, now);
@@ -545,7 +547,8 @@ impl HealthTask {
         self.judging.is_some() || self.reporting.is_none()
     }
 
-    /// Passes this ATM's results to the local judge if it is active, or else to the leader.
+    /// Passes the check results to the local judge if this ATM is active, and otherwise sends them
+    /// to the leader.
     fn send_report(&mut self) {
         if let Some((leader_epoch, judge)) = &mut self.judging {
             let reports = self.prober.reports(&self.servers.gone());
@@ -598,7 +601,7 @@ impl HealthTask {
         arrived.scripts.retain(|status| live.contains(&status.run));
         self.scripts.receive(arrived.from, arrived.scripts);
         self.scripts_are_due = true;
-        // Server IDs may differ between configurations, so ignore the results of other checks.
+        // Ignore results from a different check plan, whose server IDs may differ.
         let is_since = |since| (since..=self.generation).contains(&Some(arrived.version.0));
         if is_since(self.plan.as_ref().map(|(_, since)| *since)) {
             let is_checked = |report: &CheckReport| self.fresh_for.contains_key(&report.target);

@@ -1,4 +1,4 @@
-//! Tells operators about the servers at which the handshakes of clients do not complete.
+//! Reports servers that fail to complete client handshakes.
 //!
 //! The engine detects and ejects them (`dataplane_core::Outlier`). This module only observes.
 
@@ -15,7 +15,7 @@ use crate::cluster::Node;
 /// The interval at which the notices are updated.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most outliers that get a notice of their own.
+/// The maximum number of outliers that are reported individually.
 const NOTICES_MAX: usize = 16;
 
 /// Keeps the notices up to date until shutdown, or until the engine stops.
@@ -26,7 +26,7 @@ pub(crate) async fn run(node: Arc<Node>, engine: Handle) {
             node.local.readiness.notice("handshakes", notices);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        // Another task reports that the engine has ended.
+        // The engine has stopped. Another task reports this, so just wait for shutdown.
         std::future::pending::<()>().await;
     };
     tokio::select! {

@@ -33,7 +33,7 @@ impl Pinger {
             return Err(CheckError::Local(Reason::PingNotPermitted));
         };
         let mut answer = self.request(client, address, timeout).await?;
-        // A redirect hides the reply that follows it, and routers limit their rate.
+        // A redirect masks the echo reply. Routers rate-limit redirects, so retry once.
         if matches!(icmp_type(&answer), IcmpType::Redirect) {
             answer = self.request(client, address, timeout).await?;
         }
@@ -46,7 +46,8 @@ impl Pinger {
         Err(CheckError::Failed(Reason::Ping(why)))
     }
 
-    /// Sends one echo request. The answer is its reply, or an ICMP error that quotes it.
+    /// Sends one echo request. Returns the echo reply, or an ICMP error message that quotes the
+    /// request.
     async fn request(
         &self,
         client: &Client,

@@ -110,7 +110,8 @@ impl Prober {
             if !stays {
                 task.abort();
             }
-            // Without its result, this ATM would leave the verdict to one that disagrees.
+            // Keep the previous result if the check still tests the same thing. Without this ATM's
+            // vote, a dissenting ATM could decide the verdict.
             if !specs.get(target).is_some_and(|new| new.asks_the_same(spec)) {
                 found.remove(target);
                 unable.remove(target);
@@ -149,8 +150,8 @@ impl Prober {
         }
     }
 
-    /// Records a check result. Returns true if it changes whether this ATM considers the target up,
-    /// or its role.
+    /// Records a check result. Returns true if the target's up/down state or role has changed, as
+    /// seen by this ATM.
     pub(super) fn note(&mut self, result: CheckResult) -> bool {
         let CheckResult {
             target,

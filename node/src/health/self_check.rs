@@ -18,7 +18,7 @@ use crate::forwarding::dataplane::Dataplane;
 /// ATM.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The number of consecutive self-checks that tolerate a missing address, because network managers
+/// The number of consecutive self-checks for which an address may be missing. Network managers
 /// sometimes remove addresses briefly.
 const CHECKS_WITHOUT_ADDRESS: u32 = 6;
 

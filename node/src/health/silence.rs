@@ -1,7 +1,7 @@
-//! Decides what it means that other ATMs do not reply to ARP on an interface (ADR-0020).
+//! Diagnoses an interface on which other ATMs do not reply to ARP (ADR-0020).
 //!
-//! A silent ATM counts only if it is running. If other hosts reply, the fault is elsewhere,
-//! and this ATM only warns. If nobody does, the interface is down.
+//! Only running ATMs are considered. If other hosts reply, the fault is elsewhere and this ATM only
+//! warns. If no host replies, the interface is down.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ pub(super) struct SilenceCheck {
     fault: Option<String>,
     /// The number of consecutive self-checks that have contradicted `fault`.
     contradicted: u32,
-    /// The number of consecutive self-checks that have had a warning.
+    /// The number of consecutive self-checks that produced a warning.
     warned: u32,
 }
 
@@ -38,7 +38,8 @@ impl SilenceCheck {
             reached.iter().any(|atm| is_silent(node, silence, *atm))
         };
         if dataplane.silences().iter().any(is_suspect) {
-            // The table still lists an ATM that has just died, so ask again.
+            // Query the peers again, because the peer table may still list an ATM that has just
+            // failed.
             let responses = node.query_peers().await;
             let running = responses
                 .iter()
@@ -72,8 +73,8 @@ impl SilenceCheck {
         (self.settle(fault, node.has_leader_lease()), warnings)
     }
 
-    /// Delays changes of the fault. The active ATM is the last to report it and the first to
-    /// withdraw it, so that a network which fails or returns as a whole causes no switchover.
+    /// Debounces the fault. The active ATM is the last to report it and the first to clear it, so
+    /// that a network-wide outage or recovery causes no switchover.
     fn settle(&mut self, found: Option<String>, is_active: bool) -> Option<String> {
         let needed = match (found.is_some(), is_active) {
             (true, true) => 2 * CHECKS,

@@ -8,7 +8,8 @@ use tokio::time::Instant;
 /// failures, but short compared with a check interval.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The longest pause after a slow run. It is well below the silence that costs an ATM its vote.
+/// The maximum pause after a slow run. It is well below the time after which an ATM's health vote
+/// expires.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Starts requested work at most once per [`MIN_INTERVAL`].
@@ -40,8 +41,8 @@ impl Throttle {
         try_start
     }
 
-    /// Pauses for three times as long as the run that `began` has taken. Otherwise a run that
-    /// outlasts [`MIN_INTERVAL`] would be due again after each single request.
+    /// Delays the next run by three times the duration of the run that started at `began`.
+    /// Otherwise, work that takes longer than [`MIN_INTERVAL`] would run again after every request.
     pub(super) fn finish(&mut self, began: Instant) {
         let now = Instant::now();
         let pause = PAUSE_MAX.min(3 * now.duration_since(began));

@@ -27,16 +27,16 @@ use super::check::agent_target;
 use crate::cluster::Node;
 use crate::host::{ProcessState, Programs, Run};
 
-/// The interval at which a new process looks whether its state has caught up.
+/// The interval at which a new process checks whether its state has caught up.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The interval at which the active ATM collects the results of the others for the event log.
 const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The bytes of an event's text that name the ATM and the check. The rest is for the reason.
+/// The byte limit for the ATM and check names in an event. The rest of the text is the reason.
 const SUBJECT_BYTES_MAX: usize = 160;
 
-/// The characters of a failure that are reported. They are part of every Hello response.
+/// The length limit of a failure message, in characters. Every Hello response includes it.
 const FAILURE_CHARS_MAX: usize = 300;
 
 /// The index of a check, the time at which it began, and its result.
@@ -54,16 +54,17 @@ pub(crate) struct Tracker {
 
 struct CheckState {
     track: Track,
-    /// The virtual hosts that have the line, or none if it is in `AtmPool`.
+    /// The virtual hosts with this `Track` line. Empty if the line is in `AtmPool`.
     virtual_hosts: Vec<String>,
     streak: Streak,
-    /// The reason for the latest failure. It is cleared when the check passes and is up.
+    /// The reason for the latest failure. It is cleared when a run passes and the check's verdict
+    /// is up.
     failure: String,
 }
 
 impl Tracker {
-    /// Starts the checks of the startup configuration. From now on, this ATM is not preferred until
-    /// they have passed.
+    /// Starts the checks in the startup configuration. This ATM is not preferred for the active
+    /// role until they have passed.
     pub(crate) fn start(node: Arc<Node>, config: &Config) -> Self {
         let mut tracker = Self {
             node,
@@ -97,7 +98,7 @@ impl Tracker {
             let withheld = (serving.drops_all, serving.dropped.clone());
             if was_withheld != withheld {
                 was_withheld.clone_from(&withheld);
-                // If the engine has ended, another task reports that.
+                // Ignore errors, because another task reports a stopped engine.
                 let _gone = engine.set_withheld(withheld.0, withheld.1).await;
             }
             tokio::select! {
@@ -129,7 +130,7 @@ impl Tracker {
         }
     }
 
-    /// Follows new `Track` lines. A check keeps its verdict if only its options have changed.
+    /// Applies new `Track` lines. A check keeps its verdict if only its options have changed.
     fn replace_checks(&mut self, tracks: &[(Track, Vec<String>)]) {
         let known = self.checks.iter().map(|it| (&it.track, &it.virtual_hosts));
         if self.node.is_portless || known.eq(tracks.iter().map(|(track, hosts)| (track, hosts))) {
@@ -194,7 +195,7 @@ impl Tracker {
     }
 }
 
-/// Returns each check of `config`, with the virtual hosts that have it.
+/// Returns each tracked check in `config`, with the virtual hosts that use it.
 fn tracks(config: &Config) -> Vec<(Track, Vec<String>)> {
     let with_hosts = |track: &Track| {
         let hosts = config.virtual_hosts.iter();
@@ -204,7 +205,8 @@ fn tracks(config: &Config) -> Vec<(Track, Vec<String>)> {
     config.all_tracks().into_iter().map(with_hosts).collect()
 }
 
-/// Runs a check once. A check that cannot be run fails, because another ATM may be able to run it.
+/// Runs a check once. If this ATM cannot run the check, it counts as failed, because another ATM
+/// may be able to run it.
 async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
     let time = track.timeout;
     let ask = |agent, at: SocketAddr, options: Options| async move {
@@ -272,7 +274,7 @@ async fn record_changes(node: &Node) {
     loop {
         let own = tracked.borrow_and_update().clone();
         if !own.is_empty() && node.has_leader_lease() {
-            // This ATM's own failure comes first, because a switchover follows it.
+            // Record this ATM's own failure first, because it triggers a switchover.
             record_events(node, &node.local.name, &own).await;
             for peer in node.local.peer_table.statuses() {
                 record_events(node, &peer.name, &peer.tracked).await;
@@ -296,14 +298,15 @@ async fn record_events(node: &Node, atm: &str, checks: &[v1::TrackedCheck]) {
     }
 }
 
-/// Returns an event for each verdict of `atm` that differs from its latest one in the log. The log
-/// is the only memory, so a failover neither repeats nor loses an event.
+/// Returns an event for each verdict of `atm` that differs from the last one in the event log. No
+/// other state is kept, so a failover neither repeats nor loses an event.
 fn missing_events(
     events: &Events,
     atm: &str,
     checks: &[v1::TrackedCheck],
 ) -> Vec<(EventKind, String)> {
-    // Two long names may be truncated to the same subject, which is then down if either is.
+    // Two long check names may be truncated to the same event subject. The subject counts as down
+    // if either check is down.
     let mut failures = BTreeMap::<String, Option<&str>>::new();
     for check in checks.iter().filter(|check| check.up.is_some()) {
         let mut subject = format!("{} on {atm}", check.name);

@@ -1,7 +1,7 @@
 //! The thread that handles all requests except those of the Peer service.
 //!
-//! Invariant: however long a request computes, it cannot occupy a thread that sends or answers
-//! heartbeats. The thread also never gets real-time priority.
+//! Invariant: a slow request can never occupy a thread that sends or answers heartbeats. This
+//! thread never gets real-time priority.
 
 use std::io;
 
@@ -15,8 +15,8 @@ use tonic::body::Body;
 
 use super::Host;
 
-/// Callers wait while this many jobs have not been started. The number of running jobs is bounded
-/// by the limits on connections and calls.
+/// The capacity of the job queue. Callers wait while it is full. The number of running jobs is
+/// bounded by the limits on connections and calls.
 const QUEUE_MAX: usize = 256;
 
 /// A handle to the thread. The thread runs its jobs concurrently, as a runtime runs its tasks.
@@ -28,7 +28,8 @@ pub(crate) struct ApiThread {
 }
 
 impl ApiThread {
-    /// Starts the thread. It ends at [`stop`](Self::stop), or when the last handle is dropped.
+    /// Starts the thread, which runs until [`stop`](Self::stop) is called or the last handle is
+    /// dropped.
     pub(crate) fn start(host: &dyn Host) -> io::Result<Self> {
         let (jobs, mut queue) = mpsc::channel::<BoxFuture<'static, ()>>(QUEUE_MAX);
         let (stop, ended) = (CancellationToken::new(), CancellationToken::new());
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
     use crate::host::Linux;
 
-    /// The test's runtime has one thread, so a job that ran on it would never be released.
+    /// The test's runtime is single-threaded, so the job would deadlock if it ran there.
     #[tokio::test]
     async fn a_job_that_never_yields_does_not_delay_the_runtime() {
         let thread = ApiThread::start(&Linux).unwrap();

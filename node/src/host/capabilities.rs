@@ -11,8 +11,8 @@ use rustix::thread::{
 use crate::settings::Settings;
 use crate::telemetry::print_line;
 
-/// The capabilities that the daemon keeps for its whole life, because it may reinitialize at any
-/// time.
+/// The capabilities that the daemon keeps for its whole lifetime, because it may reinitialize at
+/// any time.
 const FOR_DAEMON: [CapabilitySet; 4] = [
     // Configures interfaces, routes, tunnels, nftables and /proc/sys/net.
     CapabilitySet::NET_ADMIN,

@@ -13,13 +13,12 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::host::{Caller, Keyring, RpcConnection};
 
-/// The source ports that identify a host's daemon if it has no key. Binding them needs
-/// CAP_NET_BIND_SERVICE. As in rcmd(3), lower ports do not count, because an FTP server connects
+/// The source ports that identify the daemon of a host without a key. Binding them needs
+/// CAP_NET_BIND_SERVICE. As in rcmd(3), lower ports are excluded, because an FTP server connects
 /// from port 20 to any address that its client names.
 pub(super) const PRIVILEGED_PORTS: RangeInclusive<u16> = 512..=1023;
 
-/// The ports that this process connects from. Like the NFS client, it avoids the crowded lower
-/// part.
+/// This process's source ports. As in the NFS client, the crowded lower range is avoided.
 const SOURCE_PORTS: RangeInclusive<u16> = 665..=1023;
 
 /// The ports in [`SOURCE_PORTS`] that a service on this host may want to bind later: Kerberos,
@@ -45,7 +44,8 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
         .authority()
         .ok_or_else(|| io::Error::other("an endpoint has a host"))?;
     let to: SocketAddr = to.as_str().parse().map_err(io::Error::other)?;
-    // The configuration may list a new address before this host has it.
+    // Ignore an IPv6 source address that is not local: the configuration may list a new address
+    // before it is assigned to this host.
     let from = from.filter(|from| match from {
         IpAddr::V4(_) => true,
         IpAddr::V6(v6) => network::is_local(*v6),
@@ -74,10 +74,10 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
     }
 }
 
-/// Connects from a privileged port. Without the right to bind one, connects from any port, so that
-/// the peer can either trust this host or report the remedy.
+/// Connects from a privileged port. If this process may not bind one, it uses any port, so that the
+/// peer can either accept this host as trusted or explain how to fix the problem.
 async fn connect_privileged(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
-    // Start at random, because the peer may still hold a connection from an earlier process.
+    // Start at a random port, because the peer may still hold a connection from an earlier process.
     let random = usize::try_from(RandomState::new().hash_one(()) >> 48).unwrap_or(0);
     let ports = SOURCE_PORTS.cycle().skip(random % SOURCE_PORTS.len());
     let ports = ports.take(SOURCE_PORTS.len());
@@ -90,7 +90,8 @@ async fn connect_privileged(from: Option<IpAddr>, to: SocketAddr) -> io::Result<
         if error.kind() == io::ErrorKind::PermissionDenied {
             return connect_from(from, 0, to).await;
         }
-        // A listener on the port fails the bind, and a connection to this peer fails the connect.
+        // `bind` fails if the port has a listener, and `connect` fails if the port is already
+        // connected to this peer.
         if ![io::ErrorKind::AddrInUse, io::ErrorKind::AddrNotAvailable].contains(&error.kind()) {
             return Err(error);
         }
@@ -106,7 +107,8 @@ async fn connect_from(from: Option<IpAddr>, port: u16, to: SocketAddr) -> io::Re
         SocketAddr::V6(_) => (TcpSocket::new_v6()?, Ipv6Addr::UNSPECIFIED.into()),
     };
     if from.is_some() || port != 0 {
-        // There are few privileged ports, so share each among peers, and reuse it in TIME_WAIT.
+        // Privileged ports are scarce, so allow a port to be used for several peers and reused in
+        // TIME_WAIT.
         socket.set_reuseaddr(port != 0)?;
         socket.bind(SocketAddr::new(from.unwrap_or(any), port))?;
     }

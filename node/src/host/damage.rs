@@ -1,4 +1,4 @@
-//! Damages the files of a directory in every way, for tests.
+//! Corrupts the files of a directory in various ways, for tests.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,8 +36,9 @@ impl Files {
         Self { root, contents }
     }
 
-    /// Calls `check` with a description after each single damage: a deleted file, and at every
-    /// `step`th offset a flipped bit, 512 zeros, zeros up to the end, and a truncation.
+    /// Applies one corruption at a time and calls `check` with its description. The corruptions are
+    /// deleting a file and, at every `step`th offset, flipping a bit, zeroing 512 bytes, zeroing
+    /// the rest of the file, and truncating it.
     pub(crate) fn damage_each(&self, step: usize, mut check: impl FnMut(&str)) {
         for (path, good) in &self.contents {
             self.restore();
@@ -67,7 +68,7 @@ impl Files {
         }
     }
 
-    /// Makes the directory equal to this copy.
+    /// Restores the directory from this copy.
     pub(crate) fn restore(&self) {
         fs::remove_dir_all(&self.root).unwrap();
         for (path, bytes) in &self.contents {

@@ -1,4 +1,4 @@
-//! Runs the kernel's side of the floating addresses, and decides when it must run again.
+//! Applies the floating addresses to the kernel, and schedules the next reconciliation.
 
 use std::future::pending;
 use std::io;
@@ -25,23 +25,23 @@ const REST: u32 = 4;
 /// The delay before a failed pass is repeated.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// The table that replaces the fence after a shutdown, because an IPv6 socket goes on sending from
-/// an address that has been removed. It passes everything once any program adds the address again.
+/// The table that replaces the fence after a shutdown, because an IPv6 socket keeps sending from a
+/// removed address. The table stops blocking once any program adds the address again.
 const STOPPED_TABLE: &str = "ip6 atm_stopped";
 
 pub(super) struct KernelFloating {
     keeper: Arc<Mutex<FloatingKeeper>>,
-    /// The latest request, with `None` for a withdrawal. A pass reads it only once it has the
-    /// keeper, so that the pass of a cancelled call cannot undo a later one.
+    /// The latest request, or `None` for a withdrawal. A pass reads it only after locking `keeper`,
+    /// so that a cancelled call cannot undo a later one.
     wanted: Arc<Mutex<Option<FloatingSpec>>>,
-    /// `None` while there is nothing to keep.
+    /// The timing of the next pass, or `None` if there is nothing to maintain.
     schedule: Mutex<Option<Schedule>>,
     /// Receives netlink notifications. Subscribed before the first address is added.
     changes: OnceLock<io::Result<UnixDatagram>>,
-    /// The IPv6 addresses of the latest spec, or `None` before the first.
+    /// The IPv6 addresses in the latest spec, or `None` if no spec has been applied yet.
     ipv6: Mutex<Option<Vec<String>>>,
-    /// The removal of the last process's [`STOPPED_TABLE`]. No pass waits for it, because the
-    /// addresses would expire behind a slow `nft`.
+    /// The task that removes the previous process's [`STOPPED_TABLE`]. Passes do not wait for it,
+    /// because a slow `nft` would let the addresses expire.
     clean_up: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -85,7 +85,7 @@ impl KernelFloating {
         let pass = pass.await.unwrap_or_else(|error| Err(error.into()));
         let has_failed = !pass.as_ref().is_ok_and(|(it, _)| it.failures.is_empty());
         let (report, interval) = pass.unwrap_or_else(|error| {
-            // An ATM without floating addresses can serve all the same.
+            // An ATM without floating addresses can serve despite this error.
             let failure = has_addresses.then(|| format!("it cannot read its network: {error}"));
             let report = FloatingReport {
                 failures: failure.into_iter().collect(),
@@ -110,7 +110,7 @@ impl HostFloating for KernelFloating {
             let report = self.run(Some(spec)).await;
             if is_first {
                 *self.clean_up.lock() = Some(tokio::spawn(async {
-                    // The host firewall reports it if nft does not work.
+                    // Ignore errors, because the host firewall reports a broken nft.
                     let _reported = NftTable::new(STOPPED_TABLE, None).remove().await;
                 }));
             }

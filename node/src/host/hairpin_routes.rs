@@ -1,4 +1,4 @@
-//! Maintains the way to the VIPs for this host and its guests as the network changes (ADR-0017).
+//! Maintains the VIP routes for this host and its guests as the network changes (ADR-0017).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -53,7 +53,7 @@ pub(crate) struct KeptHairpinRoutes {
     hairpin_routes: HairpinRoutes,
     interfaces: Vec<String>,
     wanted: Arc<Mutex<Wanted>>,
-    /// The addresses for the next pass. A pass holds `wanted` for long, but not this.
+    /// The addresses for the next pass. Unlike `wanted`, this is locked only briefly.
     next: Arc<Mutex<Option<Addresses>>>,
     /// The nftables rules for guests.
     table: NftTable,
@@ -61,18 +61,19 @@ pub(crate) struct KeptHairpinRoutes {
     changes: OnceLock<Option<Arc<UnixDatagram>>>,
 }
 
-/// The first two fields of [`Wanted`].
+/// The `vips` and `mixed` fields of [`Wanted`].
 type Addresses = (Vec<IpAddr>, BTreeMap<IpAddr, ServicePorts>);
 
 #[derive(Debug, Default)]
 struct Wanted {
     vips: Vec<IpAddr>,
-    /// The floating addresses that have balanced ports.
+    /// The floating addresses on which some ports are load-balanced, each mapped to those ports.
     mixed: BTreeMap<IpAddr, ServicePorts>,
     written: WrittenRoutes,
     /// Set after a failed attempt, so that the failure is logged only once.
     failing: bool,
-    /// Set while the nftables table is known to be absent. A killed process may have left one.
+    /// True if the nftables table is known to be absent. Initially false, because a killed process
+    /// may have left the table behind.
     is_table_absent: bool,
 }
 
@@ -95,7 +96,7 @@ impl KeptHairpinRoutes {
         self.put_with(vips, BTreeMap::new()).await;
     }
 
-    /// Like [`put`](Self::put), and also for the balanced ports of these floating addresses.
+    /// Like [`put`](Self::put), but also routes the balanced ports of these floating addresses.
     pub(crate) async fn put_with(&self, vips: Vec<IpAddr>, mixed: BTreeMap<IpAddr, ServicePorts>) {
         *self.next.lock() = Some((vips, mixed));
         self.run().await;
@@ -185,10 +186,11 @@ impl Wanted {
     async fn install(&mut self, table: &NftTable, rules: Option<String>) {
         let was_absent = std::mem::replace(&mut self.is_table_absent, rules.is_none());
         match rules {
-            // The table logs a failure, and tries again.
+            // Ignore the result, because `NftTable` logs a failed write and retries it.
             Some(rules) => drop(table.put(rules).await),
             None if was_absent => {}
-            // This fails on a host without nftables, which has no table either.
+            // Ignore errors: removal fails on a host without nftables, where there is no table to
+            // remove.
             None => drop(table.remove().await),
         }
     }

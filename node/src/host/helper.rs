@@ -38,24 +38,25 @@ use super::socket::Socket;
 use super::{ProcessState, Programs, Run};
 use crate::settings::{DEFAULT_PATH, Settings, SettingsError};
 
-/// The environment variable that is set if standard input leads to a helper. Both survive the
-/// `exec` with which the daemon restarts itself.
+/// The environment variable that is set if standard input is connected to a helper. The variable
+/// and the connection survive the `exec` with which the daemon restarts itself.
 pub(super) const VARIABLE: &str = "ATMD_HAS_HELPER";
 
 /// The size limit of a message. It fits a program's input or output, escaped as JSON.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 
-/// The number of requests that the helper works on at once. The daemon runs at most 136 programs.
+/// The helper's limit on concurrent requests. The daemon runs at most 136 programs.
 const REQUESTS_MAX: usize = 256;
 
-/// The time that the helper has to take a request, and to reply unless it runs a program.
+/// The timeout for sending a request to the helper. It also applies to the reply, unless the
+/// request runs a program.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
 enum Request {
     Run(Run),
     ReadLogin(String),
-    /// Looks for a process by name. With `hidepid`, /proc shows the daemon only its own.
+    /// Looks for a process by name. With `hidepid`, the daemon sees only its own processes.
     FindProcess(String),
     /// Opens atmd.toml, or a configuration, key or certificate that it names, for reading. The
     /// reply carries the descriptor.
@@ -73,7 +74,7 @@ type Received<T> = (T, Option<OwnedFd>);
 /// The daemon's end of the connection to its helper.
 pub(super) struct Helper(io::Stdin);
 
-/// Returns the connection to the helper, or `None` if this process acts with its own rights.
+/// Returns the connection to the helper, or `None` if this process has no helper.
 pub(super) fn connection() -> Option<&'static Helper> {
     static HELPER: LazyLock<Option<Helper>> =
         LazyLock::new(|| env::var_os(VARIABLE).map(|_| Helper(io::stdin())));
@@ -210,8 +211,8 @@ pub(crate) fn serve(settings: Settings, path: &Path) -> io::Result<()> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).enable_all().build()?;
     let entered = runtime.enter();
-    // These signals are meant for the daemon, which needs its helper while it shuts down. Their
-    // handlers stay installed.
+    // Ignore these signals: they are meant for the daemon, which needs its helper while it shuts
+    // down. The handlers stay installed after the streams are dropped.
     for kind in [
         SignalKind::terminate(),
         SignalKind::interrupt(),
@@ -226,7 +227,7 @@ pub(crate) fn serve(settings: Settings, path: &Path) -> io::Result<()> {
     while let Ok(slot) = runtime.block_on(Arc::clone(&slots).acquire_owned()) {
         let (request, socket) = match receive(&daemon) {
             Ok((request, Some(socket))) => (request, socket),
-            // The daemon learns of a dropped request because the socket for its reply closes.
+            // The daemon detects a dropped request when its reply socket closes.
             Ok((_, None)) => continue,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => continue,
             Err(_closed) => break,
@@ -373,7 +374,7 @@ mod tests {
 
     use super::*;
 
-    /// Plays a compromised daemon, which sends what it likes.
+    /// Simulates a compromised daemon that sends arbitrary requests.
     #[tokio::test]
     async fn requests_get_no_more_than_the_settings_allow() {
         let key = tempfile::NamedTempFile::new().unwrap();

@@ -30,9 +30,9 @@ use super::{
 };
 use crate::rules::Rules;
 
-/// The lowest descriptor for the BGP session. Linux closes the files of a killed process from the
-/// highest descriptor down, and each packet socket, BPF link and TUN device takes tens of
-/// milliseconds. The routes would stay until the session's turn came.
+/// The minimum file descriptor number for the BGP session. Linux closes a killed process's
+/// descriptors from the highest down, and closing each packet socket, BPF link or TUN device takes
+/// tens of milliseconds. A low descriptor would therefore delay the withdrawal of the routes.
 const BGP_DESCRIPTOR_MIN: i32 = 1000;
 
 /// The Linux machine that the daemon runs on.
@@ -199,7 +199,8 @@ async fn connect_bgp(from: IpAddr, to: SocketAddr) -> io::Result<TcpStream> {
     let stream = socket.connect(to).await?;
     stream.set_nodelay(true)?;
     let stream = stream.into_std()?;
-    // Without a free descriptor up there, the routes only go later.
+    // If no high descriptor is free, keep the low one. The routes are then only withdrawn more
+    // slowly after a crash.
     let moved = rustix::io::fcntl_dupfd_cloexec(&stream, BGP_DESCRIPTOR_MIN);
     TcpStream::from_std(moved.map_or(stream, Into::into))
 }

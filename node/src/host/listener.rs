@@ -51,7 +51,7 @@ const SLOTS_PER_ADDRESS_MAX: usize = 256;
 const PROBATION_PART: usize = 4;
 
 /// The number of bytes that a client may send before it is authorized. This is enough for a
-/// request's headers, and for the introductions that a new ATM sends while it waits to join.
+/// request's headers, and for the Hello requests that a new ATM sends while it waits to join.
 const PROBATION_BYTES: usize = 16 * 1024;
 
 /// The time that a new connection has to authenticate before it is closed.

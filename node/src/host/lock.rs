@@ -1,7 +1,7 @@
 //! The lock files of the data directory, and the permissions that keep other users out of it.
 //!
-//! Invariant: only a user who can write to a lock file can keep `atmd` from taking it. A descriptor
-//! for reading is enough for flock(2), so a file that others can read is replaced.
+//! Invariant: only a user who can write to a lock file can prevent `atmd` from locking it. flock(2)
+//! also works on a read-only descriptor, so a file that others can read is replaced.
 
 use std::fs::{self, DirEntry, File, Permissions, TryLockError};
 use std::io;
@@ -15,10 +15,10 @@ const OTHERS: u32 = 0o077;
 /// The subdirectories that a data directory can have.
 const SUBDIRECTORIES: [&str; 3] = ["log", "former", "lost+found"];
 
-/// Creates a data directory if it is missing, and closes it to other users.
+/// Creates a data directory if it is missing, and denies other users access to it.
 ///
-/// A directory with foreign subdirectories or sockets keeps its mode, because a mistaken
-/// `data_dir = "/var/lib"` must not lock the host's other programs out.
+/// A directory with unknown subdirectories or sockets keeps its mode, because a mistaken `data_dir
+/// = "/var/lib"` must not lock out the host's other programs.
 pub(crate) fn create_private(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let mode = directory.metadata()?.mode();
@@ -32,7 +32,7 @@ pub(crate) fn create_private(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     match fs::set_permissions(directory, Permissions::from_mode(mode & !OTHERS)) {
-        // The directory belongs to another user, who has chosen to share it.
+        // Not an error: the directory belongs to another user, who has chosen to share it.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         other => other,
     }
@@ -43,8 +43,8 @@ pub(crate) fn create_private(directory: &Path) -> io::Result<()> {
 pub(crate) fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let is_exposed = || path.metadata().is_ok_and(|it| it.mode() & OTHERS != 0);
     if is_exposed() {
-        // A chmod would not close the descriptors that others have. The new file's lock also keeps
-        // two processes from replacing the old one at once.
+        // Replace the file, because chmod does not revoke open descriptors. Locking the new file
+        // keeps two processes from replacing the old one at once.
         let beside = path.with_added_extension("new");
         let Some(new) = open_locked(&beside)? else {
             return Ok(None);
@@ -60,7 +60,7 @@ pub(crate) fn try_lock(path: &Path) -> io::Result<Option<File>> {
     open_locked(path)
 }
 
-/// Returns true if the file at `path` is locked, unless only readers have it open.
+/// Returns true if the file at `path` is locked and a process may have it open for writing.
 pub(crate) fn is_in_use(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| {
         matches!(file.try_lock(), Err(TryLockError::WouldBlock)) && may_have_writer(file)
@@ -78,8 +78,8 @@ fn open_locked(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Returns false if no process has `file` open for writing. Only then does the kernel grant a read
-/// lease (fcntl(2)), which ends here with the descriptor.
+/// Returns false if no process has `file` open for writing. Tests this by taking a read lease
+/// (fcntl(2)), which fails if there is a writer. Closing `file` releases the lease.
 #[expect(unsafe_code, reason = "F_SETLEASE has no safe wrapper")]
 fn may_have_writer(file: File) -> bool {
     // SAFETY: the descriptor is open, and the call takes no pointer.
@@ -102,7 +102,7 @@ mod tests {
     fn a_reader_cannot_hold_the_lock() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lock");
-        // Another test may fork, and its child would keep a descriptor for writing for a moment.
+        // Another test may fork, and its child would briefly hold a writable descriptor.
         let regular = rustix::fs::FileType::RegularFile;
         rustix::fs::mknodat(rustix::fs::CWD, &path, regular, 0o600.into(), 0).unwrap();
         expose(&path);

@@ -1,5 +1,5 @@
 //! The interface between the Raft log and its storage: a sequence of changes that is replayed at
-//! startup. The real implementation is in `journal.rs`.
+//! startup. The real implementation is in `journal/`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,8 +8,8 @@ use futures_util::future::BoxFuture;
 
 /// The storage of the Raft log, open for writing.
 pub trait LogDisk: Send + Sync {
-    /// Stores the changes in order. If `sync` is true, they are durable on return. A crash before
-    /// that may keep any prefix of them.
+    /// Stores the changes in order. If `sync` is true, they are durable on return. If the host
+    /// crashes before they are durable, any prefix of the changes may survive.
     fn commit(&mut self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>>;
 }
 

@@ -71,7 +71,7 @@ pub use static_network::StaticNetwork;
 /// Child programs inherit the limit, and some are slow to close a million descriptors.
 const DESCRIPTORS_MAX: usize = 65_536;
 
-/// Returns whether the host with an address replies to a ping.
+/// A function that returns whether an address replies to a ping.
 pub type Pings = Arc<dyn Fn(IpAddr) -> bool + Send + Sync>;
 
 /// A connection to the routing daemon.
@@ -87,7 +87,7 @@ pub trait Host: Send + Sync {
     /// Returns the addresses of all interfaces except loopback.
     fn addresses(&self) -> Vec<IpAddr>;
 
-    /// Returns the Ethernet interfaces that are up, from which atmd chooses if it is given none.
+    /// Returns the Ethernet interfaces that are up. atmd picks from these if none is configured.
     fn ethernet_links(&self) -> Vec<EthernetLink> {
         Vec::new()
     }
@@ -190,7 +190,7 @@ pub trait Host: Send + Sync {
         None
     }
 
-    /// Runs a program of the configuration, which atmd.toml allows. Dropping the future kills it.
+    /// Runs a configured program that atmd.toml allows. Dropping the future kills it.
     fn run_program(&self, run: Run) -> BoxFuture<'static, ProgramExit> {
         Box::pin(async move {
             program::run_with(Path::new(&run.path), &run.rights, run.call, &run.limits).await
@@ -246,8 +246,8 @@ pub trait HostFirewall: Send + Sync {
     /// Replaces the installed rules. Failures are logged.
     fn put(&self, spec: FirewallSpec) -> BoxFuture<'_, ()>;
 
-    /// Replaces the hairpin routes by those for `vips`, and for the balanced ports of the floating
-    /// addresses in `mixed`. Failures are logged.
+    /// Replaces the hairpin routes. The new routes cover `vips`, and the load-balanced ports that
+    /// `mixed` lists for each floating address. Failures are logged.
     fn put_routes(
         &self,
         _vips: Vec<IpAddr>,
@@ -263,20 +263,20 @@ pub trait HostFirewall: Send + Sync {
     fn remove(&self) -> BoxFuture<'_, ()>;
 }
 
-/// Keeps the floating addresses, routes and rules in the kernel, and fences them (ADR-0030). All
-/// of that stays after this value is dropped.
+/// Maintains the floating addresses, routes and rules in the kernel, and fences them (ADR-0030).
+/// They stay installed after this value is dropped.
 ///
-/// The kernel replies to ARP and neighbour solicitations for an address that it has. The engine
-/// only announces it.
+/// The kernel answers ARP and neighbour solicitations for these addresses. The engine only
+/// announces them.
 pub trait HostFloating: Send + Sync {
-    /// Fences exactly the addresses of `spec`, adds those that are held or renews their lifetime,
-    /// and removes all others. The default spec removes everything, the fence last.
+    /// Fences exactly the addresses in `spec`, adds or renews those that this ATM owns, and removes
+    /// all others. The default spec removes everything, ending with the fence.
     fn put(&self, spec: FloatingSpec) -> BoxFuture<'_, FloatingReport>;
 
-    /// Removes all addresses, routes and rules, also those of an earlier process. The fence stays.
+    /// Removes all addresses, routes and rules, including an earlier process's. Keeps the fence.
     fn withdraw(&self) -> BoxFuture<'_, FloatingReport>;
 
-    /// Removes everything at a shutdown. Sockets that are still bound to an address stay silent.
+    /// Removes everything at shutdown. Sockets still bound to a floating address cannot send.
     fn remove(&self) -> BoxFuture<'_, FloatingReport> {
         self.put(FloatingSpec::default())
     }
@@ -340,7 +340,7 @@ pub(crate) fn raise_descriptors_max() {
             current: Some(wanted),
             ..limit
         };
-        // On failure, connections and checks share the existing limit.
+        // Ignore errors: connections and checks then share the existing limit.
         let _kept = rustix::process::setrlimit(Resource::Nofile, raised);
     }
 }
@@ -367,9 +367,9 @@ fn has_address(interface: &str, address: Ipv4Addr) -> bool {
 #[derive(Clone, Debug)]
 pub struct EthernetLink {
     pub name: String,
-    /// The networks of its own addresses.
+    /// The networks of the interface's addresses.
     pub networks: Vec<Prefix>,
-    /// True if a default gateway is on one of those networks.
+    /// True if a default gateway is in one of `networks`.
     pub has_default_gateway: bool,
 }
 
@@ -379,7 +379,8 @@ fn ethernet_links() -> Vec<EthernetLink> {
         return Vec::new();
     };
     let gateways = [false, true].map(|v6| default_routers(v6).unwrap_or_default());
-    // Every interface has a link-local network, so such a gateway identifies none.
+    // A link-local gateway does not identify an interface, because every interface is on the
+    // link-local network.
     let is_link_local = |at: &IpAddr| matches!(at, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let links = network.links.iter();
     let links = links

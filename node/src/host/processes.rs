@@ -10,21 +10,21 @@ use serde::{Deserialize, Serialize};
 /// The kernel truncates a process name to this length (`/proc/pid/comm` in proc(5)).
 const NAME_BYTES_MAX: usize = 15;
 
-/// The condition of the processes with a given name. The best one counts.
+/// The state of a named process. If several processes match, the healthiest state is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum ProcessState {
     Absent,
-    /// It has exited, and its parent has not collected its status.
+    /// The process has exited, but its parent has not reaped it.
     Zombie,
-    /// A signal such as SIGSTOP has stopped it.
+    /// The process was stopped by a signal such as SIGSTOP.
     Stopped,
     Running,
 }
 
 /// Looks for a process called `name`. This blocks while it reads /proc.
 ///
-/// If the caller is confined to a network namespace, that namespace is its host, and processes
-/// elsewhere do not count. Otherwise those of containers count, too.
+/// If the caller is confined to a network namespace, only processes in that namespace match.
+/// Otherwise processes in containers match too.
 pub(super) fn find(name: &str) -> io::Result<ProcessState> {
     let own = network_namespace(Path::new("/proc/self"));
     let is_confined = network_namespace(Path::new("/proc/1")) != own;
@@ -35,7 +35,7 @@ pub(super) fn find(name: &str) -> io::Result<ProcessState> {
             continue;
         }
         let process = entry.path();
-        // A process may exit at any time, so a file that cannot be read is no error.
+        // A process may exit at any time, so an unreadable file is not an error.
         let stat = fs::read(process.join("stat")).unwrap_or_default();
         let Some((short_name, state)) = parse_stat(&stat) else {
             continue;
@@ -44,7 +44,8 @@ pub(super) fn find(name: &str) -> io::Result<ProcessState> {
         if short_name != &file_name[..file_name.len().min(NAME_BYTES_MAX)] {
             continue;
         }
-        // A zombie has neither a command line nor a namespace.
+        // Match a zombie by its short name alone, because it has neither a command line nor a
+        // namespace.
         let is_match = state == ProcessState::Zombie || {
             let is_whole = short_name == name.as_bytes();
             let command = || fs::read(process.join("cmdline")).unwrap_or_default();
@@ -61,8 +62,8 @@ pub(super) fn find(name: &str) -> io::Result<ProcessState> {
     Ok(best)
 }
 
-/// Identifies a process's network namespace. Unlike `ns/net`, `net/dev` needs no CAP_SYS_PTRACE,
-/// and each namespace has an inode of its own for it.
+/// Identifies a process's network namespace by the inode of `net/dev`, which differs per namespace.
+/// Unlike `ns/net`, that file does not require CAP_SYS_PTRACE.
 fn network_namespace(process: &Path) -> Option<u64> {
     Some(fs::metadata(process.join("net/dev")).ok()?.ino())
 }
@@ -82,9 +83,9 @@ fn parse_stat(stat: &[u8]) -> Option<(&[u8], ProcessState)> {
     Some((stat.get(open + 1..close)?, state))
 }
 
-/// Returns true if `command`, the contents of `/proc/pid/cmdline`, runs the program `name`. That is
-/// a file name or a path. A script follows its interpreter and at most one option, and daemons
-/// rewrite their arguments to titles such as `nginx: master process`.
+/// Returns true if `command`, the contents of `/proc/pid/cmdline`, runs the program `name`, a file
+/// name or a path. Also matches a script after its interpreter and at most one option, and process
+/// titles such as `nginx: master process`.
 fn is_command(command: &[u8], name: &str) -> bool {
     let mut arguments = command.split(|byte| *byte == 0).take(3);
     arguments.any(|argument| {

@@ -1,7 +1,7 @@
-//! Limits the programs and files of this host that the replicated configuration can use.
+//! Restricts which local programs and files the replicated configuration can use.
 //!
-//! Invariant: a path from the configuration is run or read only here, and only as far as atmd.toml
-//! allows. The process that has the rights makes the decision, so with a helper it is made there
+//! Invariant: only this module runs or reads a path from the configuration, and only if atmd.toml
+//! allows it. The check runs in the privileged process, which is the helper if there is one
 //! (ADR-0028).
 
 use std::collections::BTreeSet;
@@ -40,12 +40,13 @@ pub(crate) struct Programs {
     host: Arc<dyn Host>,
     programs: Arc<[PathBuf]>,
     logins: Arc<[PathBuf]>,
-    /// False if every program runs as the daemon's own user, and so can read its keys.
+    /// False if all programs run as the daemon's own user, and can therefore read the daemon's
+    /// keys.
     can_change_user: bool,
 }
 
 impl Programs {
-    /// Returns the programs of this machine.
+    /// Creates the program runner for the local machine.
     pub(crate) fn new(settings: &Settings) -> Self {
         Self::on_host(Arc::new(Linux), settings)
     }
@@ -90,7 +91,7 @@ impl Programs {
         tokio::task::spawn_blocking(move || processes::find(&name)).await?
     }
 
-    /// Lists what `config` names and atmd.toml does not allow, each as `PATH: REMEDY`.
+    /// Lists the paths in `config` that atmd.toml does not allow, each as `PATH: REMEDY`.
     pub(crate) fn refusals(&self, config: &Config) -> BTreeSet<String> {
         let checks = config.user_checks.iter().map(|block| &block.check);
         let checks = checks.filter(|check| !is_built_in_program(&check.path));
@@ -114,11 +115,11 @@ impl Programs {
             .collect()
     }
 
-    /// Returns the rights that a program really gets, or the reason why it must not run.
+    /// Returns a program's effective privileges, or the reason why it must not run.
     fn rights_for(&self, run: &Run) -> Result<Privileges, String> {
         let (Privileges::Restricted(user) | Privileges::Full(user)) = &run.rights;
         let is_allowed = self.check_program(&run.path, user, &run.call.arguments)?;
-        // The configuration's syntax ensures this, but the helper cannot rely on its caller.
+        // The configuration syntax enforces these limits, but the helper cannot trust its caller.
         let bytes: usize = run.call.arguments.iter().map(|word| word.len() + 1).sum();
         if !is_plain(user) || bytes > ARGUMENTS_BYTES_MAX || run.call.input.len() > INPUT_BYTES_MAX
         {
@@ -130,10 +131,11 @@ impl Programs {
         })
     }
 
-    /// Returns true if atmd.toml allows a call, and false if it may only run as `nobody`.
+    /// Returns true if atmd.toml allows a call, and false if the program may only run as `nobody`.
     ///
-    /// Any program may be a shell, and any user but `nobody` may own files or have a way to root.
-    /// An option or a path can make a listed program do anything, so it has to be listed, too.
+    /// Unlisted programs are restricted because any program could be a shell, and any user except
+    /// `nobody` might own files or be able to become root. Options and path arguments must also be
+    /// listed, because they can make a listed program do anything.
     fn check_program(&self, path: &str, user: &str, arguments: &[String]) -> Result<bool, String> {
         let are_plain = |words: &[String]| words.iter().all(|word| is_plain(word));
         let lists_call = |listed: &PathBuf| {
@@ -172,10 +174,10 @@ impl Programs {
     }
 }
 
-/// Returns true if `path` is in `list`, or is an entry of a directory in `list`.
+/// Returns true if `path` is in `list`, or is directly inside a directory in `list`.
 ///
-/// Subdirectories do not count, so neither `..` nor a link to a directory leads anywhere else. An
-/// entry that is a symbolic link counts, because only the host's administrator can have made it.
+/// Subdirectories are excluded, so `..` and directory links cannot be used to escape. An entry that
+/// is a symbolic link is accepted, because only the host's administrator can have created it.
 fn is_listed(path: &str, list: &[PathBuf]) -> bool {
     let path = Path::new(path);
     let lists = |listed: &PathBuf| path == listed || path.parent() == Some(listed.as_path());

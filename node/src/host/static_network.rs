@@ -34,7 +34,7 @@ impl HostFirewall for StaticNetwork {
     }
 }
 
-/// A host whose kernel never gets a floating address.
+/// A stub for hosts that never install floating addresses.
 pub(super) struct NoFloating;
 
 impl HostFloating for NoFloating {

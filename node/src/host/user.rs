@@ -23,7 +23,7 @@ const USUAL: &str = "atmd";
 /// The lock files of the two roles. A data directory that has been used has at least one of them.
 const LOCKS: [&str; 2] = ["lock", "server-role.lock"];
 
-/// The directory of the key state has at least one of these files once its host has had keys.
+/// The key state directory contains at least one of these files if the host has ever had keys.
 const KEY_STATE: [&str; 3] = ["peer.crt", "server.crt", "peer-revoked.json"];
 
 /// A failure to run as an unprivileged user.
@@ -36,7 +36,8 @@ pub(crate) enum UserError {
     Unknown(String),
     #[error("cannot look up the user {0}")]
     Lookup(String, #[source] io::Error),
-    /// The data directory belongs to a third user, or holds files that may not be ours.
+    /// The data directory belongs to neither root nor the configured user, or holds files that may
+    /// not be atmd's.
     #[error(
         "{path} does not belong to the user {0}: if it is atmd's alone, run `chown -R {0}: {path}`, \
          or else change data_dir in atmd.toml",
@@ -73,7 +74,8 @@ pub(crate) fn drop_root(settings: &Settings) -> Result<(), UserError> {
         return Ok(());
     };
     give_directory(&settings.data_dir, &user)?;
-    // A host without keys does not need this directory. One with keys reports if it cannot write.
+    // Ignore errors: only a host with keys needs this directory, and such a host reports failed
+    // writes later.
     let _reported_later = give_directory(&settings.key_state_dir(), &user);
     let connection = helper::start().map_err(UserError::Helper)?;
     let mut arguments = env::args_os();
@@ -117,7 +119,7 @@ fn exec_as(mut command: Command, user: &User, kept: CapabilitySet) -> io::Result
         inheritable: kept,
     };
     thread::set_capabilities(None, sets)?;
-    // Only ambient capabilities survive an exec: this one, and those of `nft`.
+    // Only ambient capabilities survive the exec below and later execs of `nft`.
     for capability in kept {
         thread::configure_capability_in_ambient_set(capability, true)?;
     }
@@ -125,9 +127,9 @@ fn exec_as(mut command: Command, user: &User, kept: CapabilitySet) -> io::Result
     Err(command.exec())
 }
 
-/// Creates the data directory for `user`, or hands over one that root has used so far.
+/// Creates the data directory for `user`, or transfers an existing one from root to `user`.
 ///
-/// Root never works in a directory of another user, who could redirect it with links.
+/// Root never operates in another user's directory, because that user could plant links in it.
 fn give_directory(path: &Path, user: &User) -> Result<(), UserError> {
     let failed = |error| UserError::Directory(user.name.clone(), path.to_owned(), error);
     fs::create_dir_all(path).map_err(failed)?;
@@ -141,12 +143,12 @@ fn give_directory(path: &Path, user: &User) -> Result<(), UserError> {
     let names = names
         .collect::<io::Result<Vec<OsString>>>()
         .map_err(failed)?;
-    // A mistaken `data_dir = "/var/lib"` must not give that directory away.
+    // A mistaken `data_dir = "/var/lib"` must not change that directory's owner.
     let is_ours = names.iter().all(|name| name == "lost+found")
         || names
             .iter()
             .filter(|name| LOCKS.iter().chain(&KEY_STATE).any(|ours| name == ours))
-            // In /var and /run, `lock` is a directory or a link.
+            // Require a regular file: /var and /run have a directory or link named `lock`.
             .any(|name| {
                 directory
                     .join(name)
@@ -167,8 +169,8 @@ fn give_directory(path: &Path, user: &User) -> Result<(), UserError> {
     give_tree(&directory, user).map_err(failed)
 }
 
-/// Changes the owner of each directory after that of its contents. So the user cannot replace a
-/// path that is still to be visited, and an interrupted run is resumed at the next start.
+/// Changes the ownership of a tree from the bottom up. The user therefore cannot replace a path
+/// before it is visited, and an interrupted run resumes at the next start.
 fn give_tree(path: &Path, user: &User) -> io::Result<()> {
     let found = path.symlink_metadata()?;
     if found.is_dir() && is_roots_alone(&found) {

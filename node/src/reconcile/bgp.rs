@@ -1,7 +1,7 @@
-//! Holds the BGP session with this host's routing daemon, and announces the addresses with
-//! `announce=bgp` that this ATM serves (ADR-0035).
+//! Maintains the BGP session with this host's routing daemon, and announces the `announce=bgp`
+//! addresses that this ATM serves (ADR-0035).
 //!
-//! P1 does not depend on this task. A route that outlives the lease leads to a fenced ATM.
+//! P1 does not depend on this task. A route that outlives the lease points to a fenced ATM.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,24 +27,24 @@ use crate::forwarding::firewall::Coverage;
 use crate::host::{BgpStream, Host};
 use crate::settings::BgpSettings;
 
-/// The interval at which the inputs that wake no task are read.
+/// The polling interval for inputs that have no change notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time allowed to connect, and to write. On loopback, both take microseconds.
+/// The timeout for connecting and for each write. On loopback, both take microseconds.
 const IO_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause before the next connection. It doubles with each failure.
+/// The initial reconnect delay. It doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(2);
 
-/// A session that has lasted this long resets the pause.
+/// The reconnect delay is reset once a session has been up this long.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// The time for which a BGP error is still reported. After such an error, BIRD refuses connections
-/// for up to five minutes, and that alone would not tell the operator why.
+/// The retention time of a BGP error. After an error, BIRD refuses connections for up to five
+/// minutes, and those refusals would hide the original cause.
 const ERROR_KEPT_FOR: Duration = Duration::from_mins(5);
 
-/// The time for which an ATM stays unfit after its daemon has refused the routes. It doubles with
+/// An ATM stays unfit this long after the routing daemon refuses its routes. The time doubles with
 /// each refusal.
 const UNFIT_MIN: Duration = Duration::from_secs(30);
 const UNFIT_MAX: Duration = Duration::from_mins(10);
@@ -67,20 +67,21 @@ pub(crate) struct Speaker {
     addresses: Addresses,
     /// The balanced VIPs that have a healthy server.
     with_server: BTreeSet<IpAddr>,
-    /// The routes that the daemon has.
+    /// The routes currently announced to the routing daemon.
     announced: BTreeSet<IpAddr>,
-    /// The time until which withdrawn routes may still bring traffic.
+    /// The time until which traffic may still arrive for withdrawn routes.
     drained_at: Instant,
     /// The reason why the last connection ended. Empty once a session is established.
     failure: String,
     last_error: Option<(SessionError, Instant)>,
     refusal: Option<Refusal>,
-    /// The time since which the daemon has had routes without interruption.
+    /// The start of the current uninterrupted period of announcing routes.
     announced_since: Option<Instant>,
 }
 
-/// A session that the daemon ended because of our routes. A backup sends none, so its next session
-/// would look usable, and ATMs with the same mistake would swap the role all the time.
+/// Records that the routing daemon ended a session because of our routes. A backup sends no routes,
+/// so its next session would look usable, and identically misconfigured ATMs would keep swapping
+/// the active role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Refusal {
     why: Notification,
@@ -89,14 +90,15 @@ struct Refusal {
 }
 
 impl Refusal {
-    /// Returns the refusal that `error` is, if any. `last` is the previous one.
+    /// Converts `error` to a refusal, if it is one. `last` is the previous refusal.
     fn after(error: SessionError, last: Option<Self>, now: Instant) -> Option<Self> {
         // An UPDATE message error, or too many prefixes (RFC 4486 §4).
         let SessionError::Notified(why @ (Notification(3, _) | Notification(6, 1))) = error else {
             return None;
         };
         let unfit_for = match last {
-            // An active ATM without a successor is refused at each attempt.
+            // Do not double the unfit period until it has expired, because an active ATM without a
+            // successor is refused on every retry.
             Some(last) if now < last.until => last.unfit_for,
             Some(last) => (last.unfit_for * 2).min(UNFIT_MAX),
             None => UNFIT_MIN,
@@ -109,7 +111,7 @@ impl Refusal {
     }
 }
 
-/// The channels that report a change of the inputs.
+/// The channels that signal changes to this task's inputs.
 struct Wakers {
     stopping: watch::Receiver<bool>,
     states: watch::Receiver<StateWatch>,
@@ -118,7 +120,7 @@ struct Wakers {
     firewall: Coverage,
 }
 
-/// Withdraws all routes for good, and waits until the traffic has had the time to move.
+/// Withdraws all routes permanently, and waits for traffic to move away.
 pub(crate) async fn drain(node: &Node) {
     node.bgp_stopping.send_replace(true);
     node.bgp_stopping.closed().await;
@@ -194,7 +196,8 @@ impl Speaker {
         if outcome.is_ok() {
             session.close();
         }
-        // Closing the connection withdraws the routes, even without the notification.
+        // Ignore errors: closing the connection withdraws the routes even if the BGP NOTIFICATION
+        // is not sent.
         let _unsent = in_time(stream.write_all(&session.take_output())).await;
         self.record_routes(&BTreeSet::new(), "the session has ended");
         outcome
@@ -207,7 +210,7 @@ impl Speaker {
     ) -> Result<(), Failure> {
         in_time(stream.write_all(&session.take_output())).await?;
         loop {
-            // Input comes first, so that a pause of this process does not expire the hold timer.
+            // Read input first, so that a pause of this process does not expire the hold timer.
             match stream.fill_buf().now_or_never().transpose()? {
                 Some([]) => return Err(io::Error::other("the connection was closed").into()),
                 Some(input) => {
@@ -229,7 +232,7 @@ impl Speaker {
             if self.is_stopping() || self.addresses.is_empty() {
                 return Ok(());
             }
-            // A daemon that exports a full table must not keep other tasks waiting.
+            // Yield, so that a routing daemon that exports a full table cannot starve other tasks.
             tokio::task::yield_now().await;
             let timer = (session.poll_timeout()).saturating_since(self.node.clock.now());
             let wakers = &mut self.wakers;
@@ -261,7 +264,7 @@ impl Speaker {
         });
     }
 
-    /// Returns the addresses to announce now, and the reason why any other is not.
+    /// Returns the addresses to announce now, and the reason for withholding the others.
     fn wanted(&self, serving: &Serving) -> (BTreeSet<IpAddr>, &'static str) {
         if serving.lease.is_none() {
             return (BTreeSet::new(), "this ATM is not active");
@@ -281,7 +284,8 @@ impl Speaker {
         (wanted, "no healthy server, or no longer served")
     }
 
-    /// Ends the timeline of a failover, even if no VIP has a server and so a route.
+    /// Records when this epoch's routes were first sent, which completes the failover timeline.
+    /// This also applies if no VIP has a server, and so there are no routes to send.
     fn note_routes_sent(&self) {
         let node = &self.node;
         let last = node.routes_sent.borrow().map(|(epoch, _)| epoch);
@@ -291,7 +295,7 @@ impl Speaker {
         }
     }
 
-    /// Logs how `routes` differ from the last ones, and records that as events.
+    /// Logs the announced and withdrawn routes, and records them as events.
     fn record_routes(&mut self, routes: &BTreeSet<IpAddr>, why: &str) {
         let node = &self.node;
         let gone = prefixes(self.announced.difference(routes)).join(", ");
@@ -299,7 +303,8 @@ impl Speaker {
         if !gone.is_empty() {
             info!(routes = gone, why, "BGP routes withdrawn");
             self.drained_at = node.clock.now() + Duration::from_millis(self.settings.drain_ms);
-            // Without the lease, the event `active` of the successor says it all.
+            // Record no event after losing the lease. The successor's `active` event implies the
+            // withdrawal.
             if node.has_leader_lease() {
                 let text = format!("{} ({why}): {gone}", node.local.name);
                 node.record_event(EventKind::RouteWithdrawn, text);
@@ -307,7 +312,7 @@ impl Speaker {
         }
         if !new.is_empty() {
             info!(routes = new, "BGP routes announced");
-            // Only the active ATM can add to the log.
+            // Only the active ATM can write to the event log.
             if node.has_leader_lease() {
                 let text = format!("{}: {new}", node.local.name);
                 node.record_event(EventKind::RouteAnnounced, text);
@@ -337,7 +342,7 @@ impl Speaker {
                 self.refusal = Refusal::after(*error, self.refusal, now).or(self.refusal);
             }
             (Failure::Io(_), Some(earlier)) => {
-                // The cause comes first, because an event has room for only the start of this.
+                // Put the cause first, because the event log truncates this message.
                 self.failure = format!(
                     "its BGP session with {peer} is down: {earlier}; since then, {failure}"
                 );
@@ -380,7 +385,7 @@ impl Speaker {
         }
     }
 
-    /// Shows the session in `status`. With an `error`, this ATM cannot serve clients.
+    /// Publishes the session in `status`. A non-empty `error` marks this ATM as unable to serve.
     fn publish(&self, state: &str, error: String) {
         let local = &self.node.local;
         let fault = (!error.is_empty()).then(|| error.clone());
@@ -393,7 +398,7 @@ impl Speaker {
         }));
     }
 
-    /// Forgets the session, because no address needs one.
+    /// Clears the session state when no address uses BGP.
     fn clear(&mut self) {
         (self.failure, self.last_error, self.refusal) = (String::new(), None, None);
         self.node.local.readiness.set_fault(Need::Bgp, None);

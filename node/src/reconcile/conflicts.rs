@@ -70,7 +70,7 @@ impl Conflicts {
             .collect()
     }
 
-    /// Returns the VIPs that another group of ATMs has, too.
+    /// Returns the VIPs that another cluster also claims.
     pub(crate) fn rivals(&self) -> Vec<Rival> {
         self.rivals.lock().clone()
     }

@@ -1,7 +1,7 @@
-//! Gives the kernel the floating addresses, routes and rules that this ATM holds (ADR-0030).
+//! Installs this ATM's floating addresses, routes and rules in the kernel (ADR-0030).
 //!
-//! P1 does not depend on this task's speed. The kernel fences the addresses when the lease ends, and
-//! a move waits until this task has reported that the address is gone (ADR-0040).
+//! P1 does not depend on this task's speed. The kernel fences the addresses when the lease ends,
+//! and a move waits until this task has reported that the address is gone (ADR-0040).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,24 +24,24 @@ use crate::forwarding::firewall::Coverage;
 use crate::forwarding::reconciler::{DEADLINE, run_pass};
 use crate::reconcile::conflicts::Conflicts;
 
-/// The interval at which the inputs that wake no task are read.
+/// The polling interval for inputs that have no change notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The time for which an ATM that failed while active stays unfit, because a backup cannot try
-/// again. Otherwise two ATMs with the same problem would swap the role all the time.
+/// An ATM that failed while active stays unfit this long, because it cannot retry as a backup.
+/// Otherwise two ATMs with the same problem would keep swapping the active role.
 const UNFIT_FOR: Duration = Duration::from_secs(30);
 
 /// The inputs of the spec, in a form that is cheap to read and compare.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Inputs {
     serving: Arc<Serving>,
-    /// False while the state may be that of an old part of the log.
+    /// False while the replicated state may be stale.
     is_current: bool,
-    /// True from when this ATM is alone with an overdue unconfirmed version until the revert. The
-    /// routes and rules are then those of the version before: the new ones may be what cuts this
-    /// ATM off from the quorum that the revert needs.
+    /// Set when a configuration version's confirmation is overdue while this ATM serves alone, and
+    /// cleared when that version is reverted. While it is set, the previous version's routes and
+    /// rules apply. The new ones may be cutting this ATM off from the quorum that the revert needs.
     is_routing_reverted: bool,
-    /// The addresses that are left to another group of ATMs.
+    /// The addresses yielded to another cluster.
     yielded: Vec<IpAddr>,
 }
 
@@ -64,11 +64,11 @@ impl Inputs {
     }
 }
 
-/// Remembers the last failure of an ATM that served: its reason, its addresses, and its end.
+/// The last failure while serving: its reason, the addresses served, and its expiry time.
 #[derive(Debug, Default)]
 struct Unfit(Option<(String, Arc<Serving>, Instant)>);
 
-/// Follows [`Serving`] until the task is aborted.
+/// Keeps the kernel in sync with [`Serving`] until the task is aborted.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: Conflicts) {
     let (mut servings, mut firewall) = (node.serving.subscribe(), dataplane.firewall().coverage());
     let (mut inputs, mut unfit) = (Inputs::default().next(&node, &conflicts), Unfit::default());
@@ -86,7 +86,7 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: C
                 }
                 reconcile(&node, &dataplane, spec, serving).await
             } else {
-                // The fence of the last process stays until the addresses are known.
+                // Keep the previous process's fence until the addresses are known.
                 dataplane.floating().withdraw().await
             }
         };
@@ -118,7 +118,7 @@ async fn report_overdue(node: &Node) {
     node.local.readiness.set_fault(Need::Floating, Some(why));
 }
 
-/// Makes one pass over the kernel, and publishes the state that it has reached.
+/// Reconciles the kernel's state once, and publishes the result.
 async fn reconcile(
     node: &Node,
     dataplane: &Dataplane,
@@ -138,7 +138,8 @@ async fn reconcile(
         .iter()
         .any(|it| it.is_held && was_fenced(it.address))
     {
-        // The fence has dropped the announcements so far. Another task reports a dead engine.
+        // Repeat the announcements that the fence dropped. Ignore errors, because another task
+        // reports a stopped engine.
         let _gone = dataplane.engine().announce().await;
     }
     let mut elsewhere = addresses.iter().filter(|it| it.is_elsewhere);
@@ -159,7 +160,8 @@ async fn reconcile(
     report
 }
 
-/// Returns the addresses whose balanced ports the kernel would reset, for lack of their rules.
+/// Returns the addresses whose firewall rules are missing. Without the rules, the kernel would
+/// reset connections to the balanced ports.
 fn find_awaiting(state: &State, firewall: &Coverage) -> BTreeSet<IpAddr> {
     let all = model::ha::floating::addresses(state).into_iter();
     let balanced = all.filter(|it| it.ports != ServicePorts::default());
@@ -176,7 +178,8 @@ fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> Floating
     let is_active = serving.lease.is_some() && !serving.drops_all;
     let addresses = model::ha::floating::addresses(state).into_iter();
     let addresses = addresses.map(|floating| {
-        // A server on this host also replies to the checks of the other ATMs.
+        // Include the check ports, because a server on this host also replies to other ATMs' health
+        // checks.
         let mut server_ports = floating.ports;
         for service in &config.services {
             if let Some(port) = service.check_port
@@ -196,10 +199,11 @@ fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> Floating
         }
     });
     let mut addresses: Vec<FloatingAddress> = addresses.collect();
-    // A route through an address that this ATM does not hold would be refused.
+    // The kernel would reject a route through an address that this ATM does not own.
     let missing = addresses.iter().filter(|address| !address.is_held);
     let missing: BTreeSet<IpAddr> = missing.map(|it| it.address).collect();
-    // Other virtual hosts keep their routes while a new address waits.
+    // Hold back addresses that are waiting for firewall rules. Do this after computing `missing`,
+    // so that other virtual hosts keep their routes.
     for address in &mut addresses {
         address.is_held &= !awaiting.contains(&address.address);
     }
@@ -251,7 +255,8 @@ fn publish(
         )
     });
     let unfenced = unfenced.into_iter().collect();
-    // A host may have to run without BPF for good, but a missing filter can be repaired.
+    // On a host without BPF, a missing fence is only an advisory notice. On other hosts it can be
+    // fixed, so it is a warning.
     if dataplane.engine().gate_dropped().is_none() {
         readiness.advise("fence", unfenced);
     } else {
@@ -260,14 +265,14 @@ fn publish(
 }
 
 impl Unfit {
-    /// Takes the first failure of a pass, and returns the ATM's fault.
+    /// Records the first failure of a pass, if any, and returns the ATM's fault.
     fn update(
         &mut self,
         failure: Option<String>,
         serving: &Arc<Serving>,
         now: Instant,
     ) -> Option<String> {
-        // A pass without the addresses of the failed one proves nothing.
+        // A failure is cleared only by a pass that covers all the addresses of the failed pass.
         let then = self.0.as_ref().map_or(serving, |(_, then, _)| then);
         if serving.owns_all_of(then) {
             self.0 = (failure.clone()).map(|why| (why, Arc::clone(serving), now + UNFIT_FOR));

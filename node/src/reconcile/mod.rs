@@ -1,5 +1,5 @@
-//! Makes the kernel and the routing daemon follow [`Serving`](model::ha::serving::Serving), and
-//! watches for other hosts that claim the same addresses.
+//! Keeps the kernel and the routing daemon in sync with [`Serving`](model::ha::serving::Serving),
+//! and watches for other hosts that claim the same addresses.
 
 pub(crate) mod bgp;
 pub(crate) mod conflicts;

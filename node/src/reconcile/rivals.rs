@@ -1,6 +1,6 @@
-//! Ranks groups, and tells operators about another group that has one of our VIPs (ADR-0019).
+//! Ranks clusters, and warns if another cluster claims one of our VIPs (ADR-0019).
 //!
-//! The engine detects such groups, and yields VIPs to them (`dataplane_core::Rival`).
+//! The engine detects such clusters, and yields VIPs to them (`dataplane_core::Rival`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,16 +15,16 @@ use crate::reconcile::conflicts::Conflicts;
 /// The interval at which the notices are updated.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most groups that get a notice. Only forged beacons come from more.
+/// The maximum number of rival clusters reported. Only forged beacons would exceed it.
 const NOTICES_MAX: usize = 4;
 
-/// The most VIPs that one notice lists.
+/// The maximum number of VIPs listed in one notice.
 const LISTED_MAX: usize = 4;
 
-/// Returns the rank of a group: the time of its founding, then a hash of its ID. The ID itself must
-/// not be broadcast, because it lets a host without a key ask for the status of a member.
+/// Returns a cluster's rank: its founding time, followed by a hash of its ID. The ID itself must
+/// not be broadcast, because it lets a host without a key query a member's status.
 ///
-/// An ATM that `may_be_clone` ranks after every group, including its own.
+/// If `may_be_clone` is true, this ATM ranks after every cluster, including its own.
 pub(crate) fn rank(group: &[u8], may_be_clone: bool) -> Rank {
     let founded = group.first_chunk::<8>().filter(|_| !may_be_clone);
     let mut rank = [u8::MAX; 16];
@@ -33,7 +33,7 @@ pub(crate) fn rank(group: &[u8], may_be_clone: bool) -> Rank {
     Rank(rank)
 }
 
-/// Keeps the notices about other groups up to date until shutdown.
+/// Keeps the notices about other clusters up to date until shutdown.
 pub(crate) async fn run(node: Arc<Node>, conflicts: Conflicts) {
     let reporting = async {
         loop {

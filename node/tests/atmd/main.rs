@@ -1,4 +1,4 @@
-//! The daemon as a process.
+//! Process-level tests of the daemon.
 
 #![cfg(test)]
 

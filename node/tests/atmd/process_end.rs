@@ -1,4 +1,4 @@
-//! The process goes on whatever becomes of its log, and ends whatever panics in it.
+//! Tests that the process survives any logging failure, and exits on any panic.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tracing::info;
 
-/// More than the queue and the pipe hold.
+/// More lines than the log queue and the pipe can hold.
 const MANY: usize = 20_000;
 
-/// Where the log goes, and who must live for that.
+/// Returns broken log destinations, each with a description and any reader to keep open.
 fn bad_logs() -> [(&'static str, Stdio, Option<io::PipeReader>); 3] {
     let full = File::options().write(true).open("/dev/full").unwrap();
     let (stuck, to_stuck) = io::pipe().unwrap();
@@ -88,8 +88,8 @@ fn a_refused_start_has_its_exit_code_without_a_log() {
     }
 }
 
-/// This program once more, as the process that [`child_process`]. It is killed after a minute, so
-/// nobody waits for ever.
+/// A copy of this test binary that runs [`child_process`]. It is killed after a minute, so that no
+/// test can hang.
 struct Process {
     child: Child,
     responses: io::Lines<BufReader<ChildStdout>>,
@@ -115,7 +115,7 @@ impl Process {
         Self { child, responses }
     }
 
-    /// Returns when it is carried out, or the process has ended.
+    /// Sends a command, and waits until the process has executed it or exited.
     fn order(&mut self, order: &str) {
         writeln!(self.child.stdin.as_ref().unwrap(), "{order}").unwrap();
         // With one test thread, the harness begins the first line with the name of the test.

@@ -97,7 +97,8 @@ impl Authority {
         Token::new(role, id, self.issuer.key().serialized_der(), &self.own)
     }
 
-    /// Returns true if `token` comes from this CA and is unchanged. It may have expired.
+    /// Returns true if this CA issued `token` and the token is unmodified. Does not check for
+    /// expiry.
     pub fn has_made(&self, token: &Token) -> bool {
         self.token(token.role(), token.id()).is_same(token)
     }
@@ -211,8 +212,8 @@ fn leaf_params(identity: &Identity, valid: Duration) -> Result<CertificateParams
     params.subject_alt_names = vec![SanType::URI(identity.uri().try_into()?)];
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    // Only an ATM may be a TLS server. curl accepts the common name of a certificate without a DNS
-    // name, and a server that joins chooses its own name.
+    // Allow only ATM certificates to authenticate a TLS server. Omitting the DNS name is not
+    // enough: curl then falls back to the common name, which a joining server can choose freely.
     if identity.role == Role::Peer {
         let usages = &mut params.extended_key_usages;
         usages.push(ExtendedKeyUsagePurpose::ServerAuth);

@@ -108,7 +108,7 @@ pub(crate) fn split_keys(text: &str) -> Vec<(Identity, &str)> {
         Some((Issued::parse(&certificate).ok()?.identity?, at))
     });
     let (owners, starts): (Vec<Identity>, Vec<usize>) = owned.unzip();
-    // The first key also gets any text before its certificate, which may be its private key.
+    // Include any leading text in the first entry, because it may hold that entry's private key.
     let cuts = starts.into_iter().skip(1);
     let cuts: Vec<usize> = [0].into_iter().chain(cuts).chain([text.len()]).collect();
     let keys = cuts.windows(2).map(|cut| &text[cut[0]..cut[1]]);

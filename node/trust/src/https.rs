@@ -26,7 +26,7 @@ use crate::keys::{self, Keys};
 /// The lifetime of a generated certificate. Apple's systems refuse more than 825 days.
 const LIFETIME: Duration = Duration::from_hours(800 * 24);
 
-/// The longest time before its expiry at which a certificate counts as expiring.
+/// Expiry warnings start at most this long before a certificate expires.
 const EXPIRING_MAX: Duration = Duration::from_hours(14 * 24);
 
 /// A TLS server for browsers and curl. It asks for a client certificate, but does not require one.
@@ -81,7 +81,8 @@ impl Https {
         }
         let mut server = server?;
         server.alpn_protocols = vec![b"http/1.1".to_vec()];
-        // A resumed session would keep a client certificate that a new CA does not accept.
+        // Disable session resumption: a resumed session could keep using a client certificate that
+        // is invalid under a new CA.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         Ok(Self {
@@ -93,8 +94,9 @@ impl Https {
         })
     }
 
-    /// Returns the server of an ATM whose key was issued to it. Such an ATM cannot sign, so it
-    /// presents its own certificate. Returns `None` if `keys` come from the CA's file.
+    /// Returns the TLS server for an ATM that does not hold the CA key. Such an ATM cannot sign a
+    /// new certificate, so it presents the one that was issued to it. Returns `None` if `keys` were
+    /// loaded from the CA's file.
     pub fn from_issued(keys: &Keys) -> Option<Result<Self, KeyError>> {
         let is_issued = keys.authority.is_none();
         is_issued.then(|| Self::from_pem(&keys.pem, Some(keys)))
@@ -116,7 +118,7 @@ impl Https {
         Ok(chain + &key.serialize_pem())
     }
 
-    /// Returns true if a generated certificate is still right for `names` and `keys`.
+    /// Returns true if a generated certificate is still valid for `names` and `keys`.
     pub fn is_current(&self, names: &[String], keys: Option<&Keys>, now: SystemTime) -> bool {
         self.warning_at(now).is_none()
             && valid(names).all(|name| self.covers(name))
@@ -135,7 +137,7 @@ impl Https {
     pub fn warning_at(&self, now: SystemTime) -> Option<String> {
         let [from, until] = [self.not_before, self.not_after].map(format_rfc3339_seconds);
         let life = self.not_after.duration_since(self.not_before);
-        // ACME clients renew a certificate when a third of its lifetime is left.
+        // Warn only in the last sixth of the lifetime: ACME clients renew when a third is left.
         let margin = (life.unwrap_or_default() / 6).min(EXPIRING_MAX);
         if now < self.not_before {
             Some(format!("is not valid before {from}: check the clock"))
@@ -173,7 +175,8 @@ impl Https {
     }
 }
 
-/// Skips the names that a certificate cannot hold. A host's name is not always a valid DNS name.
+/// Filters out names that are not allowed in a certificate. A host name is not always a valid DNS
+/// name.
 fn valid(names: &[String]) -> impl Iterator<Item = &String> {
     let is_valid = |name: &&String| !name.ends_with('.') && ServerName::try_from(&***name).is_ok();
     names.iter().filter(is_valid)

@@ -10,7 +10,7 @@ pub enum Role {
     Peer,
     /// A server behind the ATMs.
     Server,
-    /// A program that may read and change the part of the configuration that has its name.
+    /// A program that may read and change the configuration part of the same name.
     Part,
     /// Has read-only access.
     Viewer,

@@ -40,14 +40,14 @@ pub(crate) const ALPN: &[u8] = b"h2";
 pub struct Keys {
     /// The details of this process's certificate.
     pub own: Issued,
-    /// The CA, if this process issued the certificate itself, and so can renew it.
+    /// The CA, if this process issued its own certificate and can therefore renew it.
     pub(crate) authority: Option<Arc<Authority>>,
     /// The text that these keys were parsed from. It holds the private key.
     pub(crate) pem: String,
     /// This process's certificate, followed by those of the CAs that it trusts, as PEM.
     certificates: String,
     acceptor: TlsAcceptor,
-    /// Accepts hosts that have a token and no certificate yet.
+    /// The TLS acceptor for joining hosts, which have a token but no certificate yet.
     joiners: TlsAcceptor,
     connector: TlsConnector,
 }
@@ -59,8 +59,8 @@ impl Keys {
         Self::read_opened(std::fs::File::open(path), path, role, name)
     }
 
-    /// Like [`Keys::read`], but takes the result of opening `path`, which another process may have
-    /// done.
+    /// Like [`Keys::read`], but takes the result of opening `path`, so that another process can
+    /// open the file.
     pub fn read_opened(
         opened: io::Result<std::fs::File>,
         path: &Path,
@@ -152,9 +152,9 @@ impl Keys {
         self.authority.as_deref()
     }
 
-    /// Returns these keys with the first certificate in `renewed`, which comes from
-    /// [`Authority::extend`]. Returns `None` unless it is a later certificate for the same key and
-    /// owner, from a trusted CA.
+    /// Returns a copy of these keys that uses the first certificate in `renewed`, the output of
+    /// [`Authority::extend`]. Returns `None` unless that certificate is newer, has the same key and
+    /// owner, and comes from a trusted CA.
     pub fn extended(&self, renewed: &str) -> Option<Self> {
         const END: &str = "-----END CERTIFICATE-----";
         let (renewed, _) = renewed.split_once(END)?;
@@ -219,8 +219,8 @@ impl Keys {
         Ok((Some(certificate(stream.get_ref().1)?), stream))
     }
 
-    /// Returns true if this process can renew its certificate and over half of its lifetime has
-    /// passed.
+    /// Returns true if this process can renew its certificate and the certificate is past half of
+    /// its lifetime.
     pub fn is_renewal_due(&self, now: SystemTime) -> bool {
         if self.authority.is_none() {
             return false;

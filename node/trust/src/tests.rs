@@ -202,7 +202,7 @@ fn a_certificate_is_extended_only_by_its_authority_and_for_its_key() {
     let minutes = |count| keys.own.not_after - Duration::from_mins(count);
     assert!(!keys.own.is_past_half(minutes(61)) && keys.own.is_past_half(minutes(59)));
     assert!(other.extend(&keys.certificate()).is_err());
-    // Certificates count in whole seconds.
+    // Certificate times have a resolution of one second.
     std::thread::sleep(Duration::from_millis(1100));
     let renewed = own.extend(&keys.certificate()).unwrap();
     let extended = keys.extended(&renewed).unwrap();

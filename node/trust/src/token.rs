@@ -45,7 +45,7 @@ pub struct Token {
     pin: String,
 }
 
-/// The text is not a token. The error does not quote it, because it may be most of one.
+/// An error from parsing a token. It omits the input, which may contain most of a real token.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this is not a whole token: copy it as `atmctl token create` prints it, from {PREFIX}- on")]
 pub struct BadToken;
@@ -79,7 +79,7 @@ impl Token {
         format!("{PREFIX}-{role}-{id}-{}-{}", self.secret, self.pin)
     }
 
-    /// Compares two tokens by their digests, so that the timing says nothing about the secret.
+    /// Compares two tokens by their digests, so that timing does not leak the secret.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         let [own, other] = [self, other].map(|token| digest(&SHA256, token.reveal().as_bytes()));
         own.as_ref() == other.as_ref()
@@ -147,8 +147,8 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The serial number of all certificates that one token gives to one address. So the leader can
-/// record it, and one revocation covers any number of repeated joins.
+/// The serial number shared by all certificates issued for the same token and address. Because it
+/// is shared, the leader can record it, and one revocation covers any number of repeated joins.
 #[derive(Clone, Copy, Debug)]
 pub struct JoinSerial(pub(crate) u128);
 
@@ -161,7 +161,7 @@ impl JoinSerial {
 }
 
 impl fmt::Display for JoinSerial {
-    /// Uses the form of [`Issued::serial`](crate::Issued::serial).
+    /// Uses the same format as [`Issued::serial`](crate::Issued::serial).
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:x}", self.0)
     }
@@ -293,7 +293,8 @@ mod tests {
         assert!(is_trusted(&token, &atm).await);
         assert!(!is_trusted(&token, &stranger).await);
         assert!(!is_trusted(&token, &key_text(&own, Role::Server)).await);
-        // The certificates are public, so a man in the middle can send them after its own.
+        // An ATM's certificates are public, so a man in the middle can append them to its own
+        // chain.
         let in_the_middle = stranger + &blocks(&atm, "CERTIFICATE");
         assert!(!is_trusted(&token, &in_the_middle).await);
     }

@@ -1,16 +1,16 @@
-//! The option `announce=`: how the network learns which ATM has a VIP (ADR-0035).
+//! The `announce=` option, which selects how a VIP is advertised to the network (ADR-0035).
 
 use std::net::IpAddr;
 
 use super::types::{Config, VirtualHost};
 
-/// The protocol by which the active ATM attracts the traffic for an address.
+/// The protocol that the active ATM uses to advertise an address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Announce {
     /// ARP, or neighbour discovery for IPv6.
     #[default]
     Arp,
-    /// A host route, which the routing daemon of the ATM's host passes on.
+    /// A BGP host route, advertised through the routing daemon on the ATM's host.
     Bgp,
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 /// Maximum number of ATMs. Every ATM votes, and seven already tolerate three failures.
 pub const ATMS_MAX: usize = 7;
 /// Maximum number of VIPs. Each VIP needs a periodic gratuitous ARP, and a failover must announce
-/// all of them. This is room for 2,000 virtual hosts with both IP versions.
+/// all of them. The limit allows 2,000 dual-stack virtual hosts.
 pub const VIRTUAL_ADDRESSES_MAX: usize = 4096;
-/// Maximum number of checks of all shared pools: each has one for each server and distinct check.
+/// Maximum total number of checks in shared pools, counting each distinct check once per server.
 pub const SHARED_CHECKS_MAX: usize = 65_536;
 /// Maximum number of full-NAT source addresses. The active ATM answers ARP for each of them, as it
 /// does for VIPs.
@@ -18,8 +18,8 @@ pub const VIRTUAL_SERVICES_MAX: usize = 65_535;
 /// Maximum number of ports or port ranges in one service. FTP needs three, and a mail server with
 /// all its protocols needs nine.
 pub const PORT_RANGES_MAX: usize = 16;
-/// Maximum number of networks in the `allow=` of one service. As many IPv4 networks about fill a
-/// line.
+/// Maximum number of networks in a service's `allow=`. About this many IPv4 networks fit within the
+/// line length limit.
 pub const ALLOWED_NETWORKS_MAX: usize = 256;
 
 /// Default value for `CheckServerFrequency` and `CheckPortFrequency`, as in HAProxy.
@@ -27,9 +27,9 @@ pub const CHECK_FREQUENCY_DEFAULT: Duration = Duration::from_secs(2);
 /// Default value for `CheckServerTimeout` and `CheckPortTimeout`. It allows for one lost SYN, which
 /// is retransmitted after a second (RFC 6298 section 2).
 pub const CHECK_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
-/// The default interval in a pool that sets any check time, as in TurboLinux Cluster Server.
+/// Default interval if a pool sets any check interval or timeout, as in TurboLinux Cluster Server.
 pub const CHECK_FREQUENCY_CLASSIC: Duration = Duration::from_secs(30);
-/// The default timeout in a pool that sets any check time, as in TurboLinux Cluster Server.
+/// Default timeout if a pool sets any check interval or timeout, as in TurboLinux Cluster Server.
 pub const CHECK_TIMEOUT_CLASSIC: Duration = Duration::from_secs(10);
 /// Minimum interval between health checks. A check may start a process on every ATM, so more than
 /// ten per second would be a significant load.
@@ -40,11 +40,11 @@ pub const CHECK_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 /// pointless.
 pub const CHECK_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Default value for `rise=`, and for `fall=` in a pool that sets any check time. TurboLinux
-/// Cluster Server had neither option.
+/// Default value for `rise=`, and for `fall=` if a pool sets any check interval or timeout.
+/// TurboLinux Cluster Server had neither option.
 pub const RISE_FALL_DEFAULT: u32 = 1;
-/// Default value for `fall=` in a pool that sets no check time. One lost ping must not take a
-/// server out of rotation.
+/// Default value for `fall=` if a pool sets no check interval or timeout. One lost ping must not
+/// take a server out of rotation.
 pub const FALL_DEFAULT: u32 = 2;
 /// Maximum value for `rise=` and `fall=`. A hundred checks take ten seconds at the shortest
 /// interval; for a longer delay, increase the interval.
@@ -114,7 +114,7 @@ pub const SLOW_START_MIN: Duration = Duration::from_secs(1);
 /// Maximum value for `slow-start=`: one hour.
 pub const SLOW_START_MAX: Duration = Duration::from_secs(3600);
 
-/// The name of an `AtmPool` block that has none.
+/// Default name of an `AtmPool` block.
 pub const ATM_POOL_NAME_DEFAULT: &str = "ATMs";
 /// Maximum delay of `Preempt`: one day.
 pub const PREEMPT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -126,12 +126,13 @@ pub const TRACKS_TOTAL_MAX: usize = 64;
 /// Default value for `interval=` on a `Track` line, as in keepalived.
 pub const TRACK_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 
-/// Maximum number of `Part` blocks. The ranges of all of them are compared with each other.
+/// Maximum number of `Part` blocks. Validation compares their address ranges pairwise.
 pub const PARTS_MAX: usize = 32;
 /// Maximum number of `Addresses` lines in a part, and of `ServerNetwork` lines.
 pub const PART_LINES_MAX: usize = 32;
-/// Maximum sum of `NumServices` over all parts, and of `NumServers`. With two IP versions, each
-/// object takes two of the 65,535 IDs, and the file must have room too.
+/// The limit on the sum of `NumServices`, and on the sum of `NumServers`, across all parts. A
+/// dual-stack service or server takes two of the 65,535 IDs, and some IDs must remain for the
+/// configuration file.
 pub const PART_OBJECTS_MAX: u32 = 10_000;
 
 /// Maximum number of `Route` lines, and of `Rule` lines. A failover must add all of them.

@@ -38,7 +38,7 @@ pub struct CheckedFile {
     pub config: Option<Config>,
     /// All errors and warnings, in file order.
     pub diagnostics: Vec<Diagnostic>,
-    /// The location in the file of each part of the configuration.
+    /// The location of each configuration item in the file.
     pub places: SourceMap,
 }
 

@@ -134,11 +134,12 @@ codes! {
     PortNotPossible = "port-not-possible",
     /// `per-packet` is set on a TCP service, or on a service that a `nat` server offers.
     PerPacketNotPossible = "per-packet-not-possible",
-    /// A service with `standby=` has a fallback, or a check that cannot tell the roles apart.
+    /// A service with `standby=` has a fallback, or its check cannot detect a standby.
     StandbyNotPossible = "standby-not-possible",
-    /// A virtual host with `active=all` uses something that needs a single ATM.
+    /// A virtual host with `active=all` uses a feature that works only with a single forwarding
+    /// ATM.
     ActiveAllNotPossible = "active-all-not-possible",
-    /// Addresses that must be on one ATM ask for different ones.
+    /// Addresses that must be on the same ATM have conflicting placement settings.
     PlacementConflict = "placement-conflict",
     /// A server with method `direct` is also an ATM.
     DirectToAtm = "direct-to-atm",

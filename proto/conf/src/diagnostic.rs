@@ -17,8 +17,8 @@ pub enum Severity {
     Warning,
 }
 
-/// A problem at a location of type `P`, which is either a byte range in the file or a part of a
-/// configuration.
+/// A problem at a location of type `P`, which is either a byte range in the file or a configuration
+/// item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding<P> {
     pub severity: Severity,

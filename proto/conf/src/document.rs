@@ -1,6 +1,5 @@
-//! Adds and removes the lines of hosts in the text of a configuration, for `atmctl server add`,
-//! `server remove` and `join`. All other lines stay as they are, byte for byte. Errors are
-//! sentences for the user.
+//! Adds and removes hosts in a configuration's text, for `atmctl server add`, `server remove` and
+//! `join`. All other lines are preserved byte for byte. Errors are user-facing messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,27 +8,27 @@ use std::ops::Range;
 use super::places::{ConfigPath, SourceMap};
 use super::types::{Config, Offer, Server, ServerPool};
 
-/// The number of names that an error offers.
+/// Maximum number of names to list in an error message.
 const NAMES_MAX: usize = 10;
 
-/// A server to add. Each text must be one word of the file. Whatever is not given is copied from
-/// `like`, or else from the last server of the pool.
+/// A server to add. Each string must be a single token. Omitted settings are copied from `like`,
+/// which defaults to the pool's last server.
 #[derive(Debug, Default)]
 pub struct NewServer {
     pub name: String,
-    /// Its address or host name, if that is not `name`.
+    /// The server's address or host name, if different from `name`.
     pub host: Option<String>,
     pub like: Option<String>,
-    /// The pools that it joins. The default is those of `like`, or the only one.
+    /// The pools to join. Defaults to the pools of `like`, or to the only pool.
     pub pools: Vec<String>,
-    /// Its services, each as `NAME` or `NAME/WEIGHT`.
+    /// The server's services, each as `NAME` or `NAME/WEIGHT`.
     pub services: Vec<String>,
     pub weight: Option<u16>,
     pub method: Option<String>,
     pub port: Option<u16>,
 }
 
-/// A version of the configuration, with the place of each part in its text.
+/// A configuration version, with the location of each item in its source text.
 #[derive(Debug)]
 pub struct Document {
     source: String,
@@ -39,7 +38,7 @@ pub struct Document {
 }
 
 impl Document {
-    /// Returns `None` if `source` has errors. `hosts` has the addresses of its host names.
+    /// Parses `source`, or returns `None` if it has errors. `hosts` maps host names to addresses.
     #[must_use]
     pub fn parse(source: &str, hosts: BTreeMap<String, IpAddr>) -> Option<Self> {
         let checked = super::check("", source);
@@ -104,7 +103,8 @@ impl Document {
         self.add_to(Vec::new(), new, like)
     }
 
-    /// Returns the text with an `AddAtm` line after the last one. `host` must be one word.
+    /// Returns the text with a new `AddAtm` line added after the existing ones. `host` must be one
+    /// word.
     #[must_use]
     pub fn add_atm(&self, host: &str, is_witness: bool) -> String {
         let last = self.line(ConfigPath::Atm(
@@ -138,7 +138,7 @@ impl Document {
         Ok(self.with(insertions))
     }
 
-    /// Returns the text with each insertion at its offset.
+    /// Returns the text with each string inserted at its offset.
     fn with(&self, mut insertions: Vec<(usize, String)>) -> String {
         insertions.sort();
         let mut text = self.source.clone();
@@ -201,7 +201,7 @@ impl Document {
         Ok(pools)
     }
 
-    /// Returns the place and the text that add a `Server` line.
+    /// Returns the offset and the text to insert for a new `Server` line.
     fn declaration(&self, line: &str) -> (usize, String) {
         if let Some(last) = self.config.servers.len().checked_sub(1) {
             return self.after(&self.line(ConfigPath::Server(last)), "", line);
@@ -226,7 +226,7 @@ impl Document {
         }
     }
 
-    /// Yields the `AddServer` lines of a pool for the wanted servers. A line may come twice.
+    /// Yields a pool's `AddServer` lines for the selected servers, possibly with duplicates.
     fn pool_lines(
         &self,
         pool: usize,
@@ -240,7 +240,7 @@ impl Document {
         })
     }
 
-    /// Returns the bytes of the line on which `part` is, with its line end.
+    /// Returns the byte range of the line that contains `part`, including the line ending.
     fn line(&self, part: ConfigPath) -> Range<usize> {
         let at = self.places.span(part).start;
         let start = self.source[..at].rfind('\n').map_or(0, |end| end + 1);
@@ -248,8 +248,9 @@ impl Document {
         start..rest.map_or(self.source.len(), |end| at + end + 1)
     }
 
-    /// Returns the place and the text that put `line` after `anchor`, with the same indentation
-    /// plus `deeper`, and the same line end. An anchor is in a block, so it has a line end.
+    /// Returns the offset and the text for inserting `line` after the line `anchor`. The new line
+    /// uses the anchor's indentation plus `deeper`, and the anchor's line ending. An anchor always
+    /// has a line ending, because it is inside a block.
     fn after(&self, anchor: &Range<usize>, deeper: &str, line: &str) -> (usize, String) {
         let text = &self.source[anchor.clone()];
         let indentation = &text[..text.len() - text.trim_start_matches([' ', '\t']).len()];
@@ -312,7 +313,7 @@ fn offers(
     Ok(copied.iter().map(|it| word(&it.service)).collect())
 }
 
-/// Joins the first `shown_max` names, and counts the others.
+/// Joins the first `shown_max` names, followed by the number of names omitted.
 pub fn some_of(names: &[impl AsRef<str>], shown_max: usize) -> String {
     let shown: Vec<&str> = names.iter().take(shown_max).map(AsRef::as_ref).collect();
     match names.len() - shown.len() {

@@ -55,7 +55,7 @@ pub enum EventKind {
     ConfigReverted,
     /// A server of a single-writer service was found to be a primary or a standby.
     RoleChanged,
-    /// Another server gets the connections of a single-writer service.
+    /// A single-writer service switched to another server.
     WriterChanged,
     /// The active ATM revoked the node lease of an ATM that has failed.
     LeaseRevoked,
@@ -71,7 +71,7 @@ pub enum EventKind {
     TokenCreated,
     /// An administrator revoked a join token.
     TokenRevoked,
-    /// A host was given a key for a join token.
+    /// A host exchanged a join token for a key.
     TokenUsed,
     /// An ATM's BGP session with its routing daemon failed.
     BgpDown,

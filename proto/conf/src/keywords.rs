@@ -313,7 +313,7 @@ pub fn options() -> impl Iterator<Item = &'static str> {
 
 pub(super) const PROGRAM_OPTIONS: &[&str] = &["user="];
 pub(super) const NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user=", "events="];
-/// Events concern the whole cluster, so a virtual host's `Notify` line gets none.
+/// Events are cluster-wide, so a virtual host's `Notify` line has no `events=` option.
 pub(super) const HOST_NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user="];
 pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "sticky",

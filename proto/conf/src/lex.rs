@@ -121,10 +121,10 @@ fn line<'a>(text: &'a str, start: usize, findings: &mut Findings) -> TokenLine<'
     words
 }
 
-/// Returns the length in bytes of the token with which `text` begins.
+/// Returns the length in bytes of the first token in `text`.
 ///
 /// A quote is special only as the first character of an option's value, so that paths in older
-/// files keep their meaning. If it is not closed, the token takes the rest of the line.
+/// files keep their meaning. An unclosed quote extends the token to the end of the line.
 fn word_length(text: &str) -> usize {
     let after_key = text.trim_start_matches(|c: char| c.is_ascii_alphabetic() || c == '-');
     let quoted = after_key.strip_prefix("=\"");

@@ -37,7 +37,7 @@ impl Config {
         let mut atms = self.atm_pool.atms.iter();
         let is_atm = atms.any(|atm| atm.host.address(hosts) == Some(address));
         if is_atm {
-            // Only a witness can be a `nat` server.
+            // Keep `nat` unchanged: validation allows it on an ATM only if that ATM is a witness.
             method.towards_atm().unwrap_or(method)
         } else {
             method

@@ -10,13 +10,13 @@ use super::prefix::Prefix;
 use super::types::{Config, ServerPool};
 use super::values;
 
-/// A `Part` block: the rights of a program that manages virtual hosts and servers by the API.
+/// A `Part` block: the permissions of a program that manages virtual hosts and servers via the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
     pub name: String,
-    /// `announce=`, for all of the part's VIPs.
+    /// The `announce=` option, which applies to all of the part's VIPs.
     pub announce: Announce,
-    /// `active=`, for all of the part's virtual hosts.
+    /// The `active=` option, which applies to all of the part's virtual hosts.
     pub active: Active,
     /// The `Addresses` lines, in file order. No two ranges in a file overlap.
     pub addresses: Vec<AddressRange>,
@@ -26,7 +26,7 @@ pub struct Part {
     pub num_services: u32,
     /// `NumServers`: the maximum number of servers in all of the part's pools.
     pub num_servers: u32,
-    /// The times and thresholds of the health checks, as a pool without a name or servers.
+    /// The health check settings, stored as a pool without a name or servers.
     pub checks: ServerPool,
 }
 
@@ -88,7 +88,7 @@ impl AddressRange {
 }
 
 impl fmt::Display for AddressRange {
-    /// Omits the interface.
+    /// Formats the address range without its interface.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.first == self.last {
             return write!(f, "{}", self.first);
@@ -98,7 +98,7 @@ impl fmt::Display for AddressRange {
 }
 
 impl Config {
-    /// Returns the `Part` block of this name.
+    /// Looks up a `Part` block by name.
     #[must_use]
     pub fn part(&self, name: &str) -> Option<&Part> {
         self.parts.iter().find(|part| part.name == name)

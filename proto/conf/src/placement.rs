@@ -11,7 +11,7 @@ use super::types::{Config, ForwardingMethod, Notify, VirtualHost};
 /// The number of ATMs that forward the addresses of a virtual host at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Active {
-    /// One ATM, which is the addresses' holder.
+    /// Only the ATM that owns the addresses.
     #[default]
     One,
     /// Every ATM. The routers spread the traffic by ECMP.
@@ -58,14 +58,14 @@ impl Config {
         all.filter(|it| seen.insert(it.to_string())).collect()
     }
 
-    /// Returns the `Notify` lines outside of the blocks, and then those of the virtual hosts.
+    /// Returns the top-level `Notify` lines, followed by those of the virtual hosts.
     pub fn all_notify(&self) -> impl Iterator<Item = &Notify> {
         let own = self.virtual_hosts.iter().flat_map(|host| &host.notify);
         self.notify.iter().chain(own)
     }
 
     /// Returns the addresses to which a server with this `method` and `source=` sends its replies.
-    /// The two gateways count as one.
+    /// The IPv4 and IPv6 gateways are always returned together.
     #[must_use]
     pub fn reply_addresses(&self, method: ForwardingMethod, source: Option<IpAddr>) -> Vec<IpAddr> {
         match (method, source) {
@@ -112,8 +112,8 @@ impl Config {
     }
 }
 
-/// Returns the indices of `sets` in groups, such that sets with a common element, directly or
-/// through other sets, are in one group. The groups and their members are sorted.
+/// Groups the indices of `sets` into connected components, where two sets are connected if they
+/// share an element. The groups and their members are sorted.
 #[must_use]
 pub fn linked<T: Ord>(sets: &[BTreeSet<T>]) -> Vec<Vec<usize>> {
     let mut users = BTreeMap::<&T, Vec<usize>>::new();

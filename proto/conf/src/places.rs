@@ -1,9 +1,9 @@
-//! Maps the parts of a configuration to their locations in the file. The map is separate from
-//! `Config`, because most configurations are loaded from the replicated state.
+//! Maps configuration items to their locations in the file. The map is separate from `Config`,
+//! because most configurations are loaded from the replicated state and not from a file.
 
 use std::ops::Range;
 
-/// Identifies a part of a [`Config`](super::Config). The fields of a variant are indices into the
+/// Identifies an item in a [`Config`](super::Config). The fields of a variant are indices into the
 /// configuration's lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConfigPath {
@@ -76,7 +76,7 @@ pub enum ConfigPath {
 
 type Span = Range<usize>;
 
-/// The byte range of each part of a configuration, in the file that it was read from.
+/// The byte range of each configuration item in the source file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceMap {
     pub(super) nat: Span,
@@ -142,7 +142,7 @@ pub(super) struct VirtualHostSpans {
 }
 
 impl SourceMap {
-    /// Returns the byte range of a part, or `0..0` if the file does not contain it.
+    /// Returns the byte range of an item, or `0..0` if the file does not contain it.
     #[must_use]
     pub fn span(&self, subject: ConfigPath) -> Range<usize> {
         self.find(subject).cloned().unwrap_or_default()

@@ -1,7 +1,8 @@
-//! Services that name a pool, and share its servers and checks (ADR-0042).
+//! Pooled services, which refer to a pool and share its servers and health checks (ADR-0042).
 //!
-//! In a file, each server lists its services, so the size is the product of their numbers. Here a
-//! pool offers one service for each distinct check, and any number of pooled services refer to it.
+//! In a configuration file, each server lists its services, so the size grows with the number of
+//! servers times the number of services. Pooled services avoid this: all those with the same pool
+//! and health check share a single service entry in that pool.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +12,22 @@ use super::types::{
     ServerPool, Service, VirtualHost,
 };
 
-/// A service of one virtual host that all servers of a pool offer. A file has none.
+/// A service of a virtual host, offered by every server in a pool. It cannot be declared in a
+/// configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PooledService {
-    /// The settings. The name is unique within the virtual host. `fallback` and `on_down` do not
-    /// apply, and the check uses only `agent`, `check_port` and `agent_options.path`.
+    /// The service's settings. Its name is unique within the virtual host. `fallback` and `on_down`
+    /// are ignored, and the health check uses only `agent`, `check_port` and `agent_options.path`.
     pub service: Service,
     /// The name of the [`SharedPool`]. Only its `tunnel` servers serve both IP versions.
     pub pool: String,
-    /// The port on which `nat` servers listen. The service must then have only one port.
+    /// The port on which `nat` servers listen. If this is set, the service must have only one port.
     pub server_port: Option<u16>,
     /// The name under which the pool offers and checks the service, such as
     /// `nodes:http:10256/healthz`.
     pub offered_as: String,
-    /// Set if only the servers that have the service pass the check, so that a failure is no fault.
+    /// True if the health check only detects which servers run the service. A server that fails
+    /// such a check is not considered faulty.
     pub is_selective: bool,
 }
 
@@ -37,7 +40,7 @@ pub struct SharedPool {
 }
 
 impl PooledService {
-    /// Attaches `service` to a pool. Its check goes to each server's own address, by TCP.
+    /// Attaches `service` to a pool. The service is checked over TCP at each server's own address.
     #[must_use]
     pub fn new(service: Service, pool: &str, server_port: Option<u16>) -> Self {
         let (agent, port) = (service.agent.name(), service.checked_port(server_port));
@@ -56,7 +59,8 @@ impl PooledService {
         }
     }
 
-    /// Returns the service that the pool offers in place of this one. It has no ports.
+    /// Returns the shared service entry that represents this service in its pool. The entry has no
+    /// ports.
     fn shared_service(&self) -> Service {
         let mut shared = Service::new(&self.offered_as, Protocol::Tcp, Ports::default());
         shared.agent_options.at_vip = Some(false);
@@ -99,7 +103,7 @@ impl Service {
 }
 
 impl VirtualHost {
-    /// Returns the names of all pools that serve this virtual host. A name may come twice.
+    /// Returns the names of all pools that serve this virtual host, possibly with duplicates.
     pub fn pools(&self) -> impl Iterator<Item = &String> {
         let shared = self.services.iter().map(|service| &service.pool);
         self.server_pools.iter().chain(shared)
@@ -107,8 +111,9 @@ impl VirtualHost {
 }
 
 impl Config {
-    /// Adds `pools`, and lets each offer one service for each distinct check of its pooled
-    /// services. Call this once, after all virtual hosts have been added.
+    /// Adds `pools` to the configuration. Pooled services with the same pool and health check share
+    /// one service entry, which every server in that pool offers. Call this once, after all virtual
+    /// hosts have been added.
     pub fn share_pools(&mut self, pools: Vec<SharedPool>) {
         let mut checks = BTreeMap::<&String, BTreeMap<&String, &PooledService>>::new();
         for pooled in self.virtual_hosts.iter().flat_map(|host| &*host.services) {

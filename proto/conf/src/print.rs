@@ -348,7 +348,7 @@ fn write_atm_pool(text: &mut String, config: &Config) -> fmt::Result {
             if atm.witness { " witness" } else { "" }
         )?;
     }
-    // The default is left out, so that it follows when an ATM is added to the printed file.
+    // Omit the default, so that it is recomputed if an ATM is added to the printed file.
     if pool.tie_breaker != TieBreaker::default_for(pool.atms.len()) {
         writeln!(text, "  TieBreaker {}", pool.tie_breaker)?;
     }

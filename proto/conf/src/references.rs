@@ -1,4 +1,4 @@
-//! Checks the references between the parts of a configuration.
+//! Checks the references between configuration items.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -144,7 +144,8 @@ fn check_built_in_agent(i: usize, service: &Service, report: &mut FindingSink<'_
         );
         return;
     }
-    // A plain `connect` and `none` have already caused a warning that `tls=` has no effect.
+    // Skip the agents `none` and plain `connect`, for which `tls=` has already been reported as
+    // having no effect.
     if *agent == Agent::None || (*agent == Agent::Connect && !options.exchanges_text()) {
         return;
     }
@@ -222,7 +223,8 @@ fn server_pools(config: &Config, names: &DeclaredNames<'_>, report: &mut Finding
         }
     }
     for (i, server) in config.servers.iter().enumerate() {
-        // The line may only be there to make the host's atmd a server agent for a part.
+        // Do not warn about a server that a part could use. Its `Server` line may exist only so
+        // that atmd runs as a server agent on that host.
         let is_for_part = config.parts.iter().any(|part| match &server.host {
             HostAddr::Address(address) => part.network_of(*address).is_some(),
             HostAddr::Name(_) => true,

@@ -1,5 +1,5 @@
-//! The `Route` and `Rule` lines of a floating address, which exist only on the active ATM. Their
-//! words are those of ip-route(8) and ip-rule(8).
+//! The `Route` and `Rule` lines of a floating address, which are installed only on the active ATM.
+//! Their syntax follows ip-route(8) and ip-rule(8).
 
 use std::fmt;
 use std::net::IpAddr;
@@ -16,14 +16,14 @@ pub(super) const TABLE_NAMES: [(&str, u32); 3] =
 /// The effect of a route on the packets that match it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RouteKind {
-    /// Forward them.
+    /// Forward the packets.
     #[default]
     Unicast,
-    /// Drop them silently.
+    /// Drop the packets silently.
     Blackhole,
-    /// Drop them, and reply with ICMP "host unreachable".
+    /// Drop the packets, and reply with ICMP "host unreachable".
     Unreachable,
-    /// Drop them, and reply with ICMP "administratively prohibited".
+    /// Drop the packets, and reply with ICMP "administratively prohibited".
     Prohibit,
 }
 
@@ -75,7 +75,7 @@ impl RouteScope {
     }
 }
 
-/// A `Route` line. It displays as the arguments of that line, which `ip route add` accepts too.
+/// A `Route` line. `Display` prints its arguments, which are also valid for `ip route add`.
 ///
 /// In a validated route, all addresses have the same IP version. A unicast route has `via` or
 /// `device`, and the other kinds have neither.
@@ -103,7 +103,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// Creates a unicast route to `to` in the main table, still without a next hop.
+    /// Creates a unicast route to `to` in the main table, with no next hop set.
     #[must_use]
     pub const fn to(to: Prefix) -> Self {
         Self {
@@ -126,7 +126,7 @@ impl fmt::Display for Route {
         if self.kind != RouteKind::Unicast {
             write!(f, "{} ", self.kind.as_str())?;
         }
-        // `default` means IPv4, unless another address on the line says otherwise.
+        // `default` means IPv4, unless the line contains an IPv6 address.
         let has_version = self.to.address().is_ipv4() || self.via.or(self.source).is_some();
         if self.to.length() == 0 && has_version {
             f.write_str("default")?;
@@ -147,10 +147,10 @@ impl fmt::Display for Route {
     }
 }
 
-/// A `Rule` line, which selects a routing table. It displays as the arguments of that line.
+/// A `Rule` line, which selects a routing table. `Display` prints the line's arguments.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
-    /// `from`: the source network, or `0.0.0.0/0` or `::/0` for all. It gives the IP version.
+    /// `from`: the source network, or `0.0.0.0/0` or `::/0` for all. Sets the rule's IP version.
     pub from: Prefix,
     /// `to`: the destination network, in the same IP version as `from`. Length 0 means all.
     pub to: Prefix,

@@ -1,4 +1,4 @@
-//! Validates `port=`, with which a `nat` server listens on another port than its services.
+//! Validates `port=`, which lets a `nat` server listen on a port other than the service's.
 
 use std::collections::BTreeMap;
 

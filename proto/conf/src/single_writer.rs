@@ -27,7 +27,7 @@ pub(super) fn check(config: &Config, report: &mut dyn FnMut(Finding<ConfigPath>)
     }
 }
 
-/// Returns the reason why the service's check would take a standby for the primary, and the remedy.
+/// Returns why the service's check would mistake a standby for the primary, and a suggested fix.
 fn check_flaw(config: &Config, service: &Service) -> Option<(&'static str, &'static str)> {
     if !reads_text(config, &service.agent) {
         return Some((

@@ -1,13 +1,12 @@
-//! Texts as written in the file: those that health checks send and expect, and the arguments of
-//! programs.
+//! Parses the string values in the file: health check requests and responses, and program
+//! arguments.
 
 use super::bounds::ARGUMENTS_BYTES_MAX;
 use super::code::Code;
 use super::values::ValueError;
 
-/// Returns the bytes that the value of an option such as `send=` stands for, or `None` if it is
-/// empty or malformed. The value may be in double quotes, and may have the escapes `\r`, `\n`,
-/// `\t`, `\"`, `\\` and `\xHH`.
+/// Decodes the value of an option such as `send=`. Returns `None` if it is empty or malformed. The
+/// value may be double-quoted, and may contain the escapes `\r`, `\n`, `\t`, `\"`, `\\` and `\xHH`.
 #[must_use]
 pub fn text_bytes(written: &str) -> Option<Vec<u8>> {
     let inner = match written.strip_prefix('"') {
@@ -41,7 +40,7 @@ fn unescape(input: &mut impl Iterator<Item = u8>) -> Option<u8> {
     }
 }
 
-/// Validates a text for [`text_bytes`].
+/// Checks that [`text_bytes`] can decode `word`.
 pub(super) fn validate(word: &str) -> Result<(), ValueError> {
     text_bytes(word).map(drop).ok_or_else(|| {
         let help = r#"write it in double quotes, as in "PING\r\n"; it cannot be empty, and the escapes are \r, \n, \t, \", \\ and \xHH"#;
@@ -50,8 +49,8 @@ pub(super) fn validate(word: &str) -> Result<(), ValueError> {
     })
 }
 
-/// Parses the value of `args=`: a text that is split at blanks. As in a shell, single or double
-/// quotes keep an argument together. Nothing is expanded.
+/// Splits the value of `args=` at whitespace. As in a shell, single or double quotes keep an
+/// argument together. Nothing is expanded.
 pub(super) fn arguments(word: &str) -> Result<Vec<String>, ValueError> {
     let text = text_bytes(word).and_then(|bytes| String::from_utf8(bytes).ok());
     text.filter(|text| !text.contains(char::is_control))
@@ -85,7 +84,7 @@ fn split_arguments(text: &str) -> Option<Vec<String>> {
     quote.is_none().then_some(arguments)
 }
 
-/// Returns the value of `args=` that stands for `arguments`, including its double quotes.
+/// Encodes `arguments` as a double-quoted `args=` value.
 #[must_use]
 pub fn quote_arguments(arguments: &[String]) -> String {
     let quoted = arguments.iter().map(|argument| {

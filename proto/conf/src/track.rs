@@ -14,12 +14,12 @@ pub enum TieBreaker {
     None,
     /// Each ATM's default gateway.
     Gateway,
-    /// A host on a link of every ATM.
+    /// A host that shares a link with every ATM.
     Address(IpAddr),
 }
 
 impl TieBreaker {
-    /// Returns the tie-breaker of a pool that has `atms` `AddAtm` lines and no `TieBreaker` line.
+    /// Returns the default tie-breaker for a pool with the given number of ATMs.
     #[must_use]
     pub const fn default_for(atms: usize) -> Self {
         if atms == 2 { Self::Gateway } else { Self::None }
@@ -36,18 +36,19 @@ impl fmt::Display for TieBreaker {
     }
 }
 
-/// A `Track` line: a check that each ATM runs on its own host, and must pass to be active. It
-/// displays as its check, for example `process haproxy`, which is unique within a pool.
+/// A `Track` line: a check that each ATM runs locally and must pass to be active. `Display` prints
+/// the check, such as `process haproxy`, which is unique within a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Track {
     pub check: TrackedCheck,
     /// `interval=`: the time between checks. Defaults to 1 s.
     pub interval: Duration,
-    /// `timeout=`: the time after which a check has failed. Defaults to 2 s.
+    /// `timeout=`: the time limit for one check. Defaults to 2 s.
     pub timeout: Duration,
     /// `rise=`: the number of consecutive successes that end a fault, from 1 (the default) to 100.
     pub rise: u32,
-    /// `fall=`: the number of consecutive failures that are a fault, from 1 to 100. Defaults to 2.
+    /// `fall=`: the number of consecutive failures that cause a fault, from 1 to 100. Defaults to
+    /// 2.
     pub fall: u32,
     /// `on-fail=drop`: an ATM that fails the check gives up the addresses even if no other ATM can
     /// take them.
@@ -55,7 +56,6 @@ pub struct Track {
 }
 
 impl Track {
-    /// Creates a line without options.
     #[must_use]
     pub const fn new(check: TrackedCheck) -> Self {
         Self {
@@ -75,10 +75,10 @@ impl fmt::Display for Track {
     }
 }
 
-/// The subject of a `Track` line.
+/// The condition that a `Track` line checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TrackedCheck {
-    /// Passes if a process of this name runs.
+    /// Passes if a process with this name is running.
     Process(String),
     /// Passes if the program exits with status 0. It runs as `nobody` by default.
     Program { program: Program, args: Vec<String> },
@@ -87,7 +87,8 @@ pub enum TrackedCheck {
     /// Passes if a GET request is answered with an expected status.
     Url {
         url: Url,
-        /// `expect=`: the status codes that pass, such as `2xx,401`. The default is that of `http`.
+        /// `expect=`: the accepted status codes, such as `2xx,401`. Same default as the `http`
+        /// agent.
         expect: Option<String>,
     },
 }

@@ -64,7 +64,6 @@ impl Config {
 pub struct PrefixLength(pub u8);
 
 impl PrefixLength {
-    /// Returns the netmask for this prefix length.
     #[must_use]
     pub const fn mask(self) -> Ipv4Addr {
         Ipv4Addr::from_bits(
@@ -184,7 +183,7 @@ impl Protocol {
 pub enum Agent {
     /// Sends an HTTP/1.1 request.
     Http,
-    /// Opens a TCP connection, or exchanges the texts of `send=` and `expect=` over TCP or UDP.
+    /// Opens a TCP connection, or exchanges the `send=` and `expect=` strings over TCP or UDP.
     Connect,
     /// Performs no check, so the service is always considered up.
     None,
@@ -319,7 +318,7 @@ pub struct Notify {
     pub program: Program,
     /// `on=`: the states for which the program runs, sorted. Empty means all.
     pub states: Vec<NotifyState>,
-    /// `args=`: the arguments that come before those that keepalived passes.
+    /// `args=`: extra arguments, passed before the keepalived-style ones.
     pub args: Vec<String>,
     /// The event kinds listed in `events=`, or `all`.
     pub events: Vec<String>,
@@ -366,8 +365,8 @@ impl NotifyState {
 /// The algorithm that assigns new connections to servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheduler {
-    /// `Wrr` while the service is quiet, and `Maglev` while it is busy or the log is slow. It is
-    /// always `Wrr` for a service without homes (ADR-0032).
+    /// Uses `Wrr` normally, and `Maglev` while the service is busy or the Raft log is slow. A
+    /// service without homes always uses `Wrr` (ADR-0032).
     #[default]
     Auto,
     /// Smooth weighted round robin.
@@ -514,9 +513,9 @@ pub struct Service {
     pub on_down: OnDown,
     /// `max-per-client=`: the maximum number of live connections per client address.
     pub max_per_client: Option<u32>,
-    /// `allow=`: the clients that may open connections, sorted. Empty allows all.
+    /// `allow=`: the networks that may open connections, sorted. An empty list allows every client.
     pub allow: Vec<Prefix>,
-    /// `slow-start=`: the time in which a returning server reaches its full weight.
+    /// `slow-start=`: the time that a server takes to reach full weight on returning to service.
     pub slow_start: Option<Duration>,
     /// False with `observe=none`: servers stay in rotation even if handshakes do not complete.
     pub passive_checks: bool,
@@ -558,7 +557,7 @@ pub struct AgentOptions {
 }
 
 impl AgentOptions {
-    /// Returns true if `connect` does more with these options than open a connection.
+    /// Returns true if these options make `connect` exchange data after connecting.
     #[must_use]
     pub const fn exchanges_text(&self) -> bool {
         self.send.is_some() || self.expect.is_some()
@@ -569,14 +568,14 @@ impl AgentOptions {
 const FTP_DATA: u16 = 20;
 
 impl Service {
-    /// Returns true if only one server at a time gets connections: the primary (ADR-0029).
+    /// Returns true if all connections go to one server, the current primary (ADR-0029).
     #[must_use]
     pub const fn is_single_writer(&self) -> bool {
         self.agent_options.standby.is_some()
     }
 
-    /// Returns the port to health-check: `check-port=` if set, or else `server_port`, which is the
-    /// server's `port=`, or else the lowest port that servers listen on.
+    /// Returns the port to health-check. In order of precedence: `check-port=`, `server_port` (the
+    /// server's `port=`), and the lowest port that servers listen on.
     #[must_use]
     pub fn checked_port(&self, server_port: Option<u16>) -> u16 {
         let mut listening = self.ports.without(&FTP_DATA.into());
@@ -654,7 +653,8 @@ pub struct AddServer {
 
 /// A `ServerPool` block: a group of servers that share health check settings.
 ///
-/// A block that sets any check time has other defaults: 30 s, 10 s and `fall=1`.
+/// Setting any interval or timeout changes the defaults to 30 s (interval), 10 s (timeout) and
+/// `fall=1`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerPool {
     pub name: String,
@@ -704,17 +704,17 @@ pub struct AddAtm {
 
 /// The `AtmPool` block: the cluster's ATMs, timers and limits.
 ///
-/// A block that sets one of the two heartbeat settings has other defaults for them: 1 s and 3.
+/// Setting `HeartBeatDelay` or `MaxLostHeartbeats` changes their defaults to 1 s and 3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AtmPool {
     /// Defaults to [`ATM_POOL_NAME_DEFAULT`](super::ATM_POOL_NAME_DEFAULT).
     pub name: String,
     /// The cluster's ATMs (one to seven), in order of promotion.
     pub atms: Vec<AddAtm>,
-    /// `TieBreaker`: see [`TieBreaker::default_for`] for the default, which is filled in.
+    /// `TieBreaker`: defaults to [`TieBreaker::default_for`].
     pub tie_breaker: TieBreaker,
-    /// `Preempt`: how long an ATM that comes earlier in `atms` must be able to serve before it takes
-    /// over. It is zero for a line without a delay. Without the line, nothing moves back.
+    /// `Preempt`: how long an ATM listed earlier in `atms` must be fit before it takes over. Zero
+    /// if the line has no delay. `None` disables preemption.
     pub preempt: Option<Duration>,
     /// The `Track` lines, in file order.
     pub tracks: Vec<Track>,
@@ -756,7 +756,7 @@ impl AtmPool {
     }
 }
 
-/// A `VirtualHost` block, which connects VIPs to server pools, to their holder's host, or to both.
+/// A `VirtualHost` block, which directs VIP traffic to server pools, the owning ATM, or both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtualHost {
     /// The name or address on the `VirtualHost` line. It provides the VIP unless the block has
@@ -765,20 +765,20 @@ pub struct VirtualHost {
     /// `reject=silent`: drop rejected packets without sending a reply, on all ports of this virtual
     /// host.
     pub silent: bool,
-    /// Whether the active ATM has the VIPs in its kernel. True if the block has the flag `floating`,
-    /// or no server pool.
+    /// Whether the VIPs are configured in the active ATM's kernel. True if the block has the
+    /// `floating` flag or no server pool.
     pub is_floating: bool,
     /// `announce=` on the `VirtualHost` line. See [`announce_of`](Self::announce_of).
     pub announce: Announce,
-    /// `announce=` on the `Address` lines that have it.
+    /// The per-address `announce=` options from the `Address` lines.
     pub announce_overrides: BTreeMap<IpAddr, Announce>,
     /// `active=`: whether one ATM forwards the VIPs, or all do.
     pub active: Active,
-    /// `prefer=`: the names of the ATMs that should hold the VIPs, the most preferred first.
+    /// `prefer=`: the names of the ATMs that should own the VIPs, in order of preference.
     pub prefer: Vec<String>,
-    /// The `Track` lines, in file order. An ATM must pass them to hold the VIPs.
+    /// The `Track` lines, in file order. An ATM must pass these checks to own the VIPs.
     pub tracks: Vec<Track>,
-    /// The `Notify` lines, which follow the holder of the VIPs.
+    /// The `Notify` lines, whose programs run when ownership of the VIPs changes.
     pub notify: Vec<Notify>,
     /// The VIPs from the `Address` lines.
     pub addresses: Vec<IpAddr>,
@@ -790,16 +790,17 @@ pub struct VirtualHost {
     pub routes: Vec<Route>,
     /// The `Rule` lines, in file order. Only a floating virtual host has any.
     pub rules: Vec<Rule>,
-    /// The name of the ATM pool, which `AddAtmPool` may repeat.
+    /// The name of the ATM pool. An `AddAtmPool` line is optional, and must name the same pool.
     pub atm_pool: String,
     /// The names of the server pools, from `AddServerPool`.
     pub server_pools: Vec<String>,
-    /// The services that name their own pools. They are derived, and neither printed nor stored.
+    /// The services that specify their own pools. This list is derived, so it is not printed or
+    /// stored.
     pub services: Arc<[PooledService]>,
 }
 
 impl VirtualHost {
-    /// Creates a floating address without further lines, in the ATM pool named `atm_pool`.
+    /// Creates a floating address with default settings, in the ATM pool named `atm_pool`.
     #[must_use]
     pub fn floating(host: HostAddr, atm_pool: &str) -> Self {
         Self {

@@ -33,12 +33,12 @@ pub const BATCH_CHANGES_MAX: usize = 2048;
 pub enum Command {
     /// A batch of changes to the connection table, proposed by an ATM that forwards.
     Connections {
-        /// The proposer's ownership or node lease. The batch is refused unless it is current.
+        /// The epoch of the proposer's ownership or node lease. A stale batch is refused.
         epoch: Epoch,
-        /// Rises with each batch of a node lease, so that a late or repeated one is refused.
+        /// A sequence number within the node lease, used to refuse late or duplicate batches.
         batch: u64,
-        /// The last version of the homes that the proposer knew when it decided the changes. Only
-        /// shared addresses need it (ADR-0037).
+        /// The latest version of the homes that the proposer had seen when it made the changes.
+        /// Only ECMP addresses need it (ADR-0037).
         seen: u32,
         /// The changes, in order. A batch holds at most [`BATCH_CHANGES_MAX`].
         changes: Vec<ConnectionChange>,
@@ -93,52 +93,55 @@ pub enum Control {
         term: u64,
         /// Duration of the lease, measured from the send time of each acknowledged heartbeat round.
         lease: Duration,
-        /// The new epoch is higher than this one, which an ATM may have used alone (ADR-0031).
+        /// The highest epoch that an ATM may have used without a quorum. The new epoch must be
+        /// higher (ADR-0031).
         above: Epoch,
     },
     /// Records that the active ATM has stopped forwarding, so its successor can skip the lease
     /// wait.
     EndEpoch {
         epoch: Epoch,
-        /// The services of which the ATM has left no connection without a record. All others with
-        /// homes may have orphans from now on (ADR-0032).
+        /// The services whose connections are all recorded. Any other service with homes may have
+        /// orphans from now on (ADR-0032).
         recorded: Vec<VirtualServiceId>,
     },
-    /// Makes the next server set of each listed service its current one, and ends its orphans. The
-    /// active ATM proposes this once no connection depends on the old set (ADR-0032).
+    /// Makes each listed service's next server set current, and clears its orphan flag. The active
+    /// ATM proposes this once no connection depends on the old set (ADR-0032).
     Settle {
         /// The proposer's epoch.
         epoch: Epoch,
-        /// The services, each with the version of its homes. One with another version is skipped.
+        /// Each service and the expected version of its homes. A service is skipped if its version
+        /// differs.
         services: Vec<(VirtualServiceId, u32)>,
     },
-    /// Notes that the listed services may open connections without a record, so that a successor
-    /// sends their SYNs home (ADR-0032).
+    /// Marks the listed services as able to open unrecorded connections, so that a successor
+    /// forwards their SYNs to the home servers (ADR-0032).
     MarkHashed {
         /// The proposer's epoch.
         epoch: Epoch,
-        /// The services. One without homes is skipped.
+        /// The services to mark. Services without homes are skipped.
         services: Vec<VirtualServiceId>,
     },
     /// Changes the node leases (ADR-0036).
     Lease {
-        /// The proposer's ownership.
+        /// The proposer's epoch as the active ATM.
         epoch: Epoch,
         change: LeaseChange,
     },
-    /// Begins to move addresses to another holder, or changes whether they are shared. The roles
-    /// that this excludes end at once. The new ones begin when their ATMs have reported that.
+    /// Starts moving addresses to a new owner, or turns ECMP on or off for them. Conflicting roles
+    /// end immediately. New roles begin once the ATMs confirm that they have released the old ones.
     Move {
-        /// The proposer's ownership.
+        /// The proposer's epoch as the active ATM.
         epoch: Epoch,
         addresses: Vec<IpAddr>,
-        /// The next holder's node lease, which must not be revoked.
+        /// The next owner's node lease, which must not be revoked.
         to: Epoch,
         is_shared: bool,
     },
-    /// Records that every open node lease has reported this version of the homes.
+    /// Records that every ATM with an open node lease has reported having this version of the
+    /// homes.
     Known {
-        /// The proposer's ownership.
+        /// The proposer's epoch as the active ATM.
         epoch: Epoch,
         version: u32,
     },
@@ -154,8 +157,8 @@ pub enum Control {
         /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
     },
-    /// Records health verdicts, which the active ATM derived from the checks of all ATMs. They
-    /// share an entry because each entry costs every ATM a new forwarding table.
+    /// Records health verdicts, which the active ATM derived from the checks of all ATMs. Verdicts
+    /// are batched because each log entry makes every ATM rebuild its forwarding table.
     Verdicts {
         /// The proposer's epoch.
         epoch: Epoch,
@@ -163,7 +166,7 @@ pub enum Control {
         /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
     },
-    /// Records the role of a server in a single-writer service, as the ATMs' checks found it.
+    /// Records a server's role in a single-writer service, as detected by the health checks.
     SetRole {
         /// The proposer's epoch.
         epoch: Epoch,
@@ -223,8 +226,8 @@ pub enum Control {
         /// Unix time in milliseconds, from the proposer's wall clock.
         at_ms: u64,
     },
-    /// Takes over what changed while the active ATM served alone, except for connections and sticky
-    /// clients. Applying it twice changes nothing.
+    /// Merges the changes made while the active ATM served alone, except for connections and sticky
+    /// clients. This command is idempotent.
     Merge(Box<Merge>),
     /// Adds an entry to the event log, and changes nothing else.
     Note {
@@ -244,9 +247,9 @@ pub enum Response {
     None,
     /// The configuration was applied, and has this version number.
     Applied(ConfigNumber),
-    /// A part was changed, and has this version now.
+    /// The part was changed. Holds its new version.
     PartChanged(u64),
-    /// A part was already as the change asked, and keeps this version.
+    /// The change had no effect on the part. Holds its current version.
     PartUnchanged(u64),
     /// A new epoch has begun.
     EpochBegun {
@@ -287,10 +290,11 @@ pub enum Refusal {
     StaleEpoch { given: Epoch, current: Epoch },
     #[error("node lease {0} is revoked or closed")]
     NoLease(Epoch),
-    /// The run is not the member's latest, the member has a lease, or no slot is free.
+    /// The node lease was not opened, because the member has restarted or already has a lease, or
+    /// because no slot is free.
     #[error("no lease can be opened for node {0} now")]
     LeaseNotOpened(NodeId),
-    /// The batch is a duplicate, or a later one has overtaken it.
+    /// The batch is a duplicate, or a later batch has already been applied.
     #[error("batch {0} is out of order")]
     StaleBatch(u64),
     #[error("another ATM holds {0}")]
@@ -311,10 +315,10 @@ pub enum Refusal {
     UnknownPart(String),
     #[error("the part has version {current}, not {expected}: read it again")]
     OtherPartVersion { expected: u64, current: u64 },
-    /// A change of a part has a malformed object, or a result that its block does not allow.
+    /// A change to a part contains a malformed object or violates the `Part` block.
     #[error("{0}")]
     BadPart(String),
-    /// A version does not allow an object that a part has.
+    /// The new configuration version would not allow one of a part's existing objects.
     #[error("with this version, {0}; remove that first: see `atmctl part --help`")]
     PartInUse(String),
     #[error("the configuration has no ATM {0}")]
@@ -348,7 +352,7 @@ pub enum Refusal {
     BlockedWith(Prefix),
     #[error("the connection belongs to another server")]
     OtherServer,
-    /// The address has moved to another ATM, or has become shared.
+    /// The address has moved to another ATM, or has become an ECMP address.
     #[error("this ATM is not the only one that forwards the connection's address")]
     OtherRole,
     #[error("the connection has another source port")]
@@ -400,7 +404,7 @@ pub enum BadCommand {
 }
 
 impl Command {
-    /// Returns a batch under an ownership, which needs no number and no version of the homes.
+    /// Creates a batch for the active ATM's epoch, which needs no sequence number or homes version.
     #[must_use]
     pub const fn connections(epoch: Epoch, changes: Vec<ConnectionChange>) -> Self {
         Self::Connections {

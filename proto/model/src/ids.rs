@@ -17,7 +17,7 @@ macro_rules! id {
 }
 
 id! {
-    /// Identifies an ATM as a member of the Raft group. IDs are never reused.
+    /// Identifies an ATM as a member of the Raft cluster. IDs are never reused.
     NodeId(u64)
 }
 id! {

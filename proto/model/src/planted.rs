@@ -50,15 +50,15 @@ pub enum Bug {
     PromotedBeforeDemotion,
     /// An ATM serves alone although its tie-breaker does not reply.
     NoTieBreaker,
-    /// A reply of the tie-breaker revives a lease that has expired.
+    /// A tie-breaker reply revives an expired lease.
     RenewalAfterLapse,
-    /// An ATM takes over alone although it hears the renewals of another.
+    /// An ATM takes over without a quorum although it receives another ATM's renewals.
     RenewalsIgnored,
     /// An ATM takes over alone although another host answers for a VIP.
     NoAddressProbe,
-    /// Two ATMs that serve alone both go on after they hear each other.
+    /// Two ATMs that serve alone both continue after receiving each other's beacons.
     NoYield,
-    /// A leader claims the VIPs although a voter says that it serves alone.
+    /// A leader claims the VIPs although a voter reports serving alone.
     LoneVoterIgnored,
     /// An ATM takes over alone in an epoch that has been used before.
     EpochReused,
@@ -68,61 +68,64 @@ pub enum Bug {
     NoFence,
     /// An ATM keeps its floating addresses after its lease has ended, and does not fence them.
     AddressKept,
-    /// An ATM that goes alone leaves out the entries of its log that it has not applied yet.
+    /// An ATM omits its unapplied log entries when it forks the state.
     ForkWithoutTail,
-    /// An ATM that served alone returns to its group without committing what it did meanwhile.
+    /// An ATM that served alone rejoins its cluster without merging its changes.
     MergeSkipped,
     /// A revoked node lease is closed without waiting for it to expire.
     NodeLeaseNoWait,
-    /// A voter goes on renewing a node lease that it knows as revoked.
+    /// A voter keeps renewing a node lease after applying its revocation.
     GrantAfterRevoke,
-    /// An address gets its next holder before the last one has given it up.
+    /// An address gets a new owner before the previous owner has released it.
     MoveWithoutBarrier,
     /// A version of the homes counts as known before every ATM has reported it.
     KnownAtOnce,
-    /// A first packet goes home without a record although the next server set has another home.
+    /// A first packet is sent to its home without a record, although the next server set gives the
+    /// connection a different home.
     HomeIgnoresNext,
-    /// A first packet goes home although the log may have a record for another server.
+    /// A first packet is sent to its home although the log may have a record for another server.
     HomeDespiteRecord,
-    /// A packet without an entry is refused although its service may have orphans.
+    /// A packet with no connection table entry is refused although its service may have orphans.
     UnknownPacketRefused,
-    /// The active ATM settles a server set before it has recorded the connections that it moves.
+    /// The active ATM settles a server set before recording the connections whose homes will
+    /// change.
     SettleBeforeRecords,
-    /// The active ATM settles a server set without waiting for silent orphans.
+    /// The active ATM settles a server set without waiting for idle orphans.
     SettleWithoutWait,
     /// `Settle` takes effect although the next server set has changed since it was decided.
     SettleAnyVersion,
-    /// A new epoch does not note that the last one may have left connections without a record.
+    /// A new epoch ignores any unrecorded connections left by the previous epoch.
     OrphansForgotten,
     /// A removed server or service is dropped although it is in a current server set.
     HomeServerDropped,
-    /// A packet goes to its home although its entry names another server.
+    /// A packet is sent to its home although its connection table entry specifies another server.
     HomeBeforeEntry,
-    /// A connection at its home never gets a record.
+    /// A connection to its home server is never recorded, however long it stays open.
     LastingNotRecorded,
-    /// A connection at its home gets a record although it is short.
+    /// A short-lived connection to its home server is recorded unnecessarily.
     ShortRecorded,
-    /// A first packet is dropped because the table is full, although it has a home.
+    /// A first packet that has a home is dropped because the connection table is full.
     OverflowRefused,
-    /// The active ATM does not note that it has forwarded a packet without an entry.
+    /// The active ATM does not keep track of having forwarded a packet with no connection table
+    /// entry.
     UntrackedForgotten,
-    /// A packet for a shared address goes home without a record although its slot is watched.
+    /// A packet for an ECMP address is sent to its home without a record, despite a remapped slot.
     WatchedGoesHome,
-    /// A wish replaces the record that another ATM has made for the connection.
+    /// A proposal replaces the record that another ATM has created for the connection.
     LastRecordWins,
-    /// A record of a shared address ends with the first user that leaves.
+    /// A record of an ECMP address is removed as soon as any of its users leaves.
     AnyUserCloses,
-    /// A wish becomes a record although the homes have changed since it was decided.
+    /// A proposal creates a record although the homes have changed since it was made.
     WishUnfenced,
-    /// The homes of a shared address are settled without waiting for silent connections.
+    /// The homes of an ECMP address are settled without waiting for idle connections.
     SharedSettleEarly,
-    /// An ATM forwards by a record without becoming one of its users.
+    /// An ATM forwards according to a record without joining it as a user.
     ForwardWithoutJoin,
     /// The active ATM keeps its role although its self-check fails and another ATM is fit.
     FaultKeepsRole,
     /// The active ATM switches over whenever another ATM is unfit or does not reply.
     SwitchoverForPeerFault,
-    /// The status is OK whatever problems there are.
+    /// The status is OK regardless of any problems.
     StatusAlwaysOk,
     /// A fault of a link, the disk or a tracked check is still reported after it has ended.
     FaultNeverCleared,

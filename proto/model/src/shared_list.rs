@@ -1,13 +1,13 @@
 //! Lists that many virtual services have in common, such as their servers (ADR-0042).
 //!
-//! Invariant: sharing saves only time and memory. No result depends on whether two equal lists are
-//! the same allocation, so ATMs that share differently still agree (P4).
+//! Invariant: sharing is only an optimization. No result depends on whether two equal lists use the
+//! same allocation, so ATMs agree regardless of which lists they share in memory (P4).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// A list that is copied on write. A clone, and a comparison with a clone, take constant time.
+/// A copy-on-write list. Cloning it takes constant time, as does comparing it with a clone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedList<T>(Arc<Vec<T>>);
 
@@ -79,8 +79,8 @@ impl<T: PartialEq, const N: usize> PartialEq<[T; N]> for SharedList<T> {
     }
 }
 
-/// A cache of one value for each list and its clones. It keeps the lists, so that no other can get
-/// the address of one.
+/// Caches one value per list allocation. The cache keeps each list alive, so that its address
+/// cannot be reused.
 #[derive(Debug)]
 pub struct PerList<T, V>(BTreeMap<usize, (SharedList<T>, V)>);
 
@@ -91,13 +91,13 @@ impl<T, V> Default for PerList<T, V> {
 }
 
 impl<T: Clone, V> PerList<T, V> {
-    /// Returns the value for `list`, which `compute` yields the first time.
+    /// Returns the cached value for `list`, calling `compute` on a miss.
     pub fn get(&mut self, list: &SharedList<T>, compute: impl FnOnce() -> V) -> &mut V {
         let entry = self.0.entry(list.address());
         &mut entry.or_insert_with(|| (list.clone(), compute())).1
     }
 
-    /// Returns each list with its value, in an order that must not affect any result.
+    /// Returns each list with its value. Callers must not depend on the order.
     pub fn into_entries(self) -> impl Iterator<Item = (SharedList<T>, V)> {
         self.0.into_values()
     }

@@ -17,15 +17,15 @@ use crate::rig::{WRR, run_script};
 /// The balancer that fails.
 pub(super) const VICTIM: &str = "atm1";
 
-/// All servers. The first is the one to drain, and the last the one to add.
+/// All servers. The scenarios drain the first one and add the last one.
 const SERVERS: [&str; 4] = ["serv1", "serv2", "serv3", "serv4"];
 
-/// The size of the peer's table of servers.
+/// The size of the reference balancer's server table.
 const SLOTS: u32 = 1021;
 
-/// The peer. As in Maglev, Katran and IPVS with `mh` and `sloppy_tcp`, a packet follows the
-/// balancer's own table, or else a consistent hash. It changes the destination instead of adding a
-/// header, so that it needs no IPIP in the kernel. The server changes it back.
+/// The reference balancer. As in Maglev, Katran and IPVS with `mh` and `sloppy_tcp`, it routes by
+/// its own connection table and falls back to a consistent hash. It rewrites the destination
+/// instead of encapsulating, so the kernel needs no IPIP. The server reverses the rewrite.
 const NFTABLES: &str = "nft -f - <<END
 table ip ecmp
 delete table ip ecmp
@@ -74,7 +74,7 @@ impl Kind {
 pub(super) struct Balancers {
     kind: Kind,
     cluster: Cluster,
-    /// The steps that start the victim again, while it is down.
+    /// The steps that restart the crashed balancer, or `None` while it is running.
     crash: Mutex<Option<Undo>>,
     /// The servers that take new connections.
     in_rotation: Mutex<BTreeSet<&'static str>>,
@@ -111,7 +111,7 @@ impl Balancers {
         self.cluster.lab()
     }
 
-    /// Returns to three balancers, and all servers but the last in rotation.
+    /// Restores the initial state: three balancers, and all servers but the last in rotation.
     pub(super) fn restore(&self) -> Result<()> {
         self.apply(Change::Return)?;
         self.wait_for_routes()?;
@@ -141,7 +141,7 @@ impl Balancers {
         Ok(())
     }
 
-    /// Waits until the router uses exactly the balancers that run.
+    /// Waits until the router has routes to exactly the running balancers.
     pub(super) fn wait_for_routes(&self) -> Result<()> {
         let running = match *self.crash.lock().unwrap() {
             Some(_) => self.cluster.others(VICTIM),
@@ -178,7 +178,7 @@ impl Balancers {
         Ok(())
     }
 
-    /// Gives all of the peer's balancers the same table, by rendezvous hashing.
+    /// Gives all reference balancers the same table, built by rendezvous hashing.
     fn write_hash(&self, servers: &BTreeSet<&str>) {
         let slot = |slot: u32| {
             let rank = |server: &&&str| {
@@ -217,7 +217,7 @@ impl Balancers {
     }
 }
 
-/// Makes the configuration of BIRD at `path` announce `vip` without `atmd`.
+/// Edits the BIRD configuration at `path` to announce `vip` without `atmd`.
 fn announce_statically(path: &Path, vip: &str) -> Result<()> {
     let text = fs::read_to_string(path)?.replace("proto = \"atmd\"", "proto = \"vip\"");
     let route = format!("protocol static vip {{ ipv4; route {vip}/32 blackhole; }}\n");

@@ -1,5 +1,5 @@
-//! Measures ATM behind ECMP beside nftables with a consistent hash: the connections that each loses
-//! in the same faults, and how long a route outlives its ATM.
+//! Compares ATM with consistent hashing in nftables, both behind ECMP. Measures the connections
+//! lost under the same faults, and how long a route outlives its ATM.
 
 mod balancers;
 
@@ -22,15 +22,15 @@ use balancers::{Balancers, Kind};
 /// The heading of the results in FAILOVER.md.
 const HEADING: &str = "## Behind ECMP\n";
 
-/// The number of busy connections, and that of idle ones.
+/// The number of connections of each kind, busy and idle.
 const CONNECTIONS: usize = 100;
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time after a step in which the busy connections use the new paths.
+/// The pause after each step, so that the busy connections use the new paths.
 const STEP_PAUSE: Duration = Duration::from_secs(2);
 
-/// The pause between two looks at the router while a route is timed.
+/// The interval at which the router is polled while timing a route.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Copy)]
@@ -115,7 +115,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Returns the section of `page` that this module writes, which is empty if there is none.
+/// Returns this module's section of `page`, or an empty string if the section is missing.
 fn section_of(page: &str) -> &str {
     let section = page.find(HEADING).map_or("", |at| &page[at..]);
     section.find("\n## ").map_or(section, |end| &section[..end])
@@ -134,7 +134,7 @@ fn count_lost(balancers: &Balancers, steps: &[&[Change]]) -> Result<usize> {
         balancers.wait_for_routes()?;
         thread::sleep(STEP_PAUSE);
     }
-    // An idle connection speaks again when it ends.
+    // An idle connection sends data again before it closes.
     let reports = clients.into_iter().map(|client| client.finish(OPEN_MAX));
     Ok(reports.map(|it| it.connections - it.alive).sum())
 }

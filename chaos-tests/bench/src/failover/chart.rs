@@ -13,7 +13,7 @@ const PANEL: f64 = 460.0;
 const GAP: f64 = 30.0;
 const ROW: f64 = 19.0;
 
-// Both axes are logarithmic. Smaller values get a column of their own, `NONE` pixels wide.
+// Both axes are logarithmic. Values below the minimum go in a separate column, `NONE` pixels wide.
 const LEAST_MS: f64 = 1.0;
 const MOST_MS: f64 = 20_000.0;
 const NONE: f64 = 34.0;
@@ -114,7 +114,7 @@ fn draw_row(svg: &mut Svg, middle: f64, contender: &Contender, own: &[&Trial]) {
             svg.text(end, Anchor::End, fill, &format!("{median:.0}"));
         }
     }
-    // Most outages after healing are zero, and their rings would only hide other dots.
+    // Skip the outages after healing that are zero, as most are. Their rings would hide other dots.
     let healed = own.iter().map(|trial| trial.report.heal_outage_ns).map(ms);
     for ms in healed.filter(|ms| *ms >= LEAST_MS) {
         svg.dot((position(0, ms), middle), fill, "none");

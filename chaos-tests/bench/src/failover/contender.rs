@@ -7,7 +7,7 @@ use chaos_tests::trial::{Options, Product, Setup, Shape};
 
 use Software::{Atm, Conntrackd, Keepalived, Ucarp};
 
-/// The connections on which the client sends. The server sends on as many.
+/// The number of connections on which the client sends. The server sends on as many others.
 const CONNECTIONS: usize = 50;
 
 /// The longest wait for the VIP: three times the median outage of the slowest contender.
@@ -36,11 +36,11 @@ pub(super) struct Contender {
     pub(super) software: Software,
     /// `HeartBeatDelay`, or the advertisement interval.
     pub(super) heartbeat_ms: u64,
-    /// `MaxLostHeartbeats`, or keepalived's `down_timer_adverts`. ucarp's is its default, 3.
+    /// `MaxLostHeartbeats`, or keepalived's `down_timer_adverts`. ucarp uses its default of 3.
     pub(super) lost: u32,
 }
 
-/// In the order of the tables, with equal settings next to each other.
+/// All contenders in table order, with equal settings next to each other.
 pub(super) static CONTENDERS: [Contender; 9] = [
     Contender::new("atmd-100ms", Atm, 100, 2),
     Contender::new("keepalived-100ms", Keepalived, 100, 2),
@@ -109,7 +109,7 @@ impl Contender {
         Shape::read(self.name, &text).unwrap()
     }
 
-    /// Returns the options of a trial whose fault comes `phase` into a heartbeat interval.
+    /// Returns the options for a trial. `phase` is the fault's offset within a heartbeat interval.
     pub(super) fn options(&self, phase: Duration) -> Options {
         Options {
             bound: OUTAGE_MAX,

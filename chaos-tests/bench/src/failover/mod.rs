@@ -1,5 +1,5 @@
-//! Measures failover beside keepalived, conntrackd and ucarp, with the trials of the matrix
-//! at a finer resolution.
+//! Compares failover with keepalived, conntrackd and ucarp, using the matrix's trials at a finer
+//! resolution.
 //!
 //! Each trial is saved when it ends, so an interrupted run continues where it stopped.
 
@@ -24,7 +24,7 @@ use crate::report::MS;
 use crate::{Result, report};
 use contender::{CONTENDERS, Contender, Software};
 
-/// The faults of the active router: the name in the matrix, and the title of the table.
+/// The faults to inject into the active router, as (name in the matrix, table title).
 static FAULTS: [(&str, &str); 5] = [
     ("crash", "Host crash (silent cut + kill -9)"),
     ("link-down", "Link down"),
@@ -33,7 +33,7 @@ static FAULTS: [(&str, &str); 5] = [
     ("partition", "Partition between the routers, then healed"),
 ];
 
-/// The lines of FAILOVER.md between which the results stand.
+/// The marker lines that enclose the results in FAILOVER.md.
 const RESULTS: (&str, &str) = ("<!-- results -->\n", "<!-- end of results -->");
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -71,9 +71,9 @@ pub(crate) struct Args {
     write: Option<PathBuf>,
 }
 
-/// Runs the missing trials and reports all. Fails if a trial could not be measured.
+/// Runs the missing trials, then reports on all trials. Fails if one could not be measured.
 ///
-/// The routers take turns in random order, so background load affects all of them alike.
+/// The routers take turns in random order, so background load affects them equally.
 pub(crate) fn run(args: &Args) -> Result<()> {
     fs::create_dir_all(&args.dir)?;
     let path = args.dir.join("trials.jsonl");

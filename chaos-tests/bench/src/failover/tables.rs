@@ -51,7 +51,7 @@ fn format_row(contender: &Contender, trials: &[&Trial]) -> Option<Vec<String>> {
     let [client, server] = [0, 1].map(|side| {
         let all = trials.iter().map(|trial| trial.report.connections[side]);
         let alive: usize = all.clone().map(|it| it.alive).sum();
-        // Rounds down, so that 100 % means all.
+        // Round down, so that 100 % means that every connection survived.
         let percent = (alive * 100).checked_div(all.clone().map(|it| it.open).sum());
         let stall = Distribution::from_samples(all.filter_map(|it| Some(it.stall_ms? * MS)));
         (
@@ -101,7 +101,7 @@ fn format_steps(contender: &Contender, trials: &[&Trial]) -> Option<String> {
     ))
 }
 
-/// Returns a row for each goal that the trials can decide.
+/// Returns a row for each goal that can be evaluated from `trials`.
 fn check_goals(trials: &[Trial]) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     let mut add = |goal: &str, measured, reached| {

@@ -8,10 +8,10 @@ use crate::report::Samples;
 
 const FIGURE: &str = "Calls with 1,000 servers and 256 VIPs, whole command, ms";
 
-/// The lab's configuration has three servers and one VIP of its own.
+/// The number of servers and VIPs to add to the lab's three servers and one VIP.
 const ADDED: (usize, usize) = (997, 255);
 
-/// `server explain` is left out, because it samples the counters for a second.
+/// The commands to time. `server explain` is omitted, because it samples counters for a second.
 const COMMANDS: [&str; 14] = [
     "--version",
     "status",
@@ -58,7 +58,7 @@ pub(crate) fn measure(samples: &mut Samples) {
             assert_eq!(output.code, Some(0), "{output:?}");
         });
     }
-    // The last command is a switchover.
+    // Subtract one epoch for the switchover that the last command performs.
     let failovers = cluster.active().unwrap().1.epoch - before.epoch - 1;
     samples.add("Failovers that the calls caused", "all", failovers as f64);
 }

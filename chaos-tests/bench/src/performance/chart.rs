@@ -41,7 +41,7 @@ pub(super) fn draw(page: &Page) -> String {
     svg.finish(16.0 + 2.0 * COLUMN, height)
 }
 
-/// Draws a bar that starts at `x`, around `y`. `scale` is in pixels for each unit.
+/// Draws a bar that starts at `x` and is centred on `y`. `scale` is in pixels per unit.
 fn draw_row(svg: &mut Svg, (x, y): (f64, f64), row: &Row<'_>, scale: f64) {
     let is = |name: &str| row.name.starts_with(name);
     let fill = if is(DIRECT.name) || is(TUNNEL.name) || is(NAT.name) {

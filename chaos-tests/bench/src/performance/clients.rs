@@ -1,4 +1,4 @@
-//! Clients that open short connections, each from an address and port that none has had before.
+//! Clients that open short connections, each from a previously unused address and port.
 
 use std::io::{self, Read};
 use std::net::{SocketAddrV4, TcpStream};
@@ -17,9 +17,9 @@ use crate::rig::{DIRECT, Rig, Route, new_client};
 
 pub(crate) const CLIENTS: usize = 32;
 
-/// Long enough for the clients to start, and for a service to begin going by hash.
+/// The time allowed for the clients to start, and for a service to switch to hashing.
 pub(crate) const WARM_UP: Duration = Duration::from_millis(200);
-/// The duration of one turn of a route, after its warm-up.
+/// How long a route is measured in each turn, excluding the warm-up.
 const TURN: Duration = Duration::from_millis(800);
 
 /// The time that each finished connection took to connect, in µs.
@@ -30,7 +30,7 @@ impl Visits {
         self.0.lock().unwrap().len()
     }
 
-    /// Returns all but the first `count`.
+    /// Returns the connect times, skipping the first `count`.
     pub(crate) fn since(&self, count: usize) -> Vec<f64> {
         self.0.lock().unwrap()[count..].to_vec()
     }
@@ -40,7 +40,7 @@ impl Visits {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Rate {
     pub(crate) per_second: f64,
-    /// Well below 100, something other than the CPUs has limited the rate.
+    /// CPU usage. A value well below 100 means that the rate was not CPU-bound.
     pub(crate) busy_percent: f64,
 }
 
@@ -71,18 +71,18 @@ pub(crate) fn rate(rig: &Rig, route: Route, clients: usize) -> Rate {
     })
 }
 
-/// Fills the part of the table that closed connections may have: an eighth of the default size.
-/// Each new connection then also pays for the removal of an old one, as it does in a long run.
+/// Fills the table's quota of closed connections, an eighth of the default size. Each new
+/// connection then includes the cost of evicting an old one, as in a long run.
 pub(crate) fn fill_table(rig: &Rig) {
     let count = if IS_DEBUG { 1000 } else { 33_000 };
-    // Many clients are faster if each must wait for the log.
+    // More clients fill the table faster when each connection has to wait for the log.
     run_during(rig, DIRECT, 8 * CLIENTS, Duration::ZERO, |visits| {
         let is_full = || visits.count() > count;
         eventually("a table of closed connections", 4 * OPEN_MAX, is_full).unwrap();
     });
 }
 
-/// Runs clients during `work`. Together they start at most one connection in each `interval`.
+/// Runs clients during `work`. In total, they open at most one connection per `interval`.
 pub(crate) fn run_during<T: Send>(
     rig: &Rig,
     route: Route,

@@ -28,7 +28,7 @@ pub(super) const ON_OWN_HOST: Route = HAPROXY.named("on a host of its own");
 pub(super) const ON_BACKUP: &str = "on a backup ATM";
 pub(super) const ON_ACTIVE: &str = "on the active ATM, floating address";
 
-/// More than the half-open connections that a table of the default size keeps.
+/// A count that exceeds the limit on half-open connections in a table of the default size.
 pub(super) const HALF_OPEN_MAX: u32 = 65_000;
 
 pub(super) fn measure(samples: &mut Samples) {
@@ -97,7 +97,8 @@ fn measure_cost(rig: &Rig, route: Route, samples: &mut Samples) {
     });
 }
 
-/// Sends SYNs that no server answers. All those of nftables fit into its default table of 262,144.
+/// Sends SYNs that no server answers. With nftables, they all fit in the default connection table
+/// of 262,144 entries.
 pub(super) fn measure_syns(samples: &mut Samples) {
     const RATE: u32 = 50_000;
     let rig = Rig::start(Setup::DEFAULT);

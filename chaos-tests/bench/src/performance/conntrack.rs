@@ -19,7 +19,7 @@ use crate::rig::{DIRECT, NAT, Rig, Setup, TUNNEL, WRR};
 const MILLION: u32 = 1_000_000;
 const CPU_TIME: &str = "CPU time of three ATMs for a connection, µs";
 
-/// Every connection gets a record before its first packet.
+/// A setup that records every connection before forwarding its first packet.
 const RECORDING: Setup<'static> = Setup {
     options: WRR,
     ..Setup::LARGE
@@ -35,12 +35,12 @@ pub(crate) fn measure_replication(samples: &mut Samples) {
         let before = flows.arrived();
         let busy = CpuTimes::during(|| sends.iter().for_each(|send| send(rate))).of_atms(&rig);
         sleep(Duration::from_millis(100));
-        // A first packet only arrives after its record is committed.
+        // A flow's first packet reaches the server only after the flow's record is committed.
         let lost = f64::from(2 * rate) - (flows.arrived() - before);
         samples.add("First packets that were lost", &name, lost.max(0.0));
         samples.add(CPU_TIME, &name, busy / f64::from(2 * rate));
         let send = flows.sender(2 * rate..3 * rate);
-        // At the lowest rate, the flows that are measured are the load.
+        // At the lowest rate, the measured flows provide the whole load.
         let delays = delays_during(&rig, || (rate > 1000).then(|| send(rate)));
         add_delays(samples, &name, &delays);
     }
@@ -156,7 +156,7 @@ pub(crate) fn measure_million(samples: &mut Samples) {
     }
 }
 
-/// Opens six million flows, as many as 23 per second make in three days. Once the table is full,
+/// Opens six million flows, equivalent to 23 per second for three days. Once the table is full,
 /// each new flow evicts an old one.
 pub(crate) fn measure_churn(samples: &mut Samples) {
     let rig = Rig::start(RECORDING);

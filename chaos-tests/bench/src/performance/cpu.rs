@@ -8,8 +8,8 @@ use chaos_tests::lab::ATMD;
 
 use crate::rig::Rig;
 
-/// CPU times in µs, by the threads' directories in /proc. They include the interrupts that a thread
-/// served. Unlike non-idle time, they exclude the time that a hypervisor steals.
+/// CPU times in µs, keyed by each thread's directory in /proc. The times include interrupts that
+/// the thread handled. Unlike non-idle time, they exclude time stolen by a hypervisor.
 pub(crate) struct CpuTimes(BTreeMap<PathBuf, f64>);
 
 impl CpuTimes {
@@ -28,8 +28,8 @@ impl CpuTimes {
         self.0.values().sum()
     }
 
-    /// Returns the time of the ATMs' `atmd`. The fast path is not part of it, because on a veth it
-    /// runs in the sender's thread.
+    /// Returns the CPU time of the ATMs' `atmd`. This excludes the fast path, which on a veth runs
+    /// in the sender's thread.
     pub(crate) fn of_atms(&self, rig: &Rig) -> f64 {
         let processes = rig.lab().record().processes.into_iter();
         let atms = processes.filter(|it| it.name == ATMD && rig.cluster.atms().contains(&it.host));

@@ -19,17 +19,17 @@ use crate::rig::{Rig, Route, new_client};
 
 pub(crate) const FLOWS: u32 = 100_000;
 
-/// Packets per second, of open flows and of new ones.
+/// The send rates for open flows and for new flows, in packets per second.
 const RATE: u32 = 100_000;
 const NEW_RATE: u32 = 20_000;
 
-/// A flow is established by a packet that comes this long after its first one.
+/// A flow counts as established once a packet arrives this long after its first packet.
 pub(crate) const EXCHANGE: Duration = Duration::from_millis(2100);
-/// The number of flows that are opened together. At most a quarter of the table may be
-/// unestablished.
+/// The number of flows opened per batch. Flows that are not yet established may fill at most a
+/// quarter of the table.
 const GROUP: u32 = 150_000;
 
-/// The most packets that are sent without a pause.
+/// The maximum number of packets sent without a pause.
 const BURST: u32 = 200;
 
 /// Established flows on one route, numbered from 0.
@@ -69,7 +69,7 @@ impl<'a> Flows<'a> {
 
     /// Returns the CPU time of the whole machine for each packet that arrives, in µs.
     pub(crate) fn cpu_per_packet(&self) -> f64 {
-        // A prime step visits all flows, each far from the last.
+        // A large prime stride visits every flow, and keeps consecutive flows far apart.
         let flow = |at| u32::try_from(u64::from(at) * 7_368_787 % u64::from(self.count)).unwrap();
         let send = self.sender((0..2 * self.rate).map(flow));
         self.cpu_per_arrival(send, 2 * self.rate)
@@ -88,7 +88,7 @@ impl<'a> Flows<'a> {
         (self.arrived() - before) / begun.elapsed().as_secs_f64()
     }
 
-    /// Like [`Self::syn_sender`], after 200 ms of SYNs that make the service go by hash.
+    /// Like [`Self::syn_sender`], but first sends SYNs for 200 ms to switch the service to hashing.
     fn warm_syn_sender(&self, count: u32) -> impl Fn(u32) + use<> {
         let send = self.syn_sender(count);
         self.syn_sender(self.rate / 5)(self.rate);
@@ -107,7 +107,8 @@ impl<'a> Flows<'a> {
         busy / arrived
     }
 
-    /// Opens more flows during `work`. Sends through the client's kernel, to follow a failover.
+    /// Opens more flows during `work`. The packets go through the client's kernel, so that they
+    /// reach the new active ATM after a failover.
     pub(crate) fn open_more_during<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let open = || socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW));
         let raw = self.rig.lab().in_netns("client", open).unwrap().unwrap();
@@ -184,7 +185,7 @@ fn datagram(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16)) -> Vec<u8> {
     with_ip_header(bytes, Udp, from.0, to.0)
 }
 
-/// Builds the SYN of a new client, of 44 bytes. The servers drop those as well.
+/// Builds a 44-byte SYN from a new client. The servers drop packets of that length.
 fn syn(to: Ipv4Addr) -> Vec<u8> {
     let (from, mut bytes) = (new_client(), vec![0; 44]);
     let mut tcp = MutableTcpPacket::new(&mut bytes[20..]).unwrap();
@@ -199,7 +200,7 @@ fn syn(to: Ipv4Addr) -> Vec<u8> {
     with_ip_header(bytes, Tcp, *from.ip(), to)
 }
 
-/// Fills in the first 20 of `bytes`.
+/// Writes an IP header into the first 20 bytes.
 fn with_ip_header(
     mut bytes: Vec<u8>,
     protocol: IpNextHeaderProtocol,

@@ -1,6 +1,6 @@
-//! Compares our tunnel with that of IPVS, under Debian's kernel in qemu.
+//! Compares ATM's tunnel method with IPVS's, under Debian's kernel in qemu.
 //!
-//! The guest's clock advances by one nanosecond for each instruction, so CPU time counts them.
+//! The guest's clock advances 1 ns per instruction, so CPU time is an instruction count.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -80,7 +80,7 @@ pub(super) fn measure_syns_in_guest(rounds: u8) {
     for _ in 0..rounds {
         let [ipvs, atm, bridge] = routes.each_ref().map(|flows| flows.cpu_per_syn() * 1e3);
         for (route, instructions) in [(IPVS, ipvs), (TUNNEL, atm)] {
-            // The sender's share would make any two routers look alike.
+            // Subtract the sender's cost, which would hide the difference between routers.
             let syns = 1e9 / (instructions - bridge);
             println!("{SYN_RATE}\t{}\t{syns}", route.name);
         }

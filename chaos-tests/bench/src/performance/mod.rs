@@ -1,4 +1,4 @@
-//! Measures an ATM cluster beside the kernel's routing, nftables, HAProxy and IPVS.
+//! Benchmarks an ATM cluster against kernel routing, nftables, HAProxy and IPVS.
 
 mod api;
 mod chart;
@@ -116,7 +116,7 @@ impl Part {
         [Self::IpvsSyns, Self::Ipvs, Self::Churn, Self::Saturation].contains(&self)
     }
 
-    /// Measures one round. The parts in the guest measure all `rounds`, to boot it only once.
+    /// Measures one round. Parts that run in the guest measure all `rounds` in a single boot.
     fn measure(self, rounds: u8, samples: &mut Samples) {
         match self {
             Self::Connections => connections::measure(samples),
@@ -144,7 +144,7 @@ impl Part {
         }
     }
 
-    /// Returns `samples` with those of one more round, or `None` if that fails twice.
+    /// Returns `samples` extended by one round, or `None` if the round fails twice.
     fn try_twice(self, rounds: u8, samples: &Samples) -> Option<Samples> {
         let attempt = || {
             let mut samples = samples.clone();
@@ -206,7 +206,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         page.replace(part, &run, &more);
         printed.replace(part, &run, &more);
         *samples = more;
-        // An interrupted run keeps what it has measured.
+        // Write the results now, so that they are not lost if the run is interrupted.
         if let Some(path) = &args.write {
             fs::write(path, page.text())?;
             fs::write(path.with_file_name("performance.svg"), chart::draw(&page))?;
@@ -222,8 +222,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
 }
 
-/// Returns the routes that are measured with this `offload`, with the names of their rows. The
-/// other routers are measured along with `auto` only.
+/// Returns the routes to measure with this `offload` mode, each with its row name. Routers other
+/// than ATM are included only if the mode is `auto`.
 fn rows(offload: &str, routes: &[Route]) -> Vec<(String, Route)> {
     let row = |route: &Route| match route.next_hop {
         None => Some((format!("{}, offload {offload}", route.name), *route)),
@@ -332,7 +332,7 @@ fn outage_ms(rig: &Rig, fault: Fault) -> f64 {
     let on_result = move |it: ProbeResult| _ = results.send((it.begun_ns, it.answered));
     let client = rig.lab().host("client").unwrap();
     let _probes = Probes::start(client.namespace(), options, on_result).unwrap();
-    // Enough replies in a row for all earlier pings to have timed out.
+    // Wait for enough consecutive replies that any earlier unanswered ping has timed out.
     let mut samples = Vec::new();
     let mut wait_for_replies = || {
         let is_steady = || {

@@ -23,7 +23,6 @@ const LINE_MAX: usize = 100;
 #[derive(Default)]
 pub(super) struct Page(BTreeMap<Part, String>);
 
-/// A row of a table.
 pub(super) struct Row<'a> {
     pub(super) name: &'a str,
     pub(super) median: f64,

@@ -70,7 +70,7 @@ fn measure_in_user_space(port: PortKind, samples: &mut Samples) {
         1e6 / rate(&rig, DIRECT, 1).per_second,
     );
     let flows = Flows::none(&rig, TUNNEL).grow_to(1000);
-    // One sender alone is no faster than the ring.
+    // Use two senders, because one cannot saturate the ring.
     let senders = [(); 2].map(|()| flows.sender((0..PACKETS).map(|n| n % 1000)));
     let (batches, arrived, mut elapsed) = (rig.counter("send-batches"), flows.arrived(), 0.0);
     let cpu = CpuTimes::during(|| {

@@ -1,4 +1,4 @@
-//! Measures what a change of a part costs with 20, 200 and 2,000 VIPs on 100 nodes (ADR-0042).
+//! Measures the cost of changing a part with 20, 200 and 2,000 VIPs on 100 nodes (ADR-0042).
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -10,10 +10,10 @@ use crate::report::Samples;
 
 const SIZES: [u16; 3] = [20, 200, 2000];
 
-/// Two rounds of checks.
+/// Long enough for two rounds of health checks.
 const TIME: Duration = Duration::from_secs(4);
 
-/// Ten changes a second.
+/// The interval between changes, which gives ten per second.
 const PACE: Duration = Duration::from_millis(100);
 const CHANGES: u16 = 40;
 
@@ -27,7 +27,7 @@ pub(super) fn measure(samples: &mut Samples) {
         let add: Add<'_> = &mut |figure, sample| samples.add(figure, &name, sample);
         room.grow_to(vips).unwrap();
         room.wait_for_nodes(NODES).unwrap();
-        // The last VIP shows that the servers have got all.
+        // If the last VIP works, the servers have received all VIPs.
         drop(room.cluster.lines_to(Room::vip(vips - 1), 10).unwrap());
         sleep(TIME / 2);
         measure_changes(&room, add);
@@ -50,7 +50,7 @@ pub(super) fn measure(samples: &mut Samples) {
     );
 }
 
-/// Adds and deletes a VIP ten times a second, beside open connections to another.
+/// Adds and deletes a VIP ten times a second, while another VIP has open connections.
 fn measure_changes(room: &Room, add: Add<'_>) {
     let client = room.cluster.lines_to(Room::vip(0), 10).unwrap();
     let hosts = [room.active.as_str(), "serv1"];

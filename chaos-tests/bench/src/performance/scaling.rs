@@ -14,7 +14,7 @@ use crate::rig::{ECMP, ECMP_SERVERS, Rig, Route, WRR, run_script};
 
 const TIME: Duration = Duration::from_secs(2);
 
-/// The number of UDP flows, and the packets and SYNs in a second.
+/// The number of UDP flows, and the rate of packets and SYNs per second.
 const FLOWS: u32 = 20_000;
 const RATE: u32 = 50_000;
 
@@ -44,7 +44,7 @@ pub(super) fn measure(samples: &mut Samples) {
     }
 }
 
-/// Starts a cluster whose router counts the segments with data between the ATMs.
+/// Starts a cluster whose router counts the data segments between the ATMs.
 fn start(atms: u8, options: &str) -> Rig {
     let rig = Rig::behind_ecmp(atms, options).unwrap();
     let rules = ["sport", "dport"].map(|end| {
@@ -81,7 +81,7 @@ fn count_messages<T>(rig: &Rig, work: impl FnOnce() -> T) -> (T, f64) {
     (result, read() - before)
 }
 
-/// Measures 1,000 short connections a second. The figures include what an idle cluster does.
+/// Measures 1,000 short connections a second. The figures include the cluster's idle load.
 fn measure_connections(rig: &Rig, title: &str, add: &mut (impl FnMut(&str, f64) + Send)) {
     run_during(rig, ECMP, CLIENTS, Duration::from_millis(1), |visits| {
         sleep(WARM_UP);

@@ -71,13 +71,13 @@ fn serve(port: u16, mut stream: TcpStream, block: &mut [u8]) -> io::Result<()> {
     }
 }
 
-/// Returns Gbit/s.
+/// Returns the upload throughput in Gbit/s.
 pub(crate) fn upload(rig: &Rig, route: Route) -> f64 {
     let (mut stream, block) = (connect(rig, route, SINK), vec![0; BLOCK_BYTES]);
     per_second(|| stream.write_all(&block)) * BLOCK_BYTES as f64 * 8e-9
 }
 
-/// Returns Gbit/s.
+/// Returns the download throughput in Gbit/s.
 pub(crate) fn download(rig: &Rig, route: Route) -> f64 {
     let (mut stream, mut block) = (connect(rig, route, SOURCE), vec![0; BLOCK_BYTES]);
     per_second(|| stream.read_exact(&mut block)) * BLOCK_BYTES as f64 * 8e-9

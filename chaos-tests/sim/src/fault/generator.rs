@@ -12,9 +12,10 @@ use super::{Dice, Fault, Kind, Schedule, Step};
 use crate::configuration::{self, POOL_SERVERS};
 use crate::shape::{Draws, Placement, Scheduler, Shape};
 
-/// The longest fault, and the longest of those that end at about the time of a takeover.
+/// The maximum durations of long and short faults. A short fault ends at about the time of a
+/// takeover.
 const LONGEST_MS: [u64; 2] = [4000, 700];
-/// The time from the start of the changes of servers and clients to the fault that they surround.
+/// How long before a fault the accompanying server and client churn starts.
 const CHURN_LEAD_MS: u64 = 500;
 
 impl Schedule {
@@ -78,7 +79,7 @@ impl Schedule {
     }
 }
 
-/// Draws the kinds of a run. A kind that is listed twice is twice as likely.
+/// Randomly selects the fault kinds for a run. A kind that is listed twice is twice as likely.
 fn draw_kinds(draws: &mut Draws<'_>, shape: &Shape) -> Result<Vec<Kind>, String> {
     let all = Kind::value_variants().iter();
     let all: Vec<Kind> = all.copied().filter(|kind| kind.fits(shape)).collect();
@@ -86,7 +87,7 @@ fn draw_kinds(draws: &mut Draws<'_>, shape: &Shape) -> Result<Vec<Kind>, String>
     let mut kinds: Vec<Kind> = (0..count)
         .flat_map(|_| all.choose(&mut draws.rng).copied())
         .collect();
-    // These cause the failovers and the changes of mode that the other kinds are to disturb.
+    // These kinds trigger failovers and mode changes for the other kinds to disrupt.
     let common = [Kind::Crash, Kind::Isolate, Kind::Switchover, Kind::Transfer];
     kinds.extend(
         common
@@ -114,8 +115,8 @@ fn draw_kinds(draws: &mut Draws<'_>, shape: &Shape) -> Result<Vec<Kind>, String>
 }
 
 impl Dice<'_> {
-    /// Returns changes of the servers, idle connections, reused ports and rehashes, in the time
-    /// around [`CHURN_LEAD_MS`]. They endanger the connections that have no record (ADR-0032).
+    /// Returns server changes, idle connections, port reuse and rehashes, scheduled around
+    /// [`CHURN_LEAD_MS`]. These steps put unrecorded connections at risk (ADR-0032).
     fn churn(&mut self) -> Vec<Step> {
         let mut steps = Vec::new();
         let Some(&host) = self.shape.balanced().choose(self.rng) else {
@@ -132,7 +133,7 @@ impl Dice<'_> {
                 steps.extend(handshakes_around(host, at_ms));
                 steps.extend(handshakes_around(host, at_ms + change.for_ms));
             }
-            // A second change may overtake the `Settle` or the records that follow the first.
+            // A second change may race with the `Settle` or the records caused by the first.
             if self.rng.random() {
                 let delay_ms = self.rng.random_range(0..if is_shared { 400 } else { 12 });
                 steps.push(self.change_of_server(host).after(at_ms + delay_ms));
@@ -167,7 +168,7 @@ impl Dice<'_> {
     /// Returns a burst of connections that stay idle, if there is a service.
     pub(super) fn burst(&mut self) -> Option<Step> {
         let host = *self.shape.balanced().choose(self.rng)?;
-        // The default scheduler takes the first 64 in turn.
+        // The default scheduler assigns the first 64 connections round-robin.
         let in_turn = 64 * u16::from(self.shape.scheduler == Scheduler::Auto);
         let count = in_turn + self.rng.random_range(1..=16);
         Some(Fault::Burst { host, count }.lasting(self.rng.random_range(500..10_000)))

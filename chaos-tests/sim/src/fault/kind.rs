@@ -1,4 +1,4 @@
-//! The kinds of fault that a run can draw, or keep for good. A kind may consist of several faults.
+//! The kinds of fault, transient or lasting, that a run can use. A kind may combine several faults.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -12,23 +12,23 @@ use crate::configuration;
 use crate::machine::DiskFault;
 use crate::shape::{Method, Placement, Shape};
 
-/// A kind of fault. Those without a comment are one [`Fault`] of a similar name.
+/// A kind of fault. Each undocumented variant maps to one [`Fault`] with a similar name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Kind {
     Crash,
     CrashActive,
-    /// The active ATM crashes just after a burst of connections, and then its successor.
+    /// The active ATM crashes just after a burst of connections. Its successor then crashes too.
     CrashTwice,
     /// All ATMs but one crash.
     CrashOthers,
-    /// All ATMs but one crash, and that one restarts.
+    /// All ATMs but one crash, and the survivor restarts.
     RestartAlone,
     PowerCut,
     /// After a power cut, one machine starts long before the others.
     StartAlone,
     Kill,
     Stop,
-    /// An ATM returns from a planned stop, and finds the only voter silent.
+    /// An ATM restarts after a planned stop, and the only voter is unreachable.
     StopAndSilence,
     Pause,
     StalledEngine,
@@ -47,7 +47,7 @@ pub(crate) enum Kind {
     NoCarrier,
     NoCarrierOutside,
     NoCarrierInside,
-    /// Both interfaces keep their carrier and pass nothing.
+    /// Both interfaces drop all frames, but their carrier stays up.
     Silent,
     SilentOutside,
     SilentInside,
@@ -57,7 +57,7 @@ pub(crate) enum Kind {
     Split,
     NoTunnels,
     NoUplink,
-    /// The tie-breaker replies to no ATM, or only to some.
+    /// The tie-breaker stops replying to some or all ATMs.
     DeadGateway,
     SlowGateway,
     LimitedArp,
@@ -67,7 +67,7 @@ pub(crate) enum Kind {
     HungDisk,
     FullDisk,
     BrokenDisk,
-    /// An address is added while each change of the firewall takes long.
+    /// An address is added while firewall updates are slow.
     SlowFirewall,
     HungFirewall,
     FailingChecks,
@@ -95,7 +95,7 @@ pub(crate) struct Dice<'a> {
     /// The ATM that has the fault.
     pub(crate) atm: usize,
     pub(crate) for_ms: u64,
-    /// Whether the fault stays. It then comes without other faults, and at its worst.
+    /// Whether the fault is lasting. If so, it is injected alone and at full strength.
     pub(crate) stays: bool,
 }
 
@@ -127,7 +127,7 @@ impl Kind {
         let needs: [(&[Self], bool); 12] = [
             (&of_peers, shape.atms > 1),
             (&[Bridge], shape.atms > 2),
-            // The checkers do not know what a tie-breaker promises while the members change.
+            // The checkers do not model tie-breaker guarantees during membership changes.
             (&[Leaves], shape.atms > 2 && !shape.has_tie_breaker),
             (&[NoCarrierInside, SilentInside], uses_inside),
             (
@@ -150,7 +150,7 @@ impl Kind {
             .all(|(kinds, has)| *has || !kinds.contains(&self))
     }
 
-    /// Returns true for a fault that is not the fault of one ATM.
+    /// Returns true if the fault is not specific to one ATM.
     pub(crate) const fn is_global(self) -> bool {
         use Kind::*;
         matches!(
@@ -296,7 +296,7 @@ impl Dice<'_> {
         }
     }
 
-    /// Returns some of the ATMs, or all for a fault that stays.
+    /// Returns a bitmask of random ATMs, or of all ATMs for a lasting fault.
     fn atms(&mut self) -> u16 {
         let all = (1 << self.shape.atms) - 1;
         u16::try_from(self.amount(1..=all)).unwrap_or(u16::MAX)
@@ -313,7 +313,7 @@ impl Dice<'_> {
         steps
     }
 
-    /// Returns faults that make `fault` more dangerous when they follow at once.
+    /// Returns faults to inject right after `fault` to make it more dangerous.
     fn companions(&mut self, fault: Fault, other: usize) -> Vec<Step> {
         let (atm, atms, for_ms) = (self.atm, self.shape.atms, self.for_ms);
         let mut steps = Vec::new();
@@ -332,7 +332,8 @@ impl Dice<'_> {
             ..
         } = fault
         {
-            // The votes of this election hang, while the old leader's heartbeats are acknowledged.
+            // Start an election whose votes block on the disk while the voters still acknowledge
+            // the old leader's heartbeats.
             let atm = self.rng.random_range(0..atms);
             steps.push(Fault::Election { atm }.lasting(0));
         } else if let Fault::StalledEngine { .. } = fault {
@@ -345,7 +346,8 @@ impl Dice<'_> {
     }
 }
 
-/// Returns a fault that silences an ATM which keeps running. `way` is from 0 to 3.
+/// Returns a fault that silences an ATM without terminating it. `way`, from 0 to 3, selects the
+/// fault.
 const fn silence(atm: usize, way: u8) -> Fault {
     let (iface, fault) = match way {
         ..=1 => return Fault::Pause { atm },

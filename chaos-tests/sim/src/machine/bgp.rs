@@ -1,5 +1,5 @@
-//! The routing daemon of a simulated machine. It accepts one session, and notes the routes that
-//! it announces.
+//! The routing daemon of a simulated machine. It accepts one session and records the routes that
+//! the ATM announces.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,7 +20,7 @@ const HEADER_BYTES: usize = 19;
 /// The position of the BGP identifier in an OPEN message.
 const IDENTIFIER_AT: usize = HEADER_BYTES + 5;
 
-/// Starts a session, and returns the ATM's end of it. `routes` follows its IPv4 host routes.
+/// Starts a session and returns the ATM's end. `routes` tracks the announced IPv4 host routes.
 pub(super) fn connect(routes: Arc<Mutex<BTreeSet<Ipv4Addr>>>) -> DuplexStream {
     let (ours, theirs) = tokio::io::duplex(4096);
     tokio::spawn(async move {
@@ -30,8 +30,8 @@ pub(super) fn connect(routes: Arc<Mutex<BTreeSet<Ipv4Addr>>>) -> DuplexStream {
     theirs
 }
 
-/// Accepts the ATM's parameters by sending them back with another identifier, and replies to each
-/// KEEPALIVE with one of its own.
+/// Accepts the ATM's BGP parameters by echoing them with a different identifier, then answers each
+/// KEEPALIVE with a KEEPALIVE.
 async fn serve(mut stream: DuplexStream, routes: &Mutex<BTreeSet<Ipv4Addr>>) -> io::Result<()> {
     loop {
         let mut message = vec![0; HEADER_BYTES];
@@ -56,7 +56,7 @@ async fn serve(mut stream: DuplexStream, routes: &Mutex<BTreeSet<Ipv4Addr>>) -> 
     }
 }
 
-/// Splits off a field that begins with two bytes of length (RFC 4271 §4.3).
+/// Splits off a field with a two-byte length prefix (RFC 4271 §4.3).
 fn split_field(bytes: &[u8]) -> (&[u8], &[u8]) {
     bytes[2..].split_at(u16::from_be_bytes([bytes[0], bytes[1]]).into())
 }

@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 /// The longest time that a healthy disk takes for a write.
 const SYNC_MAX: Duration = Duration::from_millis(3);
 
-/// A disk fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Fault {
     #[default]

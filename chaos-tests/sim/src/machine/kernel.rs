@@ -31,12 +31,12 @@ pub(crate) struct Kernel {
 
 #[derive(Default)]
 struct KernelState {
-    /// The lease of the latest process.
+    /// The lease of the most recently started ATM process.
     lease: Option<Arc<LeaseCell>>,
-    /// The lease that the fence enforces, which is that of the process that attached it.
+    /// The lease that the fence enforces. It belongs to the process that attached the fence.
     fence: Option<Arc<LeaseCell>>,
     addresses: BTreeSet<IpAddr>,
-    /// The end of the lifetime of `addresses`, if there are any.
+    /// The expiry time of `addresses`, if there are any.
     address_until: Option<Instant>,
     next_pass: Option<Instant>,
 }
@@ -71,7 +71,7 @@ impl Kernel {
         *lock(&self.state) = KernelState::default();
     }
 
-    /// Returns a monitor that reports `view` with the current carrier.
+    /// Returns a route monitor that reports `view`, updated with each link's current carrier state.
     pub(super) fn routes(&self, view: View) -> impl Routes + use<> {
         let conditions = self.conditions.clone();
         Links { view, conditions }
@@ -81,7 +81,7 @@ impl Kernel {
     async fn request(&self) {
         tokio::time::sleep(REQUEST).await;
         let mut conditions = self.conditions.clone();
-        // The machine keeps the sender.
+        // The channel never closes, because the machine owns the sender.
         let _never_closed = conditions
             .wait_for(|it| !it.is_paused && !it.netlink_hangs)
             .await;
@@ -126,7 +126,7 @@ impl HostFloating for Kernel {
     }
 }
 
-/// Reports the changes of the carrier.
+/// Reports carrier changes.
 struct Links {
     view: View,
     conditions: watch::Receiver<Conditions>,
@@ -149,7 +149,7 @@ impl Routes for Links {
 
     fn next(&mut self) -> BoxFuture<'_, View> {
         Box::pin(async move {
-            // The machine keeps the sender.
+            // The channel never closes, because the machine owns the sender.
             let _never_closed = self.conditions.changed().await;
             self.read()
         })

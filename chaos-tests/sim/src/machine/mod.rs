@@ -49,17 +49,17 @@ pub(crate) const OPERATORS_PORT: u16 = 7411;
 /// The number of network interfaces of each machine.
 pub(crate) const IFACES: usize = 2;
 
-/// The effects of the current faults on one machine. The default is a healthy one.
+/// The effects of the current faults on one machine. The default is a healthy machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Conditions {
     pub(crate) lacks_carrier: [bool; IFACES],
-    /// Whether the requests of the ATM's process to its kernel are held back.
+    /// Whether the ATM's requests to its kernel are blocked.
     pub(crate) is_paused: bool,
     /// Whether the packet engine is stalled. Frames and control messages queue up meanwhile.
     pub(crate) is_stalled: bool,
-    /// The servers that reply to no ping.
+    /// The servers that do not answer pings.
     pub(crate) unpingable: Vec<IpAddr>,
-    /// Whether new connections to other ATMs get no reply.
+    /// Whether attempts to connect to other ATMs go unanswered.
     pub(crate) cannot_connect: bool,
     pub(crate) firewall_delay_ms: u64,
     pub(crate) checks_fail: bool,
@@ -161,14 +161,14 @@ impl Machine {
         lock(&self.atm).clone()
     }
 
-    /// Discards what a crash loses: unsynced writes, addresses and queued frames.
+    /// Discards the state that is lost in a crash: unsynced writes, addresses and queued frames.
     pub(crate) fn crashed(&self) {
         self.disk.crashed();
         self.kernel.crashed();
         self.killed();
     }
 
-    /// Discards what the end of the process loses.
+    /// Discards the state that is lost when the process exits.
     pub(crate) fn killed(&self) {
         *lock(&self.atm) = None;
         lock(&self.routes).clear();
@@ -182,7 +182,7 @@ impl Machine {
         lock(&self.routes).clone()
     }
 
-    /// Returns the steps of the `Notify` programs since the last call.
+    /// Returns the promotions and demotions that `Notify` programs have made since the last call.
     pub(crate) fn take_role_changes(&self) -> Vec<RoleChange> {
         std::mem::take(&mut lock(&self.role_changes))
     }
@@ -197,7 +197,8 @@ impl Machine {
         &self.ifaces[iface].1
     }
 
-    /// Returns the kernel's view. The default route is on the first link, as with proxy ARP.
+    /// Returns the kernel's interfaces, routes and addresses. The default route treats all
+    /// destinations as directly connected to the first link, as with proxy ARP.
     fn view(&self) -> View {
         let network = |(interface, _): &(Interface, SimPort)| {
             Some((IpAddr::V4(interface.address?), interface.prefix_len))
@@ -332,8 +333,8 @@ impl Host for Machine {
         self.longest_silence
     }
 
-    /// Steps the engine from a task, which frames, requests and timers wake. A stalled engine stops
-    /// in the middle of a batch, after it has received frames and before it processes them.
+    /// Steps the engine from a task that wakes on frames, requests and timers. A stalled engine
+    /// stops mid-batch, between receiving frames and processing them.
     fn start_engine(
         &self,
         config: EngineConfig,

@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 
 use super::clock::Clock;
 
-/// The capacity of the receive queue. It holds more than arrives in 100 ms, after which the
-/// forwarder drops a frame as stale.
+/// The capacity of the receive queue. It holds over 100 ms of traffic; the forwarder drops older
+/// frames as stale.
 const FRAMES_MAX: usize = 4096;
 
 /// A handle to a port's queues. Clones share the queues. Timestamps use the host's clock.
@@ -58,7 +58,7 @@ impl SimPort {
         std::mem::take(&mut self.queues().sent)
     }
 
-    /// Completes when a frame has arrived, and sometimes earlier.
+    /// Completes when a frame has arrived. May also complete spuriously.
     pub(super) async fn arrival(&self) {
         self.arrived.notified().await;
     }

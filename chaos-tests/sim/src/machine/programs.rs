@@ -20,9 +20,9 @@ const CHECK: Duration = Duration::from_millis(5);
 /// A step of a `Notify` program. `instance` names the `AtmPool` or a virtual host.
 #[derive(Clone, Debug)]
 pub(crate) enum RoleChange {
-    /// A run for `MASTER` has begun, with this fencing token.
+    /// The program has started for the state `MASTER`, with this fencing token.
     Promoting { instance: String, epoch: u64 },
-    /// A run for any other state has ended.
+    /// The program has finished for a state other than `MASTER`.
     Demoted { instance: String },
 }
 

@@ -16,39 +16,40 @@ use crate::configuration::vip;
 use crate::fault::Severity;
 use crate::shape::Shape;
 
-/// The time in which an ATM that runs must withdraw its route after its lease has ended.
+/// The time within which a running ATM must withdraw its route after its lease ends.
 const WITHDRAWAL_MS: u64 = 50;
 /// The time in which a running ATM must add or remove a floating address.
 const FOLLOWING_MS: u64 = 200;
-/// The time after a start or a fault in which an ATM may not yet grant or hold a lease, or reach
-/// the others.
+/// The grace period after a start or a fault. During it, an ATM may be unable to grant or hold a
+/// lease, or to reach its peers.
 pub(super) const AFTERMATH_MS: u64 = 2500;
 
 /// The history that the checks depend on. Times are milliseconds of simulated time.
 pub(super) struct Addresses {
     /// The number of crashes during which another ATM had to keep its lease.
     pub(super) survived_crashes: u64,
-    /// The number of times that an ATM with a node lease began to send as the only holder.
+    /// The number of times that an ATM with a node lease began sending as the sole owner.
     pub(super) holders: u64,
-    /// The number of times that the cluster has got node leases, or has given them up.
+    /// The number of times that the cluster turned node leases on or off.
     pub(super) mode_changes: u64,
     atms: Vec<AtmHistory>,
     /// Whether the last active ATM's state had node leases.
     has_node_leases: bool,
-    /// The last time at which the cluster had no node leases, or was about to end them.
+    /// The last time at which node leases were off, or about to be turned off.
     plain_at: u64,
-    /// The newest holding under which a frame was sent for each virtual host.
+    /// For each virtual host, the newest ownership epoch in which a frame was sent.
     newest_holdings: Vec<Option<Epoch>>,
 }
 
 #[derive(Clone)]
 struct AtmHistory {
-    /// The last times at which the ATM had a lease, and was down or stopping.
+    /// The last time the ATM held a lease, and the last time it was down or stopping.
     leased_at: u64,
     down_at: u64,
-    /// The last holding of each virtual host, until the address is shared or the cluster is plain.
+    /// The last ownership epoch of each virtual host. Cleared when the address becomes an ECMP
+    /// address or the cluster turns node leases off.
     ownerships: Vec<Option<Epoch>>,
-    /// The last time at which the kernel matched the role for each address, or did not have to.
+    /// For each address, the last time the kernel matched the ATM's role or was allowed to differ.
     followed_at: Vec<u64>,
 }
 
@@ -71,7 +72,7 @@ impl Addresses {
         }
     }
 
-    /// Notes under which holdings `atm` sends. Call this before its frames are checked.
+    /// Records the ownership epochs in which `atm` sends. Call this before checking its frames.
     pub(super) fn follow_holdings(&mut self, cluster: &Cluster, atm: usize) {
         let ownerships = self.atms[atm].ownerships.iter_mut();
         for (ownership, role) in ownerships.zip(&cluster.atms[atm].roles) {
@@ -125,7 +126,8 @@ impl Addresses {
             (state.node_leases().count() > 0, needs)
         };
         if let Some((has, needs)) = view.and_then(|view| view.state_in_use(mode)) {
-            // The first lease comes a moment after the first epoch.
+            // Ignore transitional states: the first node lease is granted just after the first
+            // epoch begins.
             let has_changed =
                 has == needs && std::mem::replace(&mut self.has_node_leases, has) != has;
             self.mode_changes += u64::from(has_changed);
@@ -170,7 +172,8 @@ impl Addresses {
     fn check_kernel(&mut self, cluster: &Cluster, checker: &mut Checker, atm: usize, host: usize) {
         let (now, address) = (cluster.now(), vip(host));
         let holds = cluster.servers_of(host).any(|it| it == atm);
-        // The address may wait for the firewall, or an ATM whose disk has failed may be exiting.
+        // The owner's kernel may lack the address while a firewall update is pending, or while the
+        // ATM exits after a disk failure.
         let is_exiting = cluster.atms[atm]
             .role()
             .is_some_and(|role| role.has_stopped);

@@ -20,7 +20,7 @@ pub(super) const STOP_RECEIVING: [LinkFault; 3] =
     [LinkFault::NoCarrier, LinkFault::Silent, LinkFault::Deaf];
 
 pub(super) struct Cluster {
-    /// The shape that the operators want by now.
+    /// The shape that the operators most recently requested.
     pub(super) shape: Shape,
     pub(super) atms: Vec<Atm>,
     pub(super) faults: InjectedFaults,
@@ -40,7 +40,7 @@ impl Cluster {
         })
     }
 
-    /// Returns true if an ATM has a process, and that gets CPU time.
+    /// Returns true if an ATM's process exists and gets CPU time.
     pub(super) fn is_running(&self, atm: usize) -> bool {
         self.atms[atm].machine.atm().is_some() && !self.faults.is_stalled(atm)
     }
@@ -64,7 +64,7 @@ impl Cluster {
             .filter(|atm| self.is_forwarding(*atm))
     }
 
-    /// Returns true if no other ATM learns the connections that `atm` accepts.
+    /// Returns true if the connections that `atm` accepts are not replicated to any other ATM.
     pub(super) fn has_no_backup(&self, atm: usize) -> bool {
         let atm = &self.atms[atm];
         self.shape.has_tie_breaker && (atm.is_alone() || atm.voters().len() < 2)
@@ -74,7 +74,8 @@ impl Cluster {
         self.shape.has_tie_breaker && self.shape.atms == 2
     }
 
-    /// Checks that every address is served, and that with node leases every ATM has one again.
+    /// Checks that every address is served. If node leases are on, also checks that every ATM has
+    /// regained its lease.
     pub(super) fn all_forward(&self) -> Result<(), String> {
         for (index, host) in self.shape.hosts.iter().enumerate() {
             let address = vip(index);
@@ -86,7 +87,7 @@ impl Cluster {
         for (index, atm) in self.atms.iter().enumerate() {
             let hosts = self.shape.hosts.iter().zip(&atm.roles).enumerate();
             let mut shared = hosts.filter(|(_, (host, role))| {
-                // The connections of an earlier method may keep an address on one ATM.
+                // Connections that use an earlier forwarding method may pin an address to one ATM.
                 let is_shared = matches!(role, AddressRole::Shared { .. }) || !self.shape.redraws;
                 host.placement == Placement::All && is_shared
             });
@@ -124,7 +125,6 @@ pub(super) struct InjectedFaults {
 }
 
 impl InjectedFaults {
-    /// Returns the faults that are in effect.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = Fault> {
         self.in_effect.iter().map(|(_, fault)| *fault)
     }
@@ -138,7 +138,7 @@ impl InjectedFaults {
         self.any(|it| it == fault)
     }
 
-    /// Returns the largest amount that a fault in effect has, or 0.
+    /// Returns the maximum of `amount` over the active faults, or 0.
     pub(super) fn largest(&self, amount: impl Fn(Fault) -> Option<u64>) -> u64 {
         self.iter().filter_map(amount).max().unwrap_or(0)
     }

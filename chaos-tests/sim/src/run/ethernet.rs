@@ -18,12 +18,12 @@ use crate::frames::{self, FrameKind, Segment};
 use crate::machine::IFACES;
 use crate::shape::Method;
 
-/// The MAC address of the host of [`Fault::ForeignOwner`].
+/// The MAC address of the host that claims the VIP during [`Fault::ForeignOwner`].
 const FOREIGN_MAC: MacAddr = MacAddr([2, 0, 0, 0, 3, 2]);
 
 #[derive(Default)]
 pub(super) struct Ethernet {
-    /// The tie-breaker's replies that are on their way: the time of arrival, the ATM and the frame.
+    /// The tie-breaker's replies in flight, as (arrival time, ATM, frame).
     late_replies: Vec<(u64, usize, Vec<u8>)>,
     /// The time of the tie-breaker's last reply to each ATM.
     replied_ms: BTreeMap<usize, u64>,
@@ -76,7 +76,7 @@ impl World<'_> {
         }
     }
 
-    /// Gives a frame that has left `atm` to its receivers.
+    /// Delivers a frame sent by `atm` to its receivers.
     fn carry(&mut self, atm: usize, iface: usize, kind: FrameKind, frame: &[u8]) {
         for other in (0..self.cluster.atms.len()).filter(|other| *other != atm) {
             let is_meant = kind == FrameKind::Relayed { atm: other }
@@ -107,7 +107,7 @@ impl World<'_> {
             return;
         }
         if !configuration::is_prober(segment.client.0) {
-            // Two owners may each choose a server for the same connection.
+            // While two ATMs own the address, each may choose a server for the same connection.
             let is_private = self.cluster.has_no_backup(atm) || self.promises.may_overlap();
             let only_at = is_private.then_some(atm);
             if let Err(message) = self.connections.arrived(now_ms, server, segment, only_at) {
@@ -125,8 +125,8 @@ impl World<'_> {
         }
     }
 
-    /// Checks that an ATM's first announcement in an epoch has the addresses of both interfaces.
-    /// Later ones may defend a single address, and with node leases the addresses come one by one.
+    /// Checks that an ATM's first announcement in an epoch covers both interfaces. Later ones may
+    /// defend a single address, and with node leases the addresses are announced one at a time.
     fn check_claims(&mut self, atm: usize, claimed: &BTreeSet<(usize, Ipv4Addr)>) {
         let shape = &self.cluster.shape;
         let epoch = self.cluster.atms[atm].forwarding.map(|it| it.epoch);
@@ -162,12 +162,12 @@ impl World<'_> {
         }
     }
 
-    /// Returns true if a frame gets from the router to the kernel of `atm`, and its reply back.
+    /// Returns true if a frame can make a round trip between the router and `atm`'s kernel.
     pub(super) fn makes_round_trip(&mut self, atm: usize) -> bool {
         self.survives(atm, 0, &STOP_RECEIVING) && self.survives(atm, 0, &STOP_SENDING)
     }
 
-    /// Decides whether one frame gets over a link, in the direction that `stoppers` stop.
+    /// Decides whether a frame crosses a link. `stoppers` are the faults that block its direction.
     fn survives(&mut self, atm: usize, iface: usize, stoppers: &[LinkFault]) -> bool {
         let faults = &self.cluster.faults;
         let is_lossy = faults.has_link_fault(atm, iface, &[LinkFault::Lossy]);

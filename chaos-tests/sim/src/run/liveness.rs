@@ -1,8 +1,8 @@
-//! The liveness mode: one fault stays, and the cluster is judged by what its clients get (P11) and
-//! by what its status says meanwhile (P13).
+//! The liveness mode: injects one lasting fault, then checks that clients are served (P11) and that
+//! the status is accurate (P13).
 //!
-//! A *probe* is a new connection that is tried once, through the router. It is served if the reply
-//! of a server gets back in time, or for a floating address that of an ATM's kernel.
+//! A *probe* is a single connection attempt through the router. It is served if a reply arrives in
+//! time from a server or, for a floating address, from an ATM's kernel.
 
 use std::fmt;
 use std::ops::Range;
@@ -22,25 +22,26 @@ use crate::frames::{Endpoint, SYN, Segment};
 use crate::operators::Request;
 use crate::shape::Shape;
 
-/// The interval between two probes of an address, and the time that each waits for its reply.
+/// The interval between probes of an address, and the timeout of each probe.
 const PROBE_MS: u64 = 100;
 const PATIENCE_MS: u64 = 1000;
-/// The interval between two requests for the status, which go to each ATM in turn.
+/// The interval between status requests, which go to each ATM in turn.
 const STATUS_MS: u64 = 500;
-/// The time after the start of a fault from which clients must be served and the status be true.
-/// The slowest detector, that of a silent interface, takes 6 s.
+/// The time after a fault starts within which clients must be served and the status must be
+/// accurate. A silent interface takes longest to detect: 6 s.
 const FAULT_BOUND_MS: u64 = 8000;
-/// The same after a crash, which heartbeats detect.
+/// Like `FAULT_BOUND_MS`, but for a crash, which heartbeats detect.
 const CRASH_BOUND_MS: u64 = 2000;
-/// The time for which clients are then judged.
+/// The length of the window in which probes are checked, once the bound has passed.
 const WINDOW_MS: u64 = 3000;
-/// The number of probes in that time that may fail, as those of one switchover do.
+/// The number of probes that may fail in a window. This allows for one switchover.
 const FAILURES_MAX: usize = 1;
-/// The most moves of an address under one fault: away from it, and to the preferred survivor.
+/// The maximum number of times that one fault may move an address: once away from the faulty ATM,
+/// and once to the preferred surviving ATM.
 const MOVES_MAX: usize = 2;
 /// The time after a start or a repair within which the status must be OK.
 const RECOVERY_MS: u64 = 10_000;
-/// The length of a fault that lasts until it is healed.
+/// A duration long enough that a fault stays in effect until it is explicitly healed.
 const FOR_GOOD_MS: u64 = 1_000_000;
 /// The port of the first probe.
 const FIRST_PORT: u16 = 20_000;
@@ -60,14 +61,14 @@ impl fmt::Display for Victim {
 }
 
 impl Victim {
-    /// Returns true if `kind` can happen to this ATM of `shape`. A global fault counts as one of
-    /// the active ATM.
+    /// Returns true if a fault of `kind` can affect this ATM in `shape`. A global fault is
+    /// attributed to the active ATM.
     pub(crate) fn can_have(self, kind: Kind, shape: &Shape) -> bool {
         kind.fits(shape) && (self == Self::Active || !kind.is_global() && candidates(shape) > 1)
     }
 }
 
-/// Returns the number of ATMs that are no witnesses.
+/// Returns the number of ATMs that are not witnesses.
 fn candidates(shape: &Shape) -> usize {
     shape.atms - usize::from(shape.has_witness)
 }
@@ -75,24 +76,24 @@ fn candidates(shape: &Shape) -> usize {
 #[derive(Default)]
 pub(super) struct Probes {
     pub(super) are_enabled: bool,
-    /// Unlike a violation of safety, these do not end the run.
+    /// Liveness violations. Unlike safety violations, they do not end the run.
     pub(super) violations: Vec<Violation>,
     /// All probes, in the order of their ports.
     all: Vec<Probe>,
-    /// The number of probes whose time is up.
+    /// The number of probes whose deadline has passed.
     decided: usize,
 }
 
 struct Probe {
     host: usize,
     sent_ms: u64,
-    /// The ATMs among which the router has chosen.
+    /// The ATMs that the router could choose from.
     next_hops: Vec<usize>,
     is_served: bool,
 }
 
 impl Probes {
-    /// Records that a reply has reached a client, unless its time is up.
+    /// Records that a reply has reached a client, unless the probe has timed out.
     pub(super) fn answer(&mut self, (_, port): Endpoint) {
         if let Some(index) = port.checked_sub(FIRST_PORT).map(usize::from)
             && let Some(probe) = self.all.get_mut(index)
@@ -129,7 +130,7 @@ impl World<'_> {
         let began_ms = self.cluster.now_ms;
         self.inject_lasting(kind, victim);
         let window = self.watch(FAULT_BOUND_MS)?;
-        // Without a majority or a tie-breaker, the design gives up service for P1.
+        // Without a majority or a tie-breaker, the design sacrifices availability to keep P1.
         let shape = &self.cluster.shape;
         let has_successor = candidates(shape) > 1 && (shape.atms > 2 || shape.has_tie_breaker);
         let can_serve = kind != Kind::DeadServers && (kind.is_global() || has_successor);
@@ -167,7 +168,7 @@ impl World<'_> {
         }
     }
 
-    /// Runs for `bound_ms`, and then until the probes of a window are decided. Returns the window.
+    /// Runs for `bound_ms`, then until one window's probes have completed. Returns the window.
     fn watch(&mut self, bound_ms: u64) -> Result<Range<u64>, Violated> {
         let window = self.cluster.now_ms + bound_ms..self.cluster.now_ms + bound_ms + WINDOW_MS;
         self.run_until(window.end + PATIENCE_MS)?;
@@ -213,8 +214,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Runs until the status is OK and clients are served, for a second. After [`RECOVERY_MS`],
-    /// returns the check that fails, and why.
+    /// Runs until the status has been OK and clients have been served for one second. Gives up
+    /// after [`RECOVERY_MS`], and returns the failing check and the reason.
     fn await_recovery(&mut self) -> Result<Result<(), (&'static str, String)>, Violated> {
         let began_ms = self.cluster.now_ms;
         self.run_until(began_ms + 1000)?;
@@ -231,7 +232,7 @@ impl World<'_> {
     fn check_recovery(&self, window: Range<u64>) -> Result<(), (&'static str, String)> {
         let all = self.operators.assessments.borrow();
         let recent = Vec::from_iter(all.iter().filter(|(at_ms, _)| *at_ms >= window.start));
-        // A cluster that is too small is never OK.
+        // Ignore `TooFewAtms`, because a small cluster always reports it.
         let has_problem = |it: &Assessment| {
             it.problems
                 .iter()
@@ -252,7 +253,7 @@ impl World<'_> {
         }
     }
 
-    /// Checks that the status was not OK between two failures of a virtual host's clients.
+    /// Checks that no ATM reported OK between two failed probes of a virtual host.
     fn check_status_is_true(&mut self, host: usize, window: &Range<u64>) {
         if let [first, .., last] = self.probes.failure_times(host, window)[..]
             && let Some(at_ms) = self.ok_times(&(first..last)).first()
@@ -297,7 +298,7 @@ impl World<'_> {
         });
     }
 
-    /// Sends the probes and the request for the status that are due, in the liveness mode.
+    /// In liveness mode, sends the probes and status requests that are due.
     pub(super) fn send_probes(&mut self) {
         let now_ms = self.cluster.now_ms;
         if !self.probes.are_enabled || !now_ms.is_multiple_of(PROBE_MS) {

@@ -1,7 +1,7 @@
 //! Injects and heals faults.
 //!
-//! The network, the disks and the machines are derived from the faults that are in effect, so the
-//! end of one fault never repairs the damage of another.
+//! The state of the network, disks and machines is recomputed from the faults in effect, so ending
+//! one fault never undoes another.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,20 +13,20 @@ use crate::machine::DiskFault;
 use crate::operators::Request;
 use crate::shape::Draws;
 
-/// The longest message latency on a lossy link, which is a retransmission timeout of TCP.
+/// The maximum message latency on a lossy link: one TCP retransmission timeout.
 const LOSSY_LATENCY_MS: u64 = 200;
 
 #[derive(Default)]
 pub(super) struct Nemesis {
-    /// The time that the ATM stays down, for each crash that waits for an active one.
+    /// The downtimes of the crashes that are deferred until an ATM is active.
     pending_crashes: Vec<u64>,
-    /// The state of the path between each two ATMs, as the simulated network has it.
+    /// The current state of the simulated path between each pair of ATMs.
     paths: BTreeMap<(usize, usize), Path>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
 struct Path {
-    /// For the direction from the lower index to the higher, and back.
+    /// Whether each direction is cut: from the lower index to the higher, then the reverse.
     is_cut: [bool; 2],
     is_held: bool,
 }
@@ -48,7 +48,7 @@ impl World<'_> {
         }
     }
 
-    /// Carries out a fault that needs no repair. Returns false for any other.
+    /// Injects a fault that needs no healing. Returns false for any other fault.
     #[expect(clippy::wildcard_enum_match_arm, reason = "most faults are conditions")]
     fn strike(&mut self, fault: Fault, for_ms: u64) -> bool {
         let atms = self.cluster.atms.len();
@@ -92,7 +92,7 @@ impl World<'_> {
         true
     }
 
-    /// Asks an operator for the change with which `fault` begins or ends, if there is one.
+    /// Requests the operator action that starts or ends `fault`, if there is one.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "most faults need no operator"
@@ -117,7 +117,7 @@ impl World<'_> {
                 pool.has_spare_vip = begins;
                 self.request(Request::Reconfigure);
             }
-            // The next write of an operator makes this change.
+            // The change takes effect when an operator next writes the configuration.
             Fault::Leaves { atm } => pool.out = begins.then_some(atm),
             _ => {}
         }
@@ -125,7 +125,7 @@ impl World<'_> {
 
     fn redraw(&mut self, seed: u64) {
         let mut draws = Draws::new(seed, &self.plan.pins);
-        // The present shape is allowed, so the draws can fail only by bad luck.
+        // A valid shape exists (the current one), so a failure only means unlucky draws. Ignore it.
         let Ok(shape) = self.cluster.shape.redraw(&mut draws) else {
             return;
         };
@@ -138,7 +138,7 @@ impl World<'_> {
         self.request(Request::Reconfigure);
     }
 
-    /// Ends an ATM's process, and with `is_crash` its whole machine.
+    /// Kills an ATM's process, or its whole machine if `is_crash` is set.
     fn end(&mut self, index: usize, down_ms: u64, is_crash: bool) {
         let atm = &mut self.cluster.atms[index];
         if atm.starts_at.is_none() {
@@ -152,7 +152,7 @@ impl World<'_> {
         (atm.stops_for, atm.starts_at) = (None, Some(self.cluster.now_ms + down_ms));
     }
 
-    /// Ends the faults and restarts the ATMs whose time has come.
+    /// Ends expired faults, and restarts the ATMs that are due.
     pub(super) fn follow_faults(&mut self) {
         let now_ms = self.cluster.now_ms;
         if let Some(atm) = self.cluster.active()
@@ -177,7 +177,8 @@ impl World<'_> {
                 if self.plan.verbose {
                     eprintln!("{now_ms} ms: atm{} starts", index + 1);
                 }
-                // An ATM that restarts in the millisecond of its exit is never seen to be down.
+                // Abandon the ATM's unreplicated connections here. If it exited in this same
+                // millisecond, the checks never saw it down.
                 self.connections
                     .abandon(|_, only_at| only_at == Some(index));
                 self.sim.bounce(atm.address);
@@ -195,11 +196,12 @@ impl World<'_> {
             atm.stops_for = atm.stops_for.map(|_| 0);
             atm.starts_at = atm.starts_at.map(|_| self.cluster.now_ms);
         }
-        // A connection at its home is recorded only after a second on one ATM.
+        // Stop moving addresses. A connection at its home is recorded only after it has stayed on
+        // one ATM for a second.
         self.operators.pool.borrow_mut().rotates = false;
         self.connections.wake(self.cluster.now_ms);
         self.follow_faults();
-        // Earlier changes may have been given up, or have overtaken each other.
+        // Reapply, because earlier changes may have been abandoned or reordered.
         self.request(Request::Reconfigure);
         self.request(Request::ChangePart);
     }
@@ -234,7 +236,7 @@ impl World<'_> {
         }
     }
 
-    /// Updates the path of the calls between two ATMs, of which `a` has the lower index.
+    /// Updates the network path between two ATMs. `a` must be less than `b`.
     fn apply_path(&mut self, a: usize, b: usize) {
         let faults = &self.cluster.faults;
         let iface = self.cluster.shape.peer_iface;

@@ -1,7 +1,7 @@
 //! Checks the order of the `Notify` programs (ADR-0030).
 //!
-//! While the ATMs reach each other, a promotion begins only after every other running ATM has
-//! ended its demotion, and its fencing token is higher than that of the last ATM.
+//! While the ATMs can reach each other, a promotion begins only after every other running ATM has
+//! finished its demotion. Its fencing token must be higher than the previous ATM's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +44,8 @@ impl Promotions {
             let last = self.last.insert(instance.clone(), (epoch, atm));
             let problem = match (other, last) {
                 (Some((other, _)), _) => Some(format!("before atm{} has demoted", other + 1)),
-                // ATMs that have served alone in turn may not know each other's tokens.
+                // ATMs that served alone one after another may not have seen each other's fencing
+                // tokens.
                 (None, Some((token, by)))
                     if by != atm && epoch <= token && !cluster.shape.has_tie_breaker =>
                 {

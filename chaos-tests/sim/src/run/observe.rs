@@ -139,8 +139,8 @@ impl World<'_> {
     }
 
     /// Checks that an ATM serves all connections, that all ATMs have caught up, and that no
-    /// membership change is pending. One operation after the first `answered_before` must also have
-    /// succeeded.
+    /// membership change is pending. At least one operator call must also have succeeded, not
+    /// counting the first `answered_before` calls.
     pub(super) fn recovered(&self, healed_ms: u64, answered_before: usize) -> Result<(), String> {
         self.serves_all(self.cluster.active().ok_or("no ATM is active")?, healed_ms)?;
         self.cluster.all_forward()?;

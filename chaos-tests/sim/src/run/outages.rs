@@ -1,4 +1,4 @@
-//! Measures the outages of each address, and charges each to one fault.
+//! Measures the outages of each address, and attributes each outage to one fault.
 
 use std::net::Ipv4Addr;
 
@@ -14,7 +14,7 @@ pub(super) struct Outage {
     address: Ipv4Addr,
     at_ms: u64,
     for_ms: u64,
-    /// The last fault of the cluster that began before the outage did.
+    /// The most recent cluster fault that began before the outage.
     fault: Option<Fault>,
 }
 
@@ -26,7 +26,7 @@ pub(super) struct Outages {
 
 impl Outages {
     pub(super) fn note_fault(&mut self, now_ms: u64, fault: Fault) {
-        // The address comes with a fault of the firewall, and only serves to expose that.
+        // Skip `SpareAddress`, which only serves to expose the accompanying firewall fault.
         if fault.severity() > Severity::Workload && fault != Fault::SpareAddress {
             self.faults.push((now_ms, fault));
         }
@@ -52,8 +52,8 @@ impl Outages {
 }
 
 impl World<'_> {
-    /// Records the addresses for which no ATM has a lease and a role. In the liveness mode, the
-    /// clients' probes do that.
+    /// Records an outage for each unserved address. An address is served if some ATM has both a
+    /// lease and a role for it. Liveness mode uses the clients' probes instead.
     pub(super) fn measure_outages(&mut self) {
         if !self.probes.are_enabled && self.cluster.now_ms >= FORMING_MS {
             for host in 0..self.cluster.shape.hosts.len() {

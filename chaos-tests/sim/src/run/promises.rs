@@ -22,20 +22,20 @@ use crate::checker::{Checker, Held, NO_GAP, TAKEOVER};
 use crate::configuration::{self, HEARTBEAT_MS};
 use crate::fault::{Fault, LinkFault, Severity};
 
-/// The time for which a fault of an ATM may still cost it the lease after that fault has ended.
+/// The time after a fault ends during which the affected ATM may still lose its lease.
 const AFTERMATH_MS: u64 = 1500;
 /// The time in which a requested switchover may happen.
 const SWITCHOVER_MS: u64 = 7000;
 /// The time after the last fault, repair or start within which an ATM must serve.
 const TAKEOVER_MS: u64 = 2000;
-/// The time in which an ATM must hear another: a heartbeat on a slow clock, and the way there.
+/// The time limit for detecting another ATM: one heartbeat on a slow clock, plus latency.
 const HEARING_MS: u64 = HEARTBEAT_MS + 15;
-/// The time after which a backup must know the epoch of an ATM that it can hear.
+/// The time within which a backup must learn the epoch of a reachable ATM.
 const LEARNING_MS: u64 = 3 * HEARTBEAT_MS;
-/// The longest time from the probe for the VIPs to the start of a lease.
+/// The maximum time between an ATM's probe for the VIPs and the start of its lease.
 const PROBING_MS: u64 = 3 * HEARTBEAT_MS;
 
-/// The history that the conditions depend on. All times are milliseconds of simulated time.
+/// The history needed to decide which promises apply. Times are simulated milliseconds.
 pub(super) struct Promises {
     pub(super) alone_ms: u64,
     pub(super) overlap_ms: u64,
@@ -44,23 +44,23 @@ pub(super) struct Promises {
     changed_at: u64,
     /// The last time at which no other host answered for the VIP.
     unowned_at: u64,
-    /// The time for which two ATMs may still serve, if they hear each other.
+    /// The remaining time for which two ATMs may both serve once they can reach each other.
     overlap_left: u64,
 }
 
 #[derive(Clone, Default)]
 struct AtmHistory {
-    /// The start of the unbroken lease that the ATM holds.
+    /// The time since which the ATM has held a lease without interruption.
     active_since: Option<u64>,
-    /// Until then, the ATM may stop serving because of a fault of its own.
+    /// The time until which a local fault may stop the ATM from serving.
     disturbed_until: u64,
-    /// Whether the tie-breaker has failed, and the ATM may not know yet that it is back.
+    /// Whether the tie-breaker has failed and the ATM may not have detected its recovery yet.
     doubts_tie_breaker: bool,
     /// The newest epoch that the ATM has held or applied.
     stored: Epoch,
-    /// The newest epoch that this process has had time to hear.
+    /// The newest epoch that this process has had time to learn from another ATM.
     heard: Epoch,
-    /// The epoch that the ATM can hear, and since when.
+    /// The epoch of a reachable lease holder, and the time since which it has been reachable.
     hearing: Option<(Epoch, u64)>,
 }
 
@@ -107,7 +107,8 @@ impl Promises {
                     || cluster.faults.is_stalled(atm))
                 && cluster.atms[atm].voters().len() < 2
         };
-        // In a pair, the acknowledgements of appends make up for a stalled engine's beacons.
+        // A stalled engine misses beacons. In a pair this is harmless, because Raft's append
+        // acknowledgements serve the same purpose.
         let loses_beacons = |fault| {
             matches!(
                 fault,
@@ -134,8 +135,8 @@ impl Promises {
         };
     }
 
-    /// Updates which epochs each ATM has to know, and sets that for the holders that may have
-    /// missed one. Only a pair that is together knows all.
+    /// Updates the newest epoch that each ATM must have seen, and sets `newest_known` for lease
+    /// holders that may have missed one. Only a connected pair is sure to see every epoch.
     fn follow_epochs(&mut self, cluster: &Cluster, held: &mut [Held]) {
         for atm in 0..cluster.atms.len() {
             let view = cluster.view(atm);
@@ -172,7 +173,7 @@ impl Promises {
         }
     }
 
-    /// Checks that no ATM goes alone while another host answers for the VIP.
+    /// Checks that no ATM starts serving alone while another host answers for the VIP.
     fn check_abstention(&self, cluster: &Cluster, checker: &mut Checker, held: &[Held]) {
         for lease in held {
             if self.atms[lease.atm].active_since.is_none()
@@ -238,7 +239,7 @@ impl World<'_> {
                 continue;
             };
             if !held.iter().any(|lease| lease.atm == atm) {
-                // After a yield, a node lease can resume before any ATM is active.
+                // After an ATM has yielded, its node lease can resume before any ATM is active.
                 if held.is_empty() && self.cluster.is_forwarding(atm) {
                     self.connections
                         .abandon(|_, only_at| only_at.is_some_and(|it| it != atm));
@@ -256,7 +257,7 @@ impl World<'_> {
             if may_lag && view.is_alone() && !self.cluster.is_pair() {
                 view.state_in_use(|state| {
                     self.connections.abandon(|it, _| {
-                        // The record of a reused port may be that of its earlier connection.
+                        // A reused port's record may belong to the previous connection.
                         let may_lack = it.reuses_port || record(state, it).is_none();
                         may_lack
                             && self.tables.route(state, it)
@@ -280,7 +281,7 @@ impl World<'_> {
             || !self.cluster.is_free_of(Severity::Gray, SWITCHOVER_MS);
         let is_pair = self.cluster.is_pair();
         let is_plain = !self.cluster.shape.redraws && !self.cluster.shape.needs_node_leases();
-        // A route may come later than the lease.
+        // Exclude routed addresses, because their route may appear after the lease has started.
         let serves_all = is_plain && !self.cluster.shape.hosts.iter().any(|host| host.is_routed());
         let history = &mut self.promises.atms[atm];
         if is_disturbed {

@@ -11,7 +11,7 @@ use crate::configuration;
 use crate::fault::Fault;
 use crate::frames::{self, Segment};
 
-/// The longest time for which the router keeps the route of an ATM, as with BFD at 3 x 100 ms.
+/// The longest time that the router keeps a stale route to an ATM, as with BFD at 3 x 100 ms.
 const LAG_MS_MAX: u64 = 300;
 /// The interval between the gateway's ARP requests.
 const ASKING_MS: u64 = 4000;
@@ -22,8 +22,8 @@ pub(super) struct Router {
     lag_ms: u64,
     /// The last time at which each address had a route to each ATM.
     routed_ms: BTreeMap<(Ipv4Addr, usize), u64>,
-    /// The ATM that last announced each address. As in many routers, an entry lasts for hours. The
-    /// `nat` servers have the same one for their gateway.
+    /// The ATM that last announced each address. As in many routers, entries stay valid for hours.
+    /// The `nat` servers use the same cache for their gateway.
     arp_cache: BTreeMap<Ipv4Addr, usize>,
 }
 
@@ -45,7 +45,7 @@ impl Router {
         self.arp_cache.get(&address).copied()
     }
 
-    /// Takes the routes from the ATMs' routing daemons.
+    /// Updates the router's routes from the ATMs' routing daemons.
     pub(super) fn follow_routes(&mut self, cluster: &Cluster) {
         for atm in 0..cluster.atms.len() {
             if cluster.faults.has_link(atm, 0) && !cluster.faults.has(Fault::NoUplink { atm }) {
@@ -70,7 +70,7 @@ impl Router {
         (0..cluster.atms.len()).filter(is_routed).collect()
     }
 
-    /// Returns the ATM to which the router sends `segment`, if it knows one.
+    /// Returns the ATM to which the router sends `segment`, if any.
     pub(super) fn next_hop(&self, cluster: &Cluster, segment: Segment) -> Option<usize> {
         let hops = self.next_hops(cluster, segment.host);
         let mut hash = self.rehashes;
@@ -84,8 +84,8 @@ impl Router {
 }
 
 impl World<'_> {
-    /// Lets the gateway ask for the first VIP now and then. The ATMs then know a neighbour that can
-    /// tell them whose link has failed, as they know a real host's default gateway.
+    /// Makes the gateway send periodic ARP requests for the first VIP. This gives the ATMs a known
+    /// neighbour, like a real default gateway, with which to determine whose link has failed.
     pub(super) fn ask_for_vip(&mut self) {
         if self.cluster.now_ms % ASKING_MS == ASKING_MS / 2 {
             let request = frames::arp_request(configuration::TIE_BREAKER, configuration::vip(0));
@@ -93,8 +93,8 @@ impl World<'_> {
         }
     }
 
-    /// Sends a packet of a connection. Unless its address is routed, every ATM receives it, as on a
-    /// hub, so that each has the chance to forward it without the right to.
+    /// Sends a packet of a connection. Unless the address is routed, every ATM receives the packet,
+    /// as on a hub. This exposes any ATM that forwards when it must not.
     pub(super) fn send(&mut self, segment: Segment) {
         let receivers = match self.cluster.shape.hosts[segment.host].is_routed() {
             true => self

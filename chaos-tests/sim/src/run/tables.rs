@@ -1,8 +1,8 @@
-//! Checks where the packets of connections go, and where the active ATM's state would send them.
+//! Checks which server each packet reaches, and which server the active ATM's state selects.
 //!
-//! A state sends a connection to the server of its record or, without a record, to its home
-//! (ADR-0032). That must be the server that got the SYN, at all times: any ATM may have to take
-//! over with that state.
+//! The state maps a connection to the server in its record or, without a record, to its home
+//! (ADR-0032). This must always be the server that received the SYN, because any ATM may have to
+//! take over with that state.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -20,23 +20,23 @@ use crate::configuration::{self, SERVERS};
 use crate::connections::Acknowledged;
 use crate::fault::Fault;
 
-/// The time by which the forwarding table of an engine that runs may lag behind the state.
+/// The maximum time by which a running engine's forwarding table may lag behind the state.
 const TABLE_LAG_MS: u64 = 100;
 
-/// A server set, with the addresses on which its table depends.
+/// A server set, including the addresses from which its hash table is built.
 type SetKey = Vec<(ServerId, Option<IpAddr>, u16)>;
 
 #[derive(Default)]
 pub(super) struct Tables {
-    /// The number of connections that had no record when their server got the SYN.
+    /// The number of connections that were unrecorded when their SYN reached the server.
     pub(super) at_home: u64,
     /// The number of connections without a record, summed over all takeovers.
     pub(super) orphans: u64,
     /// The number of times that the agreed server set has changed.
     pub(super) settles: u64,
-    /// The number of times that the homes have stopped waiting for the orphans of a crash.
+    /// The number of times that a service's wait for orphans ended after a crash.
     pub(super) settles_after_crashes: u64,
-    /// The last homes of each virtual host.
+    /// The most recently observed homes of each virtual host.
     agreed: BTreeMap<usize, Homes>,
     /// The server of each sticky client's latest connection to a virtual host.
     sticky: BTreeMap<(usize, Ipv4Addr), u8>,
@@ -63,8 +63,9 @@ impl Tables {
         address(record(state, connection).or_else(home)?)
     }
 
-    /// Describes the first of `connections` that `state` would not send to its server. With node
-    /// leases, another ATM may have applied a record before the active one has, so none is found.
+    /// Describes the first of `connections` that `state` would not send to its server. Always
+    /// returns `None` with node leases, because another ATM may apply a record before the active
+    /// one does.
     fn find_lost(
         &mut self,
         state: &State,
@@ -117,8 +118,9 @@ impl Tables {
                 self.took_ms.insert(server, cluster.now_ms);
             }
         }
-        // A reused port keeps its server unless the ATM knows that the old connection is over.
-        // A sticky client may keep a drained server, and a UDP flow may be taken for an orphan.
+        // Skip connections that may bypass the scheduler. A reused port keeps its server unless the
+        // ATM saw the old connection end. A sticky client may keep a drained server, and a UDP flow
+        // may be mistaken for an orphan.
         let is_scheduled = |it: &&Acknowledged| {
             let host = cluster.shape.hosts[it.host];
             !(it.reuses_port || host.is_sticky || host.is_udp || cluster.shape.redraws)
@@ -142,7 +144,7 @@ impl World<'_> {
     pub(super) fn check_packets(&mut self, held: &[Held]) {
         self.abandon_unprotected();
         let new = self.connections.take_new();
-        // Two owners may each choose a server for the same connection.
+        // While two ATMs own the address, each may choose a server for the same connection.
         if let Some(message) = self.connections.take_broken()
             && !self.promises.may_overlap()
         {
@@ -167,8 +169,8 @@ impl World<'_> {
         }
     }
 
-    /// Abandons the UDP flows whose server may have been out of rotation, and with a short timeout
-    /// the connections that may have expired, even on a fast clock (ADR-0016).
+    /// Abandons UDP flows whose server may have left the rotation. With a short timeout, also
+    /// abandons connections that may have expired, allowing for a fast clock (ADR-0016).
     fn abandon_unprotected(&mut self) {
         let now_ms = self.cluster.now_ms;
         let (shape, changed) = (&self.cluster.shape, &self.changed_servers);
@@ -182,8 +184,8 @@ impl World<'_> {
         }
     }
 
-    /// Checks that the `new` connections of sticky clients go to the servers of their last ones. An
-    /// ATM that serves alone may not know those.
+    /// Checks that each `new` connection of a sticky client goes to the client's previous server.
+    /// An ATM that serves alone may lack that information.
     fn check_sticky(&mut self, new: &[Acknowledged]) {
         for connection in new {
             let (client, host, server) = (connection.client, connection.host, connection.server);
@@ -221,8 +223,8 @@ impl World<'_> {
         }
     }
 
-    /// Checks that each connection from before the faults were healed has reached its server since,
-    /// and has a record by now, unless its VIP is shared.
+    /// Checks that each connection opened before the faults were healed has since reached its
+    /// server. Unless its VIP is an ECMP address, it must also have a record.
     pub(super) fn serves_all(&self, active: usize, healed_ms: u64) -> Result<(), String> {
         let view = self.cluster.view(active).ok_or("no ATM is active")?;
         let all = self.connections.acknowledged();
@@ -241,7 +243,7 @@ impl World<'_> {
     }
 }
 
-/// Returns the server that the record of a connection names.
+/// Returns the server stored in a connection's record.
 pub(super) fn record(state: &State, connection: Acknowledged) -> Option<ServerId> {
     let key = ConnectionKey {
         client: connection.client.0.into(),

@@ -16,7 +16,7 @@ use model::planted::Bug;
 /// Length of the fault phase of one run.
 const FAULT_TIME: Duration = Duration::from_secs(30);
 
-/// The bugs that a lasting fault exposes: the shape, the fault, its host, and the check that fails.
+/// The bugs that a lasting fault exposes, as (bug, shape, fault, target host, failing check).
 const TRIALS: [(Bug, &str, &str, On, Checker); 5] = [
     (
         Bug::FaultKeepsRole,
@@ -164,8 +164,8 @@ fn first_violation(
 }
 
 /// Returns the number of ATMs and the fault families that can expose `bug`. Other faults would only
-/// take time. Two ATMs have a tie-breaker and a floating address. Returns `None` for the bugs
-/// of node leases and shared addresses, whose races only the simulator hits, and for [`TRIALS`].
+/// waste time. A pair gets a tie-breaker and a floating address. Returns `None` for [`TRIALS`], and
+/// for bugs in node leases and ECMP addresses, whose races only the simulator hits.
 const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
     Some(match bug {
         Bug::NodeLeaseNoWait

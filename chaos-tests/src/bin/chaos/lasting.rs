@@ -1,4 +1,4 @@
-//! `chaos run --conf`: one lasting fault after the other, on an operator's configuration.
+//! `chaos run --conf`: tests an operator's configuration with one lasting fault at a time.
 
 use std::error::Error;
 use std::fs;
@@ -13,7 +13,7 @@ use rand_pcg::Pcg64;
 
 use super::output::Output;
 
-/// Reads a configuration, and says which parts of it the lab leaves out.
+/// Reads a configuration, and reports which parts of it the lab omits.
 pub(crate) fn read_shape(file: &Path) -> Result<Shape, Box<dyn Error>> {
     let text =
         fs::read_to_string(file).map_err(|why| format!("cannot read {}: {why}", file.display()))?;
@@ -26,7 +26,7 @@ pub(crate) fn read_shape(file: &Path) -> Result<Shape, Box<dyn Error>> {
     Ok(shape)
 }
 
-/// Returns the rows of `shape` that `faults` names, or all if it names none.
+/// Returns the rows of `shape` for the given `faults`, or all rows if no fault is named.
 pub(crate) fn select_rows(shape: &Shape, faults: &Faults) -> Result<Vec<Row>, Box<dyn Error>> {
     let mut rows: Vec<_> = Row::all()
         .filter(|row| row.fits(shape, Product::Atm))

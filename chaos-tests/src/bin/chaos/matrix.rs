@@ -16,7 +16,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser};
 use super::output::{self, Output};
 use super::{lasting, privileges, run};
 
-/// The lines of FAILOVER.md between which the totals stand.
+/// The marker lines that enclose the totals in FAILOVER.md.
 const TOTALS: (&str, &str) = ("<!-- totals -->\n", "<!-- end of totals -->");
 
 /// Options of `chaos matrix`. Lists are separated by commas.
@@ -32,19 +32,19 @@ pub(crate) struct Args {
     /// Run only these faults
     #[arg(long, value_delimiter = ',', value_parser = fault_names())]
     fault: Vec<String>,
-    /// Run only the faults that hit these hosts
+    /// Run only the faults that target these hosts
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     on: Vec<On>,
     /// Run only these products
     #[arg(long, value_delimiter = ',')]
     product: Vec<Product>,
-    /// How long each fault stays at least [default: 20s, with default heartbeats]
+    /// Minimum duration of each fault [default: 20s, with default heartbeats]
     #[arg(long, value_name = "TIME", value_parser = run::time)]
     hold: Option<Duration>,
     /// The number of labs at a time [default: three for each CPU]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64))]
     jobs: Option<u8>,
-    /// The saved cells that are not measured again
+    /// Which saved cells to reuse instead of measuring them again
     #[arg(long, value_name = "CELLS", default_value = "same")]
     reuse: Reuse,
     /// The directory of the saved cells, and of their logs and pictures
@@ -103,7 +103,7 @@ fn built_in_shapes(names: &[String]) -> Result<Vec<Shape>, Box<dyn Error>> {
     Ok(shapes.collect::<Result<_, _>>()?)
 }
 
-/// Returns whether every cell was measured, and ATM failed exactly where it is known to.
+/// Returns whether every cell was measured and ATM's failures exactly match the known ones.
 fn measure(args: &Args, jobs: &[Job<'_>]) -> Result<bool, Box<dyn Error>> {
     if let Some(package) = jobs
         .iter()

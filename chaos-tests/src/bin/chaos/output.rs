@@ -26,7 +26,7 @@ pub(crate) fn end(outcome: Result<Judgement, RunError>, output: Output) -> ExitC
     conclude(outcome.map(print).map_err(Box::from))
 }
 
-/// Returns 0 for `Ok(true)`, and otherwise 1. Prints an error.
+/// Returns exit code 0 for `Ok(true)` and 1 otherwise. Prints the error, if any.
 pub(crate) fn conclude(passed: Result<bool, Box<dyn Error>>) -> ExitCode {
     match passed {
         Ok(true) => ExitCode::SUCCESS,

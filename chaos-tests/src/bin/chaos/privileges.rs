@@ -9,7 +9,7 @@ use chaos_tests::lab::{Privileges, available, enter_user_namespace, require_deca
 /// EX_UNAVAILABLE of sysexits(3).
 const UNAVAILABLE: u8 = 69;
 
-/// Returns if a lab can be built. Without root, re-executes the program in a user namespace.
+/// Checks that a lab can be built. Without root, re-executes the program in a user namespace.
 pub(crate) fn settle() -> Result<(), ExitCode> {
     match available() {
         Ok(Privileges::Root | Privileges::UserNamespace) => {

@@ -18,15 +18,16 @@ pub(crate) struct Args {
     /// How long to cause faults: 30s, 10m, 8h
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = time)]
     time: Duration,
-    /// The seed of faults and clients [default: a new one]
+    /// The random seed for faults and clients [default: a new one]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// Names of faults, or whole families (process, network, host, operation, disk, power,
     /// resource, clock), separated by commas; or `mixed`
     #[arg(long, value_name = "FAULTS", default_value = "mixed")]
     faults: Faults,
-    /// Test this clusterserver.conf, with stand-ins for its servers. Faults then come one at a
-    /// time, and each stays while clients judge it; `chaos matrix --help` lists their names
+    /// Test this clusterserver.conf, with stand-ins for its servers. Faults are then injected one
+    /// at a time, and each stays in place while clients probe the cluster; `chaos matrix --help`
+    /// lists their names
     #[arg(long, value_name = "FILE", conflicts_with_all = ["atms", "routed"])]
     conf: Option<PathBuf>,
     #[command(flatten)]
@@ -36,7 +37,7 @@ pub(crate) struct Args {
 /// Options shared by `run` and `replay`.
 #[derive(clap::Args)]
 pub(crate) struct Setting {
-    /// Number of ATMs; two get a tie-breaker, and one fault at a time
+    /// Number of ATMs; with two, the lab adds a tie-breaker and injects one fault at a time
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=7))]
     atms: u8,
@@ -122,7 +123,7 @@ impl Setting {
     }
 }
 
-/// Reads `30s`, `10m`, `8h`.
+/// Parses a duration such as `30s`, `10m` or `8h`.
 pub(crate) fn time(text: &str) -> Result<Duration, String> {
     /// One week.
     const SECONDS_MAX: u64 = 7 * 24 * 3600;

@@ -1,4 +1,4 @@
-//! Connections that stay, are lost, are moved.
+//! Tests the checker with connections that are kept, lost or moved.
 
 use super::super::verdict::Outcome;
 use super::*;
@@ -32,7 +32,7 @@ impl History {
         self.event(at, 2000 + at, Invoke, op)
     }
 
-    /// A listing by `atm` at an index, asked at `at` and answered at `at + 5`.
+    /// Adds a listing of `atm` at an index, requested at `at` and answered at `at + 5`.
     fn list(
         self,
         at: u64,
@@ -97,13 +97,13 @@ fn connections_that_stay_are_accepted() {
         base.clone()
             .list(30, "a", 5, true, &[(1, "s1"), (2, "s2")])
             .flow(99, 1, "s1", |_| ()),
-        // A lagging ATM knows one of them.
+        // A lagging ATM has only one of the connections.
         base.clone()
             .list(30, "a", 5, true, &[(1, "s1"), (2, "s2")])
             .list(40, "b", 4, false, &[(1, "s1")]),
-        // Without a barrier an empty table is one that lags.
+        // Without a barrier, an empty table may just be lagging.
         base.clone().list(30, "a", 5, false, &[]),
-        // The listing touches the opening, or the close: either way.
+        // A listing that overlaps the open or the close may omit the connection.
         base.clone().list(18, "a", 5, true, &[]),
         base.clone()
             .close(33, 1)
@@ -112,19 +112,20 @@ fn connections_that_stay_are_accepted() {
         base.clone()
             .close(33, 1)
             .list(40, "a", 5, true, &[(1, "s1"), (2, "s2")]),
-        // The same port again, to another server; a lagging ATM still has the old connection.
+        // The port is reused with another server, while a lagging ATM still lists the old
+        // connection.
         base.clone()
             .close(33, 1)
             .open(40, 45, 1)
             .list(50, "a", 9, true, &[(1, "s3"), (2, "s2")])
             .list(60, "b", 6, false, &[(1, "s1"), (2, "s2")])
             .flow(70, 1, "s3", |_| ()),
-        // An opening of unknown outcome demands nothing.
+        // An open with an unknown outcome need not appear in any table.
         base.clone()
             .event(22, 9, Invoke, Op::open())
             .event(23, 9, Info, Op::open())
             .list(30, "a", 5, true, &[(1, "s1"), (2, "s2"), (3, "s1")]),
-        // Its server was killed.
+        // The connection's server was killed.
         base.fact(
             50,
             Op::FaultStart(Box::new(FaultStart {
@@ -148,14 +149,14 @@ fn lost_and_moved_connections_are_found() {
             base.clone().list(30, "a", 5, true, &[(1, "s1")]),
             "10.1.0.9:2, acknowledged at 0.000000 s, is not in the table of a",
         ),
-        // b has applied as much as a, which shows it.
+        // `b` lacks a connection that `a` lists, although it has applied as many entries.
         (
             base.clone()
                 .list(30, "a", 5, false, whole)
                 .list(40, "b", 6, false, &[(2, "s2")]),
             "is not in the table of b at index 6",
         ),
-        // Lost later, in the same ATM.
+        // The same ATM lists the connection and later loses it.
         (
             base.clone()
                 .list(30, "a", 5, true, whole)
@@ -208,7 +209,7 @@ fn lost_and_moved_connections_are_found() {
             "it broke",
         ),
     ] {
-        // The processes of two events at one instant have to differ.
+        // Simultaneous events must belong to different processes.
         let (outcome, found) = judge(&history);
         assert_eq!(
             (outcome, found.len()),

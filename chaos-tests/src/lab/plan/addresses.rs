@@ -12,7 +12,7 @@ use super::Surroundings;
 /// Network used when the file names no address at all.
 pub(super) const DEFAULT_NETWORK: Network = Network([10, 1, 0]);
 
-/// Networks for clients behind a router: the first one that is not taken.
+/// Candidate networks for clients behind a router. The first free one is used.
 const CLIENT_NETWORKS: [Network; 3] = [
     Network([10, 2, 0]),
     Network([10, 3, 0]),
@@ -28,7 +28,8 @@ pub(crate) fn routed_address(number: u8) -> Ipv4Addr {
 pub(super) struct Addresses {
     /// The /24 of the cluster.
     pub(super) network: Network,
-    /// The numbers in use: host parts, or in a routed lab those of [`routed_address`].
+    /// The last octets that are in use. In a routed lab, these are the numbers passed to
+    /// [`routed_address`] instead.
     taken: Vec<u8>,
     routed: bool,
     /// `Gateway` of the NAT block.
@@ -37,7 +38,7 @@ pub(super) struct Addresses {
     pub(super) clients: Option<Network>,
     /// The network of servers behind a router.
     pub(super) servers: Option<Network>,
-    /// Addresses of the file outside of the cluster's network.
+    /// Configured addresses outside the cluster's network.
     pub(super) elsewhere: Vec<Ipv4Addr>,
 }
 
@@ -75,7 +76,7 @@ impl Addresses {
         let private = gateway.map(Network::containing);
         let is_private = |address: &&Ipv4Addr| private == Some(Network::containing(**address));
         let is_public = |address: &&Ipv4Addr| !is_private(address);
-        // With a network of their own, the ATMs are not where the clients are.
+        // If the ATMs have their own network, their addresses are outside the clients' network.
         let apart = surroundings.ifaces > 2;
         let first = ours
             .iter()
@@ -167,8 +168,8 @@ impl Addresses {
             .filter(|gateway| Network::containing(*gateway) == network && network != self.network)
     }
 
-    /// Returns the literal address of `host`, the one already assigned to its name, or the next
-    /// free one from `first`.
+    /// Returns the address of `host`. A literal address is used as is. A name keeps the address
+    /// already assigned to it, or gets the next free one starting at `first`.
     pub(super) fn resolve(
         &mut self,
         host: &HostAddr,

@@ -1,4 +1,5 @@
-//! With `active=all`, the routes follow each ATM's fitness, and an ATM leaves without a loss.
+//! With `active=all`, an ATM's routes depend on its health, and it can leave without losing
+//! traffic.
 
 use std::fs;
 
@@ -35,7 +36,8 @@ fn an_atm_withdraws_a_shared_address_without_a_loss() {
     replace(&cluster, plain, &shared);
     wait_for_routes_to(&cluster, &ALL);
 
-    // If the check fails everywhere, a failing ATM is better than none.
+    // Once the check fails on every ATM, all routes are restored: a failing ATM is better than
+    // none.
     for (atm, left) in [(1, &ALL[1..]), (2, &ALL[2..]), (3, &ALL[..])] {
         fs::write(format!("{check}-fail-{atm}"), "").unwrap();
         wait_for_routes_to(&cluster, left);

@@ -28,10 +28,11 @@ const ATMS: [&str; 3] = ["atm1", "atm2", "atm3"];
 const SERVERS: [&str; 3] = ["serv1", "serv2", "serv3"];
 const ECHO_PORT: u16 = 7007;
 const BUSY: Duration = Duration::from_millis(200);
-/// The interval between the lines of an idle connection, which outlasts a round of faults.
+/// The interval between lines on an idle connection. It is longer than a round of faults.
 const IDLE: Duration = Duration::from_mins(1);
 
-/// The network of a test. `direct` needs the servers' addresses in the IP version of the VIP.
+/// A test's network layout. With `direct`, the servers' addresses must have the same IP version as
+/// the VIP.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Setup {
     Tunnel,
@@ -42,7 +43,8 @@ enum Setup {
 struct Rig {
     _echoes: Vec<EchoServer>,
     cluster: Cluster,
-    /// Set if the ATMs and the servers share an Ethernet, and the test sets the router's routes.
+    /// Whether the ATMs and servers share an Ethernet segment. If so, the test sets the router's
+    /// routes itself.
     is_direct: bool,
 }
 
@@ -126,7 +128,8 @@ impl Rig {
         }
         for vip in self.vips() {
             for atm in atms {
-                // An ATM replies to a ping only if it has a role.
+                // Ping the VIP through each ATM. An ATM replies only once it has a role for that
+                // address.
                 let via = self.address(atm, vip);
                 let ping =
                     format!("ip route replace {vip} via {via} table 7; ping -c1 -W1 {vip} || true");
@@ -164,7 +167,7 @@ impl Rig {
         }
     }
 
-    /// Runs `atmctl server` with these words on `host`.
+    /// Runs `atmctl server` on `host`, with `words` as its arguments.
     fn server(&self, host: &str, words: &str) {
         let args: Vec<_> = ["server"].into_iter().chain(words.split(' ')).collect();
         retry_atmctl(&self.cluster, host, &args);
@@ -227,7 +230,7 @@ fn connections_survive(setup: Setup, scheduler: Scheduler) {
     rig.rehash();
     go_on();
     for atm in ATMS {
-        // The router may have given this ATM no busy connection.
+        // Keep rehashing, because the router may not have sent a busy connection to this ATM yet.
         let offloaded = || {
             rig.rehash();
             rig.cluster.counter(atm, "offloaded").unwrap() > 0
@@ -260,8 +263,9 @@ fn connections_survive(setup: Setup, scheduler: Scheduler) {
     assert!(joined > 0);
 }
 
-/// Calico and Cilium lose an ICMP error that reaches another node than its flow (calico#13667,
-/// cilium#19720). Some routers also part the first fragment from the others (Maglev, section 4.3).
+/// Calico and Cilium lose an ICMP error that arrives at a different node from its flow
+/// (calico#13667, cilium#19720). Some routers also route the first fragment differently from the
+/// rest (Maglev, section 4.3).
 fn errors_and_fragments_arrive_anywhere(scheduler: Scheduler) {
     let Some(rig) = Rig::start(Setup::Tunnel, scheduler) else {
         return;
@@ -281,7 +285,8 @@ fn errors_and_fragments_arrive_anywhere(scheduler: Scheduler) {
             servers.collect::<BTreeSet<_>>()
         };
         assert!(exchange(10).len() > 1);
-        // All data goes to the first ATM, and the router's errors and later fragments to the second.
+        // Route all data to the first ATM. Route ICMP errors and non-initial fragments to the
+        // second.
         let (ip, client) = (format!("ip {}", family(vip)), rig.address("client", vip));
         let (data, rest) = (rig.address("atm1", vip), rig.address("atm2", vip));
         rig.run(

@@ -10,13 +10,14 @@ use chaos_tests::nemesis::{Fault, Nemesis, Target};
 use super::{Traffic, next_hops, start, wait_for_routes_to_active, wait_until_complete};
 use crate::common::{slow_tests, wait_for_status};
 
-/// One more than there are ATMs, so that an ATM that has returned must announce (metallb#485).
+/// One more round than there are ATMs, so that a recovered ATM has to announce its routes again
+/// (metallb#485).
 const ROUNDS: usize = 4;
 
-/// The pause between two looks at the router while a route is timed.
+/// The interval at which the router is polled while timing a route.
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 
-/// Injects each of `faults` into the ATM that is active by then, and heals it.
+/// Injects each of `faults` into the currently active ATM, then heals the fault.
 fn connections_survive(daemon: RoutingDaemon, faults: &[Fault]) {
     let Some(cluster) = start(daemon) else { return };
     let traffic = Traffic::start(&cluster);
@@ -51,8 +52,8 @@ fn connections_survive(daemon: RoutingDaemon, faults: &[Fault]) {
     Traffic::start(&cluster).finish();
 }
 
-/// Returns the time at which the router had no route to `host` left. The pauses of `wait_until`
-/// would grow too long for a measurement.
+/// Returns the time at which the router's last route to `host` was withdrawn. The backoff of
+/// `wait_until` is too coarse for this measurement.
 fn wait_until_withdrawn(cluster: &Cluster, host: &str) -> Instant {
     let by = Instant::now() + SETTLE_MAX;
     while next_hops(cluster).concat().iter().any(|hop| hop == host) {
@@ -71,7 +72,7 @@ slow_tests! {
         connections_survive(Bird, &[Fault::CUT, Fault::CUT, Fault::CRASH, Fault::CRASH]);
 }
 
-/// BGP and BFD stay up, so only the end of the lease can remove the routes.
+/// BGP and BFD stay up, so only the lease's expiry can withdraw the routes.
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_routes_move_when_the_active_atm_loses_the_others() {

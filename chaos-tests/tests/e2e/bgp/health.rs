@@ -1,4 +1,4 @@
-//! A VIP has a route exactly while it has a healthy server.
+//! A VIP has a route if and only if it has a healthy server.
 
 use chaos_tests::cluster::{Cluster, patient_configuration};
 use chaos_tests::lab::{LINES_PORT, RoutingDaemon::Bird};
@@ -8,8 +8,8 @@ use super::{
 };
 use crate::common::{exec, retry, wait_for_check};
 
-/// kube-vip#1397: the route went during a rolling update, although another server was ready.
-/// kube-vip#1145: the route stayed when the last server was down.
+/// kube-vip#1397: the route was withdrawn during a rolling update, although another server was
+/// ready. kube-vip#1145: the route stayed when the last server was down.
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_routes_go_with_the_last_healthy_server_and_return_with_the_first() {
@@ -23,7 +23,8 @@ fn the_routes_go_with_the_last_healthy_server_and_return_with_the_first() {
         wait_for_check(&cluster, &active, "a server down", |code, output| {
             code == 1 && output.contains(server)
         });
-        // The server is checked at each VIP, and the first failure is enough for a warning.
+        // The server is checked once per VIP, and the first failure triggers the warning. Wait for
+        // all checks to fail.
         for vip in cluster.lab().virtual_addresses() {
             let down = format!(r#"server="{server}" service="lines" vip={vip} healthy=false"#);
             cluster.wait_for_log(&active, &down).unwrap();

@@ -41,8 +41,8 @@ fn start_with(daemon: RoutingDaemon, text: &str) -> Option<Cluster> {
     Some(cluster)
 }
 
-/// Waits until the cluster is OK, BFD is up for every ATM, and only the active ATM has the routes.
-/// Returns its host.
+/// Waits until the cluster is OK, BFD is up for every ATM, and all routes point to the active ATM
+/// alone. Returns that ATM's host.
 fn wait_until_complete(cluster: &Cluster) -> String {
     wait_for_check(cluster, "atm1", "OK", |code, _| code == 0);
     retry("BFD with every ATM", || {
@@ -53,7 +53,7 @@ fn wait_until_complete(cluster: &Cluster) -> String {
     wait_for_routes_to_active(cluster)
 }
 
-/// Waits until the router sends both VIPs to the active ATM and to no other. Returns its host.
+/// Waits until the router sends both VIPs only to the active ATM. Returns that ATM's host.
 fn wait_for_routes_to_active(cluster: &Cluster) -> String {
     retry("routes to the active ATM only", || {
         let (active, _) = cluster.active().map_err(|error| error.to_string())?;
@@ -89,7 +89,7 @@ fn next_hops(cluster: &Cluster) -> Vec<Vec<String>> {
     vips.map(|vip| lab.next_hops(vip).unwrap()).collect()
 }
 
-/// Returns BIRD's reply, or nothing while it starts.
+/// Returns BIRD's reply, which is empty while BIRD is starting.
 fn birdc(cluster: &Cluster, host: &str, command: &str) -> String {
     let host = cluster.lab().host(host).unwrap();
     let output = host.exec(["birdc", "-s", "/run/atmd/bird.ctl", command]);

@@ -8,7 +8,7 @@ use chaos_tests::lab::{Lab, RoutingDaemon::Bird, has_ipv6, ready, skipped, with_
 use super::{next_hops, wait_for_no_routes, wait_for_routes_to_active};
 use crate::common::wait_for_check;
 
-/// Several times as long as a takeover by tie-breaker.
+/// How long to watch for an unwanted takeover: several times what a tie-breaker takeover needs.
 const WATCHED_FOR: Duration = Duration::from_secs(6);
 
 #[test]

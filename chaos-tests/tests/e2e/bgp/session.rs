@@ -1,4 +1,4 @@
-//! The session between atmd and the routing daemon: its faults, and what `status` says about them.
+//! Faults in the BGP session between atmd and the routing daemon, and how `status` reports them.
 
 use std::fs;
 use std::net::IpAddr;
@@ -74,7 +74,7 @@ fn bird_passes_on_only_the_listed_networks_and_takes_a_new_list_without_a_new_se
     assert_eq!(count_sessions(), sessions);
 }
 
-/// metallb#181: a session that came up again did not get the existing routes.
+/// metallb#181: existing routes were not announced again after a session was re-established.
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_routes_return_after_a_restart_of_bird() {
@@ -140,7 +140,7 @@ fn a_wrong_as_number_is_named_and_does_not_flood_the_log() {
     wait_until_complete(&cluster);
 }
 
-/// kube-vip#1563: a host answered ARP for a VIP that it announced by BGP, even after the exit.
+/// kube-vip#1563: a host answered ARP for a BGP-announced VIP, even after the daemon exited.
 #[test]
 #[ignore = "slow: make test-full"]
 fn no_atm_answers_arp_or_neighbour_discovery_for_a_bgp_address() {
@@ -160,7 +160,7 @@ fn no_atm_answers_arp_or_neighbour_discovery_for_a_bgp_address() {
     check();
 }
 
-/// Has the router resolve `address` on the network of `host`, and returns whether it succeeded.
+/// Makes the router resolve `address` on the network of `host`, and returns whether it succeeded.
 fn answers_for(cluster: &Cluster, host: &str, address: IpAddr) -> bool {
     // The ATMs are on the router's first interfaces, in order.
     let number = cluster.atms().iter().position(|atm| atm == host).unwrap();

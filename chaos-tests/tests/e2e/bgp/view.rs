@@ -101,7 +101,7 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
     let clients = BTreeSet::from_iter(all.connections.iter().map(|it| &it.client));
     assert_eq!((all.connections.len(), clients.len()), (60, 60));
     assert_eq!((all.total, all.silent_atms.len()), (60, 0));
-    // These have lasted at their homes for more than a second, and have no record.
+    // These connections have been at their homes for over a second, and have no record.
     assert_eq!(
         until(&cluster, "a status", |_| true).unreplicated_connections,
         0
@@ -184,7 +184,8 @@ fn a_disabled_atm_drains_and_a_silent_one_keeps_a_drain_waiting() {
     wait_for_all_routes(&cluster);
     assert_unbroken(client);
 
-    // The ATM is either named as silent, or its lease is closed and has left orphans.
+    // The drain must report either the paused ATM as silent or, if its lease was already closed,
+    // the orphans that it left.
     cluster.lab().signal(&other, ATMD, Signal::STOP).unwrap();
     let drained: SetServerStateResponse = atmctl(&["server", "drain", "serv1"]).json().unwrap();
     assert!(!drained.silent_atms.is_empty() || drained.orphans);

@@ -26,7 +26,7 @@ fn a_link_that_goes_down_and_up_is_used_again_by_both_ports() {
         router.wait_for("a packet", || stats.last_transmit_at().is_some());
         lab.run("atm1", "ip link set eth0 down");
         router.wait_for("a failure", || router.count(Count::PortFailures) > 0);
-        // The engine handles control messages without a port, too.
+        // The engine handles control messages even while it has no packet port.
         block_on(router.handle.barrier()).unwrap();
         lab.run("atm1", "ip link set eth0 up");
         router.wait_for("a new port", || router.count(Count::PortReopened) > 0);
@@ -116,7 +116,7 @@ fn a_recreated_interface_is_used_again_unless_its_address_changed() {
     assert_eq!(router.shutdown(), ended);
 }
 
-/// Duplicate address detection and router advertisements can change them at any time.
+/// Duplicate address detection and router advertisements can change IPv6 addresses at any time.
 #[test]
 fn changing_ipv6_addresses_do_not_stop_the_engine() {
     let Some(lab) = start_lab() else { return };

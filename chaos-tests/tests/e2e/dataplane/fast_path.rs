@@ -1,4 +1,4 @@
-//! The kernel's fast path between real interfaces.
+//! Tests the kernel's fast path on real interfaces.
 
 use std::sync::atomic::Ordering;
 use std::thread::sleep;
@@ -27,7 +27,7 @@ fn an_upload_arrives_with_right_checksums_and_sizes() {
         let Some((lab, router)) = start(mode, method, mtu) else {
             return;
         };
-        // The server now receives what a wire would carry: finished packets within the MTU.
+        // The server now receives packets as on a real wire: checksummed and within the MTU.
         lab.run("atm1", "ethtool -K eth0 tx off");
         let tunnel = decapsulate(&lab);
         serve_uploads(&lab);
@@ -46,14 +46,16 @@ fn each_packet_is_forwarded_once_while_flow_entries_come_and_go() {
         let Some((lab, router)) = start(mode, Direct, 1500) else {
             return;
         };
-        // An ARP request that waits too long would count as a dropped packet.
+        // Use a static ARP entry. An ARP request that is queued for too long would count as a
+        // dropped packet.
         let pin = format!("ip neigh replace {VIP} lladdr {ATM_MAC} nud permanent dev eth0");
         lab.run("client", &pin);
         let (at_client, at_server) = (capture(&lab, "client"), capture(&lab, "serv1"));
         let stream = Stream::start(&lab, Duration::from_micros(100));
         for round in 0..100 {
             wait_for_offloading(&router);
-            // Every tenth table replaces the map, and most others change the service's ports.
+            // Every tenth table update replaces the BPF map, and most of the others change the
+            // service's ports.
             let mut table = table(Direct);
             table.connections_max = [10, 100_000][round / 10 % 2];
             if matches!(round % 10, 1 | 3 | 5 | 7) {
@@ -127,7 +129,7 @@ fn the_kernel_forwards_for_a_stopped_engine_until_the_deadline_and_no_longer() {
     }
 }
 
-/// Starts an engine that holds the lease and knows the connection of [`Stream`].
+/// Starts an engine that holds the lease and has a record of the [`Stream`] connection.
 pub(super) fn start(
     (port, mode): (PortKind, OffloadMode),
     method: ForwardingMethod,
@@ -149,7 +151,7 @@ pub(super) fn start(
         std::fs::write("/proc/sys/net/ipv6/conf/eth0/disable_ipv6", "1")
     });
     if mode == Xdp {
-        // XDP needs finished checksums, and a veth accepts XDP frames only with GRO on.
+        // XDP needs complete checksums, and a veth accepts XDP frames only with GRO on.
         lab.run("switch", "ethtool -K p-atm1 tx off gro on");
         lab.run("switch", "ethtool -K p-serv1 tx off");
     }

@@ -1,4 +1,5 @@
-//! P1 in the engine: without the lease it sends no frame for the VIP, even after being stopped.
+//! Tests P1 in the engine: it sends no frame for the VIP without the lease, even when it resumes
+//! after a pause.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
@@ -16,15 +17,16 @@ use super::traffic::{Stream, capture, claims, forwarded};
 use super::{LIMIT, PORTS, Router, start_lab};
 use crate::bare_lab::block_on;
 
-/// The longest time from the engine's check of the lease to the capture of a frame.
+/// The maximum delay between the engine's lease check and the capture of the frame.
 const CAPTURE_DELAY: Duration = Duration::from_millis(150);
 const MILLISECOND: Duration = Duration::from_millis(1);
-/// Much shorter than the stop, but longer than the pause between two polls, which renew it.
+/// The lease is much shorter than the engine's pause, but longer than the renewal interval.
 const LEASE: Duration = Duration::from_millis(400);
-/// With the feature `planted`, these tests disable the lease and must notice the late frames.
+/// With the feature `planted`, these tests disable the lease check and must detect the frames sent
+/// after expiry.
 const PLANTED: bool = cfg!(feature = "planted");
 
-/// Plants the bug in the whole process, which invalidates tests that run in parallel.
+/// Enables the planted bug for the whole process. This invalidates any tests that run in parallel.
 fn plant() {
     #[cfg(feature = "planted")]
     model::planted::plant(Some(model::planted::Bug::LeaseOff));
@@ -38,7 +40,7 @@ fn an_expired_lease_fences_both_ports() {
         let (at_server, at_client) = (capture(&lab, "serv1"), capture(&lab, "client"));
         let router = Router::start(&lab, port, Direct);
         router.commit_stream();
-        // The client keeps asking for the VIP's MAC address.
+        // This traffic makes the client send repeated ARP requests for the VIP.
         let stream = Stream::start(&lab, MILLISECOND);
         sleep(200 * MILLISECOND);
         let granted = boottime();
@@ -142,7 +144,7 @@ impl EngineProcess {
         engine
     }
 
-    /// Sends the child a deadline. Reading it late does not make the lease last longer.
+    /// Sends the child an absolute deadline, so a delay in reading it does not extend the lease.
     fn extend_lease(&self) {
         let mut input = self.0.stdin.as_ref().unwrap();
         writeln!(input, "{}", (boottime() + LEASE).as_nanos()).unwrap();
@@ -171,7 +173,8 @@ fn child_engine() {
     router.commit_stream();
     assert!(router.lease.grant(Epoch(1), boottime() + LEASE));
     println!("\nengine ready");
-    // The test acts as the quorum, and sends no deadline once it has stopped this process.
+    // The parent test acts as the quorum. It sends no more lease deadlines once it has paused this
+    // process.
     for line in std::io::stdin().lines() {
         let until = Instant::from_nanos(line.unwrap().parse().unwrap());
         router.lease.extend(Epoch(1), until);

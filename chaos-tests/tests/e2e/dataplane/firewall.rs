@@ -102,7 +102,7 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
         ..FirewallSpec::default()
     };
     lab.exec("atm1", &["nft", &spec.nat_ruleset("eth0")]);
-    // The reply would arrive first if it were not dropped.
+    // If the firewall did not drop this reply, it would be the first datagram to arrive.
     service.send_to(b"reply", (far, 9000)).unwrap();
     other.send_to(b"other port", (far, 9000)).unwrap();
     assert_eq!(receive(&at_client), "other port");
@@ -121,7 +121,7 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
     service.send_to(b"routed", (far, 9000)).unwrap();
     assert_eq!(receive(&at_client), "routed");
 
-    // Both connections use the same port. The second bypasses the kernel, as the engine's do.
+    // Both connections use the same port. The second bypasses the kernel, like engine traffic.
     lab.sysctl("client", "ipv4/ip_local_port_range", "40000 40000");
     let connect = |limit_ms| {
         let limit = Duration::from_millis(limit_ms);
@@ -147,11 +147,12 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
         &format!("ip route add {SERVER} dev eth0 src {far}"),
     );
     assert_eq!(connect(700).unwrap_err().kind(), ErrorKind::TimedOut);
-    // nft 1.0.6 accepts some rules that it cannot print.
+    // Check that the ruleset can be listed, because nft 1.0.6 accepts some rules that it cannot
+    // print.
     lab.run("atm1", "nft list ruleset");
 }
 
-/// A frame with only a priority tag is the interface's own, unlike one of a VLAN.
+/// A priority-tagged frame belongs to the interface itself, unlike a VLAN-tagged frame.
 #[test]
 fn the_firewall_skips_frames_for_devices_on_top_of_the_interface() {
     let Some(lab) = start_lab() else { return };

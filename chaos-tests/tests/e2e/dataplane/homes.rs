@@ -1,4 +1,5 @@
-//! Short connections that the kernel sends to their homes, between real interfaces (ADR-0034).
+//! Tests on real interfaces that the kernel's fast path sends short connections to their homes
+//! (ADR-0034).
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -16,7 +17,7 @@ use super::traffic::decapsulate;
 use super::{LIMIT, PORT, table};
 use crate::bare_lab::{VIP, block_on};
 
-/// The connections of one round, which make a service busy.
+/// The number of connections per round, enough to make a service busy.
 const ROUND: u64 = 100;
 
 #[test]
@@ -30,8 +31,8 @@ fn short_connections_seldom_wake_the_engine_with_any_port_and_hook() {
     run_rounds(&[Tunnel, Direct, Direct, Tunnel], ROUND / 2);
 }
 
-/// Opens connections until the engine forwards no frame of a round, and runs fewer than
-/// `batches_max` batches during it. Each method is tried in another mode.
+/// Opens connections in rounds until the engine forwards no frames and runs fewer than
+/// `batches_max` batches in a round. Each method uses a different offload mode.
 fn run_rounds(methods: &[ForwardingMethod], batches_max: u64) {
     for (mode, &method) in MODES.into_iter().zip(methods) {
         let Some((lab, router)) = start(mode, method, 1500) else {

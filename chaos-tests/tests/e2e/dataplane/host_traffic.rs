@@ -1,4 +1,4 @@
-//! The host's own traffic bypasses the engine, and is counted all the same.
+//! The host's own traffic bypasses the engine, but is still counted.
 
 use std::net::UdpSocket;
 

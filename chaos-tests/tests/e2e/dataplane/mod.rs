@@ -1,5 +1,5 @@
-//! The packet engine between real kernels, with the clients' default offloads. Only replication
-//! is simulated.
+//! Tests the packet engine against real network stacks, with the clients' default offloads. Only
+//! replication is simulated.
 
 mod failures;
 mod fast_path;
@@ -53,7 +53,7 @@ fn set_mtu(lab: &BareLab, mtu: u16) {
     }
 }
 
-/// An engine whose sync records are all committed at once.
+/// An engine whose sync records are committed immediately.
 struct Router {
     handle: Handle,
     lease: Arc<LeaseCell>,
@@ -65,7 +65,7 @@ impl Router {
         lab.on("atm1", || Self::start_here(port, method, OffloadMode::Off))
     }
 
-    /// Starts an engine that holds the lease and knows the connection of [`traffic::Stream`].
+    /// Starts an engine with the lease and a record of the [`traffic::Stream`] connection.
     fn start_active(lab: &BareLab, port: PortKind) -> Self {
         let router = Self::start(lab, port, ForwardingMethod::Direct);
         router.commit_stream();
@@ -139,7 +139,7 @@ impl Router {
 }
 
 impl Drop for Router {
-    /// The replicator's handle would keep the engine running.
+    /// Shuts down explicitly, because the replicator's handle would keep the engine running.
     fn drop(&mut self) {
         self.shutdown();
     }

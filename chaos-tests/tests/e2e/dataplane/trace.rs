@@ -28,7 +28,7 @@ fn a_slow_reader_misses_decisions_but_costs_no_packet() {
 
     let mut trace = block_on(router.handle.trace(filter())).unwrap();
     let transmitted = || router.snapshot().verdicts.verdict(Verdict::Transmit);
-    // On a busy machine, part of the flood waits too long and is dropped.
+    // On a busy machine, some frames of the flood are queued for too long and are dropped as stale.
     let stale = Verdict::Drop(DropReason::Stale);
     let decided = || transmitted() + router.snapshot().verdicts.verdict(stale);
     let decided_before = decided();
@@ -56,7 +56,7 @@ fn a_slow_reader_misses_decisions_but_costs_no_packet() {
         }
     }
     assert!(missed > 0, "{traced} traced");
-    // The missed decisions may include ARP for the VIP.
+    // Allow some slack, because the decisions that the trace missed may include ARP for the VIP.
     let frames = decided() - decided_before;
     let expected = frames..frames + 100;
     assert!(
@@ -79,7 +79,8 @@ fn dropping_a_trace_frees_its_slot_in_an_idle_engine() {
     assert_eq!(begin().err(), Some(TraceError::Gone));
 }
 
-/// Each snapshot takes a batch of its own, and a batch without frames shows that none is queued.
+/// Waits until the engine's queue is empty. Each counter snapshot is taken in a separate batch, so
+/// two equal counts mean that no frames are left.
 fn wait_until_drained(router: &Router) {
     let received = || router.snapshot().ifaces[0].received;
     router.wait_for("an empty queue", || {

@@ -1,5 +1,5 @@
-//! Generates, captures and checks traffic. Packets are built and parsed with `pnet`, as a second
-//! opinion on our own parser.
+//! Generates, captures and checks traffic. Packets are built and parsed with `pnet`, to cross-check
+//! our own parser.
 
 use std::io::{self, IoSliceMut, Read, Write};
 use std::net::{Shutdown, SocketAddrV4, TcpListener, TcpStream};
@@ -40,8 +40,8 @@ const CLIENT_PORT: u16 = 5555;
 /// A captured frame with its time of arrival.
 pub(super) type Captured = (Instant, Vec<u8>);
 
-/// Sends one TCP segment from the client again and again, until it is dropped. Unlike a real TCP
-/// sender, it does not slow down when there is no reply.
+/// Repeats one TCP segment from the client until this value is dropped. Unlike a real TCP sender,
+/// it does not back off when there is no reply.
 pub(super) struct Stream {
     running: Option<Arc<()>>,
     thread: Option<JoinHandle<()>>,
@@ -176,7 +176,7 @@ fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> nix::Result<Captured> {
     Ok((boottime().saturating_sub(age), buffer[..length].to_vec()))
 }
 
-/// Takes the frames captured so far, and returns when the ATM forwarded a packet for the VIP.
+/// Drains the capture, and returns the times at which the ATM forwarded a packet for the VIP.
 pub(super) fn forwarded(capture: &mpsc::Receiver<Captured>) -> Vec<Instant> {
     matching(capture, |frame| {
         frame.get_source() == ATM_MAC
@@ -185,7 +185,7 @@ pub(super) fn forwarded(capture: &mpsc::Receiver<Captured>) -> Vec<Instant> {
     })
 }
 
-/// Takes the frames captured so far, and returns when the ATM claimed the VIP by ARP.
+/// Drains the capture, and returns the times at which the ATM claimed the VIP by ARP.
 pub(super) fn claims(capture: &mpsc::Receiver<Captured>) -> Vec<Instant> {
     matching(capture, |frame| {
         let sender = |arp: ArpPacket<'_>| (arp.get_sender_hw_addr(), arp.get_sender_proto_addr());

@@ -12,7 +12,7 @@ use super::{PORTS, Router, start_lab};
 
 #[test]
 fn both_ports_count_and_ignore_frames_of_another_vlan() {
-    // The fast path replaces the socket filter of the pnet port.
+    // Test with and without the fast path, because it replaces the pnet port's socket filter.
     let modes = PORTS.map(|port| [(port, OffloadMode::Off), (port, OffloadMode::Auto)]);
     for (port, mode) in modes.concat() {
         let Some(lab) = start_lab() else { return };
@@ -23,7 +23,7 @@ fn both_ports_count_and_ignore_frames_of_another_vlan() {
         router.commit_stream();
         router.grant(1);
         let (mut sender, _) = open_channel(&lab, "client");
-        // The counts differ, so that one kind cannot be mistaken for another.
+        // Send a different number of each kind of frame, so that the totals tell the kinds apart.
         for (tag, count) in [(Some((9, 0)), 7), (Some((0, 5)), 20), (None, 30)] {
             for _ in 0..count {
                 sender.send_to(&frame(tag), None).unwrap().unwrap();
@@ -33,7 +33,8 @@ fn both_ports_count_and_ignore_frames_of_another_vlan() {
         router.wait_for(&format!("the frames on {port}, {mode:?}"), || {
             arrived += forwarded(&at_server).len();
             let snapshot = router.snapshot();
-            // On a busy machine, frames that the port has accepted may wait too long.
+            // On a busy machine, accepted frames may wait in the socket so long that they are
+            // dropped as stale.
             let stale = snapshot.verdicts.verdict(Verdict::Drop(DropReason::Stale));
             snapshot.ifaces[0].missed.other_vlan == 7 && arrived as u64 + stale == 20 + 30
         });

@@ -1,5 +1,5 @@
-//! The demo on three computers that are ATM and server at once (`make demo` has one computer for
-//! each role), and Ctrl-C in the middle of it.
+//! Tests the demo on three hosts that are both ATM and server (`make demo` uses separate hosts),
+//! and tests interrupting it with Ctrl-C.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
@@ -11,8 +11,8 @@ use chaos_tests::lab::{Identity, PortKind, Record, Signal, registered, skipped};
 
 use crate::common::require_lab;
 
-/// Time allowed after the signal to kill the processes and remove the namespaces. A machine's end
-/// syncs the file system, which other tests keep busy.
+/// Time allowed after the signal to kill the processes and remove the namespaces. Stopping a
+/// machine syncs the file system, which other tests keep busy.
 const END_MAX: Duration = Duration::from_secs(240);
 
 #[test]

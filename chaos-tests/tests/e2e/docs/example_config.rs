@@ -55,7 +55,7 @@ fn the_tutorials_file_runs_with_its_single_atm() {
         ("atm1", Some("atm.my.org"))
     );
     assert_eq!(status.servers.len(), 3);
-    // A server gets its share only once it has the VIP.
+    // A server receives connections only after it has configured the VIP.
     for server in ["serv1", "serv2"] {
         cluster
             .wait_for_log(server, "configuration applied on this server")

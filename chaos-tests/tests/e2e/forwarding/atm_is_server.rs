@@ -25,9 +25,10 @@ use crate::common::{
 const SERVERS: [&str; 4] = ["atm1", "atm2", "atm3", "serv4"];
 /// Number of long-lived connections: ten per server.
 const LINES: usize = 40;
-/// Connections opened while one server is down: two for each of the others.
+/// The number of connections opened while one server is down: two per remaining server.
 const LINES_MISSED: usize = 6;
-/// Covers the 12 s until an ATM gives up on a server agent, plus the 30 s health check interval.
+/// Long enough for an ATM to declare a server agent lost (12 s), plus one health check interval (30
+/// s).
 const SERVED_MAX: Duration = Duration::from_secs(90);
 /// After a 30 s outage, TCP's next retransmission comes at about 51 s (RFC 6298 section 5.5).
 const REPEATED_WITHIN: Duration = Duration::from_secs(150);
@@ -82,7 +83,7 @@ fn configuration(layout: &Layout) -> String {
     for server in ["on-atm1", "on-atm2", "on-atm3", "alone"] {
         writeln!(text, " AddServer {server} lines/1 http/1 closed/1").unwrap();
     }
-    // Rare checks keep the servers in rotation on a busy machine.
+    // Infrequent checks keep the servers in rotation on a busy machine.
     text += " CheckPortFrequency 30\nEndServerPool\nAtmPool ATMs\n";
     for atm in 1..=3 {
         writeln!(text, " AddAtm 10.1.0.{atm}").unwrap();
@@ -191,7 +192,8 @@ impl Rig {
     fn meet_all(&self, talk: impl Fn(&TcpStream) -> Response, right: impl Fn(&Response) -> bool) {
         for target in self.targets() {
             let mut met = BTreeSet::new();
-            // One round reaches every server, unless a slow log makes the service go by hash.
+            // Retry, because a slow log makes the service schedule by hash, and one round of
+            // connections may then miss a server.
             retry(&format!("every server at {target}"), || {
                 for _ in SERVERS {
                     let reply = self.http(target, &talk);
@@ -411,7 +413,8 @@ fn a_backups_kernel_does_not_answer_stale_arp_frames() {
     // Reloading a firewall usually starts by flushing the ruleset.
     let on_backup = |argv: &[&str]| exec(cluster, &backup, argv);
     let tables = || on_backup(&["nft", "list", "ruleset"]);
-    // The first health check adds this address of the probe path, and so completes the rules.
+    // Wait until the ruleset is complete. The first health check adds its last item, the probe path
+    // address 247.84.0.1.
     let before = wait_for_output("247.84.0.1", || without_counts(&tables()));
     assert!(
         before.contains("atm_guard_eth0") && before.contains("atm_server"),

@@ -16,7 +16,7 @@ use nix::sys::socket::{
 
 use crate::common::{lacks_decapsulation, retry, wait_for_status};
 
-/// Each server has a port that only it serves. The first is also the ATM.
+/// The servers, each with a port that no other server offers. The first server is also the ATM.
 const SERVERS: [(Ipv4Addr, &str, u16); 3] = [
     (Ipv4Addr::new(10, 1, 0, 1), "tunnel", 5301),
     (Ipv4Addr::new(10, 1, 0, 12), "tunnel", 5302),
@@ -24,16 +24,17 @@ const SERVERS: [(Ipv4Addr, &str, u16); 3] = [
 ];
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 
-/// A query for the TXT record of `a.test`, after its length (RFC 1035 §4.2.2).
+/// A length-prefixed query for the TXT record of `a.test` (RFC 1035 §4.2.2).
 const TCP_QUERY: &[u8] = b"\0\x18\0\x01\x01\0\0\x01\0\0\0\0\0\0\x01a\x04test\0\0\x10\0\x01";
 
-/// Returns a function for each IP version that gives an IPv4 address's counterpart.
+/// Returns one function per IP version, which maps an IPv4 address to that version.
 fn versions() -> Vec<fn(Ipv4Addr) -> IpAddr> {
     let all: [fn(Ipv4Addr) -> IpAddr; 2] = [IpAddr::V4, |address| twin(address).into()];
     all[..if has_ipv6() { 2 } else { 1 }].to_vec()
 }
 
-/// Starts a cluster in which each server offers its port by TCP, and by UDP with the check `agent`.
+/// Starts a cluster in which each server offers its port over TCP and UDP. `agent` is the health
+/// check for UDP.
 fn start(at: fn(Ipv4Addr) -> IpAddr, agent: &str) -> Option<Cluster> {
     if !ready() || lacks_decapsulation() {
         return None;
@@ -62,7 +63,7 @@ fn server(cluster: &Cluster, address: Ipv4Addr) -> Host<'_> {
     hosts.find(|host| host.address() == address).unwrap()
 }
 
-/// Opens a UDP socket on all addresses of one IP version. Reading fails after a long silence.
+/// Opens a UDP socket on all addresses of one IP version, with a long read timeout.
 fn listen(host: &Host<'_>, vip: IpAddr, port: u16) -> UdpSocket {
     let any = match vip {
         IpAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)),
@@ -73,8 +74,7 @@ fn listen(host: &Host<'_>, vip: IpAddr, port: u16) -> UdpSocket {
     socket
 }
 
-/// Echoes datagrams from the address and through the device at which they arrived, as WireGuard
-/// does.
+/// Echoes each datagram from the address and device that received it, as WireGuard does.
 fn echo_by_the_same_device(socket: &UdpSocket) -> nix::Result<()> {
     let (fd, flags, mut buffer) = (socket.as_raw_fd(), MsgFlags::empty(), [0; 8192]);
     loop {
@@ -167,7 +167,7 @@ fn a_check_finds_a_daemon_that_replies_from_its_own_address() {
         thread::spawn(move || {
             let mut message = [0; 512];
             while let Ok((length, client)) = socket.recv_from(&mut message) {
-                // With the QR bit, a query is an empty answer (RFC 1035 §4.1.1).
+                // Setting the QR bit turns a query into an empty answer (RFC 1035 §4.1.1).
                 message[2] |= 0x80;
                 let _lost = socket.send_to(&message[..length], client);
             }

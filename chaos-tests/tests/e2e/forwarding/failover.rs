@@ -42,7 +42,7 @@ slow_tests! {
         survives(|row| row.servers[0] != row.servers[1] && !is_main_mixed_pool(row));
 }
 
-/// Selects two rows that between them have every method, both IP versions and both paths.
+/// Selects two rows that together cover every method, both IP versions and both paths.
 fn is_main_mixed_pool(row: &Scenario) -> bool {
     row.servers.len() == 4 && row.has_ipv6() == (row.path == Path::TwoNetworks)
 }

@@ -58,7 +58,7 @@ impl Rig {
         exec(&self.cluster, host, &["sh", "-ec", script])
     }
 
-    /// Returns how many of the two addresses, the route and the rule a host has.
+    /// Counts which of these a host has: the two addresses, the route and the rule.
     fn held_by(&self, host: &str) -> usize {
         let all = self.shell(host, "ip addr show eth0; ip route show table all; ip rule");
         let parts = [
@@ -198,7 +198,7 @@ fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others
         });
         clients.push(balanced.unwrap());
     }
-    // Each ATM is a client too, and is active once.
+    // Each ATM also acts as a client, and becomes active once.
     for (host, address) in cluster
         .atms()
         .iter()

@@ -11,14 +11,14 @@ use crate::common::{assert_unbroken, flowing_lines, require_lab};
 /// One kind of foreign traffic: a connection to the port of a service, but not through the cluster.
 struct Traffic {
     name: &'static str,
-    /// Lines of a host and a shell command. `BOX` stands for the namespace of the host `box`, and
-    /// `INSIDE` for the ATM's address on the servers' network.
+    /// Each line is a host and a shell command. `BOX` stands for the namespace of the host `box`,
+    /// and `INSIDE` for the ATM's address on the servers' network.
     setup: &'static str,
     from: &'static str,
     to: (&'static str, &'static str),
 }
 
-/// For a lab with one network and `tunnel` servers.
+/// The traffic to test in a lab with one network and `tunnel` servers.
 const BESIDE_TUNNELS: &[Traffic] = &[
     Traffic {
         name: "an address on a server's lo",
@@ -76,7 +76,7 @@ const BESIDE_TUNNELS: &[Traffic] = &[
     },
 ];
 
-/// For a lab with `nat` servers on a second network.
+/// The traffic to test in a lab with `nat` servers on a second network.
 const BESIDE_NAT: &[Traffic] = &[Traffic {
     name: "a server's own address, routed by the ATM",
     setup: "client ip route replace 172.16.0.0/24 via 10.1.0.1
@@ -86,7 +86,7 @@ const BESIDE_NAT: &[Traffic] = &[Traffic {
 }];
 
 impl Traffic {
-    /// Returns `false` if the kernel lacks a kind of device.
+    /// Runs the setup commands. Returns `false` if the kernel lacks a required device type.
     fn set_up(&self, lab: &Lab) -> bool {
         let record = lab.record();
         let inside = record.host("atm1").unwrap().place.others.first();
@@ -108,7 +108,7 @@ impl Traffic {
     }
 
     fn works(&self, lab: &Lab) -> bool {
-        // A server's port is taken once the cluster runs.
+        // Binding may fail: a server's port is in use while the cluster runs.
         let listen = || TcpListener::bind(on_every_address(LINES_PORT));
         let listener = lab.in_netns(self.to.0, listen).unwrap();
         let from = lab.host(self.from).unwrap();

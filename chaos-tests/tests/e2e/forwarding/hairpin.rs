@@ -1,5 +1,6 @@
 //! Hairpinning (ADR-0017): every ATM and server can use the VIPs like any other client, whichever
-//! server handles the connection. So can their containers, and a container can be the service.
+//! server handles the connection. Containers on these hosts can also use the VIPs, or provide the
+//! service.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -18,8 +19,8 @@ use nix::sys::socket::{getsockopt, sockopt::TcpMaxSeg};
 use super::container::Container;
 use crate::common::{exec, lacks_decapsulation, lacks_ipv6, require_lab, slow_tests};
 
-/// One server per forwarding method, each with a port that only it serves. The first runs on an
-/// ATM.
+/// One server per forwarding method, each with a port that no other server offers. The first server
+/// runs on an ATM.
 const SERVERS: [(Ipv4Addr, &str, u16); 5] = [
     (Ipv4Addr::new(10, 1, 0, 3), "tunnel", 8001),
     (Ipv4Addr::new(10, 1, 0, 12), "tunnel", 8002),
@@ -39,7 +40,7 @@ const LINES: usize = 8;
 /// Services are checked every 30 s.
 const SERVED_MAX: Duration = Duration::from_secs(90);
 
-/// The part that containers play in a test. Each ATM and each server has one.
+/// The role of containers in a test. Each ATM and each server has one container.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Containers {
     None,

@@ -110,7 +110,8 @@ fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), Strin
         listed.map_err(|error| error.to_string())
     });
     let (vips, rules) = (vips?, rules?);
-    // Only the replies of NAT servers arrive on this interface, so the VIPs' rules count nothing.
+    // Check only that the VIP rules are attached. Their counters stay at zero, because this
+    // interface receives only the replies of NAT servers.
     if !vips.contains(&format!("device \"{interface}\"")) {
         return Err(vips);
     }

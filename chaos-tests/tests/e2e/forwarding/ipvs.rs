@@ -33,15 +33,15 @@ const VIP6: &str = "2001:db8::a00:64";
 const OWN_ADDRESSES: [&str; 2] = ["10.0.0.1", "2001:db8::a00:1"];
 const OWN_MAC: [u8; 6] = [2, 0, 10, 0, 0, 1];
 
-/// The EtherType of the frames that start a step and hold its name.
+/// The EtherType of marker frames. Each marker starts a test step and contains the step's name.
 const MARKER: [u8; 2] = [0x88, 0xb5];
 
-/// The steps in which IPVS and we do different things: name, outcome with IPVS, our outcome.
+/// The steps in which we differ from IPVS: name, outcome with IPVS, our outcome.
 const DIFFERENT_OUTCOMES: [(&str, Outcome, Outcome); 4] = [
     // IPVS counts as a hop (RFC 1812 §5.3.1). An ATM does not.
     ("last hop: ttl 1", Outcome::TimeExceeded, Outcome::Forwarded),
-    // IPVS passes what it does not know to its host, which has the VIP and refuses the packet.
-    // No host has our VIP, and a reset could break a connection that only another ATM knows.
+    // IPVS passes unknown packets to its host, which has the VIP and refuses them. No host has our
+    // VIP, and a reset could break a connection that only another ATM tracks.
     ("unknown connection: ack", Outcome::Reset, Outcome::Dropped),
     ("closed port: syn", Outcome::Reset, Outcome::Dropped),
     (
@@ -131,18 +131,18 @@ fn compare(step: &Step, output: &[Vec<u8>]) -> Result<(), String> {
     }
 }
 
-/// Applies the known differences of a forwarded packet to the output of IPVS.
+/// Adjusts a packet that IPVS forwarded, to cancel out the known differences from our output.
 fn accept_forwarding_differences(ipvs: &mut Datagram, ours: &Datagram, sent: &Datagram) {
     const ECN: u8 = 0b11;
     const ECT0: u8 = 0b10;
     assert_eq!(ipvs.header.ttl, sent.header.ttl - 1, "IPVS counts one hop");
     if let (Some(outer), Some(our_outer)) = (&mut ipvs.tunnel, &ours.tunnel) {
-        // IPVS copies the inner TTL. We use 64, so that a packet near its end still arrives.
+        // IPVS copies the inner TTL. We use 64, so that a packet with a low TTL still arrives.
         if outer.ttl == ipvs.header.ttl && our_outer.ttl == 64 {
             outer.ttl = 64;
         }
-        // IPVS turns a congestion mark into ECT(0) outside (RFC 3168 §9.1.1). We copy the mark
-        // (RFC 6040 §4.1). The server sees the mark either way.
+        // IPVS turns a congestion mark into ECT(0) in the outer header (RFC 3168 §9.1.1). We copy
+        // the mark (RFC 6040 §4.1). The server sees the mark either way.
         let tos = sent.header.tos;
         if tos & ECN == ECN && outer.tos == tos & !ECN | ECT0 && our_outer.tos == tos {
             outer.tos = tos;
@@ -167,7 +167,7 @@ fn accept_forwarding_differences(ipvs: &mut Datagram, ours: &Datagram, sent: &Da
     }
 }
 
-/// Applies the known differences of a load balancer's own reply to the output of IPVS.
+/// Adjusts a reply that IPVS itself generated, to cancel out the known differences from our output.
 fn accept_reply_differences(ipvs: &mut Datagram, ours: &Datagram, sent: &[u8]) {
     // Each sender chooses its own identification (RFC 6864).
     ipvs.header.id = ours.header.id;
@@ -178,8 +178,8 @@ fn accept_reply_differences(ipvs: &mut Datagram, ours: &Datagram, sent: &[u8]) {
     if !ours.is_icmp_error() {
         return;
     }
-    // Linux sends ICMPv6 errors with class 0. We use internetwork control, as both do for IPv4
-    // (RFC 1812 §4.3.2.5).
+    // Linux sends ICMPv6 errors with traffic class 0. We use "internetwork control", which both
+    // implementations use for IPv4 (RFC 1812 §4.3.2.5).
     if ours.header.source.is_ipv6() && (ipvs.header.tos, ours.header.tos) == (0, 0xc0) {
         ipvs.header.tos = 0xc0;
     }

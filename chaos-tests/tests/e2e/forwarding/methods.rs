@@ -1,6 +1,8 @@
-//! Every forwarding method, with IPv4 and with IPv6: HTTP, conversations and bulk transfer by real
-//! TCP stacks with default offloads, UDP, a real DNS server, a real FTP server, and the life of a
-//! connection. Rows and checks are in `chaos_tests::forwarding`; one cluster runs at a time.
+//! Tests every forwarding method with IPv4 and IPv6. The tests cover HTTP, conversations and bulk
+//! transfers over real TCP stacks with default offloads. They also cover UDP, real DNS and FTP
+//! servers, and the connection life cycle.
+//!
+//! The scenarios and checks are in `chaos_tests::forwarding`. Only one cluster runs at a time.
 
 use chaos_tests::forwarding::{
     CONVERSATION, Check, DNS, FALL_SILENT, FTP, HTTP, LIFE, Method, Path, Rig, Scenario, UDP, Vips,

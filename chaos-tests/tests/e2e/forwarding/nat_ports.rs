@@ -1,4 +1,5 @@
-//! NAT to another port: serv1 listens on two ports, and serv3 on one with full NAT.
+//! Tests NAT to a different server port. serv1 listens on two ports. serv3 listens on one, and uses
+//! full NAT.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -16,7 +17,7 @@ const ECHO: u16 = 7;
 /// Long enough for three fragments.
 const DATAGRAM_BYTES: usize = 4000;
 
-/// The programs, by host and port. The last one is not in the first configuration.
+/// The host and port of each server program. The initial configuration omits the last program.
 const PROGRAMS: [(&str, u16); 4] = [
     ("serv1", 8080),
     ("serv1", 8081),
@@ -44,7 +45,7 @@ fn name((host, port): (&str, u16)) -> String {
     format!("{host}:{port}")
 }
 
-/// Calls `attempt`, which names the program that replied, until all of `programs` have.
+/// Repeats `attempt` until all `programs` have replied. `attempt` returns the responder.
 fn reach<T>(
     programs: &[(&str, u16)],
     mut attempt: impl FnMut() -> Result<(String, T), String>,
@@ -131,7 +132,7 @@ fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr
     };
     let servers: Vec<String> = streams.iter().map(download).collect();
     assert_eq!(servers.last(), Some(&name(PROGRAMS[1])));
-    // A UDP flow leaves a server that is out of rotation, so that of the old port is not checked.
+    // Skip the old port's flow: UDP flows move off a server that is out of rotation.
     for program in [PROGRAMS[0], PROGRAMS[2]] {
         let flow = flows.get_mut(&name(program)).unwrap();
         assert_eq!(flow.exchange(DATAGRAM_BYTES, SETTLE_MAX), Ok(name(program)));

@@ -77,7 +77,7 @@ impl Stream {
             .any(|received| received == word)
     }
 
-    /// Keeps the client talking until the flow is established, so that the fast path takes it.
+    /// Sends from the client until the flow is established, so that the fast path handles it.
     fn establish(&self) {
         let (vip, started) = (self.cluster.target(), Instant::now());
         eventually("the flow is established", SETTLE_MAX, || {

@@ -21,8 +21,8 @@ fn pin_neighbour(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
     exec_line(cluster, host, &pinned);
 }
 
-/// Switches over from `before` and checks that it relays both old and new connections. Returns the
-/// new active ATM.
+/// Switches over from the ATM `before`, and checks that this ATM then relays both old and new
+/// connections. Returns the new active ATM.
 fn switchover_and_talk(cluster: &Cluster, before: &str) -> String {
     let lines = flowing_lines(cluster, 20);
     assert_success(cluster.atmctl(before, &["failover"]).unwrap());

@@ -171,7 +171,7 @@ fn move_to_another_vlan(cluster: &Cluster, hosts: &[String]) {
     socket.set_broadcast(true).unwrap();
     std::thread::spawn(move || {
         for _ in 0..5 * SETTLE_MAX.as_secs() {
-            // This fails once the lab is gone.
+            // Ignore errors, because sending fails once the lab has been torn down.
             let _ = socket.send_to(b"noise", "172.30.0.255:9");
             std::thread::sleep(Duration::from_millis(200));
         }

@@ -1,6 +1,7 @@
 //! When a lab's owner is killed, the kernel, the janitor or the next lab start cleans up after it.
 //!
-//! Starting any lab cleans up after killed owners, so a concurrent test can do that too early.
+//! Every lab performs this cleanup when it starts, so a concurrent test may trigger it earlier than
+//! these tests expect.
 
 use std::fs;
 use std::io::Read as _;
@@ -13,10 +14,10 @@ use chaos_tests::lab::{Identity, Lab, Record, Signal};
 
 use crate::common::require_lab;
 
-/// How long a killed process or namespace may take to be gone on a loaded machine.
+/// Time limit for a killed process or namespace to disappear on a loaded machine.
 const GONE_WAIT: Duration = Duration::from_secs(10);
 
-/// Set for the copy of this test program that builds a lab and is then killed.
+/// This environment variable is set in the child process that builds a lab and is then killed.
 const VICTIM: &str = "ATM_LAB_TEST_VICTIM";
 
 #[test]

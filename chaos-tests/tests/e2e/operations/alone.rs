@@ -1,4 +1,4 @@
-//! An ATM that serves alone stays operable, and its group learns what it did (ADR-0031).
+//! An ATM that serves alone can still be managed, and its changes reach the cluster (ADR-0031).
 
 use std::net::UdpSocket;
 use std::thread;
@@ -55,7 +55,7 @@ impl Pair {
         self.wait_for("alone", &self.active, |status| status.alone)
     }
 
-    /// Runs `atmctl` on the ATM that was active first, and returns its exit code and its errors.
+    /// Runs `atmctl` on the initially active ATM, and returns the exit code and stderr.
     fn atmctl(&self, arguments: &[&str]) -> (i32, String) {
         let output = self.cluster.atmctl(&self.active, arguments).unwrap();
         (output.code.unwrap(), output.stderr)
@@ -88,11 +88,11 @@ fn mode<'a>(status: &'a Status, server: &str) -> &'a str {
     &status.server(server).unwrap().services[0].mode
 }
 
-/// With IPVS, a director that returns never gets the connections of its absence:
+/// With IPVS, a director never learns the connections that were opened while it was down:
 /// <https://github.com/acassen/keepalived/issues/1966>
 #[test]
 fn a_lone_atm_takes_drains_but_no_configuration_and_its_peer_learns_everything() {
-    // A lone ATM that has lost its lease in a pause refuses changes for another reason.
+    // Use a long lease: if a pause made it expire, changes would fail for the wrong reason.
     let patient = |text: String| text.replace("MaxLostHeartbeats 5", "MaxLostHeartbeats 25");
     let Some(pair) = Pair::start_with(patient) else {
         return;
@@ -210,7 +210,7 @@ fn source_ports_and_sticky_clients_of_the_time_alone_survive() {
     let cluster = &pair.cluster;
     pair.inject(Fault::KILL, &pair.backup);
     pair.wait_until_alone();
-    // The client ends up at serv3, although its open connections are elsewhere.
+    // Make the client sticky to serv3 while its open connections stay on the other servers.
     let mut open = Vec::new();
     for server in ["serv1", "serv2"] {
         open.push(cluster.lines(3).unwrap());
@@ -230,15 +230,15 @@ fn source_ports_and_sticky_clients_of_the_time_alone_survive() {
     }
 }
 
-/// The active ATM has a version in its log that the backup never got, and fails. The backup serves
-/// alone under the old version, and then has to merge into the new one.
+/// The active ATM fails with a configuration version in its log that the backup never received. The
+/// backup serves alone under the old version, and must later merge its state into the new one.
 #[test]
 #[ignore = "slow: make test-full"]
 fn connections_survive_a_version_that_the_lone_atm_never_had() {
     let Some(mut pair) = Pair::start() else {
         return;
     };
-    // Under its new name, the server gets another ID, and the old one is freed.
+    // Renaming the server gives it a new ID and frees its old ID.
     let renamed = pair.text.replace("serv1", "renamed");
     pair.inject(Fault::KILL, &pair.backup);
     let _late = pair.cluster.apply(&pair.active, &renamed, &[]);
@@ -270,7 +270,7 @@ fn a_large_table_is_merged_while_new_connections_come() {
         );
         let mut config = conf::check("generated", &text.replace("lines/1", "lines/1 many/1"));
         let config = config.config.as_mut().unwrap();
-        // Flows of one datagram evict each other beyond a quarter of the table (ADR-0016).
+        // Single-datagram flows evict each other once they fill a quarter of the table (ADR-0016).
         config.atm_pool.num_connections = 4 * 300_000;
         conf::print(config)
     }) else {
@@ -281,7 +281,8 @@ fn a_large_table_is_merged_while_new_connections_come() {
     pair.wait_until_alone();
     let known = |status: Status| status.connections + status.idle_connections;
     let (client, began) = (cluster.lab().host("client").unwrap(), Instant::now());
-    // A flow of one datagram is forgotten after two minutes, so a busy machine gets fewer.
+    // Limit the time, because single-datagram flows expire after two minutes. A busy machine may
+    // therefore create fewer than `FLOWS`.
     let mut flows = 0;
     while flows < FLOWS && began.elapsed() < Duration::from_secs(45) {
         for _ in 0..4 {
@@ -298,7 +299,7 @@ fn a_large_table_is_merged_while_new_connections_come() {
     }
     println!("{flows} flows");
 
-    // The first merge loses the backup halfway.
+    // The backup fails halfway through the first merge.
     let churn = cluster.churn(100, 5).unwrap();
     let first = cluster.status(&pair.active).unwrap().applied_index;
     pair.inject(Fault::RESTART, &pair.backup);

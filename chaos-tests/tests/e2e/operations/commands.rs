@@ -64,7 +64,7 @@ fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
         "atmctl connections --state half-open 2>&1",
         "0 shown",
     );
-    // A backup asks the owner, and its JSON names that ATM as in any other cluster.
+    // A backup fetches this data from the VIP's owner, so its JSON output must name the owner.
     let (active, status) = cluster.active().unwrap();
     let backup = &cluster.others(&active)[0];
     for (command, field) in [

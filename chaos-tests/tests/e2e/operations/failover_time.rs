@@ -1,7 +1,7 @@
-//! How long a failover takes, and how long first packets are held, with HeartBeatDelay 50 ms and
+//! Measures failover time and the hold time of first packets, with HeartBeatDelay 50 ms and
 //! MaxLostHeartbeats 3.
 //!
-//! The medians are requirements; everything else is printed.
+//! Only the medians are asserted; everything else is printed.
 
 use std::time::{Duration, Instant};
 
@@ -99,7 +99,8 @@ fn a_connect_takes_at_most_5_ms_at_the_median() {
     // With `wrr`, every connection waits for a commit.
     let text = with_scheduler(&fast_configuration(3, 3).unwrap(), conf::Scheduler::Wrr).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
-    // A busy machine slows down some series, whereas a timer in the product would slow down all.
+    // Retry until one series is fast. A busy machine slows only some series, whereas a fixed delay
+    // in the daemon would slow all of them.
     wait_until("a series of quick connects", 3 * SETTLE_MAX, || {
         let median = median_connect_ms(&cluster);
         (median <= CONNECT_MS_MAX)

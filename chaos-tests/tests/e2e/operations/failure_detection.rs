@@ -13,8 +13,8 @@ use crate::common::{ensure, require_lab, retry};
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const LOST: u32 = 10;
 
-/// The timeout is 10.05 s after the last heartbeat, which can be up to 1 s before the fault, or
-/// more on a loaded machine.
+/// The timeout expires 10.05 s after the last heartbeat. That heartbeat may precede the fault by up
+/// to 1 s, or by more on a loaded machine.
 const BY_SILENCE_MIN: Duration = Duration::from_secs(7);
 const BY_SILENCE_MAX: Duration = Duration::from_secs(40);
 const BY_REFUSAL_MAX: Duration = BY_SILENCE_MIN;
@@ -67,8 +67,9 @@ fn a_pause_within_the_allowed_silence_is_no_failover() {
     }
 }
 
-/// The backup that still hears the leader never suspects it, and the other two are not a quorum
-/// (openraft issue 2080). Each configuration read triggers an extra heartbeat.
+/// One backup is isolated, and another still receives heartbeats and never suspects the leader. The
+/// remaining two are not a quorum (openraft issue 2080). The test keeps reading the configuration,
+/// because each read triggers an extra heartbeat.
 #[test]
 fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
     require_lab!();
@@ -80,7 +81,8 @@ fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
     let cut = Impairment::cut(std::slice::from_ref(&leader), &backups[1..]);
     let cuts = [cut.reversed(), cut];
     cluster.lab().impair("bridge", &cuts).unwrap();
-    // `status` would wait for the unreachable ATMs and leave a gap between the reads.
+    // Search the logs, because `status` would block on the unreachable ATMs and interrupt the
+    // configuration reads.
     let is_later = |rest: &str| {
         let epoch = rest.split(' ').next().and_then(|it| it.parse::<u64>().ok());
         epoch.is_some_and(|epoch| epoch > before.epoch)

@@ -1,5 +1,5 @@
-//! Faults that users of other load balancers have reported about hash scheduling, reused ports and
-//! connection sync. One lab plays them all, first without orphans and then with them (ADR-0032).
+//! Bugs reported against other load balancers in hash scheduling, port reuse and connection sync.
+//! One lab runs all scenarios, first without orphans and then with them (ADR-0032).
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -25,10 +25,10 @@ const ECHO_PORT: u16 = 7007;
 const SERVERS: [&str; 3] = ["serv1", "serv2", "serv3"];
 /// The size of the connection table.
 const PLACES: u32 = 600;
-/// The interval between the lines of an idle connection. No scenario lasts so long.
+/// The interval between the lines of an idle connection. Longer than any scenario.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// The way in which a client's connection ends.
+/// The way a client's connection ends.
 #[derive(Clone, Copy, Debug)]
 enum Close {
     ClientFirst,
@@ -67,7 +67,7 @@ impl Rig {
         }
     }
 
-    /// Runs `atmctl server` with these words.
+    /// Runs `atmctl server` with these arguments.
     fn server(&self, words: &str) {
         let args: Vec<_> = ["server"].into_iter().chain(words.split(' ')).collect();
         let run = || {
@@ -80,7 +80,7 @@ impl Rig {
         retry(words, run);
     }
 
-    /// Makes one short connection from `port`, or from any if that is 0. Returns its server.
+    /// Makes one short connection from `port` (0 for any port), and returns its server.
     fn ask(&self, port: u16, close: Close) -> String {
         let to = SocketAddr::from((self.cluster.vip(), LINES_PORT));
         let open = || -> io::Result<TcpStream> {
@@ -141,15 +141,15 @@ impl Rig {
                 self.ask(port, close);
                 begun.elapsed() >= Duration::from_secs(1)
             };
-            // A pause of the machine can cost a SYN, too.
+            // A pause of the machine can also cause a SYN retransmission.
             let late = (0..20).filter(is_late).count();
             println!("{close:?}: {late} of 20 connections took a second");
             assert!(late < 10);
         }
     }
 
-    /// Without that delay, IPVS sends reused ports to a drained server for ever:
-    /// <https://github.com/kubernetes/kubernetes/issues/81775>
+    /// If IPVS does not drop the SYN of a reused port, it keeps sending that port to a drained
+    /// server: <https://github.com/kubernetes/kubernetes/issues/81775>
     fn reused_ports_leave_a_drained_server(&self, ports: &Range<u16>) {
         assert!(self.ask_from(ports.clone()).contains("serv1"));
         self.server("drain serv1");
@@ -166,7 +166,7 @@ impl Rig {
         self.server("enable serv1");
     }
 
-    /// The hash of IPVS puts one client on one server, and drops it if that has weight 0:
+    /// IPVS hashes each client to one server, and drops its packets if that server has weight 0:
     /// <https://github.com/kubernetes/kubernetes/issues/121590>
     fn one_client_reaches_all_servers_that_have_a_weight(&self, ports: Range<u16>) {
         let middle = ports.start.midpoint(ports.end);
@@ -179,8 +179,8 @@ impl Rig {
         self.server("weight serv2 1");
     }
 
-    /// A UDP socket stays with a server that is gone, and is not served when one returns:
-    /// <https://github.com/kubernetes/kubernetes/issues/19029>,
+    /// In Kubernetes, a UDP flow stuck to a removed server, and did not recover when a server
+    /// returned: <https://github.com/kubernetes/kubernetes/issues/19029>,
     /// <https://github.com/kubernetes/kubernetes/issues/48370>
     fn udp_sockets_follow_the_servers(&self) {
         let to = SocketAddr::from((self.cluster.vip(), ECHO_PORT));
@@ -216,7 +216,7 @@ impl Rig {
         eventually("a connection to serv3", SETTLE_MAX, is_back).unwrap();
     }
 
-    /// Short connections push an idle one out of Katran's table, and it breaks when the servers
+    /// In Katran, short connections evict an idle connection, which then breaks when the servers
     /// change: <https://github.com/facebookincubator/katran/issues/80>
     fn idle_connections_outlast_a_table_of_short_ones(&self) {
         let idle = self.open(20, IDLE);
@@ -240,8 +240,8 @@ impl Rig {
         assert_unbroken(idle);
     }
 
-    /// A successor refuses the segments of connections whose SYN it has not seen, and a restarted
-    /// load balancer takes the role back before it knows them:
+    /// In other load balancers, a successor refuses connections whose SYN it has not seen, and a
+    /// restarted node preempts before it has synced them:
     /// <https://github.com/cloudnativelabs/kube-router/pull/1888>,
     /// <https://github.com/acassen/keepalived/issues/1076>
     fn young_connections_survive_a_crash_and_a_switchback(&self) {
@@ -262,7 +262,7 @@ impl Rig {
     }
 }
 
-/// Sends a datagram, and returns the server that echoes it at once.
+/// Sends a datagram, and returns the name of the server that echoes it within 100 ms, if any.
 fn echo(socket: &UdpSocket) -> Option<String> {
     let mut buffer = [0; 64];
     socket
@@ -277,7 +277,7 @@ fn echo(socket: &UdpSocket) -> Option<String> {
 fn play(method: &str, scheduler: Scheduler) {
     require_lab!();
     let rig = Rig::start(method, scheduler);
-    // The client's kernel chooses no port below 32768 by itself.
+    // The client's ephemeral ports start at 32768.
     let proxy = 10_000..10_045;
     rig.a_reused_port_connects_at_its_first_syn(11_000..11_003);
     rig.reused_ports_leave_a_drained_server(&proxy);

@@ -1,4 +1,4 @@
-//! Different ATMs for different addresses, with real programs (ADR-0040).
+//! Tests placing addresses on different ATMs, with real programs (ADR-0040).
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -22,16 +22,16 @@ use crate::common::{
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 /// The floating address of the virtual host `api`.
 const API: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 80);
-/// The twin of its IPv6 address, under which the observer reports that.
+/// The IPv4 address that stands for the IPv6 address of `api` in the observer's reports.
 const API6: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 81);
 /// A balanced VIP that has no options of its own.
 const PLAIN: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
 
-/// Interval between the requests for each address, and between the datagrams from it.
+/// Interval between requests for each address, and between datagrams sent from it.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// A check and a notify script in one. It fails while the file `fail-NAME-HOST` exists, and blocks
-/// while `hold-STATE-HOST` does.
+/// Serves as both the check and the notify script. It fails while the file `fail-NAME-HOST` exists,
+/// and blocks while `hold-STATE-HOST` exists.
 const SCRIPT: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"
 host=atm$(ip -brief address | sed -n 's|.* 10\.1\.0\.\([123]\)/.*|\1|p')
@@ -49,7 +49,7 @@ struct Rig {
     _probers: Vec<Prober>,
     _senders: Vec<Sender>,
     _servers: Vec<Server>,
-    /// The configuration without any options of placement.
+    /// The configuration without placement options.
     plain: String,
     cluster: Cluster,
 }
@@ -59,7 +59,8 @@ fn floating() -> Vec<IpAddr> {
     [API.into()].into_iter().chain(ipv6).collect()
 }
 
-/// Replaces the virtual hosts of a lab's configuration. Comments mark the places for options.
+/// Replaces the virtual hosts of a lab's configuration. The comments `#web` and `#api` are
+/// placeholders for options.
 fn configuration(text: &str) -> String {
     let mut config = read_configuration("generated", &only_lines(text).unwrap()).unwrap();
     let pool = config.server_pools[0].name.clone();
@@ -179,7 +180,7 @@ impl Rig {
         self.open_more();
     }
 
-    /// Waits until the exit code of `atmctl status --check` is 0, or is not. Returns its output.
+    /// Waits until `atmctl status --check` succeeds (`is_ok`) or fails. Returns its output.
     #[track_caller]
     fn expect_ok(&self, is_ok: bool) -> String {
         let holds = |code, _: &str| (code == 0) == is_ok;
@@ -195,7 +196,8 @@ impl Rig {
         wait_for_text(&self.path("calls"), text, SETTLE_MAX).unwrap();
     }
 
-    /// Checks all connections, all frames, and that each promotion had a higher token.
+    /// Checks that no connection broke, that there was no split brain, and that the tokens of
+    /// successive promotions never decreased.
     fn finish(self) {
         self.expect_ok(true);
         let calls = self.calls();
@@ -213,7 +215,7 @@ impl Rig {
     }
 }
 
-/// kube-vip#1579: with an election for each service, the old holder kept its address.
+/// kube-vip#1579: with one election per service, the old owner kept its address.
 #[test]
 #[ignore = "slow: make test-full"]
 fn each_address_follows_its_own_check() {
@@ -229,7 +231,7 @@ fn each_address_follows_its_own_check() {
         !kernel.contains("10.1.0.80/") && !kernel.contains("192.0.2.0"),
         "{kernel}"
     );
-    // Each host reaches the VIPs, whichever ATM holds them.
+    // Each host reaches the VIPs, whichever ATM owns them.
     for host in rig.cluster.atms() {
         for vip in [WEB, PLAIN] {
             let to = SocketAddr::from((vip, LINES_PORT));
@@ -272,7 +274,8 @@ fn a_promotion_waits_for_the_demotion_of_its_virtual_host_only() {
     rig.finish();
 }
 
-/// Injects `fault` into each holder in turn. The other must take all, and give it back.
+/// Injects `fault` into each of the two owners in turn. The surviving owner must take over the
+/// addresses, and give them back after recovery.
 fn the_survivor_takes_over(atms: usize, fault: &Fault) {
     let Some(mut rig) = Rig::start(atms) else {
         return;
@@ -292,7 +295,7 @@ fn the_survivor_takes_over(atms: usize, fault: &Fault) {
     rig.finish();
 }
 
-/// kube-vip#996: a holder that was cut off kept its address.
+/// kube-vip#996: a partitioned owner kept its address.
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_addresses_of_a_holder_that_loses_the_others_move() {

@@ -9,7 +9,7 @@ use proto::admin::v1::{HomesStatus, SetServerStateResponse};
 
 use crate::common::{assert_survived, require_lab, retry, wait_for_status};
 
-/// Returns a configuration whose only service always goes by hash.
+/// Returns a configuration whose only service always schedules by hash.
 fn configuration() -> String {
     let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
     with_scheduler(&text, Scheduler::Maglev).unwrap()

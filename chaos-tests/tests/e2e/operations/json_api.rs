@@ -14,7 +14,7 @@ use crate::common::{issue_key, run_script, wait_for_output};
 
 const API: &str = "https://10.1.0.1:910/api/v1";
 
-/// A cluster with keys. The directory of atm1 has those of alice (operator), eve (viewer), ada
+/// A cluster with keys. atm1's directory has the keys of alice (operator), eve (viewer), ada
 /// (admin) and serv1.
 struct Site(Cluster);
 
@@ -38,7 +38,7 @@ impl Site {
         Some(site)
     }
 
-    /// Runs a script in the directory of atm1, and returns its output and its errors.
+    /// Runs a script in the directory of atm1, and returns its stdout and stderr.
     fn run(&self, script: &str) -> String {
         run_script(&self.0, "atm1", &format!("exec 2>&1; {script}"))
     }
@@ -155,7 +155,7 @@ fn every_method_is_served_and_every_mistake_has_its_status() {
     site.expect(&format!("{bearer}/GetStatus"), "HTTP/1.1 401");
 }
 
-/// In etcd-io/etcd#10008, a stream of a client that was no longer authorised just fell silent.
+/// In etcd-io/etcd#10008, a stream stalled silently once its client lost authorisation.
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_stream_outlasts_the_connection_limit_and_ends_with_its_client_or_its_key() {
@@ -166,12 +166,12 @@ fn a_stream_outlasts_the_connection_limit_and_ends_with_its_client_or_its_key() 
         r#"-N -m 300 --json '{"follow": true}'"#,
     );
     site.run(&format!("{follow} >stream 2>&1 &"));
-    // One key may have two traces, so the third proves that the first has been released.
+    // Each key may run two traces at once, so a third starts only if an earlier one was released.
     let trace = curl("eve", "Trace", r#"-N -m 1 --json '{"vip": "10.1.0.100"}'"#);
     for _ in 0..3 {
         site.expect(&trace, r#"{"event":{"started""#);
     }
-    // Other connections end after two minutes.
+    // Wait past the two-minute limit that applies to connections without a stream.
     std::thread::sleep(Duration::from_secs(125));
     site.run("atmctl server drain serv2");
     site.expect("cat stream", "serv2");

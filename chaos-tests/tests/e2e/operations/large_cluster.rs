@@ -1,4 +1,4 @@
-//! Reading never hurts (P13), also with the largest supported configuration.
+//! Reads never harm the cluster (P13), even with the largest supported configuration.
 
 use std::thread;
 
@@ -7,7 +7,8 @@ use chaos_tests::lab::heavy_load_lock;
 
 use crate::common::{assert_success, require_lab};
 
-/// Two such calls used to occupy both threads that send heartbeats, as in etcd-io/etcd#5870.
+/// Regression test: two concurrent reads could occupy both threads that send heartbeats, as in
+/// etcd-io/etcd#5870.
 #[test]
 #[ignore = "slow: make test-full"]
 fn concurrent_readers_of_a_large_cluster_cause_no_failover() {

@@ -85,7 +85,7 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
     is_reported(&active, "MASTER");
     run_script(&cluster, &active, "atmctl server disable serv1 --force");
     is_reported(&active, "EVENT");
-    // A successor repeats an event that it had not applied as a backup.
+    // Let the backups catch up, or the successor would report the event again.
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
     let injected = cluster.fail_over(Fault::KILL).unwrap();
     is_reported(&injected.after, "MASTER");

@@ -26,7 +26,8 @@ EndPart
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 128));
 const EXAMPLE: &str = include_str!("../../../../docs/examples/discover.py");
 
-/// A cluster with keys and two parts. The directory of atm1 has the key of `web`, and the example.
+/// A cluster with keys and two parts. atm1's directory contains the key for the part `web`, and the
+/// example program.
 struct Site {
     cluster: Cluster,
     /// The configuration without the parts.
@@ -84,7 +85,8 @@ fn discover(servers: &str) -> String {
     )
 }
 
-/// Returns a change that serves `lines` by NAT: at its own port for `allow`, and at port 80.
+/// Returns a change that offers the `lines` service through NAT on two ports. Port 80 is open to
+/// all clients, and `LINES_PORT` only to `allow`.
 fn shop(allow: &str) -> Value {
     let server = json!({ "name": "one", "addresses": ["10.1.0.11"], "method": "nat" });
     let service = json!({

@@ -1,4 +1,5 @@
-//! A file that is copied to all hosts ends up in force, or a command fails.
+//! Once a configuration file is copied to all hosts, either it takes effect or a command reports an
+//! error.
 
 use std::{fs, thread};
 
@@ -18,7 +19,8 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     let copy = |hosts: &[&str], number| {
         for host in hosts {
             let directory = cluster.lab().host(host).unwrap().dir();
-            // An ATM that read half a file would forget the edit that it was started with.
+            // Replace the file atomically. An ATM that read a partial file would discard the edit
+            // that it found at startup.
             let new = directory.join("clusterserver.new");
             fs::write(&new, file(number)).unwrap();
             fs::rename(new, directory.join("clusterserver.conf")).unwrap();
@@ -51,14 +53,15 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     });
     wait_for(3, false);
 
-    // `config apply` leaves no notice, and the outdated files do not come back.
+    // `config apply` raises no notice, and neither a restart nor a reload reapplies an outdated
+    // file.
     assert_success(cluster.apply("atm1", &file(4), &[]).unwrap());
     restart("atm2");
     let refusal = reload("atm2").unwrap_err();
     assert!(refusal.contains("not based on the version"), "{refusal}");
     wait_for(4, false);
 
-    // All ATMs together overrule it.
+    // The same edit on all ATMs overrides the applied version.
     copy(&ATMS, 5);
     wait_for(4, true);
     assert!(
@@ -76,7 +79,7 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     assert!(refusal.contains("atmd.toml has changed"), "{refusal}");
 }
 
-/// As in acassen/keepalived#955: an operator trusts the check before a restart.
+/// Operators rely on `atmd --check` before a restart, as in acassen/keepalived#955.
 #[test]
 fn check_fails_where_the_daemon_would() {
     require_lab!();
@@ -130,7 +133,7 @@ fn file(number: u32) -> String {
     text.replace("ConnectionTimeout ", &timeout)
 }
 
-/// Runs atmd with `option`. Returns its output if it succeeds, and else its error message.
+/// Runs atmd with `option`. Returns its output on success, or its error message.
 fn atmd(lab: &Lab, host: &str, option: &str) -> Result<String, String> {
     let host = lab.host(host).unwrap();
     let (atmd, settings) = (program(ATMD).unwrap(), host.dir().join("atmd.toml"));

@@ -108,8 +108,8 @@ fn wait_for_state(cluster: &Cluster, what: &str, [settings, rules]: [&str; 2]) {
     });
 }
 
-/// Waits for the new process to take the server role, because what the killed one left behind can
-/// look the same.
+/// Waits for the new process to take the server role, because the killed process's leftovers can
+/// look like a running role.
 fn kill_and_restart(cluster: &Cluster, host: &str) {
     let starts = || {
         cluster
@@ -129,7 +129,7 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     require_lab!();
     let cluster = Cluster::start_patient().unwrap();
     let vip = cluster.vip().to_string();
-    // The cluster can be whole before its servers have applied their plans.
+    // The cluster can be ready before its servers have applied their plans.
     let applied = "configuration applied on this server version=1";
     cluster.wait_for_log("serv1", applied).unwrap();
     let running = [SETTINGS, RULES].map(|script| state_of(&cluster, "serv1", script));
@@ -148,7 +148,7 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     wait_for_flow(&cluster, &lines);
     drop(lines);
 
-    // Kill it again, so that the graceful shutdown has to undo another process's changes.
+    // Kill the daemon again, so that the graceful shutdown must undo an earlier process's changes.
     kill_and_restart(&cluster, "serv1");
     wait_for_state(&cluster, "the server role once more", running);
     cluster.lab().signal("serv1", ATMD, Signal::TERM).unwrap();

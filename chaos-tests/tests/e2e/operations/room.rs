@@ -18,7 +18,8 @@ fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
     room.grow_to(VIPS).unwrap();
     room.wait_for_nodes(NODES).unwrap();
     let cluster = &room.cluster;
-    // The nodes of these connections are only addresses of a host that stays.
+    // These connections must survive, because their nodes are just addresses on a host that stays
+    // up.
     let clients = [0, VIPS - 1].map(|vip| cluster.lines_to(Room::vip(vip), 10).unwrap());
     cluster.wait_for_records(&room.active, 20).unwrap();
 
@@ -38,7 +39,8 @@ fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
         !has_fast_path || offloaded * 100 >= sent * 99,
         "{offloaded} of {sent}"
     );
-    // A burst for all VIPs has 16,000 frames. The periodic announcement has 4,000.
+    // An announcement burst for all VIPs would send 16,000 frames. A periodic announcement sends
+    // 4,000.
     assert!(announced < 16_000, "{announced} announcements");
 
     let added = room.add_or_delete(0).unwrap();
@@ -53,7 +55,8 @@ fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
     assert!(nodes.all(|node| node.services.len() == checks));
     room.set_last_node(false).unwrap();
     let after = room.wait_for_nodes(NODES - 1).unwrap();
-    // The ping and each check have one verdict. A busy machine may add a few.
+    // Expect one verdict for the ping and one per health check. A busy machine may cause a few
+    // more.
     assert!(after.revision - before.revision < 100, "{after:?}");
     room.set_last_node(true).unwrap();
 

@@ -24,8 +24,9 @@ const SECOND: &str = "10.1.0.101";
 /// A server gets a new version at once, and retries an unreachable ATM within five seconds.
 const FOLLOW_MAX: Duration = SETTLE_MAX;
 
-/// Connections of earlier versions are scanned every five seconds. A closed one is kept for
-/// ConnectionTimeout, which restarts at each failover, and a loaded machine may have several.
+/// Connections from earlier configuration versions are scanned every five seconds. A closed
+/// connection is kept for ConnectionTimeout. Each failover restarts that timeout, and a loaded
+/// machine may fail over several times.
 const GONE_MAX: Duration = Duration::from_secs(180);
 
 /// A new active ATM judges server health after its grace period (5 s) and the next reports (2 s).
@@ -42,8 +43,8 @@ fn configuration() -> String {
     print(&config)
 }
 
-/// Returns [`configuration`] without homes. A server that is a home stays for hours after a
-/// failover (ADR-0032), and a loaded machine can cause one at any time.
+/// Returns [`configuration`] with homes disabled. A server that is a home is retained for hours
+/// after a failover (ADR-0032), and a loaded machine can fail over at any time.
 fn without_homes() -> String {
     with_scheduler(&configuration(), Scheduler::Wrr).unwrap()
 }
@@ -179,7 +180,7 @@ fn an_atm_gains_and_loses_the_server_role_without_an_edit_of_its_file() {
     );
 
     cluster.put_in_force(&text).unwrap();
-    // The role must outlast its line for as long as it has connections.
+    // The role must keep running after its `Server` line is removed, until its connections end.
     std::thread::sleep(Duration::from_secs(1));
     assert_survived(&cluster, lines);
     until_vip(&cluster, host, &vip, false);
@@ -336,7 +337,8 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
     }
     let report = assert_unbroken(cluster.lines(1).unwrap());
     assert_eq!(report.per_connection[0].server.as_deref(), Some(host));
-    // If the first connection had changed its plan, the server would wait for the next version.
+    // Check that connecting to an ATM did not change the server's plan. Otherwise the server would
+    // be waiting for the next version.
     until_report(&cluster, host, "the version in force", |report| {
         report.is_some_and(|report| report.config_version == 1 && report.error.is_empty())
     });
@@ -454,7 +456,8 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
         cluster.wait_for(&what, &atms, FOLLOW_MAX + SETTLE_MAX, |status| {
             // The server's health is committed first, then that of its services.
             let offer = served(status).unwrap();
-            // Two ATMs can decide before the third has sent its first report.
+            // Wait for all three votes: two ATMs can mark the server down before the third has
+            // reported.
             let is_judged = offer
                 .down
                 .is_some_and(|down| down.reason.contains("of 3 ATMs"));

@@ -1,5 +1,5 @@
-//! The lease by tie-breaker through several faults in a row, with hung disks, and in a larger
-//! cluster (ADR-0031).
+//! Tests the tie-breaker lease under successive faults, with hung disks, and in a larger cluster
+//! (ADR-0031).
 
 use std::thread;
 use std::time::Duration;
@@ -31,7 +31,7 @@ fn wait_until_alone(cluster: &Cluster, host: &str) -> Status {
 
 fn wait_until_merged(cluster: &Cluster) -> Status {
     let is_merged = |status: &Status| status.active.is_some() && !status.alone;
-    // A majority may have an active ATM while another one still serves alone.
+    // Ask every ATM, because one may still serve alone after the majority has chosen an active ATM.
     for host in cluster.atms() {
         wait_for_status(cluster, "the merge", &[host], is_merged);
     }
@@ -116,7 +116,7 @@ fn a_peer_port_that_stays_blocked_causes_no_elections() {
     undo.run(&nemesis).unwrap();
     wait_until_merged(&cluster);
     assert_eq!(cluster.active().unwrap().0, active);
-    // The return may take an election and a transfer.
+    // Rejoining may take an election and a leadership transfer.
     assert!(latest_term(&cluster) <= term + 4);
 }
 
@@ -131,7 +131,7 @@ fn a_lone_atm_stops_when_it_learns_that_the_tie_breaker_is_off() {
     inject(Fault::KILL, stale);
     let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
     assert_success(cluster.apply(&first, &text, &[]).unwrap());
-    // The group's epoch must be above the one that the stale ATM will begin.
+    // The cluster's epoch must exceed the one that the stale ATM will start.
     let risen = wait_until("a later epoch", 3 * SETTLE_MAX, || {
         cluster.atmctl(&first, &["failover"]).unwrap();
         let epoch = cluster.status(&first).unwrap().epoch;

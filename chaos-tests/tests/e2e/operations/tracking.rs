@@ -17,8 +17,8 @@ const ADDRESS: &str = "10.1.0.100";
 /// Long enough for several self-checks, each of which could start a wrong switchover.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// A check and a notify script in one. It tells the hosts apart by their addresses, fails while the
-/// file `fail-HOST` exists, and blocks while `hold-STATE-HOST` does.
+/// Serves as both the check and the notify script, and identifies its host by address. It fails
+/// while the file `fail-HOST` exists, and blocks while `hold-STATE-HOST` exists.
 const SCRIPT: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"
 addresses=$(ip -brief address)
@@ -77,7 +77,8 @@ impl Rig {
         });
     }
 
-    /// Waits for an active ATM, this level, and these states of the three ATMs' first checks.
+    /// Waits until an ATM is active, the level is `level`, and the ATMs' first checks are in
+    /// `states`.
     #[track_caller]
     fn expect(&self, level: Level, states: [&str; 3]) -> Status {
         let what = format!("{level:?} with {states:?}");
@@ -107,7 +108,8 @@ impl Rig {
         self.0.atmctl("atm1", &["events"]).unwrap().stdout
     }
 
-    /// Counts the switchovers. Unlike the epoch, a busy machine does not add to them.
+    /// Counts the switchovers. Unlike the epoch, this count ignores failovers caused by a busy
+    /// machine.
     fn switchovers(&self) -> usize {
         self.events().matches("\"switchover\"").count()
     }
@@ -121,7 +123,7 @@ impl Rig {
         wait_for_text(&self.path("calls"), text, SETTLE_MAX).unwrap();
     }
 
-    /// Waits until atm1 is promoted and the others are demoted, and then forgets all calls.
+    /// Waits until atm1 is promoted and the others are demoted, then clears the recorded calls.
     fn promote_first(&self, lines: &str) {
         self.0.switchover("atm1").unwrap();
         self.apply(HOOKS, lines);
@@ -131,7 +133,8 @@ impl Rig {
         self.set("calls", true);
     }
 
-    /// Checks that another ATM gets the address, but promotes only once `hold` is removed.
+    /// Checks that another ATM takes over the address, but runs its promotion only after the file
+    /// `hold` is removed.
     #[track_caller]
     fn expect_promotion_after(&self, hold: &str, call: &str) {
         self.expect_call(&format!("atm1 {call} begins without the address"));
@@ -176,7 +179,8 @@ fn the_role_leaves_a_failed_check_and_stays_if_all_fail() {
     eventually("the events", SETTLE_MAX, has_events).unwrap();
 }
 
-/// The first case of <https://github.com/etcd-io/etcd/issues/15702>, with a successor to avoid.
+/// Reproduces the first case of <https://github.com/etcd-io/etcd/issues/15702>. Here, one possible
+/// successor fails its check and must be skipped.
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_shutdown_passes_over_an_atm_whose_check_fails() {
@@ -307,7 +311,8 @@ fn the_first_fit_atm_preempts_after_its_delay() {
         .unwrap();
     rig.expect_holders(&["atm1"]);
 
-    // The delay holds back neither a failover nor, once it is over, a restarted ATM.
+    // The `Preempt` delay does not apply to a failover. A restarted ATM preempts only after the
+    // delay.
     rig.apply("", &format!("{CHECK}\nPreempt 1h"));
     rig.0.end("atm1").unwrap();
     rig.0.lab().restart("atm1", ATMD).unwrap();

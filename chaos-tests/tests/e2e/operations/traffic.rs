@@ -1,5 +1,5 @@
-//! The counts of packets and bytes, compared with transfers of known size and with the counters of
-//! the client's own TCP stack.
+//! Compares the packet and byte counters with transfers of known size, and with the counters of the
+//! client's own TCP stack.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -18,7 +18,7 @@ use crate::common::{atmctl_json, require_lab};
 
 const PORT: u16 = 9000;
 
-/// The IPv4 and TCP headers with timestamps, the further options of a SYN, and a full segment.
+/// Sizes of the IPv4 and TCP headers with timestamps, a SYN's extra options, and a full segment.
 const HEADERS: u64 = 52;
 const SYN_OPTIONS: u64 = 8;
 const MSS: u64 = 1448;
@@ -77,7 +77,7 @@ fn transfer(cluster: &Cluster, count: u64, upload: u64, download: u64) {
     });
 }
 
-/// Returns the counters of a host's TCP stack with these names.
+/// Returns the named counters of a host's TCP stack.
 fn tcp_counters<const N: usize>(cluster: &Cluster, host: &str, names: [&str; N]) -> [u64; N] {
     let host = cluster.lab().host(host).unwrap();
     let text = host.capture_stdout(["cat", "/proc/net/snmp"]).unwrap();
@@ -94,7 +94,7 @@ fn counted(cluster: &Cluster) -> Traffic {
     path.and_then(|path| path.traffic).unwrap_or_default()
 }
 
-/// Checks a transfer, and returns the rise of the counter `offloaded`.
+/// Checks a transfer, and returns the increase of the `offloaded` counter.
 fn check(cluster: &Cluster, count: u64, upload: u64, download: u64) -> u64 {
     let client = || tcp_counters(cluster, "client", ["OutSegs", "RetransSegs"]);
     let server = || tcp_counters(cluster, "serv1", ["RetransSegs"])[0];
@@ -114,7 +114,7 @@ fn check(cluster: &Cluster, count: u64, upload: u64, download: u64) -> u64 {
         "in: {packets} packets of {sent} + {repeated} sent, {payload} of {count} x {upload} B"
     );
     assert!((count * upload.div_ceil(MSS)..=sent + repeated).contains(&packets));
-    // Only a retransmission, or the SACK option of an ACK, adds to the payload.
+    // The measured payload may exceed the upload only by retransmissions and SACK options.
     let repeated_out = server() - repeated_out;
     let slack = repeated * MSS + if repeated_out > 0 { packets * 28 } else { 0 };
     assert!((count * upload - short_in..=count * upload + slack).contains(&payload));
@@ -148,7 +148,7 @@ fn transfers_of_known_size_are_counted_on_every_path() {
         .unwrap();
         let offloaded = check(&cluster, 1, 20_000_000, 10_000_000);
         assert_eq!(offloaded > 0, offload == "auto");
-        // The short connections of a busy tunnel service go by the kernel's home maps.
+        // Short connections of a busy tunnel service are forwarded by the kernel's home maps.
         println!("offloaded: {}", check(&cluster, 1500, 100, 3000));
 
         let (traffic, status) = (counted(&cluster), cluster.status("atm1").unwrap());

@@ -29,7 +29,7 @@ fn survives(seed: u64, faults: &str) {
         let kept = report.keep();
         panic!("{schedule}\n{judgement}\nreport: {}", kept.display());
     }
-    // These need a lasting fault, or a kill after a calm, for which ten seconds are too short.
+    // Ten seconds is too short for checkers that need a long fault or a kill after a quiet period.
     let without_evidence = [
         Checker::Served,
         Checker::Stable,
@@ -39,8 +39,8 @@ fn survives(seed: u64, faults: &str) {
     ];
     let verdicts = judgement.verdicts.0.iter();
     for verdict in verdicts.filter(|verdict| !without_evidence.contains(&verdict.checker)) {
-        // A failover depends on the seed, but some ATM is always active, so every checker has
-        // evidence.
+        // Not every seed causes a failover. The remaining checkers still have evidence, because
+        // every run has an active ATM.
         assert_eq!(verdict.outcome, Outcome::Holds, "{verdict}");
     }
     let checked = |checker| judgement.verdicts.by_checker(checker).is_some();
@@ -52,7 +52,7 @@ slow_tests! {
     ten_seconds_of_kills_and_stops: survives(2, "process");
 }
 
-/// Forty seconds have a succession and a storm.
+/// Forty seconds is long enough for two successive ATM kills and a period of overlapping faults.
 #[test]
 #[ignore = "slow: make test-full"]
 fn faults_of_atms_rehashes_and_server_changes_behind_ecmp() {

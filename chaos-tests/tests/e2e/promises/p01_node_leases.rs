@@ -95,7 +95,8 @@ fn a_holder_whose_disk_hangs_loses_its_lease() {
     cluster.switchover("atm1").unwrap();
     rig.prefer("atm3");
     let mut undo = rig.inject("atm3", Fault::Disk(DiskFault::HangSync));
-    // Only the records of these connections show that the holder cannot follow the log.
+    // Open connections to generate sync records. Without log writes, the owner's hung disk would go
+    // unnoticed.
     let churn = cluster.churn(10, 2).unwrap();
     rig.wait_for(&cluster.others("atm3"), "atm1");
     drop(churn);
@@ -170,7 +171,7 @@ impl Rig {
         })
     }
 
-    /// Lets all virtual hosts prefer `host`, and waits until it holds their addresses.
+    /// Makes all virtual hosts prefer `host`, and waits until it owns their addresses.
     fn prefer(&self, host: &str) {
         let name = self.cluster.name_of(host).unwrap();
         let line = |line: &str| match line.starts_with("VirtualHost ") {

@@ -18,16 +18,17 @@ use crate::common::{
     wait_for_status,
 };
 
-/// The floating IPv4 address, and the twin of the IPv6 one, under which the observer reports it.
+/// The floating addresses as the observer reports them. It reports the IPv6 address as the
+/// corresponding IPv4 address.
 const FLOATING: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 1, 0, 80), Ipv4Addr::new(10, 1, 0, 81)];
 
-/// Interval between the requests for each address, and between the datagrams from it.
+/// Interval between requests for each address, and between datagrams sent from it.
 const INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a test watches for a takeover that must not happen: three detection times.
+/// The time to watch for a takeover that must not happen: three times the detection time.
 const WATCH: Duration = Duration::from_secs(3);
 
-/// A cluster in which every ATM has a reason to send for every address.
+/// A cluster with traffic that prompts every ATM to send for every address.
 struct Rig {
     /// Connections to the balanced VIP, which must all survive.
     lines: Vec<Client>,
@@ -73,7 +74,7 @@ impl Rig {
     }
 
     /// Waits until the programs on `host` serve each floating address and send from it. Returns the
-    /// connections, which make that host retransmit after it has lost the addresses.
+    /// open connections. They cause `host` to keep retransmitting after it has lost the addresses.
     fn assert_floats_on(&self, host: &str) -> Vec<Client> {
         let (first, mac) = (self.observer.count(), self.mac(host));
         let connect = |(address, observed): (IpAddr, Ipv4Addr)| {
@@ -117,7 +118,7 @@ impl Rig {
         wait_for_status(&self.cluster, &what, &[host], is_active)
     }
 
-    /// Waits until `atmctl status --check` on `host` reports OK, or anything else.
+    /// Waits until `atmctl status --check` on `host` reports OK, or not OK if `is_ok` is false.
     fn wait_until_ok_is(&self, host: &str, is_ok: bool) {
         let holds = |code, _: &str| (code == 0) == is_ok;
         wait_for_check(&self.cluster, host, &format!("OK is {is_ok}"), holds);
@@ -127,15 +128,15 @@ impl Rig {
         self.cluster.lab().host(host).unwrap().mac()
     }
 
-    /// Returns the frames of `host` since event number `first` that only an active ATM may send.
+    /// Returns the frames that `host` has sent as an active ATM since event number `first`.
     fn sent_by(&self, host: &str, first: usize) -> Vec<Event> {
         let (mut events, mac) = (self.observer.events_from(first), self.mac(host));
         events.retain(|event| event.source == mac && event.kind != Kind::Relayed);
         events
     }
 
-    /// Switches over, which needs a backup that knows every connection. Then checks all connections
-    /// and all frames.
+    /// Switches over, to prove that a backup has a record of every connection. Then checks all
+    /// connections and all frames.
     fn finish(mut self) {
         self.cluster.wait_until_whole(SETTLE_MAX).unwrap();
         let (active, backup) = active_and_backup(&self.cluster);
@@ -155,7 +156,7 @@ fn floating() -> Vec<IpAddr> {
     [FLOATING[0].into()].into_iter().chain(ipv6).collect()
 }
 
-/// Injects `fault` into the active ATM. Another ATM must take over, and the first must return.
+/// Injects `fault` into the active ATM. Another ATM must take over, and the failed ATM must rejoin.
 fn a_backup_takes_over(atms: usize, fault: Fault) {
     let Some(mut rig) = Rig::start(atms) else {
         return;
@@ -188,7 +189,8 @@ fn the_active_atm_goes_on(fault: Fault, other: Option<&str>) {
     rig.wait_until_ok_is(&active, true);
 
     assert_eq!(rig.sent_by(&backup, first), []);
-    // A busy machine causes short gaps, so only the simulator can demand that there is none.
+    // Tolerate short gaps, which a busy machine causes. Only the simulator can assert gapless
+    // service.
     let sent = rig.sent_by(&active, first);
     let gaps = sent
         .windows(2)
@@ -278,8 +280,8 @@ fn one_atm_of_a_pair_serves_after_a_cold_start() {
     rig.finish();
 }
 
-/// This is the case that a pair does not exclude. When it ends, the ATM that stays must announce
-/// the addresses again, because clients may have followed the other one.
+/// A pair cannot prevent this split brain. When it ends, the ATM that stays active must announce
+/// the addresses again, because clients may have switched to the other ATM.
 #[test]
 #[ignore = "slow: make test-full"]
 fn of_two_atms_that_both_serve_one_stops_when_they_hear_each_other() {

@@ -1,4 +1,5 @@
-//! New hosts do not found a second group, and of two groups with one VIP only the older serves it.
+//! New hosts do not bootstrap a second cluster. If two clusters share a VIP, only the older cluster
+//! serves it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,7 +24,7 @@ fn start_anew(cluster: &Cluster, hosts: &[&str], atms: &[&str]) {
     }
 }
 
-/// Returns a cluster in which atm1 is a group of its own, and atm2 and atm3 are off.
+/// Returns a cluster in which atm1 is the only member, and atm2 and atm3 are stopped.
 fn one_atm() -> Cluster {
     let cluster = Cluster::start().unwrap();
     for host in cluster.atms() {
@@ -55,7 +56,7 @@ fn new_hosts_wait_for_a_group_that_does_not_answer() {
         let seen = logs().all(|log| log.contains("have=2"));
         seen.then_some(()).ok_or_else(|| logs().collect())
     });
-    // Either of them would have founded a group by now.
+    // Wait long enough for either new host to have bootstrapped a cluster.
     thread::sleep(Duration::from_secs(4));
     for log in logs() {
         assert!(!log.contains("Raft started"), "{log}");
@@ -93,7 +94,7 @@ fn the_younger_of_two_groups_yields_the_vip_and_both_say_so() {
     let senders: BTreeSet<_> = replies.iter().map(|event| event.source).collect();
     assert_eq!(senders, [lab.host("atm1").unwrap().mac()].into());
 
-    // The older group cannot admit the others until the operator follows the advice.
+    // The older cluster cannot admit the other ATMs until the operator acts on the notice.
     let all = ["1", "2", "3"];
     cluster.apply("atm1", &with(&all), &[]).unwrap();
     wait_for_logged_notice(&cluster, "atm1", "10.1.0.2 is a member of another group");
@@ -104,7 +105,8 @@ fn the_younger_of_two_groups_yields_the_vip_and_both_say_so() {
     become_these(&cluster, &all);
 }
 
-/// Both ATMs wait for the same moment here, as when keepalived is stopped after they have started.
+/// Both ATMs see the VIP become free at the same time. This happens if keepalived is stopped after
+/// the ATMs have started.
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_first_start_founds_one_group_once_the_vip_is_free() {

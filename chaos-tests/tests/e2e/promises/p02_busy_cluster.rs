@@ -15,7 +15,8 @@ use crate::common::{
 const OPENINGS: u32 = 600;
 const LINES: u64 = 2;
 
-/// Runs `fault` while connections open and close. Its second argument waits for more connections.
+/// Runs `fault` while connections open and close. `fault` is passed a function that waits for more
+/// connections.
 fn nothing_is_lost(configuration: String, fault: impl FnOnce(&Cluster, &dyn Fn())) {
     let _lock = heavy_load_lock();
     let injectors = Injectors {
@@ -34,11 +35,11 @@ fn nothing_is_lost(configuration: String, fault: impl FnOnce(&Cluster, &dyn Fn()
         (0, report.opened),
         "{report:?}"
     );
-    // The last sync records reach every backup, although no entry follows them.
+    // The last sync records must reach every backup, even though no further log entry follows them.
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
 }
 
-/// Returns a configuration with which every connection waits for its record, so the log is busy.
+/// Returns a configuration that keeps the log busy by making every connection wait for its record.
 fn all_recorded() -> String {
     with_scheduler(&steady_configuration(3, 3).unwrap(), Scheduler::Wrr).unwrap()
 }

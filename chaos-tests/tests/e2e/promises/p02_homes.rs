@@ -26,10 +26,10 @@ use crate::common::{
     slow_tests, start_injectable, wait_for_status,
 };
 
-/// The interval between the lines of an idle connection. No test lasts so long.
+/// The interval between the lines of an idle connection. Longer than any test.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// The most forged connections of one flood: two minutes of them.
+/// The maximum number of forged connections in one flood: enough for two minutes.
 const FORGED_MAX: u16 = 12_000;
 
 fn open_idle(cluster: &Cluster, count: usize) -> Client {
@@ -38,7 +38,7 @@ fn open_idle(cluster: &Cluster, count: usize) -> Client {
     client
 }
 
-/// A successor that hashed with the servers of the moment would lose these connections:
+/// A successor that hashed over the current servers would lose these connections:
 /// <https://github.com/metallb/metallb/issues/3>
 fn idle_connections_survive_two_crashes(networks: usize, method: &str) {
     require_lab!();
@@ -92,7 +92,7 @@ slow_tests! {
 }
 
 /// Runs `work` while the client opens and closes up to 200 connections a second to `port`, for at
-/// most five minutes. It repeats no SYN.
+/// most five minutes. The client does not retransmit SYNs.
 pub(super) fn while_busy(cluster: &Cluster, port: u16, work: impl FnOnce()) {
     let (to, stop) = ((cluster.vip(), port).into(), AtomicBool::new(false));
     let connect = || {
@@ -169,7 +169,7 @@ fn new_clients_are_served_while_all_disks_hang() {
     let nemesis = Nemesis::new(&cluster);
     let hang = Fault::Disk(DiskFault::HangSync);
     let (_, mut undo) = nemesis.inject(Target::AllAtms, hang).unwrap();
-    // The first client finds out that the log hangs, and waits for its record in vain.
+    // Retry: the first connection waits for its record, which the stalled log never commits.
     eventually("a new connection", SETTLE_MAX, || {
         let limit = Duration::from_millis(700);
         cluster.connect(cluster.target(), LINES_PORT, limit).is_ok()
@@ -186,7 +186,8 @@ fn new_clients_are_served_while_all_disks_hang() {
     assert_unbroken(meanwhile);
 }
 
-/// Starts a cluster whose table has `places` entries, each guaranteed for five minutes.
+/// Starts a cluster with a connection table of `places` entries and a five-minute
+/// `ConnectionTimeout`.
 fn small_table(places: u32, scheduler: Scheduler) -> Cluster {
     let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
     let mut config = read_configuration("generated", &text).unwrap();
@@ -210,8 +211,8 @@ pub(super) fn raw_socket() -> OwnedFd {
     socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, raw).unwrap()
 }
 
-/// Runs `work` while 100 forged clients a second each send a segment for each of `flags`, with the
-/// sequence numbers of a handshake.
+/// Runs `work` during a flood of 100 forged clients per second. Each client sends one segment per
+/// entry of `flags`, with the sequence numbers of a handshake.
 fn during_flood(cluster: &Cluster, flags: &[u8], work: impl FnOnce()) {
     let (to, stop) = (
         SocketAddrV4::new(cluster.vip(), LINES_PORT),
@@ -240,8 +241,8 @@ fn during_flood(cluster: &Cluster, flags: &[u8], work: impl FnOnce()) {
     });
 }
 
-/// Switches over four times during a flood of SYNs, as two rolling restarts do. Returns the number
-/// of records that the flood has left.
+/// Switches over four times during a SYN flood, as two rolling restarts would. Returns the number
+/// of sync records that the flood leaves behind.
 fn flood_and_switch_over(scheduler: Scheduler) -> usize {
     let cluster = small_table(400, scheduler);
     during_flood(&cluster, &[SYN], || {
@@ -250,7 +251,7 @@ fn flood_and_switch_over(scheduler: Scheduler) -> usize {
                 let (active, _) = cluster.active().unwrap();
                 cluster.switchover(&cluster.others(&active)[0]).unwrap();
             }
-            // More SYNs than the quarter of the table that half-open connections may take.
+            // Wait for enough SYNs to exceed the half-open limit, which is a quarter of the table.
             let enough = counter_total(&cluster, "connection-opened") + 200;
             let has_flooded = || counter_total(&cluster, "connection-opened") >= enough;
             eventually("200 more SYNs", SETTLE_MAX, has_flooded).unwrap();
@@ -269,7 +270,7 @@ fn a_flood_of_syns_leaves_nothing_for_a_successor() {
     }
 }
 
-/// Each ATM takes the first SYNs in turn, and so records them.
+/// Each ATM schedules the first SYNs round-robin, and therefore records them.
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_default_serves_clients_through_a_flood_and_four_switchovers() {

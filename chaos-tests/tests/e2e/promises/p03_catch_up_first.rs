@@ -14,13 +14,13 @@ const CONNECTIONS: usize = 80;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Tolerance for converting between two clocks, which are read at different moments and of which
-/// one is slewed.
+/// Tolerance for converting between two clocks: they are read at different moments, and one is
+/// slewed.
 const CLOCKS_AGREE_NS: u64 = 200_000;
 
 fn barrier_holds_under(fault: Fault) {
     require_lab!();
-    // The checks compare exactly two active ATMs.
+    // Avoid extra failovers, because the checks assume exactly two successive active ATMs.
     let cluster = Cluster::start_patient().unwrap();
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
@@ -80,7 +80,8 @@ fn barrier_holds_under(fault: Fault) {
         "its first frame announces it: {periods:#?}"
     );
 
-    // The new active ATM knew every existing connection from its first packet on.
+    // Check that the new active ATM recognised every existing connection as soon as it began
+    // forwarding.
     let flows = |source| -> BTreeSet<_> {
         let events = observation.events.iter();
         let forwarded = events.filter(|e| e.source == source && e.kind == Kind::Tunnelled);

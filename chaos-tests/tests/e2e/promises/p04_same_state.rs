@@ -85,7 +85,7 @@ fn all_atms_have_the_same_state_after_traffic_a_failover_and_a_new_version() {
     digests_agree(&cluster);
 }
 
-/// The newer of the two versions of atmd reads one more format level.
+/// The newer of the two atmd versions supports one additional format level.
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {

@@ -8,7 +8,7 @@ use proto::admin::v1::GetCountersResponse;
 
 use crate::common::{assert_unbroken, atmctl_json, ensure, flowing_lines, require_lab, retry};
 
-/// Datagrams to a port on which the VIP has no service.
+/// The number of datagrams sent to a port on which the VIP has no service.
 const STRAYS: u64 = 50;
 
 #[test]
@@ -25,7 +25,8 @@ fn the_verdicts_of_each_atm_add_up_to_its_received_frames() {
     cluster.lab().in_netns("client", send).unwrap();
     assert_unbroken(lines);
 
-    // The kernel's counters are read a moment apart, so the sums agree once the traffic has ended.
+    // Retry: the kernel's counters are not read atomically, so the sums agree only once traffic
+    // stops.
     retry("one verdict for each frame", || {
         let mut strays = 0;
         for host in cluster.atms() {

@@ -156,8 +156,8 @@ fn idle_connections_survive_a_full_table() {
     crowd(Scheduler::Auto, 1_000, 100, 4_000, 200, 100);
 }
 
-/// With `wrr`, the short connections also fill the replicated table, and no home stands in for an
-/// evicted entry.
+/// With `wrr`, short connections also fill the replicated table, and an evicted connection has no
+/// home to fall back on.
 #[test]
 #[ignore = "slow: make test-full"]
 fn idle_connections_survive_a_table_full_of_records() {
@@ -207,7 +207,7 @@ fn connect_during_a_flood(rate: u32) {
             let flood = || flood(to, rate, &stop, &sent);
             cluster.lab().in_netns("client", flood).unwrap().unwrap();
         });
-        // A quarter of the table is half-open after 1.3 s.
+        // Let the flood reach the half-open limit (a quarter of the table), which takes 1.3 s.
         sleep(Duration::from_secs(3));
         let connected = (0..CLIENTS).filter(|_| {
             let limit = Duration::from_secs(3);

@@ -45,8 +45,8 @@ fn refusal(cluster: &Cluster, host: &str, text: &str) -> Status {
 #[test]
 fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
     require_lab!();
-    // Four servers exist; the first version knows three of them.
-    // The test counts turns, and the default scheduler goes by hash while the log is slow.
+    // The first version lists three of the four servers. The test relies on round robin, but the
+    // default scheduler uses hashing while the log is slow.
     let four = with_scheduler(&patient_configuration(3, 4).unwrap(), Scheduler::Wrr).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(four.clone())).unwrap();
     let (active, status) = cluster.active().unwrap();

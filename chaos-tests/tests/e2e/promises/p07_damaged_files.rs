@@ -34,7 +34,7 @@ fn a_hole_in_the_journal_does_not_lose_an_acknowledged_version() {
     };
     hole.apply(&data).unwrap();
 
-    // These two would be a majority without the new version.
+    // These two ATMs would form a majority that lacks the new version.
     lab.inject(Fault::RESTART, &damaged).unwrap();
     lab.inject(Fault::RESTART, &behind).unwrap();
     let waiting = wait_for_notice(&cluster, &[&behind], "was damaged (log: 0.jnl");

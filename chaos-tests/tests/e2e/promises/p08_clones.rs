@@ -18,7 +18,7 @@ fn named(atms: usize) -> String {
     text.replace("AddAtm 10.1.0.", "AddAtm atm")
 }
 
-/// Starts a cluster with keys, in which the address of a caller proves nothing.
+/// Starts a cluster with keys, so that a caller's address does not authenticate it.
 fn start(atms: usize) -> Cluster {
     let builder = Lab::builder().conf(named(atms)).rogue();
     let keys = |lab: &Lab| lab.give_keys(&Authority::create().unwrap());

@@ -140,7 +140,7 @@ fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_is_never_ac
     cluster.lab().inject(Fault::RESTART, &witness).unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
     for _ in 0..2 {
-        // A status shows no role for an ATM that has answered too late.
+        // The status omits the role of an ATM that responds too late.
         let has_witness = |status: &Status| {
             let third = status.atm("10.1.0.3");
             status.active.is_some() && third.is_some_and(|atm| atm.role() == Role::Witness)
@@ -168,7 +168,7 @@ fn the_last_atm_of_three_makes_a_new_group_that_the_others_join() {
     let lines = flowing_lines(&cluster, 20);
     let (active, before) = cluster.active().unwrap();
     let last = cluster.others(&active).remove(0);
-    // The other two are a majority, so this ATM may lag.
+    // Wait for this ATM's records. It may lag, because the other two ATMs can commit without it.
     cluster.wait_for_records(&last, 20).unwrap();
     let name = cluster.name_of(&last).unwrap();
     let atmd = program(ATMD).unwrap();
@@ -221,7 +221,7 @@ fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
     require_lab!();
     let cluster = Cluster::start().unwrap();
     let lines = flowing_lines(&cluster, 20);
-    // Another ATM founds the group if the first one is slow.
+    // Another ATM bootstraps the cluster if the first one is slow.
     let has_founded = |host: &String| cluster.log(host).unwrap().contains("group founded");
     let founder = retry("the founder", || {
         cluster
@@ -249,7 +249,7 @@ fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
             .unwrap();
     }
     cluster.lab().inject(Fault::KILL, &first).unwrap();
-    // Wait longer than any of the others would before bootstrapping in place of the first ATM.
+    // Wait until another ATM would have given up on the first ATM and bootstrapped the cluster.
     thread::sleep(Duration::from_secs(6));
     for other in &others {
         let log = cluster
@@ -257,7 +257,7 @@ fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
             .unwrap();
         let begun = log.matches("group founded").count();
         assert_eq!(begun, usize::from(*other == founder), "{other}: {log}");
-        // The process has executed itself again, and `pgrep` must still find it.
+        // The process has re-executed itself, and `pgrep` must still find it.
         let name = cluster.process_status(other, "Name:");
         assert_eq!(name.as_deref(), Some(ATMD));
     }

@@ -29,7 +29,7 @@ fn start() -> Cluster {
     Cluster::start_with(Lab::builder().conf(file(0))).unwrap()
 }
 
-/// Waits until one of `hosts` reports an active ATM, and this many ATMs with a vote.
+/// Waits until one of `hosts` reports an active ATM and `count` voters.
 fn wait_for_voters(cluster: &Cluster, hosts: &[&str], count: usize) -> Status {
     let holds = |status: &Status| {
         let voters = status.atms.iter().filter(|atm| !atm.without_vote);
@@ -43,7 +43,7 @@ fn apply(cluster: &Cluster, host: &str, number: u32) {
     assert_success(cluster.apply(host, &file(number), &[]).unwrap());
 }
 
-/// As in k0sproject/k0s#7371, where the stop of one of two members cost the other its quorum.
+/// As in k0sproject/k0s#7371, where stopping one of two members left the other without a quorum.
 #[test]
 fn either_atm_stops_and_returns_under_open_connections() {
     require_lab!();
@@ -51,7 +51,7 @@ fn either_atm_stops_and_returns_under_open_connections() {
     let observer = Observer::start(cluster.lab()).unwrap();
     let lines = flowing_lines(&cluster, CONNECTIONS);
     let (first, second) = active_and_backup(&cluster);
-    // The active ATM stops, and then the same one as a backup.
+    // Stop the same ATM twice: first while it is active, then as a backup.
     for number in 1..=2 {
         cluster.end(&first).unwrap();
         wait_for_voters(&cluster, &[&second], 1);

@@ -257,7 +257,7 @@ fn a_host_without_a_role_is_rejected() {
     bench.assert_nothing_left("atm1");
 }
 
-/// systemd starts the daemon again after 69, but not after 78.
+/// systemd restarts the daemon after exit code 69, but not after 78.
 #[test]
 fn an_address_that_comes_late_allows_a_restart() {
     let Some(bench) = Bench::new(1) else { return };
@@ -274,7 +274,7 @@ fn an_address_that_comes_late_allows_a_restart() {
     bench.run("atm1").is(UNAVAILABLE, &["its address yet"]);
     set_address("10.1.0.1");
     bench.live_once("atm1");
-    // With the second address, the host must not start as a server only.
+    // The second address belongs to a server. Even so, the host must not start as a plain server.
     for other in ["192.0.2.5", "10.1.0.11"] {
         set_address(other);
         bench.run("atm1").is(UNAVAILABLE, &["the ATM at 10.1.0.1,"]);
@@ -383,7 +383,7 @@ fn a_data_directory_that_cannot_be_trusted_is_refused() {
     refused(&["log"]);
 }
 
-/// Replaces the content of every file below `dir` by as many bytes of something else.
+/// Overwrites every file below `dir` with junk of the same length.
 fn overwrite(dir: &Path) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();

@@ -244,7 +244,7 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
         assert_eq!(whole.config_version, version);
         assert!(whole.epoch > epoch, "{whole:?}");
         epoch = whole.epoch;
-        // An ATM that has restarted is elected before it has applied its log again.
+        // A restarted ATM is elected before it has replayed its log.
         let read = || cluster.atmctl(&active, &["events"]).unwrap().stdout;
         let events = wait_for_output(&format!("epoch {epoch}:"), read);
         let wrong = format!("epoch {epoch}: the first of this group");

@@ -1,6 +1,6 @@
-//! P11 in every shape of the matrix: one crash stays, and clients are served all the same.
+//! P11 in every shape of the matrix: clients are still served after one permanent crash.
 //!
-//! `make matrix` has the other faults, and judges the time.
+//! `make matrix` covers the other faults, and checks the timing.
 
 use std::time::Duration;
 
@@ -24,13 +24,13 @@ fn survives_a_crash(shape: &Shape, on: On) {
         crashes_on_top: false,
         ..Options::for_shape(shape)
     };
-    // The directory stays if the test fails.
+    // The directory is kept if the test fails.
     let dir = tempfile::tempdir().unwrap().keep();
     println!("logs and history: {}", dir.display());
     let deployment = Deployment::start(shape, &Setup::new(Product::Atm), &dir).unwrap();
     let crash = Row::find("crash", on).unwrap();
     let report = trial::run(&deployment, crash, &options, &dir, &Interrupt::default()).unwrap();
-    // On a busy machine, a pause is one more failover.
+    // On a busy machine, a pause can cause an extra failover.
     let is_tolerated = |check: &String| check == Checker::Stable.name();
     assert!(report.failed.iter().all(is_tolerated), "{report:#?}");
     assert!(

@@ -140,7 +140,8 @@ fn a_server_that_is_unreachable_through_the_vip_is_down() {
         pool.check_port_frequency = SOON;
         pool.check_port_timeout = SOON;
     }
-    // Use two servers per method. If all servers of a method fail, the ATM blames its own path.
+    // Use two servers per method. If all servers of a method fail, the ATM assumes that its own
+    // forwarding path is broken.
     use ForwardingMethod::{Direct, Tunnel};
     for (server, method) in config
         .servers
@@ -182,7 +183,8 @@ fn a_server_that_is_unreachable_through_the_vip_is_down() {
 #[test]
 fn host_settings_are_restored_and_files_are_reloaded() {
     require_lab!();
-    // A failover, or the verdicts on services that no server runs, would grow the log.
+    // Keep the log from growing: avoid failovers, and remove unused services, whose health verdicts
+    // would be logged.
     let text = only_lines(&patient_configuration(3, 3).unwrap()).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     a_server_keeps_its_vip_and_its_tunnel(&cluster);
@@ -193,7 +195,7 @@ fn host_settings_are_restored_and_files_are_reloaded() {
 fn a_server_keeps_its_vip_and_its_tunnel(cluster: &Cluster) {
     let server = cluster.lab().host("serv1").unwrap();
     let vip = format!("{}/32", cluster.vip());
-    // The cluster can be whole before the server has set up its host.
+    // The cluster can be ready before the server has set up its host.
     let is_set_up = format!("ip addr show dev lo | grep -F {vip} && ip link show atmtun0");
     retry("the VIP and the tunnel", || {
         let found = server.capture_stdout(["sh", "-c", &is_set_up]);

@@ -1,5 +1,5 @@
-//! Health checks and pings take servers out of rotation and back, scripts run once, admin states
-//! persist, and an ATM that alone sees every server down is ignored.
+//! Health checks and pings take servers out of rotation and back, scripts run once, and admin
+//! states persist. An ATM is ignored if it is the only one that sees every server down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,7 +25,8 @@ use crate::common::{
 
 /// Interval between two health checks.
 const FREQUENCY: Duration = Duration::from_millis(300);
-/// A busy machine must not make a check time out. Only pings are meant to, so they get less time.
+/// Health checks need a long timeout on a busy machine. Pings get a shorter one, because the tests
+/// make them time out on purpose.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,8 +42,9 @@ struct Scene {
 }
 
 impl Scene {
-    /// Returns `None` if this machine cannot run the test. An extra failover would repeat scripts
-    /// and restart the turns of the servers.
+    /// Starts the cluster, or returns `None` if this machine cannot run the test. The cluster must
+    /// not fail over unexpectedly, because that would rerun scripts and reset the round-robin
+    /// order.
     fn start() -> Option<Self> {
         Self::start_from(&patient_configuration(3, 3).unwrap())
     }
@@ -71,7 +73,7 @@ impl Scene {
         );
         script(&at("check"), &format!("[ ! -e {here}/down-$1 ] && {sees}"));
         script(&at("up"), &format!("echo up $* >> {here}/ran"));
-        // A test removes `linger` as soon as it sees the line, so the script looks for it first.
+        // Check for `linger` before logging, because a test removes it once it sees the log line.
         let down =
             format!("s=0; [ ! -e {here}/linger ] || s=600; echo down $* >> {here}/ran; sleep $s");
         script(&at("down"), &down);
@@ -90,7 +92,8 @@ impl Scene {
             if service.name == LINES {
                 service.agent = Agent::User("mine".to_owned());
                 service.fallback = Some("serv3".to_owned());
-                // The tests count turns, and the default goes by hash while the log is slow.
+                // The tests need round robin, but the default scheduler uses hashing while the log
+                // is slow.
                 service.scheduler = Scheduler::Wrr;
             } else {
                 service.agent = Agent::None;
@@ -323,8 +326,8 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
         return;
     };
     let lasting = scene.cluster.lines(2).unwrap();
-    // A failover may take any time, so the client's block outlasts it. The other block shows that
-    // one which began before the failover still expires.
+    // The first client block must outlast any failover. The second is also set before the failover,
+    // and must still expire afterwards.
     scene.atmctl(&["client", "block", "10.1.0.200", "--for", "1h"]);
     scene.atmctl(&["client", "block", "10.1.0.201", "--for", "10s"]);
     let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
@@ -445,7 +448,7 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
     let name = scene.cluster.name_of(&blind).unwrap();
     let cut = "table ip cut { chain out { type filter hook output priority 0; icmp type echo-request drop; }; }";
     exec(&scene.cluster, &blind, &["nft", cut]);
-    // An empty file would make every ATM blind.
+    // Replace the file atomically: an empty file would fail the check on every ATM.
     let new = scene.dir.path().join("blind.new");
     fs::write(&new, &name).unwrap();
     fs::rename(new, scene.dir.path().join("blind")).unwrap();
@@ -460,7 +463,8 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
     );
     assert_eq!(scene.servers_of_new(4), names(&["serv1", "serv2"]));
 
-    // One ATM of three is always outvoted, so check that its vote is excluded when all three agree.
+    // A single ATM would be outvoted anyway. To show that its vote is excluded, fail the check on
+    // all three ATMs and inspect the vote count.
     let status = scene.fail_check(1);
     let reason = &lines_of(&status, "serv1").down.as_ref().unwrap().reason;
     assert!(

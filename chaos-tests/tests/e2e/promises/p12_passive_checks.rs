@@ -1,4 +1,4 @@
-//! A server that passes its checks, but whose replies do not reach the client.
+//! Tests a server that passes its health checks although its replies do not reach the client.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ slow_tests! {
         is_taken_out_and_returns(&[Method::Direct, Method::Tunnel], true);
 }
 
-/// The kernel forwards the SYNs of a busy service, but must leave those to be moved (ADR-0034).
+/// The kernel forwards a busy service's SYNs, except those that must be rescheduled (ADR-0034).
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_server_of_a_busy_service_is_taken_out_and_returns() {
@@ -57,7 +57,7 @@ fn start(servers: &'static [Method]) -> Option<Rig> {
     Some(Rig::start(&scenario).unwrap())
 }
 
-/// Cuts the first server off from the client. With `repair`, it also waits for its return.
+/// Cuts the first server off from the client. With `repair`, also waits for it to recover.
 fn cut_off_first_server(rig: &Rig, repair: bool) {
     let (cluster, lab) = (rig.cluster(), rig.cluster().lab());
     let route = |verb: &str| {

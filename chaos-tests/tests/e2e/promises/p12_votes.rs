@@ -1,4 +1,4 @@
-//! Health verdicts with two ATMs that are also the servers, and a witness. No time is configured.
+//! Health verdicts with default timing, a witness, and two ATMs that are also the servers.
 
 use std::net::SocketAddr;
 
@@ -52,7 +52,7 @@ fn until_up(cluster: &Cluster, atms: &[&str], up: &[&str]) {
     wait_for_status(cluster, &format!("{up:?} are up"), atms, holds);
 }
 
-/// Returns the server of a new connection.
+/// Opens a connection, and returns the name of the server that handles it.
 fn ask(cluster: &Cluster) -> String {
     let stream = cluster.connect(cluster.target(), HTTP_PORT, OPEN_MAX);
     get(&stream.unwrap(), "/name").unwrap().server
@@ -93,7 +93,7 @@ fn a_server_that_joins_a_service_gets_clients_only_after_a_good_check() {
     let _old = serve(&cluster, "atm1");
     until("atm1", true);
 
-    // With this `fall=`, the new server is not found down during the test.
+    // This `fall=` keeps the new server from being marked down during the test.
     let all = all.replace("\nServerPool pool", "\nServerPool pool fall=100");
     cluster.put_in_force(&all).unwrap();
     for _ in 0..6 {

@@ -38,7 +38,7 @@ fn expect(cluster: &Cluster, level: Level, kinds: &[Kind]) {
     });
 }
 
-/// Waits until a path of the metrics port of `host` contains `text`.
+/// Waits until the HTTP response for `path` on the metrics port of `host` contains `text`.
 fn expect_http(cluster: &Cluster, host: &str, path: &str, text: &str) {
     let url = format!("127.0.0.1:9410/{path}");
     retry(text, || {

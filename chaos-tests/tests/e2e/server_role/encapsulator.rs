@@ -22,7 +22,6 @@ use rustix::net::{
 
 use super::hosts::VIPS;
 
-/// The encapsulator's statistics.
 #[derive(Debug, Default)]
 pub(super) struct Observed {
     /// Packets sent through the tunnel.
@@ -35,12 +34,12 @@ pub(super) struct Observed {
     pub(super) mss: Vec<u16>,
 }
 
-/// How to treat the checksums that the client's stack leaves to the network card.
+/// The handling of checksums that the client's stack leaves to the network card.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Checksums {
-    /// Compute them, as an ATM does.
+    /// Compute the checksums, as an ATM does.
     Finished,
-    /// Leave them, as happens when sender and server share a machine.
+    /// Leave the checksums unfinished, as when sender and server share a machine.
     Unfinished,
 }
 

@@ -86,8 +86,8 @@ fn a_kill_at_any_moment_of_the_start_is_put_back() {
     lab.assert_unchanged(&before, "killed at the end of the start");
 }
 
-/// An `nft` child of the killed role holds the journal's lock until it exits, which on a busy
-/// machine takes longer than [`clean_up`] waits.
+/// An `nft` child of the killed role holds the journal's lock until it exits. On a busy machine,
+/// that can exceed the timeout of [`clean_up`].
 fn clean_up_after_kill(lab: &Hosts) -> Vec<String> {
     let attempt = || match lab.on_server(async || clean_up(&lab.state_dir()).await) {
         Err(busy @ ServerRoleError::Busy(_)) => Err(busy.to_string()),

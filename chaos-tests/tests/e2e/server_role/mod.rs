@@ -68,8 +68,8 @@ fn start_sets_everything_up_and_stop_puts_the_host_back() {
             assert_eq!(lab.setting(interface, "arp_ignore"), "1", "{interface}");
             assert_eq!(lab.setting(interface, "arp_announce"), "2", "{interface}");
         }
-        // The kernel uses the maximum of `all` and the device's value. The filter must be off for
-        // the tunnel, and as strict as before elsewhere.
+        // The kernel uses the maximum of the `rp_filter` values for `all` and for the device. The
+        // filter must be off for the tunnel, and as strict as before elsewhere.
         for (interface, value) in [
             ("all", "0"),
             ("atmtun0", "0"),

@@ -34,7 +34,8 @@ fn no_sysctl_makes_the_server_name_a_vip_in_arp() {
         vips: vec![VIP],
         ..plan(&lab)
     };
-    // The server reads requests in order, so its reply for itself comes after any for the VIP.
+    // ARP replies arrive in order. Once the server's own address is resolved, any reply for the VIP
+    // would have arrived too.
     let assert_no_reply = || {
         lab.run("client", "ip neigh flush dev eth0");
         lab.on("client", || {
@@ -46,7 +47,7 @@ fn no_sysctl_makes_the_server_name_a_vip_in_arp() {
         assert!(!entry(VIP).contains("lladdr"), "{}", entry(VIP));
     };
     lab.on_server(async || {
-        // Nothing polls `keep`, so nothing repairs these settings.
+        // The test never polls `keep`, so the role does not restore the sysctls changed below.
         let role = start(direct()).await.unwrap();
         lab.sysctl("serv1", "ipv4/conf/all/route_localnet", "1");
         assert_no_reply();
@@ -60,7 +61,7 @@ fn no_sysctl_makes_the_server_name_a_vip_in_arp() {
         }
         assert_no_reply();
 
-        // A packet from the VIP makes the server ask for the client, which must still work.
+        // Sending from the VIP makes the server resolve the client, which must still work.
         lab.server("ip neigh flush dev eth0");
         let socket = UdpSocket::bind((VIP, 0)).unwrap();
         socket.send_to(b"?", (CLIENT, 9)).unwrap();
@@ -69,7 +70,7 @@ fn no_sysctl_makes_the_server_name_a_vip_in_arp() {
         assert!(!entry(VIP).contains("lladdr"), "{}", entry(VIP));
         role.stop().await.unwrap();
 
-        // Without the table, the sysctls must allow for `route_localnet`.
+        // Without nftables, the sysctls must suppress replies even with `route_localnet`.
         let role = start(direct()).await.unwrap();
         lab.server("nft flush ruleset");
         assert_no_reply();

@@ -112,7 +112,7 @@ fn tcp(
     }
     let is_unfinished = checksums == Checksums::Unfinished;
     assert_eq!(seen.unfinished > 0, is_unfinished, "{what}: {seen:?}");
-    // The last packet may still be in flight, or only half counted.
+    // Poll, because the last packet may still be in flight, or only one counter may include it yet.
     let delivered = || {
         let counters = role.counters();
         (counters.delivered, counters.delivered_partial_checksum)
@@ -266,7 +266,8 @@ fn the_tunnel_reaches_only_the_ports_of_services() {
                 "{what}"
             );
 
-            // Once the port belongs to a service, the next datagram is the first to arrive there.
+            // Add the port to a service. The next datagram must be the first one that this port
+            // receives.
             let mut more = plan_to(&lab, server);
             more.ports.udp = more.ports.udp.with(&8080.into());
             role.update(more).await.unwrap();
@@ -456,8 +457,8 @@ fn an_ipv6_vip_that_comes_later_serves_connections() {
     lab.assert_unchanged(&before, "at the end");
 }
 
-/// Waits for a port. A process that another test is starting holds a copy of every socket until it
-/// runs its program, so a closed socket may keep its port for a moment.
+/// Retries `bind` until the port is free. A child forked by another test holds a copy of every
+/// socket until it calls exec, so a closed socket may briefly keep its port.
 fn bound<T>(bind: impl Fn() -> std::io::Result<T>) -> T {
     let bind = || bind().map_err(|error| error.to_string());
     retry("a free port", bind)

@@ -1,4 +1,4 @@
-//! The setups that people run, each with the result that keeps its behaviour.
+//! Real-world setups, each with a translation that preserves its behaviour.
 
 use import::{Imported, Origin};
 
@@ -603,8 +603,8 @@ fn code(result: &Imported) -> String {
     lines.join("|")
 }
 
-/// Checks the number of TODO comments, that the result has the `texts` however its comments are
-/// wrapped, and that it is valid once the placeholders are filled.
+/// Checks that the result has `todo` TODO comments, contains `texts` (ignoring line wrapping), and
+/// is valid once the placeholders are filled.
 #[track_caller]
 fn expect(result: &Imported, todo: usize, texts: &[&str]) -> conf::Config {
     let source = &result.source;

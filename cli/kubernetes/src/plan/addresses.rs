@@ -1,4 +1,4 @@
-//! Gives out addresses. The part is the only record of which Service has which.
+//! Allocates addresses to Services. The part is the only record of the allocations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,12 +9,12 @@ use kube::ResourceExt;
 
 use super::{Context, Key, Note, Settings, Snapshot};
 
-/// Requests one address, or one of each IP version.
+/// The annotation with which a Service requests one address, or one address per IP version.
 pub(super) const ANNOTATION: &str = "atm.internal/addresses";
 
-/// The addresses that Services lay claim to, whether or not the part has them.
+/// The addresses that Services claim, whether or not they are in the part.
 pub(crate) struct Claims {
-    /// The oldest Service of any class that has each address in its status.
+    /// Maps each address to the oldest Service, of any class, that lists the address in its status.
     shown: BTreeMap<IpAddr, Key>,
     requested: BTreeSet<IpAddr>,
 }
@@ -34,8 +34,8 @@ impl Claims {
     }
 }
 
-/// Returns the Service's addresses, in the order of its IP families. A request that cannot be met
-/// takes no address away.
+/// Returns the Service's addresses, in the order of its IP families. If a request cannot be met,
+/// the Service keeps its current addresses.
 pub(super) fn choose(
     service: &Service,
     spec: &ServiceSpec,
@@ -45,7 +45,8 @@ pub(super) fn choose(
     let key = Key::new(service);
     let held = context.part.addresses(&key.host_name());
     let mut present = held.clone();
-    // The status restores the addresses if the ATMs have lost the part, or replace another product.
+    // Reuse the addresses in the Service's status. The ATMs may have lost the part, or may be
+    // taking over from another load balancer.
     let shown = shown_addresses(service).into_iter();
     present.extend(shown.filter(|it| check_available(*it, &key, context).is_ok()));
     let mut fail = |message| problems.push(Note::warning("NoAddress", message));
@@ -103,7 +104,8 @@ fn parse_request(service: &Service, spec: &ServiceSpec) -> Result<Vec<IpAddr>, S
             continue;
         }
         let Ok(address) = text.parse() else {
-            // An annotation can be far longer than a condition's message.
+            // Truncate the text, because an annotation can far exceed the size limit of a
+            // condition's message.
             return Err(format!(
                 "the requested address \"{text:.64}\" is no IP address"
             ));
@@ -125,7 +127,8 @@ fn parse_request(service: &Service, spec: &ServiceSpec) -> Result<Vec<IpAddr>, S
     Ok(requested)
 }
 
-/// The error does not name the other Service, which may belong to another tenant.
+/// Checks that a Service may use `address`. The error does not name a conflicting Service, which
+/// may belong to another tenant.
 fn check_available(address: IpAddr, key: &Key, context: &Context<'_>) -> Result<(), String> {
     let part = context.part;
     let is_taken = match part.holders.get(&address) {
@@ -145,7 +148,7 @@ fn check_available(address: IpAddr, key: &Key, context: &Context<'_>) -> Result<
     }
 }
 
-/// Returns the first free address. It takes at most one step for each address in use.
+/// Returns the first free address. The search time is linear in the number of addresses in use.
 fn find_free(name: &str, context: &Context<'_>) -> Option<IpAddr> {
     let ranges = context.part.ranges.iter();
     ranges

@@ -25,13 +25,14 @@ pub(crate) const CLASS: &str = "atm.internal/load-balancer";
 
 /// The pool of all nodes.
 const NODES: &str = "nodes";
-/// The pool for ports without a NodePort. NAT would reach the node's own port of that number.
+/// The pool for ports without a NodePort. It contains only tunnel nodes, because NAT would send the
+/// traffic to that port of the node itself.
 const TUNNEL_NODES: &str = "tunnel-nodes";
 
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) class: String,
-    /// Services without a class are ours, too.
+    /// Whether to also serve Services without a class.
     pub(crate) default_class: bool,
     pub(crate) node_check_port: u16,
 }
@@ -60,7 +61,7 @@ fn is_local(spec: &ServiceSpec) -> bool {
 
 /// The objects of a Kubernetes cluster.
 pub(crate) struct Snapshot {
-    /// Oldest first, which is the order in which they get addresses.
+    /// The Services, oldest first. Addresses are allocated in this order.
     services: Vec<Arc<Service>>,
     pub(crate) nodes: Vec<Arc<Node>>,
     slices: Vec<Arc<EndpointSlice>>,
@@ -80,8 +81,8 @@ impl Snapshot {
         }
     }
 
-    /// Returns the `owner` of this cluster's virtual hosts, or `None` if the list of Services
-    /// cannot be complete.
+    /// Returns the `owner` of this cluster's virtual hosts. Returns `None` if the identity Service
+    /// is missing, which means that the list of Services is incomplete.
     pub(crate) fn owner(&self) -> Option<String> {
         let identity = Key::identity();
         let service = self.services.iter().find(|it| Key::new(it) == identity)?;
@@ -89,7 +90,7 @@ impl Snapshot {
     }
 }
 
-/// Everything but the Service itself that its plan depends on.
+/// The inputs to a Service's plan, other than the Service itself.
 pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) part: &'a Part,
@@ -113,7 +114,7 @@ impl Key {
         }
     }
 
-    /// Every API server creates this Service for itself, so its UID identifies the cluster.
+    /// Returns the key of the API server's own Service, whose UID identifies the cluster.
     pub(crate) fn identity() -> Self {
         Self {
             namespace: "default".to_owned(),

@@ -9,7 +9,8 @@ use proto::admin::v1::PartServer;
 
 use super::{Change, Key, NODES, Note, Part, Settings, Snapshot, TUNNEL_NODES, is_local, ports};
 
-/// `tunnel` on a node that runs `atmd`. The default is `nat`.
+/// The label that sets a node's forwarding method: `nat` by default, or `tunnel` for a node that
+/// runs `atmd`.
 const METHOD_LABEL: &str = "atm.internal/method";
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The cluster autoscaler sets this taint before it deletes a node.
@@ -20,7 +21,7 @@ const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 pub(crate) struct Plan {
     /// Servers are added before others are drained or deleted.
     pub(crate) changes: Vec<Change>,
-    /// Each has the name of its node.
+    /// The warnings, each with the name of its node.
     pub(crate) warnings: BTreeSet<(String, Note)>,
 }
 
@@ -35,7 +36,7 @@ pub(crate) fn plan(snapshot: &Snapshot, part: &Part, settings: &Settings) -> Pla
             .iter()
             .filter_map(|it| settings.select(it))
     };
-    // The part serves another cluster, and this one has no use for it yet.
+    // Leave the part alone if it serves another cluster and this cluster does not need it yet.
     if specs().next().is_none() && part.hosts.values().any(|host| host.owner != owner) {
         return plan;
     }
@@ -49,7 +50,7 @@ pub(crate) fn plan(snapshot: &Snapshot, part: &Part, settings: &Settings) -> Pla
                     plan.warnings
                         .insert((name.clone(), Note::warning("NodeUnusable", why)));
                 }
-                // A mistyped label, or a status that has lost its addresses, removes no server.
+                // Keep the existing server if a label is mistyped or the status has no addresses.
                 part.servers(NODES).find(|it| it.name == name).cloned()
             }
         };
@@ -96,8 +97,8 @@ fn is_leaving(node: &Node) -> bool {
         || taints.any(|taint| taint.key == DELETION_TAINT)
 }
 
-/// Returns the node as a server, or the reason why it cannot be one. Its readiness is left to the
-/// ATMs' checks, which also work while the control plane is down.
+/// Converts a node to a server, or returns why that is impossible. Node readiness is ignored in
+/// favour of the ATMs' health checks, which work even while the control plane is down.
 fn describe(node: &Node, part: &Part) -> Result<PartServer, String> {
     let method = node
         .labels()
@@ -150,8 +151,9 @@ fn describe(node: &Node, part: &Part) -> Result<PartServer, String> {
     })
 }
 
-/// Returns the cordoned nodes without which a Service would have no server, and the reasons.
-/// Cordoning moves no pod, so it must not cause an outage (kubernetes/kubernetes#65013).
+/// Returns the cordoned nodes that must stay in rotation as a Service's last servers, each with a
+/// reason. Cordoning does not move pods, so it must not cause an outage
+/// (kubernetes/kubernetes#65013).
 fn find_needed(
     snapshot: &Snapshot,
     settings: &Settings,

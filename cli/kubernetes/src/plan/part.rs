@@ -16,10 +16,10 @@ pub(crate) struct Part {
     pub(super) ranges: Vec<RangeInclusive<IpAddr>>,
     /// The networks of servers, and whether each allows NAT.
     pub(super) networks: Vec<(IpNet, bool)>,
-    /// All ATMs forward at once, which rules out NAT and sticky clients.
+    /// Set if all ATMs forward at once, which rules out NAT and sticky clients.
     pub(super) is_all_active: bool,
     pub(super) hosts: BTreeMap<String, PartVirtualHost>,
-    /// The name of the virtual host that has each address.
+    /// Maps each address to the name of its virtual host.
     pub(super) holders: BTreeMap<IpAddr, String>,
     pub(super) pools: BTreeMap<String, BTreeMap<String, PartServer>>,
 }
@@ -61,7 +61,7 @@ impl Part {
         part
     }
 
-    /// Returns a request that succeeds only while the part is like this copy.
+    /// Returns a request that succeeds only if the part still matches this copy.
     pub(crate) fn request(&self, change: Option<&Change>) -> ChangePartRequest {
         let mut request = ChangePartRequest {
             expected_version: Some(self.version),
@@ -94,7 +94,7 @@ impl Part {
         request
     }
 
-    /// Follows a change that the ATMs have committed as `version`.
+    /// Updates this copy with a change that the ATMs have committed as `version`.
     pub(crate) fn apply(&mut self, change: Change, version: u64) {
         self.version = version;
         match change {

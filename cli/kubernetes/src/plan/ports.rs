@@ -14,7 +14,7 @@ use super::{Context, NODES, Note, PREFIX, TUNNEL_NODES, addresses, is_local};
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// The default of `sessionAffinityConfig.clientIP.timeoutSeconds`.
 const AFFINITY_SECONDS: u32 = 10_800;
-/// Users of other products expect these to choose or share an address.
+/// Annotations that other products use to choose or share an address.
 const FOREIGN_ANNOTATIONS: [&str; 9] = [
     "kube-vip.io/loadbalancerIPs",
     "lbipam.cilium.io/ips",
@@ -55,7 +55,7 @@ pub(super) fn translate(
         }
         let protocol = protocol.to_lowercase();
         services.push(PartService {
-            // Not the port's own name, so that renaming it changes nothing.
+            // Do not use the port's name, so that renaming the port changes nothing.
             name: format!("{protocol}-{number}"),
             protocol,
             port: number.unsigned_abs(),
@@ -87,8 +87,8 @@ pub(super) fn pool(port: &ServicePort) -> &'static str {
     }
 }
 
-/// Returns the ranges in a form that does not depend on their order or spelling. An invalid range
-/// stays, so that the ATMs refuse it: dropping it could open the Service to all clients.
+/// Returns the ranges in canonical form and order. An invalid range is kept so that the ATMs refuse
+/// it: dropping it could open the Service to all clients.
 pub(super) fn normalize<'a>(ranges: impl Iterator<Item = &'a str>) -> Vec<String> {
     let spell = |text: &str| parse_network(text).as_ref().map(IpNet::to_string);
     let ranges = ranges.map(str::trim).filter(|it| !it.is_empty());

@@ -13,10 +13,10 @@ use super::addresses::{self, shown_addresses};
 use super::{Change, Context, Key, Note, PREFIX, Part, Settings, Snapshot};
 use super::{live_load_balancer, ports};
 
-/// The condition shows the current problems. An event is due when it gains one.
+/// The condition that lists the current problems. Each new problem triggers an event.
 const CONDITION: &str = "atm.internal/Ready";
 
-/// The writes for one Service. Each may happen only after the one before it has succeeded.
+/// The writes for one Service, in order. Each write requires the previous one to have succeeded.
 #[derive(Debug, Default)]
 pub(crate) struct Step {
     pub(crate) change: Option<Change>,
@@ -31,12 +31,12 @@ impl Step {
     }
 }
 
-/// Returns the `owner` of the virtual hosts of the cluster whose `Key::identity` this is.
+/// Derives the virtual hosts' `owner` from the cluster's `Key::identity` Service.
 pub(crate) fn owner(identity: &Service) -> Option<String> {
     Some(format!("Kubernetes cluster {}", identity.uid()?))
 }
 
-/// Returns the Services that may need a step. Those that free an address come first.
+/// Returns the Services that may need updating. Services that release an address come first.
 pub(crate) fn candidates<'a>(
     snapshot: &'a Snapshot,
     part: &Part,
@@ -51,7 +51,7 @@ pub(crate) fn candidates<'a>(
     all
 }
 
-/// `service` is `None` if it does not exist.
+/// Plans the writes for a Service. `service` is `None` if the Service does not exist.
 pub(crate) fn plan(key: &Key, service: Option<&Service>, context: &Context<'_>) -> Step {
     let Some((service, spec)) = service.and_then(|it| Some((it, context.settings.select(it)?)))
     else {
@@ -82,7 +82,7 @@ pub(crate) fn plan(key: &Key, service: Option<&Service>, context: &Context<'_>) 
     }
 }
 
-/// Returns the step that replaces one whose change the ATMs have refused.
+/// Returns the step to take after the ATMs have refused a Service's change.
 pub(crate) fn refused(service: &Service, why: &str, context: &Context<'_>) -> Step {
     if context.settings.select(service).is_none() {
         return Step::default();
@@ -99,8 +99,9 @@ pub(crate) fn refused(service: &Service, why: &str, context: &Context<'_>) -> St
 fn release(key: &Key, service: Option<&Service>, context: &Context<'_>) -> Step {
     let name = key.host_name();
     let held = context.part.addresses(&name);
-    // A Service cannot change its class and keep its status. So the controller's class has changed,
-    // which may be a mistake.
+    // Keep the virtual host if the Service's status still shows its address. Changing a Service's
+    // class clears its status, so the controller's class must have changed instead, possibly by
+    // mistake.
     if let Some(service) = service.filter(|it| live_load_balancer(it).is_some())
         && shown_addresses(service).iter().any(|it| held.contains(it))
     {
@@ -117,7 +118,7 @@ fn release(key: &Key, service: Option<&Service>, context: &Context<'_>) -> Step 
     let Some(service) = service else {
         return step;
     };
-    // The condition of any other load balancer belongs to the controller of its class.
+    // If the Service has another class, its condition belongs to that class's controller.
     let is_foreign = live_load_balancer(service).is_some();
     let mut conditions = conditions(service).to_vec();
     let is_deleted = service.metadata.deletion_timestamp.is_some();
@@ -136,7 +137,8 @@ fn release(key: &Key, service: Option<&Service>, context: &Context<'_>) -> Step 
         "status": {"conditions": conditions},
     });
     if !is_foreign {
-        // Another finalizer may keep the Service for a long time.
+        // Clear the address, because another finalizer may delay the Service's deletion for a long
+        // time.
         patch["status"]["loadBalancer"] = json!({"ingress": null});
     }
     step.patch = Some(patch);
@@ -178,7 +180,8 @@ fn report(
     if !addresses.is_empty() && !finalizers.contains(&finalizer) {
         finalizers.push(finalizer);
     }
-    // Other fields of the ingress are ignored, so that no other writer can cause an endless loop.
+    // Compare only the addresses, so that another writer of ingress fields cannot cause an endless
+    // update loop.
     let is_moved = shown_addresses(service) != addresses;
     if !is_moved && previous.as_ref() == Some(&condition) && finalizers == service.finalizers() {
         return Step::default();
@@ -191,7 +194,7 @@ fn report(
         notes.push(Note::normal("Assigned", message));
     }
     conditions.push(condition);
-    // With `VIP`, kube-proxy accepts packets for the address, as they come out of the tunnel.
+    // `ipMode: VIP` makes kube-proxy accept decapsulated packets for the address.
     let ingress = addresses
         .iter()
         .map(|it| json!({"ip": it, "ipMode": "VIP"}));
@@ -209,7 +212,8 @@ fn report(
     }
 }
 
-/// The name has the part in it, so the controllers of several parts can share a cluster.
+/// Returns the finalizer's name. It includes the part's name, so that controllers of several parts
+/// can share a cluster.
 fn finalizer(part: &Part) -> String {
     format!("{PREFIX}{}", part.name)
 }

@@ -23,19 +23,19 @@ use crate::error::CliError;
 use crate::offline::{self, ConfigProblem};
 use crate::output::{self, printable};
 
-/// The beginning of the comments that atmctl adds to the file. They are never applied.
+/// The prefix of the comments that atmctl adds to the file. These comments are never applied.
 const NOTE: &str = "#atmctl:";
 
-/// The number of times that the editor is opened. A script in its place might never get it right.
+/// The maximum number of editor runs. A script used as the editor might never fix the errors.
 const ROUNDS_MAX: usize = 20;
 
-/// The number of lines with which a note shows errors, or the change of another writer.
+/// The maximum number of lines in a note about errors or another writer's change.
 const NOTE_LINES_MAX: usize = 20;
 
 pub(super) async fn run(global: &Global, options: &VersionOptions) -> Result<(), CliError> {
     let base = fetch(global, 0, false).await?;
     require_confirmed(&status::fetch(global).await?)?;
-    // Find out about a missing role or a bad option before the user does the work.
+    // Check the user's permissions and options before opening the editor.
     let trial = v1::ApplyConfigRequest {
         source: base.source.clone(),
         dry_run: true,
@@ -45,7 +45,7 @@ pub(super) async fn run(global: &Global, options: &VersionOptions) -> Result<(),
         let Err(status) = admin.apply_config(trial.clone()).await else {
             return Ok(());
         };
-        // The edit may be meant to repair the version, such as a name that no longer resolves.
+        // Ignore errors in the file, such as an unresolvable name: the edit may fix them.
         let mut errors = errors_in_file(&status).into_iter().flatten();
         let is_in_file = errors.any(|error| error.field.starts_with("source"));
         match is_in_file || status.code() == tonic::Code::FailedPrecondition {
@@ -106,10 +106,10 @@ async fn edit(
             }
             Ok(Submitted::Accepted(_)) | Err(_) => Vec::new(),
         };
-        // Leaving the editor without a correction ends the edit.
+        // Stop if the user left the editor without correcting the errors.
         if errors.is_empty() || refused.as_ref() == Some(&source) {
             if !errors.is_empty() {
-                // The line numbers of the errors are those without the notes.
+                // Remove the notes, so that the errors' line numbers match the file.
                 write(path, &source)?;
             }
             return report(global, &file, &request, outcome?).await;
@@ -120,7 +120,7 @@ async fn edit(
     cancelled(&format!("the editor was opened {ROUNDS_MAX} times"))
 }
 
-/// Returns `edited` merged with the version that has replaced `base`, below a note about that.
+/// Merges `edited` with the version that replaced `base`, and prepends a note about the merge.
 fn rebase(base: &v1::GetConfigResponse, edited: &str, current: &v1::GetConfigResponse) -> String {
     let merged = merge(&base.source, edited, &current.source);
     let mut notes = vec![format!(
@@ -146,7 +146,7 @@ fn rebase(base: &v1::GetConfigResponse, edited: &str, current: &v1::GetConfigRes
     notes + &merged
 }
 
-/// Returns `source` with each error as a comment below its line, and a list of them at the top.
+/// Returns `source` with a comment below each faulty line, and a list of all errors at the top.
 fn annotate(source: &str, problems: &[ConfigProblem]) -> String {
     let errors = problems.iter().filter(|it| it.severity == Severity::Error);
     let errors: Vec<_> = errors.take(NOTE_LINES_MAX).collect();
@@ -176,7 +176,7 @@ fn without_notes(text: &str) -> String {
     lines.filter(|line| !line.starts_with(NOTE)).collect()
 }
 
-/// Runs the editor through the shell, as git does, so that its variable may have arguments.
+/// Runs the editor through the shell, as git does, so that the editor command may have arguments.
 fn run_editor(path: &Path) -> Result<(), CliError> {
     let named = ["VISUAL", "EDITOR"]
         .into_iter()
@@ -189,7 +189,7 @@ fn run_editor(path: &Path) -> Result<(), CliError> {
         .chain([fallback.to_owned()])
         .find(|it| !it.trim().is_empty());
     let editor = editor.unwrap_or_default();
-    // Ctrl-C is meant for the editor. It would otherwise end atmctl, and leave the editor behind.
+    // Leave Ctrl-C to the editor. By default it would kill atmctl while the editor keeps running.
     let _handled = signal(SignalKind::interrupt()).map_err(CliError::Runtime)?;
     let mut command = Command::new("sh");
     command.args(["-c", &format!("trap : INT; {editor} \"$@\""), "sh"]);

@@ -38,7 +38,7 @@ fn lines(text: &str) -> Vec<String> {
     lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// Returns for each line of `base` its index in `edited`, unless it was changed.
+/// Maps each line of `base` to its index in `edited`, or to `None` if it was changed.
 fn kept(base: &[String], edited: &[String]) -> Vec<Option<usize>> {
     let mut places = vec![None; base.len()];
     for step in capture_diff_slices(Algorithm::Patience, base, edited) {

@@ -1,5 +1,5 @@
-//! `atmctl server add` and `server remove`: change the text of the current version, and apply it
-//! unless another writer was faster. In that case they start again from that writer's version.
+//! `atmctl server add` and `server remove`: edit the text of the current version and apply it. If
+//! another writer commits first, they retry on top of that writer's version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::commands::status;
 use crate::error::CliError;
 use crate::{offline, output};
 
-/// The number of attempts. Each lost one means that another writer has succeeded.
+/// The maximum number of attempts. Each conflict means that another writer has succeeded.
 const ATTEMPTS_MAX: u64 = 50;
 
 pub(in crate::commands) async fn add_server(
@@ -58,7 +58,7 @@ pub(in crate::commands) async fn remove_servers(
     .await
 }
 
-/// Applies the text that `edit` makes of the current version. It also returns the default comment.
+/// Edits the current version and applies it. `edit` returns the new text and a default comment.
 async fn change(
     global: &Global,
     options: &VersionOptions,
@@ -84,7 +84,7 @@ async fn change(
             "version {} is no longer current; trying again",
             current.version
         ));
-        // A random pause keeps the losers from colliding again.
+        // A random pause keeps competing writers from colliding again.
         let pause_ms = getrandom::u64().unwrap_or_default() % (100 * attempt.min(10));
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
     }
@@ -101,7 +101,7 @@ fn parse(version: &v1::GetConfigResponse) -> Result<Document, CliError> {
     })
 }
 
-/// Fails if only the servers `names` take new connections of some service.
+/// Fails if removing `names` would leave a service with no server that accepts new connections.
 async fn keep_last_server(global: &Global, names: &BTreeSet<&str>) -> Result<(), CliError> {
     let mut leaving = BTreeMap::new();
     for name in names {

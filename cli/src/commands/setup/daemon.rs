@@ -1,4 +1,4 @@
-//! Runs `atmd` for `init` and `join`: by systemd if that runs, and otherwise in the background.
+//! Runs `atmd` for `init` and `join`: under systemd if available, otherwise in the background.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -13,7 +13,7 @@ use super::progress;
 use crate::error::CliError;
 use crate::output;
 
-/// The log of a daemon that systemd does not run.
+/// The daemon's log file when it runs without systemd.
 const LOG: &str = "/var/log/atmd.log";
 
 /// The number of log lines that are shown after a failure.
@@ -26,7 +26,8 @@ pub(super) enum Daemon {
 }
 
 impl Daemon {
-    /// Starts the daemon, and keeps it in `slot` even if the start fails, so that it can be stopped.
+    /// Starts the daemon. It is stored in `slot` even if startup fails, so that the caller can stop
+    /// it.
     pub(super) fn start(slot: &mut Option<Self>) -> Result<(), CliError> {
         let state = systemctl(&["is-system-running"]).unwrap_or_else(|text| text);
         let states = ["running", "degraded", "starting", "initializing"];
@@ -101,7 +102,7 @@ impl Daemon {
     }
 }
 
-/// Runs `atmd --check`, and returns what it says about this host.
+/// Runs `atmd --check`, and returns its report on this host.
 pub(super) fn check() -> Result<String, CliError> {
     let report = run_once("--check")?;
     let (_, roles) = report.split_once("; ").unwrap_or(("", &report));

@@ -1,7 +1,7 @@
-//! The files that `init` and `join` write on this host, and the way back.
+//! Writes this host's files for `init` and `join`, and rolls them back on failure.
 //!
-//! Invariant: the key is written last, and `bootstrap = false` first. So a host at which the command
-//! was killed either counts as new, or lacks only the start of `atmd`.
+//! Invariant: `bootstrap = false` is written first, and the key last. If the command is killed, the
+//! host therefore either counts as new, or only needs `atmd` to be started.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -24,10 +24,10 @@ use crate::error::CliError;
 
 const DIRECTORY: &str = "/etc/clusterserver";
 const SETTINGS: &str = "/etc/clusterserver/atmd.toml";
-/// The lock of `init` and `join`. Any user who could read it could also hold it (flock(2)).
+/// The lock file for `init` and `join`. Any user with read access could take the lock (flock(2)).
 const LOCK: &str = "/run/atmctl-setup.lock";
 
-/// The file in the data directory that says whether the ATM is a member, or founds a group.
+/// The file in the data directory that records whether the ATM is a member or may bootstrap.
 const IDENTITY: &str = "identity.toml";
 
 /// The paths in atmd.toml, with the defaults of `atmd`.
@@ -67,21 +67,21 @@ impl Paths {
 pub(super) struct Host {
     pub(super) paths: Paths,
     settings: String,
-    /// The files that have been written, each with its earlier content.
+    /// The files written so far, each with its previous contents.
     written: Vec<(PathBuf, Option<Vec<u8>>)>,
-    /// The daemon's directories, each with its earlier entries if it existed.
+    /// The daemon's directories, each with its previous entries, or `None` if it did not exist.
     directories: [(PathBuf, Option<BTreeSet<PathBuf>>); 2],
     daemon: Option<Daemon>,
     _lock: File,
 }
 
 impl Host {
-    /// Locks this host against another `init` or `join`. Fails if it is set up already.
+    /// Locks this host against another `init` or `join`. Fails if the host is already set up.
     pub(super) fn open() -> Result<Self, CliError> {
         if !rustix::process::geteuid().is_root() {
             return Err(CliError::Usage("run this command as root".to_owned()));
         }
-        // The daemon inherits the mask. A stricter one would keep the group `atm` from its socket.
+        // The daemon inherits the umask. A stricter one would lock group `atm` out of the socket.
         umask(Mode::from_raw_mode(0o022));
         fs::create_dir_all(DIRECTORY).map_err(unwritable(Path::new(DIRECTORY)))?;
         let mut options = OpenOptions::new();
@@ -123,16 +123,16 @@ impl Host {
         })
     }
 
-    /// Adds the options to atmd.toml, and keeps this host from founding a group with others.
+    /// Adds the options to atmd.toml, and stops this host from bootstrapping with other hosts.
     pub(super) fn write_settings(&mut self, options: &HostArgs) -> Result<(), CliError> {
         let text = with_options(&self.settings, options)?;
         self.write(Path::new(SETTINGS), text.as_bytes(), 0o644)?;
-        // An `init` that was killed may have left the permission to found a group.
+        // A killed `init` may have left a file that permits bootstrapping.
         let identity = self.paths.data_dir.join(IDENTITY);
         remove(&identity).map_err(unwritable(&identity))
     }
 
-    /// Writes clusterserver.conf. A different one from before this command is kept as a copy.
+    /// Writes clusterserver.conf, and backs up a pre-existing file if it differs.
     pub(super) fn write_configuration(&mut self, source: &str) -> Result<(), CliError> {
         let path = self.paths.cluster_config.clone();
         let is_ours = self.written.iter().any(|(written, _)| *written == path);
@@ -155,7 +155,7 @@ impl Host {
         Daemon::start(&mut self.daemon)
     }
 
-    /// Fails if the daemon has exited for good.
+    /// Fails if the daemon has exited and will not be restarted.
     pub(super) fn check_running(&mut self) -> Result<(), CliError> {
         match self.daemon.as_mut().is_some_and(Daemon::has_failed) {
             true => Err(CliError::Setup("atmd has exited".to_owned())),
@@ -163,8 +163,8 @@ impl Host {
         }
     }
 
-    /// Like [`undo`](Self::undo), but keeps an ATM that a group has admitted, because the group may
-    /// need its vote.
+    /// Like [`undo`](Self::undo), but keeps an ATM that has already been admitted, because the
+    /// cluster may need its vote.
     pub(super) fn undo_unless_member(&mut self, cause: &CliError) -> CliError {
         self.give_up(cause, true)
     }
@@ -184,7 +184,7 @@ impl Host {
         CliError::Setup(format!("{cause}; {result}"))
     }
 
-    /// Returns false if the host stays set up because it is a member.
+    /// Undoes the setup. Returns false if the setup is kept because the host is a cluster member.
     fn restore(&mut self, keeps_member: bool) -> Result<bool, String> {
         if let Some(daemon) = self.daemon.take() {
             daemon.show_log();
@@ -192,7 +192,7 @@ impl Host {
                 return Ok(false);
             }
             daemon.stop()?;
-            // The group may have admitted it while it was stopping.
+            // The cluster may have admitted the ATM while it was stopping.
             if keeps_member && self.is_member() {
                 self.start().map_err(|error| error.to_string())?;
                 return Ok(false);
@@ -249,7 +249,7 @@ pub(super) async fn unless_interrupted<T>(
     Err(CliError::Setup("interrupted".to_owned()))
 }
 
-/// Returns the addresses of `interfaces`, or of all, at which other hosts may reach this one.
+/// Returns the addresses on `interfaces` (all, if empty) at which other hosts may reach this one.
 pub(super) fn addresses(interfaces: &[String]) -> Result<Vec<IpAddr>, CliError> {
     let all = getifaddrs().map_err(|error| CliError::Runtime(error.into()))?;
     let usable = all.filter_map(|found| {
@@ -265,7 +265,7 @@ pub(super) fn addresses(interfaces: &[String]) -> Result<Vec<IpAddr>, CliError> 
     Ok(usable.collect())
 }
 
-/// Returns the text of atmd.toml with the missing settings put first, because tables must be last.
+/// Prepends the missing settings to the text of atmd.toml. They must come before any table.
 fn with_options(text: &str, options: &HostArgs) -> Result<String, CliError> {
     let mut table: Table = text.parse().map_err(invalid_settings)?;
     if let Some(one) = table.remove("interface") {
@@ -296,8 +296,8 @@ fn with_options(text: &str, options: &HostArgs) -> Result<String, CliError> {
     ))
 }
 
-/// Returns `PATH.old`, or `PATH.old.N` if that is taken. After a killed command, the first copy may
-/// be all that is left of the operator's file.
+/// Returns an unused backup name: `PATH.old` or `PATH.old.N`. Backups are never overwritten,
+/// because a killed command may have left the only copy of the operator's file there.
 fn name_of_copy(path: &Path) -> PathBuf {
     let (mut copy, mut number) = (path.with_added_extension("old"), 0);
     while copy.symlink_metadata().is_ok() {

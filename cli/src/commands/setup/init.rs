@@ -40,7 +40,8 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
     let socket = host.paths.admin_socket.display().to_string();
     (local.endpoints, local.key) = (vec![Endpoint::Socket(socket)], None);
     let outcome = host::unless_interrupted(found(&local, &mut host, arguments, &source)).await;
-    // Nobody has been shown a token yet, so no other host depends on this one.
+    // Rolling back is safe: no join token has been printed yet, so no other host depends on this
+    // one.
     let (status, tokens) = outcome.map_err(|error| host.undo(&error))?;
     let name = &status.answered_by;
     if global.output == Format::Json {
@@ -109,14 +110,14 @@ async fn found(
     Ok((status, tokens))
 }
 
-/// Chooses the address under which a new cluster lists this host. IPv4 comes first, and the default
-/// route decides between several addresses.
+/// Chooses this host's address for a new cluster's configuration. IPv4 is preferred. If there are
+/// several candidates, the default route selects one.
 fn own_address(interfaces: &[String]) -> Result<String, CliError> {
     let mut addresses = host::addresses(interfaces)?;
     if addresses.iter().any(IpAddr::is_ipv4) {
         addresses.retain(IpAddr::is_ipv4);
     }
-    // Connecting a UDP socket sends nothing. The targets are for documentation (RFC 5737, 3849).
+    // Connecting a UDP socket sends nothing. These are documentation addresses (RFC 5737, 3849).
     let routed = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")].map(|(any, to)| {
         let socket = UdpSocket::bind(any).ok()?;
         socket.connect(to).ok()?;

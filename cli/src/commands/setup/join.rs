@@ -1,6 +1,7 @@
 //! `atmctl join`: adds this host to a cluster.
 //!
-//! The cluster is changed only after a dry run, with whose configuration `atmd --check` has passed.
+//! A dry run fetches the configuration first. The cluster is changed only if `atmd --check` accepts
+//! that configuration.
 
 use std::error::Error as _;
 use std::fs::File;
@@ -30,14 +31,14 @@ use crate::output::{self, printable};
 /// The time limit of one call. An ATM closes a connection without a certificate after 5 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The time for which the first call tries an ATM that cannot be reached at all. It is short,
-/// because the likely causes are a wrong address and a firewall.
+/// The time limit for first reaching an ATM. It is short, because the likely cause of a failure is
+/// a wrong address or a firewall.
 const FIRST_CONTACT_MAX: Duration = Duration::from_secs(10);
 
-/// A greater difference between the clocks is reported. Certificates tolerate a day.
+/// Clock skew above this limit is reported. Certificates tolerate a skew of one day.
 const SKEW_MAX: Duration = Duration::from_mins(5);
 
-/// The read limit of a token file.
+/// The maximum number of bytes read from a token file.
 const TOKEN_BYTES_MAX: u64 = 1024;
 
 /// The number of addresses that an ATM accepts in a request.
@@ -83,7 +84,7 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
     output::print(&format!("This host has joined as the {role} {name}.\n"))
 }
 
-/// Returns this host's name once the cluster counts on it.
+/// Joins the cluster, and returns this host's name once the join is complete.
 async fn join(
     cluster: &mut Cluster,
     host: &mut Host,
@@ -198,18 +199,18 @@ struct Cluster {
     atms: Vec<String>,
     /// The address under which the configuration lists this host, once that is known.
     from: Option<IpAddr>,
-    /// The time for which a call is repeated.
+    /// The time limit for retrying a call.
     patience: Duration,
     /// The version that added this host, or 0.
     added_version: u64,
 }
 
-/// The reason why one call failed.
 enum CallError {
     /// Another attempt would fail in the same way.
     Final(CliError),
     Unreachable(String),
-    /// The ATM responded, but the cluster has no leader, or another change came first.
+    /// The ATM responded, but the cluster has no leader, or a concurrent change was committed
+    /// first.
     Busy(String),
 }
 
@@ -295,7 +296,7 @@ impl Cluster {
         })
     }
 
-    /// Connects from this host's configured address if possible, because that proves who it is.
+    /// Connects from this host's configured address if possible, to prove the host's identity.
     async fn connect(&self, atm: &str) -> io::Result<tokio::net::TcpStream> {
         let mut targets: Vec<SocketAddr> = lookup_host(atm).await?.collect();
         let source = |to: &SocketAddr| self.from.filter(|from| from.is_ipv4() == to.is_ipv4());
@@ -307,7 +308,8 @@ impl Cluster {
                 SocketAddr::V6(_) => TcpSocket::new_v6()?,
             };
             if let Some(from) = source(&to) {
-                // Behind NAT, the host does not have the address that the ATM sees.
+                // Ignore bind errors: behind NAT, the address that the ATM sees is not a local
+                // address.
                 let _not_local = socket.bind((from, 0).into());
             }
             match socket.connect(to).await {

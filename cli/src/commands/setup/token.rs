@@ -74,7 +74,7 @@ pub(super) async fn create(
     let created = client::change(global, call).await?.into_inner();
     let (endpoint, token) = (created.endpoint, created.token);
     let atm = endpoint.strip_suffix(":7410").unwrap_or(&endpoint);
-    // A shell would take the brackets of an IPv6 address for a pattern.
+    // A shell would treat the brackets of an IPv6 address as a glob pattern.
     let quote = if atm.starts_with('[') { "'" } else { "" };
     Ok(NewToken {
         command: format!("atmctl join {quote}{atm}{quote} --token {token}"),

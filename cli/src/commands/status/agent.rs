@@ -8,7 +8,7 @@ use crate::commands::check;
 use crate::output::some_of;
 use crate::table::Cell;
 
-/// The number of VIPs that are named. The JSON form has all of them.
+/// The maximum number of VIPs listed. The JSON output has all of them.
 const VIPS_MAX: usize = 8;
 
 pub(super) fn render(

@@ -13,7 +13,7 @@ use crate::commands::events::format_time;
 use crate::output::{count, some_of};
 use crate::table::{Cell, Tone};
 
-/// The number of groups that are shown for each kind of problem, and for each topic of notices.
+/// The maximum number of groups shown per kind of problem or notice topic.
 const GROUPS_MAX: usize = 4;
 
 /// A group with more entries than this is folded.
@@ -29,7 +29,7 @@ struct Entry {
     class: (i32, String),
     /// The part of the text that similar entries share.
     shape: String,
-    /// The host or the service that it concerns. It may be empty.
+    /// The affected host or service. May be empty.
     name: String,
     text: String,
 }
@@ -90,7 +90,7 @@ pub(super) fn item(text: &str, level: Level, color: bool) -> String {
     format!("  {}\n", Cell::new(text, tone).paint(color))
 }
 
-/// Describes a problem. `server` is its host, if that is a server.
+/// Builds the entry for a problem. `server` is set if the affected host is a server.
 fn entry(problem: &v1::Problem, server: Option<&v1::ServerStatus>) -> Entry {
     let v1::Problem { host, subject, .. } = problem;
     let service = subject.split('@').next().unwrap_or_default();
@@ -116,7 +116,7 @@ fn entry(problem: &v1::Problem, server: Option<&v1::ServerStatus>) -> Entry {
             entry.name = format!("{subject} on {host}");
         }
         let reason = down.reason.replace(&server.address, "");
-        // Status codes, such as 404 and 503, tell causes apart.
+        // Keep status codes such as 404 and 503, because they distinguish different causes.
         let words = reason.split([' ', ',', ':', ';', '"']);
         let codes = words.filter(|word| word.len() == 3 && word.parse::<u16>().is_ok());
         entry.shape = shape(&format!("{}: {reason}", entry.text), &[host, service]);
@@ -172,7 +172,8 @@ fn fold(class: &[Entry]) -> Vec<String> {
     lines
 }
 
-/// Returns a colon and some names of `entries`, or nothing if they have no names.
+/// Returns a colon followed by the first few names in `entries`, or an empty string if they have no
+/// names.
 fn names(entries: &[&Entry]) -> String {
     let names = entries.iter().map(|entry| entry.name.as_str());
     let mut names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();

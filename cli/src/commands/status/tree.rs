@@ -17,7 +17,7 @@ const ROWS_MAX: usize = 40;
 
 const ALL: usize = usize::MAX;
 
-/// The ways to fold, from the most detailed one. The first that fits is used.
+/// The folding levels, most detailed first. The first that fits is used.
 const FOLDS: [Fold; 7] = [
     Fold::new(2, 2, [ALL, ALL, ALL]),
     Fold::new(1, 2, [ALL, ALL, 3]),
@@ -34,9 +34,10 @@ const NOUNS: [&str; 3] = ["VIP", "service", "server"];
 struct Fold {
     /// The deepest level that is shown below a healthy row. VIPs are level 0.
     healthy_depth: usize,
-    /// The deepest level that is shown below any other row.
+    /// The deepest level that is shown below an unhealthy row.
     troubled_depth: usize,
-    /// For each level, how many siblings get a row of their own. The worst ones come first.
+    /// The maximum number of siblings listed individually at each level. The least healthy come
+    /// first.
     siblings_max: [usize; 3],
 }
 
@@ -68,7 +69,7 @@ struct Load {
     packets_per_second: f64,
     bytes_in_per_second: f64,
     bytes_out_per_second: f64,
-    /// Some servers reply straight to the clients, where no ATM can count that.
+    /// Some servers reply directly to the clients, so no ATM can count their replies.
     replies_bypass: bool,
 }
 
@@ -188,13 +189,13 @@ fn vips(status: &v1::GetStatusResponse, rates: &Rates<'_>) -> Vec<Node> {
         for vip in &host.addresses {
             let services = host.services.iter().filter(|it| it.vip == *vip);
             let children: Vec<Node> = services.map(|it| service(it, &servers, rates)).collect();
-            // The table of floating addresses shows the others.
+            // Addresses without services appear in the table of floating addresses instead.
             let Some(worst) = children.iter().map(|child| child.health).max() else {
                 continue;
             };
             let is_claimed = status.conflicts.iter().any(|it| it.vip == *vip);
             let (health, state) = match worst {
-                // A VIP without a server loses its routes, but the server is the cause.
+                // A VIP without servers also loses its routes. Report the servers as the cause.
                 _ if !is_served || (unserved.contains(vip) && worst != Health::Down) => {
                     (Health::Down, Cell::new("not-served", Tone::Bad))
                 }
@@ -235,7 +236,7 @@ fn service(
     });
     let children: Vec<Node> = members.collect();
     let configured = service.servers_configured;
-    // `servers_up` also counts a fallback server that is in no pool.
+    // Subtract a healthy fallback server, which `servers_up` counts even though it is in no pool.
     let is_spare = |it: &&v1::ServerServiceStatus| it.fallback && it.healthy;
     let fallback = servers.get(service.fallback.as_str());
     let spare = fallback
@@ -279,7 +280,7 @@ fn server(
 ) -> Node {
     let state = match server.service(service) {
         _ if member.removed => Cell::new("removed", Tone::Warning),
-        // The check may fail at another VIP only.
+        // The member is up at this VIP, even if the check fails at another.
         Some(offer) if member.up => state(&v1::ServerServiceStatus {
             healthy: true,
             down: None,
@@ -313,11 +314,11 @@ fn total<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Load {
     loads.fold(Load::default(), Add::add)
 }
 
-/// The rows of one way to fold.
+/// The rows produced by one folding level.
 #[derive(Default)]
 struct Rows {
     rows: Vec<[Cell; 10]>,
-    /// Adding stops soon after this many rows.
+    /// A soft limit on the number of rows.
     rows_max: usize,
     is_folded: bool,
 }
@@ -326,7 +327,7 @@ impl Rows {
     fn add(&mut self, siblings: &[Node], level: usize, fold: &Fold) {
         let mut shown: Vec<&Node> = siblings.iter().collect();
         let mut rest = Vec::new();
-        // A row that stands for one sibling would save nothing.
+        // Summarising a single sibling would not save a row.
         if siblings.len().saturating_sub(1) > fold.siblings_max[level] {
             shown.sort_by_key(|node| Reverse(node.health));
             rest = shown.split_off(fold.siblings_max[level]);

@@ -1,4 +1,4 @@
-//! `atmctl status --watch`: shows the status again and again.
+//! `atmctl status --watch`: refreshes the status periodically.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, SystemTime};
@@ -14,8 +14,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Moves the cursor to the top left, and erases the screen (ECMA-48 CUP and ED).
 const CLEAR: &str = "\x1b[H\x1b[J";
 
-/// Runs until Ctrl-C, or until stdout is closed. Only a failure of the first call ends it, because
-/// an outage is the very thing that an operator wants to watch.
+/// Runs until Ctrl-C, or until stdout is closed. Errors after the first call are not fatal, so that
+/// an operator can watch an outage.
 pub(super) async fn run(global: &Global, arguments: &StatusArgs) -> Result<(), CliError> {
     let repeat = async {
         let mut shown = Ok(super::render(global, arguments).await?);
@@ -58,13 +58,14 @@ fn show(global: &Global, status: Result<String, CliError>) -> Result<bool, CliEr
     ))
 }
 
-/// Cuts the end off `text`, so that the verdict does not scroll out of the terminal.
+/// Truncates `text`, so that the verdict does not scroll off the screen.
 fn fit(text: &str, columns: usize, rows: usize) -> String {
-    // One row is for the cursor, and one for the note.
+    // Reserve one row for the cursor, and one for the truncation note.
     let mut room = rows.saturating_sub(2);
     let mut kept = Vec::new();
     for line in text.lines() {
-        // Each part after the first begins with the rest of a colour code.
+        // After splitting at ESC, every part but the first starts with the remainder of a colour
+        // code.
         let mut parts = line.split('\x1b');
         let first = parts.next().unwrap_or_default();
         let visible = parts.map(|part| part.split_once('m').map_or(part, |(_, rest)| rest));

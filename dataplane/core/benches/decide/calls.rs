@@ -13,8 +13,8 @@ const SIZE: u32 = 1_000_000;
 
 /// Prints one line for each kind of work: its name, a tab, and its longest call in microseconds.
 ///
-/// Among thousands of calls, the OS always preempts some. So each call counts with its best time
-/// from three identical runs.
+/// The OS always preempts a few of the thousands of calls, so each call's time is the best of three
+/// identical runs.
 pub(crate) fn print() {
     let [first, second, third] = [(); 3].map(|()| run());
     for ((name, one), ((_, two), (_, three))) in first.iter().zip(second.iter().zip(&third)) {

@@ -7,11 +7,11 @@ use std::process::{Command, ExitCode, Stdio};
 
 use super::{Bench, FRAMES, SCENARIOS};
 
-/// The number of frames behind each line of the baseline.
+/// The number of frames measured for each line of the baseline.
 const DECISIONS: u32 = 2048;
 const CONNECTIONS: u32 = 10_000;
 const ROUNDS: usize = 2;
-/// A relative difference up to this is ignored.
+/// Relative differences from the baseline up to this value are ignored.
 const TOLERANCE: f64 = 0.01;
 const FILE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -22,8 +22,8 @@ const FILE: &str = concat!(
 pub(crate) fn decide() {
     for scenario in &SCENARIOS {
         let mut bench = Bench::new(scenario, CONNECTIONS, DECISIONS);
-        // Allocation costs depend on earlier allocations, even on the length of file names. So only
-        // the last round counts, when the tables have stopped growing.
+        // Count only the last round, when the tables have stopped growing. The cost of an
+        // allocation depends on earlier allocations, and even on the length of file names.
         for round in 0..ROUNDS {
             bench.round(u32::try_from(round).unwrap());
         }
@@ -88,7 +88,7 @@ fn count() -> Option<Vec<f64>> {
         .arg(format!("--callgrind-out-file={}/part", folder.display()))
         .arg(std::env::current_exe().unwrap())
         .args(["--bench", "--decide"])
-        // Disable glibc's per-thread cache, which makes the counts depend on what was freed before.
+        // Raise glibc's per-thread cache limit, so the counts do not depend on earlier frees.
         .env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=65535")
         .stdin(Stdio::null())
         .output()

@@ -1,7 +1,7 @@
-//! Keeps each connection on its server (P2), by one of two policies: [`Exclusive`] for an address
-//! that one ATM forwards, and [`Ecmp`] for one that several do.
+//! Keeps each connection on its server (P2), with one of two policies: [`Exclusive`] if one ATM
+//! forwards the address, and [`Ecmp`] if several do.
 //!
-//! A policy decides, and asks the log for records. It sends no packet: `pipeline` does that.
+//! A policy makes decisions and requests records from the log. `pipeline` sends the packets.
 
 pub(crate) mod ecmp;
 pub(crate) mod exclusive;
@@ -26,14 +26,16 @@ use ecmp::{Ecmp, Intent};
 use exclusive::{Exclusive, Opening};
 use settle::Settler;
 
-/// A policy's decision on a client's packet, unless it refuses the packet with a [`DropReason`].
+/// A policy's decision for an accepted client packet. A refused packet has a [`DropReason`]
+/// instead.
 pub(crate) enum Decision {
     Forward(Target),
     /// Open a connection, provided that its first packet can be sent.
     Open(Opening),
-    /// Hold the packet, and ask to join its connection's record. The connection may have an entry.
+    /// Hold the packet, and ask to join its connection's record. The first field is the
+    /// connection's entry, if any.
     Request(Option<u32>, Intent),
-    /// Queue the packet behind the first one of this pending connection.
+    /// Queue the packet behind the held packets of this pending connection.
     Hold(u32),
     /// Forward a remote host's reply on this outbound connection.
     OutboundReply(u32),
@@ -46,15 +48,15 @@ impl Decision {
     }
 }
 
-/// The server of a packet. It includes the service's settings, which saves a second lookup.
+/// The server chosen for a packet. The service's settings are included to save a second lookup.
 pub(crate) struct Target {
     /// The connection's entry, if it has one.
     pub(crate) id: Option<u32>,
     pub(crate) binding: Binding,
-    /// Set if the client gets an RST instead, because the server is down.
+    /// Set if the server is down, so the packet is answered with an RST instead of being forwarded.
     pub(crate) resets: bool,
     pub(crate) max_per_client: Option<u32>,
-    /// Clear if the next packet must be decided again.
+    /// False if the next packet needs a new decision.
     pub(crate) may_offload: bool,
 }
 
@@ -92,11 +94,12 @@ impl Target {
 pub(crate) enum Resolution {
     Release(u32),
     Drop(u32, DropReason),
-    /// Drop them, and reject the first one, which came in this frame.
+    /// Drop the held packets, and send a rejection for the first packet, which `FrameInfo`
+    /// describes.
     Refuse(u32, FrameInfo, DropReason),
 }
 
-/// Both policies. It passes each event to the one that is responsible.
+/// Holds both policies, and dispatches each event to the responsible one.
 #[derive(Debug)]
 pub(crate) struct Affinity {
     pub(crate) exclusive: Exclusive,
@@ -159,13 +162,13 @@ impl Affinity {
         }
     }
 
-    /// Gives up a pending connection, and drops its held packets and fragments.
+    /// Abandons a pending connection, and drops its held packets and fragments.
     pub(crate) fn give_up(&mut self, cx: &mut Context<'_>, id: u32, reason: DropReason) {
         cx.flows.drop_pending(cx.counters, id, reason);
         self.abandon(&mut cx.flows.connections, id);
     }
 
-    /// Gives up the pending connections of the services for which `is_over` holds.
+    /// Abandons the pending connections of the services that match `is_over`.
     pub(crate) fn give_up_if(
         &mut self,
         cx: &mut Context<'_>,

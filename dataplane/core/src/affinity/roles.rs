@@ -1,5 +1,5 @@
-//! Follows this ATM's role for each address (ADR-0037). An address that comes or goes is treated as
-//! a lease that begins or ends, and the other addresses are left alone.
+//! Tracks this ATM's role for each address (ADR-0037). Gaining or losing an address is treated like
+//! the start or end of a lease, for that address only.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,8 +16,8 @@ use crate::pipeline::track::Context;
 use crate::table::services::ServiceTable;
 
 impl Affinity {
-    /// Applies the differences in the roles between `old` and the installed table. Returns the
-    /// addresses that this ATM has gained.
+    /// Applies the role changes between `old` and the installed table. Returns the addresses that
+    /// this ATM has gained.
     pub(crate) fn follow_roles(
         &mut self,
         cx: &mut Context<'_>,
@@ -62,7 +62,7 @@ impl Affinity {
         come
     }
 
-    /// Gives up what this ATM did for these services in its old role.
+    /// Discards the state from this ATM's previous role for these services.
     fn end_roles(
         &mut self,
         cx: &mut Context<'_>,
@@ -77,7 +77,7 @@ impl Affinity {
         self.give_up_if(cx, is_moved, DropReason::NotActive);
         let shared = cx.shared_services();
         let is_shared = |service| shared.contains(&service);
-        // At a shared address, an entry without a record never decides on the server.
+        // For an ECMP address, an entry without a record never determines the server.
         cx.flows
             .connections
             .forget_unrecorded_if(|service, record| {
@@ -101,7 +101,7 @@ impl Affinity {
     }
 }
 
-/// Returns whether an ATM has done the same for an address, without a break, in both roles.
+/// Returns whether `new` continues the role `old` without interruption.
 pub(crate) fn is_same_ownership(old: AddressRole, new: AddressRole) -> bool {
     match (old, new) {
         // The active ATM keeps its addresses when node leases begin or end.

@@ -50,9 +50,9 @@ pub(super) fn pick_server(
 
 /// Returns whether a SYN that matches an existing connection should go to the same server.
 ///
-/// An open connection keeps its server while that is healthy, because the SYN may be forged (RFC
-/// 5961 §4). One that is known to be closed keeps it only if the server also accepts new
-/// connections, and if the client does not stick to another server by now.
+/// An open connection keeps a healthy server, because the SYN may be forged (RFC 5961 §4). If the
+/// connection is known to be closed, two more conditions apply: the server must accept new
+/// connections, and the client must not have become sticky to another server.
 #[cold]
 pub(super) fn reuses_server(
     connections: &Connections,
@@ -94,7 +94,7 @@ pub(super) fn server_of_callback(
     }
 }
 
-/// Returns the server of a live connection that has no entry, if there may be one.
+/// Returns the home of a flow without an entry, if the flow could be a live connection.
 pub(crate) fn home_of_unknown(table: &ServiceTable, flow: Flow, now: Instant) -> Option<ServerId> {
     if planted::is(Bug::UnknownPacketRefused) {
         return None;

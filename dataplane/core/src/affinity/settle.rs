@@ -1,5 +1,5 @@
-//! The active ATM's background work for homes (ADR-0032). It records the connections that last, and
-//! requests `Settle` once no connection without a record depends on a service's `current` set.
+//! The active ATM's background work for homes (ADR-0032). It records long-lived connections, and
+//! requests `Settle` once no unrecorded connection depends on a service's `current` set.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::table::homes::{ServiceHomes, Settling};
 const RECORD_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of long-lived connections examined per call, which takes about 100 µs.
 const RECORD_SLICE: usize = 512;
-/// The time after which a waiting scan looks again, and a request is repeated.
+/// The interval at which a blocked scan or a request to the log is retried.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of entries that a scan examines per call, which takes about 100 µs.
 const SCAN_SLICE: usize = 1024;
@@ -43,7 +43,7 @@ impl Settler {
         }
     }
 
-    /// Looks at the unsettled services at once, after a new table or at a new epoch.
+    /// Triggers an immediate check of the unsettled services, after a new table or epoch.
     pub(super) fn begin(&mut self, cx: &Context<'_>, exclusive: &mut Exclusive, now: Instant) {
         let mut services = cx.routing.table.services().iter();
         let is_unsettled = services.any(|service| !service.homes.agreed().is_settled());
@@ -53,7 +53,8 @@ impl Settler {
         exclusive.next_marking = needs_mark.then_some(now);
     }
 
-    /// Returns when [`handle_timeout`](Self::handle_timeout) is due, given a lease.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) is due, assuming that this ATM holds
+    /// the lease.
     pub(super) fn poll_timeout(
         &self,
         connections: &Connections,
@@ -148,8 +149,8 @@ impl Settler {
     }
 }
 
-/// Takes the next step towards settling a service. Returns when the one after it is due, or `None`
-/// if the service is settled. Each entry examined decrements `budget`.
+/// Takes one step towards settling a service. Returns when the next step is due, or `None` if the
+/// service is settled. Each entry examined decrements `budget`.
 fn settle<S: Sink>(
     service: VirtualServiceId,
     homes: &mut ServiceHomes,
@@ -202,11 +203,11 @@ fn settle<S: Sink>(
     Some(now + SETTLE_INTERVAL)
 }
 
-/// Looks for an unrecorded connection, from ID `from` on, that `next` would send to another server.
-/// Returns the ID at which to continue, or `None` if there is no such connection.
+/// Searches from ID `from` for an unrecorded connection whose home differs in the `next` server
+/// set. Returns the ID at which to continue, or `None` if there is no such connection.
 ///
-/// One pass is enough, because a new connection goes without a record only if both sets agree on
-/// its home. An adopted one restarts the scan.
+/// One pass is enough, because a new connection stays unrecorded only if `current` and `next` give
+/// it the same home. Adopting a connection restarts the scan.
 fn scan(
     service: VirtualServiceId,
     homes: &ServiceHomes,

@@ -70,8 +70,9 @@ impl ConflictTable {
         room
     }
 
-    /// Removes the conflicts of a MAC address that has turned out to be an ATM's. A new member, or
-    /// one with a new MAC address, passes for a foreign host until then.
+    /// Removes the conflicts of a MAC address that turns out to belong to an ATM. An ATM looks like
+    /// a foreign host until its MAC address is known, for example just after it joins or changes
+    /// that address.
     pub(crate) fn forget(&mut self, mac: MacAddr) {
         self.all
             .retain(|it| it.mac != mac || matches!(it.claimant, Claimant::Atm(_)));

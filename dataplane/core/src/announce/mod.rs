@@ -1,7 +1,7 @@
 //! Directs traffic for the VIPs to this ATM, using ARP and neighbour discovery.
 //!
-//! Every ATM learns neighbours and watches for address conflicts. Only a VIP's holder replies
-//! for it, announces it and defends it, unless it has yielded the VIP to another group. For a
+//! Every ATM learns neighbours and watches for address conflicts. Only a VIP's owner replies for
+//! it, announces it and defends it, unless it has yielded the VIP to another cluster. For a
 //! floating address, the replies are left to the kernel.
 
 pub(crate) mod conflicts;
@@ -127,7 +127,7 @@ impl Announcer {
             .min()
     }
 
-    /// Forgets conflicts that have ended, and takes back the VIPs of a group that is gone.
+    /// Removes expired conflicts, and reclaims VIPs that were yielded to a cluster that is gone.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.conflicts.expire(now);
         if self.rivals.expire(now) {
@@ -236,7 +236,7 @@ impl Announcer {
         Ok(Verdict::Replied)
     }
 
-    /// Handles the beacon of an active ATM. If its group must yield a VIP, announces that VIP.
+    /// Handles an active ATM's beacon, and announces any VIP that the sender's cluster must yield.
     fn beacon<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
@@ -369,7 +369,7 @@ impl Announcer {
         }
     }
 
-    /// Handles another host's claim of `vip`, and defends the address if this ATM holds it.
+    /// Handles another host's claim of `vip`, and defends the address if this ATM owns it.
     fn foreign_claim(
         &mut self,
         cx: &mut Context<'_>,
@@ -380,7 +380,7 @@ impl Announcer {
         self.watch_claim(cx, vip, by, now);
         self.rivals.record_claim(vip, by.mac, now);
         self.tie_breaker.record_claim(vip, by.mac, now);
-        // This may be the holder's announcement, which the kernel should learn.
+        // This may be the owner's announcement, which the kernel should learn.
         if !cx.holds(vip, now) {
             return Ok(Verdict::Host);
         }
@@ -393,8 +393,8 @@ impl Announcer {
     /// Records another host's claim of `vip`, or its probe for `vip`, if that is an address
     /// conflict.
     ///
-    /// The holder treats every claim as a conflict. The others ignore claims by ATMs,
-    /// because an announcement can arrive before Raft reports the failover.
+    /// The owner treats every claim as a conflict. The other ATMs ignore claims by ATMs, because an
+    /// announcement can arrive before Raft reports the failover.
     fn watch_claim(
         &mut self,
         cx: &mut Context<'_>,
@@ -420,8 +420,8 @@ impl Announcer {
     }
 }
 
-/// Creates an entry for a host that asks for a VIP or addresses this ATM, because it will probably
-/// need a reply soon (RFC 826, RFC 4861 §7.2.3).
+/// Creates a neighbour entry for a host that resolves a VIP or addresses this ATM, because the ATM
+/// will probably soon send to that host (RFC 826, RFC 4861 §7.2.3).
 fn add_client(cx: &mut Context<'_>, address: IpAddr, L2Peer { mac, iface }: L2Peer, now: Instant) {
     if cx.table.is_on_link(address, iface) {
         let neighbours = &mut cx.ifaces.get_mut(iface).neighbours;

@@ -1,8 +1,9 @@
-//! Detects other groups of ATMs that serve one of our VIPs, and decides which group yields it
+//! Detects other clusters that serve one of our VIPs, and decides which cluster yields it
 //! (ADR-0019).
 //!
-//! Invariant: a VIP is yielded only while a host that sends the beacons of a lower rank also claims
-//! that VIP. A forger therefore has to do what would take the VIP from any other host.
+//! Invariant: a VIP is yielded only while the sender of lower-ranked beacons also claims that VIP.
+//! Forged beacons alone therefore have no effect, and an attacker who forges claims could take an
+//! address from any host anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,26 +17,25 @@ use crate::neighbour::ifaces::Ifaces;
 use crate::table::services::ServiceTable;
 use crate::{MacAddr, Sink};
 
-/// The interval between beacons. Two groups agree within two intervals.
+/// The interval between beacons. Two clusters agree on a VIP's owner within two intervals.
 const BEACON_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a beacon or a claim counts. It outlasts a failover of the other group with the default
-/// heartbeats.
+/// The time for which a beacon or a claim stays valid. It is longer than a failover of the other
+/// cluster with the default heartbeats.
 const HOLD: Duration = Duration::from_secs(10);
 /// The minimum time between two announcements of a VIP in reply to beacons.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The active ATM of another group that has one of our VIPs.
+/// The active ATM of another cluster that has one of our VIPs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rival {
     pub vip: IpAddr,
-    /// The ATM's own address on the VIP's network, as it states it.
+    /// The ATM's own address on the VIP's network, as stated in its beacon.
     pub address: IpAddr,
     pub mac: MacAddr,
-    /// Whether this ATM leaves the VIP to the other group.
+    /// Whether this ATM yields the VIP to the other cluster.
     pub is_yielded: bool,
 }
 
-/// The sender of a beacon.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sender {
     pub(crate) rank: Rank,
@@ -58,15 +58,16 @@ impl Entry {
     }
 }
 
-/// This group's beacons, and the lowest-ranked other group for each VIP.
+/// This cluster's beacons, and the lowest-ranked rival cluster for each VIP.
 #[derive(Debug, Default)]
 pub(crate) struct Rivals {
-    /// `None` until this ATM belongs to a group. It then neither sends nor reads beacons.
+    /// The cluster's rank, or `None` until this ATM joins a cluster. Without a rank, the ATM
+    /// neither sends nor reads beacons.
     rank: Option<Rank>,
     beacon_due: Instant,
     /// True while this ATM claims no VIP at all, because of `on-fail=drop`.
     pub(super) is_withheld: bool,
-    /// The VIPs that it does not claim for that reason.
+    /// The individual VIPs that this ATM does not claim because of `on-fail=drop`.
     pub(super) withheld: BTreeSet<IpAddr>,
     /// Only our own VIPs get an entry, which bounds the map.
     by_vip: BTreeMap<IpAddr, Entry>,
@@ -79,7 +80,7 @@ impl Rivals {
         self.rank = Some(rank);
     }
 
-    /// Makes a beacon due at once.
+    /// Schedules a beacon to be sent immediately.
     pub(crate) const fn begin(&mut self, now: Instant) {
         self.beacon_due = now;
     }
@@ -94,8 +95,8 @@ impl Rivals {
         self.beacon_due = self.beacon_due.max(until);
     }
 
-    /// Sends the beacons, if they are due. They list yielded VIPs too, so that the other group
-    /// keeps claiming them.
+    /// Sends the beacons if they are due. Beacons also list yielded VIPs, so that the other cluster
+    /// keeps claiming those VIPs.
     pub(crate) fn send_beacons<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -125,7 +126,7 @@ impl Rivals {
     }
 
     /// Records a beacon that lists `vip`. Returns true if the active ATM should announce the VIP,
-    /// which makes the sender yield it and brings its clients over.
+    /// so that the sender yields it and clients switch to this ATM.
     pub(crate) fn record_beacon(&mut self, vip: IpAddr, sender: Sender, now: Instant) -> bool {
         let Some(rank) = self.rank.filter(|rank| *rank != sender.rank) else {
             return false;
@@ -149,7 +150,7 @@ impl Rivals {
         defends
     }
 
-    /// Records that `mac` claims `vip`. If that is the ATM of a lower rank, the VIP is yielded.
+    /// Records that `mac` claims `vip`. Yields the VIP if `mac` is a lower-ranked cluster's ATM.
     pub(crate) fn record_claim(&mut self, vip: IpAddr, mac: MacAddr, now: Instant) {
         if let Some(entry) = self.by_vip.get_mut(&vip)
             && entry.sender.mac == mac
@@ -180,7 +181,7 @@ impl Rivals {
         self.next_expiry
     }
 
-    /// Forgets groups whose beacons or claims have stopped. Returns true if that ends a yield.
+    /// Removes clusters whose beacons or claims have stopped. Returns true if a VIP is reclaimed.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         if self.next_expiry.is_none_or(|next| now < next) {
             return false;

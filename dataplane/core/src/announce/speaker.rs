@@ -35,7 +35,7 @@ const BATCH: usize = 64;
 /// between two hosts that claim the same address.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The most announcements of single VIPs that wait. Beyond that, all VIPs are announced.
+/// The maximum number of queued single-VIP announcements. Beyond it, all VIPs are announced.
 const SINGLES_MAX: usize = BURST.len() * conf::VIRTUAL_ADDRESSES_MAX;
 
 /// The schedule of announcements.
@@ -49,7 +49,7 @@ pub(crate) struct Speaker {
     /// The number of VIPs already covered by the current announcement.
     done: usize,
     defended: Option<Instant>,
-    /// The remaining bursts of new VIPs, by the time at which each announcement is due.
+    /// The pending announcements of newly added VIPs, ordered by due time.
     singles: BTreeSet<(Instant, IpAddr)>,
     /// The end of the last lease under which an announcement could not be sent.
     postponed: Instant,
@@ -74,7 +74,7 @@ impl Speaker {
 
     /// Starts a burst for these VIPs alone, unless this ATM has never been active.
     pub(crate) fn add_vips(&mut self, vips: &[IpAddr], now: Instant) {
-        // The other VIPs may have moved in the list.
+        // Restart the current announcement, because the other VIPs may have moved in the list.
         self.done = 0;
         if self.due.is_none() {
             return;

@@ -1,7 +1,8 @@
-//! Sends and receives the frames of the lease by tie-breaker (ADR-0031). `model::ha::tie_breaker`
+//! Sends and receives the frames for the tie-breaker lease (ADR-0031). `model::ha::tie_breaker`
 //! makes the decisions.
 //!
-//! Invariant: the tie-breaker is asked last, so its reply follows all other frames of a request.
+//! Invariant: the query to the tie-breaker is the last frame of a request, so its reply arrives
+//! only after all the other frames were sent.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,32 +18,33 @@ use crate::neighbour::ifaces::Ifaces;
 use crate::table::services::ServiceTable;
 use crate::{Counters, Hop, MacAddr, Sink, gate};
 
-/// The most ATMs whose beacons are kept. A group has at most seven, so only forged beacons fill it.
+/// The maximum number of ATMs whose beacons are kept. A cluster has at most seven, so only forged
+/// beacons reach the limit.
 const ATMS_MAX: usize = 16;
 
-/// The most VIPs in one probe. The other ATM has all that are probed for or none, so a few stand
-/// for the rest. Each probe takes the next ones.
+/// The maximum number of VIPs per probe. The other ATM has either all probed VIPs or none, so a
+/// sample is enough. Successive probes rotate through the VIPs.
 const PROBED_MAX: usize = 16;
 
 /// The roles, indexed by their number in a beacon.
 const ROLES: [Role; 4] = [Role::Standby, Role::Wants, Role::Serves, Role::Leads];
 
-/// The latest frame of each kind on which the lease by tie-breaker depends.
+/// The latest frame of each kind that the tie-breaker lease depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkReplies {
     /// The time at which a reply of the tie-breaker reached this host.
     pub reply: Option<Instant>,
-    /// A VIP that another host has claimed, that host, and the time at which the claim was read.
+    /// The latest claim by another host: the VIP, the host's MAC address, and the time it was read.
     pub claim: Option<(IpAddr, MacAddr, Instant)>,
-    /// The beacon of each ATM of this group, and the time at which it was read.
+    /// The beacon of each ATM in this cluster, and the time at which it was read.
     pub beacons: BTreeMap<NodeId, (Beacon, Instant)>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct TieBreaker {
-    /// `None` until this ATM belongs to a group.
+    /// `None` until this ATM belongs to a cluster.
     rank: Option<Rank>,
-    /// The host that was asked last.
+    /// The most recently queried host.
     hop: Option<Hop>,
     /// The position of the next VIP to probe for.
     next_vip: usize,
@@ -55,8 +57,8 @@ impl TieBreaker {
         self.rank = Some(rank);
     }
 
-    /// Asks who has the VIPs. The requests come from this ATM's own address, so that the active ATM
-    /// does not take them for an address conflict.
+    /// Probes for the owners of the VIPs. The requests come from this ATM's own address, so that
+    /// the active ATM does not mistake them for an address conflict.
     pub(crate) fn probe<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -66,7 +68,8 @@ impl TieBreaker {
     ) {
         let vips = table.vips.iter();
         let vips = vips.filter_map(|vip| Some((*vip, table.iface_of(*vip)?)));
-        // The other ATM may be alive and serve its own addresses, but not answer for ours.
+        // If any VIPs belong to the other ATM, probe only those. Even if that ATM is alive, it does
+        // not answer for our VIPs.
         let has_theirs = vips.clone().any(|(vip, _)| !table.serves(vip));
         let vips = vips.filter(|(vip, _)| !(has_theirs && table.serves(*vip)));
         let total = vips.clone().count();
@@ -78,7 +81,7 @@ impl TieBreaker {
         self.next_vip = (self.next_vip + count) % total.max(1);
     }
 
-    /// Broadcasts `beacon` on every interface, and asks the tie-breaker at `hop`.
+    /// Broadcasts `beacon` on every interface, and queries the tie-breaker at `hop`.
     pub(crate) fn ask<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -112,8 +115,9 @@ impl TieBreaker {
         }
     }
 
-    /// Records an ARP reply or a neighbour advertisement for `address`. It counts only if it is
-    /// addressed to this ATM, because an announcement also arrives on a link that cannot send.
+    /// Records an ARP reply or a neighbour advertisement for `address`, if it is addressed to this
+    /// ATM. Unsolicited announcements are ignored, because they do not prove that this ATM can
+    /// send.
     pub(crate) fn record_reply(
         &mut self,
         ifaces: &Ifaces,
@@ -128,13 +132,13 @@ impl TieBreaker {
         }
     }
 
-    /// Records the beacon in an ARP request, if it has one of this group.
+    /// Records the beacon in an ARP request, if there is one from this cluster.
     pub(crate) fn record_beacon(&mut self, packet: &[u8], now: Instant) {
         let found = MemberBeacon::parse(packet).filter(|found| Some(found.rank) == self.rank);
         let Some(found) = found else { return };
         let beacon = Beacon {
             node: NodeId(found.node),
-            // A role of a later version may hold a lease.
+            // A newer version may send an unknown role. Assume that such a sender may hold a lease.
             role: *ROLES.get(usize::from(found.role)).unwrap_or(&Role::Serves),
             epoch: Epoch(found.epoch),
             lease: Duration::from_millis(found.lease_ms.into()),

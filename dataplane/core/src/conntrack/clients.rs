@@ -1,12 +1,12 @@
 //! Counts the live connections of each client, for services with `max-per-client=`.
 //!
-//! Invariant: the counts match the live entries of the connection table. When a service first gets
-//! a limit, its existing connections are counted incrementally, and clients may exceed the limit
+//! Invariant: the counts match the live entries of the connection table. When a limit is first set,
+//! the service's existing connections are counted incrementally, and clients may exceed the limit
 //! until that scan is complete.
 //!
-//! A client's FIN may end its connection or only its own half, and with `tunnel` and `direct` the
-//! ATM never sees the server's FIN. The client's later acknowledgements tell the two apart
-//! (ADR-0016, "Half-closed connections").
+//! After a client's FIN, the connection may be closed or only half-closed. With `tunnel` and
+//! `direct`, the ATM never sees the server's FIN, so it uses the client's later acknowledgements to
+//! distinguish the two cases (ADR-0016, "Half-closed connections").
 
 use std::collections::{BTreeMap, btree_map};
 
@@ -28,8 +28,8 @@ pub(crate) struct Clients {
     next: Option<u32>,
     /// The counts for services that no longer have a limit. They are freed incrementally.
     unused: Vec<btree_map::IntoIter<Flow, Count>>,
-    /// The latest acknowledgement number of each closing connection, by entry ID. The entries have
-    /// no room for it.
+    /// The latest acknowledgement number of each closing connection, by entry ID. It does not fit
+    /// in the entry itself.
     acknowledged: BTreeMap<u32, u32>,
 }
 
@@ -144,8 +144,8 @@ impl Clients {
         }
     }
 
-    /// Returns how many connections count towards the limit of this flow's client. Those that it
-    /// has just closed count only if it is known to keep using half-closed connections.
+    /// Returns how many connections count towards the limit of this flow's client. Recently closed
+    /// connections count only if the client is known to keep using half-closed ones.
     pub(crate) fn get(&self, flow: Flow) -> u32 {
         let count = self.count(flow);
         match count.half_closed {

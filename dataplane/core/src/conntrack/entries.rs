@@ -12,13 +12,13 @@ use crate::HashSeed;
 
 /// The resolution of a connection's age. A 32-bit tick count wraps after 13 years.
 pub(super) const TICK: Duration = Duration::from_millis(100);
-/// A connection that ends within this time never reaches the log.
+/// A connection that ends within this time is never recorded in the log.
 const SHORT: Duration = Duration::from_secs(1);
 
-/// Some connections with their servers, and the position at which the list continues, if it does.
+/// A page of connections with their servers, and the position of the next page, if any.
 pub type Listing = (Vec<(ConnectionKey, ServerId)>, Option<usize>);
 
-/// The entries by ID. An ID stays a valid index after its connection has gone.
+/// The entries by ID. An ID remains a valid index after its connection is removed.
 #[derive(Debug)]
 pub(crate) struct Entries {
     slots: Paged<Connection>,
@@ -59,7 +59,7 @@ impl Entries {
         self.slice(0, self.slots.len())
     }
 
-    /// Returns those of the `count` entries from position `from` that are not left to other ATMs.
+    /// Lists `count` entries from position `from`, omitting those that only other ATMs forward.
     pub(crate) fn list(&self, from: usize, count: usize) -> Listing {
         let end = from.saturating_add(count).min(self.slots.len());
         let entries = (from..end).filter_map(|at| self.slots.get(at));
@@ -68,9 +68,10 @@ impl Entries {
         (found.collect(), (end < self.slots.len()).then_some(end))
     }
 
-    /// Returns whether a connection had outlived the short ones at time `at`.
+    /// Returns whether a connection counted as long-lived at time `at`.
     pub(crate) fn is_old(&self, id: u32, at: Instant) -> bool {
-        // A SYN with another number restarts the age, and forged ones must not delay the record.
+        // A SYN with a new sequence number resets the age and makes the entry tentative. Treat such
+        // an entry as old, so that forged SYNs cannot delay its record.
         self[id].trust == Trust::Tentative || self.age(id, at) > SHORT
     }
 

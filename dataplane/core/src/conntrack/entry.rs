@@ -21,9 +21,10 @@ use crate::offload::fast_path::EntryOwner;
 /// How long a connection's first packets may wait for its sync record. After 1 s the client
 /// retransmits its SYN (RFC 6298 §2.1), which starts a new attempt.
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(1);
-/// The same for a shared address, where only the reply to a waiting packet gives the right to
-/// forward (ADR-0037). An ATM keeps its lease while it lags by up to [`LAG_MAX`], and a request may
-/// have to wait for an earlier one.
+/// The maximum time for which a packet to an ECMP address is held. Such a packet can be forwarded
+/// only after the log replies to its request (ADR-0037). The limit is twice [`LAG_MAX`], the lag
+/// that an ATM may have without losing its lease, because a request may have to wait for an earlier
+/// one.
 pub(super) const SHARED_HOLD_MAX: Duration = LAG_MAX.saturating_mul(2);
 /// The longest UDP flow that is treated as a single request and reply, such as the A and AAAA
 /// queries of a DNS lookup. A flow that lasts longer is considered established.
@@ -38,7 +39,7 @@ const MOMENT: Duration = Duration::from_millis(500);
 /// and a retransmitted FIN get through.
 pub(super) const GRACE: Duration = Duration::from_secs(1);
 /// A half-closed connection counts towards its client's limit for this long after its last packet.
-/// The acknowledgements of a download are less than one round trip apart.
+/// This covers a running download, whose acknowledgements are less than one round trip apart.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
 
 /// The key of a connection: client address and port, VIP port and virtual service, packed into
@@ -128,13 +129,14 @@ pub(crate) enum FlowState {
     /// The connection was taken over at a failover and has had no packet since. It may already have
     /// closed, so it does not count towards its server's load, but it cannot be evicted.
     Inherited,
-    /// Idle for longer than `ConnectionTimeout`. It may be evicted when room is needed.
+    /// Idle for longer than `ConnectionTimeout`. The connection may be evicted to free capacity.
     Idle,
     /// The client's FIN was seen; the server may still send.
     Closing,
-    /// As `Closing`, within [`LINGER`] of the FIN. Only for services with `max-per-client=`.
+    /// Like `Closing`, but within [`LINGER`] of the FIN. Used only for services with
+    /// `max-per-client=`.
     Finishing,
-    /// As `Closing`, and the client is still acknowledging data. Only for services with
+    /// Like `Closing`, but the client is still acknowledging data. Used only for services with
     /// `max-per-client=`.
     HalfClosed,
     /// An RST was seen.
@@ -231,8 +233,8 @@ pub(crate) struct Connection {
     pub(crate) binding: Binding,
     /// The five-tuple of the server's packets, if they pass through the ATM.
     pub(super) reverse_key: Option<Packed>,
-    /// Set once a packet has shown that the client is on this host, which no route tells
-    /// (ADR-0017).
+    /// Set once a packet shows that the client is on this host. The routing table cannot reveal
+    /// that (ADR-0017).
     pub(crate) is_local: bool,
     pub(super) protocol: Protocol,
     pub(super) state: FlowState,
@@ -244,15 +246,16 @@ pub(crate) struct Connection {
     /// The sequence number of the client's SYN, and later that of its FIN.
     pub(super) sequence: u32,
     pub(super) trust: Trust,
-    /// The users of the connection's record, if it has one. They are kept while the address is not
-    /// shared, because it may be again.
+    /// The ATMs that have joined the connection's record, if any. The set is kept when the address
+    /// stops using ECMP, in case ECMP is enabled again.
     pub(crate) users: RefSet,
 }
 
 const _: () = assert!(size_of::<Connection>() == 64, "one line of the cache");
 
 impl Connection {
-    /// The server of a connection that has no wish of its own. Only labels depend on it.
+    /// The placeholder server ID of a pending connection without a proposed server. Used only for
+    /// labels.
     pub(crate) const NO_SERVER: ServerId = ServerId(u16::MAX);
 
     /// Returns the service and the server, which must stay configured for this connection.
@@ -270,7 +273,7 @@ impl Connection {
         self.state == FlowState::Pending
     }
 
-    /// Returns the connection's server, unless it waits for a record to learn it.
+    /// Returns the connection's server, or `None` if it is unknown until the record arrives.
     pub(crate) fn server(&self) -> Option<ServerId> {
         Some(self.binding.server).filter(|server| *server != Self::NO_SERVER || !self.waits())
     }
@@ -286,12 +289,11 @@ impl Connection {
         self.state.is_live()
     }
 
-    /// Returns whether the connection's record names the lease in `slot`.
+    /// Returns whether the ATM with lease slot `slot` is a user of the connection's record.
     pub(crate) fn is_used_by(&self, slot: u8) -> bool {
         self.record.is_recorded() && self.users.overlaps(RefSet::only(slot))
     }
 
-    /// Returns whether the connection is established.
     pub(crate) fn is_established(&self) -> bool {
         self.state == FlowState::Established
     }
@@ -328,13 +330,13 @@ impl Connection {
         self.state.is_closing() || matches!(self.state, FlowState::Reset)
     }
 
-    /// Returns whether the FIN or RST that closed the connection may have been forged. The entry
-    /// then lives as long as that of an established connection.
+    /// Returns whether the FIN or RST that closed the connection may have been forged. If so, the
+    /// entry has the same timeout as an established connection.
     pub(crate) fn may_be_alive(&self) -> bool {
         self.is_over() && self.trust != Trust::Full
     }
 
-    /// Returns whether user space can do without seeing every segment of the connection.
+    /// Returns whether the connection's segments may bypass user space.
     pub(crate) fn may_offload(&self) -> bool {
         self.trust != Trust::Tentative
     }
@@ -357,8 +359,8 @@ impl Connection {
             (Protocol::Udp, FlowState::Exchange, _) if now < self.seen + EXCHANGE_MAX => self.state,
             (Protocol::Udp, FlowState::Leaving, _) => FlowState::Exchange,
             (Protocol::Udp, _, _) => FlowState::Established,
-            // A FIN or RST that may be forged must not give the guaranteed time to an entry that
-            // does not have it.
+            // Ignore a FIN or RST that may be forged. Otherwise it would protect this entry from
+            // eviction for a full `ConnectionTimeout`.
             (
                 Protocol::Tcp,
                 FlowState::HalfOpen | FlowState::Leaving,

@@ -1,4 +1,4 @@
-//! Timeouts of connections, and eviction when the table needs room.
+//! Connection timeouts, and eviction when the table is short of capacity.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use super::wheel::{ExpiryQueue, Wheel};
 use super::{Connection, Connections, Entries, Offers};
 use crate::FlowKey;
 
-/// Half-open connections may fill 1/`PART` of the table, and so may single UDP exchanges. Beyond
-/// that, the oldest are evicted. With 100,000 entries, a flood of 20,000 SYNs a second leaves each
-/// handshake 1.2 s.
+/// Half-open connections and single UDP exchanges may each fill 1/`PART` of the table. Beyond that,
+/// the oldest are evicted. With 100,000 entries and a flood of 20,000 SYNs a second, a handshake
+/// has 1.2 s to complete.
 const PART: usize = 4;
 /// Closed connections may fill 1/`PART_OVER` of the table. The limit is low because, after a
 /// failover, closed connections look like idle ones and would be evicted together with them.
@@ -82,7 +82,7 @@ impl Timers {
         self.active = false;
     }
 
-    /// Sets the timer of a connection whose state has been set.
+    /// Sets a connection's timer to match its current state.
     #[inline]
     pub(super) fn schedule(&mut self, id: u32, entry: &Connection) {
         if entry.state == FlowState::Remote {
@@ -112,8 +112,9 @@ impl Timers {
     fn end_of(&self, entries: &Entries, queue: ExpiryQueue) -> Option<(u32, Instant)> {
         let id = self.wheel.first(queue)?;
         let life = match queue {
-            // A client that got the SYN-ACK relies on the connection. If its ACK is lost, it sends
-            // another for each retransmitted SYN-ACK, after 1, 3, 7 and 15 s (RFC 6298 §2.1, §5.5).
+            // A client that received the SYN-ACK considers the connection open. If its ACK is lost,
+            // the server retransmits the SYN-ACK after 1, 3, 7 and 15 s, and the client
+            // acknowledges each copy (RFC 6298 §2.1, §5.5).
             ExpiryQueue::HalfOpen => Duration::from_secs(16),
             // The timeout for half-closed or reset connections (RFC 5382 REQ-5).
             ExpiryQueue::Over => Duration::from_mins(4),
@@ -133,11 +134,11 @@ impl Timers {
 }
 
 impl Connections {
-    /// Returns the connection to evict for a new one, or `None` if there is room or no candidate.
+    /// Returns the connection to evict for a new one, or `None` if none is needed or available.
     ///
-    /// Room is needed when the table is full, and also when more than half of it is evictable. The
-    /// second rule keeps entries free for a failover, after which no existing connection can be
-    /// evicted at first.
+    /// Eviction is needed when the table is full, or when more than half of it is evictable. The
+    /// second rule reserves free entries for a failover, which temporarily protects all existing
+    /// connections from eviction.
     pub(crate) fn next_victim(&self, now: Instant) -> Option<u32> {
         if self.scan.is_inheriting() {
             return None;
@@ -331,8 +332,9 @@ impl Connections {
         }
     }
 
-    /// Returns whether the limit was lowered below the table's size. Evictable entries then expire
-    /// early, because no new connection is admitted until the table fits.
+    /// Returns whether the table exceeds its limit because the limit was lowered. Evictable entries
+    /// then expire early, since no new connection is admitted until the table is back within the
+    /// limit.
     fn is_too_full(&self) -> bool {
         let max = self.max;
         // The limit is 0 until there is a configuration.

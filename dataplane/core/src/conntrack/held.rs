@@ -60,7 +60,7 @@ impl HeldPackets {
         self.len() >= self.max || self.bytes >= self.max * BYTES_EACH
     }
 
-    /// Checks that there is room for another packet.
+    /// Checks that the pool has capacity for another packet.
     pub(crate) const fn admit(&self) -> Result<(), DropReason> {
         if self.is_full() {
             return Err(DropReason::PendingFull);

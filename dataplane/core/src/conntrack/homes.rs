@@ -1,7 +1,7 @@
-//! Keeps track of the connections that went to their home server and have no committed record
-//! (ADR-0032), and of how long held packets wait for the log.
+//! Tracks connections that were sent to their home server and have no committed record (ADR-0032).
+//! Also tracks how long held packets wait for the log.
 //!
-//! Invariant: the counts match the entries whose state [`SyncState::relies_on_home`].
+//! Invariant: the counts match the entries for which [`SyncState::relies_on_home`] is true.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,17 +15,17 @@ use super::sequence::{Trust, WINDOW};
 use super::{Connection, Connections, Entries, SyncState};
 use crate::hashing::ConfigMap;
 
-/// The log is slow once a packet has waited this long and nothing was committed. This is half of
-/// the time for which a packet is held.
+/// The log counts as slow once a packet has waited this long without any commit. This is half of
+/// the maximum hold time.
 const SLOW_LOG: Duration = Duration::from_millis(500);
 
 /// The connections at their homes that have no committed record.
 #[derive(Debug, Default)]
 pub(crate) struct Unrecorded {
     len: usize,
-    /// Counts of zero are not stored.
+    /// The number of unrecorded connections per service. Zero counts are not stored.
     by_service: ConfigMap<VirtualServiceId, u32>,
-    /// The IDs of those whose record must be requested when they are old enough.
+    /// The IDs of the connections that need a record once they are old enough.
     long_lived: BTreeSet<u32>,
 }
 
@@ -38,7 +38,7 @@ impl Unrecorded {
         }
     }
 
-    /// Stops counting an entry. Call this before it is removed or gets another [`SyncState`].
+    /// Stops counting an entry. Call this before removing the entry or changing its [`SyncState`].
     pub(super) fn remove(&mut self, id: u32, entry: &Connection) {
         if !entry.record.relies_on_home() {
             return;
@@ -57,13 +57,13 @@ impl Unrecorded {
         self.len
     }
 
-    /// Returns the number of such connections of a service.
+    /// Returns the number of unrecorded connections of a service.
     pub(crate) fn count(&self, service: VirtualServiceId) -> u32 {
         self.by_service.get(&service).copied().unwrap_or(0)
     }
 
-    /// Returns the first connection, at or after ID `from`, that needs a record once it
-    /// [`is_old`](Entries::is_old).
+    /// Returns the first connection at or after ID `from` that will need a record when it becomes
+    /// long-lived (see [`is_old`](Entries::is_old)).
     pub(crate) fn long_lived_from(&self, from: u32) -> Option<u32> {
         self.long_lived.range(from..).next().copied()
     }
@@ -88,8 +88,8 @@ impl Connection {
         self.state != FlowState::Gone && self.record.relies_on_home()
     }
 
-    /// Returns whether a segment fails to complete the handshake of a connection at its home,
-    /// because it does not follow the SYN. It then leaves the entry half-open, and costs no record.
+    /// Returns true if a segment has the wrong sequence number to complete the handshake of a
+    /// connection at its home. The entry then stays half-open and unrecorded.
     #[inline]
     pub(crate) fn misses_handshake(&self, kind: SegmentKind, sequence: u32) -> bool {
         self.state == FlowState::HalfOpen
@@ -99,15 +99,17 @@ impl Connection {
             && !follows(self.sequence, sequence)
     }
 
-    /// Returns whether a connection at its home was reset within the time for which a segment has
-    /// `waited`. The report of that RST may have overtaken the segment (ADR-0034).
+    /// Returns whether a connection at its home was reset within the last `waited`, the time that a
+    /// segment spent in the socket. The fast path's report of the RST may have overtaken that
+    /// segment (ADR-0034).
     #[inline]
     pub(crate) fn was_reset_since(&self, waited: Duration, now: Instant) -> bool {
         self.state == FlowState::Reset && self.record == SyncState::Home && now < self.seen + waited
     }
 
-    /// Returns whether a SYN begins a new connection on the entry of a closed one that was never
-    /// recorded. A SYN that precedes the FIN is a delayed duplicate, and the server may still send.
+    /// Returns whether a SYN starts a new connection that reuses a closed, unrecorded entry. A SYN
+    /// whose sequence number precedes the FIN's is only a delayed duplicate, and the server may
+    /// still be sending on the old connection.
     pub(crate) fn is_reused_home(&self, syn: u32) -> bool {
         self.record == SyncState::Home
             && self.is_over()
@@ -123,8 +125,8 @@ impl Connections {
         self.entries.len() * 4 < self.max * 3
     }
 
-    /// Adds a TCP connection whose SYN this ATM has not tracked. It is half-open if the number of
-    /// that `syn` is given, and otherwise established.
+    /// Adds a TCP connection whose SYN this ATM has not tracked. It is half-open if `syn` gives the
+    /// SYN's sequence number, and otherwise established.
     pub(crate) fn adopt_at_home(
         &mut self,
         flow: Flow,
@@ -152,12 +154,12 @@ impl Connections {
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     pub(crate) pending: usize,
-    /// The time since which packets have been held without any record being committed.
+    /// The start of the current period in which packets are held and no record is committed.
     pub(super) waiting_since: Option<Instant>,
 }
 
 impl Backlog {
-    /// Returns whether a packet has been held for long, and nothing has been committed since.
+    /// Returns whether a packet has been held too long without any commit.
     pub(crate) fn is_log_slow(&self, now: Instant) -> bool {
         self.waiting_since
             .is_some_and(|since| now.saturating_since(since) > SLOW_LOG)

@@ -10,11 +10,11 @@ use hashbrown::HashTable;
 
 use crate::HashSeed;
 
-/// The number of hash tables, each of which grows on its own. Rehashing reads every entry of one
-/// table: 2,000 at a million connections, which takes about 200 µs.
+/// The number of hash tables, each of which grows independently. Growing a table rehashes all its
+/// entries. With a million connections, that is 2,000 entries and takes about 200 µs.
 const SHARDS: usize = 512;
 
-/// A hash index of connection IDs. `key_of` arguments return the key of an ID in the index.
+/// A hash index of connection IDs. Its methods take a `key_of` function that maps an ID to its key.
 #[derive(Debug)]
 pub(super) struct Index {
     shards: Box<[HashTable<u32>; SHARDS]>,
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
     use crate::conntrack::Flow;
 
-    /// Indexes and then finds all flows. Returns the most entries that one operation read.
+    /// Indexes and then looks up all flows. Returns the most entries that a single operation read.
     fn most_reads(seed: u64, flows: &[Flow]) -> usize {
         let (mut index, reads) = (Index::new(&HashSeed::new(seed)), Cell::new(0));
         let key_of = |id: u32| {
@@ -107,8 +107,8 @@ mod tests {
         assert!(most <= 500, "{most}");
     }
 
-    /// This host part is a constant of foldhash. It cancels the rest of the address under every
-    /// `FixedState`, whatever its seed.
+    /// The host part of these addresses equals one of foldhash's constants. With `FixedState`, they
+    /// would all collide, whatever the seed.
     #[test]
     fn clients_cannot_choose_colliding_addresses() {
         let chosen = flows(5_000, 0xc0ac_29b7_c97c_50dd);

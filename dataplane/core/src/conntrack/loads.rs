@@ -16,7 +16,7 @@ pub struct Load {
     /// when this reaches zero.
     pub live: u32,
     /// Connections that are closed, idle for longer than `ConnectionTimeout`, or inherited at a
-    /// failover with no packet since. On a backup, these are all connections.
+    /// failover with no packet since. On a backup, every connection counts as idle.
     pub idle: u32,
 }
 
@@ -214,7 +214,7 @@ mod tests {
                        Step::Remove(port) => {
                            if let Some(id) = connections.find(flow(port)) {
                                remove(&mut connections, id);
-                               // Removing it again must do nothing.
+                               // Removing the connection a second time must have no effect.
                                connections.remove(id);
                            }
                        }

@@ -3,7 +3,7 @@
 //! Invariants: a connection keeps its server from its open record to its close. An established
 //! connection with traffic within `ConnectionTimeout` is never evicted for a new one.
 //!
-//! This module knows nothing of packet formats, the sink or the lease.
+//! This module is independent of packet formats, the sink and the lease.
 
 mod clients;
 mod entries;
@@ -57,8 +57,8 @@ pub(crate) use sticky::Sticky;
 pub(crate) use sync::{SyncEvent, SyncState};
 use wheel::ExpiryQueue;
 
-/// The limit on all entries. It leaves room for the largest replicated table, in addition to the
-/// connections that this ATM has admitted and not replicated.
+/// The limit on all entries: enough for the largest replicated table, plus the connections that
+/// this ATM has admitted but not replicated.
 const ENTRIES_MAX: usize = 3 * conf::NUM_CONNECTIONS_MAX as usize;
 
 /// The state and age of a connection, as the active ATM sees them.
@@ -97,11 +97,13 @@ pub(crate) struct Connections {
     by_reverse_key: ReverseIndex,
     pub(crate) sticky: Sticky,
     pub(crate) fast_path: FastPath,
-    /// Has the key of every entry that does not rely on its home.
+    /// The keys that the home maps must leave to user space. They include every entry that does not
+    /// rely on its home.
     pub(crate) punts: Punts,
     /// The most recent timestamp that a caller has passed in.
     pub(crate) latest: Instant,
-    /// `NumConnections`. It limits the connections that this ATM admits, but not committed ones.
+    /// The `NumConnections` limit. It applies when this ATM admits a connection, but not when it
+    /// adds one from a committed record.
     max: usize,
     pub(crate) owners: ExpiryOwners,
     scan: TableScan,
@@ -141,7 +143,6 @@ impl Connections {
         self.entries.find(flow)
     }
 
-    /// Returns the entry with this key, if there is one.
     pub(crate) fn get(&self, flow: Flow) -> Option<&Connection> {
         self.find(flow).map(|id| &self[id])
     }
@@ -166,7 +167,8 @@ impl Connections {
         })
     }
 
-    /// Checks that there is room for a new connection and, if `hold` is set, for its first packet.
+    /// Checks that the table can take a new connection. If `hold` is set, also checks that the
+    /// first packet can be held.
     pub(crate) fn admit(&self, hold: bool) -> Result<(), DropReason> {
         // Exclude connections that are being closed, because their close records precede the new
         // open record in the log.
@@ -178,8 +180,8 @@ impl Connections {
         if hold { self.held.admit() } else { Ok(()) }
     }
 
-    /// Adds a connection, and returns its ID. It is pending if its first packet is to be `held`,
-    /// which fails if the packet pool is full.
+    /// Adds a connection, and returns its ID. If its first packet is `held`, the connection is
+    /// pending. Fails if that packet does not fit in the packet pool.
     #[inline]
     pub(crate) fn open(
         &mut self,
@@ -259,8 +261,8 @@ impl Connections {
         Some(id)
     }
 
-    /// Marks a connection's record as committed. A pending connection takes the record's binding,
-    /// and so does one that went to its home.
+    /// Marks a connection's record as committed. If the connection is pending or was sent to its
+    /// home, its binding is replaced with the record's.
     pub(crate) fn confirm(&mut self, id: u32, binding: Binding, now: Instant) {
         let entry = &self[id];
         let (state, protocol) = (entry.state, entry.protocol);
@@ -296,8 +298,8 @@ impl Connections {
         self.by_reverse_key.find(peer, &self.entries)
     }
 
-    /// Sets a connection's reverse key. Returns `false` if another connection has that key, in
-    /// which case the server's packets cannot reach this one.
+    /// Sets a connection's reverse key. Returns `false` if another connection already has that key,
+    /// in which case the server's packets never match this connection.
     pub(crate) fn link(&mut self, id: u32, peer: Option<ReverseKey>) -> bool {
         let entry = &mut self.entries[id];
         if (entry.reverse_key.is_none() && peer.is_none()) || self.by_reverse_key.get(entry) == peer
@@ -343,7 +345,7 @@ impl Connections {
         }
     }
 
-    /// Adds a connection to the count of its sticky client, after a snapshot has been loaded.
+    /// Counts a connection towards its sticky client's total, after a snapshot has been loaded.
     pub(crate) fn count_for_sticky(&mut self, id: u32, now: Instant) {
         if self[id].is_open() {
             self.sticky.add_connection(self.entries[id].flow, now);
@@ -414,8 +416,9 @@ impl Connections {
         self.entries.free(id, flow);
     }
 
-    /// Removes a replicated connection that is missing from `snapshot`. One that relies on its home
-    /// becomes an orphan, because the snapshot of a merge may give its IDs another meaning.
+    /// Removes a replicated connection that is missing from `snapshot`. A missing connection that
+    /// relies on its home is also removed and becomes an orphan, because a snapshot from a merge
+    /// may have reassigned its IDs.
     pub(crate) fn remove_unless_in(&mut self, id: u32, snapshot: &ConnectionTable) {
         let entry = &self.entries[id];
         let is_replicated = entry.record.is_recorded() || entry.is_unrecorded();
@@ -500,7 +503,8 @@ impl Connections {
             (true, false) => self.sticky.remove_connection(flow, self.latest),
             (true, true) | (false, false) => {}
         }
-        // A SYN flood must not fill the sticky table, whose clients outlive their connections.
+        // Track completed handshakes, so that a SYN flood cannot fill the sticky table. Sticky
+        // entries outlive their connections.
         if matches!(after, FlowState::Established | FlowState::Closing) {
             self.sticky.complete_handshake(flow);
         } else if before == FlowState::HalfOpen

@@ -1,7 +1,7 @@
-//! Decides which entries this ATM expires, and keeps the users of shared records (ADR-0037).
+//! Decides which entries this ATM expires, and tracks the users of ECMP records (ADR-0037).
 //!
-//! Invariant: an entry has a timer only if this ATM must end it. The timer has run from the time at
-//! which this ATM became responsible, or later.
+//! Invariant: an entry has a timer only if this ATM must expire it. The timer starts no earlier
+//! than the time at which this ATM became responsible.
 
 use conf::Protocol;
 use model::Instant;
@@ -18,11 +18,12 @@ use crate::hashing::ConfigMap;
 /// The ATM that must expire the entries of one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExpiryOwner {
-    /// Another ATM, which has the address.
+    /// Another ATM, which owns the address.
     Other,
     Local,
-    /// This ATM, for those without a record and those with one of `users`: its `slot` and, on the
-    /// address's holder, all slots without an open lease.
+    /// This ATM expires entries that have no record, or whose record lists one of `users`. `users`
+    /// always contains this ATM's `slot`. If this ATM owns the address, it also contains all slots
+    /// without an open lease.
     Shared {
         slot: u8,
         users: RefSet,
@@ -32,7 +33,7 @@ pub(crate) enum ExpiryOwner {
 /// The expiry owner of each service under the installed table.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryOwners {
-    /// `None` if the active ATM has all addresses.
+    /// `None` if the active ATM owns all addresses.
     pub(crate) by_service: Option<ConfigMap<VirtualServiceId, ExpiryOwner>>,
     /// See [`Roles::last_epoch`](crate::Roles::last_epoch).
     pub(crate) last_epoch: u32,
@@ -50,7 +51,7 @@ impl ExpiryOwners {
             })
     }
 
-    /// Returns this ATM's slot if it shares the service with others.
+    /// Returns this ATM's slot if the service is at an ECMP address.
     pub(crate) fn slot(&self, service: VirtualServiceId) -> Option<u8> {
         match self.of(service) {
             ExpiryOwner::Shared { slot, .. } => Some(slot),
@@ -58,7 +59,7 @@ impl ExpiryOwners {
         }
     }
 
-    /// Returns the request that ends this ATM's part in a record, if its address is shared.
+    /// Returns the request that removes this ATM from a record's users, for an ECMP address.
     pub(crate) fn leave_request(&self, entry: &Connection) -> Option<SharedChange> {
         let ExpiryOwner::Shared { users, .. } = self.of(entry.flow.service()) else {
             return None;
@@ -80,8 +81,8 @@ impl ExpiryOwners {
 }
 
 impl Connections {
-    /// Checks that there is room to wait for a shared record. The replicated table enforces
-    /// `NumConnections`, so that the entries without a record cannot keep one from being made.
+    /// Checks that there is capacity for a connection to wait for an ECMP record. The replicated
+    /// table enforces `NumConnections`, so that local unrecorded entries cannot block new records.
     pub(crate) fn admit_shared(&self) -> Result<(), DropReason> {
         if self.entries.len() >= self.max.saturating_mul(3).min(ENTRIES_MAX) {
             return Err(DropReason::TableFull);
@@ -89,7 +90,7 @@ impl Connections {
         self.held.admit()
     }
 
-    /// Applies a record with its users. It never gives the right to forward, but may end it.
+    /// Applies a record and its users. This can revoke the right to forward, but never grants it.
     pub(crate) fn apply_shared(
         &mut self,
         id: u32,
@@ -112,7 +113,8 @@ impl Connections {
             self.sync(id, SyncEvent::Recorded);
         }
         let entry = &mut self.entries[id];
-        // Another ATM may see the rest of the connection, and the next one on the same ports.
+        // Stop trusting the sequence number unless this ATM is the only user. Another ATM may
+        // forward the rest of this connection, and a later connection on the same ports.
         let was_trusted =
             users != own && std::mem::replace(&mut entry.trust, Trust::None) != Trust::None;
         let (state, seen) = (entry.state, entry.seen);
@@ -123,8 +125,8 @@ impl Connections {
         }
     }
 
-    /// Gives a pending connection the right to forward. It `begins` with the given sequence number
-    /// if its record is new and only first packets are held.
+    /// Allows a pending connection to be forwarded. `begins` is the initial sequence number. Pass
+    /// it only if the record is new and all held packets are first packets.
     pub(crate) fn grant(&mut self, id: u32, begins: Option<u32>, now: Instant) {
         self.sync(id, SyncEvent::Granted);
         let entry = &mut self.entries[id];
@@ -140,8 +142,8 @@ impl Connections {
         }
     }
 
-    /// Gives up a pending connection, and leaves its record to the users that it has. The caller
-    /// must have taken the held packets.
+    /// Abandons a pending connection, but keeps its record for the record's existing users. The
+    /// caller must have taken the held packets.
     pub(crate) fn abandon_keeping_record(&mut self, id: u32) {
         if self[id].record.is_recorded() {
             self.sync(id, SyncEvent::Recorded);
@@ -175,7 +177,7 @@ impl Connections {
         Some(id)
     }
 
-    /// Removes the entries without a record for which `is_lost` holds. None may be pending.
+    /// Removes the unrecorded entries that match `is_lost`. None of them may be pending.
     pub(crate) fn forget_unrecorded_if(
         &mut self,
         is_lost: impl Fn(VirtualServiceId, SyncState) -> bool,
@@ -188,8 +190,8 @@ impl Connections {
         }
     }
 
-    /// Restarts the idle time of a record that has a user without an open lease. A snapshot does
-    /// not show when that user last forwarded.
+    /// Restarts an entry's idle timeout if one of its record's users has no open lease. This is
+    /// needed after a snapshot, which does not show when that user last forwarded a packet.
     pub(crate) fn restart_for_others(&mut self, id: u32, now: Instant) {
         let entry = &self.entries[id];
         if let ExpiryOwner::Shared { slot, users } = self.owners.of(entry.flow.service())
@@ -199,11 +201,11 @@ impl Connections {
         }
     }
 
-    /// Gives an entry its whole idle time from `now` on, or no timer if others expire it.
+    /// Restarts an entry's idle timeout at `now`, or cancels it if other ATMs expire the entry.
     pub(super) fn restart(&mut self, id: u32, now: Instant) {
         let must_expire = self.owners.must_expire(&self[id]);
         let entry = &mut self.entries[id];
-        // Another connection may have taken these ports while this ATM did not see them.
+        // Another connection may have reused these ports without this ATM seeing it.
         entry.trust = Trust::None;
         let state = if must_expire {
             FlowState::Inherited

@@ -18,8 +18,8 @@ use crate::hashing::ConfigMap;
 
 /// The number of entries visited in one scan step, which takes about 100 µs.
 const SLICE: u32 = 1024;
-/// The number of entries per step for scans that remove connections, which is slower because their
-/// fast-path entries must be removed too.
+/// The number of entries per step in a scan that removes connections. Such a scan is slower,
+/// because it must also remove the fast-path entries.
 const FORGET_SLICE: u32 = 128;
 
 /// The progress of the current scan.
@@ -30,8 +30,8 @@ pub(super) struct TableScan {
     /// running.
     stale: Vec<u64>,
     ownership_began: Instant,
-    /// The services and users whose entries are inherited, or `None` for all entries. With
-    /// [`RefSet::ALL`], this ATM has a new role for the service.
+    /// Restricts the scan to entries of these services and users. If `None`, all entries are
+    /// inherited. [`RefSet::ALL`] means that this ATM's role for the service has changed.
     only: Option<ConfigMap<VirtualServiceId, RefSet>>,
     /// Set if the scan removes unreplicated connections.
     forgets: bool,
@@ -75,8 +75,9 @@ impl TableScan {
 }
 
 impl Connections {
-    /// Starts a new epoch. Each connection's timeout restarts, and it counts towards its server's
-    /// load again after its next packet. The caller must have removed all pending connections.
+    /// Starts a new epoch, and restarts every connection's timeout. A connection counts towards its
+    /// server's load again after its next packet. The caller must have removed all pending
+    /// connections.
     pub(crate) fn begin_ownership(&mut self, now: Instant) {
         if std::mem::take(&mut self.scan.forgets) {
             // This ATM became active again before it finished removing its unreplicated
@@ -86,7 +87,7 @@ impl Connections {
                 self.forget_if_unrecorded(id);
             }
         }
-        // They are orphans like any other, because another ATM may have been active meanwhile.
+        // Unrecorded connections become orphans, because another ATM may have been active since.
         for id in self.entries.ids() {
             if self.unrecorded.len() == 0 {
                 break;
@@ -103,11 +104,12 @@ impl Connections {
         self.scan.mark_stale(self.entries.ids(), now);
     }
 
-    /// Restarts the timeouts of the entries that have one of these users, because their expiry
-    /// owner has changed. All other entries stay as they are.
+    /// Restarts the timeouts of entries whose expiry owner has changed. `changed` selects them by
+    /// service and user. Other entries are unaffected.
     pub(crate) fn inherit_some(&mut self, changed: &[(VirtualServiceId, RefSet)], now: Instant) {
         if self.scan.is_inheriting() && self.scan.only.is_none() {
-            // Finish the new epoch first, so that its new entries are not inherited again.
+            // Finish the running epoch scan first, so that entries created in this epoch are not
+            // inherited.
             for id in self.scan.left.clone() {
                 self.inherit(id);
             }
@@ -138,7 +140,7 @@ impl Connections {
         goes
     }
 
-    /// Finds a connection, and first applies any running scan to it.
+    /// Finds a connection. If a scan is running, first updates the entry as the scan would.
     #[inline(always)]
     pub(crate) fn find_current(&mut self, flow: Flow) -> Option<u32> {
         let id = self.find(flow)?;

@@ -1,9 +1,9 @@
-//! Tells a client's own FIN, RST or SYN from one that was forged without knowledge of the
+//! Distinguishes a client's own FIN, RST or SYN from one that was forged without knowledge of the
 //! connection's sequence numbers (ADR-0016, "Blind packets").
 //!
-//! The ATM sees neither the server's window nor the packets that take the fast path. It knows only
-//! the sequence number of the SYN, so it believes a FIN or an RST within [`WINDOW`] of that number.
-//! The first one that misses makes it forget the number, so an attacker has a single guess.
+//! The ATM sees neither the server's window nor the packets that take the fast path. It has only
+//! the sequence number of the SYN, so it trusts a FIN or an RST within [`WINDOW`] of that number.
+//! The number is discarded after the first miss, so an attacker has a single guess.
 
 use model::Instant;
 
@@ -11,18 +11,19 @@ use super::Connections;
 use super::entries::TICK;
 use super::entry::{FlowState, SegmentKind};
 
-/// A blind guess falls into this many sequence numbers with a probability of 1 in 4,096. A client
-/// that sends more bytes than this keeps its entry for `ConnectionTimeout` after it has closed.
+/// The size of the sequence window. A blind guess hits it with a probability of 1 in 4,096. If a
+/// client sends more bytes than this, its FIN is not trusted, so its entry remains for
+/// `ConnectionTimeout` after closing.
 pub(super) const WINDOW: u32 = 1 << 20;
 
-/// How far the sequence number in an entry can be trusted.
+/// The level of trust in an entry's sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trust {
-    /// There is no number: this ATM did not see the SYN, or a segment has missed the window.
+    /// No sequence number is known: this ATM did not see the SYN, or a segment missed the window.
     None,
-    /// The number is from a SYN on an entry that may still be in use. Every segment is checked, so
-    /// the connection stays off the fast path. If none misses the window for `ConnectionTimeout`,
-    /// the earlier connection has been idle for its guaranteed time.
+    /// The number comes from a SYN that matched an entry which may still be in use. Every segment
+    /// must be checked, so the connection stays off the fast path. If all segments fall within the
+    /// window for `ConnectionTimeout`, the earlier connection has timed out.
     Tentative,
     /// The number is from the SYN that opened the connection.
     Full,
@@ -35,7 +36,7 @@ impl Connections {
         (entry.sequence, entry.trust) = (sequence, Trust::Full);
     }
 
-    /// Checks a sequence number of the side that opened the connection. Call this before
+    /// Checks a sequence number sent by the connection's initiator. Call this before
     /// [`touch`](Self::touch), which uses the result.
     // Inlined, because most packets need no check.
     #[inline]
@@ -64,7 +65,7 @@ impl Connections {
             }
         }
         match kind {
-            // The previous connection on these ports has closed with a matching number.
+            // The previous connection on these ports closed with a valid sequence number.
             SegmentKind::Syn if entry.is_over() && entry.trust != Trust::None => {
                 entry.sequence = sequence;
             }

@@ -18,7 +18,6 @@ const RETRY: Duration = Duration::from_secs(5);
 /// The number of clients checked against new rules per slice, which takes about 100 µs.
 const SLICE: usize = 128;
 
-/// The table of sticky clients.
 #[derive(Debug)]
 pub(crate) struct Sticky {
     rules: StickyRules,
@@ -34,16 +33,16 @@ pub(crate) struct Sticky {
     clients: BTreeMap<StickyKey, StickyClient>,
     /// The time of each client's next expiry check.
     deadlines: BTreeSet<(Instant, StickyKey)>,
-    /// The number of clients at which no unreplicated ones are added. The replicated state limits
-    /// the others.
+    /// The table size at which no more unreplicated clients are added. The replicated state
+    /// enforces its own limit on replicated clients.
     max: usize,
     ownership_began: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct StickyClient {
-    /// `None` if an operator removed the assignment while the client had connections. Its next
-    /// connection is scheduled afresh.
+    /// The assigned server, or `None` if an operator removed the assignment while the client had
+    /// connections. The scheduler then chooses a server for the client's next connection.
     server: Option<ServerId>,
     /// The revision of the rules when the server was assigned.
     revision: u32,
@@ -63,7 +62,8 @@ struct StickyClient {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Handshake {
     Awaited,
-    /// The client has sent only SYNs, and room is short. It expires with its last connection.
+    /// The client sent only SYNs while the table was short of capacity. Its assignment expires as
+    /// soon as its last connection ends.
     Failed,
     /// The client has completed a handshake, or this ATM did not see its first connection.
     Completed,
@@ -175,7 +175,7 @@ impl Sticky {
         self.count(flow, now, |live| live + 1);
     }
 
-    /// Records that one of the client's connections got beyond its SYN.
+    /// Records that one of the client's connections has completed its handshake.
     pub(crate) fn complete_handshake(&mut self, flow: Flow) {
         let key = self.rules.key(flow.service(), flow.client());
         if let Some(client) = key.and_then(|key| self.clients.get_mut(&key)) {
@@ -183,14 +183,14 @@ impl Sticky {
         }
     }
 
-    /// Returns whether this flow's client is sticky, and has had a connection get beyond its SYN.
+    /// Returns whether this flow's client is sticky and has completed a handshake.
     pub(crate) fn has_completed_handshake(&self, flow: Flow) -> bool {
         let key = self.rules.key(flow.service(), flow.client());
         let client = key.and_then(|key| self.clients.get(&key));
         client.is_some_and(|client| client.handshake == Handshake::Completed)
     }
 
-    /// Lets a client expire without its persistence time, unless it has ever completed a handshake.
+    /// Cancels the persistence time of a client that has never completed a handshake.
     pub(super) fn fail_handshake(&mut self, flow: Flow, now: Instant) {
         if let Some(key) = self.rules.key(flow.service(), flow.client())
             && let Some(client) = self.clients.get_mut(&key)

@@ -3,35 +3,34 @@
 /// The replication status of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SyncState {
-    /// The connection is not replicated. At a shared address, it has lasted at its home.
+    /// The connection is not replicated. For an ECMP address, this state marks a long-lived
+    /// connection that stays at its home.
     Local,
     /// The connection's open record has been requested but is not committed yet.
     Requested,
     Committed,
-    /// The connection is committed, but a close record may be in flight. Packets can revive the
-    /// connection meanwhile, so [`FlowState::Leaving`] does not show this.
+    /// The connection is committed, but a close record may be in flight. [`FlowState::Leaving`]
+    /// cannot track this, because a packet can revive the connection in the meantime.
     CloseRequested,
     /// An earlier connection with this key is still committed, and this one is pending.
     Reopening,
     /// The connection went to its home server, and no record is in flight (ADR-0032).
     Home,
-    /// As `Home`, but its open record has been requested in the background.
+    /// Like `Home`, but the open record has been requested in the background.
     Recording,
-    /// The address is shared, and this ATM may forward by the record: its latest request for the
-    /// key was granted (ADR-0037).
+    /// This ATM has joined the record of an ECMP connection and may forward its packets, because
+    /// the latest request for the key was granted (ADR-0037).
     Joined,
 }
 
 /// A request to the log, or an outcome, that may change a [`SyncState`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SyncEvent {
-    /// An open record was requested.
     OpenRequested,
-    /// The open record was rejected, or the queue had no room for it.
+    /// The open record was rejected, or the queue was full.
     OpenRefused,
     /// The connection's own open record was committed.
     Opened,
-    /// A close record was requested.
     CloseRequested,
     /// A close record was committed, and a new open record follows it.
     Reopened,
@@ -41,8 +40,8 @@ pub(crate) enum SyncEvent {
     Recorded,
     /// The latest request to join the record was granted.
     Granted,
-    /// The connection stays at its home for good. Its punt bit then lets it have a flow entry, so
-    /// that the kernel stops reporting its segments (ADR-0034).
+    /// The connection stays at its home permanently. Its punt bit is then set and it can have a
+    /// flow entry, so that the kernel stops reporting its segments (ADR-0034).
     KeptAtHome,
     NewEpoch,
     NewRole,
@@ -63,7 +62,8 @@ impl SyncState {
             (SyncEvent::Reopened, _) => Self::Requested,
             (SyncEvent::RecordedWhilePending, _) => Self::Reopening,
             (SyncEvent::Granted, _) => Self::Joined,
-            // The log refuses the batches of earlier epochs (ADR-0002), but not of earlier roles.
+            // A new epoch cancels a pending close, because the log rejects batches from earlier
+            // epochs (ADR-0002). A new role does not.
             (SyncEvent::NewEpoch, Self::CloseRequested | Self::Joined)
             | (SyncEvent::NewRole, Self::Joined) => Self::Committed,
             (_, _) => self,
@@ -75,7 +75,7 @@ impl SyncState {
         matches!(self, Self::Requested | Self::CloseRequested)
     }
 
-    /// Returns whether a successor would find the connection's server only by the hash.
+    /// Returns whether the next active ATM could find the connection's server only by hashing.
     pub(crate) const fn relies_on_home(self) -> bool {
         matches!(self, Self::Home | Self::Recording)
     }
@@ -90,7 +90,7 @@ impl SyncState {
         matches!(self, Self::Requested | Self::Recording)
     }
 
-    /// Returns whether the replicated state, as far as this ATM has applied it, has the key.
+    /// Returns whether the key is in this ATM's copy of the replicated state.
     pub(crate) const fn is_recorded(self) -> bool {
         matches!(
             self,

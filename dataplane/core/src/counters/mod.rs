@@ -42,7 +42,8 @@ pub enum Event {
     ClientUnroutable,
     /// A router reported a smaller MTU for the tunnel to a server.
     PathMtuLearned,
-    /// A host other than an ATM claimed a VIP, or any host did while this ATM held the lease.
+    /// A host other than an ATM claimed a VIP. While this ATM holds the lease, claims by other ATMs
+    /// count too.
     ForeignClaim,
     /// A dropped packet was rejected with an RST or with ICMP port unreachable.
     RefusalSent,
@@ -50,17 +51,19 @@ pub enum Event {
     HeldReleased,
     /// The kernel forwarded a frame, which also counts as transmitted.
     Offloaded,
-    /// The kernel kept a frame from the forwarder, which also counts as left to the host.
+    /// A frame bypassed the forwarder in the kernel. It also counts as left to the host.
     Bypassed,
     /// This ATM opened a connection.
     ConnectionOpened,
-    /// A connection went to its home server without waiting. It also counts as opened.
+    /// A connection was sent to its home server without waiting for a record. It also counts as
+    /// opened.
     ConnectionAtHome,
-    /// A TCP connection without an entry got one at its home server. It also counts as opened.
+    /// An entry was created for an unknown TCP connection at its home server. It also counts as
+    /// opened.
     ConnectionAdopted,
-    /// This ATM became a user of the record of an existing connection to a shared address.
+    /// This ATM joined the record of an existing connection to an ECMP address.
     ConnectionJoined,
-    /// A packet was forwarded to or from its home server, and its connection got no entry.
+    /// A packet was forwarded to or from its home server without a connection table entry.
     PacketUntracked,
     /// A connection ended after a FIN or an RST.
     ConnectionClosed,

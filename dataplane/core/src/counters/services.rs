@@ -26,7 +26,7 @@ pub(crate) struct ServiceCounters {
     rows: ConfigMap<Row, Counts>,
 }
 
-/// The traffic is kept beside the frames, so that one lookup serves both.
+/// The frame count and the traffic, stored together so that one lookup serves both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Counts {
     frames: u64,
@@ -97,7 +97,7 @@ impl Row {
 }
 
 impl ServiceCounters {
-    /// Counts frames that arrived with these `packets` and got this verdict.
+    /// Counts received frames, and the `packets` that they contain, under this verdict.
     #[inline]
     pub(crate) fn add_received(
         &mut self,
@@ -136,7 +136,7 @@ impl ServiceCounters {
         }
     }
 
-    /// Sums the traffic of the frames that went on, or were held, by service and server.
+    /// Sums the traffic of forwarded and held frames, by service and server.
     pub(crate) fn traffic(&self) -> BTreeMap<(VirtualServiceId, ServerId), Traffic> {
         let mut sums = BTreeMap::<_, Traffic>::new();
         #[expect(clippy::disallowed_methods, reason = "a sum has no order")]

@@ -10,14 +10,14 @@ const LINK_HEADER: usize = 14;
 const IPV6_HEADER: usize = 40;
 const UDP_HEADER: usize = 8;
 
-/// A number of IP packets, and their length with the IP headers.
+/// A count of IP packets, and their total length including the IP headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Volume {
     pub packets: u64,
     pub bytes: u64,
 }
 
-/// The packets that were forwarded in each direction, as they arrived.
+/// The packets forwarded in each direction, measured as received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub to_server: Volume,
@@ -25,8 +25,8 @@ pub struct Traffic {
 }
 
 impl Volume {
-    /// Measures the packets that `frame` stands for, without the link's header and padding. The
-    /// result is meaningless for a frame that the forwarder refuses as malformed.
+    /// Measures the IP packets in `frame`, excluding the link header and padding. The result is
+    /// meaningless for a frame that the forwarder refuses as malformed.
     #[inline]
     pub(crate) fn of_frame(frame: &Frame<'_>) -> Self {
         let Some(header) = frame.bytes.first_chunk::<20>() else {
@@ -49,8 +49,8 @@ impl Volume {
         }
     }
 
-    /// Measures a GSO packet as its segments, each of which repeats the headers. Extension headers
-    /// of IPv6 count as payload.
+    /// Measures a GSO packet as if it were already segmented, counting the headers once per
+    /// segment. IPv6 extension headers count as payload.
     fn of_segments(packet: &[u8], is_ipv6: bool, segment: u16) -> Self {
         let byte = |at: usize| packet.get(at).copied().unwrap_or(0);
         let (ip, protocol) = match is_ipv6 {
@@ -92,7 +92,8 @@ mod tests {
     use super::*;
     use crate::Offload;
 
-    /// Measures a frame with 32 bytes of TCP header or 8 of UDP header, `payload` and `padding`.
+    /// Measures a frame that has a 32-byte TCP or 8-byte UDP header, followed by `payload` and
+    /// `padding` bytes.
     fn measure(is_ipv6: bool, gso: Gso, payload: u16, padding: usize) -> (u64, u64) {
         let is_udp = matches!(gso, Gso::Udp { .. });
         let (protocol, transport) = if is_udp { (17, 8) } else { (6, 32) };

@@ -28,8 +28,9 @@ impl Forwarder {
 
     /// Installs a new forwarding table, unless it is older than the current one.
     ///
-    /// Live connections keep their servers (P8). The next [`handle_timeout`](Self::handle_timeout),
-    /// which is due at once, resolves new next hops and, under the lease, announces new VIPs.
+    /// Live connections keep their servers (P8). [`handle_timeout`](Self::handle_timeout) becomes
+    /// due immediately. That call resolves new next hops, and announces new VIPs if this ATM holds
+    /// the lease.
     pub fn install(&mut self, table: ForwardingTable, now: Instant) {
         if table.applied_index < self.pipeline.routing.table.applied_index {
             return;
@@ -59,7 +60,8 @@ impl Forwarder {
         invalidate_changed(cx, &previous);
         let gained = affinity.follow_roles(cx, &previous, now);
         if !gained.is_empty() {
-            // A lapsed lease resumes in its epoch, so the announcement waits for that.
+            // If the lease has expired, the announcement waits until the lease is renewed in the
+            // same epoch.
             self.announcer.add_vips(&gained, now);
         }
 
@@ -87,7 +89,8 @@ impl Forwarder {
         self.fast_path().invalidate_all();
     }
 
-    /// Replaces [`ForwardingTable::awaiting_firewall`]. The home maps must be withdrawn.
+    /// Replaces [`ForwardingTable::awaiting_firewall`]. The caller must withdraw the home maps
+    /// first.
     pub fn set_awaiting_firewall(&mut self, awaiting: crate::AwaitingFirewall, now: Instant) {
         let released = self.pipeline.routing.table.set_awaiting_firewall(awaiting);
         if !released.is_empty() {
@@ -176,9 +179,11 @@ impl Forwarder {
         self.pipeline.queue_unresolved(out.unresolved);
     }
 
-    /// Reports that a connection's sync record was rejected or abandoned. A connection that was
-    /// waiting for it is dropped with its packets. One at its home asks again, and any other
-    /// continues unreplicated. One of a shared address is decided again.
+    /// Reports that a connection's sync record was rejected or abandoned.
+    ///
+    /// If the connection was waiting for the record, it is dropped with its packets. If it is at
+    /// its home, the request is retried. Otherwise it continues unreplicated. For an ECMP address,
+    /// the forwarding decision is made again instead.
     pub fn refuse(&mut self, key: ConnectionKey, now: Instant) {
         let (affinity, cx) = &mut self.pipeline.split();
         affinity.refuse(cx, Flow::from_key(&key), now);
@@ -201,8 +206,8 @@ impl Forwarder {
         Some((target.flow.service(), server))
     }
 
-    /// Sends the held fragments of a datagram to the server that another ATM has named. The answer
-    /// is not kept, because the sender may soon use the identification for another connection.
+    /// Sends a datagram's held fragments to the server that another ATM has reported. The server is
+    /// not cached, because the sender may soon reuse the IP identification for another connection.
     pub fn send_unmatched(
         &mut self,
         key: DatagramKey,
@@ -300,18 +305,20 @@ impl Forwarder {
         }
     }
 
-    /// Asks the other ATMs on an interface for their MAC addresses, and also its routers and some
-    /// servers and clients if no ATM replies. Call this about once a second. Set `has_dropped` if
-    /// frames have been lost since the last call, because the replies may be among them.
+    /// Requests the MAC addresses of the other ATMs on an interface. If no ATM replies, also
+    /// queries the routers and some servers and clients. Call this about once a second. Set
+    /// `has_dropped` if frames have been lost since the last call, because replies may have been
+    /// lost too.
     ///
-    /// Returns the neighbours that have not replied to the last two calls, if an ATM is among them.
+    /// Returns the neighbours that have not replied to the last two calls, but only if they include
+    /// an ATM.
     pub fn probe_link(
         &mut self,
         iface: IfaceId,
         has_dropped: bool,
         out: &mut impl Sink,
     ) -> Option<Silence> {
-        /// One reply is enough, so a few servers stand for all.
+        /// One reply is enough, so only a few servers are probed.
         const SERVERS_MAX: usize = 8;
         let cx = self.pipeline.context();
         if !cx.routing.may_solicit() {
@@ -342,19 +349,20 @@ impl Forwarder {
         self.announcer.conflicts()
     }
 
-    /// Sets the rank of this ATM's group. From then on, it sends beacons under the lease, and
-    /// yields VIPs to groups of a lower rank (ADR-0019).
+    /// Sets the rank of this ATM's cluster. From then on, the ATM sends beacons while it holds the
+    /// lease, and yields VIPs to lower-ranked clusters (ADR-0019).
     pub const fn set_rank(&mut self, rank: Rank) {
         self.announcer.set_rank(rank);
     }
 
-    /// Stops ARP and NDP replies and announcements for `all` VIPs or for these `addresses`, and
-    /// resumes them for the others. Packets that still arrive for a balanced service are forwarded.
+    /// Stops ARP and NDP replies and announcements for `addresses`, or for every VIP if `all` is
+    /// set. Resumes them for the other VIPs. Packets that still arrive for a balanced service are
+    /// forwarded.
     pub fn set_withheld(&mut self, all: bool, addresses: BTreeSet<IpAddr>, now: Instant) {
         self.announcer.set_withheld(all, addresses, now);
     }
 
-    /// Returns the VIPs that another group has, too.
+    /// Returns the VIPs that are also configured in another cluster.
     pub fn rivals(&self) -> Vec<Rival> {
         self.announcer.rivals()
     }
@@ -382,8 +390,8 @@ impl Forwarder {
         }
     }
 
-    /// Returns the latest replies of the tie-breaker, beacons of this group and claims of VIPs, if
-    /// there has been a new one since the last call.
+    /// Returns the latest tie-breaker replies, beacons of this cluster and VIP claims, if any have
+    /// arrived since the last call.
     pub fn take_heard(&mut self) -> Option<&LinkReplies> {
         self.announcer.tie_breaker.take_heard()
     }

@@ -1,6 +1,7 @@
-//! Divides the packets for a floating address between the services and the host (ADR-0030).
+//! Decides whether a packet for a floating address belongs to a service or to the host (ADR-0030).
 //!
-//! The kernel gets its own copy of each frame, so the host firewall must draw the same line.
+//! The kernel receives its own copy of each frame, so the host firewall must make the same
+//! decision.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -13,8 +14,9 @@ use crate::fragments::part::FragmentInfo;
 use crate::table::services::ServiceTable;
 use crate::transport::protocol;
 
-/// The number of the host's fragmented datagrams that are remembered. Fragments nearly always
-/// arrive together. One that is not recognized is held in vain, but the kernel has it anyway.
+/// The number of fragmented datagrams tracked for the host. A small number is enough, because
+/// fragments nearly always arrive together. An unrecognized fragment is held needlessly, but the
+/// kernel still receives its own copy.
 const DATAGRAMS_MAX: usize = 64;
 
 /// Recognizes the packets that are for the host's own programs.

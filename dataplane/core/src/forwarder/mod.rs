@@ -128,8 +128,8 @@ impl Forwarder {
         connections.progress(Flow::from_key(key), now, last_use)
     }
 
-    /// Lists the connections among `count` entries of the table, except those of a shared address
-    /// that only other ATMs forward. Start at 0. One that opens between two calls may be missed.
+    /// Lists the connections in `count` table entries, except ECMP connections that only other ATMs
+    /// forward. Start with `from` = 0. A connection that opens between two calls may be missed.
     pub fn list_connections(&self, from: usize, count: usize) -> crate::Listing {
         self.pipeline.flows.connections.entries.list(from, count)
     }
@@ -166,7 +166,7 @@ impl Forwarder {
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// Returns the services whose scheduler `auto` works like `maglev` at present.
+    /// Returns the services whose `auto` scheduler currently works like `maglev`.
     pub fn hashing(&self, now: Instant) -> BTreeSet<VirtualServiceId> {
         let is_log_slow = self.pipeline.flows.connections.backlog.is_log_slow(now);
         let services = self.pipeline.routing.table.services().iter();
@@ -176,8 +176,8 @@ impl Forwarder {
         hashing.map(|service| service.id).collect()
     }
 
-    /// Returns the services of which this ATM's latest epoch leaves no connection without a record.
-    /// The result holds only once the ATM has stopped forwarding.
+    /// Returns the services that have no unrecorded connections from this ATM's latest epoch. The
+    /// result is valid only after the ATM has stopped forwarding.
     pub fn recorded_services(&self, now: Instant) -> Vec<VirtualServiceId> {
         let services = self.pipeline.routing.table.services().iter();
         let recorded = services.filter(|service| {
@@ -188,15 +188,16 @@ impl Forwarder {
         recorded.map(|service| service.id).collect()
     }
 
-    /// Returns the servers at which handshakes do not complete. Only the active ATM has any.
+    /// Returns the servers whose handshakes fail to complete. The list is empty on a backup.
     pub fn outliers(&self, now: Instant) -> Vec<Outlier> {
         let services = self.pipeline.routing.table.services().iter();
         let outliers = services.flat_map(|service| service.outliers.report(service.id, now));
         outliers.collect()
     }
 
-    /// The kernel withholds the TCP and UDP packets that would get [`Verdict::Host`] here. If this
-    /// function needs more of them, extend [`cluster_addresses`](Self::cluster_addresses).
+    /// The kernel filters out TCP and UDP packets whose verdict would be [`Verdict::Host`], so they
+    /// never reach this function. To receive packets for more addresses, extend
+    /// [`cluster_addresses`](Self::cluster_addresses).
     fn classify(
         &mut self,
         iface: IfaceId,

@@ -22,7 +22,7 @@ impl Forwarder {
         }
     }
 
-    /// Counts frames that have bypassed the forwarder, as left to the host.
+    /// Counts frames that bypassed the forwarder. They are counted under the `Host` verdict.
     pub fn count_bypassed(&mut self, frames: u64) {
         self.pipeline.counters.count_bypassed(frames);
     }
@@ -68,8 +68,8 @@ impl Forwarder {
         self.offloader.review(&wanted, now)
     }
 
-    /// Notes that the maps were withdrawn, and that all of their reports have been replayed. That
-    /// must be so before a new table, snapshot or epoch, and before the end of an epoch.
+    /// Records that the home maps were withdrawn and all their reports replayed. Call this before
+    /// installing a table, loading a snapshot, or starting or ending an epoch.
     pub fn forget_home_maps(&mut self) {
         self.offloader.forget();
     }
@@ -81,8 +81,8 @@ impl Forwarder {
         self.offloader.build(&self.pipeline.routing, wanted, now)
     }
 
-    /// Updates the connection table for a segment that the kernel has sent by the latest
-    /// [`HomeMaps`]. This sends no frame, and works without the lease.
+    /// Updates the connection table for a segment that the kernel forwarded using the latest
+    /// [`HomeMaps`]. Sends no frame, and works without the lease.
     pub fn replay(&mut self, report: &Report, now: Instant, out: &mut impl Sink) {
         if let Some(sent) = self.offloader.parse(&self.pipeline.routing.table, report) {
             self.pipeline.replay(sent, now, out);

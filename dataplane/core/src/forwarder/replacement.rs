@@ -63,30 +63,34 @@ impl Replacement {
 }
 
 impl Forwarder {
-    /// Announces that the next table belongs to a snapshot. With node leases, this ATM serves no
-    /// address until [`replace_some`](Self::replace_some) has loaded the connections.
+    /// Marks the next table as part of a snapshot. With node leases, this ATM serves no address
+    /// until [`replace_some`](Self::replace_some) has loaded the connections.
     pub const fn expect_snapshot(&mut self) {
         self.pipeline.gate.is_loading = true;
     }
 
-    /// Loads the next slice of a snapshot, and returns whether loading is complete. Until it is,
+    /// Loads the next slice of a snapshot, and returns whether loading is complete. During loading,
     /// the caller may process frames and timeouts, but must not apply sync records or install
     /// tables.
     ///
-    /// Connections missing from the snapshot are removed, unless they are unreplicated or their
-    /// record is still in flight. Those that rely on their home are removed in either case. The
-    /// others are assigned the server given in the snapshot. Their held packets are dropped,
-    /// because an ATM that needs a snapshot is behind and must not send.
+    /// A connection that is missing from the snapshot is removed, unless it is unreplicated or its
+    /// record is still in flight. These exceptions do not apply to connections that rely on their
+    /// home.
+    ///
+    /// A connection in the snapshot is assigned the server given there. Its held packets are
+    /// dropped, because an ATM that needs a snapshot is out of date and must not send.
     pub fn replace_some(&mut self, with: &mut Replacement, now: Instant) -> bool {
         let (affinity, cx) = &mut self.pipeline.split();
         if (with.step, with.next) == (0, 0) && cx.flows.connections.unrecorded.len() > 0 {
-            // These connections lose their entries, and their services may have other IDs by now.
+            // Unrecorded connections are about to lose their entries. Mark every service as having
+            // untracked connections, because the service IDs may have changed.
             for service in cx.routing.table.services_mut() {
                 service.homes.note_untracked(now);
             }
         }
         if (with.step, with.next) == (0, 0) && cx.routing.table.has_shared {
-            // The snapshot hides the replies to this ATM's requests, and what others have dropped.
+            // A snapshot contains no replies to this ATM's requests, so abandon the pending ECMP
+            // connections. It also does not show what other ATMs dropped, so postpone settling.
             let shared = cx.shared_services();
             affinity.give_up_if(cx, |id| shared.contains(&id), DropReason::NotActive);
             for service in cx.routing.table.services_mut() {
@@ -141,7 +145,7 @@ impl FlowTracker {
                     let Some((key, record)) = with.connections.next() else {
                         return true;
                     };
-                    // The close record may follow the snapshot, so nothing may rely on this one.
+                    // Skip evicted connections, whose close records may follow the snapshot.
                     if !evicted.contains_key(&Flow::from_key(&key)) {
                         self.assign(table, counters, &key, record, now);
                     }

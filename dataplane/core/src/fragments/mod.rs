@@ -44,7 +44,7 @@ pub struct DatagramKey {
     pub source: IpAddr,
     pub destination: IpAddr,
     pub identification: u32,
-    /// 0 for IPv6.
+    /// The IP protocol number for IPv4, or 0 for IPv6.
     pub protocol: u8,
 }
 
@@ -85,8 +85,8 @@ pub(crate) struct Bounds {
     pub(crate) undecided_max: usize,
     /// The limit on held fragments per datagram.
     pub(crate) held_max: usize,
-    /// The maximum number of held bytes. Datagrams that wait for their first fragment and those
-    /// that wait for a sync record each have this budget.
+    /// The maximum number of held bytes. The limit applies separately to datagrams waiting for
+    /// their first fragment and to datagrams waiting for a sync record.
     pub(crate) held_bytes_max: usize,
 }
 
@@ -114,7 +114,7 @@ pub(crate) enum LaterFragment<D> {
     Follow(D),
     /// A copy is held until the first fragment arrives or is released.
     Held,
-    /// There is no room to hold the fragment.
+    /// There is no capacity to hold the fragment.
     Full(Full),
 }
 
@@ -284,7 +284,7 @@ impl<D: Copy> Fragments<D> {
         }
     }
 
-    /// As [`decision`](Self::decision), without removing a datagram that has expired.
+    /// Like [`decision`](Self::decision), but does not remove an expired datagram.
     pub(crate) fn peek(&self, key: DatagramKey, now: Instant) -> Option<D> {
         match self.datagrams.get(&key).filter(|it| now < it.end())?.state {
             DatagramState::Decided(decision) => Some(decision),
@@ -310,7 +310,8 @@ impl<D: Copy> Fragments<D> {
     /// Releases the waiting datagrams whose decision satisfies `is_released`, and returns their
     /// held fragments in arrival order per datagram. Any further fragments are forwarded at once.
     ///
-    /// This visits every waiting datagram. There are no more of them than pending connections.
+    /// This visits every waiting datagram. Their number is bounded by the number of pending
+    /// connections.
     pub(crate) fn release(&mut self, is_released: impl Fn(&D) -> bool) -> Vec<Box<[u8]>> {
         let mut released = Vec::new();
         let datagrams = &mut self.datagrams;
@@ -393,8 +394,9 @@ impl<D: Copy> Fragments<D> {
         Some((*key, self.datagrams.get(key)?.end()))
     }
 
-    /// Evicts older undecided datagrams to fit `bytes` more for `key`. Fails if `key` is itself the
-    /// oldest, because evicting its other fragments would make this one useless.
+    /// Evicts older undecided datagrams until a fragment of `bytes` bytes fits. Fails if the
+    /// fragment's own datagram, `key`, is the oldest, because evicting that would make the fragment
+    /// useless.
     fn make_room(&mut self, key: DatagramKey, bytes: usize) -> bool {
         if bytes > self.bounds.held_bytes_max {
             return false;

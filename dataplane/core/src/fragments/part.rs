@@ -37,8 +37,8 @@ pub(crate) struct FragmentInfo {
 /// The position of a packet in its datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FragmentKind {
-    /// The whole datagram. This includes an IPv6 atomic fragment, which is unrelated to others with
-    /// its identification (RFC 6946 §4).
+    /// The whole datagram. This includes an IPv6 atomic fragment, which is independent of other
+    /// fragments with the same identification (RFC 6946 §4).
     Whole,
     /// The first fragment, with a complete transport header.
     First,

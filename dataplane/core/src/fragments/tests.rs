@@ -188,7 +188,7 @@ fn bytes_are_bounded_each_kind_apart() {
     assert_eq!(table.len(), 0);
     assert_eq!(table.later(key(1), &half, at(0)), LaterFragment::Held);
     assert_eq!(table.later(key(2), &half, at(0)), LaterFragment::Held);
-    // The oldest datagram is evicted for others, but not for its own fragments.
+    // The oldest datagram is evicted to fit other datagrams' fragments, but never to fit its own.
     assert_eq!(
         table.later(key(1), b"x", at(0)),
         LaterFragment::Full(Full::Bytes)
@@ -203,7 +203,8 @@ fn bytes_are_bounded_each_kind_apart() {
         LaterFragment::Full(Full::Bytes)
     );
     assert_eq!(table.later(key(2), &[0; 499], at(0)), LaterFragment::Held);
-    // Fragments that move over from the undecided budget must fit too.
+    // When an undecided datagram starts waiting, its held fragments must fit the waiting budget
+    // too.
     table.first(key(3), 33, true, at(0));
     assert_eq!(table.take_dropped(), dropped(0, 1));
     assert_eq!((table.waiting_bytes, table.undecided_bytes), (1000, 0));

@@ -45,7 +45,6 @@ impl IcmpResponder {
         }
     }
 
-    /// Replies to an echo request.
     pub(crate) fn echo<S: Sink>(
         &mut self,
         routing: &mut Routing,
@@ -105,9 +104,9 @@ impl IcmpResponder {
         }
     }
 
-    /// Tells a sender the MTU of the path. As in Linux, this is not rate-limited: a connection
-    /// hangs without the message, and forged packets could use up any limit. The message is about
-    /// as large as the smallest packet that causes it, so it does not amplify.
+    /// Reports the path MTU to a sender. As in Linux, this is not rate-limited: a connection hangs
+    /// without the message, and forged packets could use up any limit. The message is about as
+    /// large as the smallest packet that causes it, so there is no amplification.
     pub(crate) fn send_too_big<B: Deref<Target = [u8]>, S: Sink>(
         &mut self,
         routing: &mut Routing,

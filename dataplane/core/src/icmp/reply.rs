@@ -108,8 +108,8 @@ pub(crate) fn error<B: Deref<Target = [u8]>, S: Sink>(
 /// The fields of a reply's IP header. Its destination is the sender of the original packet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplyHeader {
-    /// The reply's source address. If its address family is wrong, the original packet's
-    /// destination is used instead.
+    /// The reply's source address. If it differs in address family from the original packet, that
+    /// packet's destination is used instead.
     pub(crate) source: IpAddr,
     pub(crate) protocol: u8,
     pub(crate) payload_len: usize,

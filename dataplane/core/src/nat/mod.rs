@@ -94,8 +94,9 @@ impl NatState {
         ))
     }
 
-    /// Allocates a VIP port that no other connection to this remote endpoint uses, preferring
-    /// `own`, the server's source port. Also returns any connection to evict for it.
+    /// Allocates a VIP port that is not in use for this remote endpoint. Prefers `own`, the
+    /// server's source port. Also returns the connection that must be evicted to free the port, if
+    /// any.
     pub(crate) fn allocate_snat_port(
         &mut self,
         table: &ServiceTable,
@@ -185,8 +186,8 @@ pub(crate) fn is_taken(
         .is_some_and(|id| connections.evictable_idle(id, now).is_none())
 }
 
-/// Like [`is_taken`], for the connections without an entry that the client may have to other
-/// services (ADR-0032).
+/// Like [`is_taken`], but checks for collisions with untracked connections that the client may have
+/// to other services (ADR-0032).
 pub(crate) fn may_be_taken(
     table: &ServiceTable,
     connections: &Connections,

@@ -38,7 +38,7 @@ impl Translation {
 }
 
 /// Translates a packet. `ports` is `false` for a later fragment, which has no transport header.
-/// `checksum` tells whether the transport checksum is complete or partial.
+/// `checksum` indicates whether the transport checksum is complete or partial.
 pub(crate) fn translate(
     packet: &mut Ip<&mut [u8]>,
     to: Translation,
@@ -221,9 +221,8 @@ fn write<const LEN: usize>(bytes: &mut [u8], at: usize, new: [u8; LEN], change: 
     change.without(&old).bytes(&new)
 }
 
-/// Applies `change` to the checksum at offset `at`, if the packet is that long:
-/// `HC' = ~(~HC + change)` (RFC 1624 §3, eqn. 3). Set `sum` if the field holds an uncomplemented
-/// sum.
+/// Applies `change` to the checksum at offset `at`, unless the packet ends before that field: `HC'
+/// = ~(~HC + change)` (RFC 1624 §3, eqn. 3). Set `sum` if the field holds an uncomplemented sum.
 fn adjust(bytes: &mut [u8], at: usize, change: Sum, sum: bool, is_udp: bool) {
     let Some(field) = bytes.get_mut(at..at + 2) else {
         return;

@@ -26,7 +26,7 @@ pub struct OtherAtms {
     pub holders: Holders,
 }
 
-/// The ATMs that hold the cluster's addresses. Each is `None` unless it is in [`OtherAtms::here`].
+/// The ATMs that own the cluster's addresses. Each is `None` unless it is in [`OtherAtms::here`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Holders {
     pub by_address: BTreeMap<IpAddr, Option<IpAddr>>,
@@ -59,7 +59,7 @@ pub(crate) struct AtmNeighbours {
 impl OtherAtms {
     /// Lists the other ATMs in `state`. `ours` returns `true` for this ATM's own addresses.
     ///
-    /// `is_here` tells whether an address is on the interface's network. A witness on another
+    /// `is_here` returns whether an address is on the interface's network. A witness on another
     /// network is left out, because it carries no traffic.
     pub fn from_state(
         state: &State,
@@ -180,8 +180,8 @@ impl AtmNeighbours {
         self.config.as_ref().is_none_or(|config| config.elsewhere)
     }
 
-    /// Returns the MAC address of the ATM that should get a packet for `to`, whose frame came from
-    /// `from`. Returns `None` if that ATM is unresolved, or if `from` may itself be an ATM.
+    /// Returns the MAC address of the ATM to which packets for `to` are relayed. Returns `None` if
+    /// that ATM is unresolved, or if the frame's sender `from` may itself be an ATM.
     pub(crate) fn relay_to(&self, from: MacAddr, to: IpAddr) -> Option<MacAddr> {
         let config = self.config.as_ref()?;
         let listed = config.holders.by_address.get(&to).copied();
@@ -199,7 +199,7 @@ impl AtmNeighbours {
         self.neighbours.poll_timeout()
     }
 
-    /// Sends the due requests for the ATMs' MAC addresses.
+    /// Sends any requests for the ATMs' MAC addresses that are due.
     pub(crate) fn solicit<S: Sink>(
         &mut self,
         iface: IfaceId,

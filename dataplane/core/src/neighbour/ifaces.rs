@@ -149,7 +149,8 @@ impl Ifaces {
         self.iter().any(|(_, nic)| nic.interface.mac == mac)
     }
 
-    /// Records an ARP reply or a neighbour advertisement from `address`, in a frame to `to`.
+    /// Records an ARP reply or a neighbour advertisement from `address`. Ignores it unless the
+    /// frame's destination `to` is the interface's own MAC address.
     pub(crate) fn record_reply(&mut self, address: IpAddr, from: L2Peer, to: MacAddr) {
         if to != self.mac(from.iface) {
             return;

@@ -29,7 +29,8 @@ const RETRY_WANTED: Duration = Duration::from_millis(100);
 /// stacks consider an entry stale after twice this time.
 const REFRESH: Duration = Duration::from_secs(30);
 /// The retry interval for verifying a known MAC address after a different one has claimed the same
-/// IP address. Traffic may be lost meanwhile, so the three tries take only 300 ms.
+/// IP address. It is short (300 ms for all three tries), because traffic may be lost during
+/// verification.
 const RETRY_DOUBTED: Duration = Duration::from_millis(100);
 /// The number of unanswered requests after which a MAC address is forgotten. RFC 1122 §2.3.2.1
 /// suggests at least two.
@@ -42,19 +43,19 @@ const BATCH_PAUSE: Duration = Duration::from_millis(10);
 /// The maximum number of resolved clients: four times the limit of Linux (`gc_thresh3`). Beyond it,
 /// a new client replaces one that has not been needed lately.
 const CLIENTS_MAX: usize = 4096;
-/// The number of clients among which the one to replace is chosen.
+/// The number of candidates examined when a client must be replaced.
 const VICTIMS: usize = 8;
-/// A client is no longer refreshed after being unused for this long.
+/// A client's neighbour entry is no longer refreshed once it has been unused for this long.
 const CLIENT_IDLE: Duration = Duration::from_secs(60);
 /// The maximum number of clients that are being resolved. Packets with forged sources can fill only
 /// this table, and cause at most 2,560 broadcasts a second.
 const PENDING_MAX: usize = 256;
-/// No further frame is queued for an unresolved next hop once this many bytes are. That is room for
-/// TCP's initial window (RFC 6928), and about 4 MiB for all clients.
+/// The limit on bytes queued for an unresolved next hop. It is enough for TCP's initial window (RFC
+/// 6928), and adds up to about 4 MiB for all clients.
 const QUEUE_BYTES_MAX: usize = 16 * 1024;
 
-/// The destination of a frame whose next hop is being resolved. [`gate::Resolving`] keeps such a
-/// frame off the wire.
+/// The placeholder destination of a frame whose next hop is still being resolved.
+/// [`gate::Resolving`] prevents such a frame from being sent.
 pub(crate) const UNRESOLVED: MacAddr = MacAddr::ZERO;
 
 /// The neighbour table of one interface. Entry indexes are stable until the next `install`.
@@ -76,7 +77,7 @@ pub(crate) struct Neighbours {
 pub(crate) struct Changes {
     /// The queued frames whose next hop has replied, with its MAC address filled in.
     pub(crate) released: Vec<Vec<u8>>,
-    /// The number of frames that were discarded instead.
+    /// The number of queued frames that were discarded.
     pub(crate) discarded: usize,
     /// Set if a permanent entry has lost or changed its MAC address.
     pub(crate) has_moved: bool,
@@ -136,8 +137,8 @@ impl NeighbourEntry {
         }
     }
 
-    /// Replaces a MAC address that has stopped replying with the one that claimed the IP address,
-    /// or forgets it. Returns whether it did either.
+    /// Discards a MAC address that has stopped replying. If another MAC address has claimed the IP
+    /// address, switches to that one. Returns whether the entry changed.
     fn give_up(&mut self, now: Instant, counters: &mut Counters) -> bool {
         if !self.is_absent() || self.mac.is_none() {
             return false;
@@ -206,7 +207,7 @@ impl Neighbours {
         Ok(UNRESOLVED)
     }
 
-    /// Returns whether there is no room to resolve another client.
+    /// Returns whether there is no capacity to resolve another client.
     #[inline]
     pub(crate) fn is_flooded(&self) -> bool {
         self.pending.len() >= PENDING_MAX
@@ -219,8 +220,8 @@ impl Neighbours {
             || self.pending.contains_key(&address)
     }
 
-    /// Keeps a frame until the next hop at `address` is resolved. Returns `false` if there is no
-    /// room.
+    /// Queues a frame until the next hop at `address` is resolved. Returns `false` if it does not
+    /// fit.
     pub(crate) fn enqueue(&mut self, address: IpAddr, frame: Vec<u8>) -> bool {
         let entry = match self.by_address.get(&address) {
             Some(&at) => self.all.get_mut(at).filter(|entry| entry.mac.is_none()),
@@ -235,7 +236,6 @@ impl Neighbours {
         }
     }
 
-    /// Discards all queued frames.
     pub(crate) fn discard_queues(&mut self) {
         for entry in self.all.iter_mut().chain(self.pending.values_mut()) {
             entry.discard_queue(&mut self.changes);
@@ -339,8 +339,9 @@ impl Neighbours {
         self.next
     }
 
-    /// Removes the entries that have expired, and sends up to [`BATCH`] requests that are due.
-    /// `is_offloaded` tells whether the kernel forwards to a client, which keeps its entry in use.
+    /// Removes expired entries, and sends up to [`BATCH`] requests that are due. `is_offloaded`
+    /// returns whether the fast path forwards to a client, in which case the client's entry counts
+    /// as in use.
     pub(crate) fn solicit<S: Sink>(
         &mut self,
         iface: IfaceId,
@@ -373,7 +374,7 @@ impl Neighbours {
         self.next = due.map(|due| due.max(now + BATCH_PAUSE));
     }
 
-    /// Gives up the entries that have not replied in time, and removes the unused clients.
+    /// Expires the entries that have not replied in time, and removes unused clients.
     fn expire(
         &mut self,
         is_offloaded: impl Fn(IpAddr) -> bool,

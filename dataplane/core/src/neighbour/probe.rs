@@ -1,17 +1,18 @@
-//! Finds out whether an interface is on its network, by asking its neighbours for their MAC
+//! Checks that an interface is connected to its network, by requesting its neighbours' MAC
 //! addresses (ADR-0020).
 //!
-//! Invariant: only the reply of a host that was asked counts. Other frames also arrive in the wrong
-//! VLAN, and on a link that cannot send.
+//! Invariant: only replies from probed hosts count. Other frames arrive even if the interface is in
+//! the wrong VLAN or cannot send.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 
 use crate::{IfaceId, MacAddr};
 
-/// A host is silent after this many rounds without a reply.
+/// A host is considered unresponsive after this many probe rounds without a reply.
 const ROUNDS_MAX: u8 = 2;
-/// The number of remembered hosts that have asked for a VIP. One reply is enough.
+/// The maximum number of hosts that are kept as probe targets because they requested a VIP's MAC
+/// address. A reply from any one of them is enough.
 const REQUESTERS_MAX: usize = 4;
 
 /// The neighbours on one interface that have stopped replying.
@@ -28,9 +29,9 @@ pub struct Silence {
 #[derive(Debug, Default)]
 pub(crate) struct LinkProbe {
     atms: BTreeMap<IpAddr, ProbedAtm>,
-    /// The hosts other than ATMs that were asked in this round.
+    /// The hosts other than ATMs that were probed in this round.
     others: Vec<IpAddr>,
-    /// The latest hosts that have asked for a VIP, newest first. These are routers and clients.
+    /// The routers and clients that most recently requested a VIP's MAC address, newest first.
     requesters: VecDeque<IpAddr>,
     /// The number of rounds that have begun since the last reply from any host.
     rounds: u8,
@@ -39,14 +40,14 @@ pub(crate) struct LinkProbe {
 #[derive(Debug, Default)]
 struct ProbedAtm {
     mac: Option<MacAddr>,
-    /// The number of rounds that have begun since its last reply.
+    /// The number of rounds that have begun since the ATM's last reply.
     rounds: u8,
 }
 
 impl LinkProbe {
-    /// Begins a round. Returns the addresses to ask, each with its MAC address if the request can
-    /// be unicast. `next_hops` and the requesters are asked only if no ATM replied in the last
-    /// round: they show whether this interface is at fault or those of the other ATMs.
+    /// Begins a round. Returns the addresses to probe, each with its MAC address if the request can
+    /// be unicast. `next_hops` and the requesters are probed only if no ATM replied in the last
+    /// round, to determine whether the fault is on this ATM or on the others.
     pub(crate) fn begin_round(
         &mut self,
         atms: &[IpAddr],
@@ -70,13 +71,13 @@ impl LinkProbe {
         asked
     }
 
-    /// Forgets the missing replies, because this ATM may have dropped them itself.
+    /// Resets the counts of missed replies. Used when this ATM may have dropped the replies itself.
     pub(crate) fn reset(&mut self) {
         self.rounds = 0;
         self.atms.values_mut().for_each(|atm| atm.rounds = 0);
     }
 
-    /// Records an ARP request. Only that changes the known MAC address for an ATM's IPv4 address.
+    /// Records an ARP request. Only requests can change the known MAC of an ATM's IPv4 address.
     pub(crate) fn record_request(&mut self, address: IpAddr, mac: MacAddr) {
         if let Some(atm) = self.atms.get_mut(&address) {
             atm.mac = Some(mac);
@@ -86,8 +87,9 @@ impl LinkProbe {
     /// Records a reply that was addressed to this interface.
     pub(crate) fn record_reply(&mut self, address: IpAddr, mac: MacAddr) {
         if let Some(atm) = self.atms.get_mut(&address) {
-            // Linux replies for all its IPv4 addresses on every interface, so an ATM also replies
-            // if this interface has been moved to another of its networks.
+            // Ignore a reply from an unexpected MAC address. Linux answers ARP for all its
+            // addresses on every interface, so the other ATM would reply even if our interface had
+            // been moved to another of that ATM's networks.
             if address.is_ipv4() && atm.mac.is_some_and(|known| known != mac) {
                 return;
             }
@@ -97,7 +99,7 @@ impl LinkProbe {
         }
     }
 
-    /// Remembers a host that has asked for a VIP.
+    /// Remembers a host that has requested a VIP's MAC address.
     pub(crate) fn record_requester(&mut self, address: IpAddr) {
         if !address.is_unspecified()
             && !self.atms.contains_key(&address)
@@ -137,8 +139,8 @@ mod tests {
         MacAddr([2, 0, 0, 0, 0, host])
     }
 
-    /// Runs four rounds in which `replying` reply, whether they were asked or not. Returns the
-    /// number of silent ATMs, and whether nobody replies.
+    /// Runs four rounds in which the `replying` hosts reply, even if not probed. Returns the number
+    /// of silent ATMs, and whether all hosts are silent.
     fn run(probe: &mut LinkProbe, replying: &[u8]) -> Option<(usize, bool)> {
         let mut silence = None;
         for _ in 0..4 {
@@ -183,7 +185,7 @@ mod tests {
         run(&mut probe, &[]);
         probe.record_reply(address(2), mac(99));
         assert!(probe.silence(IfaceId::FIRST).unwrap().is_total);
-        // An ATM whose MAC address has really changed sends its own probes from there.
+        // If an ATM's MAC address has really changed, its own probes come from the new one.
         probe.record_request(address(2), mac(99));
         probe.record_reply(address(2), mac(99));
         assert!(!probe.silence(IfaceId::FIRST).unwrap().is_total);

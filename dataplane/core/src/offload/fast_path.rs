@@ -38,15 +38,15 @@ pub struct FastPath {
     /// allocated on first use.
     installed: [Vec<Vec<Option<NonZeroU32>>>; 2],
     shapes: Interner<EntryShape>,
-    /// The connections whose entry holds the client's own MAC address, by client. Such clients come
-    /// and go too often to start a new generation for each.
+    /// The connections whose next hop is the client itself, by client address. On-link clients come
+    /// and go too often to start a new generation each time.
     on_link: BTreeSet<(IpAddr, u32)>,
     /// The updates that the kernel has not received yet, in order.
     changes: Vec<(FlowKey, Option<FlowEntry>)>,
     /// The key of each kernel counter, and its frames, packets and bytes when it was last read.
     counters: Vec<(CounterKey, [u64; 3])>,
     counter_of: ConfigMap<CounterKey, u32>,
-    /// For each kernel counter, the distance of its entries' generation from `generation`.
+    /// For each kernel counter, the offset of its entries' generation from `generation`.
     offsets: Vec<u32>,
     /// The counters whose offset the kernel has not received yet.
     new_offsets: Vec<u32>,
@@ -147,8 +147,8 @@ pub(crate) struct FlowSpec {
 }
 
 impl FastPath {
-    /// The number of kernel counters. Half of them are enough for 1,000 servers with 8 services in
-    /// both directions, and the other half for 8,000 services without their servers.
+    /// The number of kernel counters. One half covers 1,000 servers with 8 services each, in both
+    /// directions. The other half covers 8,000 services without a breakdown by server.
     pub const COUNTERS_MAX: u32 = 32_768;
 
     /// Enables offloading. From then on, the caller must call `take_offsets` and `take_changes`
@@ -157,8 +157,8 @@ impl FastPath {
         self.enabled = true;
     }
 
-    /// Returns the common generation. The kernel ignores a flow entry unless its generation is the
-    /// sum of this and its counter's offset.
+    /// Returns the base generation. The kernel uses a flow entry only if the entry's generation
+    /// equals the base generation plus the offset of the entry's counter.
     pub const fn generation(&self) -> u32 {
         self.generation
     }
@@ -191,8 +191,8 @@ impl FastPath {
         self.generation = self.generation.wrapping_add(2);
     }
 
-    /// Invalidates the entries of the services and servers for which `is_stale` holds, and all
-    /// entries that are counted without labels. `None` stands for any server.
+    /// Invalidates the entries for whose service and server `is_stale` returns true, and all
+    /// entries whose counter has no labels. A server of `None` means any server.
     pub(crate) fn invalidate(
         &mut self,
         is_stale: impl Fn(VirtualServiceId, Option<ServerId>) -> bool,
@@ -307,7 +307,8 @@ impl FastPath {
         for (counter, ((labels, _, _, direction), known)) in (0..).zip(&mut self.counters) {
             let now = read(counter);
             let [frames, packets, bytes] = [0, 1, 2].map(|at| now[at].saturating_sub(known[at]));
-            // The three numbers are not read at one instant, so any of them may rise alone.
+            // The three values are not read atomically, so one may have increased while the others
+            // have not.
             if frames | packets | bytes != 0 {
                 *known = [known[0] + frames, known[1] + packets, known[2] + bytes];
                 let volume = Volume { packets, bytes };

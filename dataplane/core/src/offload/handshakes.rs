@@ -1,5 +1,6 @@
-//! Remembers the half-open connections that have lost their entries (ADR-0034). The forwarder would
-//! reset such a handshake, but the kernel may complete it, and it must then be adopted.
+//! Remembers half-open connections that were removed from the connection table (ADR-0034). The
+//! forwarder would reset such a connection, but the fast path may let its handshake complete. The
+//! forwarder must then adopt the connection.
 
 use model::Instant;
 
@@ -7,11 +8,11 @@ use super::punts::{PUNT_BITS, bit_of};
 use crate::conntrack::Flow;
 use crate::table::homes::SYN_LIFETIME;
 
-/// A filter of client addresses and ports. It has each for at least [`SYN_LIFETIME`], and for at
-/// most twice that. A false match is possible.
+/// A filter of client addresses and ports. Each key is kept for between one and two times
+/// [`SYN_LIFETIME`]. False positives are possible.
 #[derive(Debug, Default)]
 pub(crate) struct LostHandshakes {
-    /// The newer and the older bitmap, each with the time of its first key.
+    /// The newer and the older bitmap, each with the time at which its first key was inserted.
     bitmaps: [Option<(Instant, Vec<u64>)>; 2],
 }
 

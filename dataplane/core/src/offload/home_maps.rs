@@ -24,18 +24,18 @@ use crate::table::services::{CompiledService, ServiceTable};
 use crate::transport::Segment;
 use crate::{FiveTuple, FlowEntry, FlowKey, FlowLabels, IfaceId};
 
-/// The time between two reviews of the maps.
+/// The interval at which the home maps are checked for needed updates.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
-/// The least time between two builds, which take up to 2 ms. It is short enough that ten tables a
-/// second do not keep the maps withdrawn.
+/// The minimum interval between rebuilds of the home maps, which take up to 2 ms each. It is short
+/// enough that the maps still get published when the forwarding table changes ten times a second.
 const BUILD_INTERVAL: Duration = Duration::from_millis(25);
 
 const SERVICES_MAX: u32 = 8;
-/// Each port of a service takes a map entry, and so a system call.
+/// The limit on a service's ports. Each port needs a map entry, and so a system call.
 const PORTS_MAX: u32 = 64;
 const TEMPLATES_MAX: u32 = 4096;
 const SOURCES_MAX: u32 = 16_384;
-/// The words of one service in [`HomeMaps::slots`].
+/// The number of words per service in [`HomeMaps::slots`].
 const SLOT_WORDS: u32 = PLACES.div_ceil(4);
 /// The value in [`HomeMaps::sources`] that matches no interface.
 const NOWHERE: u32 = 256;
@@ -46,13 +46,14 @@ pub type Report = [u8; 40];
 /// The contents of the kernel's home maps, laid out as in atm.bpf.c.
 #[derive(Debug, Default)]
 pub struct HomeMaps {
-    /// The first word in `slots` for each VIP and port.
+    /// Maps each VIP and port to the index of its service's first word in `slots`.
     pub services: BTreeMap<FlowKey, u32>,
-    /// Four slots in each word. A slot has the index of its template plus one, or 0.
+    /// The slots, packed four to a word. Each holds its template's index plus one, or 0 if it has
+    /// no template.
     pub slots: Vec<u64>,
     pub templates: Vec<FlowEntry>,
-    /// The only interface on which a network's hosts are ordinary clients, by prefix length and
-    /// key.
+    /// Maps a source network (prefix length and key) to the only interface on which its packets are
+    /// treated as ordinary client traffic.
     pub sources: BTreeMap<(u32, [u8; 20]), u32>,
 }
 
@@ -67,7 +68,7 @@ impl HomeMaps {
     ];
 }
 
-/// The action for all segments whose home is one server of one service.
+/// The forwarding action for one service's segments that have the same home server.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Template {
     service: VirtualServiceId,
@@ -83,7 +84,8 @@ pub(crate) struct Offloader {
     /// Set if the maps were withdrawn since the last review.
     was_withdrawn: bool,
     next_review: Instant,
-    /// The earliest time for new maps after a withdrawal, because building them takes a while.
+    /// The earliest time at which withdrawn maps may be rebuilt. Rebuilds are rate-limited because
+    /// they are slow.
     next_build: Instant,
 }
 
@@ -170,7 +172,7 @@ impl Offloader {
             IpAddr::V4(_) => IpAddr::from(*report.first_chunk::<4>()?),
             IpAddr::V6(_) => IpAddr::from(*report.first_chunk::<16>()?),
         };
-        // The report lacks the options.
+        // The report does not include the TCP options.
         let mut header = [0; tcp::MAX_HEADER_LEN];
         header[..tcp::MIN_HEADER_LEN].copy_from_slice(&report[16..36]);
         let segment = Segment::from_tcp(&Tcp::parse(&header).ok()?, len.into());
@@ -208,11 +210,11 @@ pub(crate) fn templates(cx: &mut Context<'_>, now: Instant) -> Vec<Template> {
     templates
 }
 
-/// Returns whether the kernel can forward a service's segments without their entries.
+/// Returns whether the kernel can forward a service's segments without per-connection entries.
 fn suits_kernel(cx: &Context<'_>, service: &CompiledService, now: Instant) -> bool {
     let table = &cx.routing.table;
     let mut ports = service.ports.ranges().flatten();
-    // A segment for such a port may belong to a connection of the other service.
+    // If a port has moved between services, a segment may belong to the former service.
     let has_moved = |port| {
         let mut former = table.former_services(service.vip, Protocol::Tcp, port);
         former.next().is_some()
@@ -237,7 +239,7 @@ fn template(cx: &mut Context<'_>, service: VirtualServiceId, server: ServerId) -
         return None;
     }
     let iface = table.usual_ingress(vip)?;
-    // Without NAT, a path depends only on the family of its client.
+    // Without NAT, the path depends on the client's address family but not on its address.
     let flow = Flow::new(vip, 0, service, 0);
     let egress = cx.routing.path(flow, server.into()).ok()?.egress;
     if cx.routing.ifaces.is_own_mac(egress.next_hop?) {
@@ -285,7 +287,8 @@ fn special_sources(routing: &Routing) -> Option<BTreeMap<(u32, [u8; 20]), u32>> 
     let mut sources = BTreeMap::new();
     if ifaces.is_multihomed() {
         for (network, IfaceId(iface)) in table.next_hop.on_link()? {
-            // The longest match wins, so leave out a network within a refused one.
+            // The longest prefix wins, so a network inside a refused network must be marked as
+            // refused too.
             let address = network.address();
             let is_refused = table.is_martian(address) || table.blocked.contains(address);
             let only_on = if is_refused { NOWHERE } else { (*iface).into() };
@@ -297,7 +300,7 @@ fn special_sources(routing: &Routing) -> Option<BTreeMap<(u32, [u8; 20]), u32>> 
     is_complete.then_some(sources)
 }
 
-/// The networks of `ServiceTable::is_martian`.
+/// The networks that `ServiceTable::is_martian` rejects as sources.
 const MARTIANS: [(IpAddr, u8); 6] = [
     (IpAddr::V4(Ipv4Addr::UNSPECIFIED), 8),
     (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8),

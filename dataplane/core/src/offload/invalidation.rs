@@ -1,7 +1,8 @@
-//! Finds the flow entries that a new forwarding table makes wrong (ADR-0033).
+//! Finds the flow entries that a new forwarding table invalidates (ADR-0033).
 //!
-//! Invariant: everything in the table that the path of an established connection's packet depends
-//! on is compared here. Only a client that has become a VIP is left to the scan of the connections.
+//! Invariant: every table setting that affects the forwarding of an established connection is
+//! compared here. The one exception is a client address that has become a VIP, which the connection
+//! scan handles.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +13,8 @@ use crate::affinity::roles::is_same_ownership;
 use crate::pipeline::track::Context;
 use crate::table::services::{CompiledServer, CompiledService, ServiceTable};
 
-/// The most entries of the connection table that are searched for refused clients. Forwarding
-/// pauses meanwhile, so this must take well under the 11 ms for which the ring has room.
+/// The maximum number of connection table entries searched for refused clients. Forwarding pauses
+/// during the search, so it must take well under the 11 ms that the ring can buffer.
 const SEARCH_MAX: usize = 1 << 17;
 
 /// Invalidates the flow entries that depend on a difference between `old` and the installed
@@ -41,8 +42,8 @@ pub(crate) fn invalidate_changed(cx: &mut Context<'_>, old: &ServiceTable) {
     });
 }
 
-/// Returns the services and servers of the connections whose client the installed table treats
-/// differently from `old`. Returns `None` if that may be any client.
+/// Returns the services and servers whose clients are affected by the change from `old` to the
+/// installed table. Returns `None` if any client may be affected.
 fn changed_for_clients(
     cx: &Context<'_>,
     old: &ServiceTable,
@@ -51,8 +52,8 @@ fn changed_for_clients(
     if !new.next_hop.is_same(&old.next_hop) {
         return None;
     }
-    // A client that was a server's next hop has lost its neighbour entry, so nothing would
-    // notice a change of its MAC address.
+    // A host that is no longer a server's next hop loses its neighbour entry. If it is also a
+    // client, invalidate its flow entries, because a change of its MAC address would go unnoticed.
     let forgotten = old.next_hops().filter(|hop| {
         let neighbours = &cx.routing.ifaces.get(hop.iface).neighbours;
         !neighbours.has(hop.address)
@@ -72,11 +73,12 @@ fn changed_for_clients(
     Some(labels.collect())
 }
 
-/// The settings by which a table forwards the connections of one service to one server.
+/// The table settings that determine how one service's connections are forwarded to one server.
 struct Forwarding<'a> {
     service: &'a CompiledService,
     server: &'a CompiledServer,
-    /// Clear if a client's packet is dropped, gets a reset, or moves its flow to another server.
+    /// Whether existing connections keep going to this server. False if they are dropped, reset or
+    /// moved to another server.
     keeps_server: bool,
 }
 
@@ -104,7 +106,8 @@ impl PartialEq for Forwarding<'_> {
     }
 }
 
-/// Returns whether both tables forward a service alike, provided that their servers are the same.
+/// Returns whether both tables forward a service in the same way, assuming that its servers are
+/// unchanged.
 fn keeps_service(old: &ServiceTable, new: &ServiceTable, id: VirtualServiceId) -> bool {
     match (old.service_of(id), new.service_of(id)) {
         (Ok(one), Ok(other)) => {
@@ -119,7 +122,7 @@ fn keeps_service(old: &ServiceTable, new: &ServiceTable, id: VirtualServiceId) -
 fn forwards_alike(one: &CompiledService, other: &CompiledService) -> bool {
     let settings = |it: &CompiledService| (it.vip, it.protocol, it.outbound, it.server_port);
     let (sets, other_sets) = (one.homes.agreed(), other.homes.agreed());
-    // At a shared address, a flow without a record must stop when its slot becomes watched.
+    // At an ECMP address, an unrecorded flow must leave the fast path when its slot is remapped.
     let keeps_homes = !one.homes.is_shared()
         || (sets.current == other_sets.current && sets.next == other_sets.next);
     is_same_ownership(one.homes.role, other.homes.role)
@@ -128,7 +131,7 @@ fn forwards_alike(one: &CompiledService, other: &CompiledService) -> bool {
         && one.ports == other.ports
 }
 
-/// Leaves out the index of the neighbour, which changes whenever an earlier one is removed.
+/// Returns `server` without its neighbour index, which shifts when other neighbours are removed.
 const fn path_to(server: &CompiledServer) -> CompiledServer {
     CompiledServer {
         neighbour: None,

@@ -18,15 +18,17 @@ use crate::transport::Segment;
 use crate::{FiveTuple, FlowLabels, Gso};
 use fast_path::{Direction, FlowSpec};
 
-/// The addresses whose TCP and UDP packets the forwarder must receive. It leaves all others to the
-/// host and learns nothing from them, so they may bypass it (ADR-0033).
+/// The addresses whose TCP and UDP packets the forwarder must receive. Other TCP and UDP packets
+/// may bypass the forwarder, because it would only leave them to the host (ADR-0033).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterAddresses {
-    /// Packets to these VIPs are always needed. Those of other ATMs may have to be relayed.
+    /// The forwarder always needs packets to these VIPs. If another ATM owns the VIP, they may have
+    /// to be relayed.
     pub balanced: Vec<IpAddr>,
-    /// Packets to these floating addresses without services are needed unless the lease is valid.
+    /// The floating addresses without services. The forwarder needs packets to them only while it
+    /// has no valid lease.
     pub floating: Vec<IpAddr>,
-    /// Packets from these addresses are always needed. The list may have duplicates.
+    /// The forwarder always needs packets from these addresses. The list may have duplicates.
     pub behind_nat: Vec<IpAddr>,
 }
 
@@ -42,7 +44,8 @@ pub(crate) fn offload_flow(
     let entry = &cx.flows.connections[id];
     let (flow, binding) = (entry.is_established() && entry.may_offload()).then(|| entry.owner())?;
     let service = cx.service(flow).ok()?;
-    // If the port has moved to another service, a new connection may have the same five-tuple.
+    // Do not offload if the port has moved to another service, because a new connection to that
+    // service may have the same five-tuple.
     let owner = cx
         .routing
         .table

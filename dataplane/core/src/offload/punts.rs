@@ -1,5 +1,5 @@
-//! Counts the keys whose segments the kernel must punt to user space, and not send to their homes.
-//! ADR-0034 calls them vetoes.
+//! Tracks the flow keys whose segments the kernel must punt to user space instead of sending them
+//! to their homes. ADR-0034 calls these keys vetoes.
 //!
 //! Invariant: a bit of the kernel's bitmap is set while any such key hashes to it.
 
@@ -12,14 +12,14 @@ pub(crate) const PUNT_BITS: u32 = 1 << 22;
 /// A counting filter. It counts nothing until it is enabled.
 #[derive(Debug, Default)]
 pub(crate) struct Punts {
-    /// A count that has reached its maximum stays there.
+    /// The counts saturate: one that reaches its maximum is never decremented.
     counts: Vec<u8>,
     /// The bits that may differ from the kernel's.
     changed: Vec<u32>,
 }
 
 impl Punts {
-    /// Starts counting. No key must have been added yet.
+    /// Starts counting. Call this before adding any key.
     pub(crate) fn enable(&mut self) {
         self.counts = vec![0; PUNT_BITS as usize];
     }

@@ -21,7 +21,7 @@ use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink, nat};
 #[derive(Debug)]
 pub(crate) struct FlowTracker {
     pub(crate) connections: Connections,
-    /// Set if a connection has gone to its home since the last review of the home maps.
+    /// Set if a connection has been sent to its home since the home maps were last reviewed.
     pub(crate) has_gone_home: bool,
     pub(crate) lost_handshakes: LostHandshakes,
     pub(crate) fragments: Fragments<FragmentTarget>,
@@ -41,8 +41,8 @@ impl FlowTracker {
     }
 
     /// Looks for the connection under the services that previously used this port, because a
-    /// connection stays with the service on which it was opened. A TCP connection without an entry
-    /// is attributed to the first service that may have such connections.
+    /// connection stays with the service on which it was opened. An unknown TCP connection is
+    /// attributed to the first service that may have live connections without an entry.
     #[cold]
     pub(super) fn former_flow(
         &self,
@@ -66,7 +66,8 @@ impl FlowTracker {
                 && service
                     .is_ok_and(|it| it.homes.unknown_until().is_some() || it.homes.is_shared())
         };
-        // A removed service has no server for a datagram, so its successor takes the flow.
+        // A removed service has no servers, so its UDP flows move to the service that took over the
+        // port.
         let goes_on = |flow: &Flow| {
             let service = table.service_of(flow.service());
             protocol == Protocol::Tcp
@@ -80,8 +81,8 @@ impl FlowTracker {
             .map_or(now, Ok)
     }
 
-    /// Updates a connection for a packet from the side that did not open it. An RST from there
-    /// acknowledges a sequence number of the other side.
+    /// Updates a connection for a packet from the side that did not open it. An RST from that side
+    /// acknowledges one of the initiator's sequence numbers.
     pub(super) fn touch_reverse(&mut self, id: u32, segment: &Segment, now: Instant) {
         if segment.resets() {
             self.connections
@@ -99,7 +100,7 @@ impl FlowTracker {
         }
     }
 
-    /// Evicts connections to make room for a new one. It evicts up to two, so that an overfull
+    /// Evicts connections to free capacity for a new one. Evicts up to two, so that an overfull
     /// table shrinks.
     pub(crate) fn make_room<S: Sink>(
         &mut self,
@@ -145,7 +146,8 @@ impl FlowTracker {
         asked
     }
 
-    /// Expires sticky clients and connections. A pending one is passed to `abandon`.
+    /// Expires sticky clients and connections. Expired connections that are still pending are
+    /// passed to `abandon`.
     pub(crate) fn expire<S: Sink>(
         &mut self,
         gate: &Gate,
@@ -209,7 +211,8 @@ impl FlowTracker {
     pub(crate) fn scan_some(&mut self, table: &ServiceTable, counters: &mut Counters) {
         for id in self.connections.scan_some() {
             self.link(table, counters, id);
-            // A client whose address has become a VIP is refused, which the kernel cannot do.
+            // A client whose address has become a VIP must be refused, and the fast path cannot do
+            // that.
             let owner = self.connections[id].owner();
             if table.is_vip(owner.0.client()) {
                 self.connections.fast_path.withdraw(id, owner);

@@ -1,4 +1,5 @@
-//! Forwards IP fragments: the first by its ports, and the others along the same path.
+//! Forwards IP fragments. The first fragment is routed by its ports, and later ones follow the same
+//! path.
 
 use dataplane_wire::icmp;
 use dataplane_wire::ip::Ip;
@@ -19,8 +20,8 @@ use crate::{DropReason, Sink, Verdict};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FragmentTarget {
     pub(crate) flow: Flow,
-    /// The server of the first fragment, if it has no entry: the service is `per-packet`, or the
-    /// connection is untracked.
+    /// The server that received the first fragment. Set only if the flow has no connection entry,
+    /// because it is untracked or its service is `per-packet`.
     pub(crate) server: Option<ServerId>,
 }
 
@@ -73,7 +74,8 @@ impl Pipeline {
                 }
                 Ok(verdict)
             }
-            // Without ports, a reply on an outbound connection cannot be told from a spoofed one.
+            // Without ports, an outbound connection's reply is indistinguishable from a spoofed
+            // one.
             FragmentKind::Later
                 if !self.routing.table.has_snat_servers()
                     && self.routing.is_spoofed(packet.source(), frame) =>

@@ -1,5 +1,5 @@
-//! Feeds the passive checks (`outliers`) with the client's side of TCP handshakes, which is all
-//! that passes through the ATM with `tunnel` and `direct`.
+//! Reports the client's side of TCP handshakes to the passive checks (`outliers`). With `tunnel`
+//! and `direct`, the server's side does not pass through the ATM.
 
 use model::Instant;
 use model::ids::ServerId;
@@ -8,8 +8,9 @@ use super::track::Context;
 use crate::conntrack::SegmentKind;
 
 impl Context<'_> {
-    /// Observes a client's segment on a half-open connection, before it changes the state. Returns
-    /// the server to which the connection should move, if any and if it `may_move`.
+    /// Observes a client's segment on a half-open connection. Call this before updating the
+    /// connection's state. If `may_move` is set, returns the server that the connection should move
+    /// to, if any.
     #[cold]
     pub(crate) fn observe_handshake(
         &mut self,
@@ -34,7 +35,8 @@ impl Context<'_> {
                 let should_move = service.note_repeat(flow, server, now) && may_move;
                 let sticks = connections.sticky.has_completed_handshake(flow)
                     && !service.outliers.releases_sticky_clients(server, now);
-                // The record for the old server must not be logged after that for the new one.
+                // Do not move a connection while its sync record is in flight, or that record could
+                // be committed after the one for the new server.
                 if !should_move || sticks || entry.record.is_requested() {
                     return None;
                 }

@@ -40,7 +40,7 @@ impl Pipeline {
         affinity.give_up(cx, id, reason);
     }
 
-    /// Drops all packets and fragments that wait, and gives up all pending connections.
+    /// Drops all held packets and fragments, and abandons all pending connections.
     pub(crate) fn drop_held(&mut self, reason: DropReason, now: Instant, out: &mut impl Sink) {
         self.discard_unresolved(now, out);
         let (affinity, cx) = &mut self.split();

@@ -1,5 +1,5 @@
-//! The path of a packet that belongs to a connection. `segment` has that of a client's packet, and
-//! `reverse` that of a server's. `affinity` chooses the server.
+//! Forwards the packets of connections. `segment` handles packets from clients, and `reverse`
+//! packets from servers. `affinity` chooses the server.
 //!
 //! On the hot path, values larger than a word are borrowed from their `Result`, or the function
 //! that builds them is inlined. Copying such a value reads it in different chunk sizes than it was
@@ -195,7 +195,7 @@ impl Pipeline {
             .send_error(quote, packet, frame, path.egress, translation, permit)
     }
 
-    /// As [`Context::adopt`], with the quota of the connection's policy.
+    /// Like [`Context::adopt`], but uses the quota of the connection's policy.
     fn adopt(&mut self, flow: Flow, home: ServerId, syn: Option<u32>, now: Instant) -> Option<u32> {
         let is_shared = self.is_shared(flow);
         let (affinity, cx) = &mut self.split();

@@ -1,5 +1,5 @@
-//! Queues the frames for next hops that are being resolved, and applies the changes of the
-//! neighbour tables to those frames and to the fast path.
+//! Queues frames while their next hop is being resolved. When a neighbour table changes, updates
+//! the queued frames and the fast path.
 
 use std::net::IpAddr;
 
@@ -27,7 +27,7 @@ impl Pipeline {
     }
 
     /// Sends the frames whose next hop has replied, and withdraws the flow entries whose next hop
-    /// has moved.
+    /// has lost or changed its MAC address.
     pub(crate) fn apply_neighbour_changes(&mut self, now: Instant, out: &mut impl Sink) {
         for (iface, nic) in self.routing.ifaces.iter_mut() {
             let mut changes = nic.neighbours.take_changes();

@@ -66,7 +66,8 @@ impl Pipeline {
             return Err(DropReason::Stale);
         }
         if !segment.opens {
-            // The connection has ended; reset the server rather than let it time out.
+            // The connection has ended. Send the server an RST so that it does not wait for a
+            // timeout.
             self.refuse_sender(packet, segment, frame, now, &mut permit);
             return Err(DropReason::NoConnection);
         }

@@ -1,5 +1,5 @@
 //! Relays frames that reach a backup because of a stale ARP entry. They are sent to the address's
-//! holder on the interface where they arrived.
+//! owner on the interface where they arrived.
 //!
 //! A host that missed a failover keeps sending to the old ATM's MAC address. This affects packets
 //! for a VIP and replies from servers behind NAT.
@@ -41,8 +41,8 @@ impl Relay {
         }
     }
 
-    /// Relays a frame for a VIP to its holder. If it cannot be relayed, `fenced` is returned as
-    /// the drop reason.
+    /// Relays a frame to its VIP's owner. If it cannot be relayed, returns `fenced` as the drop
+    /// reason.
     pub(crate) fn relay_vip_frame<S: Sink>(
         &mut self,
         routing: &Routing,
@@ -76,8 +76,8 @@ impl Relay {
         self.relay_packet(ifaces, frame, &mut packet, fenced, now, out)
     }
 
-    /// Relays a server's packet if `result` shows that this ATM has no valid lease, which means
-    /// that the server has a stale ARP entry for its gateway.
+    /// Relays a server's packet if `result` shows that this ATM has no valid lease. The server sent
+    /// it here because of a stale ARP entry for its gateway.
     pub(super) fn relay_if_fenced<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
@@ -96,7 +96,7 @@ impl Relay {
         }
     }
 
-    /// Sends a packet to its holder, or fails with `fenced` if there is none to relay it to.
+    /// Relays a packet to the address's owner, or fails with `fenced` if none is available.
     pub(super) fn relay_packet<S: Sink>(
         &mut self,
         ifaces: &Ifaces,

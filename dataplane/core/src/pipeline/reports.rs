@@ -1,5 +1,5 @@
-//! Tracks the segments that the kernel has sent to their homes (ADR-0034). Each has the effect on
-//! the connection table that it has in `segment`, but its server is already decided.
+//! Tracks the segments that the kernel has sent to their homes (ADR-0034). They update the
+//! connection table as in `segment`, except that the server has already been chosen.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl Pipeline {
             None => self.replay_unknown(flow, home, &segment, now),
         };
         let connections = &mut self.flows.connections;
-        // A segment that has overtaken its punt bit says nothing about the entry's server.
+        // Ignore a segment that went to a different server before the entry's punt bit was set.
         let Some(id) = id.filter(|id| connections[*id].usable_binding() == Ok(home.into())) else {
             return;
         };
@@ -50,7 +50,7 @@ impl Pipeline {
         self.context().track(id, &segment, Duration::ZERO, now);
     }
 
-    /// Adopts the connection of a segment without an entry if it may be alive, and returns its ID.
+    /// Adopts the connection of an untracked segment if it may be alive, and returns its ID.
     fn replay_unknown(
         &mut self,
         flow: Flow,

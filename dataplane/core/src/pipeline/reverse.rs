@@ -1,7 +1,7 @@
 //! The reverse path: packets from servers behind NAT, which leave with the VIP as their source.
 //!
-//! A packet that matches no connection, not even by its home, is left to the host. Such servers may
-//! have other traffic, which this host's kernel routes.
+//! A packet is left to the host if it matches neither a tracked connection nor an untracked one at
+//! its home. These servers may have other traffic, which this host's kernel routes.
 
 use conf::Protocol;
 use dataplane_wire::icmp::{self, Icmp, Quote};
@@ -51,7 +51,8 @@ impl Pipeline {
             if !self.routing.came_from_server(server, frame) {
                 return None;
             }
-            // The server itself may have a VIP or an address in a blocked network.
+            // Skip the sender check if the error comes from the server itself, whose address may be
+            // a VIP or lie in a blocked network.
             if packet.source() != quote.destination
                 && let Err(reason) = self.routing.check_sender(packet)
             {
@@ -165,7 +166,7 @@ impl Pipeline {
         Some(result)
     }
 
-    /// Returns the connection without an entry to which a server's packet may belong, and its home.
+    /// Returns the untracked connection that a server's packet may belong to, and its home.
     #[cold]
     fn find_unknown_reply(
         &self,
@@ -180,12 +181,12 @@ impl Pipeline {
                 && self.routing.came_from_server(*server, frame)
         });
         let found = matching.next()?;
-        // Two services may share a port of a home after one has gained ports. Only the client's
-        // next packet then tells which VIP it uses.
+        // After a service gains ports, two services may use the same port on a home server. Only
+        // the client's next packet then shows which VIP it uses.
         if matching.next().is_some() {
             return None;
         }
-        // The replies to health checks come from the same ports.
+        // Exclude replies to the ATMs' health checks, which come from the same server ports.
         let is_for_client =
             !self.routing.is_atm_address(reply.peer) && !self.routing.table.is_martian(reply.peer);
         (is_for_client
@@ -205,18 +206,20 @@ impl Pipeline {
         now: Instant,
     ) -> Option<u32> {
         let is_current = !segment.resets() && !is_stale(frame.waited);
-        // The client may repeat its SYN before it gets this SYN-ACK, and must keep its server.
+        // The client may retransmit its SYN before this SYN-ACK arrives, and that SYN must reach
+        // the same server.
         let syn = segment
             .accepts
             .then(|| segment.acknowledgement.wrapping_sub(1));
-        // A UDP flow gets its entry from the client's next datagram, so that an exchange stays one.
+        // Adopt only TCP here. A UDP flow is adopted at the client's next datagram, so that it
+        // still counts as an exchange.
         if is_current
             && segment.protocol == Protocol::Tcp
             && let Some(id) = self.adopt(flow, home, syn, now)
         {
             return Some(id);
         }
-        // A server also answers forged SYNs.
+        // A SYN-ACK does not prove that the client is real: servers also answer forged SYNs.
         self.context()
             .note_untracked(flow, is_current && !segment.accepts, now);
         None
@@ -276,9 +279,9 @@ impl Pipeline {
         Ok(verdict)
     }
 
-    /// Relays a server's reply if it reaches a backup that has no sync record of the connection.
-    /// The host firewall keeps the kernel from routing it. If it is the first fragment of
-    /// `datagram` and comes from a home, the later fragments are relayed as well.
+    /// Relays a server's reply that reaches a backup with no sync record of the connection. The
+    /// host firewall stops the kernel from routing such a reply. If the reply is the first fragment
+    /// of `datagram` and comes from a home server, later fragments are relayed too.
     #[cold]
     fn relay_early_reply<S: Sink>(
         &mut self,
@@ -311,7 +314,7 @@ impl Pipeline {
             if let (Some(key), Some((flow, home))) = (datagram, at_home) {
                 let server = Some(home);
                 let target = FragmentTarget { flow, server };
-                // Only an ATM with a lease holds fragments.
+                // There are no held fragments to release, because this ATM has no lease.
                 self.flows.fragments.first(key, target, false, now);
                 self.flows.count_lost_fragments(&mut self.counters);
             }
@@ -360,7 +363,8 @@ impl Pipeline {
         let mut permit = self.permit_for((flow, server), frame, now, out)?;
         let outbound = self.routing.table.is_outbound(flow);
         let Ok(binding) = self.flows.connections[id].usable_binding() else {
-            // A server's further packets on a pending outbound connection are held as well.
+            // While an outbound connection is pending, the server's subsequent packets are also
+            // held.
             return if outbound {
                 self.hold(id, frame, packet)
             } else {

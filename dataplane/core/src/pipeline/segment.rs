@@ -145,7 +145,7 @@ impl Pipeline {
     }
 
     /// Enforces `allow=`. A client outside the ranges may only continue a connection that has an
-    /// entry. Its other packets must not go to a home either, for nothing shows that they are old.
+    /// entry. Its other packets are not sent to a home, because they may belong to new connections.
     #[inline(never)]
     pub(super) fn check_allowed(&self, flow: Flow, is_syn: bool) -> Result<(), DropReason> {
         let service = self.routing.table.service_of(flow.service())?;

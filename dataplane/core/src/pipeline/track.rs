@@ -1,4 +1,5 @@
-//! Opens and updates the entries of connections, for both policies and for the kernel's reports.
+//! Creates and updates connection entries. Used by both affinity policies, and when replaying the
+//! kernel's reports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,8 +27,8 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Updates a connection's state and idle time for a segment of its client. The caller must have
-    /// checked the sequence number, because a decision may depend on that.
+    /// Updates a connection's state and idle time for a client segment. The caller must already
+    /// have checked the sequence number, because its own decision may depend on the result.
     #[inline(always)]
     pub(super) fn track(&mut self, id: u32, segment: &Segment, waited: Duration, now: Instant) {
         let entry = &self.flows.connections[id];
@@ -38,7 +39,8 @@ impl Context<'_> {
         }
     }
 
-    /// Opens the entry of a connection for its `first` segment, which may be `held` for its record.
+    /// Creates a connection's entry from its `first` segment. That segment may be `held` until the
+    /// record is committed.
     #[inline(always)]
     pub(crate) fn open(
         &mut self,
@@ -58,7 +60,8 @@ impl Context<'_> {
         Ok(id)
     }
 
-    /// Opens an entry for a first packet that goes to its home without being scheduled.
+    /// Creates an entry for a connection whose first packet bypasses the scheduler and is sent to
+    /// its home.
     pub(crate) fn open_at_home(
         &mut self,
         flow: Flow,
@@ -73,8 +76,8 @@ impl Context<'_> {
         self.open((flow, home.into()), first, SyncState::Home, None, now)
     }
 
-    /// Gives an entry to a TCP connection at its home, unless the quota or the room is used up. One
-    /// that is half-open after its `syn` costs no record, and so needs no quota.
+    /// Creates an entry for a TCP connection at its home, unless the quota or the table's capacity
+    /// is exhausted. A half-open connection (`syn` is set) needs no record, and so uses no quota.
     pub(crate) fn adopt(
         &mut self,
         flow: Flow,
@@ -96,7 +99,7 @@ impl Context<'_> {
         Some(id)
     }
 
-    /// Counts a packet without an entry. If it `shows_life`, its connection may go on.
+    /// Counts an untracked packet. `shows_life` means that its connection may still be alive.
     pub(crate) fn note_untracked(&mut self, flow: Flow, shows_life: bool, now: Instant) {
         self.counters.count_event(Event::PacketUntracked);
         let shows_life = shows_life && !planted::is(Bug::UntrackedForgotten);
@@ -105,8 +108,8 @@ impl Context<'_> {
         }
     }
 
-    /// Removes the entry of a closed connection that was never recorded, if `segment` begins a new
-    /// one with its key. Returns whether it did.
+    /// Removes the entry of a closed, unrecorded connection if `segment` opens a new connection
+    /// with the same key. Returns whether the entry was removed.
     #[inline(always)]
     pub(crate) fn remove_reused_home(&mut self, id: u32, segment: &Segment) -> bool {
         let connections = &mut self.flows.connections;

@@ -62,7 +62,7 @@ pub(super) fn send<B: Deref<Target = [u8]>, S: Sink>(
     }
 }
 
-/// The IP header of all fragments but the first, which has only the copied options.
+/// The IP header for fragments after the first. It includes only options with the "copied" flag.
 struct LaterHeader {
     bytes: [u8; ipv4::MAX_HEADER_LEN],
     len: usize,

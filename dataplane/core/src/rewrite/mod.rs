@@ -26,8 +26,8 @@ const TTL: u8 = 64;
 /// The smallest accepted TCP segment size of a GSO frame, in bytes. Linux never uses a smaller one
 /// (`TCP_MIN_SND_MSS`), and the minimum limits a frame to 1,364 segments.
 const SEGMENT_MIN: usize = 48;
-/// The most datagrams in one UDP GSO frame, which may be of any size. Linux puts at most 128 into a
-/// frame (`UDP_MAX_SEGMENTS`). The limit is the same as for TCP.
+/// The maximum number of datagrams in a UDP GSO frame, whatever their size. This matches the limit
+/// for TCP. Linux puts at most 128 into a frame (`UDP_MAX_SEGMENTS`).
 const DATAGRAMS_MAX: usize = 1364;
 /// The longest headers of a frame: Ethernet, outer IP, and inner IP and TCP with all options.
 const HEAD_MAX: usize = ethernet::HEADER_LEN
@@ -118,13 +118,12 @@ impl Tunnel {
     }
 }
 
-/// How a packet is split for sending.
+/// The method of splitting a packet for sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SendPlan {
     Whole,
     /// TCP segments or UDP datagrams, with this many payload bytes each.
     Segments(usize),
-    /// IPv4 fragments.
     Fragments,
 }
 
@@ -304,8 +303,9 @@ pub(crate) fn send_tso<B: Deref<Target = [u8]>, S: Sink>(
     let (Checksum::Partial { start, .. }, Ok(segment)) = (checksum, u16::try_from(size)) else {
         return false;
     };
-    // The virtio header has no GSO type for tunnels, nor for UDP before Linux 6.2. CWR belongs only
-    // on the first segment, which some devices get wrong.
+    // The virtio header has no GSO type for tunnels, nor for UDP before Linux 6.2. Frames with CWR
+    // are also excluded: only the first segment may carry that flag, and some devices get this
+    // wrong.
     let flags = packet.payload().get(tcp::FLAGS_AT);
     if egress.tunnel.is_some()
         || packet.protocol() != ipv4::TCP
@@ -402,7 +402,8 @@ impl<const MAX: usize> FrameHead<MAX> {
         }
     }
 
-    /// Appends `bytes` and returns the copy. They are truncated if they do not fit, which is a bug.
+    /// Appends `bytes` and returns the appended slice. Bytes that do not fit are truncated, which
+    /// would indicate a bug.
     fn push(&mut self, bytes: &[u8]) -> &mut [u8] {
         let end = (self.len + bytes.len()).min(MAX);
         let room = &mut self.bytes[self.len..end];

@@ -29,7 +29,8 @@ use path_mtus::PathMtus;
 /// forge.
 const NARROWING_INTERVAL: Duration = Duration::from_secs(10);
 const NARROWING_BURST: u32 = 8;
-/// During a flood, each MAC address gets at most 10 requests a second for the sources that it uses.
+/// Limits the unicast neighbour requests that are sent during a flood to 10 a second per sender MAC
+/// address.
 const SOLICIT_INTERVAL: Duration = Duration::from_millis(100);
 const SOLICIT_BURST: u32 = 10;
 
@@ -200,7 +201,8 @@ impl Routing {
         })
     }
 
-    /// Returns the destination of frames for the address `to`, whose next hop is `hop`.
+    /// Returns the interface and MAC address for frames to the address `to`, whose next hop is
+    /// `hop`.
     fn resolve(
         &mut self,
         to: IpAddr,
@@ -231,18 +233,19 @@ impl Routing {
         }
     }
 
-    /// Returns the next hop for the ATM's own reply to a packet from `sender`, or `None` if it is
-    /// unreachable.
+    /// Returns the next hop for the ATM's own reply to a packet from `sender`, or `None` if the
+    /// sender is unreachable.
     ///
-    /// Without a route, the reply goes back the way that the packet came. That needs no state, and
-    /// an ATM with only DSR servers would otherwise need a route just for path MTU discovery.
+    /// If there is no route, the reply is sent to the packet's previous hop, which requires no
+    /// state. Without this fallback, an ATM with only DSR servers would need a route just for path
+    /// MTU discovery.
     pub(crate) fn reply_hop(
         &mut self,
         sender: IpAddr,
         frame: FrameInfo,
         now: Instant,
     ) -> Option<L2Hop> {
-        // A DSR server sends from the VIP, which no route leads back to.
+        // A DSR server sends from the VIP, so a route lookup would not find that server.
         let hop = self.hop_to(sender, frame.iface);
         let hop = hop.filter(|_| !self.table.is_vip(sender));
         let peer = if frame.is_local() || (hop.is_none() && self.came_directly(frame)) {
@@ -253,7 +256,7 @@ impl Routing {
         Some(self.ifaces.hop(peer))
     }
 
-    /// Returns whether a connection's replies pass through this ATM, which has no route for them.
+    /// Returns whether this ATM must forward a connection's replies but has no route for them.
     pub(crate) fn lacks_route_back(&self, flow: Flow, binding: Binding) -> bool {
         let server = self.table.server(binding.server);
         server.is_ok_and(|server| server.method == ForwardingMethod::Nat || server.uses_snat)
@@ -261,8 +264,9 @@ impl Routing {
             && !self.is_atm_address(flow.client())
     }
 
-    /// Asks a frame's sender, by unicast, whether it has the on-link address `source`. This needs
-    /// no entry, so it finds real clients while forged sources fill the table of unresolved ones.
+    /// Sends a unicast neighbour request for the on-link address `source` to a frame's sender. This
+    /// needs no neighbour entry, so it resolves real clients even while forged sources fill the
+    /// table of unresolved neighbours.
     #[cold]
     pub(crate) fn solicit_sender<S: Sink>(
         &mut self,
@@ -429,7 +433,7 @@ impl Routing {
     }
 }
 
-/// Returns the tunnel from `interface` to `server`, or `None` if the server uses DSR or NAT.
+/// Returns the tunnel from `interface` to `server`, or `None` if the server uses `direct` or `nat`.
 fn tunnel(server: &CompiledServer, interface: &Interface) -> Result<Option<Tunnel>, DropReason> {
     Ok(match (server.method, server.address) {
         (ForwardingMethod::Tunnel, IpAddr::V4(destination)) => Some(Tunnel::V4 {

@@ -10,8 +10,8 @@ use model::Instant;
 
 use crate::hashing::ConfigMap;
 
-/// How long a learned path MTU is kept before larger packets are tried again (RFC 1191 §6.3, RFC
-/// 8201 §4).
+/// The lifetime of a learned path MTU, after which larger packets are tried again (RFC 1191 §6.3,
+/// RFC 8201 §4).
 const LIFETIME: Duration = Duration::from_secs(600);
 /// The lowest IPv4 path MTU that is accepted, because reports can be forged. Every IPv4 host
 /// accepts packets of this size (RFC 791 §3.1).

@@ -1,4 +1,4 @@
-//! Finds the home of a connection without a forwarder, for programs that check one.
+//! Computes a connection's home independently, for programs that verify the forwarder.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ use super::lookup::{Lookup, LookupTables};
 pub struct HomeTable(Lookup);
 
 impl HomeTable {
-    /// Builds the table of `set`, whose servers have the addresses that `state` gives them.
+    /// Builds the table for `set`, taking the servers' addresses from `state`.
     pub fn new(state: &State, set: &[HomeServer]) -> Self {
         let mut tables = LookupTables::default();
         let servers = state.servers().iter();

@@ -64,7 +64,7 @@ impl Lookup {
         self.places.get(hash::below(hash, PLACES) as usize).copied()
     }
 
-    /// Returns the first server other than `picked` at or after the hash's slot, if there is one.
+    /// Scans from the hash's slot, and returns the first server other than `picked`, if any.
     pub(super) fn next(&self, hash: u64, picked: ServerId) -> Option<ServerId> {
         self.find(hash, |server| server != picked)
     }
@@ -89,7 +89,8 @@ impl Lookup {
 pub(crate) struct LookupTables {
     all: BTreeMap<Arc<Share>, Lookup>,
     seeds: ConfigMap<ServerId, u64>,
-    /// The addresses of the shares in `all` that were kept, so that each is compared only once.
+    /// The addresses of the server lists already stored in `all`, so that each list is compared
+    /// only once.
     kept: ConfigSet<usize>,
     by_set: PerList<HomeServer, Option<Lookup>>,
 }
@@ -101,7 +102,7 @@ impl LookupTables {
         }
     }
 
-    /// Returns the table of a server set, which is filled at its first use.
+    /// Returns the lookup table for a server set. The table is filled on first use.
     pub(crate) fn of_homes(&mut self, set: &SharedList<HomeServer>) -> Lookup {
         if let Some(known) = self.by_set.get(set, || None) {
             return known.clone();
@@ -129,8 +130,8 @@ impl LookupTables {
         lookup
     }
 
-    /// Like [`get`](Self::get), but a new table is filled only at its first use. A quiet service
-    /// never uses the tables of its homes.
+    /// Like [`get`](Self::get), but fills a new table lazily, because a quiet service never looks
+    /// up its homes.
     pub(crate) fn get_unfilled(&mut self, share: &[(ServerId, u16)]) -> Lookup {
         let seed = |id: ServerId| self.seeds.get(&id).copied().unwrap_or(id.0.into());
         let weighted = share.iter().filter(|(_, weight)| *weight > 0);
@@ -258,7 +259,8 @@ mod tests {
         lookup.places.iter().filter(|&&at| at == server).count() as u64
     }
 
-    /// Returns the share of slots that moved although their server is in both tables, in 1/10,000.
+    /// Returns the fraction of slots that were reassigned although their server is in both tables,
+    /// in units of 1/10,000.
     fn needlessly_moved(before: &Lookup, after: &Lookup) -> usize {
         let in_both = |server: &ServerId| {
             let has = |lookup: &Lookup| lookup.share.iter().any(|(_, known, _)| known == server);
@@ -310,7 +312,7 @@ mod tests {
     /// differently.
     #[test]
     fn numbers_do_not_matter_where_addresses_are_known() {
-        // The first and the third server are one host, and have the same weight.
+        // The first and third servers run on the same host, and have the same weight.
         let address = |n: u8| (IpAddr::from([10, 0, 0, n % 2]), (n == 3).then_some(8080));
         let table = |numbers: [u16; 3]| {
             let servers = numbers.map(ServerId);
@@ -368,7 +370,8 @@ mod tests {
                 rest.remove(gone);
                 let rest = lookup(&rest);
                 most = most.max(needlessly_moved(&full, &rest));
-                // A table has no history, so a server's return restores it exactly.
+                // A table is independent of earlier ones, so re-adding a server restores it
+                // exactly.
                 assert_eq!(
                     needlessly_moved(&rest, &full),
                     needlessly_moved(&full, &rest)

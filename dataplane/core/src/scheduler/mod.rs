@@ -26,7 +26,8 @@ use wrr::Wrr;
 /// Selects the hash function for clients, which is independent of those used for servers.
 const CLIENT: u64 = 0;
 
-/// Returns the hash by which `maglev` finds a connection's slot. The BPF program mirrors it.
+/// Returns the hash that `maglev` uses to select a connection's slot. The BPF program computes the
+/// same hash.
 pub(crate) fn hash_client(client: IpAddr, port: u16) -> u64 {
     hash::client(CLIENT, client, Some(port))
 }
@@ -95,14 +96,14 @@ impl Picker {
         .ok_or(DropReason::NoServer)
     }
 
-    /// Like [`pick`](Self::pick), if each server has only `percent` of its weight. At least one
-    /// must have all of it.
+    /// Like [`pick`](Self::pick), but scales each server's weight by `percent`. At least one server
+    /// must be at full weight.
     ///
-    /// A server is a candidate for that percentage of the connections: those whose `draw`, a number
-    /// below [`FULL`], is lower. A reduced weight alone would not do for `wlc`, which gives an idle
-    /// server every brief connection whatever its weight, and it would need a new lookup table for
-    /// each step. The hashing schedulers draw from the client's hash instead, so that a client
-    /// stays with a server whose percentage rises.
+    /// A server is a candidate only if `draw`, a number below [`FULL`], is less than its
+    /// percentage. Simply reducing the weight would not work for `wlc`, which gives an idle server
+    /// every short connection regardless of weight. It would also need a new lookup table for each
+    /// step. The hashing schedulers derive the draw from the client's hash, so that a client stays
+    /// with a server as its percentage rises.
     pub(crate) fn pick_reduced(
         &mut self,
         (client, port): (IpAddr, u16),

@@ -1,8 +1,8 @@
-//! Slow start: raises the weight of a server that has returned to a service, from 1 % to 100 %
+//! Slow start: raises the weight of a server that has rejoined a service, from 1 % to 100 %
 //! (ADR-0014).
 //!
-//! Every ATM installs the same tables at about the same time, so a failover continues the ramp
-//! although it is not replicated.
+//! The ramp is not replicated. It still continues after a failover, because every ATM installs the
+//! same tables at about the same time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use std::time::Duration;
 use model::Instant;
 use model::ids::ServerId;
 
-/// The percentage of its weight that a server normally has.
+/// The percentage that represents a server's full weight.
 pub(crate) const FULL: u8 = 100;
 
-/// The step between draws. It is coprime to [`FULL`] and near its golden section, so that 100 draws
-/// take each value once, and consecutive ones lie far apart.
+/// The increment between draws. It is coprime to [`FULL`], so 100 draws yield each value once. It
+/// is also close to 100 divided by the golden ratio, so consecutive draws are far apart.
 const STEP: u8 = 61;
 
-/// The servers of one virtual service that are starting slowly.
+/// The servers of one virtual service that are in slow start.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SlowStart {
     /// The value of `slow-start=`, or zero.
@@ -27,7 +27,7 @@ pub(crate) struct SlowStart {
 }
 
 impl SlowStart {
-    /// Follows a new table, in which only the servers that satisfy `takes` get new clients.
+    /// Applies a new table's settings, and ends the ramp of servers for which `takes` is false.
     pub(crate) fn configure(
         &mut self,
         duration: Option<Duration>,
@@ -47,7 +47,7 @@ impl SlowStart {
         }
     }
 
-    /// Forgets the servers that have reached their full weight.
+    /// Removes the servers that have reached their full weight.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.begun
             .retain(|_, begun| now.saturating_since(*begun) < self.duration);
@@ -57,7 +57,7 @@ impl SlowStart {
         self.begun.is_empty()
     }
 
-    /// Returns the percentage of its weight that a server has, in `1..=FULL`.
+    /// Returns a server's current weight as a percentage of its full weight, in `1..=FULL`.
     pub(crate) fn percent(&self, server: ServerId, now: Instant) -> u8 {
         let percent = self.begun.get(&server).and_then(|begun| {
             let elapsed = now.saturating_since(*begun).as_millis();

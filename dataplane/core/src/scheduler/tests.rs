@@ -18,7 +18,6 @@ const ALL: [Scheduler; 4] = [
     Scheduler::Sh,
 ];
 const CONNECTIONS: u32 = 100_000;
-/// One per cent of `CONNECTIONS`.
 const TOLERANCE: u32 = CONNECTIONS / 100;
 /// The number of connections that are open at any time.
 const LIVE: usize = 1000;

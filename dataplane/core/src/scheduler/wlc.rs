@@ -30,8 +30,8 @@ impl Wlc {
         self.pick_among(load, |_| Some(1))
     }
 
-    /// Returns the least loaded server among those that have a `factor`, which multiplies their
-    /// weight and must not be 0.
+    /// Returns the least loaded server for which `factor` returns a value. The factor multiplies
+    /// the server's weight, and must not be 0.
     pub(super) fn pick_among(
         &mut self,
         load: impl Fn(ServerId) -> u32,
@@ -155,7 +155,8 @@ mod tests {
             }
         }
 
-        /// The tie-breaker returns to fair shares within a few cycles, whatever ties came before.
+        /// The round robin that breaks ties converges to fair shares within a few cycles,
+        /// regardless of earlier loads.
         #[test]
         fn any_past_is_forgotten_within_a_few_cycles(
             weights in proptest::collection::vec(1u16..8, 1..6),

@@ -4,7 +4,6 @@
 use model::SharedList;
 use model::ids::ServerId;
 
-/// The state of the round robin.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Wrr {
     turns: SharedList<WrrServer>,
@@ -27,7 +26,7 @@ impl Wrr {
         let total: i64 = share.iter().map(|&(_, weight)| i64::from(weight)).sum();
         let mut last = 0;
         let mut place = |server| {
-            // The order rarely changes, so the search goes on from the last match.
+            // The order rarely changes, so resume the search from the last match.
             let turns = &previous?.turns;
             last = (last..turns.len())
                 .chain(0..last)
@@ -117,7 +116,7 @@ mod tests {
         assert_eq!(picks(&mut wrr, 1), [1]);
         let mut wrr = Wrr::new(&share(&[1, 1, 1]), Some(&wrr));
         assert_eq!(picks(&mut wrr, 3), [2, 3, 1]);
-        // The first server has just been picked, and the third is due.
+        // The first server has just been picked, so the third is next.
         let mut wrr = Wrr::new(&share(&[1, 0, 1]), Some(&wrr));
         assert_eq!(picks(&mut wrr, 5), [3, 3, 1, 3, 1]);
     }

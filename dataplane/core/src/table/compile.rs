@@ -12,8 +12,8 @@ use crate::{ForwardingTable, IfaceId, NextHop, RealServer, Roles, VirtualService
 
 impl ForwardingTable {
     /// Builds this ATM's table from the replicated state at Raft index `index`. `lease` is the
-    /// epoch of this process's node lease, `next_hop` is the host's routing table, and `ours` tells
-    /// whether an address belongs to this host.
+    /// epoch of this process's node lease, `next_hop` is the host's routing table, and `ours`
+    /// returns whether an address belongs to this host.
     pub fn compile(
         state: &State,
         index: u64,
@@ -39,7 +39,8 @@ impl ForwardingTable {
                 silent_vips.insert(entry.vip);
             }
             let settings = state.catalog().settings(id);
-            // The settings of a removed service are at best those of another with its name.
+            // Ignore `settings` for a removed service, because they may belong to another service
+            // with the same name.
             let (ports, allow) = match settings {
                 _ if !entry.configured => (Ports::default(), Vec::new()),
                 Some(service) => (entry.ports.clone(), service.allow.clone()),
@@ -124,7 +125,7 @@ impl ForwardingTable {
         let floating: Vec<IpAddr> = floating.map(|it| it.address).collect();
         vips.extend(&floating);
         let mut routed = model::bgp::Addresses::from_state(state);
-        // Servers on the network of a source address look for it by ARP, and follow no route.
+        // Servers on a source address's network resolve it by ARP instead of using a route.
         let is_on_link = |it: IpAddr| next_hop.lookup(it).is_some_and(|hop| hop.address == it);
         routed.sources.retain(|source| !is_on_link(*source));
         let routed: Vec<IpAddr> = routed.all().collect();
@@ -324,7 +325,7 @@ mod tests {
         assert_eq!(table.applied_index, 7);
     }
 
-    /// The link-local network exists on every interface, so routing cannot decide this.
+    /// Every interface has the link-local network, so routing cannot select the interface.
     #[test]
     fn a_link_local_gateway_is_announced_where_its_servers_are() {
         let config = "NAT\n  Gateway fe80::1\nEndNAT\n".to_owned()

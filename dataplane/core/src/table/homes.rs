@@ -1,5 +1,5 @@
-//! The homes of one virtual service (ADR-0032): its two Maglev tables, whether it goes by hash, and
-//! how long it may have connections that nobody tracks.
+//! The homes of one virtual service (ADR-0032): its two Maglev tables, whether it schedules by
+//! hash, and how long it may have untracked connections.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use crate::limiter::Limiter;
 use crate::scheduler::{Lookup, LookupTables, Picker};
 use crate::{ForwardingTable, RealServer, VirtualService};
 
-/// A service is busy once it has exceeded 20 new connections a second by 64, and until it has made
-/// up for them.
+/// A service becomes busy when it empties a token bucket of 20 new connections a second with a
+/// burst of 64. It stays busy until the bucket has refilled.
 const QUIET_INTERVAL: Duration = Duration::from_millis(50);
 const QUIET_BURST: u32 = 64;
-/// A duplicate of a SYN arrives within this time, the maximum segment lifetime (RFC 9293 §3.4.2).
-/// Linux has stopped repeating its SYN-ACK by then, too.
+/// The maximum segment lifetime (RFC 9293 §3.4.2), which bounds the delay of a duplicate SYN. Linux
+/// also stops retransmitting its SYN-ACK within this time.
 pub(crate) const SYN_LIFETIME: Duration = Duration::from_mins(2);
 
 /// The agreed server sets of a service, and what the active ATM has observed about them.
@@ -30,50 +30,52 @@ pub(crate) struct ServiceHomes {
     agreed: Homes,
     /// This ATM's role for the service's VIP.
     pub(crate) role: AddressRole,
-    /// The time since which every ATM is known to have this version, if the VIP is shared.
+    /// For an ECMP address, the time at which all ATMs were confirmed to have this version of the
+    /// homes.
     known_since: Option<Instant>,
     current: Lookup,
     next: Lookup,
     scheduler: Scheduler,
-    /// The scheduler that `auto` changes to.
+    /// The hashing scheduler that `auto` switches to.
     by_hash: Picker,
-    /// Set if the latest first packet was scheduled by the hash of `next`.
+    /// Set if the most recent new connection was scheduled by hashing over the `next` set.
     is_hashing: bool,
-    /// Set if it may also go without a record.
+    /// Set if the most recent new connection may be forwarded without a sync record.
     may_skip_record: bool,
-    /// The longest time for which a connection may be silent and still go on (ADR-0016).
+    /// The maximum time that a live connection may be idle (ADR-0016).
     longest_silence: Duration,
     activity: Activity,
     pub(crate) settling: Settling,
 }
 
-/// The observations that outlast a forwarding table.
+/// The observations that carry over from one forwarding table to the next.
 #[derive(Clone, Debug)]
 struct Activity {
     first_packets: Limiter,
     is_busy: bool,
-    /// Set once the service has gone by hash, or sent a first packet home untracked.
+    /// Set once the service has scheduled by hash, or sent an untracked first packet to its home.
     has_hashed: bool,
-    /// No orphan has had a packet forwarded by another ATM since this time.
+    /// The latest time at which another ATM may have forwarded an orphan's packet.
     orphaned: Instant,
     last_untracked: Option<Instant>,
-    /// The time of the latest first packet that went home untracked.
+    /// The last time that a first packet was sent to its home untracked.
     last_overflow: Option<Instant>,
-    /// The time at which any ATM last dropped a packet for want of a shared record.
+    /// The last time that any ATM dropped a packet because it lacked an ECMP record.
     last_postponed: Option<Instant>,
 }
 
 /// The progress towards making `next` the `current` set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Settling {
-    /// The entries below this ID do not depend on `current`.
+    /// The connection table is being scanned. Entries below this ID are known not to depend on
+    /// `current`.
     Scanning(usize),
-    /// No connection depends on `current`. `Settle` is requested, again, at this time.
+    /// No connection depends on `current`. Holds the time of the next `Settle` request.
     Ready(Instant),
 }
 
 impl ServiceHomes {
-    /// Compiles the homes of `service`, which had `old` in the previous table.
+    /// Compiles the homes of `service`. `old` holds its homes from the previous table.
     pub(super) fn new(
         service: &VirtualService,
         table: &ForwardingTable,
@@ -93,10 +95,10 @@ impl ServiceHomes {
         if old.is_some_and(|old| !old.agreed.has_orphans) {
             activity.orphaned = now;
         }
-        // The merge of a fork keeps the orphans, but not the mark.
+        // Merging a fork keeps `has_orphans`, but clears `is_hashed`.
         activity.has_hashed |=
             agreed.has_orphans && !agreed.is_hashed && old.is_some_and(|old| old.agreed.is_hashed);
-        // The mark does not void a `Settle` that is in flight.
+        // A change to `is_hashed` does not invalidate a `Settle` that is in flight.
         let is_same = |old: &Homes| {
             let is_hashed = agreed.is_hashed;
             agreed
@@ -128,7 +130,7 @@ impl ServiceHomes {
         }
     }
 
-    /// Offers the two lookup tables to the next forwarding table.
+    /// Caches the two lookup tables for reuse by the next forwarding table.
     pub(super) fn keep_tables(&self, tables: &mut LookupTables) {
         tables.keep(&self.current);
         tables.keep(&self.next);
@@ -138,29 +140,29 @@ impl ServiceHomes {
         &self.agreed
     }
 
-    /// Forgets what an earlier epoch has observed. Its untracked connections are orphans now.
+    /// Discards the previous epoch's observations. Its untracked connections become orphans.
     pub(crate) fn begin_epoch(&mut self, now: Instant) {
         self.activity = Activity::new(now);
         self.settling = Settling::Scanning(0);
         self.known_since = self.known_since.map(|_| now);
     }
 
-    /// Returns whether this ATM forwards the service together with others (ADR-0037).
+    /// Returns whether this ATM serves the service's VIP as an ECMP address (ADR-0037).
     pub(crate) const fn is_shared(&self) -> bool {
         matches!(self.role, AddressRole::Shared { .. })
     }
 
-    /// Returns whether this ATM alone forwards the service while it has a lease.
+    /// Returns whether this ATM is the service's only forwarder, provided that its lease is valid.
     pub(crate) const fn is_held(&self) -> bool {
         matches!(self.role, AddressRole::Holder { .. })
     }
 
-    /// Returns the time since which every ATM is known to have this version.
+    /// Returns the time at which all ATMs were confirmed to have this version of the homes.
     pub(crate) const fn known_since(&self) -> Option<Instant> {
         self.known_since
     }
 
-    /// Notes that an ATM has dropped a packet that would have given its connection a record.
+    /// Notes that an ATM dropped a packet that would have created a sync record for its connection.
     pub(crate) const fn postpone(&mut self, now: Instant) {
         self.activity.last_postponed = Some(now);
     }
@@ -169,8 +171,9 @@ impl ServiceHomes {
         self.activity.last_postponed
     }
 
-    /// Returns when every live connection in a watched slot of a shared service has a record, or
-    /// `None` while the version is not known.
+    /// For an ECMP service, returns the time by which every live connection in a remapped slot will
+    /// have a record. Returns `None` until all ATMs are confirmed to have this version of the
+    /// homes.
     pub(crate) fn all_recorded_at(&self) -> Option<Instant> {
         let since = self.known_since?;
         let since = self.last_postponed().map_or(since, |last| last.max(since));
@@ -191,19 +194,19 @@ impl ServiceHomes {
                 Scheduler::Wrr | Scheduler::Wlc | Scheduler::Sh => false,
             };
         self.activity.has_hashed |= self.is_hashing;
-        // A slow log could not commit the mark either.
+        // If the log is slow, do not wait for `is_hashed`, which would also be slow to commit.
         self.may_skip_record = self.is_hashing && (is_log_slow || !self.needs_mark());
     }
 
-    /// Returns whether the scheduler `auto` would take the next first packet by hash.
+    /// Returns whether `auto` would schedule the next new connection by hash.
     pub(crate) fn auto_hashes(&self, is_log_slow: bool, now: Instant) -> bool {
         self.scheduler == Scheduler::Auto
             && !self.agreed.next.is_empty()
             && (self.activity.is_still_busy(now) || is_log_slow || self.is_shared())
     }
 
-    /// Returns whether the service is busy, and its next first packet would go by hash and need no
-    /// record.
+    /// Returns whether the service is busy and would schedule its next new connection by hash,
+    /// without a record.
     pub(crate) fn is_busy_by_hash(&self, now: Instant) -> bool {
         self.activity.is_still_busy(now)
             && matches!(self.scheduler, Scheduler::Auto | Scheduler::Maglev)
@@ -211,7 +214,7 @@ impl ServiceHomes {
             && !self.needs_mark()
     }
 
-    /// Returns the servers that are homes in both sets.
+    /// Returns the servers that are homes in both the `current` and the `next` set.
     pub(crate) fn lasting_servers(&self) -> impl Iterator<Item = ServerId> {
         let servers = self.agreed.current.iter().map(|it| it.server);
         servers.filter(|it| is_home(&self.agreed.current, *it) && is_home(&self.agreed.next, *it))
@@ -222,20 +225,21 @@ impl ServiceHomes {
         self.current.slots().zip(self.next.slots())
     }
 
-    /// Notes that a first packet went home untracked.
+    /// Notes that a first packet was sent to its home untracked.
     pub(crate) const fn note_overflow(&mut self, now: Instant) {
         self.activity.has_hashed = true;
         self.activity.last_overflow = Some(now);
     }
 
-    /// Returns whether the client of an unknown connection may still repeat its SYN.
+    /// Returns whether the client of an orphan or an untracked connection may still retransmit its
+    /// SYN.
     pub(crate) fn expects_repeated_syns(&self, now: Instant) -> bool {
         let orphaned = self.agreed.has_orphans.then_some(self.activity.orphaned);
         let latest = orphaned.max(self.activity.last_overflow);
         latest.is_some_and(|latest| now < latest + SYN_LIFETIME)
     }
 
-    /// Returns whether the log has yet to say that the service opens connections without a record.
+    /// Returns whether the log has yet to record that this service opens unrecorded connections.
     pub(crate) fn needs_mark(&self) -> bool {
         matches!(self.scheduler, Scheduler::Auto)
             && self.is_held()
@@ -244,8 +248,8 @@ impl ServiceHomes {
             && !self.agreed.next.is_empty()
     }
 
-    /// Returns whether the service may have opened connections without a record. One that has
-    /// always been quiet has not, and so goes on taking turns after a crash.
+    /// Returns whether the service may have opened unrecorded connections. A service that has
+    /// always been quiet has none, so it keeps using round robin after a crash.
     pub(crate) fn has_hashed(&self) -> bool {
         !self.agreed.next.is_empty()
             && (matches!(self.scheduler, Scheduler::Maglev)
@@ -253,7 +257,8 @@ impl ServiceHomes {
                 || self.activity.has_hashed)
     }
 
-    /// Returns whether the latest first packet may go to its home without a record.
+    /// Returns whether the most recent new connection may be sent to its home without a sync
+    /// record.
     pub(crate) const fn may_skip_record(&self) -> bool {
         self.may_skip_record
     }
@@ -262,7 +267,8 @@ impl ServiceHomes {
         self.is_hashing
     }
 
-    /// Returns the scheduler that replaces the service's own for the latest first packet, if any.
+    /// Returns the scheduler that overrides the configured one for the most recent new connection,
+    /// if any.
     pub(super) fn picker(&mut self) -> Option<&mut Picker> {
         self.is_hashing.then_some(&mut self.by_hash)
     }
@@ -277,14 +283,14 @@ impl ServiceHomes {
         home(&self.agreed.next, &self.next, flow)
     }
 
-    /// Returns a connection's home if both sets give the same one.
+    /// Returns a connection's home if the `current` and `next` sets agree on it.
     pub(crate) fn lasting(&self, flow: Flow) -> Option<ServerId> {
         self.current(flow)
             .filter(|home| self.next(flow) == Some(*home))
     }
 
-    /// Returns the time after which every orphan and every untracked connection has either had an
-    /// entry or been silent for too long. `None` if there have been none.
+    /// Returns the time by which every orphan and untracked connection has either been given an
+    /// entry or timed out. Returns `None` if there have been no such connections.
     pub(crate) fn unknown_until(&self) -> Option<Instant> {
         let orphaned = self.agreed.has_orphans.then_some(self.activity.orphaned);
         let latest = orphaned.max(self.activity.last_untracked)?;
@@ -296,13 +302,13 @@ impl ServiceHomes {
         self.unknown_until().is_some_and(|until| now < until)
     }
 
-    /// Returns the server of a live connection that has no entry, if there may be one.
+    /// Returns the home of a flow that has no entry, if the flow may be a live connection.
     pub(crate) fn home_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
         match self.settling {
             _ if self.is_shared() => self.current(flow),
             _ if !self.expects_unknown(now) => None,
             Settling::Scanning(_) => self.current(flow),
-            // A `Settle` may be in flight, so nothing may come to depend on `current` again.
+            // A `Settle` may be in flight, so no new entry may depend on `current`.
             Settling::Ready(_) => self.lasting(flow),
         }
     }
@@ -361,7 +367,7 @@ impl Activity {
     }
 }
 
-/// The homes whose replies pass through the ATM, by the source address of those replies.
+/// The home servers whose replies pass through the ATM, keyed by the replies' source address.
 #[derive(Debug, Default)]
 pub(crate) struct ReplySources(ConfigMap<IpAddr, Vec<ReplySource>>);
 
@@ -371,7 +377,7 @@ struct ReplySource {
     server: ServerId,
     protocol: Protocol,
     vip_ports: Ports,
-    /// The server's `port=`, which stands for the service's only port.
+    /// The server's `port=`, which replaces the service's only port.
     port: Option<u16>,
 }
 

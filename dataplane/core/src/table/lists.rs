@@ -1,4 +1,4 @@
-//! Sorts the lists of servers once for all services that share them (ADR-0042).
+//! Sorts each server list only once, however many services share it (ADR-0042).
 
 use model::ids::ServerId;
 use model::{ListInterner, PerList, SharedList};
@@ -7,7 +7,7 @@ use super::services::ServiceTable;
 
 type Share = SharedList<(ServerId, u16)>;
 
-/// The lists of a table that is being compiled. One that has not changed is a clone of that in the
+/// The server lists of a table that is being compiled. An unchanged list is shared with the
 /// previous table, so comparing the two takes constant time.
 #[derive(Default)]
 pub(super) struct ServerLists {

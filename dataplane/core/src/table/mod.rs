@@ -42,7 +42,7 @@ pub struct Interface {
 }
 
 impl Interface {
-    /// Returns the IPv4 address and then the global IPv6 address, as far as the interface has them.
+    /// Returns the interface's IPv4 address and then its global IPv6 address, if present.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         let (v4, v6) = (self.address.map(IpAddr::V4), self.address6.map(IpAddr::V6));
         v4.into_iter().chain(v6)
@@ -93,10 +93,10 @@ pub struct ForwardingTable {
     /// Maps addresses in `vips` to the interface on their network. Addresses not listed here are
     /// announced on the first interface.
     pub vip_ifaces: Vec<(IpAddr, IfaceId)>,
-    /// The addresses in `vips` that are announced by BGP alone, and so on no interface (ADR-0035).
+    /// The addresses in `vips` that are announced only by BGP, and not on any interface (ADR-0035).
     pub routed: Vec<IpAddr>,
-    /// The addresses in `vips` that the active ATM's kernel has. It gets all of their traffic that
-    /// is not for a service (ADR-0030).
+    /// The addresses in `vips` that are assigned in the active ATM's kernel. The kernel receives
+    /// all their traffic, except that for virtual services (ADR-0030).
     pub floating: Vec<IpAddr>,
     /// The VIPs that drop packets for unknown ports without a reply (`reject=silent`).
     pub silent_vips: Vec<IpAddr>,
@@ -121,8 +121,9 @@ pub struct ForwardingTable {
     /// The idle time for which an established connection is guaranteed to be kept
     /// (`ConnectionTimeout`).
     pub connection_timeout: Duration,
-    /// The time for which the homes wait for a silent connection, unless `connection_timeout` is
-    /// longer. `None` is the protocol's limit: 2 h 4 min for TCP, and 5 min for UDP.
+    /// The idle time after which a connection no longer prevents its home from changing. If
+    /// `connection_timeout` is longer, that applies instead. `None` selects the protocol's limit: 2
+    /// h 4 min for TCP, and 5 min for UDP.
     pub longest_silence: Option<Duration>,
     /// The interval of gratuitous ARP and neighbour advertisements after the initial burst
     /// (`SendArpDelay`).
@@ -131,12 +132,12 @@ pub struct ForwardingTable {
     pub awaiting_firewall: AwaitingFirewall,
 }
 
-/// The objects whose rules the host firewall does not have yet (ADR-0044). Usually empty.
+/// The VIPs and servers whose firewall rules are not installed yet (ADR-0044). Usually empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AwaitingFirewall {
     /// These VIPs are not announced, and requests for their MAC address get no reply.
     pub vips: BTreeSet<IpAddr>,
-    /// These NAT servers get no new connections of a service. Each list is sorted.
+    /// The NAT servers that get no new connections, by service. Each list is sorted.
     pub servers: BTreeMap<VirtualServiceId, Vec<ServerId>>,
 }
 
@@ -157,9 +158,9 @@ pub struct Roles {
     pub open_slots: RefSet,
     /// The low bits of the last epoch, which changes whenever a lease is opened.
     pub last_epoch: u32,
-    /// The version that was last given to the homes of any service.
+    /// The latest version assigned to the homes of any service.
     pub homes_version: u32,
-    /// The services whose version of the homes some ATM may not have installed yet, sorted.
+    /// The services whose latest homes may not be installed on every ATM yet, sorted.
     pub spreading: Vec<VirtualServiceId>,
 }
 
@@ -232,7 +233,8 @@ impl NextHop {
         self.on_link.as_deref()
     }
 
-    /// Returns whether both have the same routers, and are clones of the same function.
+    /// Returns whether the two routing tables have the same routers and share the same lookup
+    /// function.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.rule, &other.rule) && self.routers == other.routers
     }
@@ -275,7 +277,7 @@ pub struct VirtualService {
     /// Ports that the service had in earlier versions. Its connections continue on them, even if
     /// another service has taken the port.
     pub former_ports: Ports,
-    /// The port on which `nat` servers without a port of their own listen, if it is not the same.
+    /// The default port of `nat` servers, if it differs from the service's port.
     pub server_port: Option<u16>,
     /// Set for the SNAT service, through which the servers in `offering` connect to external hosts
     /// with the VIP as their source address. Its `share` is empty.
@@ -291,9 +293,9 @@ pub struct VirtualService {
     pub max_per_client: Option<u32>,
     /// The clients that may open connections (`allow=`). Empty allows all.
     pub allow: Vec<Prefix>,
-    /// A further limit on the clients of `former_ports`. Empty allows all.
+    /// An additional allow list for the clients of `former_ports`. Empty allows all.
     pub former_allow: Vec<Prefix>,
-    /// The time in which a server that returns to `share` reaches its full weight, if any.
+    /// The time that a server takes to reach full weight after it rejoins `share`, if set.
     pub slow_start: Option<Duration>,
     /// Set if servers are ejected when handshakes do not complete. Only TCP has handshakes.
     pub passive_checks: bool,
@@ -307,7 +309,8 @@ pub struct VirtualService {
     pub serving: SharedList<ServerId>,
     /// The servers that are down and whose connections must be reset, sorted.
     pub reset: SharedList<ServerId>,
-    /// The server sets that give connections their homes (ADR-0032). Empty if there are none.
+    /// The server sets from which connections' homes are chosen (ADR-0032). Empty if the service
+    /// has no homes.
     pub homes: Homes,
 }
 

@@ -1,4 +1,4 @@
-//! Picks among the servers of a service, some of which may be starting slowly or be ejected.
+//! Picks one of a service's servers, taking slow start and ejections into account.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::scheduler::{FULL, Picker};
 use crate::{DropReason, VirtualService};
 
 impl CompiledService {
-    /// Continues from the state that the service had in the previous table, if it was there.
+    /// Carries over the service's state from the previous table, if any.
     pub(super) fn resume(mut self, new: &VirtualService, old: Option<&Self>, now: Instant) -> Self {
         let mut slow_start = old.map(|old| old.slow_start.clone()).unwrap_or_default();
         slow_start.configure(new.slow_start, |server| self.has_weight(server), now);
@@ -28,30 +28,30 @@ impl CompiledService {
         self
     }
 
-    /// Returns whether the passive checks need to see such a segment of a half-open connection.
+    /// Returns whether passive checks need this kind of segment from a half-open connection.
     pub(crate) fn observes(&self, kind: SegmentKind) -> bool {
         self.outliers.has_failures() || (kind == SegmentKind::Syn && self.passive_checks)
     }
 
-    /// Returns whether a server gets every SYN that hashes to it, including a repeated one.
+    /// Returns whether a server receives every SYN that hashes to it, including retransmissions.
     pub(crate) fn is_certain_to_take(&self, server: ServerId, now: Instant) -> bool {
         self.takes(server)
             && self.slow_start.percent(server, now) == FULL
             && !self.outliers.may_move_repeat(server)
     }
 
-    /// Records a repeated SYN, and returns whether the connection should move to another server.
+    /// Records a retransmitted SYN. Returns whether the connection should move to another server.
     pub(crate) fn note_repeat(&mut self, flow: Flow, server: ServerId, now: Instant) -> bool {
         self.has_weight(server) && self.outliers.note_repeat(flow, server, now)
     }
 
-    /// Returns the servers whose ejection is over to the rotation.
+    /// Puts servers back into rotation once their ejection has expired.
     pub(crate) fn end_ejections(&mut self, now: Instant) {
         self.outliers
             .expire(now, |server| self.slow_start.begin(server, now));
     }
 
-    /// Returns the scheduler for the latest first packet.
+    /// Returns the scheduler to use for the most recent new connection.
     pub(crate) fn picker(&mut self) -> &mut Picker {
         self.homes.picker().unwrap_or(&mut self.picker)
     }
@@ -102,8 +102,8 @@ impl CompiledService {
             true => 0,
             false => slow_start.percent(server, now),
         };
-        // Weights are relative, so the server that is furthest along counts as having all of its
-        // own. It is then a candidate for every connection.
+        // Weights are relative, so scale the highest percentage up to 100. That server is then a
+        // candidate for every connection.
         let highest = self.weighted().map(&percent).max().filter(|it| *it > 0)?;
         let relative = |server| {
             let scaled = u16::from(percent(server)) * u16::from(FULL) / u16::from(highest);

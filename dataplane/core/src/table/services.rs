@@ -36,14 +36,14 @@ pub(crate) struct ServiceTable {
     pub(crate) blocked: NetworkSet,
     pub(crate) reply_sources: ReplySources,
     pub(crate) roles: Roles,
-    /// Set if this ATM forwards an address together with others.
+    /// Set if this ATM serves any ECMP address.
     pub(crate) has_shared: bool,
     /// Set if some service has `allow=`.
     pub(crate) restricts_clients: bool,
     vip_ifaces: ConfigMap<AddressKey, IfaceId>,
     /// The VIPs that are announced by BGP alone, sorted.
     routed: Vec<IpAddr>,
-    /// The VIPs that wait for the host firewall, sorted.
+    /// The VIPs whose firewall rules are not installed yet, sorted.
     awaiting_firewall: Vec<IpAddr>,
     gateways: Vec<IpAddr>,
     floating: ConfigSet<AddressKey>,
@@ -65,9 +65,10 @@ pub(crate) struct ServiceTable {
     tunnel_ends: ConfigSet<AddressKey>,
     services: Vec<CompiledService>,
     by_port: ConfigMap<ServiceKey, usize>,
-    /// The longer port ranges as first port, last port and service index. Sorted and disjoint.
+    /// The longer port ranges, each as (first port, last port, service index). They are sorted and
+    /// disjoint.
     by_range: Vec<(ServiceKey, ServiceKey, usize)>,
-    /// The ports that services had in earlier versions, by VIP and protocol.
+    /// The ports that services had in earlier configuration versions, by VIP and protocol.
     former: ConfigMap<ServiceKey, Vec<(Ports, VirtualServiceId)>>,
     servers: Vec<CompiledServer>,
     servers_at: IdIndex,
@@ -95,7 +96,7 @@ pub(crate) struct CompiledService {
     serving: SharedList<ServerId>,
     /// The servers whose connections are reset, sorted. Usually empty.
     reset: SharedList<ServerId>,
-    /// The servers that wait for the host firewall, sorted. Usually empty.
+    /// The servers whose firewall rules are not installed yet, sorted. Usually empty.
     pub(super) awaiting_firewall: Vec<ServerId>,
     pub(crate) replication: Replication,
     /// See [`VirtualService::outbound`](crate::VirtualService::outbound).
@@ -107,7 +108,7 @@ pub(crate) struct CompiledService {
     pub(crate) max_per_client: Option<u32>,
     /// The clients that may open connections. Empty allows all.
     pub(crate) allow: NetworkSet,
-    /// A further limit on the clients of ports that are not in `ports`. Empty allows all.
+    /// An additional allow list for ports that are not in `ports`. Empty allows all.
     pub(crate) former_allow: NetworkSet,
     pub(super) picker: Picker,
     pub(crate) homes: ServiceHomes,
@@ -168,7 +169,7 @@ impl ServiceTable {
                 .map(|server| (server.id, (server.address, server.port))),
         );
         let mut lists = ServerLists::new(previous);
-        // A lookup table depends on the addresses, and a snapshot may give an ID to another server.
+        // Lookup tables depend on server addresses, and a snapshot may reassign a server's ID.
         let keeps_addresses = table.servers.iter().all(|new| {
             let old = previous.server(new.id).ok();
             old.is_none_or(|old| (old.address, old.port) == (new.address, new.port))
@@ -224,7 +225,8 @@ impl ServiceTable {
                         now,
                     ),
                     slow_start: SlowStart::default(),
-                    // No ATM sees all handshakes of a shared address, or may avoid a home by itself.
+                    // Disable passive checks for an ECMP address. No single ATM sees all of its
+                    // handshakes, and none may decide on its own to avoid a home server.
                     passive_checks: service.passive_checks
                         && !matches!(table.role(service.vip), AddressRole::Shared { .. }),
                     outliers: Outliers::default(),
@@ -237,7 +239,7 @@ impl ServiceTable {
         let mut former: ConfigMap<ServiceKey, Vec<_>> = ConfigMap::default();
         for (at, service) in table.services.iter().enumerate() {
             let end = |port| ServiceKey::new(service.vip, service.protocol, port);
-            // The replicated state never gives one port to two services.
+            // The replicated state never assigns the same port to two services.
             for range in service.ports.ranges() {
                 if range.len() <= FEW_PORTS {
                     by_port.extend(range.map(|port| (end(port), at)));
@@ -363,12 +365,12 @@ impl ServiceTable {
         self.role(address) != AddressRole::None
     }
 
-    /// Returns whether this ATM may attract the traffic for `vip` while its lease is valid.
+    /// Returns whether this ATM may claim `vip` on the network while its lease is valid.
     pub(crate) fn may_claim(&self, vip: IpAddr) -> bool {
         self.serves(vip) && !self.awaits_firewall(vip)
     }
 
-    /// Replaces the objects that wait for the host firewall, and returns the VIPs to announce.
+    /// Replaces the VIPs and servers that await firewall rules. Returns the VIPs to announce.
     pub(crate) fn set_awaiting_firewall(&mut self, mut new: AwaitingFirewall) -> Vec<IpAddr> {
         for service in &mut self.services {
             service.awaiting_firewall = new.servers.remove(&service.id).unwrap_or_default();
@@ -386,7 +388,7 @@ impl ServiceTable {
         self.vip_ifaces.contains_key(&address.into())
     }
 
-    /// Returns whether the active ATM's kernel has this address.
+    /// Returns whether this address is assigned in the active ATM's kernel.
     pub(crate) fn is_floating(&self, address: IpAddr) -> bool {
         !self.floating.is_empty() && self.floating.contains(&address.into())
     }
@@ -464,7 +466,6 @@ impl ServiceTable {
         self.vips.iter().copied().filter(is_new).collect()
     }
 
-    /// Returns the IDs of all servers.
     pub(crate) fn server_ids(&self) -> impl Iterator<Item = ServerId> {
         let places = (0..=u16::MAX).zip(&self.servers_at.0);
         places
@@ -479,8 +480,8 @@ impl ServiceTable {
         iface.filter(|_| self.routed.binary_search(&vip).is_err())
     }
 
-    /// Returns the interface on which a VIP's packets are expected. For a VIP that is announced by
-    /// BGP, that is the one that `dev` names, or the first.
+    /// Returns the interface on which a VIP's packets are expected. A VIP that is announced by BGP
+    /// uses its `dev`, or the first interface by default.
     pub(crate) fn usual_ingress(&self, vip: IpAddr) -> Option<IfaceId> {
         self.vip_ifaces.get(&vip.into()).copied()
     }
@@ -528,7 +529,7 @@ impl ServiceTable {
         !self.former.is_empty()
     }
 
-    /// Returns the services that had this port in an earlier version.
+    /// Returns the services that used this port in an earlier configuration version.
     pub(crate) fn former_services(
         &self,
         vip: IpAddr,
@@ -789,7 +790,7 @@ impl ServiceKey {
 }
 
 impl CompiledService {
-    /// Returns whether `other` keeps the same connections on their servers.
+    /// Returns whether `other` has the same rules for keeping connections on their servers.
     pub(crate) fn keeps_servers_like(&self, other: &Self) -> bool {
         match self.protocol {
             Protocol::Tcp => self.reset == other.reset,
@@ -819,12 +820,12 @@ impl CompiledService {
             && self.awaiting_firewall.binary_search(&server).is_err()
     }
 
-    /// Returns whether the table gives the server a weight above 0.
+    /// Returns whether the server's weight in the table is above 0.
     pub(super) fn has_weight(&self, server: ServerId) -> bool {
         self.weight(server).is_some_and(|weight| weight > 0)
     }
 
-    /// Returns the servers to which the table gives a weight above 0.
+    /// Returns the servers whose weight in the table is above 0.
     pub(super) fn weighted(&self) -> impl Iterator<Item = ServerId> {
         let weighted = self.share.iter().filter(|(_, weight)| *weight > 0);
         weighted.map(|(server, _)| *server)

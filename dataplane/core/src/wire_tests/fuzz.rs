@@ -94,7 +94,7 @@ fn ip_icmp_and_fragments_never_panic_and_stay_in_their_packet() {
         let inside = crate::testing::Packet::new(v4, v4, 1, bytes.to_vec())
             .with(|packet| packet.fragment = fragment)
             .bytes();
-        // Also try them as the packet quoted in a valid ICMP error.
+        // Also try the bytes as the packet quoted in a valid ICMP error.
         let quote4 = crate::testing::Packet::icmp(v4, v4, 3, 4, [0; 4], bytes).bytes();
         let quote6 = crate::testing::Packet6::icmp(v6, v6, 2, 0, [0; 4], bytes).bytes();
         let chain = crate::testing::Packet6::new(v6, v6, 44, bytes.to_vec()).bytes();

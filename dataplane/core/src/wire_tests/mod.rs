@@ -1,4 +1,5 @@
-//! Tests of `dataplane-wire`. They are here to share the frame builders and the test program.
+//! Tests of `dataplane-wire`. They are in this crate so that they can share its frame builders and
+//! test binary.
 
 mod arp;
 mod checksum;

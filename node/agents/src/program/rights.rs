@@ -16,7 +16,7 @@ use tokio::process::Command;
 /// The search path for programs if this process has no `PATH`.
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The environment variable with the epoch.
+/// The environment variable that passes the epoch to a program.
 pub(super) const EPOCH: &str = "ATM_EPOCH";
 
 /// The user and privileges that a program runs with. The user name applies only if this process is

@@ -1,5 +1,5 @@
-//! The `connect` check: sends a text, expects a text, or both. With neither, an open TCP connection
-//! is enough.
+//! The `connect` check: optionally sends a request and searches the reply for a string. If neither
+//! is configured, it only opens a TCP connection.
 
 use std::borrow::Cow;
 
@@ -20,7 +20,8 @@ pub(super) async fn over_tcp(
     }
     let step = step(options);
     connection.send(&step, &request(options)).await?;
-    // Wait for the first byte here, so that a close without a reply is reported as such.
+    // Wait for the first byte here, so that a server that closes without replying produces a
+    // distinct error.
     connection.read_more(&step).await?;
     let mut search = search(options);
     if search.read(connection, &step, usize::MAX).await? {
@@ -29,7 +30,7 @@ pub(super) async fn over_tcp(
     Err(step.failed(search.not_found()))
 }
 
-/// Judges the first datagram that the server replies with.
+/// Runs the check over UDP, and evaluates the server's first reply.
 pub(super) async fn over_udp(
     target: &Target,
     options: &Options,
@@ -56,7 +57,8 @@ fn step(options: &Options) -> Step {
     }
 }
 
-/// Without an expected text, the search is for the empty text, which any reply contains.
+/// Creates the search for the expected text. The default is the empty string, which matches any
+/// reply.
 fn search(options: &Options) -> Search<'_> {
     let expected = options.expect_text.as_deref().unwrap_or_default();
     Search::new(Some(expected), options.standby_text.as_deref())

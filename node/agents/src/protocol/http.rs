@@ -1,5 +1,5 @@
-//! The HTTP/1.1 check (RFC 9112): sends one GET and reads the status line and headers. It
-//! reads the body only to search it for a text.
+//! The HTTP/1.1 check (RFC 9112): sends one GET and reads the status line and headers. The body is
+//! read only if there is text to search for.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -51,7 +51,7 @@ pub(super) async fn run_check(
     }
 }
 
-/// Judges the status, and searches the response for the texts of the options.
+/// Checks the status code, and searches the response for the expected and standby strings.
 async fn check_response(
     connection: &mut CheckSession<'_>,
     get: &Step,
@@ -61,7 +61,7 @@ async fn check_response(
 ) -> Result<(), CheckFailure> {
     let is_healthy = options.expect.contains(status);
     let expected = options.expect_text.as_deref().filter(|_| is_healthy);
-    // A standby typically responds with an error status, so any response is searched for its text.
+    // Search for the standby text regardless of status: a standby typically returns an error.
     let standby = options.standby_text.as_deref();
     let in_head = Search::new(None, standby).feed(head);
     in_head.map_err(|cause| get.failed(cause))?;
@@ -100,7 +100,7 @@ async fn search_body(
         let length = length.unwrap_or(usize::MAX);
         return search.read(connection, step, length).await;
     }
-    // A chunk is a line with its size, the data and a line end (RFC 9112 §7.1).
+    // A chunk consists of a size line, the data and a line ending (RFC 9112 §7.1).
     loop {
         let line = connection.line(step).await?;
         let length = chunk_size(&line).ok_or_else(|| step.answered(&line))?;

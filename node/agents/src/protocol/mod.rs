@@ -73,8 +73,8 @@ pub(crate) async fn run_check<'p>(
     }
 }
 
-/// Removes the server's text from a failure if it may contain the password. Every reply but the
-/// greeting may follow the password, and so may echo it.
+/// Removes the server's text from a failure if it may contain the password. Any reply after the
+/// greeting could echo the password.
 pub(crate) fn withhold(failure: CheckFailure, options: &Options) -> CheckFailure {
     match options.login {
         Some(_) if failure.step.name != "greeting" => failure.without_text(),

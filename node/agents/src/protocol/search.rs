@@ -1,18 +1,18 @@
-//! Searches a reply for a text, however the reply is split into pieces.
+//! Searches a reply for a string, which may span several reads.
 
 use crate::connection::CheckSession;
 use crate::failure::{Cause, CheckFailure, Step};
 use crate::text::{QUOTE_BYTES_MAX, quoted};
 
-/// The number of bytes of a reply that are searched. Few pages are larger, and the limit ends an
-/// endless reply. The reply is not kept in memory.
+/// The maximum number of reply bytes to search. This covers most pages, and guards against endless
+/// replies. The reply is not kept in memory.
 const SEARCHED_BYTES_MAX: usize = 1 << 20;
 
 /// The state of the search in one reply.
 pub(super) struct Search<'o> {
     expected: Option<&'o [u8]>,
     standby: Option<&'o [u8]>,
-    /// The latest bytes, in which a match may have begun.
+    /// The most recent bytes, which may contain the start of a match.
     window: Vec<u8>,
     /// The first bytes, for error messages.
     start: Vec<u8>,
@@ -52,8 +52,8 @@ impl<'o> Search<'o> {
         Ok(false)
     }
 
-    /// Searches the next piece of the reply. Returns true if it completes the expected text, and
-    /// fails with [`Cause::Standby`] if it completes that of a standby first.
+    /// Searches the next piece of the reply. Returns true once the expected text is found, or fails
+    /// with [`Cause::Standby`] if the standby text is found first.
     pub(super) fn feed(&mut self, piece: &[u8]) -> Result<bool, Cause> {
         // The extra byte makes `quoted` mark the text as truncated.
         let room = QUOTE_BYTES_MAX + 1 - self.start.len();

@@ -53,8 +53,8 @@ async fn run_script(program: &Path, limits: &ProgramLimits) -> ProgramExit {
 
 /// Creates an agent from a shell script.
 ///
-/// A separate process writes the file. If this one did, a child forked by another test could
-/// inherit the open descriptor, and running the script would fail with ETXTBSY (execve(2)).
+/// A separate process writes the file. If the test process wrote it, a child forked by another test
+/// could inherit the open descriptor, and running the script would fail with ETXTBSY (execve(2)).
 fn script(directory: &Path, words: &str) -> PathBuf {
     let path = directory.join("agent");
     let mut install = Command::new("install")
@@ -190,7 +190,7 @@ async fn the_whole_group_is_gone_at_the_time_limit() {
         child = child.display(),
     );
     let program = script(directory.path(), &words);
-    // The script must reach its `wait` within the limit, also on a busy machine.
+    // The script must reach its `wait` within the limit, even on a busy machine.
     let limits = ProgramLimits::within(Duration::from_secs(5));
     let ended = run_script(&program, &limits).await;
     assert!(

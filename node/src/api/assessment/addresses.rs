@@ -1,4 +1,4 @@
-//! Judges the node leases, and the addresses that are placed on them.
+//! Assesses the node leases and the addresses assigned to them.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,8 @@ use proto::admin::v1::{AddressStatus, AtmStatus, GetStatusResponse};
 
 use super::{Problems, voters};
 
-/// A change that has waited this long is stuck. By then, the active ATM should have revoked the
-/// lease of an ATM that does not confirm it.
+/// A change that is pending for this long is considered stuck. By then, the active ATM should have
+/// revoked the lease of any ATM that has not confirmed the change.
 const STUCK_AFTER_MS: u64 = 10_000;
 
 impl Problems {
@@ -23,7 +23,7 @@ impl Problems {
         }
     }
 
-    /// Checks that every address is served, and would be after the loss of any ATM.
+    /// Checks that every address is served, and would survive the loss of any one ATM.
     pub(super) fn check_addresses(&mut self, status: &GetStatusResponse) {
         let services = || status.virtual_hosts.iter().flat_map(|host| &host.services);
         let with_server = services().filter(|service| service.servers_accepting > 0);
@@ -43,7 +43,7 @@ impl Problems {
                 self.add(Kind::NoHolder, "", address, text);
             }
             self.check_tracked(it, &fit);
-            // Without a server, a VIP has no route on purpose.
+            // A VIP without a server is deliberately not announced.
             if it.shared && (with_server.contains(address) || !it.announced_by.is_empty()) {
                 self.check_announcers(it, &fit);
             }
@@ -77,7 +77,7 @@ impl Problems {
                 let text = format!("only {name} can serve {address}: its checks fail on {failing}");
                 self.add(Kind::LastHolder, name, address, text);
             }
-            // `check_announcers` reports a shared address.
+            // `check_announcers` handles ECMP addresses.
             _ if it.shared => {}
             _ => {
                 let text = format!("the checks of {address} fail on {failing}");
@@ -104,7 +104,7 @@ impl Problems {
     }
 }
 
-/// Returns true for an ATM that could serve an address. Other checks report why one cannot.
+/// Returns true if an ATM could serve an address. If not, other checks report the reason.
 fn is_fit(atm: &AtmStatus) -> bool {
     atm.reachable && atm.node_lease == "open" && atm.disabled_by.is_empty() && atm.fault.is_empty()
 }

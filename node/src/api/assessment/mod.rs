@@ -1,7 +1,7 @@
-//! Judges the cluster (P13, ADR-0027). `atmctl`, `/readyz`, the console, the metrics and the alerts
-//! show the result of [`assess`], and have no rules of their own.
+//! Assesses the cluster's health (P13, ADR-0027). `atmctl`, `/readyz`, the console, the metrics and
+//! the alerts show the result of [`assess`], and have no rules of their own.
 //!
-//! Invariant: this module does no IO and reads no clock. It looks at each ATM, server and service a
+//! Invariant: this module does no IO and reads no clock. It visits each ATM, server and service a
 //! fixed number of times.
 
 mod addresses;
@@ -20,14 +20,13 @@ use proto::admin::v1::{Assessment, AtmStatus, GetStatusResponse, Problem, Virtua
 use super::convert::SECOND_PRIMARY;
 use crate::cluster::readiness::Warning;
 
-/// The fewest voters whose majority survives the loss of one.
+/// The minimum number of voters needed to keep a quorum after one fails.
 const VOTERS_MIN: usize = 3;
 
-/// The most problems of one kind that the summary spells out. It has to fit into a pager message.
+/// The maximum number of problems of each kind in the summary, which must fit a pager message.
 const SPELLED_OUT_MAX: usize = 2;
 
-/// Rates the cluster that `status` describes. `warnings` are those of its notices that need an
-/// operator.
+/// Assesses the cluster from its `status`. `warnings` are the notices that need operator action.
 pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assessment {
     let mut problems = Problems::default();
     problems.check_atms(status);
@@ -46,7 +45,7 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
         );
         problems.add(Kind::BeaconOnly, own, active, text);
     } else {
-        // This ATM's replica may be arbitrarily stale, so it says nothing about the servers.
+        // Skip the server checks, because this ATM's replica may be arbitrarily stale.
         problems.add(Kind::NoActiveAtm, "", "", "no ATM is active".to_owned());
     }
     for conflict in &status.conflicts {
@@ -73,12 +72,12 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
     }
 }
 
-/// The problems by kind, host and subject. Within a level, `Kind` has the most urgent first.
+/// The problems by kind, host and subject. Within a level, the most urgent `Kind` sorts first.
 #[derive(Default)]
 struct Problems(BTreeMap<(Kind, String, String), Problem>);
 
 impl Problems {
-    /// Checks that every member could vote, and would get a change.
+    /// Checks that every member can vote and receive replicated changes.
     fn check_atms(&mut self, status: &GetStatusResponse) {
         let uses_bgp = status.atms.iter().any(|atm| atm.bgp.is_some());
         for atm in voters(status) {
@@ -96,13 +95,14 @@ impl Problems {
                 let text = format!("{name} alone sees all servers down");
                 add(Kind::AtmFault, "", text);
             } else if uses_bgp && lacks_bgp_session(atm) {
-                // The first attempt is no fault until it has failed.
+                // The first connection attempt is not a fault until it fails.
                 let text = format!("{name} has no BGP session yet");
                 add(Kind::AtmFault, "", text);
             }
             let mut checks = atm.tracked.iter();
             let drops = checks.any(|check| check.drops_addresses && check.is_down());
-            // `check_addresses` knows whether another ATM can take over a placed address.
+            // Addresses assigned by placement are left to `check_addresses`, which checks whether
+            // another ATM can take them over.
             let owns_all = || status.placed_addresses().next().is_none();
             if drops && status.active.as_ref() == Some(name) && owns_all() {
                 let text = format!("{name} has dropped the addresses until its checks pass");
@@ -148,8 +148,8 @@ impl Problems {
         }
     }
 
-    /// Checks that a successor would remain without the active ATM, and that it would have a
-    /// majority or a tie-breaker.
+    /// Checks that another ATM could take over if the active one failed, using a quorum or a
+    /// tie-breaker.
     fn check_redundancy(&mut self, status: &GetStatusResponse) {
         let candidates = voters(status).filter(|atm| atm.role() != Role::Witness);
         let has_arbiter = voters(status).count() >= VOTERS_MIN || status.tie_breaker.is_some();
@@ -204,7 +204,8 @@ impl Problems {
                 ..
             } = service;
             let subject = format!("{name}@{vip}");
-            // A service with one server is what the operator asked for, but P13 covers all ATMs.
+            // If only one server is configured, assume that this is intentional. Report it only if
+            // that server is also an ATM (P13).
             let had_more = service.servers_configured > 1 || *only_server == service.fallback;
             if service.servers_accepting == 0 {
                 let text = match service.servers_up {
@@ -219,7 +220,7 @@ impl Problems {
                 };
                 self.add(Kind::NoServer, "", &subject, text);
             } else if service.single_writer && service.servers_up > 1 {
-                // A standby can be promoted.
+                // A single primary is not a problem here, because a standby can be promoted.
                 continue;
             } else if !only_server.is_empty() && (had_more || on_atms.contains(only_server)) {
                 let text = format!("only {only_server} takes new connections of {name} at {vip}");
@@ -269,7 +270,7 @@ impl Problems {
     }
 }
 
-/// Returns `Critical` for the problems that clients notice now.
+/// Returns `Critical` for problems that already affect clients.
 const fn level(kind: Kind) -> Level {
     match kind {
         Kind::NoActiveAtm

@@ -2,7 +2,7 @@ use proto::admin::v1;
 
 use super::*;
 
-/// Three ATMs, and one service on two servers.
+/// Returns the status of a healthy cluster with three ATMs, and one service on two servers.
 fn sound() -> GetStatusResponse {
     let atm = |number, role: Role| AtmStatus {
         name: format!("atm{number}"),
@@ -215,7 +215,7 @@ fn a_cluster_that_cannot_lose_an_atm_is_never_ok() {
     });
 }
 
-/// Makes the cluster two ATMs with a tie-breaker that answers both.
+/// Changes the status to that of a two-ATM cluster in which both can reach a tie-breaker.
 fn make_pair(status: &mut GetStatusResponse) {
     status.atms.truncate(2);
     status.tie_breaker.get_or_insert_default().address = "10.0.0.254".into();
@@ -319,7 +319,7 @@ fn the_last_server_is_a_warning_unless_the_configuration_has_no_other() {
     });
 }
 
-/// Maintenance is no failure: <https://github.com/prometheus/haproxy_exporter/issues/93>
+/// Maintenance is not a failure: <https://github.com/prometheus/haproxy_exporter/issues/93>
 #[test]
 fn a_server_has_problems_only_while_it_is_in_rotation() {
     type Fault = fn(&mut v1::ServerStatus);
@@ -397,7 +397,7 @@ fn every_atm_that_may_serve_needs_its_bgp_session() {
     });
 }
 
-/// Lets all ATMs announce the VIP, and gives a second address to atm2.
+/// Makes all ATMs announce the VIP, and assigns a second address to atm2.
 fn spread(status: &mut GetStatusResponse) {
     for atm in &mut status.atms {
         atm.node_lease = "open".into();
@@ -435,7 +435,7 @@ fn every_address_needs_an_atm() {
         status.addresses[1].holder.clear();
         status.atms[2].behind = true;
     });
-    // A VIP without a server has no route on purpose.
+    // A VIP without a server is deliberately not announced.
     expect_spread(Level::Critical, &[Kind::NoServer], |status| {
         status.addresses[0].announced_by.clear();
         web(status).servers_accepting = 0;

@@ -1,7 +1,7 @@
 //! Chooses the certificate of the HTTPS port, and keeps it up to date (ADR-0039).
 //!
-//! Invariant: a certificate that cannot be loaded or saved raises a notice, but never closes the
-//! port. The previous certificate stays in use, or else a generated one.
+//! Invariant: failing to load or save a certificate raises a notice, but never closes the port. The
+//! port falls back to the previous certificate, or to a generated one.
 
 use std::fs;
 use std::io;
@@ -27,8 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const FILE: &str = "console.pem";
 
 impl Web {
-    /// Gives the port its certificate, and replaces it when necessary. `address` is the one in the
-    /// console's links.
+    /// Installs the port's certificate, and replaces it when necessary. `address` is the address
+    /// used in console links.
     pub(super) async fn keep_certificate(&self, address: IpAddr) -> Option<()> {
         let (name, readiness) = (&self.access.name, &self.access.readiness);
         let names = self.names().into_iter();
@@ -43,7 +43,8 @@ impl Web {
             self.sessions.set_tls(source.tls.clone());
             let named = |text: Option<String>| text.map(|text| format!("{name} {text}"));
             readiness.notice("console_certificate", named(update).into_iter().collect());
-            // The port already serves, so a hanging disk only delays the next update.
+            // Save last. The port is already serving by now, so a hung disk only delays the next
+            // update.
             let work = spawn_blocking(move || (source.save(), source));
             let (saved, back) = work.await.ok()?;
             source = back;
@@ -52,19 +53,19 @@ impl Web {
         }
     }
 
-    /// Returns the host names under which this ATM is known without any setting.
+    /// Returns this ATM's default host names.
     pub(super) fn names(&self) -> [String; 4] {
         let (name, host) = (self.access.name.clone(), self.host.name());
         [name, host, "localhost".into(), "atm".into()]
     }
 }
 
-/// The certificate in use, and the texts that it can be built from. All methods block.
+/// The certificate in use, and the PEM data that it can be built from. All methods block.
 struct CertificateSource {
     settings: Settings,
     names: Vec<String>,
     tls: Option<Arc<Tls>>,
-    /// The operator's certificate and key, as they were last usable.
+    /// The last usable version of the operator's certificate and key.
     own: Option<String>,
     generated: Option<String>,
     is_saved: bool,
@@ -82,7 +83,7 @@ impl CertificateSource {
         }
     }
 
-    /// Brings `tls` up to date. Returns a warning, which completes a sentence about this ATM.
+    /// Updates `tls`. Returns any warning, worded to follow this ATM's name in a sentence.
     fn update(&mut self, keys: Option<Arc<Keys>>) -> Option<String> {
         let before = self.own.clone();
         let loaded = self.load_own();

@@ -22,7 +22,7 @@ use super::server::{self, HttpResponse, JSON, READ_MAX, Request};
 use crate::cluster::rpc::access::{Sessions, Tls};
 use crate::host::{Caller, listener};
 
-/// Lists files of the folder `page`, each with its name and its text.
+/// Lists files from the `page` directory, with their names and contents.
 macro_rules! page {
     ($($name:literal),*) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
 }
@@ -53,7 +53,7 @@ struct LoginRequest {
 /// The client at the other end of a connection.
 struct Client {
     from: IpAddr,
-    /// The owner of its certificate, if it presented one.
+    /// The owner of the client certificate, if one was presented.
     certified: Option<Caller>,
     tls: Arc<Tls>,
 }
@@ -71,7 +71,7 @@ impl Credential {
         matches!(self, Self::Token(..))
     }
 
-    /// Returns the caller, whose rights remain to be checked.
+    /// Authenticates the caller, but does not check their permissions.
     pub(super) fn caller(&self, sessions: &Sessions) -> Result<Caller, Status> {
         match self {
             Self::Token(token, from) => match sessions.find(token) {
@@ -176,7 +176,8 @@ impl Web {
         ))
     }
 
-    /// Exchanges a link's ticket, or else a client certificate, for a token.
+    /// Exchanges a console link's ticket for a token. Without a ticket, uses the client
+    /// certificate.
     async fn log_in(&self, request: Request, client: &Client) -> Result<HttpResponse, Failure> {
         let certificate = self.credential(&request, client).ok();
         let certificate = certificate.filter(|credential| !credential.is_token());
@@ -210,7 +211,8 @@ impl Web {
         ))
     }
 
-    /// Checks the `Host` header, because another site can point its name at us (DNS rebinding).
+    /// Checks the `Host` header, because another site could resolve its own name to this ATM's
+    /// address (DNS rebinding).
     fn is_own_host(&self, request: &Request, tls: &Tls) -> bool {
         let host = read_header(request, "host").and_then(|host| Authority::try_from(host).ok());
         let host = host
@@ -240,7 +242,8 @@ fn file(path: &str) -> Option<HttpResponse> {
     Some(server::response(StatusCode::OK, kind, *text))
 }
 
-/// Returns true if a browser says that it acts for another site. Scripts cannot set these headers.
+/// Returns true if the browser's headers indicate a cross-site request. Scripts cannot forge these
+/// headers.
 fn is_from_another_site(request: &Request) -> bool {
     let own = format!(
         "https://{}",

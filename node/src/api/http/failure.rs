@@ -13,7 +13,7 @@ use super::server::{self, HttpResponse, JSON};
 pub(super) struct Failure {
     http: StatusCode,
     status: Status,
-    /// The value of the header `Allow`.
+    /// The value of the `Allow` header.
     allowed: Option<&'static str>,
 }
 
@@ -57,7 +57,8 @@ impl Failure {
         }
         if self.http == StatusCode::UNAUTHORIZED {
             set(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-            // A client can present another certificate only in a new handshake.
+            // Close the connection, because a client can present a different certificate only in a
+            // new handshake.
             set(header::CONNECTION, HeaderValue::from_static("close"));
         }
         response
@@ -81,8 +82,9 @@ impl Failure {
     }
 }
 
-/// Returns the HTTP status and the name of a code. The statuses are those of google/rpc/code.proto,
-/// except where that file has no standard one, and for `OUT_OF_RANGE`, which means "too large".
+/// Returns the HTTP status and the name of a gRPC code. The mapping follows google/rpc/code.proto,
+/// with two exceptions: non-standard HTTP statuses are avoided, and `OUT_OF_RANGE` means "too
+/// large".
 fn translate(code: Code) -> (StatusCode, &'static str) {
     match code {
         Code::Ok => (StatusCode::OK, "OK"),

@@ -1,7 +1,7 @@
-//! Offers the Admin service as JSON, by translating each request into a gRPC call (ADR-0039).
+//! Exposes the Admin service as JSON, by translating each request into a gRPC call (ADR-0039).
 //!
-//! Invariant: no header of the HTTP request reaches the call, and the call passes the same access
-//! control as one from a gRPC port.
+//! Invariant: HTTP request headers are never passed to the gRPC call, and the call is subject to
+//! the same access control as calls on a gRPC port.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -26,11 +26,11 @@ use super::server::{self, HttpResponse, JSON, Request};
 use crate::cluster::rpc::access::Checked;
 use crate::host::ConnectionInfo;
 
-/// The interval at which the caller of an idle stream is checked again.
+/// The interval at which an idle stream rechecks its caller's credentials.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An idle stream sends a blank after this many checks. JSON parsers skip it, proxies keep the
-/// connection open, and TCP detects a client that has vanished.
+/// An idle stream sends whitespace as a keepalive after this many credential checks. JSON parsers
+/// ignore it, but it keeps proxies from closing the connection and lets TCP detect a dead client.
 const CHECKS_PER_KEEPALIVE: u32 = 10;
 
 impl Web {
@@ -43,7 +43,7 @@ impl Web {
     ) -> Result<HttpResponse, Failure> {
         let caller = credential.caller(&self.sessions)?;
         let method = find_method(name, &request)?;
-        // Both calls would give access that outlasts the session.
+        // Deny these calls to a session token, because they grant access that outlives the session.
         if credential.is_token() && ["OpenConsole", "CreateToken"].contains(&name) {
             let why = "a token cannot create another one: use a key, or atmctl on an ATM";
             return Err(Status::permission_denied(why).into());
@@ -104,7 +104,8 @@ fn find_method(name: &str, request: &Request) -> Result<&'static JsonMethod, Fai
     Ok(method)
 }
 
-/// Sends `lines` until they end or fail, or `check` fails. An error becomes the last line.
+/// Streams `lines` until the stream ends or an error comes from it or from `check`. The error is
+/// sent as the last line.
 fn stream_lines(
     lines: Streaming<Bytes>,
     check: impl Fn() -> Result<(), Status> + Send + 'static,

@@ -68,7 +68,7 @@ impl Web {
                 .for_each(|timeline| scrape.failover(timeline));
             own = status.assessment.filter(|_| status.active.is_some());
         }
-        // A backup cannot judge the cluster, so it exports the leader's assessment.
+        // A backup cannot assess the cluster, so it exports the leader's assessment.
         let assessment = match own {
             Some(assessment) => assessment,
             None => self.assessment().await,
@@ -246,7 +246,8 @@ impl Scrape {
             ("in", traffic.packets_in, traffic.bytes_in),
             ("out", traffic.packets_out, traffic.bytes_out),
         ];
-        // A zero would say that the server does not reply.
+        // Omit the `out` direction if replies bypass the ATM, because zero would suggest that the
+        // server is not replying.
         let seen = if traffic.replies_bypass { 1 } else { 2 };
         for (direction, packets, bytes) in directions.into_iter().take(seen) {
             let labels: Labels<'_> = &[

@@ -166,8 +166,8 @@ impl Web {
         }
     }
 
-    /// The liveness probe. It fails only if a restart would help, so losing other ATMs does not
-    /// fail it.
+    /// The liveness probe. It fails only if a restart would help, so it still passes when other
+    /// ATMs are down.
     async fn liveness(&self) -> Result<(), String> {
         let Ok(api) = self.admin.api() else {
             return Ok(());
@@ -178,7 +178,7 @@ impl Web {
         }
     }
 
-    /// The readiness probe. Its text is the line of `atmctl status --check`.
+    /// The readiness probe. Its response is the line that `atmctl status --check` prints.
     async fn readiness(&self) -> Result<String, String> {
         let assessment = self.assessment().await;
         if self.is_ready(&assessment) {
@@ -188,7 +188,8 @@ impl Web {
         }
     }
 
-    /// Returns the assessment that `atmctl` would get from this ATM: the leader's, if it responds.
+    /// Returns the assessment that `atmctl` would receive from this ATM. This is the leader's
+    /// assessment if the leader responds.
     async fn assessment(&self) -> v1::Assessment {
         let request = tonic::Request::new(v1::GetStatusRequest::default());
         match self.admin.get_status(request).await {
@@ -200,19 +201,19 @@ impl Web {
         }
     }
 
-    /// Returns true if clients are served, and no problem keeps this ATM out of a failover.
+    /// Returns true if clients are being served and this ATM can take part in a failover.
     fn is_ready(&self, assessment: &v1::Assessment) -> bool {
         let is_unfit = |problem: &v1::Problem| {
             problem.host == self.access.name && problem.kind().is_unfit_atm()
         };
         matches!(assessment.level(), Level::Ok | Level::Warning)
             && !assessment.problems.iter().any(is_unfit)
-            // The assessment names no ATM that is still joining.
+            // The assessment does not cover ATMs that are still joining.
             && self.admin.api().is_ok_and(|api| api.node.has_caught_up())
     }
 
-    /// Returns true if this ATM can handle Admin calls. That is all that the gRPC health service
-    /// reports, because clients need the API most while the cluster is not OK.
+    /// Returns true if this ATM can handle Admin calls. The gRPC health service reports only this,
+    /// because clients need the API most when the cluster is unhealthy.
     fn has_leader(&self) -> bool {
         self.admin.api().is_ok_and(|api| {
             let node = &api.node;

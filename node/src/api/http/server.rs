@@ -39,14 +39,14 @@ const REFUSALS_AT_ONCE: u64 = 128;
 /// The pause before each response on a connection.
 const RESPONSE_PAUSE: Duration = Duration::from_millis(50);
 
-/// Bounds on the pause after a metrics scrape. It is four times as long as the scrape took.
+/// Bounds on the pause after a metrics scrape. The pause is four times the scrape's duration.
 const REST_MIN: Duration = Duration::from_millis(20);
 const REST_MAX: Duration = Duration::from_millis(200);
 
 /// The timeout for a TLS handshake, a request's headers, or its body.
 pub(super) const READ_MAX: Duration = Duration::from_secs(10);
-/// How long a connection accepts requests. It is then closed as soon as its last response has
-/// ended, or has made no progress for this long.
+/// The period during which a connection accepts new requests. Afterwards the connection is closed
+/// once its last response has completed, or has stalled for the same period.
 const LIFE: Duration = Duration::from_mins(1);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
@@ -59,10 +59,10 @@ const POLICY: &str =
 pub(super) type Request = hyper::Request<Incoming>;
 pub(super) type HttpResponse = hyper::Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-/// The meaning of a client's FIN before the response has ended.
+/// The way to interpret a FIN that a client sends before the response is complete.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum HalfClose {
-    /// The client still waits for the response, as simple probes do.
+    /// The client is still waiting for the response, as simple probes do.
     Waits,
     /// The client has gone, so a stream must release its resources.
     Cancels,
@@ -162,8 +162,7 @@ pub(super) async fn read_json(request: Request, bytes_max: usize) -> Result<Byte
     }
 }
 
-/// Runs `work` while holding the `turn` lock, after the pause that follows the previous request has
-/// elapsed.
+/// Runs `work` under the `turn` lock, once the pause after the previous request has elapsed.
 pub(super) async fn serialize<T>(
     turn: &Mutex<Option<Instant>>,
     work: impl Future<Output = T>,

@@ -19,7 +19,7 @@ use crate::host::Caller;
 
 const LATE: &str = "no quorum committed the change in time; it may still be committed";
 
-/// The number of objects of each kind that a line of the audit log names.
+/// The maximum number of objects of each kind listed in an audit log line.
 const AUDITED_NAMES_MAX: usize = 8;
 
 pub(super) async fn get_part(
@@ -47,7 +47,7 @@ pub(super) async fn change_part(
     request.part = choose_part(request.part, access::original_caller().as_ref())?;
     let (by, is_dry_run) = (author(node, &request.comment)?, request.dry_run);
     let change = objects::change_from(request, by, node.unix_ms())?;
-    // A program that repeats itself, or that is refused, must not fill the log.
+    // Preview the change first, so that repeated or rejected requests do not fill the log.
     await_linearizable(node).await?;
     let preview = node.read(|state| state.catalog().preview_part(&change));
     let (version, alters) = preview.map_err(refused)?;
@@ -67,7 +67,8 @@ pub(super) async fn change_part(
     })
 }
 
-/// Returns the name of the part that a request is for. The key of a part can name no other.
+/// Returns the name of the part that a request targets. A key issued for a part can access only
+/// that part.
 fn choose_part(given: String, caller: Option<&Caller>) -> Result<String, Status> {
     if let Some(Caller::Certified(who, ..)) = caller
         && who.role == Role::Part
@@ -125,13 +126,13 @@ fn summary(state: &State, block: &conf::Part, part: &PartState) -> v1::PartSumma
     }
 }
 
-/// Returns the name of the part that owns a server, or an empty string for one of the file.
+/// Returns the name of the part that owns a server, or an empty string if the file defines it.
 pub(super) fn part_of(server: &str) -> String {
     owner_of(server).unwrap_or_default().0.to_owned()
 }
 
-/// Returns the part that owns a virtual host, and the owner that its program has noted. Both are
-/// empty for a virtual host of the file.
+/// Returns the part that owns a virtual host, and the owner recorded by that part's program. Both
+/// are empty if the configuration file defines the virtual host.
 pub(super) fn owners(state: &State, virtual_host: &str) -> (String, String) {
     let owners = owner_of(virtual_host).and_then(|(name, host)| {
         let (_, part) = state.catalog().part(name)?;

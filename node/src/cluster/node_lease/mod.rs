@@ -1,7 +1,7 @@
-//! Renews and returns this ATM's node lease, and replies to the others' renewals (ADR-0036).
+//! Renews and releases this ATM's node lease, and replies to other ATMs' renewals (ADR-0036).
 //! [`model::ha::node_leases`] makes the decisions.
 //!
-//! Invariant: a plain cluster sends no message and proposes no command from here.
+//! Invariant: in a plain cluster, this module sends no messages and proposes no commands.
 
 mod renewals;
 
@@ -16,7 +16,7 @@ use tracing::warn;
 
 use super::Node;
 
-/// The time that a stopping ATM waits for its lease to be closed. That takes one commit.
+/// The time that a stopping ATM waits for its lease to be closed, which takes one Raft commit.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Renews this ATM's lease until shutdown.
@@ -37,8 +37,8 @@ pub(crate) async fn run(node: Arc<Node>, engine: Handle, ready: impl Future<Outp
 }
 
 impl Node {
-    /// Returns the lease by which the engine forwards, unless it has expired. That is the active
-    /// ATM's lease in a plain cluster, and otherwise this ATM's node lease.
+    /// Returns the engine's forwarding lease, unless it has expired. This is the active ATM's lease
+    /// in a plain cluster, and this ATM's node lease otherwise.
     pub(crate) fn forwarding_lease(&self) -> Option<Lease> {
         let lease = self.lease.cell.read();
         lease.filter(|lease| self.clock.now() < lease.until)
@@ -59,8 +59,8 @@ impl Node {
         self.lease.own_lease(state)
     }
 
-    /// Stops forwarding for good, and waits until the lease is closed, so that no successor has to
-    /// wait for it to expire. Does nothing in a plain cluster.
+    /// Stops forwarding permanently and waits until the lease is closed, so that a successor need
+    /// not wait for it to expire. Does nothing in a plain cluster.
     pub(crate) async fn release_lease(&self) {
         if !self.lease.update(|leases, _| leases.leave()) {
             return;

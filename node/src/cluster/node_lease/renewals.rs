@@ -20,12 +20,12 @@ use crate::cluster::Node;
 use crate::cluster::raft::RoleMetrics;
 use crate::cluster::raft::codec::age_to;
 
-/// The longest lease that a renewal may ask for. No configuration has a longer one, and the wait
-/// for it cannot overflow.
+/// The longest lease that a renewal may request. It covers every valid configuration, and keeps the
+/// lease wait from overflowing.
 const LENGTH_MAX: Duration = Duration::from_secs(24 * 3600);
 
 impl Node {
-    /// Replies to the renewal of a member.
+    /// Handles a member's renewal request.
     pub(crate) fn renew(&self, request: v1::RenewRequest) -> v1::RenewResponse {
         let Reply { voters, ages } = self.reply(Renewal {
             node: NodeId(request.from),
@@ -67,8 +67,8 @@ impl Node {
     }
 }
 
-/// Keeps the report in step with the engine and the floating addresses. Returns when the engine has
-/// stopped.
+/// Keeps the progress report in lease renewals consistent with the engine and the floating
+/// addresses. Returns when the engine has stopped.
 pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
     let leases = &node.lease;
     let (mut tables, mut cell) = (leases.sent_table.subscribe(), leases.cell.changes());
@@ -84,12 +84,13 @@ pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
         if sent.is_some() && was_replicated && engine.barrier().await.is_err() {
             return;
         }
-        // The numbers of a fork mean nothing to the group.
+        // Do not report a fork's progress, which is meaningless to the rest of the cluster.
         let is_of_group = sent.is_some_and(|table| {
             was_replicated && progress().is_some_and(|it| it.covers(table.progress))
         });
         let renewal = sent.filter(|_| is_of_group).map(|mut table| {
-            // A fork may have come and gone during the barrier, and its table has all addresses.
+            // Omit the lease if the table changed during the barrier: a short-lived fork may have
+            // installed a table with all addresses.
             table
                 .lease
                 .take_if(|_| tables.has_changed().unwrap_or(true));
@@ -120,7 +121,7 @@ pub(super) async fn send(node: &Node) {
     };
     loop {
         let members = read_members(&metrics);
-        // Learners grant, too, so that a lease has their grants when they become voters.
+        // Include learners, so that the lease already has their grants when they become voters.
         let sending = join_all(members.iter().map(|(id, name)| send_to(node, *id, name)));
         let changed = async {
             while read_members(&metrics) == members {
@@ -137,7 +138,7 @@ pub(super) async fn send(node: &Node) {
     }
 }
 
-/// Sends one member a renewal twice in each heartbeat, and whenever the report changes.
+/// Sends a renewal to one member twice per heartbeat interval, and whenever the report changes.
 async fn send_to(node: &Node, member: NodeId, name: &str) {
     let mut renewals = node.lease.renewal.subscribe();
     loop {

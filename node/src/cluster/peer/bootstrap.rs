@@ -1,9 +1,10 @@
-//! Cluster bootstrap: founding a Raft group, joining one, and detecting removal from it (ADR-0019).
+//! Cluster bootstrap: founding a Raft cluster, joining one, and detecting removal from it
+//! (ADR-0019).
 //!
-//! Invariant: a single ATM founds the group for all ATMs present, once every ATM of `AtmPool` has
-//! said that it has no group, and a majority has the same configuration. The group gets a unique
-//! ID, and members of other groups are refused. A data directory always stays the same member.
-//! Only after `atmd --found` does an ATM found a group without the others (ADR-0038).
+//! Invariant: a single ATM founds the cluster for all ATMs present, once every ATM of `AtmPool` has
+//! said that it has no cluster, and a majority has the same configuration. The cluster gets a
+//! unique ID, and members of other clusters are refused. A data directory always stays the same
+//! member. Only after `atmd --found` does an ATM found a cluster without the others (ADR-0038).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,21 +31,21 @@ const ROUND: Duration = Duration::from_millis(100);
 /// The interval at which an unchanged "waiting" message is logged again.
 const PROGRESS: Duration = Duration::from_secs(60);
 
-/// A new group is abandoned if a majority has not joined within this time.
+/// A new cluster is abandoned if a majority has not joined within this time.
 const GIVE_UP: Duration = Duration::from_secs(10);
 
-/// How long an ATM waits, for each ATM listed before it in `AtmPool`, before it founds the group
+/// An ATM waits this long for each ATM listed before it in `AtmPool`, and then founds the cluster
 /// itself.
 const STAND_IN: Duration = Duration::from_secs(2);
 
 /// After this long without an append, the leader is presumed gone and a member asks its peers
-/// whether it still belongs to the group.
+/// whether it still belongs to the cluster.
 pub(crate) const SILENCE: Duration = Duration::from_secs(2);
 
-/// The reason why this ATM cannot take part in the group.
+/// The reason why this ATM cannot take part in the cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BootstrapError {
-    /// The data directory is older than the state that the group has recorded for this member.
+    /// The data directory is older than the state that the cluster has recorded for this member.
     #[error(
         "{peer} says that this ATM's data directory is an older copy: it may lack votes and entries that it acknowledged; move it away, run \
          `atmctl atm forget {name}` and start again"
@@ -62,22 +63,22 @@ pub(crate) enum BootstrapError {
          line"
     )]
     Cloned { name: String, address: IpAddr },
-    /// The data directory belongs to a different group.
+    /// The data directory belongs to a different cluster.
     #[error(
         "the data directory belongs to another group than {peer}; set data_dir to the directory of this group, or move it away"
     )]
     OtherGroup { peer: String },
-    /// The group uses a format level that this version cannot read.
+    /// The cluster uses a format level that this version cannot read.
     #[error("{peer} belongs to a group that this version of atmd cannot take part in")]
     Newer {
         peer: String,
         #[source]
         source: UnknownLevel,
     },
-    /// This ATM was removed from the group, and restarts with an empty data directory.
+    /// This ATM was removed from the cluster, and restarts with an empty data directory.
     #[error("this ATM has left the group; it waits to be admitted again")]
     Left,
-    /// The bootstrap of this data directory's group never completed.
+    /// The bootstrap of this data directory's cluster never completed.
     #[error("cluster bootstrap never completed; restarting with an empty data directory")]
     NeverStarted,
     /// The data directory cannot be updated.
@@ -85,28 +86,28 @@ pub(crate) enum BootstrapError {
     DataDir(#[from] DataDirError),
 }
 
-/// The host facilities that are needed to found a group.
+/// The host facilities that are needed to found a cluster.
 pub(crate) trait Founding {
     /// Checks whether another host already answers for a VIP. If so, returns a message that names
     /// the host and the remedy.
     async fn find_vip_owner(&self) -> Option<String>;
 
-    /// Returns the result of [`new_group_id`] for this moment.
+    /// Returns the result of [`new_group_id`] for the current time.
     fn new_group_id(&self) -> Vec<u8>;
 }
 
-/// Creates the ID of a group that is founded at `unix_ms`. The IDs of older groups sort first,
-/// which decides between two groups that serve one VIP.
+/// Creates the ID of a cluster founded at `unix_ms`. Older clusters sort first, which breaks the
+/// tie when two clusters serve the same VIP.
 pub(crate) fn new_group_id(unix_ms: u64, random: u64) -> Vec<u8> {
     [unix_ms.to_be_bytes(), random.to_be_bytes()].concat()
 }
 
-/// How this ATM enters a group: as a member of an existing one, or as the founder.
+/// The way this ATM enters a cluster: by joining an existing one or by founding one.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum GroupEntry {
-    /// This ATM is a member of an existing group.
+    /// This ATM is a member of an existing cluster.
     Member(Member),
-    /// This ATM founds a new group with the given members.
+    /// This ATM founds a new cluster with the given members.
     Founder(Member, BTreeMap<u64, Atm>),
 }
 
@@ -131,8 +132,8 @@ impl LocalNode {
             let Ok(reply) = reply else { continue };
             self.check_member_status(member, &other, &reply, store)?;
         }
-        // This ATM either founded a group that never started, or was admitted but dropped before it
-        // received any entry.
+        // This ATM either founded a cluster that never started, or was admitted but dropped before
+        // it received any entry.
         if store.is_empty() && is_unknown {
             return Err(BootstrapError::NeverStarted);
         }
@@ -154,8 +155,8 @@ impl LocalNode {
             if reply.leader == 0 {
                 return Ok(());
             }
-            // If no other ATM depends on this log, two groups were founded concurrently and this
-            // ATM's group never started.
+            // If no other ATM depends on this log, two clusters were founded concurrently and this
+            // ATM's cluster never started.
             return Err(if store.has_promised_nothing(member.node) {
                 BootstrapError::NeverStarted
             } else {
@@ -173,8 +174,8 @@ impl LocalNode {
         }
     }
 
-    /// Waits until an existing group admits this ATM, or founds a new group. `atms` lists all ATMs
-    /// in the order of the configuration file.
+    /// Waits until an existing cluster admits this ATM, or founds a new cluster. `atms` lists all
+    /// ATMs in the order of the configuration file.
     pub(crate) async fn find_group(
         &self,
         atms: &[PeerAddr],
@@ -239,8 +240,9 @@ impl LocalNode {
                     missing.push(format!("{} has a different configuration", other.name));
                 }
             }
-            // An ATM that has not answered may be serving the VIPs in a group that the others are
-            // meant to join. A majority is not enough, because new hosts can outnumber that group.
+            // Wait for all ATMs: one that has not answered may be serving the VIPs in an existing
+            // cluster, which the others should join. A majority is not enough, because new hosts
+            // can outnumber that cluster.
             let is_ready = if data.founds_alone() {
                 founders.retain(|name, _| *name == self.name);
                 !has_group
@@ -257,11 +259,12 @@ impl LocalNode {
                 if since.elapsed() >= STAND_IN * rank {
                     match host.find_vip_owner().await {
                         None => return Ok(self.found(atms, &founders, &host.new_group_id())),
-                        // The VIP may belong to an older group whose ATMs are not in the
+                        // The VIP may belong to an older cluster whose ATMs are not in the
                         // configuration file.
                         Some(who) => {
                             missing.push(who);
-                            // The earlier ATMs get their head start again once the VIP is free.
+                            // Restart the delay, so that ATMs earlier in `AtmPool` still go first
+                            // once the VIP is free.
                             complete = None;
                         }
                     }
@@ -306,7 +309,7 @@ impl LocalNode {
         GroupEntry::Founder(Member::new(me, group, Level::FIRST), members)
     }
 
-    /// Registers this start with the group, then monitors the membership. Returns only when this
+    /// Registers this start with the cluster, then monitors the membership. Returns only when this
     /// ATM can no longer be a member. `unknown` lists the ATMs that only the local file names.
     pub(crate) async fn monitor_membership(
         &self,
@@ -356,15 +359,15 @@ impl LocalNode {
                     self.peer_hint.learn(reply.applied_index, &reply.members);
                 }
             }
-            // The founder stopped before it initialized the group.
+            // The founder stopped before it initialized the cluster.
             if last_contact.elapsed() > GIVE_UP + SILENCE && is_unknown && store.is_empty() {
                 return BootstrapError::NeverStarted;
             }
         }
     }
 
-    /// Returns a notice for each configured ATM that is a member of another group. The call also
-    /// tells an ATM that has moved that the group expects it at its new address.
+    /// Returns a notice for each configured ATM that is a member of another cluster. The request
+    /// also confirms to a moved ATM that the cluster expects it at its new address.
     async fn find_other_groups(&self, member: &Member, peers: &Peers) -> BTreeSet<String> {
         let replies = peers.hello(self, HelloPurpose::Query).await.into_iter();
         let others = replies.filter(|(_, reply)| {
@@ -381,8 +384,9 @@ impl LocalNode {
         notices.collect()
     }
 
-    /// Asks ATMs that this member does not know for the current members. If all its peers were
-    /// replaced while it was away, it would otherwise refuse their successors for lack of keys.
+    /// Fetches the current membership from ATMs that this member does not know. All its peers may
+    /// have been replaced while it was down. In a cluster without keys, it would then refuse the
+    /// new members.
     async fn ask_unknown_atms(&self, member: &Member, peers: &Peers, unknown: &[PeerAddr]) {
         let request = self.hello_request(HelloPurpose::Query);
         let asked = unknown
@@ -403,7 +407,7 @@ fn is_unknown(
     replies: &[(PeerClient, Result<v1::HelloResponse, Status>)],
 ) -> bool {
     let nodes = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
-    // Another group that was founded at the same time has the same node IDs.
+    // Compare cluster IDs, because a cluster that was founded concurrently uses the same node IDs.
     let is_foreign =
         |reply: &v1::HelloResponse| !reply.group.is_empty() && reply.group != member.group();
     let nodes = nodes.map(|reply| {
@@ -418,7 +422,7 @@ fn is_unknown(
     !is_known && unaware > replies.len().div_ceil(2)
 }
 
-/// Initializes Raft once a majority of all ATMs has joined the new group. At most one group can
+/// Initializes Raft once a majority of all ATMs has joined the new cluster. At most one cluster can
 /// reach that majority. Fails if no majority joins in time.
 pub(crate) async fn found(
     local_node: &LocalNode,
@@ -452,7 +456,7 @@ pub(crate) async fn found(
     Ok(())
 }
 
-/// Checks that this version can read the format level of the peer's group.
+/// Checks that this version can read the format level of the peer's cluster.
 fn check_level(other: &PeerClient, reply: &v1::HelloResponse) -> Result<(), BootstrapError> {
     let level = Level(u8::try_from(reply.format_level).unwrap_or(u8::MAX));
     level.check().map(drop).map_err(|source| {

@@ -1,7 +1,7 @@
-//! Keeps a copy of a member's data directory on another host out of the group (ADR-0019).
+//! Prevents a host with a copy of a member's data directory from joining the cluster (ADR-0019).
 //!
-//! Invariant: a clone is stopped before it counts a start or runs Raft. It would otherwise vote in
-//! the original's name, and make the original's directory look outdated.
+//! Invariant: a clone is stopped before it increments the start count or runs Raft. It would
+//! otherwise vote as the original, and make the original's directory look outdated.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -25,14 +25,14 @@ const RETRY: Duration = Duration::from_millis(500);
 pub(crate) struct Addresses {
     /// The address in the last configuration that this ATM knows.
     pub(crate) configured: Option<IpAddr>,
-    /// The address of its last run. `None` if the host did not have it, as behind NAT.
+    /// The member's address in its last run. `None` if it was not local, for example behind NAT.
     pub(crate) last: Option<IpAddr>,
     /// The port of the Peer service.
     pub(crate) port: u16,
 }
 
 impl Addresses {
-    /// Returns the expected address that is one of `own`, preferably the configured one.
+    /// Returns an expected address that is in `own`, preferring the configured address.
     fn find_among(&self, own: &[IpAddr]) -> Option<IpAddr> {
         self.all().find(|address| own.contains(address))
     }
@@ -48,14 +48,14 @@ impl Addresses {
 pub(crate) enum Placement {
     /// This host is the member. Holds the member's address, if the host has it.
     Confirmed(Option<IpAddr>),
-    /// The only ATM of its group has another address than before. Nobody can tell whether it has
-    /// moved or is a clone.
+    /// The address of the cluster's only ATM has changed. A move cannot be distinguished from a
+    /// clone.
     Unconfirmed,
 }
 
 impl LocalNode {
-    /// Waits until this host is known to be the member: it has the member's address, or another ATM
-    /// reaches the member here. Fails if the member runs on another host.
+    /// Waits until this host is confirmed not to be a clone: either it has the member's address, or
+    /// another ATM's request for the member arrives here. Fails if the member runs on another host.
     pub(crate) async fn rule_out_clone(
         &self,
         member: Option<&Member>,
@@ -81,7 +81,8 @@ impl LocalNode {
                     name: self.name.clone(),
                     address: peer_address(address, addresses.port),
                 };
-                // This process has no node ID yet, so it cannot mistake its own reply.
+                // This process has no node ID yet, so its own reply cannot be mistaken for the
+                // member's.
                 let reply = peers.ask_at(there, request.clone()).await;
                 if reply.is_some_and(|it| it.node != 0 && it.incarnation == self.incarnation) {
                     let name = self.name.clone();

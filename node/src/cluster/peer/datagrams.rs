@@ -1,4 +1,4 @@
-//! Asks the other ATMs which servers got the first fragments of datagrams, and answers them
+//! Sends and answers queries between ATMs about which server received a datagram's first fragment
 //! (ADR-0037).
 
 use std::time::Duration;
@@ -14,15 +14,16 @@ use tonic::Status;
 
 use crate::cluster::Node;
 
-/// The most datagrams in one call. The engine looks them up in well under a millisecond.
+/// The maximum number of datagrams per call. The lookup takes well under a millisecond.
 pub(crate) const DATAGRAMS_MAX: usize = 256;
-/// A datagram takes at most 110 bytes.
+/// The size limit of a request. Each datagram takes at most 110 bytes in it.
 pub(super) const REQUEST_BYTES_MAX: usize = 128 * DATAGRAMS_MAX;
-/// An ATM that does not answer delays the next questions by this much. Fragments are held for 1 s.
+/// The timeout for a query. An unresponsive ATM delays later queries by this long, and fragments
+/// are held for 1 s.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Passes the engine's questions to the other ATMs that forward, and their answers back. It ends
-/// when the engine does.
+/// Relays the engine's queries to the other forwarding ATMs, and passes their answers back. Runs
+/// until the engine stops.
 pub(crate) async fn ask(node: &Node, engine: &Handle, mut questions: mpsc::Receiver<DatagramKey>) {
     let _set_once = node.engine.set(engine.clone());
     let mut keys = Vec::new();

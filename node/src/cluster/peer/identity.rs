@@ -40,42 +40,43 @@ struct StoredIdentity {
     /// A random ID generated when the directory is created. It distinguishes the directory from an
     /// earlier one that was lost.
     incarnation: String,
-    /// How many times this ATM has started as a member. If the group has recorded a higher count,
+    /// How many times this ATM has started as a member. If the cluster has recorded a higher count,
     /// this directory is an outdated copy.
     #[serde(default)]
     starts: u64,
     /// True if this member was removed. The next start then creates a new identity.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     left: bool,
-    /// True if this ATM has seen a group. It then only joins, and never founds a second group.
+    /// True if this ATM has seen a cluster. It then only joins, and never founds a second cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     joins_only: bool,
-    /// True from `atmd --found` until this ATM is a member. It then founds a group by itself.
+    /// True from `atmd --found` until this ATM is a member. While set, this ATM founds a cluster
+    /// without waiting for the others.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     founds_alone: bool,
     /// This ATM's address in its last run, if the host had that address. A host without it may be
     /// a clone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     address: Option<IpAddr>,
-    /// The damage for which the previous identity was given up. It is kept until this ATM is a
+    /// The damage that caused the previous identity to be discarded. It is kept until this ATM is a
     /// member again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     damage: Option<String>,
-    /// The membership, once this ATM has joined a group.
+    /// The membership, once this ATM has joined a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member: Option<Member>,
 }
 
-/// This ATM's membership in a Raft group.
+/// This ATM's membership in a Raft cluster.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Member {
-    /// This ATM's node ID. A group never reuses an ID.
+    /// This ATM's node ID. A cluster never reuses an ID.
     pub(crate) node: u64,
-    /// The group ID in hexadecimal.
+    /// The cluster ID in hexadecimal.
     group: String,
-    /// The group's last known format level. A version that cannot read this level must not touch
-    /// the log.
+    /// The cluster's last known format level. An atmd release that cannot read this level must not
+    /// touch the log.
     pub(crate) format_level: Level,
 }
 
@@ -88,7 +89,6 @@ impl Member {
         }
     }
 
-    /// Returns this membership with a different format level.
     pub(crate) fn at_level(self, format_level: Level) -> Self {
         Self {
             format_level,
@@ -96,7 +96,6 @@ impl Member {
         }
     }
 
-    /// Returns the group ID as bytes.
     pub(crate) fn group(&self) -> Bytes {
         let pairs = self.group.as_bytes().chunks(2);
         let byte = |pair: &[u8]| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
@@ -124,8 +123,8 @@ impl StoredIdentity {
     }
 }
 
-/// The subdirectory to which the log and snapshot are moved after this ATM leaves a group. Only the
-/// most recent ones are kept.
+/// The subdirectory to which the log and snapshot are moved after this ATM leaves a cluster. Only
+/// the most recent ones are kept.
 const FORMER: &str = "former";
 
 /// A copy of a damaged `identity.toml`, until it is moved to [`FORMER`].
@@ -219,7 +218,8 @@ impl DataDir {
                     let identity = StoredIdentity {
                         joins_only: identity.joins_only,
                         damage: identity.damage,
-                        // A clone whose copy is damaged must not replace the original.
+                        // Keep the address, so that a clone with a damaged copy cannot replace the
+                        // original.
                         address: identity.address,
                         ..StoredIdentity::new(name, random)
                     };
@@ -260,8 +260,9 @@ impl DataDir {
         })
     }
 
-    /// Gives up the member of a directory that has the damage `what`. The next [`open`](Self::open)
-    /// moves its data to `former`, and creates an identity that only joins a group.
+    /// Abandons the membership of a damaged directory. `what` describes the damage. The next
+    /// [`open`](Self::open) moves the data to `former`, and creates an identity that can join a
+    /// cluster but not found one.
     pub(crate) fn give_up_damaged(
         path: &Path,
         name: &str,
@@ -271,7 +272,7 @@ impl DataDir {
         let lock = lock(path)?;
         let known = match load(path) {
             Err(DataDirError::Damaged { .. }) => {
-                // The copy only serves the operator's diagnosis.
+                // Ignore errors, because the copy is only for diagnosis.
                 let _copied = fs::copy(path.join("identity.toml"), path.join(DAMAGED_IDENTITY));
                 None
             }
@@ -291,8 +292,8 @@ impl DataDir {
         .give_up()
     }
 
-    /// Returns the damage for which this ATM gave up its previous member, until it is a member
-    /// again.
+    /// Returns the damage that ended this ATM's previous membership, or `None` once it has
+    /// rejoined.
     pub(crate) fn damage(&self) -> Option<&str> {
         self.identity.damage.as_deref()
     }
@@ -316,7 +317,7 @@ impl DataDir {
         self.identity.starts + 1
     }
 
-    /// Increments the stored start count. Must be called before the group learns of this start.
+    /// Increments the stored start count. Must be called before the cluster learns of this start.
     pub(crate) fn note_start(&mut self) -> Result<(), DataDirError> {
         self.identity.starts += 1;
         store(&self.path, &self.identity)
@@ -343,12 +344,12 @@ impl DataDir {
         store(&self.path, &self.identity)
     }
 
-    /// Returns true if this ATM has seen a group and therefore must not found one.
+    /// Returns true if this ATM has seen a cluster and therefore must not found one.
     pub(crate) fn joins_only(&self) -> bool {
         self.identity.joins_only
     }
 
-    /// Records that a group exists. This ATM then never founds one, unless its data directory is
+    /// Records that a cluster exists. This ATM then never founds one, unless its data directory is
     /// moved away.
     pub(crate) fn note_group(&mut self) -> Result<(), DataDirError> {
         if self.identity.joins_only {
@@ -358,18 +359,18 @@ impl DataDir {
         store(&self.path, &self.identity)
     }
 
-    /// Returns true if this ATM is to found a group without waiting for the other ATMs.
+    /// Returns true if this ATM should found a cluster without waiting for the other ATMs.
     pub(crate) fn founds_alone(&self) -> bool {
         self.identity.founds_alone
     }
 
-    /// Lets this ATM found one group without the other ATMs.
+    /// Lets this ATM found one cluster without the other ATMs.
     pub(crate) fn set_founds_alone(&mut self) -> Result<(), DataDirError> {
         (self.identity.founds_alone, self.identity.joins_only) = (true, false);
         store(&self.path, &self.identity)
     }
 
-    /// Returns this ATM's membership, if it has joined a group.
+    /// Returns this ATM's membership, if it has joined a cluster.
     pub(crate) fn member(&self) -> Option<&Member> {
         self.identity.member.as_ref()
     }
@@ -383,12 +384,12 @@ impl DataDir {
     }
 }
 
-/// Returns true if `directory` belongs to a current member of a group.
+/// Returns true if `directory` belongs to a current member of a cluster.
 pub(crate) fn is_member(directory: &Path) -> bool {
     peek(directory).is_some_and(|identity| identity.member.is_some())
 }
 
-/// Returns the address with which the member in `directory` last ran. It needs no lock.
+/// Returns the address that the member in `directory` used in its last run. Takes no lock.
 pub(crate) fn member_address(directory: &Path) -> Option<IpAddr> {
     peek(directory)
         .filter(|identity| identity.member.is_some())?
@@ -434,10 +435,10 @@ pub(crate) fn save_last_version(directory: &Path, stored: &[u8], source: &str) -
     atomic_file::write(&path, 0o644, source.as_bytes())
 }
 
-/// The file with the highest epoch that this ATM has begun alone (ADR-0031).
+/// The file that stores the highest epoch that this ATM began while serving alone (ADR-0031).
 const LONE_EPOCH: &str = "epoch";
 
-/// Reads the highest epoch that this ATM has begun alone. It is 0 if there is none.
+/// Reads the highest epoch that this ATM began while serving alone, or 0 if there is none.
 pub(crate) fn standalone_epoch(directory: &Path) -> io::Result<Epoch> {
     let bytes = match fs::read(directory.join(LONE_EPOCH)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Epoch(0)),
@@ -454,10 +455,11 @@ pub(crate) fn save_standalone_epoch(directory: &Path, epoch: Epoch) -> io::Resul
     save(directory, LONE_EPOCH, format!("{epoch}\n"))
 }
 
-/// The file with the node IDs of the members whose beacons do not arrive (ADR-0031).
+/// The file that lists the node IDs of the members whose beacons this ATM does not receive
+/// (ADR-0031).
 const UNHEARD: &str = "unheard";
 
-/// Reads the members whose beacons did not arrive in the last run. A damaged file names none.
+/// Reads the members whose beacons were missing in the last run. A damaged file reads as empty.
 pub(crate) fn unheard(directory: &Path) -> BTreeSet<NodeId> {
     let bytes = fs::read(directory.join(UNHEARD)).unwrap_or_default();
     let text = String::from_utf8_lossy(verified(&bytes).unwrap_or_default());

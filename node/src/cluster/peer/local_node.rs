@@ -36,16 +36,15 @@ const SOFTWARE: &str = env!("CARGO_PKG_VERSION");
 /// period.
 const WAITS_FOR: Duration = Duration::from_secs(3);
 
-/// The maximum number of pending join requests. It is several times the maximum group size.
+/// The maximum number of pending join requests. It is several times the maximum cluster size.
 const WAITING_MAX: usize = 64;
 
 /// The topic of the notice about a damaged data directory.
 const DAMAGE: &str = "damage";
 
-/// Handles Hello requests.
 pub(crate) trait HelloHandler: Send + Sync + 'static {
     /// Returns this ATM's identity and status. The leader also acts on a request to join or
-    /// register. An unauthorized caller that does not know the group ID gets little more than the
+    /// register. An unauthorized caller that does not know the cluster ID gets little more than the
     /// reason for its refusal.
     fn hello(
         &self,
@@ -78,12 +77,12 @@ pub(crate) struct LocalNode {
     waiting: Mutex<BTreeMap<String, (String, tokio::time::Instant, bool)>>,
     /// The digest of clusterserver.conf while that file waits to be applied.
     unapplied_file: Mutex<Bytes>,
-    /// True once another ATM has called this one at the address where it expects it.
+    /// True once another ATM has reached this one at its expected address.
     is_reached: AtomicBool,
-    /// True while this group yields a VIP to another group.
+    /// True while this cluster yields a VIP to another cluster.
     is_yielding: AtomicBool,
-    /// The virtual hosts whose `Notify` programs have promoted this ATM, until the end of their
-    /// demotion. `None` stands for the lines outside of the blocks.
+    /// The virtual hosts for which this ATM is promoted and has not finished its demotion. `None`
+    /// stands for the top-level `Notify` lines.
     promoted: Mutex<BTreeSet<Option<String>>>,
     /// The BGP session, or `None` if no address needs one.
     bgp: Mutex<Option<v1::BgpSession>>,
@@ -104,7 +103,7 @@ pub(crate) struct Start {
 pub(crate) enum HelloPurpose {
     /// Only queries the peer's status.
     Query,
-    /// Asks to join the group. An existing member uses this to register its restart.
+    /// Asks to join the cluster. An existing member uses this to register its restart.
     Join,
     /// Asks whether a member whose log ends at this index may rejoin.
     Rejoin(u64),
@@ -136,7 +135,7 @@ fn iface_from(iface: v1::Interface) -> IfaceEntry {
 
 struct Participation {
     member: Member,
-    /// The initial members if this ATM founds the group. Otherwise empty.
+    /// The initial members if this ATM founds the cluster. Otherwise empty.
     founders: BTreeMap<u64, Atm>,
     raft: Raft,
     state_machine: StateMachine,
@@ -178,7 +177,7 @@ impl LocalNode {
         }
     }
 
-    /// Attaches the running Raft instance, so that Hello responses include the group's status.
+    /// Attaches the running Raft instance, so that Hello responses include the cluster's status.
     pub(crate) fn attach_raft(
         &self,
         (member, founders): (Member, BTreeMap<u64, Atm>),
@@ -202,7 +201,7 @@ impl LocalNode {
         self.readiness.notice(atm, notice.into_iter().collect());
     }
 
-    /// Tells the other ATMs which file, if any, waits to be applied on this host.
+    /// Publishes the digest of this host's unapplied file, if any, to the other ATMs.
     pub(crate) fn set_unapplied_file(&self, digest: Option<[u8; 32]>) {
         *self.unapplied_file() = digest.map(Bytes::from_owner).unwrap_or_default();
     }
@@ -211,17 +210,17 @@ impl LocalNode {
         self.unapplied_file.lock()
     }
 
-    /// Returns true once another ATM has called this one at the address where it expects it.
+    /// Returns true once another ATM has reached this one at its expected address.
     pub(crate) fn is_reached(&self) -> bool {
         self.is_reached.load(Ordering::Relaxed)
     }
 
-    /// Records whether this group yields a VIP to another group.
+    /// Records whether this cluster yields a VIP to another cluster.
     pub(crate) fn set_yielding(&self, is_yielding: bool) {
         self.is_yielding.store(is_yielding, Ordering::Relaxed);
     }
 
-    /// Tells the other ATMs which of their promotions have to wait for this one.
+    /// Publishes the scopes in which other ATMs must wait for this ATM's demotion.
     pub(crate) fn set_promoted(&self, scopes: BTreeSet<Option<String>>) {
         *self.promoted() = scopes;
     }
@@ -243,7 +242,7 @@ impl LocalNode {
         }
     }
 
-    /// Returns why this ATM could not vote in an election, or `None` if it knows of no problem.
+    /// Returns why this ATM could not vote in an election, or `None` if no fault is known.
     pub(crate) fn vote_fault(&self) -> Option<String> {
         let fault = self.readiness.vote_fault();
         fault.or_else(|| self.survey.disk_fault())
@@ -259,8 +258,8 @@ impl LocalNode {
         warnings.collect()
     }
 
-    /// Sets or clears the damage for which this ATM gave up its previous member. While it is set,
-    /// this ATM asks the leader to replace that member.
+    /// Sets or clears the damage that ended this ATM's previous membership. While it is set, this
+    /// ATM asks the leader to replace the old member.
     pub(crate) fn set_damage(&self, damage: Option<&str>) {
         let notice = damage.map(|what| {
             format!(
@@ -325,7 +324,7 @@ impl LocalNode {
 
     /// Returns true if the latest membership in this ATM's log has another member at `address`.
     ///
-    /// Raft uses that membership before it is applied. After a restart, this ATM may need to hear
+    /// Raft uses that membership before it is applied. After a restart, this ATM may need a message
     /// from such a member to learn that the entry is committed.
     pub(crate) fn has_peer_in_log(&self, address: IpAddr) -> bool {
         self.participation.get().is_some_and(|part| {
@@ -398,8 +397,8 @@ impl Participation {
         found.map_or(0, |(id, _)| *id)
     }
 
-    /// Returns the node ID of a working leader, or 0. openraft alone would also report a leader
-    /// that is long gone or has lost its quorum.
+    /// Returns the node ID of a working leader, or 0. Unlike openraft's metrics, this excludes a
+    /// leader that has long been silent or has lost its quorum.
     fn live_leader(&self) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -479,7 +478,7 @@ impl HelloHandler for LocalNode {
     ) -> BoxFuture<'_, Result<v1::HelloResponse, Status>> {
         Box::pin(async move {
             let part = self.participation.get();
-            // Every server knows the group ID. An unauthorized caller that presents it may learn
+            // Every server knows the cluster ID. An unauthorized caller that presents it may learn
             // its membership status, but cannot change anything.
             let wants_to_join = request.join && unauthorized.is_none();
             if unauthorized.is_none() && request.callee == self.name && request.name != self.name {
@@ -498,7 +497,8 @@ impl HelloHandler for LocalNode {
                     ..Default::default()
                 });
             }
-            // This is read before the fault, which then is at least as new.
+            // Read the tracked checks before the fault, so that the fault is never older than the
+            // check results.
             let mut tracked = self.readiness.tracked();
             if notices.is_none() {
                 tracked.clear();
@@ -533,7 +533,7 @@ impl HelloHandler for LocalNode {
             };
             let Some(part) = self.participation.get() else {
                 // A start count above 1 means that this directory belongs to a member, so a new
-                // group must not include it. The same holds for a damaged directory.
+                // cluster must not include it. The same holds for a damaged directory.
                 if self.start.number > 1 || self.was_damaged() {
                     reply.join_refusal = "it is returning to its group".to_owned();
                 }
@@ -544,14 +544,15 @@ impl HelloHandler for LocalNode {
             reply.unapplied_file = self.unapplied_file().clone();
             let is_rival = !request.group.is_empty() && request.group != reply.group;
             if is_rival {
-                // The caller would show them as those of its own group.
+                // Omit notices and warnings: the caller is in another cluster, and would attribute
+                // them to that cluster.
                 reply.notices.clear();
                 reply.warnings.clear();
             } else {
                 reply.conflicts = (part.conflicts)();
             }
-            // A member exits when it meets another group with a leader. The group that keeps the
-            // VIPs must not lose its members to the one that yields them.
+            // A yielding cluster does not report its leader. ATMs exit when they find another
+            // cluster with a leader, so reporting it would stop the cluster that keeps the VIPs.
             if !(is_rival && self.is_yielding.load(Ordering::Relaxed)) {
                 reply.leader = part.live_leader();
             }
@@ -605,7 +606,8 @@ impl HelloHandler for LocalNode {
                     .read_group(|state| state.members().get(&node) == Some(&member));
                 if !known {
                     self.peer_table.refresh();
-                    // A rejected registration shows up in the member status of a later response.
+                    // Ignore errors, because a later response reports a rejected registration in
+                    // its member status.
                     let _refused = part.register(node, member).await;
                 }
             }

@@ -16,8 +16,8 @@ use tracing::warn;
 use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
 use crate::cluster::rpc::channels::{Channels, peer_client};
 
-/// The timeout for a Hello request. A peer that misses it is treated as absent until the next
-/// request.
+/// The timeout for a Hello request. A peer that does not reply in time is treated as absent until
+/// the next request.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A client for another ATM's Peer service.
@@ -46,12 +46,10 @@ impl Peers {
         Self { channels, list }
     }
 
-    /// Returns the current peers.
     pub(crate) fn now(&self) -> Arc<[PeerClient]> {
         Arc::clone(&self.list.lock())
     }
 
-    /// Returns the peer with this name.
     pub(crate) fn named(&self, name: &str) -> Option<PeerClient> {
         self.now().iter().find(|other| other.name == name).cloned()
     }
@@ -188,7 +186,7 @@ impl PeerClient {
         response.map_or_else(|_| Vec::new(), |response| response.missing)
     }
 
-    /// Asks the peer which servers got these datagrams. The list is empty if the call fails.
+    /// Asks the peer which servers received these datagrams. The list is empty if the call fails.
     pub(crate) async fn find_datagrams(
         &self,
         request: v1::FindDatagramsRequest,

@@ -50,10 +50,10 @@ const PROGRAMS_BYTES_MAX: usize = 1024 * 1024;
 /// The size limit of a health report, enough for the status and failure reason of 65,535 servers.
 const REPORT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The size limit of a renewal, in bytes. The voters keep the latest one of each ATM.
+/// The size limit of a renewal, in bytes. Each voter keeps the latest renewal from each ATM.
 const RENEWAL_BYTES_MAX: usize = 256;
 
-/// The size limit of a member's proposal, in bytes. A full batch of sync records has 56 KiB.
+/// The size limit of a member's proposal, in bytes. A full batch of sync records takes 56 KiB.
 const PROPOSAL_BYTES_MAX: usize = 128 * 1024;
 
 /// The Peer gRPC service. It refuses Raft messages until Raft has started.
@@ -72,7 +72,7 @@ pub(crate) struct Consensus {
     pub(crate) me: u64,
     /// Handles the calls that concern node leases.
     pub(crate) node: Weak<Node>,
-    /// The random identifier of the Raft group.
+    /// The random identifier of the Raft cluster.
     pub(crate) group: Bytes,
     pub(crate) raft: Raft,
     pub(crate) lease: LeaseKeeper,
@@ -87,7 +87,7 @@ pub(crate) struct Consensus {
 }
 
 impl Consensus {
-    /// Rejects a removed member, which may not know of its removal and would disrupt the group.
+    /// Rejects a removed member, which may not know of its removal and would disrupt the cluster.
     fn is_member(&self, node: u64) -> Result<(), Status> {
         if self.state_machine.has_left(node) {
             return Err(Status::failed_precondition(format!(
@@ -109,7 +109,7 @@ impl Consensus {
             .map_or(Ok(()), |atm| check_name(from, &atm.name))
     }
 
-    /// Returns this ATM, if the caller is another member with the node ID `sender`.
+    /// Checks that the caller is another member with node ID `sender`, and returns the local node.
     fn node_for(&self, from: &Caller, sender: u64) -> Result<Arc<Node>, Status> {
         self.check_sender(from, sender)?;
         self.is_member(sender)?;
@@ -142,8 +142,8 @@ impl Consensus {
         self.lease.may_acknowledge(leader.leader_id().term, stored)
     }
 
-    /// Holds an append back while the disk hangs, because openraft would keep a pending response
-    /// for each one, without a limit. The leader's timeout cancels the wait.
+    /// Delays an append while the disk hangs. Otherwise openraft would accumulate an unbounded
+    /// number of pending responses. The leader's timeout cancels the wait.
     async fn wait_for_disk(&self, leader: Vote) {
         if self.store.busy_for() >= APPEND_TIMEOUT {
             reset_election_timer(&self.raft, leader).await;
@@ -166,7 +166,6 @@ impl Consensus {
 }
 
 impl PeerService {
-    /// Creates the service. `hello_handler` handles its Hello requests.
     pub(crate) fn new(hello_handler: Arc<dyn HelloHandler>) -> Self {
         Self {
             hello_handler,
@@ -178,7 +177,7 @@ impl PeerService {
 
     /// Starts accepting Raft messages.
     pub(crate) fn start(&self, consensus: Consensus) {
-        // This is called only once per process.
+        // `set` cannot fail, because this function is called only once per process.
         let _ = self.consensus.set(consensus);
     }
 
@@ -512,7 +511,7 @@ impl peer_service_server::PeerService for PeerService {
         let request = request.into_inner();
         let consensus = self.consensus(&request.group, request.target)?;
         consensus.check_sender(&from, request.from)?;
-        // A new member may report to this ATM before this ATM has learned of that member.
+        // The sender may be a new member that is not in this ATM's replicated state yet.
         let is_known = consensus
             .state_machine
             .members()
@@ -523,7 +522,8 @@ impl peer_service_server::PeerService for PeerService {
                 request.from
             )));
         }
-        // The queue is full only under overload, and the caller soon resends its full report.
+        // Dropping the report is safe: the queue is full only under overload, and the caller soon
+        // resends its full report.
         consensus
             .reports
             .try_send(request)
@@ -534,7 +534,8 @@ impl peer_service_server::PeerService for PeerService {
 
 /// Returns the paths that are not executable on this host.
 pub(crate) fn missing_programs(mut paths: Vec<String>) -> Vec<String> {
-    // The program may run as a user who has more rights than this process.
+    // Tolerate "permission denied": the program may run as a more privileged user than this
+    // process.
     let can_run = |path: &String| match std::fs::metadata(path) {
         Ok(file) => file.mode() & 0o111 != 0,
         Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,

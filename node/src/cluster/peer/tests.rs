@@ -1,4 +1,4 @@
-//! Sends invalid and stale Raft messages to a group of real ATMs that have no data plane.
+//! Sends invalid and stale Raft messages to a cluster of real ATMs that have no data plane.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,10 +37,10 @@ use crate::timing::Timing;
 
 const GROUP: &[u8] = b"a group";
 
-/// A term, index or node ID that no real group reaches.
+/// A term, index or node ID that no real cluster reaches.
 const FAR: u64 = u64::MAX;
 
-/// A node ID that is not in the group.
+/// A node ID that is not in the cluster.
 const NON_MEMBER: u64 = 77;
 
 /// A generous timeout for a loaded machine.
@@ -78,7 +78,8 @@ async fn stale_messages_are_answered_and_change_nothing() {
     group.commit("after").await;
 }
 
-/// A vote of a later term counts whether it is on disk or was only seen by this process.
+/// A vote in a later term prevents the acknowledgement, whether that vote is on disk or only in
+/// memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_heartbeat_overtakes_a_sync_after_a_later_vote() {
     let group = Group::found(3, 1000).await;
@@ -111,7 +112,8 @@ async fn only_other_members_report() {
     }
 }
 
-/// Without the cap, openraft would remember the higher commit index and apply uncommitted entries.
+/// The commit index must be capped. Otherwise openraft would remember the higher index and apply
+/// uncommitted entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_counts_as_far_as_its_sender_shows_the_log() {
     let group = Group::found(3, 1000).await;
@@ -241,7 +243,7 @@ enum Message {
     Report(u64),
 }
 
-/// The state of an ATM from which test messages are built, and which they must not change.
+/// The ATM state from which test messages are built. The messages must not change it.
 #[derive(Clone, Debug, PartialEq)]
 struct Known {
     me: u64,
@@ -278,7 +280,7 @@ fn membership(voters: &[&[u64]], nodes: &[u64]) -> v1::Membership {
     }
 }
 
-/// Returns an encoded state whose ownership began in `term`.
+/// Returns an encoded state whose current epoch began in `term`.
 fn state(term: u64) -> Bytes {
     let mut state = State::default();
     state.apply(Command::Control(Control::BeginEpoch {
@@ -586,7 +588,7 @@ struct Group {
 }
 
 impl Group {
-    /// Starts a group with the given heartbeat interval. Followers time out after ten intervals.
+    /// Starts a cluster with the given heartbeat interval. Followers time out after ten intervals.
     async fn found(size: u64, heartbeat_ms: u64) -> Self {
         let mut members = Vec::new();
         let mut atms = BTreeMap::new();
@@ -697,7 +699,7 @@ impl Member {
             let _ended: Result<(), tonic::transport::Error> =
                 server.serve_with_incoming(incoming).await;
         });
-        // The channel between ATMs would give up after a short pause of a busy machine.
+        // Use a plain endpoint, because the ATMs' channel would time out on a busy machine.
         let endpoint = Endpoint::from_shared(format!("http://{}", atm.address)).unwrap();
         Self {
             id,

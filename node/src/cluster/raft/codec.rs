@@ -149,10 +149,9 @@ pub(crate) fn entry_from(entry: v1::Entry) -> Result<Entry, MalformedMessage> {
     Ok(Entry::new(id, payload))
 }
 
-/// The recipient of a Raft message.
 #[derive(Clone, Debug)]
 pub(crate) struct Recipient {
-    /// The random identifier of the Raft group.
+    /// The random identifier of the Raft cluster.
     pub(crate) group: prost::bytes::Bytes,
     /// The recipient's node ID.
     pub(crate) target: u64,
@@ -211,7 +210,7 @@ pub(crate) fn append_reply_to(
     }
 }
 
-/// Decodes what a response says about its sender's use of the tie-breaker.
+/// Decodes the sender's report on its use of the tie-breaker.
 pub(crate) fn standalone_report_from(reply: &v1::AppendResponse) -> StandaloneReport {
     StandaloneReport {
         serving: (reply.serving_epoch != 0).then_some(Epoch(reply.serving_epoch)),

@@ -4,9 +4,9 @@
 //! All unpurged entries are also kept in memory, so reads never touch the disk. Snapshots bound
 //! their size ([`LogStore::snapshot_due`]).
 //!
-//! Invariant: a vote, append, truncation or purge is acknowledged only after it is synced. The
-//! commit index and the state machine are not synced, because they can be recovered from the log.
-//! The active ATM alone does not wait for a purge.
+//! Invariant: a vote, append, truncation or purge is acknowledged only after it is synced, except
+//! for a purge on the active ATM. The commit index and the state machine are not synced, because
+//! they can be recovered from the log.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -88,8 +88,8 @@ struct LogCache {
 }
 
 impl LogCache {
-    /// Decodes a stored log. A gap is [`io::ErrorKind::InvalidData`]. A record that cannot be
-    /// decoded is not, because its checksum was right: a different version wrote it.
+    /// Decodes a stored log. A gap fails with [`io::ErrorKind::InvalidData`]. An undecodable record
+    /// fails with another kind: its checksum was valid, so a different version wrote it.
     fn decode(contents: LogContents) -> io::Result<Self> {
         let mut memory = Self::default();
         if let Some(bytes) = contents.vote {
@@ -134,8 +134,8 @@ struct Writer {
     queue: mpsc::Receiver<Job>,
     /// A job that was dequeued while batching appends, and must run next.
     next: Option<Job>,
-    /// The error of the first failed write. Every later write fails with it, because nobody may
-    /// be waiting for a purge, and a write after a partial one would leave a damaged log.
+    /// The error of the first failed write. All later writes fail with it, because a failed purge
+    /// may go unnoticed, and writing after a partial write would corrupt the log.
     failure: Option<String>,
     shared: Arc<LogShared>,
 }
@@ -196,20 +196,20 @@ impl LogStore {
         }
     }
 
-    /// Returns the number of writes that wait for the disk.
+    /// Returns the number of writes that are waiting for the disk.
     pub(crate) fn queued(&self) -> usize {
         QUEUE_MAX - self.jobs.capacity()
     }
 
-    /// Returns the term of the vote on disk. No vote of a later term has been sent.
+    /// Returns the term of the vote on disk. This ATM has not sent a vote for any later term.
     pub(crate) fn stored_term(&self) -> u64 {
         self.memory().vote.map_or(0, |vote| vote.leader_id().term)
     }
 
-    /// Registers the lease keeper. It then learns of each membership entry as it is appended,
-    /// before the entry can be sent (ADR-0001).
+    /// Registers the lease keeper, which is then notified of each membership entry when it is
+    /// appended, before the entry can be sent (ADR-0001).
     pub(crate) fn set_lease(&self, lease: LeaseKeeper) {
-        // This is called only once per process.
+        // `set` cannot fail, because this function is called only once per process.
         let _ = self.shared.lease.set(lease);
     }
 
@@ -221,7 +221,7 @@ impl LogStore {
         later.map(|(_, entry)| entry.clone()).collect()
     }
 
-    /// Prepares the log for a recovered group: stores a vote for `node` in the current term and
+    /// Prepares the log for a recovered cluster: stores a vote for `node` in the current term and
     /// purges all entries up to and including `last`.
     pub(crate) async fn begin_after(&self, last: Option<LogId>, node: u64) -> io::Result<()> {
         let mut log = self.clone();
@@ -258,7 +258,7 @@ impl LogStore {
         memory.entries.is_empty() && memory.purged.is_none() && memory.vote.is_none()
     }
 
-    /// Returns true if no other ATM can depend on this log: it holds at most the group's initial
+    /// Returns true if no other ATM can depend on this log: it holds at most the cluster's initial
     /// entry, and no vote for any node but `node`.
     pub(crate) fn has_promised_nothing(&self, node: u64) -> bool {
         let memory = self.memory();
@@ -441,8 +441,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             memory.purged = memory.purged.max(Some(upto));
         }
         let job = |done| Job::Purge(codec::log_id_to(&upto), done);
-        // openraft sends no heartbeats while it waits here. A leader's purge only frees space, so
-        // it may be lost. A follower's may be part of installing a snapshot.
+        // A leader does not wait for the purge, because that would block openraft's heartbeats. On
+        // a leader, a purge only frees space. On a follower, it may be part of installing a
+        // snapshot.
         let lease = self.shared.lease.get();
         if lease.is_some_and(|lease| !lease.left().is_zero()) {
             return self.submit(job(oneshot::channel().0)).await;

@@ -49,10 +49,10 @@ pub(crate) fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F:
     Runtime::scope(seed, future)
 }
 
-/// Tells openraft that `leader` is alive, without anything that waits for the disk.
+/// Resets openraft's election timer for `leader` without waiting for the disk.
 ///
-/// openraft has no call for this. It resets the timer for every append, and responds at once only
-/// to one that it rejects, so this append follows an entry that no log has.
+/// openraft has no API for this. Every append resets the timer, but only a rejected one gets an
+/// immediate response, so this sends an append whose previous entry cannot exist.
 pub(crate) async fn reset_election_timer(raft: &Raft, leader: Vote) {
     let missing = proto::peer::v1::LogId {
         term: leader.leader_id().term,
@@ -89,7 +89,7 @@ pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Type
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotImage>;
 pub(crate) type Membership = openraft::Membership<u64, Atm>;
 
-/// A member of the group.
+/// A member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Atm {
     /// The ATM's name in `AtmPool`.

@@ -203,11 +203,11 @@ impl PeerConnection {
         network(why)
     }
 
-    /// Validates the vote in a response to a leader message of `term`.
+    /// Validates the vote in the response to a message that this ATM sent as leader in `term`.
     ///
-    /// A later vote for this ATM itself must have been requested by an impostor, and is rewritten
-    /// as a vote for the responder. Otherwise openraft would lead with it, either without an
-    /// election or without ever committing again.
+    /// If the responder voted for this ATM in a later term, an impostor must have requested that
+    /// vote, so it is rewritten as a vote for the responder. Otherwise openraft would adopt the
+    /// vote, and would either lead without an election or never commit again.
     fn held(&self, term: u64, vote: Vote) -> Result<Vote, Implausible> {
         plausible::response(term, &vote)?;
         let held = vote.leader_id();
@@ -411,7 +411,7 @@ fn responses<'s>(
         let message = loop {
             match tokio::time::timeout(APPEND_TIMEOUT, replies.message()).await {
                 Ok(message) => break message,
-                // Ignore the timeout unless the oldest pending append has waited for all of
+                // Ignore the timeout unless the oldest pending append has waited for the full
                 // `APPEND_TIMEOUT`.
                 Err(_)
                     if oldest(&sent)

@@ -36,7 +36,7 @@ const NODE_MAX: u64 = 1 << 32;
 /// second.
 const INDEX_MAX: u64 = 1 << 62;
 
-/// The most terms of a leader's log that are remembered. Only the latest can be uncommitted.
+/// The maximum number of terms kept from a leader's log. Only the latest can be uncommitted.
 const TERMS_KEPT_MAX: usize = 16;
 
 /// The minimum interval between two warnings about implausible messages.
@@ -45,7 +45,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The local term and log positions against which messages are checked.
 pub(crate) type Known = RaftMetrics<TypeConfig>;
 
-/// The reason why a message cannot have come from a correct member of this group.
+/// The reason why a message cannot have come from a correct member of this cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Implausible {
     #[error(transparent)]
@@ -171,8 +171,8 @@ pub(crate) fn snapshot(known: &Known, vote: &Vote, meta: &SnapshotMeta) -> Resul
     contradicts_nothing(last, committed_before(known, vote))
 }
 
-/// Checks that the VIP ownership in a snapshot did not begin in a later term than the snapshot's
-/// last entry.
+/// Checks that a snapshot's current epoch did not begin in a later term than the snapshot's last
+/// entry.
 pub(crate) fn state(meta: &SnapshotMeta, state: &State) -> Result<(), Implausible> {
     let begun = state
         .leader_epoch()
@@ -186,8 +186,9 @@ pub(crate) fn state(meta: &SnapshotMeta, state: &State) -> Result<(), Implausibl
     }
 }
 
-/// The entries that the latest leader has sent on any stream. Its log only grows, and openraft
-/// relies on that: it still applies an accepted entry after the same leader has had it truncated.
+/// The entries that the latest leader has sent on any stream. They are tracked because openraft
+/// assumes that a leader's log only grows, and would apply an accepted entry even after the same
+/// leader had truncated it.
 #[derive(Default)]
 pub(crate) struct LeaderLog {
     vote: Option<Vote>,
@@ -269,7 +270,7 @@ impl Appends {
 }
 
 /// Checks an append. Returns its last entry, or its previous log ID if it has no entries. `sent`
-/// has entries of the same leader's earlier appends.
+/// lists entries from the same leader's earlier appends.
 fn append(
     known: &Known,
     sent: &[LogId],
@@ -281,7 +282,7 @@ fn append(
     let written = known.log_id_list.last().copied();
     let written = written.filter(|written| term(*written) == request.vote.leader_id().term);
     let sure = || sent.iter().copied().chain(committed).chain(written);
-    // Two logs with a common entry are equal up to it (Raft paper, section 5.3).
+    // If two logs share an entry, they are identical up to that entry (Raft paper, section 5.3).
     let local = |at: LogId| known.log_id_list.get(at.index());
     let common = sure().filter(|at| local(*at) == Some(*at)).max();
     let mut last = None;
@@ -360,8 +361,8 @@ fn check_not_future(at: LogId, vote: &Vote) -> Result<(), Implausible> {
     Ok(())
 }
 
-/// Returns the last committed entry, which the leader with `vote` must have. Returns `None` for a
-/// stale leader, which may lack it and which openraft will reject.
+/// Returns the last committed entry, which must be in the log of the leader that sent `vote`.
+/// Returns `None` for a stale leader: its log may lack the entry, and openraft rejects it anyway.
 fn committed_before(known: &Known, vote: &Vote) -> Option<LogId> {
     let is_past = vote.leader_id().term < known.current_term;
     known.local_committed.filter(|_| !is_past)

@@ -187,7 +187,8 @@ impl LeaderMonitor {
         let nodes: BTreeMap<u64, Atm> = metrics
             .membership_config
             .nodes()
-            // While a new member catches up, the log still lists the one that it replaces.
+            // Filter by name: while this ATM catches up as a new member, the log still lists the
+            // old member that it replaces.
             .filter(|(_, atm)| atm.name != self.node.local.name)
             .map(|(id, atm)| {
                 let address = self.node.channels.reach(&atm.name, &atm.address);
@@ -364,8 +365,8 @@ struct Wake {
     send_due: bool,
 }
 
-/// Keeps a call open to a peer, and refreshes the peer table at each change. Reconnects when the
-/// call ends, and reports each refused connection.
+/// Keeps a `Watch` call open to a peer, and refreshes the peer table whenever the peer reports a
+/// change. Reconnects when the call ends, and reports each refused connection.
 async fn watch(
     mut client: PeerServiceClient<Channel>,
     request: v1::WatchRequest,
@@ -426,7 +427,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_port_is_a_refusal_and_an_answer_is_none() {
-        // Bound, but never listening: a closed listener could live on in a forked child.
+        // Bind without listening, because a closed listener could stay open in a forked child.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 2], 0).into()).unwrap();
         let address = socket.local_addr().unwrap().to_string();

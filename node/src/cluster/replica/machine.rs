@@ -87,10 +87,10 @@ pub(crate) struct StateWatch {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// The sequence number of the latest event.
     pub(crate) events: u64,
-    /// The number of virtual services whose homes wait to move to another server set.
+    /// The number of virtual services whose homes are waiting to move to a new set of servers.
     pub(crate) moving_homes: usize,
-    /// The state's last epoch, and each open node lease with whether it is revoked. One of the two
-    /// changes whenever an ATM's role for an address does.
+    /// The state's last epoch. `node_leases` lists each open node lease and whether it is revoked.
+    /// Whenever an ATM's role for an address changes, one of these two fields changes too.
     pub(crate) last_epoch: Epoch,
     pub(crate) node_leases: Vec<(Epoch, bool)>,
 }
@@ -126,11 +126,11 @@ struct MachineShared {
     /// older one must not be written last.
     writing: tokio::sync::Mutex<()>,
     state_watch: watch::Sender<StateWatch>,
-    /// Held from a change of either state until the data plane has it, so that the data plane gets
-    /// the changes of one state at a time, in order.
+    /// Held while a change to Raft's state or the fork is applied and delivered, so that the data
+    /// plane receives changes in order and from one state at a time.
     delivering: tokio::sync::Mutex<()>,
     forking: fork::Forking,
-    /// The commands that this ATM has sent to the leader, each with its proposer.
+    /// The commands that this ATM has sent to the leader, each with the channel for its result.
     proposed: Mutex<Vec<Proposed>>,
 }
 
@@ -141,12 +141,13 @@ struct Core {
     state: State,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// The ownership that the current one replaced. It is not part of a snapshot.
+    /// The leader epoch that preceded the current one. It is not included in snapshots.
     predecessor: Option<LeaderEpoch>,
-    /// The state on which this ATM works while it serves alone.
+    /// The state that this ATM uses while it serves alone.
     fork: Option<Fork>,
-    /// The last entry that the log had at startup, until the replay has reached it. If a leader
-    /// replaces that entry, the leader's own entries have a higher term, and so a greater ID.
+    /// The ID of the last log entry at startup, or `None` once the replay has reached it. The
+    /// replay also ends if a leader replaces that entry, because the leader's entries have a higher
+    /// term and therefore greater IDs.
     replay_end: Option<LogId>,
 }
 
@@ -211,19 +212,19 @@ impl StateMachine {
         self.read_with_fork(|state, applied, fork| fork.is_none().then(|| read(state, applied)))
     }
 
-    /// Runs `read` on the state in use, which is the fork while there is one. It must be quick,
-    /// because it blocks applying entries.
+    /// Runs `read` on the fork if there is one, and otherwise on Raft's own state. `read` must be
+    /// quick, because no entry can be applied while it runs.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(self.core().in_use())
     }
 
-    /// Runs `read` on Raft's own state, whether or not there is a fork. It must be quick.
+    /// Runs `read` on Raft's own state, whether or not there is a fork. `read` must be quick.
     pub(crate) fn read_group<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(&self.core().state)
     }
 
-    /// Runs `read` on Raft's own state and its last applied index. It must be quick, because it
-    /// blocks applying entries.
+    /// Runs `read` on Raft's own state and its last applied index. `read` must be quick, because no
+    /// entry can be applied while it runs.
     pub(crate) fn read_at<T>(&self, read: impl FnOnce(&State, u64) -> T) -> T {
         let core = self.core();
         read(&core.state, index(core.applied))
@@ -252,8 +253,9 @@ impl StateMachine {
         read(&core.state, index(core.applied), voters)
     }
 
-    /// Returns the response and the index of the next entry with this command, once the data plane
-    /// has its changes. There is none if the entry arrives in a snapshot or during a fork.
+    /// Returns a receiver for the response and log index of the next entry that contains `command`.
+    /// Both are sent once the data plane has the changes. Nothing is sent if the entry arrives in a
+    /// snapshot or while a fork exists.
     pub(crate) fn outcome_of(&self, command: StoredCommand) -> oneshot::Receiver<(Response, u64)> {
         let (sender, outcome) = oneshot::channel();
         let mut proposed = self.proposed();
@@ -266,7 +268,7 @@ impl StateMachine {
         self.shared.proposed.lock()
     }
 
-    /// Returns all members of the group, both voters and learners.
+    /// Returns all members of the cluster, both voters and learners.
     pub(crate) fn members(&self) -> BTreeMap<u64, Atm> {
         let core = self.core();
         let members = core.membership.nodes();
@@ -286,13 +288,13 @@ impl StateMachine {
         (core.in_use().clone(), index(core.applied))
     }
 
-    /// Encodes a command at the group's format level, so that every member can decode it.
+    /// Encodes a command at the cluster's format level, so that every member can decode it.
     pub(crate) fn stored(&self, command: &Command) -> StoredCommand {
         let level = self.read_group(State::level);
         StoredCommand(command.encode(level).into())
     }
 
-    /// Returns the ownership that the current one replaced, if this process has applied both.
+    /// Returns the leader epoch that preceded the current one, if this process has applied both.
     pub(crate) fn predecessor(&self) -> Option<LeaderEpoch> {
         self.core().predecessor.clone()
     }
@@ -311,11 +313,12 @@ impl StateMachine {
         self.shared.core.lock()
     }
 
-    /// Turns this ATM's state into a new single-member group, for `atmd --recover`.
+    /// Turns this ATM's state into a new single-member cluster, for `atmd --recover`.
     ///
     /// Applies every log entry, committed or not, and adds `event` to the event log. Calls `note`
-    /// with the new node ID before writing anything, so that an interrupted run leaves data that
-    /// belongs to no other ATM's group. It is safe to run again.
+    /// with the new node ID before writing anything, so that the data left by an interrupted
+    /// recovery does not belong to any other ATM's cluster. An interrupted recovery can safely be
+    /// repeated.
     pub(crate) async fn recover_as_new_group(
         &self,
         store: &LogStore,
@@ -378,7 +381,7 @@ impl StateMachine {
     }
 
     fn announce(&self) {
-        // Raft and the fork announce concurrently, so the state is read under the channel's lock.
+        // Read the state under the channel's lock, because Raft and the fork publish concurrently.
         self.shared.state_watch.send_if_modified(|last| {
             let state_watch = self.read(|state| StateWatch {
                 config: state.config_number(),
@@ -459,7 +462,7 @@ impl StateMachine {
         let mut core = self.core();
         if let Command::Control(Control::BeginEpoch { term, .. }) = &command {
             let before = core.state.leader_epoch().cloned();
-            // A leader repeats its claim after a timeout.
+            // Keep the predecessor if a leader only repeats `BeginEpoch` after a timeout.
             if before
                 .as_ref()
                 .is_none_or(|it| it.term != *term || it.ended)
@@ -699,8 +702,8 @@ mod tests {
         LogId::new(CommittedLeaderId::new(term), index)
     }
 
-    /// Applies a version and then registrations, in entries of these terms. Returns the number of
-    /// members in each state that the data plane got.
+    /// Applies a configuration and then registrations, in entries with the given terms. Returns the
+    /// member count of each state that the data plane received.
     async fn publish(log_end: Option<(u64, u64)>, terms: &[u64]) -> Vec<usize> {
         let directory = tempfile::tempdir().unwrap();
         let tables = Arc::new(Tables::default());

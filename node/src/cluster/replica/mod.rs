@@ -1,5 +1,5 @@
-//! Lets an ATM work on a local fork of the replicated state while it serves alone, and merges that
-//! fork when its group is back (ADR-0031).
+//! Lets an ATM use a local fork of the replicated state while it serves alone, and merges the fork
+//! when the quorum is restored (ADR-0031).
 //!
 //! Invariant: Raft gets only ordinary commands from its leader, so P4 and P7 hold throughout.
 
@@ -22,15 +22,16 @@ use tracing::{info, warn};
 use super::{Node, ProposeError};
 pub(crate) use machine::{Applied, NoopApplied, SnapshotImage, StateMachine, StateWatch};
 
-/// The timeout for each entry of a merge. New connections wait this long at most if the group is
+/// The timeout for each entry of a merge. New connections wait at most this long if the quorum is
 /// lost again during the last step.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest that a change of an admin state waits for the disk.
+/// The timeout for saving an admin state change to disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The most rounds in which a merge catches up while new connections go on. Each is much shorter
-/// than the one before, unless the group commits records more slowly than they come.
+/// The maximum number of catch-up rounds in a merge. New connections are still accepted during
+/// these rounds. Each round is much shorter than the previous one, unless records arrive faster
+/// than they are committed.
 const ROUNDS_MAX: usize = 8;
 
 impl Node {
@@ -50,9 +51,9 @@ impl Node {
         Ok(())
     }
 
-    /// Commits a command, and returns the state machine's response and the entry's log index. This
-    /// only succeeds on the leader, or on an ATM that serves alone. That applies the command to its
-    /// fork, and refuses changes of the configuration and the members.
+    /// Commits a command, and returns the state machine's response and the entry's log index.
+    /// Succeeds only on the leader or on an ATM that serves alone. The latter applies the command
+    /// to its fork, and refuses configuration and membership changes.
     pub(crate) fn propose(
         &self,
         command: &Command,
@@ -73,7 +74,7 @@ impl Node {
                     return Ok(applied);
                 }
             }
-            // The proposer of an epoch takes success for the consent of a quorum.
+            // Epoch changes never fall back to the fork: success must mean that a quorum agreed.
             if let Command::Control(Control::BeginEpoch { .. } | Control::EndEpoch { .. }) = command
             {
                 return to_group.await;
@@ -83,8 +84,9 @@ impl Node {
                 () = machine.forked() => {}
                 outcome = to_group => return outcome,
             }
-            // No quorum answers. The fork may have the command from the log already, but a
-            // duplicate does no harm. A change that the fork refuses may still be committed.
+            // The quorum was lost, so fall back to the fork. It may already have applied the
+            // command from the log, but a duplicate is harmless. If the fork refuses the command,
+            // report a timeout, because Raft may still commit it.
             if !Fork::accepts(&command) {
                 return Err(late());
             }
@@ -93,11 +95,11 @@ impl Node {
         }
     }
 
-    /// Commits what the fork has changed, and drops it. Call this on the Raft leader, once it owns
-    /// `epoch` in the group's state. `first` is committed before all else. New connections wait
-    /// only for the last, small step.
+    /// Commits the fork's changes and drops the fork. Call this on the Raft leader, once it owns
+    /// `epoch` in the cluster's state. `first` is committed before anything else. New connections
+    /// wait only for the short final step.
     ///
-    /// After an error or a cancellation, the fork stays, and the call can be repeated.
+    /// After an error or a cancellation, the fork is kept and the call can be retried.
     pub(crate) async fn rejoin(
         &self,
         epoch: Epoch,
@@ -114,7 +116,7 @@ impl Node {
             self.commit_merge(&Command::Control(first)).await?;
         }
         let merger = Arc::new(Merger::new(fork.state(), &group));
-        // Once this is applied, so are all entries of an earlier attempt.
+        // Once this command is applied, all entries from any earlier merge attempt are applied too.
         self.commit_merge(&merger.command(&fork, &group, epoch))
             .await?;
         drop((fork, group));
@@ -158,7 +160,7 @@ impl Node {
         Ok(())
     }
 
-    /// Drops the fork without a merge, and installs Raft's state again: another ATM serves.
+    /// Drops the fork without merging and reinstalls Raft's state, because another ATM is serving.
     pub(crate) async fn discard_fork(&self) {
         self.state_machine.drop_fork(None, false).await;
     }
@@ -195,7 +197,7 @@ impl Node {
     }
 }
 
-/// Applies a command to the fork. Returns `None` if there is none.
+/// Applies a command to the fork. Returns `None` if there is no fork.
 async fn apply_to_fork(
     machine: &StateMachine,
     command: &Command,
@@ -203,7 +205,7 @@ async fn apply_to_fork(
 ) -> Result<Option<(Response, u64)>, Elapsed> {
     let applied = timeout_at(deadline, machine.apply_to_fork(command.clone())).await?;
     if applied.is_some() && administered_by(command).is_some() {
-        // The change is in force even if the disk hangs.
+        // Ignore a timeout: the change takes effect even if the disk hangs.
         let _late = tokio::time::timeout(SAVE_TIMEOUT, machine.save_fork()).await;
     }
     Ok(applied)

@@ -1,7 +1,7 @@
 //! Lets an ATM with a node lease write its sync records through the leader.
 //!
-//! The leader returns no result. The proposer applies the same entry, and takes the result from its
-//! own state machine, whose data plane then has the change.
+//! The leader returns no result. Instead, the proposing ATM applies the same entry and takes the
+//! result from its own state machine. By then, its data plane has received the change.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use crate::cluster::raft::StoredCommand;
 use crate::cluster::{Node, ProposeError};
 
-/// The time that the leader gives a member's proposal. The member has its own, shorter timeout.
+/// The leader's timeout for a member's proposal. The member has its own, shorter timeout.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The delay before a proposal is sent again to the same leader.
@@ -27,8 +27,8 @@ impl Node {
     /// Commits a `Connections`, `Settle` or `MarkHashed` command, as [`Self::propose`] does, but on
     /// any ATM that has a node lease. Returns once this ATM has applied the entry.
     ///
-    /// The command is repeated at the next leader until `timeout`. The state refuses the duplicate
-    /// of a batch, and the others do no harm.
+    /// The command is resent to each new leader until `timeout`. The state machine refuses a
+    /// duplicate batch, and duplicates of the other commands are harmless.
     pub(crate) async fn propose_as_member(
         &self,
         command: &Command,
@@ -43,7 +43,7 @@ impl Node {
         let is_committed = AtomicBool::new(false);
         let expired = async {
             sleep(timeout).await;
-            // An ATM keeps its lease while it lags this long, so it must still get its results.
+            // An ATM keeps its lease while it lags by up to `LAG_MAX`, so wait that much longer.
             if is_committed.load(Ordering::Relaxed) {
                 sleep(LAG_MAX).await;
             }
@@ -56,8 +56,8 @@ impl Node {
         }
     }
 
-    /// Commits the proposal of the member `from`. Fails unless this ATM is the leader, and the
-    /// command is one that a member may propose, under that member's own lease.
+    /// Commits a proposal from the member `from`. This ATM must be the leader. The command must be
+    /// of a kind that members may propose, and must carry the epoch of that member's own lease.
     pub(crate) async fn commit_for(&self, from: NodeId, stored: &[u8]) -> Result<(), Status> {
         let command = Command::decode(stored);
         let command = command.map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -80,8 +80,8 @@ impl Node {
         }
     }
 
-    /// Hands a command to one leader after another. Returns only with a result of this ATM's own
-    /// Raft or fork, or with a leader's refusal.
+    /// Submits a command to each successive leader. Returns only if this ATM's own Raft or fork
+    /// produces a result, or if a leader refuses the command.
     async fn submit(
         &self,
         (command, stored): (&Command, &StoredCommand),
@@ -148,9 +148,9 @@ impl Node {
     }
 }
 
-/// Returns the lease of a command that any member may propose.
+/// Returns the command's lease epoch, or `None` if ordinary members may not propose it.
 const fn member_epoch(command: &Command) -> Option<Epoch> {
-    // Batch 0 has the rights of the active ATM.
+    // Members may not use batch number 0, which is reserved for the active ATM.
     if let Command::Connections {
         epoch, batch: 1.., ..
     }

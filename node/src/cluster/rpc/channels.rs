@@ -27,8 +27,8 @@ const KEEPALIVE: Duration = Duration::from_millis(500);
 /// little load.
 const NODE_KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// The size limit of a server report or plan, in bytes. It has room for 8192 VIPs, an error
-/// message and 4096 revoked serial numbers.
+/// The size limit of a server report or plan, in bytes. It fits 8192 VIPs, an error message and
+/// 4096 revoked serial numbers.
 pub(crate) const NODE_MESSAGE_MAX: usize = 768 * 1024;
 
 /// The size limit of any message, in bytes. It fits openraft's largest append even if every entry
@@ -70,7 +70,7 @@ impl Channels {
         }
     }
 
-    /// Makes these the channels of the ATM `name`.
+    /// Marks the channels as belonging to the ATM `name`.
     pub(crate) fn for_atm(self, name: &str) -> Self {
         let own = Some(name.to_owned());
         Self { own, ..self }
@@ -143,8 +143,9 @@ impl Channels {
         self.to(address, self.source6(address), CONNECT_TIMEOUT, KEEPALIVE)
     }
 
-    /// Returns this ATM's configured address if both it and `to` are IPv6. The other ATMs know it
-    /// by that address, and the kernel may prefer an autoconfigured or temporary one (RFC 6724 §5).
+    /// Returns this ATM's configured address as the source address, if both it and `to` are IPv6.
+    /// The other ATMs identify this ATM by that address, but the kernel may prefer an
+    /// autoconfigured or temporary one (RFC 6724 §5).
     fn source6(&self, to: &str) -> Option<IpAddr> {
         let own: SocketAddr = self.find(self.own.as_ref()?, "").parse().ok()?;
         let to: SocketAddr = to.parse().ok()?;

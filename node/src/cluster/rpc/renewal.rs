@@ -1,4 +1,4 @@
-//! Has the ATMs renew the certificate of a host that does not have the CA (ADR-0038).
+//! Requests certificate renewals from the ATMs, for a host without the CA (ADR-0038).
 
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
@@ -12,13 +12,13 @@ use trust::{Keys, Role};
 
 use super::channels::Channels;
 
-/// The interval between two checks of the certificate, and so between two attempts.
+/// The interval between certificate checks, and therefore between renewal attempts.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Renews the certificate whenever half of its lifetime has passed. Never returns. If no ATM renews
-/// it, the keyring warns of the expiry in time.
+/// the certificate, the keyring warns before it expires.
 pub(crate) async fn keep_renewed(channels: &Channels, atms: impl Fn() -> Vec<SocketAddr>) {
     let mut logged = Vec::new();
     loop {

@@ -1,8 +1,8 @@
-//! The write-ahead log that stores the Raft log (ADR-0003): the segments `0.jnl`, `1.jnl` and so
-//! on, of which only the last is written.
+//! The write-ahead log that stores the Raft log (ADR-0003). It consists of the segments `0.jnl`,
+//! `1.jnl` and so on, and new records go to the last one.
 //!
-//! Invariant: opening returns every acknowledged change, or fails with
-//! [`io::ErrorKind::InvalidData`] and leaves the files as they are. Only a write whose sync never
+//! Invariant: opening the journal either returns every acknowledged change, or fails with
+//! [`io::ErrorKind::InvalidData`] and leaves the files unchanged. Only a write whose sync never
 //! returned may be dropped.
 
 mod segment;
@@ -19,11 +19,11 @@ use futures_util::future::BoxFuture;
 use super::log_disk::{Change, LogContents, LogDisk};
 use segment::Segment;
 
-/// The size at which a new segment begins. That takes two extra syncs, and happens less than once a
-/// second in a very busy cluster.
+/// The size at which a new segment is started. Starting one takes two extra syncs, and happens less
+/// than once a second in a very busy cluster.
 pub(super) const SEGMENT_BYTES: u64 = 8 << 20;
 
-/// The name of a segment until it is complete and synced.
+/// The temporary file name of a new segment, used until it is complete and synced.
 const UNFINISHED: &str = "next.new";
 
 /// An open journal. A commit blocks the calling thread until the write completes.
@@ -43,13 +43,13 @@ pub(super) struct Journal {
 struct Summary {
     /// The highest index of an entry in each segment, by segment number.
     highest: BTreeMap<u64, Option<u64>>,
-    /// The vote and the purge mark, which each new segment repeats. It has no entries.
+    /// The vote and the purge mark, which are copied to each new segment. Holds no log entries.
     repeated: LogContents,
 }
 
 impl Journal {
-    /// Opens the journal in the directory `path` and replays it. A missing journal is created if
-    /// `may_create` is true, and is damage otherwise.
+    /// Opens and replays the journal in the directory `path`. A missing journal is created if
+    /// `may_create` is true, and is reported as damaged otherwise.
     pub(super) fn open(
         path: &Path,
         may_create: bool,
@@ -65,14 +65,15 @@ impl Journal {
             })?,
             None if may_create => {
                 let file = File::create(path.join(UNFINISHED))?;
-                // Begin with a record, so that even the oldest mark shows the loss of all records.
+                // Write one initial record, so that the loss of all records is detectable even from
+                // the segment's first mark.
                 let segment = Segment::create(file, 0, 0, &[Change::Truncate(0)], segment_bytes)?;
                 fs::rename(path.join(UNFINISHED), path.join(segment::name(0)))?;
                 segment
             }
             None => return Err(damaged("the journal is missing".to_owned())),
         };
-        // A killed process may also have left a rename unsynced.
+        // Always sync the directory, because a killed process may have left a rename unsynced.
         directory.sync_all()?;
         for number in numbers(path)? {
             if number < last.first() {
@@ -91,7 +92,7 @@ impl Journal {
     }
 
     fn write(&mut self, changes: Vec<Change>, sync: bool) -> io::Result<()> {
-        // Without a free file descriptor, the last segment grows until there is one.
+        // If no file descriptor is free, keep appending to the last segment.
         if self.last.end() >= self.segment_bytes
             && let Ok(file) = File::create(self.path.join(UNFINISHED))
         {
@@ -180,8 +181,8 @@ fn replay(
         }
     }
     newest.replay(|change| apply(last, change))?;
-    // Nothing is damaged, so the work that a crash interrupted can be completed. The successor of a
-    // segment must be durable before the segment is sealed.
+    // The replay found no damage, so seal any segments that a crash left unsealed. The next segment
+    // must be durable before a segment is sealed.
     for mut segment in unsealed {
         File::open(path)?.sync_all()?;
         segment.resume(0)?;

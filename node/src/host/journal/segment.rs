@@ -1,9 +1,9 @@
-//! One file of the journal: two copies of a [`Mark`] at the offsets 0 and 4096, and from 8192 on,
-//! one record for each change.
+//! One file of the journal. It holds two copies of a [`Mark`], at offsets 0 and 4096, followed by
+//! one record per change, starting at offset 8192.
 //!
 //! A record is a CRC-32 (4 bytes), the length of its payload (4), its kind (1), an argument (8) and
 //! the payload. Numbers are big endian. The CRC also covers the segment's number and the record's
-//! offset, so a record is invalid in any other place.
+//! offset, so a record is invalid at any other position.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
@@ -13,7 +13,7 @@ use std::path::Path;
 use super::damaged;
 use crate::host::log_disk::Change;
 
-/// Each mark has a page of its own, so that one bad sector cannot take a mark and a record.
+/// Each mark has its own page, so that one bad sector cannot destroy both a mark and a record.
 const MARKS_AT: [u64; 2] = [0, 4096];
 pub(super) const RECORDS_AT: u64 = 8192;
 
@@ -32,19 +32,19 @@ pub(super) struct Segment {
     number: u64,
     /// The offset of the next record.
     end: u64,
-    /// The latest mark, and its place in [`MARKS_AT`]. The next mark overwrites the other copy.
+    /// The latest mark and its index in [`MARKS_AT`]. The next mark overwrites the other copy.
     mark: Mark,
     slot: usize,
 }
 
-/// Tells damage from a torn write. A later mark compares greater.
+/// A header that distinguishes corruption from a torn write. A later mark compares greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Mark {
     /// The records before this offset were synced, and may have been acknowledged.
     synced: u64,
     /// True if a later segment exists.
     is_sealed: bool,
-    /// The number of the oldest segment that was needed when this one began.
+    /// The number of the oldest segment that was still needed when this segment was created.
     first: u64,
 }
 
@@ -55,8 +55,8 @@ struct Record {
 }
 
 impl Segment {
-    /// Writes a new segment with `changes` to the empty `file`, and syncs it. The file gets a
-    /// length of at least `bytes`, so that later syncs need not store a new length.
+    /// Writes a new segment with `changes` to the empty `file`, and syncs it. The file is extended
+    /// to at least `bytes`, so that later syncs need not update its length.
     pub(super) fn create(
         file: File,
         number: u64,
@@ -84,7 +84,7 @@ impl Segment {
         Ok(segment)
     }
 
-    /// Opens a segment in `directory`, and reads its mark. [`Self::replay`] must follow.
+    /// Opens a segment in `directory` and reads its mark. Call [`Self::replay`] next.
     pub(super) fn open(directory: &Path, number: u64) -> io::Result<Self> {
         let path = directory.join(name(number));
         let file = match File::options().read(true).write(true).open(path) {
@@ -133,7 +133,7 @@ impl Segment {
     }
 
     /// Prepares a replayed segment for writing: drops a torn write, and makes everything before it
-    /// durable. The file gets a length of at least `bytes`.
+    /// durable. The file is extended to at least `bytes`.
     pub(super) fn resume(&mut self, bytes: u64) -> io::Result<()> {
         // Write the unsynced records again. After a failed sync, Linux keeps their pages in the
         // cache but considers them clean.
@@ -165,14 +165,14 @@ impl Segment {
         self.end += bytes.len() as u64;
         if sync {
             self.file.sync_data()?;
-            // The mark must not reach the disk before the records. It needs no sync of its own: the
-            // next one includes it.
+            // The mark must not reach the disk before the records. The next sync makes it durable.
             self.write_mark()?;
         }
         Ok(())
     }
 
-    /// Records durably that a later segment exists, so that its loss is noticed.
+    /// Durably records that a later segment exists, so that the loss of that segment can be
+    /// detected.
     pub(super) fn seal(&mut self) -> io::Result<()> {
         self.mark.is_sealed = true;
         self.write_mark()?;
@@ -188,7 +188,8 @@ impl Segment {
         self.end
     }
 
-    /// Returns the number of the oldest segment that was needed when this one began.
+    /// Returns the number of the oldest segment that was still needed when this segment was
+    /// created.
     pub(super) const fn first(&self) -> u64 {
         self.mark.first
     }
@@ -225,7 +226,7 @@ impl Record {
         let [c0, c1, c2, c3, rest @ ..] = head;
         let [l0, l1, l2, l3, kind, argument @ ..] = rest;
         let len = u64::from(u32::from_be_bytes([l0, l1, l2, l3]));
-        // The length is not verified yet, so it must not be allocated in advance.
+        // Do not preallocate, because the length has not been verified yet.
         let mut payload = Vec::new();
         reader.take(len).read_to_end(&mut payload)?;
         let is_valid = payload.len() as u64 == len
@@ -257,7 +258,7 @@ impl Record {
     }
 }
 
-/// Appends to `bytes` the record for `offset` of the segment `number`.
+/// Encodes a record for `offset` in segment `number`, and appends it to `bytes`.
 fn encode(
     bytes: &mut Vec<u8>,
     number: u64,
@@ -283,7 +284,6 @@ fn checksum(number: u64, offset: u64, head: &[u8], payload: &[u8]) -> [u8; 4] {
     crc.finalize().to_be_bytes()
 }
 
-/// Returns the file name of a segment.
 pub(super) fn name(number: u64) -> String {
     format!("{number}.jnl")
 }

@@ -5,7 +5,7 @@ use super::segment::RECORDS_AT;
 use super::*;
 use crate::host::damage::{self, Files};
 
-/// Segments with room for a few records.
+/// A segment size that fits only a few records.
 const SMALL: u64 = RECORDS_AT + 300;
 
 fn open(path: &Path) -> io::Result<(Journal, LogContents)> {
@@ -86,7 +86,8 @@ fn the_only_vote_is_not_lost_together_with_its_mark() {
     });
 }
 
-/// Writes the entry 0, and then two more without a sync. Returns the range of the unsynced bytes.
+/// Writes entry 0, and then two more entries without a sync. Returns the range of the unsynced
+/// bytes.
 fn write_unsynced(path: &Path) -> std::ops::Range<usize> {
     let mut journal = create(path);
     commit(&mut journal, &[entry(0)]);
@@ -139,14 +140,14 @@ fn a_crash_while_a_segment_begins_loses_nothing() {
     let unsealed = fs::read(&first).unwrap();
     commit(&mut journal, &[entry(6)]);
 
-    // Before the rename.
+    // Simulate a crash before the rename.
     fs::write(&first, &unsealed).unwrap();
     fs::rename(&second, dir.path().join(UNFINISHED)).unwrap();
     let (mut journal, found) = open(dir.path()).unwrap();
     assert_eq!(found.entries.len(), 6);
     commit(&mut journal, &[entry(6)]);
 
-    // Before the seal, which the next start adds.
+    // Simulate a crash before the segment is sealed. The next start seals it.
     fs::write(&first, &unsealed).unwrap();
     assert_eq!(open(dir.path()).unwrap().1.entries.len(), 7);
     fs::remove_file(second).unwrap();

@@ -36,11 +36,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that a caller waits for the key state to reach the disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum number of revocations that a host remembers: those of its group, and as many from
-/// earlier groups.
+/// The maximum number of revocations that a host stores: a full list for its current cluster, and
+/// as many again for earlier clusters.
 const REMEMBERED_MAX: usize = 2 * REVOKED_MAX;
 
-/// The notice of an ATM in a cluster that runs without keys.
+/// The notice that an ATM shows if its cluster runs without keys.
 pub(crate) const NO_KEYS: &str =
     "without keys, hosts are identified by IP address only: create keys with `atmctl pki init`";
 
@@ -162,8 +162,8 @@ impl Keyring {
         Ok(Self(Arc::new(ring)))
     }
 
-    /// Checks the keys that an ATM is about to start with. If they do not work with those of its
-    /// last run, one of the other `atms` must accept them.
+    /// Checks an ATM's keys at startup. If they are incompatible with the keys of its last run, one
+    /// of the other `atms` must accept them.
     pub(crate) async fn check_authority(&self, atms: &[SocketAddr]) -> Result<(), KeyringError> {
         let last = self.0.saved.lock().await.certificates.clone();
         let (Some(keys), Some(last)) = (self.now(), last) else {
@@ -185,8 +185,8 @@ impl Keyring {
         self.0.loaded.lock().keys.clone()
     }
 
-    /// Starts to use a renewed certificate for the current key. [`keep`](Self::keep) then saves it
-    /// in the key state. Returns false if it does not fit.
+    /// Switches to a renewed certificate for the current key. [`keep`](Self::keep) then saves it in
+    /// the key state. Returns false if the certificate is not a valid renewal.
     pub(crate) fn extend(&self, certificate: &str) -> bool {
         let mut loaded = self.0.loaded.lock();
         let Some(keys) = loaded.keys.as_ref().and_then(|it| it.extended(certificate)) else {
@@ -198,7 +198,7 @@ impl Keyring {
         true
     }
 
-    /// Returns why the key file cannot be used or the key state cannot be saved, if that is so.
+    /// Returns the error, if any, from loading the key file or saving the key state.
     pub(crate) fn error(&self) -> Option<String> {
         self.0.error.lock().clone()
     }
@@ -233,13 +233,13 @@ impl Keyring {
         self.0.revoked.lock().contains_key(serial)
     }
 
-    /// Returns every revocation that this host knows, from its group or an earlier one.
+    /// Returns all revocations known to this host, including those from earlier clusters.
     pub(crate) fn revoked(&self) -> Arc<Revocations> {
         Arc::clone(&self.0.revoked.lock())
     }
 
     /// Marks a certificate as revoked. [`keep`](Self::keep) then saves the revocation and closes
-    /// the certificate's connections. Expired entries are dropped only when room is needed.
+    /// the certificate's connections. Expired entries are dropped only when the list is full.
     pub(crate) fn revoke(&self, serial: &str, holder: &str, until_ms: u64) {
         let mut revoked = self.0.revoked.lock();
         if revoked.contains_key(serial) {
@@ -314,7 +314,7 @@ impl Keyring {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        // This has a loop of its own, so that a slow disk or ATM cannot delay it.
+        // Use a separate loop, so that a slow disk or ATM cannot delay closing connections.
         let close = async {
             loop {
                 self.close_revoked();
@@ -388,12 +388,14 @@ impl Keyring {
 impl KeyringInner {
     fn file(&self) -> Option<(u64, i64, i64)> {
         let mark = |file: Metadata| (file.ino(), file.ctime(), file.ctime_nsec());
-        // The daemon's user may not be allowed into the file's directory.
+        // Fall back to the helper, because the daemon's user may lack access to the file's
+        // directory.
         let opened = |_| helper::open_file(&self.path)?.metadata();
         self.path.metadata().or_else(opened).ok().map(mark)
     }
 
-    /// Reads the key file. Takes the certificate from `last` instead, if that is a renewal of it.
+    /// Reads the key file. Prefers the certificate in `last` if it is a renewal of the certificate
+    /// in the file.
     fn read(&self, last: Option<&str>) -> Result<LoadedKeys, KeyError> {
         let file = self.file();
         let opened = helper::open_file(&self.path);

@@ -1,6 +1,6 @@
-//! The files in which a host remembers its certificates and the revoked ones. They hold no secret.
+//! The files that store a host's certificates and revocation list. They contain no secrets.
 //!
-//! They are outside the data directory, because they must outlive the Raft group (ADR-0021).
+//! They are outside the data directory, because they must outlive the Raft cluster (ADR-0021).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,7 +15,7 @@ use super::KeyringError;
 /// Revoked certificates, keyed by hexadecimal serial number.
 pub(crate) type Revocations = BTreeMap<String, Revocation>;
 
-/// The details that are needed to revoke a certificate again in another group.
+/// The details needed to revoke a certificate again in another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Revocation {
     /// A description of the certificate's holder.

@@ -12,7 +12,7 @@ use crate::host::damage;
 
 const DAY: Duration = Duration::from_hours(24);
 
-/// The files of one host. They are in memory, because a busy disk can outlast `SAVE_TIMEOUT`.
+/// The files of one host. They are in memory, because a busy disk can exceed `SAVE_TIMEOUT`.
 struct Files(TempDir);
 
 impl Files {
@@ -43,7 +43,7 @@ impl Files {
     }
 }
 
-/// Starts a listener that accepts handshakes as an ATM with this authority does.
+/// Starts a TLS listener that acts as an ATM with this CA.
 async fn atm(authority: &Authority) -> SocketAddr {
     let who = Identity::new(Role::Peer, "atm2").unwrap();
     let keys = Keys::from_pem(&authority.issue(&who, DAY).unwrap()).unwrap();
@@ -66,7 +66,7 @@ fn down() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 1))
 }
 
-/// Returns the files `old`, `both-old`, `both-new` and `new` of a change of authority.
+/// Returns the four stages of a CA rotation: `old`, `both-old`, `both-new` and `new`.
 fn change_of_authority() -> [Authority; 4] {
     let [old, new] = [(); 2].map(|()| Files::with(&Authority::create().unwrap()));
     let read = |files: &Files| Authority::read(&files.path("cluster.key")).unwrap();
@@ -101,7 +101,7 @@ async fn a_host_that_has_had_keys_starts_without_them_only_on_request() {
 async fn new_keys_are_used_only_if_no_atm_is_lost() {
     let all = change_of_authority();
     let (old, both_old, both_new, new) = (0, 1, 2, 3);
-    // `None` is an ATM that is down.
+    // `None` stands for an ATM that is down.
     for (in_use, file, others, is_used) in [
         (old, both_old, [Some(old), None], true),
         (both_old, both_new, [Some(both_old), Some(both_new)], true),
@@ -110,12 +110,12 @@ async fn new_keys_are_used_only_if_no_atm_is_lost() {
         (old, new, [Some(old), Some(old)], false),
         (old, new, [None, None], false),
         (old, new, [Some(new), Some(old)], false),
-        // Another ATM has missed a step.
+        // Another ATM has missed a step of the CA rotation.
         (both_old, both_new, [Some(both_old), Some(old)], false),
         (both_new, new, [Some(both_old), Some(new)], false),
-        // This ATM has missed all steps.
+        // This ATM has missed all steps of the CA rotation.
         (old, new, [Some(new), None], true),
-        // An ATM that is already cut off has no say.
+        // An ATM that is already cut off is ignored.
         (old, old, [Some(old), Some(new)], true),
     ] {
         let mut atms = Vec::new();

@@ -1,4 +1,4 @@
-//! Tries new keys on the ATMs before this host uses them (ADR-0021).
+//! Tests new keys against the ATMs before this host uses them (ADR-0021).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -41,7 +41,8 @@ pub(super) async fn try_keys(
         let is_lost = match in_use {
             _ if with_new == Handshake::Completed => false,
             Some(in_use) => handshake(in_use, atm).await == Handshake::Completed,
-            // Without keys, this host has reached every ATM so far. At startup it has reached none.
+            // A running host without keys can reach every ATM, so a failed handshake would cut it
+            // off from one. At startup (`is_compatible` is false), there is no connection to lose.
             None => with_new == Handshake::Failed && is_compatible,
         };
         (atm, with_new, is_lost)

@@ -106,8 +106,8 @@ fn lock_memory() -> io::Result<()> {
     };
     let limit = getrlimit(Resource::Memlock);
     if limit.current.is_some() && setrlimit(Resource::Memlock, unlimited).is_err() {
-        // Test for CAP_IPC_LOCK, which ignores the limit. With a limit of zero, mlockall succeeds
-        // only with that capability (mlock(2)).
+        // Test for CAP_IPC_LOCK, which exempts a process from the limit. With a limit of zero,
+        // mlockall succeeds only with that capability (mlock(2)).
         let zero = Rlimit {
             current: Some(0),
             maximum: limit.maximum,

@@ -63,7 +63,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // The namespace may never have been created.
+        // Ignore errors, because the namespace may never have been created.
         let _missing = ip(&["netns", "del", &self.name], "");
     }
 }
@@ -244,7 +244,8 @@ fn lost_messages_lose_no_route() {
     });
 }
 
-/// When an interface disappears, the last view stays in use until it returns with a new index.
+/// When an interface disappears, the last view stays in use until the interface reappears with a
+/// new index.
 #[test]
 fn an_interface_that_comes_back_is_followed_again() {
     let Some(host) = Host::new("an_interface_that_comes_back_is_followed_again") else {

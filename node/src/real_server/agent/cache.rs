@@ -38,7 +38,7 @@ impl PlanCache {
     }
 
     pub(super) async fn remove(self) {
-        // A plan that stays is applied only until the ATM has caught up.
+        // Ignore errors: a leftover plan applies only until the ATM has caught up.
         let _ = tokio::task::spawn_blocking(|| fs::remove_file(self.path)).await;
     }
 

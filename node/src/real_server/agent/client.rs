@@ -31,8 +31,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An event that an ATM connection sends to the agent.
 #[derive(Debug)]
 pub(super) enum AtmEvent {
-    /// The ATM with this address sent a plan, the source addresses of its packets, and its verdicts
-    /// on this server.
+    /// A message from an ATM. Contains the ATM's address, the plan, the source addresses of the
+    /// ATM's packets, and its verdicts on this server.
     Plan(IpAddr, Box<NodePlan>, Vec<IpAddr>, Verdicts),
     /// The connection to the ATM with this address was lost.
     Disconnected(IpAddr),
@@ -118,8 +118,7 @@ impl AtmClient {
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let mut client = channels::plan_client(channel);
         let names = wire::names_to(&own_names(&*self.host, self.given.as_deref()));
-        // The connection's own task sends the reports, and would go on after this future is
-        // dropped.
+        // End the report stream on drop, or the connection's task would keep sending it.
         let ended = CancellationToken::new();
         let _end_on_drop = ended.clone().drop_guard();
         let reports = outgoing(self.reports.clone(), names).take_until(ended.cancelled_owned());

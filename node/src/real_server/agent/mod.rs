@@ -168,7 +168,6 @@ impl ServerAgent {
     }
 }
 
-/// Returns this host's plan cache.
 fn cache(settings: &Settings, host: &dyn Host) -> PlanCache {
     let called = settings.name.clone().unwrap_or_else(|| host.name());
     PlanCache::new(&settings.data_dir, called)
@@ -219,7 +218,7 @@ struct AgentTask {
     /// The source addresses that each ATM has reported for its packets.
     senders: BTreeMap<IpAddr, Vec<IpAddr>>,
     foreign_atms: Vec<IpAddr>,
-    /// The latest verdicts of each connected ATM that knows this server.
+    /// The latest verdicts from each connected ATM that recognizes this server.
     verdicts: BTreeMap<IpAddr, Verdicts>,
     shown: watch::Sender<AgentState>,
 }
@@ -279,7 +278,8 @@ impl AgentTask {
     /// Handles an event from an ATM connection. Returns whether the plan must be applied again.
     fn handle_event(&mut self, event: AtmEvent) -> bool {
         let changed = match event {
-            // The plan was queued before this ATM left the configuration.
+            // Ignore a plan that was still queued when its sender was removed from the
+            // configuration.
             AtmEvent::Plan(from, ..) if !self.followed.contains_key(&from) => return false,
             AtmEvent::Plan(from, plan, sends_from, verdicts) => {
                 if !plan.atms.is_empty() {

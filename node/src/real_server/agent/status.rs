@@ -1,4 +1,4 @@
-//! Describes a server on its own host, for `atmctl status` and `systemctl status`.
+//! Reports a server's status locally, for `atmctl status` and `systemctl status`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -140,7 +140,7 @@ impl AgentState {
         by_server.into_iter().map(server).collect()
     }
 
-    /// Judges this server alone. It is critical if it should serve clients and cannot.
+    /// Assesses only this server. The result is critical if it should serve clients but cannot.
     fn assess(
         &self,
         name: &str,
@@ -214,7 +214,7 @@ impl AgentState {
     }
 }
 
-/// The most problems and admin states that the summary spells out.
+/// The maximum number of problems and admin states listed in the summary.
 const SPELLED_OUT_MAX: usize = 3;
 
 impl NamedService for AgentView {

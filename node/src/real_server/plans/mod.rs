@@ -47,8 +47,9 @@ const AGENTS_MAX: usize = 4000;
 /// drained. Keeping their VIPs and tunnels a little longer is harmless.
 const DRAIN_CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// The pause after new plans, for each service and agent. Every plan lists all VIPs, and its agent
-/// rewrites its nftables table, so 100 servers with 2,000 VIPs get two plans a second.
+/// The pause after publishing plans is this value times the number of services times the number of
+/// agents. Each plan lists all VIPs and makes its agent rewrite its nftables table. With 100
+/// servers and 2,000 VIPs, the pause allows two plans per second.
 const PAUSE_PER_PAIR: Duration = Duration::from_nanos(2500);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -376,7 +377,8 @@ impl Servers {
         let mut moving_homes = 0;
         loop {
             let seen = state_watches.borrow_and_update().clone();
-            // A server keeps a removed VIP or tunnel until the homes have left it.
+            // A server keeps a removed VIP or tunnel until the service's homes have moved to other
+            // servers.
             let have_moved = seen.moving_homes < moving_homes;
             moving_homes = seen.moving_homes;
             if have_moved || seen.generation != self.version.borrow().generation {
@@ -392,7 +394,7 @@ impl Servers {
         }
     }
 
-    /// Lets further changes collect, so that they go into one plan.
+    /// Waits for further changes, so that they are batched into one plan.
     async fn pause(&self, stop: &CancellationToken) {
         let agents = AGENTS_MAX - self.session_slots.available_permits();
         let pairs = agents * self.machine.read(|state| state.services().len());
@@ -403,7 +405,7 @@ impl Servers {
         }
     }
 
-    /// Publishes the revocations that never expire. These include all those of ATM certificates.
+    /// Publishes the permanent revocations, which include all revoked ATM certificates.
     fn refresh_revoked(&self) {
         let serials: Vec<String> = self.machine.read(|state| {
             let revoked = state.revoked().iter();
@@ -491,8 +493,8 @@ impl Servers {
             .map(|server| server.address)
             .collect();
         self.reports().retain(|address, _| known.contains(address));
-        // Forget a removed server's agent immediately, so that the server can be added again
-        // without running one.
+        // Forget a removed server's agent immediately, so that the server can later be added again
+        // without an agent.
         let configured = state.servers().values().filter(|server| server.configured);
         let configured = configured.map(|server| server.address).collect();
         self.presence().retain(&configured);
@@ -565,8 +567,8 @@ impl Servers {
         Some(self.reports().get(&server)?.key.as_ref()?.not_after)
     }
 
-    /// Returns the tunnel servers that rely on their agent for decapsulation and have lost it. Such
-    /// servers may pass health checks, but cannot serve clients.
+    /// Returns the tunnel servers that need their agent for decapsulation, but whose agent is gone.
+    /// Such servers may pass health checks, but cannot serve clients.
     pub(crate) fn gone(&self) -> BTreeSet<ServerId> {
         let gone = self.presence().gone(self.clock.now());
         let by_tunnel = Arc::clone(&self.version.borrow().by_tunnel);
@@ -577,8 +579,8 @@ impl Servers {
             .collect()
     }
 
-    /// Returns `None` unless the agent of the server at `address` is connected and has applied or
-    /// failed to apply a version. Otherwise returns its error, which is empty on success.
+    /// Returns the error from the last version that the agent at `address` tried to apply, or an
+    /// empty string on success. Returns `None` if the agent is disconnected or has not tried one.
     pub(crate) fn agent_outcome(&self, address: IpAddr) -> Option<String> {
         if !self.presence().is_connected(address) {
             return None;

@@ -55,8 +55,8 @@ impl AgentReport {
         }
     }
 
-    /// Returns the error of applying the latest version, which is empty on success. Returns `None`
-    /// while the agent still uses its own file.
+    /// Returns the error from applying the latest version, or an empty string on success. Returns
+    /// `None` while the agent still uses its local configuration file.
     pub(super) fn outcome(&self) -> Option<String> {
         let (version, error) = (self.report.config_version, &self.report.error);
         (version > 0 || !error.is_empty()).then(|| error.clone())

@@ -1,4 +1,4 @@
-//! Tells a server what the cluster thinks of it, so that `atmctl status` can show that there.
+//! Sends each server the cluster's verdicts on its services, for `atmctl status` on that server.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,8 +7,8 @@ use model::health::HOST;
 use model::state::State;
 use proto::server::v1;
 
-/// The most services that are listed. With their reasons, they must leave room for the plan in a
-/// message of `NODE_MESSAGE_MAX`.
+/// The maximum number of services listed. The list, its failure reasons and the plan must fit in
+/// `NODE_MESSAGE_MAX`.
 const SERVICES_MAX: usize = 256;
 
 /// Lists the services of the servers at `address`.

@@ -161,12 +161,12 @@ impl HostNetwork {
         Ok(table.put(ruleset(&rules)).await?)
     }
 
-    /// Keeps `vips` out of ARP. The kernel of an ATM must answer for the floating addresses that it
-    /// holds, so those are left to their fence (ADR-0030).
+    /// Suppresses ARP for `vips`. Floating addresses are handled by the fence instead, because an
+    /// ATM's kernel must answer ARP for the floating addresses that the ATM owns (ADR-0030).
     pub(super) async fn filter_arp(&self, table: &NftTable, vips: &[IpAddr]) {
         let is_floating = |vip: &IpAddr| self.network.floating.iter().any(|it| it.address == *vip);
         let hidden: Vec<IpAddr> = vips.iter().copied().filter(|it| !is_floating(it)).collect();
-        // The sysctls suffice on a host that nobody else changes.
+        // A failure is not fatal: the sysctls suffice unless another program resets them.
         let _logged_and_retried = table.put(arp_ruleset(&hidden)).await;
     }
 

@@ -75,8 +75,8 @@ const NAME: &str = "server-role.json";
 /// The maximum size of the journal file. A journal with `VIPS_MAX` addresses and 1000 interfaces
 /// takes 500 kB.
 const BYTES_MAX: u64 = 1 << 20;
-/// The number of attempts to take the lock, which add up to one second. One `nft` run holds it for
-/// about 10 ms.
+/// The number of attempts to take the lock, spread over one second. One `nft` run holds the lock
+/// for about 10 ms.
 const LOCK_TRIES: u32 = 100;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 

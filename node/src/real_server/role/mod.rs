@@ -104,7 +104,7 @@ pub struct ServerRole {
     journal_file: JournalFile,
     journal: Journal,
     tunnel: TunnelEndpoint,
-    /// The address of this host for which the tunnel was set up, if it had one.
+    /// The tunnel's local address at setup time, or `None` if the host had none.
     local: Option<IpAddr>,
     tables: Tables,
     hairpin_routes: KeptHairpinRoutes,
@@ -120,7 +120,7 @@ struct Tables {
 
 const LOOPBACK: &str = "lo";
 
-/// Checks that this host has `interface` and can take `vips`, without changing anything.
+/// Checks that `interface` exists and that `vips` can be added to this host. Changes nothing.
 pub(crate) async fn check(interface: &str, vips: &[IpAddr]) -> Result<(), ServerRoleError> {
     HostNetwork::read(interface).await?.missing(vips).map(drop)
 }
@@ -313,8 +313,8 @@ impl ServerRole {
         }
     }
 
-    /// Updates the hairpin routes. Call this after changing the VIPs, because the routes depend on
-    /// the kernel already having them.
+    /// Updates the hairpin routes. Call this after changing the VIPs, because the routes require
+    /// the VIPs to be assigned already.
     async fn update_hairpin_routes(&self) {
         if self.journal.hairpin_routes {
             self.hairpin_routes.put(self.plan.vips.clone()).await;

@@ -78,8 +78,8 @@ impl Setting {
     }
 }
 
-/// Returns the sysctl changes that `plan` needs, in an order that is safe to apply. `added` are the
-/// VIPs that the role itself puts on `lo`.
+/// Returns the sysctl changes that `plan` needs, in an order that is safe to apply. `added` lists
+/// the VIPs that the role itself adds to `lo`.
 pub(super) fn plan(plan: &Plan, added: &[IpAddr]) -> Result<Vec<Setting>, ServerRoleError> {
     let (interface, method) = (plan.interface.as_str(), plan.method);
     let mut settings = Vec::new();
@@ -112,7 +112,7 @@ fn read_all(key: SysctlKey) -> Result<Vec<(String, i32)>, ServerRoleError> {
     for name in interfaces()? {
         match read(&name, key) {
             Ok(value) => values.push((name, value)),
-            // The interface went away since the directory was read.
+            // The interface was removed after the directory was read.
             Err(ServerRoleError::Sysctl { source, .. })
                 if source.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -121,15 +121,15 @@ fn read_all(key: SysctlKey) -> Result<Vec<(String, i32)>, ServerRoleError> {
     Ok(values)
 }
 
-/// Returns whether `arp_ignore` may be 3 on `all`. The larger value applies, so 3 would override an
-/// interface's stricter 1 or 2.
+/// Returns whether it is safe to set `arp_ignore` to 3 on `all`. The kernel uses the larger value,
+/// so 3 would override a stricter setting of 1 or 2 on an interface.
 fn can_hide_by_scope(values: &[(String, i32)]) -> bool {
     let is_set = |(name, value): &(String, i32)| name == "all" && *value == ARP_IGNORE_HOST_SCOPE;
     values.iter().any(is_set) || !values.iter().any(|(_, value)| matches!(value, 1 | 2))
 }
 
 /// Returns the change that a server needs for `key`, or `None` if the value `before` is sufficient.
-/// `by_scope` hides the VIPs from ARP by their scope, and nothing else.
+/// If `by_scope` is true, only host-scope addresses such as the VIPs are hidden from ARP.
 fn raised(interface: &str, key: SysctlKey, before: i32, by_scope: bool) -> Option<Setting> {
     let after = match key {
         SysctlKey::ArpIgnore if ARP_IGNORE_SILENT.contains(&before) => return None,
@@ -234,7 +234,7 @@ pub(super) fn restore(setting: &Setting) -> Result<bool, ServerRoleError> {
         Ok(value) if value == setting.after => {}
         // The change was never applied, or was overridden externally. Leave the value alone.
         Ok(_) => return Ok(false),
-        // The interface is gone, and its settings with it.
+        // The interface has been removed, so there is nothing to restore.
         Err(ServerRoleError::Sysctl { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             return Ok(false);
         }

@@ -36,7 +36,7 @@ pub(super) async fn undo(journal: &Journal, tables: &Tables) -> Undone {
         undone.note(Ok(removed), || format!("nft table {guests} removed"));
     }
     if journal.arp_table {
-        // The role also runs on a host that cannot have this table.
+        // Ignore errors, because the role also runs on hosts that do not support this table.
         let removed = tables.arp.remove().await.unwrap_or(false);
         undone.note(Ok(removed), || format!("nft table {ARP_TABLE} removed"));
     }

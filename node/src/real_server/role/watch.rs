@@ -113,10 +113,12 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
     let host = HostNetwork::read(&role.plan.interface).await?;
     host.filter_arp(&role.tables.arp, &role.plan.vips).await;
     if role.journal.table && host.mss(&role.plan).is_err() {
-        // The restart fails, and so reports the problem to the ATMs.
+        // Request a restart of the role. The restart will fail, and its error is reported to the
+        // ATMs.
         return Ok(Some(format!("the MTU of {}", role.plan.interface)));
     }
-    // The address may come late at boot, and a kernel tunnel accepts packets for only one address.
+    // Restart the role if the tunnel's local address has changed, because a kernel tunnel is bound
+    // to one address. This happens if the address is assigned late during boot.
     if role.plan.method == Method::Tunnel
         && role.local != Some(role.plan.address)
         && let Some(local) = host.local(role.plan.address)
@@ -137,8 +139,8 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
             network::set_up(device).map_err(refused(format!("set the link {device} up")))?;
         }
     }
-    // A changed sysctl needs a restart, because the new value may affect the settings of every
-    // interface.
+    // A changed sysctl requires restarting the role, because the new value may affect the settings
+    // of every interface.
     if let Some(setting) = sysctl::plan(&role.plan, &role.journal.addresses)?.first() {
         return Ok(Some(format!("the setting {}", setting.path().display())));
     }
@@ -156,7 +158,8 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
         host.add_vip(vip).await?;
     }
     if role.journal.table {
-        // The MSS in the rules follows the interface's MTU. Unchanged rules are not written again.
+        // Reinstall the rules, because their MSS depends on the interface's MTU. Nothing is written
+        // if they are unchanged.
         host.install_rules(&role.tables.tunnel, &role.plan, role.tunnel.in_kernel())
             .await?;
     }

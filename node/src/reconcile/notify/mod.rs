@@ -1,9 +1,9 @@
 //! Runs the programs of the `Notify` directives.
 //!
 //! Invariants: the daemon never blocks on a program, and the last role that a program receives is
-//! the current one. From the moment that MASTER is reported until the calls for the next role have
-//! ended, this ATM tells the others that it is promoted, and they do not promote (ADR-0030).
-//! All of this holds separately for each virtual host that has lines of its own (ADR-0040).
+//! the current one. From the MASTER notification until the calls for the next role have finished,
+//! this ATM reports itself as promoted, and the other ATMs delay their promotion (ADR-0030). This
+//! applies separately to each virtual host with its own `Notify` lines (ADR-0040).
 
 mod order;
 mod queues;
@@ -33,12 +33,13 @@ use crate::host::Run;
 use queues::{QueueKey, Queues};
 use scope::{Scope, ScopeName};
 
-/// The registration and the probe of the disk are polled at this interval, as they wake no task.
+/// The interval for polling this ATM's registration and the disk probe, because neither signals its
+/// changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time allowed at shutdown for running role changes, for the `STOP` calls, and for events.
+/// The timeout for each shutdown step: pending role changes, the `STOP` calls, and event calls.
 const STOP_MAX: Duration = Duration::from_secs(2);
 /// Replaces [`STOP_MAX`] for the role changes of a promoted ATM, which may have to stop a database.
-/// `TimeoutStopSec` of the systemd unit leaves room for it twice.
+/// The systemd unit's `TimeoutStopSec` allows for twice this time.
 const DEMOTION_AT_STOP_MAX: Duration = Duration::from_secs(20);
 /// The maximum age of an event that a backup reports, in milliseconds. Older events may come from
 /// replaying the log.
@@ -69,11 +70,11 @@ struct Notifier {
     notified: Arc<NotifyCounters>,
     /// The startup configuration, replaced by the replicated one once the state has caught up.
     config: Arc<Config>,
-    /// The lines outside of the blocks, and those of each virtual host that has any.
+    /// One scope for the top-level `Notify` lines, and one for each virtual host with its own.
     scopes: BTreeMap<ScopeName, Scope>,
     /// The running programs, each with its scope, its queue and its path.
     running: JoinSet<(ScopeName, QueueKey, String, ProgramExit)>,
-    /// The waits for the other ATMs' demotions.
+    /// The tasks that wait for the other ATMs' demotions.
     demotions: JoinSet<()>,
     is_stopping: bool,
     /// The sequence number of the last processed event.
@@ -83,7 +84,7 @@ struct Notifier {
     started_ms: u64,
     /// True if this ATM owns the latest epoch.
     is_reporter: bool,
-    /// The latest epoch of the group.
+    /// The latest epoch of the cluster.
     epoch: Epoch,
 }
 
@@ -162,7 +163,7 @@ impl Notifier {
         self.start();
     }
 
-    /// Gives each scope its lines. One that has lost them stays until its programs have ended.
+    /// Updates each scope's `Notify` lines. A removed scope is kept until its programs finish.
     fn follow_config(&mut self) {
         let hosts = self.config.virtual_hosts.iter();
         let hosts = hosts.filter(|host| !host.notify.is_empty());
@@ -182,7 +183,7 @@ impl Notifier {
         });
     }
 
-    /// Offers each scope's latest role to its lines. Only those that have not had it yet run.
+    /// Queues each scope's latest role for the `Notify` lines that have not received it yet.
     fn push_roles(&mut self) {
         let caller = Caller::new(&self.node, &self.config, self.epoch);
         for scope in self.scopes.values_mut().filter(|it| it.queues.has_lines()) {
@@ -279,7 +280,7 @@ impl Notifier {
         }
     }
 
-    /// Keeps the other ATMs from passing the role to this one while it stops.
+    /// Prevents a switchover to this ATM while it shuts down.
     fn begin_stop(&mut self) {
         self.is_stopping = true;
         let why = Some("its atmd is shutting down".to_owned());
@@ -293,7 +294,7 @@ impl Notifier {
         }
     }
 
-    /// Finishes the role changes, reports `STOP`, and gives the events a last chance.
+    /// Finishes the role changes, reports `STOP`, and waits briefly for pending event calls.
     async fn stop(&mut self) {
         self.begin_stop();
         self.drain(self.stop_limit(), Queues::is_changing_role)
@@ -312,7 +313,7 @@ impl Notifier {
         self.drain(STOP_MAX, |_| true).await;
     }
 
-    /// Runs queued calls while `is_busy` holds. After `limit`, it kills all programs.
+    /// Runs queued calls while `is_busy` returns true. Kills all programs once `limit` has elapsed.
     async fn drain(&mut self, limit: Duration, is_busy: fn(&Queues) -> bool) {
         let all = async {
             while self.scopes.values().any(|scope| is_busy(&scope.queues))
@@ -332,11 +333,11 @@ impl Notifier {
     }
 }
 
-/// The facts that every call has in common.
+/// The context shared by all calls.
 struct Caller<'a> {
     atm: &'a str,
     pool: &'a str,
-    /// The latest epoch of the group.
+    /// The latest epoch of the cluster.
     epoch: Epoch,
 }
 

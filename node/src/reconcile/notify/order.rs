@@ -13,11 +13,12 @@ use super::scope::ScopeName;
 use crate::cluster::Node;
 use crate::cluster::peer::peers::PeerClient;
 
-/// The pause between two questions. On average, half of it is added to the promotion.
+/// The interval between queries to a peer. On average, a promotion is delayed by half this time.
 const ASK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Returns when this ATM may promote in `scope`. `running` names the ATMs that are known to run, and
-/// may have passed the role on. All are asked, because those may have been waiting for their own.
+/// Waits until this ATM may run its promotion in `scope`. `running` lists the ATMs that are known
+/// to be up and may have handed over the role. All other peers are queried too, because an ATM in
+/// `running` may itself have been waiting for one of them to finish a demotion.
 pub(super) async fn await_demotions(node: &Node, scope: &ScopeName, running: &[String]) {
     let peers = node.peers.now();
     let has_switched_over = |peer: &PeerClient| running.contains(&peer.name);

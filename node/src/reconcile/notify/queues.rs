@@ -12,13 +12,12 @@ use model::health::EventKind;
 /// The maximum number of waiting calls per queue.
 const WAITING_MAX: usize = 256;
 
-/// Identifies a queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QueueKey {
-    /// The role changes of all lines with `on=`. One program may undo the work of another, so they
-    /// must not overtake each other.
+    /// The role changes of all lines with `on=`. They must run in order, because one program may
+    /// undo the work of another.
     Hooks,
-    /// The role changes of the program with this path, if it gets all of them.
+    /// The role changes of the program at this path, if its line has no `on=`.
     Roles(String),
     /// The events of the program with this path.
     Events(String),
@@ -27,7 +26,7 @@ pub(super) enum QueueKey {
 /// A call of a program.
 #[derive(Debug)]
 pub(super) struct Job {
-    /// `None` for an event.
+    /// The role to report, or `None` if the call reports an event.
     state: Option<NotifyState>,
     pub(super) program: Program,
     pub(super) call: Call,
@@ -50,7 +49,7 @@ pub(super) struct Queues {
 }
 
 impl Queues {
-    /// Follows the lines of a configuration. The waiting calls of removed programs are discarded.
+    /// Replaces the `Notify` lines, and discards the queued calls of removed programs.
     pub(super) fn set_lines(&mut self, lines: &[Notify]) {
         if self.lines.iter().map(|(line, _)| line).eq(lines) {
             return;
@@ -67,7 +66,7 @@ impl Queues {
         self.queues.retain(|_, queue| {
             queue.waiting.retain(may_run);
             queue.failed.retain(is_kept);
-            // A running program stays, so that adding it again cannot start a second instance.
+            // Keep a running program's queue, so that re-adding it cannot start a second instance.
             queue.is_running || !queue.waiting.is_empty() || !queue.failed.is_empty()
         });
     }
@@ -94,7 +93,7 @@ impl Queues {
                 let is_current = |job: &Job| job.state != Some(NotifyState::Master);
                 queue.waiting.retain(is_current);
             }
-            // A program that failed in the previous role may not run again for months.
+            // Clear a failure from the previous role: the program may not run again for months.
             if before.is_some() && !line.states.is_empty() {
                 queue.failed.remove(&line.program.path);
             }
@@ -142,7 +141,7 @@ impl Queues {
         }
     }
 
-    /// Forgets all calls. The caller must have killed those that were running.
+    /// Discards all calls. The caller must already have killed the running ones.
     pub(super) fn clear(&mut self) {
         self.queues.clear();
     }
@@ -161,7 +160,8 @@ impl Queues {
 }
 
 impl Queue {
-    /// Appends a call, with the line's own arguments first. Returns 1 if the oldest was dropped.
+    /// Queues a call, with the `Notify` line's own arguments first. Returns 1 if the oldest queued
+    /// call had to be dropped.
     fn push(&mut self, line: &Notify, state: Option<NotifyState>, mut call: Call) -> u64 {
         call.arguments = [line.args.clone(), call.arguments].concat();
         self.waiting.push_back(Job {
@@ -203,7 +203,7 @@ mod tests {
         queues.push_role(state, || call(state.as_str()));
     }
 
-    /// Returns the command lines that start now.
+    /// Starts the next calls and returns their command lines.
     fn start(queues: &mut Queues) -> Vec<String> {
         let command = |job: Job| format!("{} {}", job.program.path, job.call.arguments.join(" "));
         let started = queues.start().into_iter();

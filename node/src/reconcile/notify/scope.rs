@@ -1,5 +1,5 @@
-//! Follows this ATM's role for one set of `Notify` lines: those outside of the blocks, which follow
-//! the active ATM, or those of a virtual host, which follow its holder.
+//! Tracks this ATM's role for one set of `Notify` lines. Top-level lines follow the active ATM, and
+//! a virtual host's lines follow that virtual host's owner.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,10 +15,11 @@ use super::order;
 use super::queues::Queues;
 use crate::cluster::Node;
 
-/// The longest wait for the floating addresses to appear before MASTER, or to disappear after it.
+/// The maximum wait for the floating addresses to be added before a promotion, or removed before a
+/// demotion.
 const ADDRESSES_MAX: Duration = Duration::from_secs(2);
 
-/// The name of a virtual host, or `None` for the lines outside of the blocks.
+/// The name of a virtual host, or `None` for the top-level `Notify` lines.
 pub(super) type ScopeName = Option<String>;
 
 pub(super) struct Scope {
@@ -26,26 +27,26 @@ pub(super) struct Scope {
     /// The addresses of the virtual host, as the configuration names them.
     pub(super) vips: Vec<HostAddr>,
     pub(super) queues: Queues,
-    /// The latest reported role, and its description for people.
+    /// The last reported role and its human-readable description.
     pub(super) role: Option<(NotifyState, String)>,
     /// True from a promotion until the end of the demotion.
     pub(super) is_promoted: bool,
-    /// The latest epoch in which this process has served. This is the programs' fencing token,
-    /// because a demotion must not be able to pass for the successor.
+    /// The latest epoch in which this process served. Programs get it as their fencing token, so
+    /// that a demotion never runs with the successor's token.
     pub(super) own_epoch: Epoch,
-    /// The time since which a change of role has been waiting for the floating addresses.
+    /// The time at which a role change began to wait for the floating addresses.
     addresses_awaited: Option<Instant>,
     /// The epoch for which this ATM waits, or has waited, for the other ATMs' demotions.
     awaited_epoch: Option<Epoch>,
     demotions: Option<AbortHandle>,
 }
 
-/// This ATM's part in a scope at one moment.
+/// A snapshot of this ATM's status in a scope.
 #[derive(Default)]
 struct Standing {
     /// The fencing token, while this ATM serves.
     epoch: Option<Epoch>,
-    /// True if the kernel has the floating addresses while this ATM serves, and else has not.
+    /// True if the kernel's floating addresses match the role: present only while this ATM serves.
     is_in_kernel: bool,
     /// The failure of one of the scope's own checks.
     fault: Option<String>,
@@ -74,7 +75,8 @@ impl Scope {
         self.addresses_awaited.is_some()
     }
 
-    /// Updates `role`, unless the change has to wait. Adds a wait for demotions to `waits`.
+    /// Updates `role`, unless the change must be delayed. Any task that waits for other ATMs'
+    /// demotions is added to `waits`.
     pub(super) fn follow_role(
         &mut self,
         node: &Arc<Node>,
@@ -131,7 +133,7 @@ impl Scope {
             Some(_) => wanted.iter().flatten().max().copied(),
             None => serving.leader_token,
         };
-        // A new address, which has yet to arrive, demotes nobody.
+        // A new address that this ATM does not serve yet must not cause a demotion.
         let epoch = epoch.filter(|_| self.is_master() || !wanted.contains(&None));
         let reached = tokens(&node.floating.borrow().serving);
         let is_own = |check: &String| {

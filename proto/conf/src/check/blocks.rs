@@ -22,7 +22,8 @@ use super::super::values::{self, ValueError};
 use super::options::listed;
 use super::{Checker, NameKind, Singles};
 
-/// Maximum number of `Notify` lines in one place. Each one starts a process on every failover.
+/// Maximum number of `Notify` lines at the top level or in one virtual host. Each line starts a
+/// process on every failover.
 const NOTIFY_MAX: usize = 16;
 
 impl<'a> Checker<'a> {
@@ -104,7 +105,7 @@ impl<'a> Checker<'a> {
         Some(Program { path, user: user? })
     }
 
-    /// Parses the `Notify` lines among `statements`, which may have the `known` options.
+    /// Parses the `Notify` lines in `statements`. `known` lists the allowed options.
     pub(super) fn notify_lines(
         &mut self,
         statements: &[ParsedStatement<'a>],

@@ -64,7 +64,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Parses the times and thresholds of health checks, into a pool without servers.
+    /// Parses health check intervals, timeouts and thresholds into a pool without servers.
     pub(super) fn check_settings(
         &mut self,
         name: &str,
@@ -77,7 +77,8 @@ impl<'a> Checker<'a> {
             Directive::CheckServerFrequency,
         ];
         let port = [Directive::CheckPortTimeout, Directive::CheckPortFrequency];
-        // The quick defaults suit only each other, so a pool that sets any time gets none of them.
+        // The default intervals and timeouts are short and only work together. If a pool sets any
+        // of them, the others use the classic defaults.
         if server
             .iter()
             .chain(&port)
@@ -216,7 +217,9 @@ impl<'a> Checker<'a> {
         }
         let singles = self.reader.singles(&block.statements);
         let mut pool = AtmPool::named(name.map_or(ATM_POOL_NAME_DEFAULT, |word| word.text));
-        // The quick defaults suit only each other: `HeartBeatDelay 1` alone must not mean 5 s.
+        // The two fast defaults only work together, so setting either value selects the classic
+        // default for the other. Otherwise `HeartBeatDelay 1` alone would mean a detection time of
+        // 5 s.
         let times = [Directive::HeartBeatDelay, Directive::MaxLostHeartbeats];
         if times.iter().any(|time| singles.contains_key(time)) {
             pool.heartbeat_delay = HEARTBEAT_DELAY_CLASSIC;

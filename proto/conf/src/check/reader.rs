@@ -13,8 +13,8 @@ use super::super::types::HostAddr;
 use super::super::values::{self, ValueError};
 use super::{Singles, no_host};
 
-/// Turns words into values, and collects the problems. It sees neither the draft nor the declared
-/// names, so its results depend only on the lines that it is given.
+/// Parses tokens into values and collects errors. The reader has no access to the draft or the
+/// declared names, so its results depend only on its input lines.
 pub(super) struct Reader {
     pub(super) findings: Findings,
 }

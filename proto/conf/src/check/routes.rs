@@ -1,4 +1,4 @@
-//! Validates `Route` and `Rule` lines. As in ip(8), their words may come in any order.
+//! Validates `Route` and `Rule` lines. As in ip(8), their keywords may appear in any order.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,7 +15,7 @@ use super::super::values::{self, ValueError};
 use super::Reader;
 use super::options::{LineOptions, listed};
 
-/// The words that take a value, each with the word that it stands for.
+/// The keywords that take a value, each paired with its canonical name.
 type Words = [(&'static str, &'static str)];
 
 const ROUTE_WORDS: &Words = &[
@@ -39,9 +39,10 @@ const RULE_WORDS: &Words = &[
     ("priority", "priority"),
     ("pref", "priority"),
 ];
-/// The key under which a route's kind is collected. The kind has no word before it.
+/// The map key for a route's kind, which is written without a keyword.
 const KIND: &str = "type";
-/// From the smallest MTU of IPv4 (RFC 791) to the largest that Linux stores in a route.
+/// The valid MTUs, from the IPv4 minimum (RFC 791) to the largest value that Linux stores in a
+/// route.
 const MTU_BOUNDS: RangeInclusive<u32> = 68..=65_520;
 
 impl<'a> Reader {
@@ -110,8 +111,8 @@ impl<'a> Reader {
         (self.findings.errors() == errors).then_some(rule)
     }
 
-    /// Collects the words of a line with their values. `bare` gives the key of a word that is its
-    /// own value. Stops at the first mistake, after which words and values cannot be told apart.
+    /// Collects a line's keywords and values. `bare` returns the key for a value written without a
+    /// keyword. Stops at the first error, after which keywords and values are ambiguous.
     fn words(
         &mut self,
         line: &ParsedStatement<'a>,
@@ -186,8 +187,8 @@ impl<'a> Reader {
         Some(network)
     }
 
-    /// Returns the network of all addresses in the IP version of a line, which is IPv4 if the line
-    /// has no address. Reports an error if its addresses differ in version.
+    /// Returns `0.0.0.0/0` or `::/0` to match the line's IP version, which defaults to IPv4.
+    /// Reports an error if the line mixes IP versions.
     fn everything(&mut self, words: &LineOptions<'a>, given: &[(&str, Option<IpAddr>)]) -> Prefix {
         let mut given = given
             .iter()
@@ -210,7 +211,7 @@ impl<'a> Reader {
     }
 }
 
-/// Returns the reason why the kernel would refuse `route`, and the remedy.
+/// Returns the reason why the kernel would reject `route`, and a suggested fix.
 fn unusable(route: &Route, has_destination: bool) -> Option<(Code, &'static str, &'static str)> {
     let has_next_hop = route.via.is_some() || route.device.is_some();
     let is_unicast = route.kind == RouteKind::Unicast;
@@ -260,7 +261,7 @@ fn unusable(route: &Route, has_destination: bool) -> Option<(Code, &'static str,
         .map(|(_, code, message, help)| (code, message, help))
 }
 
-/// Parses a routing table. Names from /etc/iproute2/rt_tables could differ between ATMs.
+/// Parses a routing table ID. Ignores /etc/iproute2/rt_tables, which may differ between ATMs.
 fn table(word: &str) -> Result<u32, ValueError> {
     let named = TABLE_NAMES.iter().find(|(name, _)| *name == word);
     named.map_or_else(

@@ -172,7 +172,7 @@ fn tie_breaker(word: &str) -> Result<TieBreaker, ValueError> {
 }
 
 fn process_name(word: &str) -> Result<String, ValueError> {
-    /// The longest name of a file (NAME_MAX in linux/limits.h).
+    /// Maximum length of a file name (NAME_MAX in linux/limits.h).
     const FILE_NAME_BYTES_MAX: usize = 255;
     if word.contains(['/', '=', '"']) || word.len() > FILE_NAME_BYTES_MAX {
         let message = format!("`{word}` is not the name of a process");

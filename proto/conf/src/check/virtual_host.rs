@@ -93,8 +93,9 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Parses the argument of the `VirtualHost` line, once the `Address` lines are known. Beside
-    /// those it is only the block's name, unless a prefix length shows that an address is meant.
+    /// Parses the argument of the `VirtualHost` line. Call this after parsing the `Address` lines.
+    /// If the block has such lines, the argument is only its name, unless a prefix length marks the
+    /// argument as a VIP.
     fn opening_address(
         &mut self,
         word: Token<'a>,
@@ -188,7 +189,8 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// Parses the value of `prefer=`, and spells each ATM as its `AddAtm` line is printed.
+/// Parses the value of `prefer=`, and normalizes each name to the form in which `AddAtm` lines are
+/// printed.
 fn atm_names(word: &str) -> Result<Vec<String>, ValueError> {
     let mut names: Vec<String> = Vec::new();
     for name in word.split(',') {

@@ -19,7 +19,7 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     atms_apart(view, report);
     prefix_lengths(view, report);
     let hosts = || view.config.virtual_hosts.iter().enumerate();
-    // The kernel identifies a route by these three.
+    // The kernel identifies a route by its destination, table and metric.
     let routes = hosts().flat_map(|(h, host)| {
         let routes = host.routes.iter().enumerate();
         routes.map(move |(r, it)| ((it.to, it.table, it.metric), ConfigPath::Route(h, r)))
@@ -33,7 +33,7 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     distinct("Rule", rules, "remove one of the two", report);
 }
 
-/// Reports lines that have the key of an earlier one, and the first line over the limit.
+/// Reports lines with duplicate keys, and the first line over the limit.
 fn distinct<K: Ord>(
     keyword: &str,
     lines: impl Iterator<Item = (K, ConfigPath)>,
@@ -114,8 +114,8 @@ fn tie_breaker(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Warns if ATMs that rely on a tie-breaker seem unable to hear each other's broadcasts. Only the
-/// running ATMs can tell for certain.
+/// Warns if ATMs that rely on a tie-breaker seem to be in different broadcast domains. This can
+/// only be confirmed at run time.
 fn atms_apart(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     let pool = &view.config.atm_pool;
     if pool.tie_breaker == TieBreaker::None {
@@ -144,8 +144,8 @@ fn atms_apart(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Returns the network of an ATM by `NetworkMask`, or by the prefix length of a virtual address.
-/// Without either, it is the largest that an Ethernet is likely to have.
+/// Infers an ATM's network from `NetworkMask` or a VIP's prefix length. Without either, assumes the
+/// largest plausible Ethernet subnet.
 fn likely_network(view: &ResolvedView<'_>, atm: IpAddr) -> Prefix {
     let mask = view.config.network_mask.filter(|_| atm.is_ipv4());
     let hosts = view.config.virtual_hosts.iter();
@@ -156,7 +156,8 @@ fn likely_network(view: &ResolvedView<'_>, atm: IpAddr) -> Prefix {
         .unwrap_or_else(|| Prefix::new(atm, if atm.is_ipv4() { 16 } else { 64 }))
 }
 
-/// Warns if the default gateway, which is the tie-breaker, may be known only to the active ATM.
+/// Warns if the tie-breaker is the default gateway, but the default route might exist only on the
+/// active ATM.
 fn floating_default_route(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     for (h, host) in view.config.virtual_hosts.iter().enumerate() {
         let mut routes = host.routes.iter();

@@ -55,7 +55,7 @@ fn outbound(view: &ResolvedView<'_>, nat: &Nat, report: &mut ProblemSink<'_>) {
                 ),
             );
         }
-        // Without pools, a virtual host may exist only for `Outbound`.
+        // Skip virtual hosts without pools, which may exist only for `Outbound`.
         let hosts = view.config.virtual_hosts.iter().zip(&view.vips);
         let mixed = hosts.filter(|(host, _)| host.is_floating && !host.server_pools.is_empty());
         let mut mixed = mixed.flat_map(|(_, vips)| vips);

@@ -57,8 +57,8 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Warns if the witness on a `nat` server would call an ATM through the `Gateway`. That address is
-/// on the active ATM, so it is gone just when the witness's vote is needed.
+/// Warns if a witness on a `nat` server would reach an ATM through the `Gateway`. That address is
+/// on the active ATM, so it is unreachable exactly when the witness's vote is needed.
 fn witness_behind_gateway(view: &ResolvedView<'_>, server: usize, report: &mut ProblemSink<'_>) {
     let address = |place: &Option<HostKey<'_>>| place.and_then(HostKey::address);
     let (Some(own), Some(nat)) = (view.servers.get(server).and_then(address), &view.config.nat)

@@ -1,4 +1,4 @@
-//! Checks that whatever a part may do is consistent with the rest of the file (ADR-0041).
+//! Checks that each part's permissions are consistent with the rest of the file (ADR-0041).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use super::super::types::Config;
 use super::view::ResolvedView;
 use super::{ProblemSink, sources};
 
-/// The users of addresses, each with its place and a description.
+/// Maps each address to the location and description of the item that uses it.
 type Users = BTreeMap<IpAddr, (ConfigPath, &'static str)>;
 
 pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
@@ -42,7 +42,7 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Checks the parts' `source=` addresses, and returns all such addresses of the file.
+/// Checks the parts' `source=` addresses, and returns all `source=` addresses in the file.
 fn source_addresses(config: &Config, users: &Users, report: &mut ProblemSink<'_>) -> Users {
     const WHAT: &str = "`source=`";
     let servers = config.servers.iter().enumerate();
@@ -75,7 +75,7 @@ fn source_addresses(config: &Config, users: &Users, report: &mut ProblemSink<'_>
     sources
 }
 
-/// Checks that each address of a range is free.
+/// Checks that no address in a part's ranges is already in use.
 fn ranges(config: &Config, users: &Users, report: &mut ProblemSink<'_>) {
     let mut earlier: Vec<(&AddressRange, ConfigPath)> = Vec::new();
     for (p, part) in config.parts.iter().enumerate() {

@@ -43,7 +43,7 @@ pub(super) fn check(view: &ResolvedView<'_>, hosts: &Hosts, report: &mut Problem
     agreement(view, hosts, report);
 }
 
-/// Checks that a virtual host that events and `Notify` programs name is the only one of that name.
+/// Checks that a virtual host's name is unique if events or `Notify` programs use it.
 fn names(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     let is_named = |host: &VirtualHost| host.has_own_placement() || !host.notify.is_empty();
     let mut seen = BTreeMap::new();
@@ -81,7 +81,7 @@ fn preferred_atms(config: &Config, h: usize, host: &VirtualHost, report: &mut Pr
     }
 }
 
-/// Reports the first thing that keeps a virtual host with `active=all` on one ATM.
+/// Reports the first setting of a virtual host that is incompatible with `active=all`.
 fn shared(view: &ResolvedView<'_>, h: usize, host: &VirtualHost, report: &mut ProblemSink<'_>) {
     if !host.prefer.is_empty() {
         let message = "`prefer=` has no effect with `active=all`";
@@ -152,7 +152,7 @@ fn obstacle(
     })
 }
 
-/// Checks that each check, which an ATM runs only once, has one set of options.
+/// Rejects conflicting `Track` lines for the same check, since an ATM runs each check only once.
 fn tracks(config: &Config, report: &mut ProblemSink<'_>) {
     let of_pool = config.atm_pool.tracks.iter();
     let mut seen: BTreeMap<_, _> = of_pool
@@ -179,7 +179,7 @@ fn tracks(config: &Config, report: &mut ProblemSink<'_>) {
     }
 }
 
-/// Checks that virtual hosts that must be on one ATM do not ask for different ones.
+/// Checks that virtual hosts that must share an ATM have compatible placement settings.
 fn agreement(view: &ResolvedView<'_>, hosts: &Hosts, report: &mut ProblemSink<'_>) {
     let config = view.config;
     let addresses = view.vips.iter().zip(config.nat_addresses(hosts));
@@ -208,7 +208,8 @@ fn agreement(view: &ResolvedView<'_>, hosts: &Hosts, report: &mut ProblemSink<'_
     }
 }
 
-/// Returns the indices of the first virtual host, and of one that differs from it in `option`.
+/// Returns the indices of the first virtual host and of the next one whose `option` differs.
+/// Returns `None` if they all agree.
 fn differing<'c, T: PartialEq>(
     mut hosts: impl Iterator<Item = (usize, &'c VirtualHost)>,
     option: impl Fn(&'c VirtualHost) -> T,

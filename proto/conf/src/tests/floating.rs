@@ -1,4 +1,4 @@
-//! Tests of the lines for floating addresses and pairs, and generators of them.
+//! Tests and generators for the directives of floating addresses and two-ATM clusters.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -100,7 +100,7 @@ prop_compose! {
 }
 
 prop_compose! {
-    /// Generates routes and rules, which their metrics and priorities make distinct.
+    /// Generates routes with unique metrics and rules with unique priorities.
     pub(super) fn routing()(
         routes in vec(route(), 0..4),
         rules in vec(rule(), 0..4),
@@ -112,7 +112,7 @@ prop_compose! {
     }
 }
 
-/// Parses a pair with further lines in its `AtmPool` block, followed by `rest`.
+/// Parses a two-ATM configuration with `lines` added to `AtmPool`, followed by `rest`.
 fn pair(lines: &str, rest: &str) -> Config {
     let source = format!("AtmPool\nAddAtm 10.1.0.1\nAddAtm 10.1.0.2\n{lines}\nEndAtmPool\n{rest}");
     let checked = check("pair", &source);

@@ -211,7 +211,7 @@ prop_compose! {
             let base = u16::try_from(i * 1001).expect("a port");
             let ranges = service.ports.ranges().map(|range| base + range.start()..=base + range.end());
             let ports = ranges.chain([base + 1001..=base + 1001]).collect();
-            // `per-packet` rules out NAT servers, and only the IPv6 configurations have none.
+            // Use `per-packet` only in the IPv6 configurations, because they have no NAT servers.
             let per_packet = service.per_packet && v6;
             Service { name: numbered("service", i), ports, per_packet, ..service }
         }).collect();
@@ -232,7 +232,7 @@ prop_compose! {
             }
             offers
         };
-        // Each server is in one pool, so that no virtual host has it twice.
+        // Put each server in only one pool, so that it cannot appear twice in a virtual host.
         let count = pools.len();
         let server_pools: Vec<ServerPool> = pools.into_iter().enumerate().map(|(p, pool)| {
             let added = servers.iter().enumerate().filter(|(s, _)| s % count == p).map(|(s, server)| AddServer {

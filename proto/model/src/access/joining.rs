@@ -1,7 +1,7 @@
-//! Join tokens, and the place in the configuration of a host that presents one (ADR-0038).
+//! Manages join tokens, and finds or adds a joining host's configuration line (ADR-0038).
 //!
-//! Invariant: a host gets only the name that belongs to its address, or a name that nobody has, and
-//! only in its token's role.
+//! Invariant: a host gets only the name configured for its address or an unused name, and only the
+//! role of its token.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +15,7 @@ use crate::health::{EventKind, Events};
 use crate::server::{Names, Resolved};
 use crate::state::Access;
 
-/// The maximum number of unexpired tokens. It allows one for each of the default `NumServers`.
+/// Maximum number of unexpired tokens: enough for one per server at the default `NumServers`.
 pub const TOKENS_MAX: usize = 1024;
 
 /// The role in which a token lets a host join.
@@ -57,7 +57,7 @@ impl FromStr for HostRole {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinToken {
     pub role: HostRole,
-    /// The pool to which a new server is added. Empty for none.
+    /// The pool to which a new server is added, or an empty string for no pool.
     pub pool: String,
     /// The expiry time, in Unix milliseconds.
     pub until_ms: u64,
@@ -110,18 +110,18 @@ pub struct Applicant<'a> {
     /// The name that the operator gave with `--name`.
     pub name: Option<&'a str>,
     pub host_name: &'a str,
-    /// The address that the host calls from. Only this one is proven.
+    /// The source address of the request, which is the host's only verified address.
     pub address: IpAddr,
-    /// The addresses that the host says it has.
+    /// The host's self-reported addresses.
     pub addresses: &'a [IpAddr],
 }
 
-/// The line of the configuration that an applicant gets.
+/// The configuration line assigned to a joining host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     /// The name in the `AddAtm` or `Server` line.
     pub name: String,
-    /// The address of that line. The host gets its key only if it calls from there.
+    /// The configured address. The host gets its key only if it connects from this address.
     pub address: IpAddr,
     /// The text of the configuration with the host added, if it is not listed yet.
     pub added: Option<String>,
@@ -154,7 +154,8 @@ impl Applicant<'_> {
         let mut servers = config.servers.iter();
         let server =
             servers.find_map(|it| Some((HostRole::Server, it.name.clone(), own(&it.host)?)));
-        // A server may become an ATM as well, but a host with an `AddAtm` line always starts as one.
+        // A server may also join as an ATM, but a host with an `AddAtm` line always starts as an
+        // ATM.
         let Some((role, name, address)) = atm.or(server.filter(|_| token.role == HostRole::Server))
         else {
             return self.add(token, version, source);
@@ -188,14 +189,15 @@ impl Applicant<'_> {
         let name = match (self.name, token.role) {
             (Some(name), _) => name.to_lowercase(),
             (None, HostRole::Server) => self.short_name(),
-            // An ATM's name must resolve on all hosts, and an address always does.
+            // Default to the address, because every host must be able to resolve an ATM's name.
             (None, HostRole::Atm | HostRole::Witness) => address.to_string(),
         };
         let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
         if name.is_empty() || !name.bytes().all(is_fit) {
             return Err(format!("{name:?} cannot be a host's name: see --name"));
         }
-        // An ATM's key is accepted by its name, and a server's also by the host of a `Server` line.
+        // Reject another host's name, because keys are matched to hosts by name. A server's key
+        // matches both the name and the host on a `Server` line.
         let names = Names::from_host(Some(&name), "", Vec::new());
         let config = version.config;
         let atms = config.atm_pool.atms.iter().map(|atm| (&atm.host, ""));
@@ -230,8 +232,8 @@ impl Applicant<'_> {
     }
 }
 
-/// Adds a server that is like the last one of `pool`. Without a pool it is like the last server,
-/// and gets no connections.
+/// Adds a server with the settings of the last server in `pool`. Without a pool, the new server
+/// copies the file's last server and gets no connections.
 fn add_server(
     config: &Config,
     document: &Document,

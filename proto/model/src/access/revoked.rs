@@ -8,7 +8,6 @@ use crate::state::Access;
 /// should replace its certificate authority.
 pub const REVOKED_MAX: usize = 4096;
 
-/// A revoked certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevokedKey {
     /// A human-readable description of the certificate's holder.

@@ -1,4 +1,4 @@
-//! Encodes and decodes the BGP messages that a speaker needs if it learns no routes (RFC 4271 §4).
+//! Encodes and decodes the BGP messages that an announce-only speaker needs (RFC 4271 §4).
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,12 +15,12 @@ const NOTIFICATION: u8 = 3;
 const KEEPALIVE: u8 = 4;
 
 const VERSION: u8 = 4;
-/// Stands for an AS number that does not fit into two bytes (RFC 6793 §9).
+/// The placeholder for an AS number that does not fit into two bytes (RFC 6793 §9).
 const AS_TRANS: u16 = 23456;
 
 /// The optional parameter that holds capabilities (RFC 5492 §4).
 const CAPABILITIES: u8 = 2;
-/// Introduces optional parameters whose lengths have two bytes (RFC 9072 §2).
+/// Marks optional parameters with two-byte length fields (RFC 9072 §2).
 const EXTENDED_PARAMETERS: u8 = 255;
 /// The capability codes of RFC 4760 §8 and RFC 6793 §3.
 const MULTIPROTOCOL: u8 = 1;
@@ -39,18 +39,19 @@ const MP_UNREACH_NLRI: [u8; 2] = [0x80, 15];
 const EXTENDED_LENGTH: u8 = 0x10;
 const ORIGIN_IGP: u8 = 0;
 const AS_SEQUENCE: u8 = 2;
-/// The AFI and the SAFI of IPv6 unicast, as the multiprotocol attributes begin.
+/// The AFI and SAFI of IPv6 unicast, which start each multiprotocol attribute.
 const MP_IPV6: [u8; 3] = [0, 2, 1];
 const LOCAL_PREF_DEFAULT: u32 = 100;
 
-/// An IPv6 host route takes 17 bytes, so this many fit into a message beside the attributes.
+/// Maximum number of routes per UPDATE. At 17 bytes per IPv6 host route, the routes and the path
+/// attributes fit into one message.
 const ROUTES_PER_UPDATE_MAX: usize = 200;
 
 /// A message from the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Message {
     Open(Open),
-    /// Its routes are not decoded.
+    /// An UPDATE message. Its routes are not decoded.
     Update,
     Notification(Notification),
     Keepalive,
@@ -59,7 +60,7 @@ pub(super) enum Message {
 /// The parts of the peer's OPEN message that matter here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Open {
-    /// `None` if the peer does not support AS numbers of four bytes.
+    /// `None` if the peer does not support four-byte AS numbers.
     pub(super) asn: Option<u32>,
     pub(super) hold_time_s: u16,
     pub(super) router_id: Ipv4Addr,
@@ -84,10 +85,10 @@ impl Notification {
     pub(super) const MISSING_CAPABILITY: Self = Self(2, 7);
     pub(super) const HOLD_TIMER_EXPIRED: Self = Self(4, 0);
     pub(super) const UNEXPECTED_MESSAGE: Self = Self(5, 0);
-    /// RFC 4486 §4.
+    /// The Cease notification for an administrative shutdown (RFC 4486 §4).
     pub(super) const SHUTDOWN: Self = Self(6, 2);
 
-    /// Returns the remedy for an operator whose routing daemon has sent this (RFC 4486 §4).
+    /// Returns advice for the operator when the routing daemon sends this error (RFC 4486 §4).
     pub(super) const fn advice(self) -> &'static str {
         match self {
             Self::SHUTDOWN => "start BIRD or FRR, or enable this session there",
@@ -123,8 +124,8 @@ impl fmt::Display for Notification {
     }
 }
 
-/// Decodes the first message of `bytes`, and returns it with its length. Returns `None` if it is
-/// incomplete, and the notification to send if it is malformed (RFC 4271 §6.1).
+/// Decodes the first message of `bytes`, and returns it with its length, or `None` if it is
+/// incomplete. For a malformed message, the error is the notification to send (RFC 4271 §6.1).
 pub(super) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Notification> {
     if bytes.iter().take(MARKER.len()).any(|byte| *byte != 0xff) {
         return Err(Notification::NOT_SYNCHRONIZED);
@@ -185,13 +186,13 @@ fn decode_open(body: &[u8]) -> Result<Open, Notification> {
         asn,
         hold_time_s: u16::from_be_bytes([high, low]),
         router_id: Ipv4Addr::new(a, b, c, d),
-        // A peer that names no address family speaks plain RFC 4271.
+        // A peer that lists no address family supports only IPv4, as in plain RFC 4271.
         has_ipv4: families.is_empty() || families.contains(&IPV4_UNICAST),
         has_ipv6: families.contains(&IPV6_UNICAST),
     })
 }
 
-/// Splits off a value that follows its length, which has `width` bytes.
+/// Splits off a length-prefixed value. The prefix is `width` bytes long.
 fn split_value(bytes: &[u8], width: usize) -> Result<(&[u8], &[u8]), Notification> {
     let split = bytes.split_at_checked(width).and_then(|(length, rest)| {
         let length = length
@@ -202,7 +203,8 @@ fn split_value(bytes: &[u8], width: usize) -> Result<(&[u8], &[u8]), Notificatio
     split.ok_or(Notification::MALFORMED_OPEN)
 }
 
-/// Appends an OPEN message. It offers no graceful restart, which would keep a dead ATM's routes.
+/// Appends an OPEN message. Graceful restart is not offered, because it would make the peer keep a
+/// dead ATM's routes.
 pub(super) fn open(out: &mut Vec<u8>, config: &SessionConfig) {
     let short_asn = u16::try_from(config.asn).unwrap_or(AS_TRANS);
     let mut body = vec![VERSION];
@@ -273,8 +275,7 @@ pub(super) fn withdraw(out: &mut Vec<u8>, addresses: &[IpAddr]) {
     }
 }
 
-/// Encodes host routes in batches of one IP version that fit into a message. Each batch comes with
-/// whether it is IPv4.
+/// Encodes host routes in message-sized batches of one IP version. The flag is true for IPv4.
 fn batches(addresses: &[IpAddr]) -> impl Iterator<Item = (bool, Vec<u8>)> {
     let families = addresses.chunk_by(|a, b| a.is_ipv4() == b.is_ipv4());
     let batches = families.flat_map(|family| family.chunks(ROUTES_PER_UPDATE_MAX));

@@ -21,15 +21,15 @@ pub use session::{Session, SessionConfig, SessionError, SessionState};
 /// The addresses that are announced by BGP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Addresses {
-    /// The VIPs that are not floating. Each needs a healthy server.
+    /// The VIPs that are not floating. Each is announced only while it has a healthy server.
     pub balanced: BTreeSet<IpAddr>,
     pub floating: BTreeSet<IpAddr>,
-    /// The source addresses of full NAT whose servers serve one of the VIPs.
+    /// The full-NAT source addresses of the servers behind these VIPs.
     pub sources: BTreeSet<IpAddr>,
 }
 
 impl Addresses {
-    /// Finds the addresses in the current version of `state`.
+    /// Collects the BGP addresses from the current configuration in `state`.
     #[must_use]
     pub fn from_state(state: &State) -> Self {
         let mut found = Self::default();
@@ -90,8 +90,8 @@ impl Addresses {
         vips.chain(&self.sources).copied()
     }
 
-    /// Returns those of the balanced VIPs at which a service has a healthy server that is in
-    /// rotation, or that may still have connections.
+    /// Returns the balanced VIPs that have a healthy server. A server counts only if it is in
+    /// rotation or may still have connections.
     #[must_use]
     pub fn with_server(&self, state: &State) -> BTreeSet<IpAddr> {
         let services = state
@@ -112,7 +112,7 @@ fn needs_route(
     rotation: &Rotation,
 ) -> bool {
     let healthy = &rotation.serving;
-    // The state cannot tell whether such a service has connections.
+    // The state does not show whether an unreplicated service has connections.
     let is_unreplicated = || {
         state
             .catalog()

@@ -13,7 +13,6 @@ use crate::Instant;
 /// The shortest hold time that RFC 4271 §4.2 allows, apart from zero, which turns the timer off.
 const HOLD_TIME_S_MIN: u16 = 3;
 
-/// The parameters of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionConfig {
     pub asn: u32,
@@ -54,7 +53,7 @@ pub enum SessionError {
 }
 
 impl SessionError {
-    /// Returns the notification that tells the peer of this error, unless it came from there.
+    /// Returns the notification to send for this error, or `None` if the peer reported it.
     const fn notification(self) -> Option<Notification> {
         match self {
             Self::PeerAs { .. } => Some(Notification::BAD_PEER_AS),
@@ -131,7 +130,8 @@ impl Session {
         self.handle_input(now).map_err(|error| self.fail(error))
     }
 
-    /// Runs the timers, and makes `wanted` the announced routes, as far as the peer accepts them.
+    /// Runs the timers, and updates the announced routes to those in `wanted` that the peer
+    /// accepts.
     pub fn advance(&mut self, wanted: &BTreeSet<IpAddr>, now: Instant) -> Result<(), SessionError> {
         if now >= self.last_received + self.hold_time {
             return Err(self.fail(SessionError::Silent(self.hold_time)));
@@ -151,14 +151,14 @@ impl Session {
         Ok(())
     }
 
-    /// Returns when [`advance`](Self::advance) must be called at the latest.
+    /// Returns the deadline for the next call to [`advance`](Self::advance).
     #[must_use]
     pub fn poll_timeout(&self) -> Instant {
         let expiry = self.last_received + self.hold_time;
         self.keepalive_due().map_or(expiry, |due| due.min(expiry))
     }
 
-    /// Ends the session on purpose, which withdraws all routes.
+    /// Shuts down the session, which withdraws all routes.
     pub fn close(&mut self) {
         message::notification(&mut self.output, Notification::SHUTDOWN);
         self.routes.clear();
@@ -207,7 +207,7 @@ impl Session {
         if found != expected {
             return Err(SessionError::PeerAs { found, expected });
         }
-        // Without a hold timer, the routes of an ATM that hangs would stay for ever.
+        // Without a hold timer, a hung ATM's routes would never be withdrawn.
         if open.hold_time_s < HOLD_TIME_S_MIN {
             return Err(SessionError::HoldTime(open.hold_time_s));
         }
@@ -218,7 +218,8 @@ impl Session {
         Ok(())
     }
 
-    /// A third of the hold time is the interval that RFC 4271 §4.4 suggests.
+    /// Returns when the next KEEPALIVE is due. RFC 4271 §4.4 suggests an interval of one third of
+    /// the hold time.
     fn keepalive_due(&self) -> Option<Instant> {
         self.peer.map(|_| self.last_keepalive + self.hold_time / 3)
     }

@@ -1,5 +1,6 @@
-//! Keeps `allow=` in force for services and ports that have left the configuration. They still
-//! forward the packets of unknown connections to their homes, so they must still refuse strangers.
+//! Keeps enforcing `allow=` for removed services and ports. Their packets are still forwarded to
+//! the home servers even if the connection is unknown, so disallowed clients must still be
+//! rejected.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -11,7 +12,8 @@ use crate::config::catalog::Catalog;
 use crate::ids::VirtualServiceId;
 
 impl Catalog {
-    /// Returns the clients that a service admits on all of `ports`. Empty allows all.
+    /// Returns the client networks that a service allows on all of `ports`. An empty list allows
+    /// every client.
     pub(crate) fn allowed_on(&self, id: VirtualServiceId, ports: &Ports) -> Vec<Prefix> {
         let Some(entry) = self.services.get(&id).filter(|_| !ports.is_empty()) else {
             return Vec::new();
@@ -39,7 +41,8 @@ pub(crate) fn intersect(one: &[Prefix], other: &[Prefix]) -> Vec<Prefix> {
         common.extend(inner.iter().filter(is_covered).copied());
     }
     if common.is_empty() {
-        // An empty list would allow all. No client has this address (RFC 1122 §3.2.1.3).
+        // An empty list would allow every client, so return an address that no client can have (RFC
+        // 1122 §3.2.1.3).
         return vec![Prefix::new(Ipv4Addr::UNSPECIFIED.into(), 32)];
     }
     common.into_iter().take(ALLOWED_NETWORKS_MAX).collect()

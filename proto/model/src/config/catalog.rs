@@ -13,13 +13,13 @@ use crate::health::{EventKind, Events, HOST, OverrideKey};
 use crate::ids::{ConfigNumber, ServerId, VirtualServiceId};
 use crate::state::{ConfigVersion, Current, ServerEntry, ServiceEntry, VERSIONS_MAX};
 
-/// The table of the state that follows from the configuration.
+/// The replicated state that is derived from the configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Catalog {
     pub(crate) versions: BTreeMap<ConfigNumber, ConfigVersion>,
     /// The current configuration, or `None` until the first one is applied.
     pub(crate) current: Option<Current>,
-    /// The number of changes of `current` that were not versions.
+    /// The number of changes to `current` that did not create a new version.
     pub(crate) amendments: u64,
     pub(crate) confirmed_commit: Option<ConfirmedCommit>,
     pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
@@ -32,7 +32,8 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Returns true if the configuration has the server and, if one is named, the service on it.
+    /// Returns true if the key's server is configured and offers the key's service, if there is
+    /// one.
     pub(crate) fn is_configured(&self, key: &OverrideKey) -> bool {
         let Some(current) = &self.current else {
             return false;

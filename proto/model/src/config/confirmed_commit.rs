@@ -97,8 +97,8 @@ mod tests {
     use super::*;
     use crate::command::{Command, Control};
 
-    /// Applies a command after passing both it and the state through their stored forms, as another
-    /// ATM would.
+    /// Applies a command after encoding and decoding both the command and the state, as replication
+    /// to another ATM would.
     fn apply(state: &mut State, control: Control) -> Response {
         *state = State::decode(&state.encode()).unwrap();
         state.apply(Command::decode(&Command::Control(control).encode(state.level())).unwrap())

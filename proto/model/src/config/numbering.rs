@@ -13,7 +13,7 @@ pub(crate) trait Numbered: Clone {
     const WHAT: &'static str;
     /// Returns true if both entries describe the same server or service.
     fn is_same(&self, other: &Self) -> bool;
-    /// Returns an address that is equal for entries that are the same.
+    /// Returns a lookup address. Entries for which `is_same` holds have the same address.
     fn address(&self) -> IpAddr;
     fn is_configured(&self) -> bool;
     fn retire(&mut self);
@@ -57,8 +57,8 @@ impl Numbered for ServiceEntry {
     fn address(&self) -> IpAddr {
         self.vip
     }
-    /// A service keeps its identity when its ports change, as long as the old and new sets share a
-    /// port. Its connections cannot follow a change of the port on the servers.
+    /// A service keeps its identity when its ports change, as long as the old and new sets overlap.
+    /// The server-side port must match, because connections cannot move to another one.
     fn is_same(&self, other: &Self) -> bool {
         (self.vip, self.protocol, self.is_outbound())
             == (other.vip, other.protocol, other.is_outbound())

@@ -1,8 +1,8 @@
 //! Indexes which servers offer which virtual services.
 //!
 //! The configuration links them by name, through virtual hosts and pools. The links are resolved
-//! once for each configuration, and only once for all virtual services that have the same ones. So
-//! the index grows with the sum of the services and the servers, not their product (ADR-0042).
+//! once per configuration, and virtual services with identical links share the result. The index
+//! therefore grows with the sum of the services and the servers, not their product (ADR-0042).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,8 @@ use crate::config::catalog::Catalog;
 use crate::ids::{ServerId, VirtualServiceId};
 use crate::state::{ServerEntry, ServiceEntry};
 
-/// The offers of the current configuration. They are derived, and not stored in snapshots.
+/// An index of the services that each configured server offers. It is derived from the
+/// configuration, and is not stored in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Offers {
     /// Sorted by name.
@@ -27,10 +28,10 @@ pub(crate) struct Offers {
     by_server: BTreeMap<ServerId, ServerOffers>,
 }
 
-/// The servers of all virtual services that use the same pools under the same name.
+/// The servers shared by all virtual services that have the same pools and service name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerGroup {
-    /// The name under which the servers offer these services, and are checked for them.
+    /// The service name that the servers' offers and health checks use.
     pub name: String,
     /// The servers in the pools, with their weights, in file order.
     pub weights: Vec<(ServerId, u16)>,
@@ -44,7 +45,7 @@ pub struct ServerGroup {
     pub(crate) is_checked_at_vips: bool,
     /// True if the services are [`conf::PooledService`]s.
     pub(crate) is_pooled: bool,
-    /// True if the check of each of the services is selective.
+    /// True if every service in the group has a selective check.
     pub is_selective: bool,
 }
 
@@ -58,7 +59,7 @@ enum Settings {
 /// The services of one configured server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServerOffers {
-    /// The positions of the groups that have the server, sorted.
+    /// The sorted indices of the groups that contain the server.
     groups: Vec<usize>,
     /// The position of the first pool that lists the server.
     pub(crate) pool: Option<usize>,
@@ -74,7 +75,7 @@ struct GroupKey<'a> {
     is_ipv4: Option<bool>,
 }
 
-/// The offers of each pool: by service name, the servers' names and their weights, in file order.
+/// Maps each pool and service name to the servers' names and weights, in file order.
 pub(crate) type PoolOffers<'a> = BTreeMap<&'a str, BTreeMap<&'a str, Vec<(&'a str, u16)>>>;
 
 pub(crate) fn pool_offers(config: &Config) -> PoolOffers<'_> {
@@ -98,7 +99,7 @@ pub(crate) fn service_positions(config: &Config) -> BTreeMap<&str, usize> {
 }
 
 impl Offers {
-    /// Indexes `config` under the IDs of `servers` and `services`.
+    /// Builds the index for `config`, using the IDs in `servers` and `services`.
     pub(crate) fn new(
         config: &Config,
         servers: &BTreeMap<ServerId, ServerEntry>,
@@ -169,8 +170,8 @@ impl Offers {
         }
     }
 
-    /// Finds the settings of each configured service, and returns them by their group. The removed
-    /// ones are left out, because they come and go while the configuration stays.
+    /// Looks up each configured service's settings, and returns the services by group. Skips
+    /// removed services, because that set can change without a configuration change.
     fn add_services<'a>(
         &mut self,
         config: &'a Config,
@@ -189,7 +190,8 @@ impl Offers {
             let named = positions.get(entry.name.as_str());
             let settings = &mut self.settings[usize::from(id.0)];
             *settings = named.map(|at| Settings::Named(*at));
-            // Several blocks may have the same name.
+            // Several `VirtualHost` blocks may have the same name, so find one that has this
+            // service.
             let has_service = |at: &&usize| {
                 let host = &config.virtual_hosts[**at];
                 let mut own = host
@@ -262,7 +264,7 @@ impl Offers {
         self.by_server.get(&server)
     }
 
-    /// Returns the groups that have a server, sorted by name.
+    /// Returns the groups that contain `server`, sorted by name.
     pub(crate) fn groups_of(&self, server: ServerId) -> impl Iterator<Item = &ServerGroup> {
         let positions = self.of_server(server).into_iter().flat_map(|it| &it.groups);
         positions.map(|at| &self.groups[*at])
@@ -276,7 +278,7 @@ impl Offers {
         groups.take_while(move |group| group.name == service)
     }
 
-    /// Returns true if the server's check of a service only tells whether it has that service.
+    /// Returns true if the check only detects whether the server runs the service.
     pub(crate) fn is_selective(&self, server: ServerId, service: &str) -> bool {
         let mut groups = self.groups_named(server, service).peekable();
         groups.peek().is_some() && groups.all(|group| group.is_selective)
@@ -292,8 +294,8 @@ impl Offers {
         BTreeSet::from_iter(groups.flat_map(|group| &group.vips).copied()).into_iter()
     }
 
-    /// Returns true if the same servers offer the same names in both, and at the same VIPs if
-    /// they are checked there.
+    /// Returns true if both have the same health check targets: servers, service names, and VIPs
+    /// for services that are checked at their VIPs.
     pub(crate) fn has_targets_of(&self, other: &Self) -> bool {
         let is_same = |(one, other): (&ServerGroup, &ServerGroup)| {
             one.name == other.name && (!one.is_checked_at_vips || one.vips == other.vips)
@@ -305,7 +307,7 @@ impl Offers {
 }
 
 impl Catalog {
-    /// Returns the servers of all configured virtual services, once for those that share them.
+    /// Returns the server groups of all configured virtual services, without duplicates.
     pub fn server_groups(&self) -> &[ServerGroup] {
         &self.offers.groups
     }
@@ -315,8 +317,8 @@ impl Catalog {
         self.offers.group(service)
     }
 
-    /// Returns the name by which verdicts and admin states refer to a virtual service. It differs
-    /// from the service's own only for a [`conf::PooledService`].
+    /// Returns the service name used in verdicts and admin states. This is the virtual service's
+    /// own name, except for a [`conf::PooledService`].
     pub fn offered_as(&self, service: VirtualServiceId) -> &str {
         match self.server_group(service) {
             Some(group) => &group.name,
@@ -324,8 +326,8 @@ impl Catalog {
         }
     }
 
-    /// Returns the settings of a virtual service. A removed one has those of the `Service` line
-    /// with its name, if there still is one.
+    /// Returns a virtual service's settings. A removed service uses the `Service` line with the
+    /// same name, if one still exists.
     pub fn settings(&self, service: VirtualServiceId) -> Option<&Service> {
         let config = &self.current.as_ref()?.config;
         let Some(settings) = self.offers.settings(service) else {
@@ -342,8 +344,8 @@ impl Catalog {
     }
 }
 
-/// Keeps the first place of each server. A server that is in two pools of one virtual host gets the
-/// sum of its weights.
+/// Merges duplicate servers. A server in two pools of one virtual host keeps its first position and
+/// gets the sum of its weights.
 fn merged(listed: impl Iterator<Item = (ServerId, u16)>) -> Vec<(ServerId, u16)> {
     let mut weights: Vec<(ServerId, u16)> = Vec::new();
     let mut places = BTreeMap::new();

@@ -23,7 +23,7 @@ pub(crate) struct Records {
     pub(crate) sticky: StickyTable,
 }
 
-/// Changes the records, as far as the other tables allow.
+/// Edits the records, validating each change against the other tables.
 pub(crate) struct RecordEditor<'a> {
     pub(crate) records: &'a mut Records,
     pub(crate) catalog: &'a Catalog,
@@ -33,10 +33,11 @@ pub(crate) struct RecordEditor<'a> {
 }
 
 impl State {
-    /// Applies a batch of changes in order. Refuses the whole batch unless `epoch` is current and
-    /// the batch is new, and skips the changes for addresses that the proposer does not serve.
+    /// Applies a batch of changes in order. Refuses the whole batch if `epoch` is stale or the
+    /// batch is not new. Skips changes for addresses that the proposer does not serve.
     ///
-    /// A batch without a number is the active ATM's, and may change the records of any address.
+    /// Batch number 0 is reserved for the active ATM, and such a batch may change the records of
+    /// any address.
     pub(crate) fn change_connections(
         &mut self,
         (epoch, batch): (Epoch, u64),
@@ -175,7 +176,8 @@ impl RecordEditor<'_> {
 }
 
 impl Records {
-    /// Checks that the server, the service and its port exist, and that the source port fits.
+    /// Checks that the server, the service and its port exist. The binding must have a source port
+    /// if and only if the connection needs one, and that port must be free.
     pub(crate) fn check_binding(
         &self,
         catalog: &Catalog,
@@ -223,7 +225,8 @@ impl Records {
         }
     }
 
-    /// Returns the change that gives an engine the record of `key`, or its absence.
+    /// Returns the change that copies the record of `key` to an engine, or `Close` if the key has
+    /// no record.
     pub(crate) fn record_of(&self, key: ConnectionKey) -> ConnectionChange {
         match self.connections.record(&key) {
             Some((binding, users)) => {

@@ -1,8 +1,8 @@
-//! The records of addresses that several ATMs forward at once (ADR-0037).
+//! Connection records for ECMP addresses, which several ATMs forward at once (ADR-0037).
 //!
-//! Invariants: the first record of a key wins. An ATM's bit is cleared only at its own request, or
-//! after its lease has been closed. A record is created only for a proposer that knew the current
-//! homes of its service.
+//! Invariants: the first record for a key wins. An ATM is removed from a record's users only at its
+//! own request, or after its lease has been closed. A record is created only if the proposer had
+//! seen the service's current homes.
 
 use conf::Protocol;
 
@@ -19,7 +19,7 @@ pub struct RefSet(pub(crate) u8);
 impl RefSet {
     pub const NONE: Self = Self(0);
     pub const ALL: Self = Self(u8::MAX);
-    /// The user of a record that was made while its address was not shared. No lease has this slot.
+    /// The placeholder user of a record created for a non-ECMP address. No lease has this slot.
     pub const UNSHARED: Self = Self(0x80);
 
     /// Returns the set that has only the lease in `slot`, which is below 7.
@@ -50,15 +50,17 @@ impl RefSet {
     }
 }
 
-/// The server that an ATM asks for, in case a connection has no record yet.
+/// The server that an ATM proposes if the connection has no record yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposal {
-    /// None: the ATM only wants to use an existing record.
+    /// Proposes no server, and only joins an existing record.
     Join,
-    /// The home of a packet that may be forged. It gets no room in the last quarter of the table.
+    /// Proposes the home server for a packet that may be spoofed. No record is created once the
+    /// table is 75 % full.
     Adopt(ServerId),
     Open(ServerId),
-    /// As `Open`, and it also replaces a record that only this ATM uses, or whose server is down.
+    /// Like `Open`, but also replaces an existing record if this ATM is its only user or the
+    /// recorded server is down.
     Replace(ServerId),
 }
 
@@ -74,9 +76,10 @@ impl Proposal {
 /// The result of [`SharedChange::Take`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The proposer uses the record, and may forward by it until it asks to leave.
+    /// The proposer is a user of the record. It may forward the connection until it sends `Leave`.
     Granted,
-    /// The homes have changed, or other ATMs must leave first. The proposer decides again.
+    /// The proposer must try again, because the homes have changed or other ATMs must leave the
+    /// record first.
     Retry,
     /// There is no record to join.
     NoRecord,
@@ -84,29 +87,32 @@ pub enum Outcome {
     Refused,
 }
 
-/// A request for the record of a shared address, or an effect of one.
+/// A request that concerns a connection record of an ECMP address, or the effect of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SharedChange {
-    /// Asks to become a user. The reply repeats the ticket.
+    /// Asks to become a user of the record. The reply echoes `ticket`.
     Take { wish: Proposal, ticket: u16 },
-    /// Removes the proposer from the users. Those of `users` that are closed leases go as well, if
-    /// no lease has been opened since: `last_epoch` has the low bits of the proposer's last epoch.
+    /// Removes the proposer from the record's users. The closed leases in `users` are also removed,
+    /// unless a lease was opened after `last_epoch`. That field holds the low bits of the latest
+    /// epoch that the proposer saw.
     Leave { users: RefSet, last_epoch: u32 },
-    /// Says that a packet was dropped for want of a record, so `Settle` must wait.
+    /// Reports that a packet was dropped because it had no record, so `Settle` must wait.
     Postpone,
-    /// The record as it is now. Only the merge of a fork may propose this.
+    /// The current contents of the record. This may be proposed only when a fork is merged.
     Record(Binding, RefSet),
-    /// The reply to the `Take` of the lease in `slot`. It follows the `Record`, if there is one.
+    /// The reply to a `Take` from the ATM whose lease is in `slot`. Any `Record` precedes this
+    /// reply.
     Reply {
         slot: u8,
         ticket: u16,
         outcome: Outcome,
     },
-    /// Asks the users to leave, because a new connection needs another server.
+    /// Asks the record's users to leave, because a new connection with the same key needs a
+    /// different server.
     Contest,
 }
 
-/// The lease that has proposed a batch, and the last version of the homes that it knew.
+/// The lease that proposed a batch, and the latest version of the homes that its ATM had seen.
 #[derive(Clone, Copy)]
 pub(crate) struct Proposer {
     pub(crate) slot: u8,
@@ -169,7 +175,8 @@ impl RecordEditor<'_> {
                 self.records.connections.set_users(&key, users.with(own));
                 return Outcome::Granted;
             }
-            // A user that lags behind would send the new connection to the old server.
+            // The other ATMs must leave the record first. Otherwise a lagging ATM would send the
+            // new connection to the old server.
             if users.without(own).overlaps(self.leases.open_slots()) && !is_forced {
                 effects.push(ConnectionChange::Shared(key, SharedChange::Contest));
                 return Outcome::Retry;
@@ -216,7 +223,7 @@ impl RecordEditor<'_> {
 }
 
 impl Availability<'_> {
-    /// Returns true if a first packet should not follow a record to this server.
+    /// Returns true if a new connection should not reuse a record that points to `server`.
     fn is_given_up(self, key: ConnectionKey, server: ServerId) -> bool {
         let service = self.catalog.services.get(&key.service);
         match service.map(|it| it.protocol) {

@@ -1,8 +1,8 @@
 //! The agreed server sets that give each connection a home (ADR-0032).
 //!
-//! A connection without a record is at the server that the Maglev table of its service's `current`
-//! set gives for it. Invariant: once an ATM has been active, a set that is not empty is replaced
-//! only by `Settle` or by the merge of a fork, and its servers and its service keep their IDs.
+//! The Maglev table of a service's `current` set determines the server of each unrecorded
+//! connection. Invariant: once an ATM has been active, only `Settle` or the merge of a fork
+//! replaces a non-empty set, and the set's servers and service keep their IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,32 +21,33 @@ use crate::planted::{self, Bug};
 use crate::state::{ServerEntry, ServiceEntry};
 use crate::{ListInterner, PerList, SharedList};
 
-/// One server of a set.
+/// A server in one of the sets from which a service's homes are computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HomeServer {
     pub server: ServerId,
     /// The server's effective weight, at least 1.
     pub weight: u16,
-    /// False if a successor could not translate the server's replies without a record. Such a
-    /// server has its slots in the table, but its connections always wait for their records.
+    /// False if the next active ATM would need a record to translate the server's replies. Such a
+    /// server still has slots in the Maglev table, but its connections are always held until their
+    /// records are committed.
     pub is_home: bool,
 }
 
 /// The server sets of one virtual service. Each is sorted by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Homes {
-    /// The set on which connections without a record may depend.
+    /// The set that determines the servers of unrecorded connections.
     pub current: SharedList<HomeServer>,
-    /// The set that follows from the configuration, the health and the admin states. It is empty if
-    /// no new connection can have a home.
+    /// The set derived from the configuration, the health verdicts and the admin states. It is
+    /// empty if no new connection can have a home.
     pub next: SharedList<HomeServer>,
-    /// Changes with `next`, and whenever there may be new orphans. All services draw their versions
-    /// from one counter, so a late `Settle` cannot match a service that has reused an ID.
+    /// A version that advances whenever `next` changes or there may be new orphans. All services
+    /// share one counter, so a late `Settle` cannot match a new service with a reused ID.
     pub version: u32,
-    /// True if an earlier epoch may have left connections of which no ATM has a record or an entry.
+    /// True if there may be unrecorded connections from an earlier epoch that no ATM is tracking.
     pub has_orphans: bool,
-    /// True if a service with the scheduler `auto` may have opened connections without a record. An
-    /// epoch that begins without orphans clears it.
+    /// True if a service with the `auto` scheduler may have opened unrecorded connections. The flag
+    /// is cleared when an epoch begins without orphans.
     pub is_hashed: bool,
 }
 
@@ -64,15 +65,15 @@ type ServiceSet = (VirtualServiceId, SharedList<HomeServer>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HomeTable {
     pub(crate) services: BTreeMap<VirtualServiceId, Homes>,
-    /// The version that was given out last.
+    /// The most recently assigned version.
     pub(crate) last_version: u32,
 }
 
-/// Says which servers and services may have live connections, with or without records.
+/// Determines which servers and services may have live connections, recorded or not.
 #[derive(Clone, Copy)]
 pub struct Usage<'a> {
     pub(crate) connections: &'a ConnectionTable,
-    /// `None` until a connection can depend on them.
+    /// `None` until a connection can depend on the homes.
     homes: Option<&'a HomeTable>,
 }
 
@@ -82,8 +83,8 @@ fn advance(version: &mut u32) -> u32 {
 }
 
 impl HomeTable {
-    /// Notes that the services for which `is_affected` holds may have new orphans. The new version
-    /// voids every `Settle` that was decided without knowing of them.
+    /// Marks the services that match `is_affected` as possibly having new orphans. Also advances
+    /// their versions, which invalidates any `Settle` decided earlier.
     pub(crate) fn add_orphans(&mut self, is_affected: impl Fn(VirtualServiceId, &Homes) -> bool) {
         if planted::is(Bug::OrphansForgotten) {
             return;
@@ -96,9 +97,9 @@ impl HomeTable {
         }
     }
 
-    /// Makes `next` the `current` set of each service whose version is still the given one. Fails
-    /// unless `epoch` is current. With node leases, it skips the services of other holders.
-    /// Returns the sets that were replaced.
+    /// Makes `next` the `current` set of each service whose version still matches. Fails unless
+    /// `epoch` is current. With node leases, skips services that other ATMs own. Returns the
+    /// replaced sets.
     pub(crate) fn settle(
         &mut self,
         catalog: &Catalog,
@@ -124,7 +125,8 @@ impl HomeTable {
                 released.push((id, set));
                 homes.has_orphans = false;
                 if is_shared {
-                    // A wish for an old home must not become a record any more (ADR-0037).
+                    // Advance the version, so that pending proposals for an old home create no
+                    // records (ADR-0037).
                     homes.version = advance(&mut self.last_version);
                 }
             }
@@ -152,12 +154,13 @@ impl HomeTable {
         Ok(Response::Changed(is_changed))
     }
 
-    /// Brings the `next` sets up to date after a change of the configuration, the health, the admin
-    /// states or the `current` sets. If the table `is_unused`, the `current` sets follow at once.
+    /// Recomputes the `next` sets after a change to the configuration, health verdicts, admin
+    /// states or `current` sets. If `is_unused` is true, also replaces the `current` sets
+    /// immediately.
     pub(crate) fn update_homes(&mut self, availability: Availability<'_>, is_unused: bool) {
         let wanted = self.wanted_homes(availability, is_unused);
         let (services, last_version) = (&mut self.services, &mut self.last_version);
-        // Equal sets become one list, so that the comparisons here and elsewhere are quick.
+        // Intern the sets, so that comparing them is cheap here and elsewhere.
         let (mut sets, empty) = (ListInterner::default(), SharedList::default());
         for homes in services.values_mut() {
             homes.current = sets.intern(&homes.current);
@@ -181,8 +184,8 @@ impl HomeTable {
         });
     }
 
-    /// Takes over the `current` sets of a fork, whose last version was `fork_version`. The fork has
-    /// served the clients, so the connections without a record are at its homes.
+    /// Adopts the `current` sets of a fork whose last version was `fork_version`. The fork served
+    /// the clients, so unrecorded connections use its homes.
     pub(crate) fn merge_homes(
         &mut self,
         availability: Availability<'_>,
@@ -200,7 +203,8 @@ impl HomeTable {
             homes.current = set.clone().into();
         }
         self.update_homes(availability, false);
-        // A `Settle` that was meant for the fork may still reach the group.
+        // Invalidate any `Settle` that was meant for the fork, since it may still reach the
+        // cluster.
         self.add_orphans(|id, homes| {
             !homes.has_orphans || homes.version <= fork_version || sets.contains_key(&id)
         });
@@ -229,7 +233,8 @@ impl HomeTable {
                 let server = catalog.servers.get(server);
                 server.is_some_and(|it| it.method == ForwardingMethod::Nat && it.source.is_none())
             };
-            // A `nat` server is no home of a pooled service, or each would need a set of its own.
+            // Pooled services never use `nat` servers as homes, because each service would need its
+            // own set.
             let common: &Option<SharedList<HomeServer>> = shared.get(&share, || {
                 let is_common = group.is_pooled || !share.iter().any(needs_endpoint);
                 is_common.then(|| {
@@ -252,7 +257,7 @@ impl HomeTable {
         wanted
     }
 
-    /// Returns the ports that the `current` sets have taken.
+    /// Returns the ports in use by the `nat` servers that are homes in the `current` sets.
     fn current_endpoints(&self, catalog: &Catalog) -> NatEndpoints {
         let (mut endpoints, mut by_set) = (NatEndpoints::default(), PerList::default());
         for (id, homes) in &self.services {
@@ -284,8 +289,8 @@ impl<'a> Usage<'a> {
         Self { connections, homes }
     }
 
-    /// Returns each service and server that may have a live connection between them: those with a
-    /// record, and those of the `current` sets. A pair may come twice.
+    /// Returns the (service, server) pairs that may have live connections, based on the records and
+    /// the `current` sets. The result may contain duplicates.
     pub fn in_use(self) -> impl Iterator<Item = (VirtualServiceId, ServerId)> {
         let homes = self
             .homes_in_use()
@@ -317,7 +322,7 @@ impl<'a> Usage<'a> {
         self.servers_used_by(service).next().is_some()
     }
 
-    /// Returns all servers of [`in_use`](Self::in_use).
+    /// Returns every server that appears in [`in_use`](Self::in_use).
     pub(crate) fn servers_in_use(self) -> BTreeSet<ServerId> {
         let sets = SharedList::distinct(self.homes_in_use().map(|(_, set)| set));
         let recorded = self.connections.counts().keys().map(|(_, server)| *server);
@@ -326,7 +331,7 @@ impl<'a> Usage<'a> {
 }
 
 impl Catalog {
-    /// Drops those of the given services and servers that are neither configured nor in use.
+    /// Drops the given services and servers unless they are configured or in use.
     pub(crate) fn drop_removed(&mut self, usage: Usage<'_>, released: &[ServiceSet]) {
         for (service, _) in released {
             let is_removed = self.services.get(service).is_some_and(|it| !it.configured);
@@ -353,8 +358,8 @@ impl Catalog {
             && set.is_sorted_by(|one, other| one.server < other.server)
     }
 
-    /// Returns the set of the servers in `share` that have a weight. `is_home` is asked about
-    /// each that has no source address.
+    /// Builds a set from the servers in `share` with a non-zero weight. Calls `is_home` for each
+    /// server without a source address.
     fn home_set(
         &self,
         share: &[(ServerId, u16)],
@@ -370,7 +375,8 @@ impl Catalog {
                 });
             }
         }
-        // A set without a home would only keep removed servers and admit unknown packets.
+        // Clear the set if none of its servers can be a home. Keeping it would only retain removed
+        // servers and admit packets of unknown connections.
         if !set.iter().any(|it| it.is_home) {
             set.clear();
         }
@@ -379,8 +385,7 @@ impl Catalog {
     }
 }
 
-/// Returns true if the settings of a service let a hash choose its servers, and ask that its
-/// connections survive a failover.
+/// Returns true if the service allows hash scheduling and its connections must survive a failover.
 fn may_have_homes(service: &Service) -> bool {
     matches!(service.scheduler, Scheduler::Auto | Scheduler::Maglev)
         && service.replication == Replication::Quorum
@@ -389,8 +394,9 @@ fn may_have_homes(service: &Service) -> bool {
         && !service.is_single_writer()
 }
 
-/// The ports of `nat` servers that are homes, by address and protocol. A reply does not name the
-/// VIP, so without a record each port can belong to only one virtual service.
+/// The ports of `nat` servers that are homes, by address and protocol. A server's reply does not
+/// contain the VIP, so each port must map to one virtual service to translate replies without a
+/// record.
 #[derive(Default)]
 struct NatEndpoints(BTreeMap<(IpAddr, Protocol), Vec<(VirtualServiceId, Ports)>>);
 
@@ -402,7 +408,7 @@ impl NatEndpoints {
         }
     }
 
-    /// Returns true unless another virtual service has one of the server's ports.
+    /// Returns true unless another virtual service already uses one of the server's ports.
     fn is_free(&self, id: VirtualServiceId, service: &ServiceEntry, server: &ServerEntry) -> bool {
         let Some(ports) = nat_ports(service, server) else {
             return true;

@@ -68,7 +68,7 @@ pub enum ConnectionChange {
     /// Binds a sticky client to a server, whether or not it has a connection. Only the merge of a
     /// [`Fork`](crate::state::fork::Fork) needs this.
     Stick(StickyKey, ServerId),
-    /// Concerns a connection to an address that several ATMs forward (ADR-0037).
+    /// A change to a connection of an ECMP address (ADR-0037).
     Shared(ConnectionKey, SharedChange),
 }
 
@@ -116,10 +116,10 @@ impl ConnectionChange {
 
     /// Encodes the change as a fixed-width record.
     ///
-    /// The big-endian fields and their sizes in bytes are: kind (1), users (1), server (2),
-    /// service (2), client port (2), client address (16; IPv4 is mapped as in RFC 4291 §2.5.5.2),
-    /// source port (2) and VIP port (2). Unused fields are zero. A [`SharedChange`] has its
-    /// ticket in the source port, and its epoch in the server and the source port.
+    /// The big-endian fields and their sizes in bytes are: kind (1), users (1), server (2), service
+    /// (2), client port (2), client address (16; IPv4 is mapped as in RFC 4291 §2.5.5.2), source
+    /// port (2) and VIP port (2). Unused fields are zero. A [`SharedChange`] stores a ticket in the
+    /// source port field, or an epoch across the server and source port fields.
     pub fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
             Self::Open(key, binding) => fields(OPEN, *binding, key),
@@ -218,7 +218,7 @@ fn decode_shared(kind: u8, byte: u8, binding: Binding) -> Result<SharedChange, B
     })
 }
 
-/// Encodes the users so that a record of an address that was never shared has a zero.
+/// Encodes the users as one byte, which is zero if the address never used ECMP.
 const fn users_byte(users: RefSet) -> u8 {
     users.0 ^ RefSet::UNSHARED.0
 }
@@ -303,7 +303,7 @@ const fn sticky(key: ConnectionKey) -> StickyKey {
     }
 }
 
-/// Returns the 16-byte form of an address that records and hashes use. IPv4 addresses are mapped to
+/// Converts an address to the 16-byte form used in records and hashes. IPv4 addresses are mapped to
 /// IPv6.
 pub(crate) const fn to_ipv6_bytes(address: IpAddr) -> [u8; 16] {
     match address {

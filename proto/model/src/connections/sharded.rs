@@ -4,7 +4,8 @@
 //! (P4).
 //!
 //! The hash therefore has no secret seed, and clients can choose keys that all fall into one shard.
-//! That gains them little (P9): a shard is a sorted tree, and its leaves are shared separately.
+//! Such an attack has little effect (P9), because a shard is a sorted tree whose leaves are copied
+//! individually.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

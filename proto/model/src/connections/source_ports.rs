@@ -17,10 +17,9 @@ pub struct ServerTuple {
     /// The source address, from the server's `source=` option.
     pub source: IpAddr,
     pub source_port: NonZeroU16,
-    /// The server's address.
     pub server: IpAddr,
     pub protocol: Protocol,
-    /// The destination port on the server: its `port=`, or else the port on the VIP.
+    /// The destination port on the server: its `port=` if set, otherwise the port on the VIP.
     pub port: u16,
 }
 

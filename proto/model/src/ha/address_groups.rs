@@ -1,7 +1,7 @@
 //! Derives the groups of addresses that move between ATMs together (ADR-0040).
 //!
-//! Invariant: every address for which an ATM replies or sends is in exactly one group, and a NAT
-//! connection has its VIP and its reply address in the same group.
+//! Invariant: every address that an ATM answers for or sends from is in exactly one group. A NAT
+//! connection's VIP and reply address are in the same group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,24 +19,25 @@ use crate::state::{ServiceEntry, State};
 pub struct AddressGroup {
     /// VIPs, floating addresses, gateways and source addresses. The set is not empty.
     pub addresses: BTreeSet<IpAddr>,
-    /// The names of its virtual hosts, in file order.
+    /// The names of the group's virtual hosts, in file order.
     pub virtual_hosts: Vec<String>,
     /// True with `active=all`.
     pub is_shared: bool,
-    /// The ATMs of `prefer=`, the most preferred first.
+    /// The ATMs listed in `prefer=`, in order of preference.
     pub prefer: Vec<String>,
-    /// The names of its own tracked checks, as [`conf::Track`] displays them.
+    /// The names of the group's own tracked checks, as [`conf::Track`] displays them.
     pub tracks: BTreeSet<String>,
 }
 
 impl AddressGroup {
-    /// Returns true for the group without options of its own, which follows the active ATM.
+    /// Returns true for the group with no placement options, which follows the active ATM.
     #[must_use]
     pub fn is_default(&self) -> bool {
         !self.is_shared && self.prefer.is_empty() && self.tracks.is_empty()
     }
 
-    /// Returns the name of its first virtual host, or an empty name for the default group.
+    /// Returns the name of the group's first virtual host, or an empty string for the default
+    /// group.
     #[must_use]
     pub fn name(&self) -> &str {
         let first = self.virtual_hosts.first().filter(|_| !self.is_default());
@@ -50,10 +51,11 @@ impl AddressGroup {
 }
 
 impl State {
-    /// Returns the address groups, in the order of their first virtual hosts.
+    /// Returns the address groups, ordered by their first virtual host.
     ///
-    /// Virtual hosts are in one group if they share an address or have the same options. The
-    /// connections that an earlier version has left link addresses too, until they end.
+    /// Virtual hosts are in one group if they share an address or have the same options. Addresses
+    /// also stay in one group while an open connection from an earlier configuration version uses
+    /// them together.
     #[must_use]
     pub fn address_groups(&self) -> Vec<AddressGroup> {
         self.catalog.address_groups(self.usage())
@@ -72,7 +74,7 @@ impl Catalog {
             return Vec::new();
         };
         let config = &current.config;
-        // The first sets are those of the virtual hosts.
+        // `sets` starts with one address set per virtual host, in file order.
         let mut sets = config.nat_addresses(&current.hosts);
         for (set, host) in sets.iter_mut().zip(&config.virtual_hosts) {
             let vips = host.virtual_addresses();
@@ -127,7 +129,7 @@ impl Catalog {
             let mut group = without_addresses(&hosts.collect::<Vec<_>>());
             let addresses = members.iter().filter_map(|it| sets.get(*it));
             group.addresses.extend(addresses.flatten());
-            // NAT connections from before `active=all` keep the VIP on one ATM.
+            // Keep the VIP on one ATM while it has NAT connections that predate `active=all`.
             group.is_shared = group.is_shared && !self.has_reply_address(&group.addresses);
             match groups.iter_mut().find(|it| it.has_options_of(&group)) {
                 Some(same) => {
@@ -181,7 +183,7 @@ mod tests {
         ServerPool t\n AddServer t web\nEndServerPool\n\
         AtmPool\n AddAtm 10.0.0.1\n AddAtm 10.0.0.2\n AddAtm 10.0.0.3\nEndAtmPool\n";
 
-    /// Applies virtual hosts with the addresses 10.0.0.101 and so on, each with its options and pool.
+    /// Configures one virtual host per (options, pool) pair, with addresses starting at 10.0.0.101.
     fn apply(state: &mut State, hosts: &[(&str, &str)]) {
         let blocks = (101..).zip(hosts).map(|(n, (options, pool))| {
             format!("VirtualHost 10.0.0.{n} {options}\n AddServerPool {pool}\nEndVirtualHost\n")
@@ -192,7 +194,7 @@ mod tests {
         assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
     }
 
-    /// Describes each group by its kind and the ends of its addresses.
+    /// Describes each group by its kind and the last two octets of its addresses.
     fn groups(state: &State) -> Vec<String> {
         let describe = |group: AddressGroup| {
             let kind = match (group.is_default(), group.is_shared) {
@@ -205,7 +207,7 @@ mod tests {
         state.address_groups().into_iter().map(describe).collect()
     }
 
-    /// kube-vip#947: two services of one address were elected to different nodes.
+    /// kube-vip#947: two services that shared an address were assigned to different nodes.
     #[test]
     fn virtual_hosts_with_a_common_address_or_equal_options_are_one_group() {
         let mut state = State::default();

@@ -1,6 +1,6 @@
-//! Says which ATMs should serve each address, in the same terms for every kind of cluster.
+//! Determines which ATMs should serve each address, uniformly for every kind of cluster.
 //!
-//! The assignment is derived from the state, and is not stored. It knows nothing of time: an owner
+//! The assignment is derived from the state, and is not stored. It ignores lease expiry: an owner
 //! serves only while its lease is valid.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use crate::ha::ownership::AddressRole;
 use crate::ids::{Epoch, NodeId, VirtualServiceId};
 use crate::state::LeaderEpoch;
 
-/// The ATMs that should serve one address. A node lease is named by its epoch, and may be revoked.
+/// The ATMs that should serve an address. Epochs identify node leases, which may be revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
     /// The address is new, is moving, or has lost its owner.
@@ -27,8 +27,8 @@ pub enum Owner {
 }
 
 impl LeaseTable {
-    /// Returns the owner of one of the cluster's addresses. Groups have no owners, because a new
-    /// version can regroup addresses before they have moved.
+    /// Returns the owner of one of the cluster's addresses. Ownership is per address rather than
+    /// per group, because a new configuration can regroup addresses before they have moved.
     #[must_use]
     pub fn owner(&self, address: IpAddr) -> Owner {
         match self.ownership(address) {
@@ -41,8 +41,9 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the names of the ATMs that may be forwarding. A revoked lease counts until it is
-    /// closed, and a leader until its epoch ends or the next one begins.
+    /// Returns the names of the ATMs that may be forwarding. An ATM with a revoked lease is
+    /// included until the lease is closed. A leader is included until its epoch ends or the next
+    /// one begins.
     #[must_use]
     pub fn forwarders(&self) -> BTreeSet<&str> {
         let names = self.node_leases().map(|lease| lease.name.as_str());
@@ -94,7 +95,7 @@ impl LeaseEditor<'_> {
             Some(last) if last.ended => Duration::ZERO,
             Some(last) => last.lease.max(last.longest_older_lease),
         };
-        // With node leases, the addresses stay with their holders.
+        // With node leases, the addresses stay with their owners.
         if !self.leases.has_node_leases() {
             if self.leases.owning_leader().is_some() {
                 self.homes.add_orphans(|_, _| true);

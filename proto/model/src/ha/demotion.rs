@@ -1,7 +1,7 @@
-//! The order of `Notify` programs across ATMs: a newly active ATM promotes only after every other
-//! ATM has finished demoting (ADR-0030).
+//! Orders `Notify` programs across ATMs: a newly active ATM runs its promotion only after every
+//! other ATM has finished its demotion (ADR-0030).
 //!
-//! Invariant: only programs wait here. The lease, the addresses and the traffic never do.
+//! Invariant: this wait delays only the programs, never the lease, the addresses or the traffic.
 
 use std::time::Duration;
 
@@ -11,26 +11,26 @@ use crate::planted::{self, Bug};
 /// The time limit of one run of a `Notify` program.
 pub const RUN_MAX: Duration = Duration::from_mins(1);
 
-/// The longest wait for a demotion. It covers a promotion that was still running and the demotion
-/// behind it, each at its time limit.
+/// Maximum wait for a demotion. It allows a running promotion and the subsequent demotion to each
+/// reach their time limit.
 pub const WAIT_MAX: Duration = Duration::from_secs(2 * RUN_MAX.as_secs() + 5);
 
-/// The silence after which an ATM that is known to be demoting counts as crashed.
+/// The timeout after which a demoting ATM that stops replying is considered crashed.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// The time that any other ATM has to reply. It is added to each promotion after a crash.
+/// Reply timeout for an ATM not known to be demoting. After a crash, promotion waits this long.
 const REPLY_MAX: Duration = Duration::from_millis(100);
 
 /// The result of asking another ATM about its `Notify` programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// It has been promoted, and its demotion has not ended yet.
+    /// The ATM was promoted, and has not finished demoting.
     Promoted,
-    /// It has no promotion to undo.
+    /// The ATM has no promotion to undo.
     Demoted,
-    /// Its daemon does not run.
+    /// The ATM's daemon is not running.
     Exited,
-    /// It has not replied in time.
+    /// The ATM did not reply in time.
     Silent,
 }
 
@@ -39,11 +39,11 @@ pub enum Reply {
 pub enum Decision {
     AskAgain,
     Promote,
-    /// Promote, although the end of a demotion has not been confirmed.
+    /// Promote without confirmation that the other ATM has finished demoting.
     GiveUp,
 }
 
-/// A newly active ATM's wait for one other ATM.
+/// Tracks a newly active ATM's wait for another ATM to finish its demotion.
 #[derive(Debug)]
 pub struct DemotionWait {
     deadline: Instant,
@@ -52,7 +52,7 @@ pub struct DemotionWait {
 }
 
 impl DemotionWait {
-    /// Begins the wait. `has_switched_over` is true if the other ATM has just passed the role on.
+    /// Begins the wait. `has_switched_over` is true right after a switchover from the other ATM.
     pub fn new(has_switched_over: bool, now: Instant) -> Self {
         Self {
             deadline: now + WAIT_MAX,
@@ -90,7 +90,7 @@ impl DemotionWait {
 mod tests {
     use super::*;
 
-    /// Asks once a second, and returns the second and the decision that end the wait.
+    /// Polls once a second, and returns the elapsed seconds and the final decision.
     fn wait(has_switched_over: bool, reply_at: impl Fn(u64) -> Reply) -> (u64, Decision) {
         let mut wait = DemotionWait::new(has_switched_over, Instant::BOOT);
         let decide = |second| {

@@ -74,8 +74,9 @@ pub enum Action {
     Deposed(Epoch),
     /// Propose the initial configuration, and report [`ActionResult::Proposed`].
     ProposeConfig,
-    /// Propose this command, and report [`ActionResult::Proposed`]. In a `BeginEpoch`, the caller
-    /// fills in the epochs that were used alone, which only the latest acknowledgements show.
+    /// Propose this command, and report [`ActionResult::Proposed`]. For `BeginEpoch`, the caller
+    /// sets `above` from the latest acknowledgements, which report the epochs used without a
+    /// quorum.
     Propose(Control),
     /// Wait until the dataplane has processed all applied log entries (the catch-up barrier), and
     /// report [`ActionResult::BarrierPassed`].
@@ -158,7 +159,7 @@ pub struct Failover {
     stage: Stage,
     /// The earliest time of the next [`Action::FindSuccessor`].
     search_at: Instant,
-    /// Whether the latest observation had a stalled disk.
+    /// Whether the disk was stalled at the latest observation.
     is_disk_stalled: bool,
     timeline: Timeline,
 }

@@ -1,14 +1,14 @@
-//! An ATM's own account of whether it can serve clients.
+//! An ATM's self-assessment of whether it can serve clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The fitness of one ATM. A need or a check can be undecided: the ATM has just started, or has
-/// just begun to fail. Such an ATM gets no addresses, but keeps those that it has.
+/// The fitness of one ATM. A requirement or check can be undecided just after startup, or when it
+/// starts failing. The ATM then keeps its addresses but gets no new ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fitness {
-    /// The unmet needs, each with its reason.
+    /// The unmet requirements, each with its reason.
     pub faults: BTreeMap<Need, String>,
-    /// The needs that are not known to be met.
+    /// The requirements that have not been confirmed as met.
     pub unproven: BTreeSet<Need>,
     /// The tracked checks, by name.
     pub checks: BTreeMap<String, Check>,
@@ -17,17 +17,17 @@ pub struct Fitness {
 /// The state of one `Track` line on one ATM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Check {
-    /// True if it is up, and its latest run has passed.
+    /// True if the check is up and its latest run passed.
     pub passes: bool,
     pub is_down: bool,
-    /// True if the line is in `AtmPool`, and so concerns every address.
+    /// True if the line is in `AtmPool`, and therefore applies to every address.
     pub is_of_pool: bool,
     /// True with `on-fail=drop`.
     pub drops_addresses: bool,
 }
 
 impl Fitness {
-    /// Returns the needs that are unmet or unproven.
+    /// Returns the requirements that are unmet or unconfirmed.
     pub(super) fn lacks(&self) -> impl Iterator<Item = Need> {
         self.faults.keys().chain(&self.unproven).copied()
     }
@@ -37,7 +37,7 @@ impl Fitness {
         self.faults.iter().filter(|(need, _)| need.is_failure())
     }
 
-    /// Returns the state of a check. One that the ATM does not run yet is undecided.
+    /// Returns the state of a check, which is undecided if the ATM is not running it yet.
     pub fn check(&self, name: &str) -> Check {
         self.checks.get(name).copied().unwrap_or_default()
     }
@@ -73,13 +73,14 @@ pub enum Need {
 }
 
 impl Need {
-    /// Returns false if an ATM that lacks this should not get the role, but has not failed.
+    /// Returns true if not meeting this requirement is a failure. Other unmet requirements only
+    /// prevent the ATM from becoming active.
     pub const fn is_failure(self) -> bool {
         !matches!(self, Self::Running | Self::Checked)
     }
 
-    /// Returns true if an ATM that lacks only this can still serve some addresses: floating ones
-    /// without servers, and those with `announce=arp` without BGP.
+    /// Returns true if an ATM can serve some addresses without meeting this requirement. Floating
+    /// addresses need no servers, and `announce=arp` needs no BGP.
     pub(super) const fn is_partial(self) -> bool {
         matches!(self, Self::Servers | Self::Bgp)
     }

@@ -6,17 +6,17 @@ use std::net::IpAddr;
 use crate::server::ServicePorts;
 use crate::state::State;
 
-/// An address that the active ATM has in its kernel.
+/// An address that is configured in the active ATM's kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Floating {
     pub address: IpAddr,
-    /// The configured prefix length, by default that of a single address.
+    /// The configured prefix length. Defaults to /32 or /128.
     pub prefix_len: u8,
     /// The configured interface, if any.
     pub device: Option<String>,
-    /// The name of its virtual host.
+    /// The name of the address's virtual host.
     pub virtual_host: String,
-    /// The balanced ports, including those that only older connections still use.
+    /// The load-balanced ports, including removed ports that still have connections.
     pub ports: ServicePorts,
 }
 

@@ -1,9 +1,9 @@
 //! The lease, which prevents split brain. It decides how long the active ATM may forward, and how
 //! long a new leader must wait for older leases to expire.
 //!
-//! Each process has one [`LeaseRules`], which the Raft transport keeps informed. The safety
-//! argument is in docs/adr/0001-lease.md. The `lease_simulation` test checks it under 5 % clock
-//! drift, pauses, leadership transfers and restarts.
+//! Each process has one [`LeaseRules`], to which the Raft transport reports appends and votes. The
+//! safety argument is in docs/adr/0001-lease.md. The `lease_simulation` test checks it under 5 %
+//! clock drift, pauses, leadership transfers and restarts.
 //!
 //! Invariant: a lease of term T is extended only by heartbeat rounds of term T that a quorum
 //! acknowledged, and never after this process has granted a vote in a later term. The only
@@ -52,9 +52,9 @@ pub struct Lease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Round {
     pub term: Term,
-    /// A time before the first byte was sent.
+    /// A timestamp taken before the first byte was sent.
     pub sent: Instant,
-    /// The time since any lease can last have been supported, which the receiver passes to
+    /// A lower bound on the time since any lease was last supported. The receiver passes it to
     /// [`LeaseRules::append_received`]. Only a round of age zero extends a lease.
     pub age: Duration,
 }
@@ -68,8 +68,8 @@ pub struct LeaseRules {
     voters: Voters,
     /// Arrival time of the latest append from any leader.
     last_append: Option<Instant>,
-    /// The latest time at which this process may have supported a lease, or knows that another did.
-    /// A vote's age counts from this instant, the latest of (a) to (d) in ADR-0001.
+    /// The latest known time at which this or another process may have helped extend a lease: the
+    /// latest of (a) to (d) in ADR-0001. The age sent with a vote is measured from this instant.
     last_supported: Instant,
     /// The highest term in which this process has voted. Leases of lower terms are never extended
     /// again.
@@ -132,8 +132,8 @@ impl LeaseRules {
     pub fn append_received(&mut self, age: Duration, now: Instant) {
         self.last_append = self.last_append.max(Some(now));
         self.support(now.saturating_sub(age));
-        // An older append is from a leader that does not claim the VIPs. That rules out a lease of
-        // the group only if no quorum is possible without this ATM.
+        // A non-zero age means that the leader is not claiming the VIPs. Another ATM may still hold
+        // a cluster lease, though, if a quorum can form without this ATM.
         if age.is_zero() || self.is_quorum(|id| id != self.me) {
             self.standalone.successor_heard = Some(now);
         }
@@ -154,11 +154,11 @@ impl LeaseRules {
         now.saturating_since(self.last_supported)
     }
 
-    /// Returns true if this process may acknowledge a heartbeat of `term` without writing to its
-    /// disk, which is the case unless it has voted in a later term.
+    /// Returns true if this process may acknowledge a heartbeat of `term` without a disk write. It
+    /// may do so unless it has voted in a later term.
     ///
-    /// `stored` is the term of the vote on disk, read after [`Self::append_received`] was called
-    /// for the heartbeat. It covers the votes from before a restart.
+    /// `stored` is the term of the vote on disk, which accounts for votes cast before a restart.
+    /// Read it after calling [`Self::append_received`] for the heartbeat.
     pub fn may_acknowledge(&self, term: Term, stored: Term) -> bool {
         term >= self.fence.max(stored)
     }
@@ -198,8 +198,9 @@ impl LeaseRules {
         }
     }
 
-    /// Records that this process is the Raft leader of `term` and wants to become active. A leader
-    /// that only passes the leadership on must not call this, or its successor waits a whole lease.
+    /// Records that this process is the Raft leader of `term` and intends to become active. A
+    /// leader that is stepping down must not call this, because its successor would then have to
+    /// wait a full lease duration.
     pub fn elected(&mut self, term: Term, now: Instant) {
         if self
             .leading
@@ -219,8 +220,8 @@ impl LeaseRules {
 
     /// Starts a round of `term`. Call this before the append is sent.
     ///
-    /// Until [`Self::elected`] is called, the rounds carry the age that the election established.
-    /// They cannot extend a lease, so they do not delay the next leader.
+    /// Until [`Self::elected`] is called, a round's age is derived from the ages reported with the
+    /// votes. Such rounds cannot extend a lease, so they do not delay the next leader.
     pub fn start_round(&self, term: Term, now: Instant) -> Round {
         let claims = self.leading.as_ref().is_some_and(|it| it.term == term);
         let supported = self.supported_before(term).filter(|_| !claims);
@@ -273,8 +274,8 @@ impl LeaseRules {
         }
     }
 
-    /// Ends the lease at `now`. That time is kept, because only an ATM that is heard after it can
-    /// have replaced this one.
+    /// Ends the lease at `now`. The end time is kept, because only later messages can show that
+    /// another ATM has taken over.
     pub fn ownership_ended(&mut self, now: Instant) {
         if let Some(leading) = self.leading.as_mut() {
             leading.leader_epoch = None;
@@ -294,7 +295,7 @@ impl LeaseRules {
     /// the send time of the latest heartbeat round that a quorum acknowledged.
     ///
     /// Returns `None` if this ATM is not active, has voted in a later term, or has no acknowledged
-    /// round yet. None of that applies while the tie-breaker renews the lease.
+    /// round yet. These rules do not apply while the tie-breaker renews the lease.
     pub fn lease(&mut self, now: Instant) -> Option<Lease> {
         let mut lease = self.standalone_lease_in_latest_epoch();
         if let Some((granted, sent)) = self.quorum_lease(now) {
@@ -312,8 +313,8 @@ impl LeaseRules {
         lease
     }
 
-    /// Returns the lease that the quorum grants, and the send time of the round that it counts
-    /// from.
+    /// Returns the lease granted by the quorum, and the send time of the round that last extended
+    /// it.
     pub(crate) fn quorum_lease(&self, now: Instant) -> Option<(Lease, Instant)> {
         let leading = self
             .leading
@@ -334,8 +335,8 @@ impl LeaseRules {
         self.latest_of_quorum(&leading.rounds, now)
     }
 
-    /// Returns the latest of the instants in `rounds` that a quorum has reached. This process
-    /// counts as having reached `now`.
+    /// Returns the latest send time up to which a quorum has acknowledged, given each voter's time
+    /// in `rounds`. This process's own time is `now`.
     fn latest_of_quorum(
         &self,
         rounds: &BTreeMap<NodeId, Instant>,
@@ -454,7 +455,7 @@ mod tests {
         rules.ownership_begun(5, Epoch(1), LEASE);
         rules.round_acknowledged(round(5, 2050), NodeId(2));
         assert!(rules.lease(ms(2051)).is_some());
-        // The lease may last until 2150, so the age must point the winner to the round sent at
+        // The lease may be valid until 2150, so the vote's age must count from the round sent at
         // 2050.
         assert_eq!(rules.vote_granted(6, ms(2060)), Duration::from_millis(10));
         rules.round_acknowledged(round(5, 2059), NodeId(3));

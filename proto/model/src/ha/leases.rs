@@ -1,8 +1,8 @@
 //! The two leases of one process. A quorum or the tie-breaker renews the *leader lease*. A *node
-//! lease* lets a follower forward, too. The engine's *forwarding lease* follows from both.
+//! lease* also lets a follower forward. The engine's *forwarding lease* is derived from both.
 //!
-//! Invariant: the caller holds one lock from each change until it has given the result of
-//! [`Leases::refresh`] to the engine. The age that is sent with a vote therefore covers every
+//! Invariant: after each change, the caller keeps its lock until it has passed the result of
+//! [`Leases::refresh`] to the engine. The age sent with a vote therefore accounts for every lease
 //! extension that the engine has seen.
 
 use std::collections::BTreeMap;
@@ -15,15 +15,15 @@ use crate::ha::node_leases::supervisor::Supervisor;
 use crate::ids::{Epoch, NodeId};
 use crate::state::State;
 
-/// The most membership entries that are remembered. Each change of the voters takes two, and the
-/// next begins only after the new voter has applied the log.
+/// Maximum number of membership entries to keep. Each voter change takes two entries, and the next
+/// change begins only after the new voter has applied the log.
 const MEMBERSHIPS_MAX: usize = 64;
 
-/// The lease state of one run of atmd.
+/// The lease state of one atmd process.
 #[derive(Debug)]
 pub struct Leases {
     me: NodeId,
-    /// The token of this run.
+    /// The token that identifies this run of atmd.
     start: String,
     length: Duration,
     /// The rules of the leader lease, to which Raft's transport reports appends and votes.
@@ -31,33 +31,36 @@ pub struct Leases {
     pub(crate) forwarding: ForwardingRules,
     pub(crate) grantor: Grantor,
     pub(crate) supervisor: Supervisor,
-    /// The latest leader lease, unless it was revoked, and the highest epoch of any.
+    /// The latest leader lease, or `None` if it was revoked. `leader_epoch` is the highest epoch of
+    /// any leader lease so far.
     leader_lease: Option<Lease>,
     leader_epoch: Epoch,
-    /// The deadline of the forwarding lease, if that was valid at the last refresh.
+    /// The deadline of the forwarding lease, if the lease was valid at the last refresh.
     valid_until: Option<Instant>,
     /// The log index of the entry that defines the voters.
     voters_at: u64,
-    /// The voters of each membership entry of the log that may not be applied yet, by index.
+    /// The voters of each membership entry that may still be unapplied, by log index.
     memberships: BTreeMap<u64, Voters>,
     /// For each follower, the send time of the last append that it acknowledged with a synced log.
     synced: BTreeMap<NodeId, Instant>,
-    /// False if the configuration needs no node leases, so that a revocation is no failure.
+    /// False if the configuration needs no node leases, in which case a revocation is not a
+    /// failure.
     is_needed: bool,
     lapses: u64,
 }
 
-/// A table that the engine has been sent in a cluster that has or needs node leases.
+/// A forwarding table sent to the engine in a cluster that has or needs node leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SentTable {
     pub progress: Progress,
-    /// This process's node lease in that table.
+    /// This process's node lease in the forwarding table.
     pub lease: Option<Epoch>,
 }
 
 impl Leases {
-    /// Creates the state for the run of `me` with the token `start`, which begins `now`. Its leases
-    /// last for `length`. It revokes that of an ATM that is silent for `detection`.
+    /// Creates the lease state for member `me`, whose process starts at `now` with the token
+    /// `start`. `length` is the lease duration. An ATM's lease is revoked if the ATM is silent for
+    /// `detection`.
     pub fn new(
         me: NodeId,
         start: String,
@@ -84,8 +87,8 @@ impl Leases {
         }
     }
 
-    /// Brings both leases up to date, and returns the forwarding lease, which may have expired.
-    /// A sole voter's lease is extended by this call alone.
+    /// Updates both leases, and returns the forwarding lease, which may have expired. For a sole
+    /// voter, the call itself extends the lease.
     pub fn refresh(&mut self, now: Instant) -> Option<Lease> {
         if self.leader.take_revocation() {
             self.leader_lease = None;
@@ -126,8 +129,8 @@ impl Leases {
         self.leader_lease = None;
     }
 
-    /// Sets the voters from the membership entry at index `at`, unless a later one is known. Call
-    /// this before the entry is sent or acknowledged.
+    /// Updates the voters to match the membership entry at log index `at`, unless a later entry is
+    /// known. Call this before the entry is sent or acknowledged.
     pub fn set_voters(&mut self, at: u64, voters: Voters, now: Instant) {
         if at < self.voters_at || voters.is_empty() {
             return;
@@ -141,8 +144,8 @@ impl Leases {
         self.leader.set_voters(voters);
     }
 
-    /// Forgets the membership entries from index `from` on. If the latest is among them, the next
-    /// call of [`Self::set_voters`] counts whatever its index.
+    /// Discards the membership entries from index `from` onwards. If these include the latest
+    /// entry, the next call to [`Self::set_voters`] takes effect regardless of its index.
     pub fn log_truncated(&mut self, from: u64) {
         self.memberships.split_off(&from);
         if self.voters_at >= from {
@@ -166,13 +169,13 @@ impl Leases {
         self.forwarding.own_lease(state)
     }
 
-    /// Follows the state in use. Call this before the engine is sent the table of that state.
+    /// Updates the leases from `state`. Call this before sending that state's table to the engine.
     pub fn state_changed(&mut self, state: &State) {
         self.is_needed = state.needs_node_leases();
         self.forwarding.state_changed(state);
     }
 
-    /// Describes the table of `state`, or returns `None` if no renewal has to report it.
+    /// Describes the forwarding table of `state`, or returns `None` if node leases are not in use.
     pub fn sent_table(&self, state: &State) -> Option<SentTable> {
         (state.has_node_leases() || state.needs_node_leases()).then(|| SentTable {
             progress: Progress::from_state(state),
@@ -180,13 +183,14 @@ impl Leases {
         })
     }
 
-    /// Returns the highest epoch that the forwarding lease will never have again.
+    /// Returns the highest epoch in which this process has permanently stopped forwarding.
     pub const fn released(&self) -> Epoch {
         self.forwarding.released()
     }
 
-    /// Records that the engine has `table`, and sends no frame of an epoch up to `released`.
-    /// Returns the renewal to send from now on. Its field `applied` is to be set at send time.
+    /// Records that the engine has installed `table` and stopped sending in epochs up to
+    /// `released`. Returns the renewal to send from now on. The caller sets its `applied` field
+    /// when sending.
     pub fn table_installed(&mut self, table: SentTable, released: Epoch) -> Renewal {
         self.forwarding.table_installed(table.lease);
         Renewal {
@@ -201,8 +205,9 @@ impl Leases {
         }
     }
 
-    /// Replies to a renewal by Raft's own `state`, which is at index `applied`. `voters` are those
-    /// of that state, or `None` while there is a fork. Also returns true if the report is new.
+    /// Replies to a renewal based on the replicated `state` at index `applied`. `voters` holds that
+    /// state's voters, or `None` while forked. The returned flag is true if the renewal contains
+    /// new information.
     pub fn reply(
         &mut self,
         renewal: Renewal,
@@ -236,7 +241,8 @@ impl Leases {
         self.supervisor.ages_received(from, &ages, now);
     }
 
-    /// Gives up the node lease for good. Returns false, and does nothing, if the cluster has none.
+    /// Releases the node lease permanently. Does nothing and returns false if the cluster has no
+    /// node leases.
     pub fn leave(&mut self) -> bool {
         if self.forwarding.has_node_leases() {
             self.forwarding.leave();
@@ -244,7 +250,7 @@ impl Leases {
         self.forwarding.is_leaving()
     }
 
-    /// Returns how often this ATM has lost a node lease that it wanted to keep.
+    /// Returns the number of times that this ATM has lost a node lease unintentionally.
     pub const fn lapses(&self) -> u64 {
         self.lapses
     }
@@ -254,7 +260,7 @@ impl Leases {
         self.is_needed || self.forwarding.has_node_leases()
     }
 
-    /// Returns true once every node lease that this ATM has granted to another has expired.
+    /// Returns true once all node leases that this ATM granted to other ATMs have expired.
     pub(crate) fn have_grants_expired(&self, state: &State, now: Instant) -> bool {
         now >= self.grantor.expiry(self.me, state)
     }

@@ -1,8 +1,8 @@
-//! Plans membership changes, one step at a time, until the Raft group matches the ATMs in the
-//! current configuration.
+//! Plans membership changes, one step at a time, until the cluster matches the ATMs in the current
+//! configuration.
 //!
-//! Only the leader plans. Each step follows from the membership and the configuration alone, so a
-//! new leader resumes where the previous one stopped. A member is an ATM with one particular data
+//! Only the leader plans. Each step depends only on the membership and the configuration, so a new
+//! leader resumes where the previous one stopped. A member is an ATM with one particular data
 //! directory. A new name or directory makes it a new member, with an ID that was never used before
 //! (ADR-0019).
 //!
@@ -64,7 +64,7 @@ pub struct MembershipView {
     /// Names of the ATMs that have requested to join with a data directory that belongs to no
     /// member.
     pub waiting: BTreeSet<String>,
-    /// Those of the waiting ATMs that have given up their previous data directory as damaged.
+    /// The waiting ATMs that abandoned their previous data directory because it was damaged.
     pub damaged: BTreeSet<String>,
 }
 
@@ -81,7 +81,7 @@ pub enum MembershipStep {
     SetVoters(BTreeSet<NodeId>),
     /// Complete an interrupted change of voters by leaving joint consensus.
     Finish,
-    /// Remove this learner from the group.
+    /// Remove this learner from the cluster.
     Remove(NodeId),
 }
 
@@ -115,8 +115,7 @@ impl MembershipView {
         if let Some(peer_addr) = admitted {
             return MembershipStep::Admit((*peer_addr).clone());
         }
-        // A learner that has caught up replaces a voter that is no longer configured, if there is
-        // one.
+        // If a voter is no longer configured, replace it with a learner that has caught up.
         let leaving = || {
             let others = voters.iter().filter(|id| **id != self.me);
             let known = others.filter_map(|id| Some((*id, self.members.get(id)?)));
@@ -166,8 +165,8 @@ impl MembershipView {
         if let Some((out, _)) = out {
             return self.set_voters(voters.iter().copied().filter(|id| *id != out).collect());
         }
-        // A voter whose data directory was damaged never returns. As a learner, it is replaced by
-        // the new directory.
+        // A voter with a damaged data directory never returns. Demote it to a learner, so that the
+        // member with the new directory can replace it.
         let damaged = self.members.iter().find(|(id, member)| {
             voters.contains(id)
                 && !member.reachable
@@ -207,8 +206,8 @@ impl MembershipView {
         self.wanted.contains(&member.peer_addr)
     }
 
-    /// Returns true if the member `id` has announced its stop, and has no vote that the others need.
-    /// [`next_step`](Self::next_step) then gives it none.
+    /// Returns true if member `id` has announced its shutdown and the others do not need its vote.
+    /// [`next_step`](Self::next_step) will then not promote it.
     #[must_use]
     pub fn may_stop(&self, id: NodeId) -> bool {
         let is_needed = |voters: &BTreeSet<NodeId>| voters.len() <= 2 && voters.contains(&id);
@@ -216,8 +215,8 @@ impl MembershipView {
         member.is_some_and(|member| member.is_stopping) && !self.voters.iter().any(is_needed)
     }
 
-    /// Returns the other of two voters, if it is shutting down and this one is not. It must still
-    /// respond, because the change needs its vote.
+    /// In a cluster with two voters, returns the other voter if it is shutting down and the leader
+    /// is not. That voter must still be reachable, because the membership change needs its vote.
     fn stopping_voter(&self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
         let other = *voters.iter().find(|id| **id != self.me)?;
         let (me, member) = (self.members.get(&self.me)?, self.members.get(&other)?);
@@ -469,7 +468,7 @@ mod tests {
             assert_eq!(step(away), MembershipStep::Wait(why.to_owned()), "{away}");
         }
         assert_eq!(step("1v+ 2l+"), votes(&[1, 2]));
-        // A leader that stops needs a successor.
+        // A leader that is shutting down still promotes the learner, because it needs a successor.
         assert_eq!(step("1v+S 2l+"), votes(&[1, 2]));
     }
 
@@ -488,7 +487,7 @@ mod tests {
         let may_stop = |members| view(&[1, 2], members, &[]).may_stop(NodeId(2));
         assert!(may_stop("1v+ 2l+S"));
         assert!(!may_stop("1v+ 2v+S"));
-        // The leader has not planned with this stop yet, and may be promoting the ATM.
+        // The leader has not seen the shutdown yet, and may be promoting the ATM.
         assert!(!may_stop("1v+ 2l+"));
         let mut joint = view(&[1, 2], "1v+ 2v+S", &[]);
         joint.voters.push(BTreeSet::from([NodeId(1)]));

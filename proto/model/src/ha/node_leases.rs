@@ -1,5 +1,5 @@
-//! The leases of single ATMs in the replicated state (ADR-0036). [`rules`] decides how long each is
-//! valid, and [`supervisor`] when the active ATM opens, revokes and closes them.
+//! The per-ATM leases in the replicated state (ADR-0036). [`rules`] decides how long each is valid,
+//! and [`supervisor`] decides when the active ATM opens, revokes and closes them.
 //!
 //! Invariant: each member has at most one open lease, and a lease belongs to one run of atmd.
 
@@ -20,7 +20,7 @@ use crate::ids::{Epoch, NodeId};
 use crate::state::invariants::Violation;
 use crate::state::{Ineligibility, LeaderEpoch, State};
 
-/// The most leases that can be open. A connection's record has one bit for each.
+/// Maximum number of open leases. A connection's record has one bit for each.
 pub const SLOTS: u8 = 7;
 
 /// One ATM's permission to forward, as long as a majority renews it.
@@ -34,19 +34,19 @@ pub struct NodeLease {
     pub slot: u8,
     /// The time for which the lease is valid after a renewal was sent.
     pub length: Duration,
-    /// True once the voters no longer renew it. It may be valid until it is closed.
+    /// True once the voters stop renewing the lease. It may remain valid until it is closed.
     pub is_revoked: bool,
-    /// The token of the run of atmd that has the lease, as in [`crate::state::MemberEntry`].
+    /// The start token of the atmd process that holds the lease; see [`crate::state::MemberEntry`].
     pub start: String,
     /// The number of the last batch of connection changes that was accepted.
     pub last_batch: u64,
 }
 
-/// A change that the active ATM makes to the leases. Leases are named by their epochs.
+/// A change that the active ATM makes to the node leases. Each lease is identified by its epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseChange {
-    /// Opens a lease for the registered run of a member. The first lease must be the active ATM's,
-    /// and holds all addresses.
+    /// Opens a lease for a member's registered process. The first lease must be the active ATM's,
+    /// and owns all addresses.
     Open {
         node: NodeId,
         start: String,
@@ -56,34 +56,34 @@ pub enum LeaseChange {
     Revoke(Epoch),
     /// Records that a lease can never be valid again.
     Close(Epoch),
-    /// Records that a lease's engine and kernel have followed the log up to `last_epoch`. The moves
-    /// that began until then no longer wait for it.
+    /// Records that the engine and kernel of the lease's ATM have caught up to `last_epoch`. Moves
+    /// that began in or before that epoch stop waiting for this lease.
     Reached { lease: Epoch, last_epoch: Epoch },
-    /// Takes addresses that the cluster no longer has away from their holders.
+    /// Releases addresses that were removed from the cluster.
     Release(Vec<IpAddr>),
-    /// Closes all leases, so that the active ATM has all addresses. No other ATM's lease may still
-    /// be valid.
+    /// Closes all node leases, so that the active ATM owns all addresses. The other ATMs' leases
+    /// must already have ended.
     End {
-        /// The last epoch afterwards is higher than this one, which a fork has used.
+        /// An epoch that a fork has used. The cluster's last epoch is raised above it.
         above: Epoch,
     },
 }
 
-/// The leader's epoch, the node leases and the addresses that they hold.
+/// The leader epoch, the node leases, and the owner of each address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseTable {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) open: BTreeMap<Epoch, NodeLease>,
     pub(crate) ownerships: BTreeMap<IpAddr, Ownership>,
-    /// The last epoch that was given to a lease or a holding. An ownership may have a later one.
+    /// The last epoch assigned to a node lease or address owner. The leader epoch may be higher.
     pub(crate) last_epoch: Epoch,
-    /// The last ownership whose epoch a lease has taken.
+    /// The last leader epoch that was also used for a node lease.
     pub(crate) last_shared_epoch: Epoch,
-    /// The version of the homes that every open lease has reported.
+    /// The version of the homes that every ATM with an open lease has reported.
     pub(crate) known: u32,
 }
 
-/// Changes the leases, and tells the homes which services may have orphans as a result.
+/// Edits the leases, and marks the services that may have orphans as a result.
 pub(crate) struct LeaseEditor<'a> {
     pub(crate) leases: &'a mut LeaseTable,
     pub(crate) homes: &'a mut HomeTable,
@@ -105,7 +105,7 @@ impl State {
             .is_some_and(|it| it.config.needs_node_leases())
     }
 
-    /// Applies a change. Fails unless `epoch` is the current ownership.
+    /// Applies a change. Fails unless `epoch` is the current leader epoch.
     pub(crate) fn change_leases(
         &mut self,
         epoch: Epoch,
@@ -122,7 +122,7 @@ impl State {
                 self.leases
                     .open_lease(&self.roster, (owner, epoch), node, start, length)?;
                 if is_first {
-                    // The first lease has the owner's epoch.
+                    // The first node lease reuses the active ATM's epoch, so `epoch` identifies it.
                     let addresses = self.all_addresses();
                     self.edit_leases().hold_all(epoch, addresses);
                 }
@@ -148,7 +148,7 @@ impl State {
 }
 
 impl LeaseTable {
-    /// Returns false in a plain cluster, whose active ATM has all addresses.
+    /// Returns true if any node lease is open. Otherwise the active ATM owns all addresses.
     pub(super) fn has_node_leases(&self) -> bool {
         !self.open.is_empty()
     }
@@ -168,8 +168,8 @@ impl LeaseTable {
         self.node_leases().find(|lease| lease.node == node)
     }
 
-    /// Returns the highest epoch of any ownership, node lease or holding so far. In a plain cluster
-    /// it is the fencing token of all addresses.
+    /// Returns the highest epoch assigned to any leader, node lease or address owner. In a plain
+    /// cluster, this is the fencing token of all addresses.
     pub fn last_epoch(&self) -> Epoch {
         let owned = self
             .leader_epoch
@@ -183,8 +183,9 @@ impl LeaseTable {
         !self.has_node_leases() || is_at_least(self.known, version)
     }
 
-    /// Accepts the next batch of connection changes of a proposer. Fails unless `epoch` is the
-    /// current ownership of a plain cluster, or an unrevoked lease whose last batch is older.
+    /// Accepts a proposer's next batch of connection changes. In a plain cluster, `epoch` must be
+    /// the current leader epoch. Otherwise it must identify an unrevoked lease, and `batch` must
+    /// exceed that lease's last batch number.
     pub(crate) fn take_batch(&mut self, epoch: Epoch, batch: u64) -> Result<(), Refusal> {
         if !self.has_node_leases() {
             return self.current_ownership(epoch).map(drop);
@@ -228,7 +229,8 @@ impl LeaseTable {
         if self.lease_of(node).is_some() || (is_first && node != owner) {
             return Err(Refusal::LeaseNotOpened(node));
         }
-        // The active ATM's engine then stays in its epoch, both now and when the leases end.
+        // Reuse the leader epoch, so that the active ATM's engine stays in the same epoch when node
+        // leases are turned on or off.
         let epoch = if node == owner && (is_first || owned > self.last_shared_epoch) {
             self.last_shared_epoch = owned;
             owned
@@ -255,7 +257,8 @@ impl LeaseTable {
         slots.fold(RefSet::NONE, RefSet::with)
     }
 
-    /// Returns the value for `SharedChange::Leave`, which changes whenever a lease is opened.
+    /// Returns the `last_epoch` value for `SharedChange::Leave`. The value changes whenever a lease
+    /// is opened.
     #[expect(clippy::cast_possible_truncation, reason = "it is only compared")]
     pub fn last_epoch_bits(&self) -> u32 {
         self.last_epoch().0 as u32
@@ -287,8 +290,8 @@ impl LeaseTable {
 }
 
 impl LeaseEditor<'_> {
-    /// Records that every open lease has `version` of the homes. Fails unless `epoch` is the
-    /// current ownership.
+    /// Records that every ATM with an open lease has `version` of the homes. Fails unless `epoch`
+    /// is the current leader epoch.
     pub(crate) fn set_known(&mut self, epoch: Epoch, version: u32) -> Result<Response, Refusal> {
         self.leases.current_ownership(epoch)?;
         let is_new =

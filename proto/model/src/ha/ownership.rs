@@ -1,7 +1,7 @@
-//! The holder of each address, and the moves between holders (ADR-0036).
+//! The owner of each address, and the moves between owners (ADR-0036).
 //!
-//! Invariant: a lease gets a role for an address only after every lease whose earlier role excludes
-//! it has reported the end of that role, or is closed.
+//! Invariant: an ATM is given a role for an address only after every conflicting role has ended. A
+//! role ends when its ATM confirms releasing it, or when that ATM's lease is closed.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,40 +15,40 @@ use crate::planted::{self, Bug};
 /// The ATMs that serve one address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ownership {
-    /// The holder's node lease.
+    /// The owner's node lease.
     pub holder: Option<Epoch>,
-    /// True if the address is forwarded by the shared rules.
+    /// True if the address is forwarded in ECMP mode.
     pub is_shared: bool,
-    /// Rises whenever the holder changes. It is the fencing token for `Notify` programs.
+    /// The fencing token for `Notify` programs. It increases whenever the owner changes.
     pub epoch: Epoch,
-    /// The move that is under way. Until it ends, only `holder` has a role.
+    /// The move in progress, if any. Until it completes, only the owner in `holder` may forward.
     pub moving: Option<PendingMove>,
 }
 
 /// A move that waits for ATMs to give up their earlier roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingMove {
-    /// The next holder's node lease, or `None` if the address will have no holder.
+    /// The next owner's node lease, or `None` if the address will have no owner.
     pub to: Option<Epoch>,
-    /// True if the address will be shared.
+    /// True if the address will be an ECMP address.
     pub is_shared: bool,
     /// The state's last epoch when the move began.
     pub since: Epoch,
-    /// The open leases that have not reported `since` yet. It is never empty.
+    /// The open leases that have not yet reported reaching `since`. Never empty.
     pub waits_for: BTreeSet<Epoch>,
 }
 
-/// The things that an ATM may do for an address while its forwarding lease is valid.
+/// An ATM's role for an address while its forwarding lease is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressRole {
-    /// Nothing but what a backup does.
+    /// The ATM acts only as a backup.
     None,
-    /// Everything that the active ATM of a plain cluster does.
+    /// The ATM owns the address, like the active ATM of a plain cluster.
     Holder {
         /// [`Ownership::epoch`], or `None` in a plain cluster.
         since: Option<Epoch>,
     },
-    /// Forwarding by the shared rules. The holder also does the housekeeping.
+    /// The ATM forwards in ECMP mode. The owner also does the housekeeping.
     Shared {
         /// The slot of this ATM's lease.
         slot: u8,
@@ -62,7 +62,7 @@ impl AddressRole {
 }
 
 impl Ownership {
-    /// Returns the holder and the sharing that the address has once no move is under way.
+    /// Returns the address's owner and ECMP flag after any pending move completes.
     #[must_use]
     pub const fn target(&self) -> (Option<Epoch>, bool) {
         match &self.moving {
@@ -73,20 +73,20 @@ impl Ownership {
 }
 
 impl LeaseTable {
-    /// Returns the holding of an address. An address without one is served by nobody, except in a
-    /// plain cluster.
+    /// Returns the ownership record of an address. Without one, the address is not served, except
+    /// in a plain cluster.
     pub fn ownership(&self, address: IpAddr) -> Option<&Ownership> {
         self.ownerships.get(&address)
     }
 
-    /// Returns all holdings, in the order of their addresses.
+    /// Returns all ownership records, sorted by address.
     pub fn ownerships(&self) -> impl Iterator<Item = (IpAddr, &Ownership)> {
         let ownerships = self.ownerships.iter();
         ownerships.map(|(address, ownership)| (*address, ownership))
     }
 
-    /// Returns the role of the process whose node lease has the epoch `lease`. In a plain cluster,
-    /// every process is the holder of every address, and only the lease tells them apart.
+    /// Returns the role of the process with the node lease `lease`. In a plain cluster, every
+    /// process has the owner role for every address, and the leader lease decides which one serves.
     pub fn address_role(&self, address: IpAddr, lease: Option<Epoch>) -> AddressRole {
         let lease = lease.and_then(|epoch| self.usable_lease(epoch).ok());
         let (Some(lease), Some(ownership)) = (lease, self.ownership(address)) else {
@@ -120,8 +120,8 @@ impl LeaseTable {
         Ok(())
     }
 
-    /// Returns the role of the proposer with `epoch` for a service. Fails unless that is the
-    /// current ownership of a plain cluster, or an unrevoked lease that has a role.
+    /// Returns a proposer's role for a service. In a plain cluster, `epoch` must be the current
+    /// leader epoch. Otherwise it must identify an unrevoked lease with a role for the service.
     pub(crate) fn writer_role(
         &self,
         catalog: &Catalog,
@@ -143,7 +143,7 @@ impl LeaseTable {
 }
 
 impl LeaseEditor<'_> {
-    /// Applies a `Move`. Fails unless `epoch` is the current ownership and `to` is unrevoked.
+    /// Applies a `Move`. Fails unless `epoch` is the current leader epoch and `to` is unrevoked.
     pub(crate) fn begin_move(
         &mut self,
         epoch: Epoch,
@@ -157,8 +157,8 @@ impl LeaseEditor<'_> {
         Ok(Response::Changed(is_changed))
     }
 
-    /// Ends the roles that exclude the wanted ones, and finishes the moves that need no wait.
-    /// Returns false if every address has that target already.
+    /// Ends the roles that conflict with the requested ones, and completes any move that need not
+    /// wait. Returns false if every address already has the requested target.
     pub(crate) fn move_addresses(
         &mut self,
         mut addresses: Vec<IpAddr>,
@@ -180,13 +180,15 @@ impl LeaseEditor<'_> {
             let is_open_to_all = ownership.is_shared && earlier.is_none();
             let mut waits_for = earlier.map(|it| it.waits_for).unwrap_or_default();
             if is_shared {
-                // The holder goes on, but the others must not start before it has the shared rules.
+                // The owner keeps forwarding, but the other ATMs must wait for it to switch to ECMP
+                // mode.
                 if !ownership.is_shared {
                     waits_for.extend(ownership.holder);
                     ownership.is_shared = true;
                 }
             } else if is_open_to_all {
-                // The next holder forwards already, and keeps the shared rules until it is alone.
+                // The next owner is already forwarding, and stays in ECMP mode until the others
+                // stop.
                 waits_for.extend(open.iter().filter(|lease| Some(**lease) != to));
                 if ownership.holder != to {
                     (ownership.holder, ownership.epoch) = (to, since);
@@ -209,8 +211,8 @@ impl LeaseEditor<'_> {
         true
     }
 
-    /// Stops waiting for `lease` in the moves that began up to `last_epoch`. Returns true if one
-    /// waited for it.
+    /// Stops waiting for `lease` in the moves that began in or before `last_epoch`. Returns true if
+    /// any move was waiting for it.
     pub(crate) fn pass_barrier(&mut self, lease: Epoch, last_epoch: Epoch) -> bool {
         let ownerships = self.leases.ownerships.values_mut();
         let mut is_changed = false;
@@ -234,7 +236,7 @@ impl LeaseEditor<'_> {
         self.homes.add_orphans(|_, _| true);
     }
 
-    /// Removes a lease that has been closed from all holdings and moves.
+    /// Removes a closed lease from all ownership records and moves.
     pub(crate) fn drop_holder(&mut self, lease: Epoch) {
         let mut served = BTreeSet::new();
         for (address, ownership) in &mut self.leases.ownerships {
@@ -250,7 +252,7 @@ impl LeaseEditor<'_> {
         self.finish_moves();
     }
 
-    /// Ends the moves that wait for nobody, and forgets the addresses that nobody serves.
+    /// Completes the moves that are no longer blocked, and removes addresses that no ATM serves.
     fn finish_moves(&mut self) {
         let next = Epoch(self.leases.last_epoch().0.saturating_add(1));
         let mut finished = BTreeSet::new();

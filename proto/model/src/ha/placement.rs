@@ -1,5 +1,5 @@
-//! Decides when a group of addresses leaves its owner: for a fitter ATM, or for a preferred one
-//! (ADR-0040). The default group leaves by a switchover, and any other by a move.
+//! Decides when to transfer an address group to a fitter or a preferred ATM (ADR-0040). The default
+//! group is transferred by a switchover, and other groups by a move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,8 +10,8 @@ use crate::ha::address_groups::AddressGroup;
 use crate::ha::preemption::{self, Preemption};
 use crate::ids::NodeId;
 
-/// After a fault that all ATMs had, the owner gets this long to notice that it has recovered, too.
-/// An ATM checks itself every 500 ms.
+/// Grace period for the owner to detect its own recovery after a fault that affected all ATMs. An
+/// ATM checks itself every 500 ms.
 const RECOVERY_GRACE: Duration = Duration::from_millis(600);
 
 /// The reason for a move.
@@ -29,7 +29,7 @@ pub(super) enum Reason {
     Preferred,
 }
 
-/// The active ATM's memory of how long the other ATMs have been fit.
+/// The active ATM's record of how long the other ATMs have been fit.
 #[derive(Debug, Default)]
 pub(super) struct Placement {
     /// For each group's name, the record of each ATM that has owned the group.
@@ -39,14 +39,14 @@ pub(super) struct Placement {
 #[derive(Debug, Default)]
 struct Record {
     preemption: Preemption,
-    /// True while the owner has a fault, and those ATMs that reply are no better.
+    /// True while the owner has a fault and no reachable ATM is fitter.
     is_stuck: bool,
     grace_until: Instant,
 }
 
 impl Placement {
-    /// Returns the ATM to which `group` should move, or `None` if it should stay. `owner` has the
-    /// group or is about to. Call this periodically on the active ATM.
+    /// Returns the ATM to which `group` should move, or `None` if it should stay. `owner` is the
+    /// current owner, or the target of a pending move. Call this periodically on the active ATM.
     pub(super) fn choose<'a>(
         &mut self,
         group: &AddressGroup,
@@ -76,7 +76,7 @@ impl Placement {
             }
             return (owner.is_leaving || now >= record.grace_until).then_some((*better, defect?));
         }
-        // Without `Preempt`, only the ATMs of `prefer=` take addresses from a working owner.
+        // Without `Preempt`, only ATMs listed in `prefer=` may take addresses from a healthy owner.
         let mut preferred = preemption::preferred(&pool.for_group(group), owner.name).to_vec();
         preferred.retain(|name| pool.preempt.is_some() || group.prefer.contains(name));
         let fit = ranked.iter().filter(|it| it.is_fit_for(group));
@@ -99,13 +99,13 @@ impl Placement {
         }
     }
 
-    /// Forgets which ATMs have been fit. Call this while [`Self::choose`] is not called.
+    /// Resets the fitness timers. Call this whenever [`Self::choose`] is not being polled.
     pub(super) fn restart_delays(&mut self) {
         let records = self.records.values_mut().flat_map(BTreeMap::values_mut);
         records.for_each(Record::restart_delays);
     }
 
-    /// Forgets all but `groups` and the members.
+    /// Drops the records of groups that are not in `groups`, and of ATMs that are not members.
     pub(super) fn retain(&mut self, groups: &[AddressGroup], is_member: impl Fn(NodeId) -> bool) {
         let names: BTreeSet<&str> = groups.iter().map(AddressGroup::name).collect();
         self.records.retain(|name, records| {
@@ -185,7 +185,7 @@ mod tests {
     struct Rig(Placement, AddressGroup, Option<Duration>);
 
     impl Rig {
-        /// Returns the holder after one decision.
+        /// Returns the owner after one decision.
         fn step(&mut self, holder: &str, states: &str, second: u64) -> String {
             let Self(placement, group, preempt) = self;
             let pool = PoolOrder {

@@ -9,23 +9,24 @@ use std::time::Duration;
 
 use crate::Instant;
 
-/// An ATM that loses the role this soon after it preempted has not been as fit as it seemed.
+/// A preemption counts as failed if the ATM loses the active role again within this time.
 const PROBATION: Duration = Duration::from_mins(1);
 
-/// The extra delay after the second such loss in a row. Each further loss doubles it.
+/// The extra delay after two consecutive failed preemptions. Each further failure doubles it.
 const BACKOFF_MIN: Duration = Duration::from_secs(10);
 
-/// The longest extra delay, so that a repaired ATM gets the role without an operator.
+/// Maximum extra delay, so that a repaired ATM regains the role without operator action.
 const BACKOFF_MAX: Duration = Duration::from_mins(10);
 
 /// One ATM's record of the ATMs that may preempt it.
 #[derive(Debug, Default)]
 pub struct Preemption {
-    /// The start of each preferred ATM's uninterrupted fitness, while this ATM is active.
+    /// The time since which each preferred ATM has been continuously fit. This is tracked only
+    /// while this ATM is active.
     fit_since: BTreeMap<String, Instant>,
-    /// The latest preemption, until this ATM is active again.
+    /// The ATM that last preempted this one, and when. Cleared when this ATM becomes active again.
     latest: Option<(String, Instant)>,
-    /// For each ATM, the number of preemptions in a row that did not outlast [`PROBATION`].
+    /// For each ATM, the number of consecutive preemptions that failed within [`PROBATION`].
     losses: BTreeMap<String, u32>,
 }
 
@@ -70,7 +71,7 @@ impl Preemption {
         self.restart_delays();
     }
 
-    /// Forgets who has been fit. Call this while nobody is observed, as on a backup.
+    /// Resets the fitness timers. Call this while fitness is not monitored, such as on a backup.
     pub fn restart_delays(&mut self) {
         self.fit_since.clear();
     }
@@ -98,13 +99,13 @@ mod tests {
         Instant::BOOT + Duration::from_secs(second)
     }
 
-    /// The active ATM is `c` of the pool `abcd`.
+    /// Runs one observation for the pool `a`, `b`, `c`, `d`, with `c` active.
     fn observe(rules: &mut Preemption, fit: &str, second: u64) -> Option<String> {
         let order = names("abcd");
         rules.observe(preferred(&order, "c"), &names(fit), DELAY, at(second))
     }
 
-    /// Returns the second at which `a` preempts, if it is fit from the second `from` on.
+    /// Returns the time in seconds at which `a` preempts, if it becomes fit at `from`.
     fn preempt(rules: &mut Preemption, from: u64) -> u64 {
         let due = (from..from + 1000).find(|second| observe(rules, "a", *second).is_some());
         rules.record_switchover("a".to_owned(), at(due.unwrap()));

@@ -1,8 +1,8 @@
-//! Ranks the ATMs for a group of addresses. Every successor is chosen by [`rank`]: in a switchover,
-//! by a leader that cannot serve, and for a group with `prefer=` or `Track`.
+//! Ranks the ATMs for a group of addresses. [`rank`] chooses the successor in a switchover, the
+//! replacement for a leader that cannot serve, and the owner of a group with `prefer=` or `Track`.
 //!
-//! Invariant: P1 does not depend on the ranking. A stale or missing status can misplace an address,
-//! but the leases keep it from being duplicated.
+//! Invariant: P1 does not depend on the ranking. A stale or missing status can put an address on
+//! the wrong ATM, but the leases prevent two ATMs from owning it.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -11,46 +11,46 @@ use super::fitness::{Fitness, Need};
 use crate::ha::address_groups::AddressGroup;
 use crate::ids::NodeId;
 
-/// An ATM that owns a group, or could.
+/// A current or potential owner of an address group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate<'a> {
     pub(super) id: NodeId,
     pub(super) name: &'a str,
-    /// True if it is disabled, being removed or shutting down.
+    /// True if the ATM is disabled, being removed or shutting down.
     pub(super) is_leaving: bool,
-    /// The index of the last log entry that it is known to have.
+    /// The index of the last log entry that the ATM is known to have.
     pub(super) matched: Option<u64>,
-    /// `None` if it has not replied.
+    /// `None` if the ATM has not replied.
     pub(super) fitness: Option<&'a Fitness>,
 }
 
-/// The settings of `AtmPool` that the ranking follows.
+/// The `AtmPool` settings that affect the ranking.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PoolOrder {
     /// The names of the ATMs, in the order of `AddAtm`.
     pub(super) atms: Vec<String>,
-    /// The delay of `Preempt`, if that is set.
+    /// The `Preempt` delay, if configured.
     pub(super) preempt: Option<Duration>,
 }
 
 impl PoolOrder {
-    /// Returns the ATMs of the group's `prefer=`, followed by the others.
+    /// Returns the ATMs listed in the group's `prefer=`, followed by the remaining ATMs.
     pub(super) fn for_group(&self, group: &AddressGroup) -> Vec<String> {
         let rest = self.atms.iter().filter(|name| !group.prefer.contains(name));
         group.prefer.iter().chain(rest).cloned().collect()
     }
 }
 
-/// Sorts the candidates for `group`, the best first. The criteria, in order, are that an ATM stays,
-/// can serve some addresses, has no fault at all, and passes the group's checks. The configured
-/// order decides among equals.
+/// Sorts the candidates for `group`, best first. The criteria, in order, are: not leaving, able to
+/// serve some addresses, free of faults, and passing the group's checks. The configured order
+/// breaks ties.
 pub(super) fn rank<'a>(
     group: &AddressGroup,
     candidates: &[Candidate<'a>],
     pool: &PoolOrder,
 ) -> Vec<Candidate<'a>> {
     let (order, mut ranked) = (pool.for_group(group), candidates.to_vec());
-    // The next leader needs the whole log, so the longest one makes the shortest switchover.
+    // The next leader must catch up first, so the ATM with the longest log takes over fastest.
     let goes_by_log = group.is_default() && pool.preempt.is_none();
     ranked.sort_by_key(|it| {
         let [stays, is_fit, passes] = it.proven(group, |_| false);
@@ -65,7 +65,7 @@ pub(super) fn rank<'a>(
     ranked
 }
 
-/// Whether an ATM stays, has no fault, and passes a group's checks. Greater is better.
+/// Whether an ATM is not leaving, has no fault, and passes a group's checks. Greater is better.
 type Score = [bool; 3];
 
 impl Candidate<'_> {
@@ -74,10 +74,12 @@ impl Candidate<'_> {
         self.proven(group, |_| false) == [true; 3]
     }
 
-    /// Returns true if this ATM is known to serve `group` better than `other`. If `is_serving`, the
-    /// other has the benefit of the doubt, so that a new check or a lost reply moves nothing.
+    /// Returns true if this ATM is known to be fitter for `group` than `other`. If `is_serving`,
+    /// unknown results count in favour of `other`, so that a new check or a lost reply causes no
+    /// move.
     pub(super) fn outranks(&self, other: &Self, group: &AddressGroup, is_serving: bool) -> bool {
-        // For example, dead servers must not keep a floating address on a host that has failed.
+        // Ignore partial faults that both ATMs have. For example, dead servers must not keep a
+        // floating address on a failed host.
         let is_shared = |need: Need| need.is_partial() && self.lacks(need) && other.lacks(need);
         let theirs = match is_serving {
             true => other.presumed(group, is_shared),
@@ -86,8 +88,8 @@ impl Candidate<'_> {
         self.proven(group, is_shared) > theirs
     }
 
-    /// Returns true if this ATM should announce the ECMP `group`: unless it is leaving, or one of
-    /// the `others` outranks it. `does_now` is true if it announces already.
+    /// Returns true if this ATM should announce the ECMP `group`: it is not leaving, and none of
+    /// the `others` outranks it. `does_now` is true if it is already announcing the group.
     pub(super) fn announces(&self, group: &AddressGroup, does_now: bool, others: &[Self]) -> bool {
         !self.is_leaving && !others.iter().any(|it| it.outranks(self, group, does_now))
     }
@@ -97,14 +99,14 @@ impl Candidate<'_> {
             .is_some_and(|it| it.lacks().any(|it| it == need))
     }
 
-    /// Returns the score that is certain.
+    /// Returns the pessimistic score, which counts unknown results as failures.
     fn proven(&self, group: &AddressGroup, is_ignored: impl Fn(Need) -> bool) -> Score {
         let is_fit = self.fitness.is_some_and(|it| it.lacks().all(is_ignored));
         let passes = |name: &String| self.fitness.is_some_and(|it| it.check(name).passes);
         [!self.is_leaving, is_fit, group.tracks.iter().all(passes)]
     }
 
-    /// Returns the score that has not been disproved.
+    /// Returns the optimistic score, which counts unknown results as successes.
     fn presumed(&self, group: &AddressGroup, is_ignored: impl Fn(Need) -> bool) -> Score {
         let mut failures = self.fitness.into_iter().flat_map(Fitness::failures);
         let is_fit = failures.all(|(need, _)| is_ignored(*need));

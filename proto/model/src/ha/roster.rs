@@ -9,7 +9,7 @@ use crate::ids::NodeId;
 use crate::state::level::Level;
 use crate::state::{Ineligibility, MemberEntry};
 
-/// The table of the state that describes the ATMs.
+/// The replicated state that describes the ATMs.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Roster {
     /// The format level at which commands and snapshots are written.

@@ -1,7 +1,8 @@
-//! Says which addresses this ATM serves now, and why any other is not announced.
+//! Determines which addresses this ATM is serving, and why it does not announce the others.
 //!
-//! The controller derives one [`Serving`], and the floating addresses, BGP and `Notify` follow it.
-//! P1 does not depend on their speed, because the packet path checks the lease itself.
+//! The controller computes one [`Serving`] value, which drives the floating addresses, BGP and
+//! `Notify`. P1 does not depend on how quickly these react, because the packet path checks the
+//! lease itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,18 +15,19 @@ use crate::ha::address_groups::AddressGroup;
 use crate::ha::ownership::AddressRole;
 use crate::ids::Epoch;
 
-/// The time for which an outranked ATM keeps its ECMP routes. If all ATMs fail at once, each has
-/// heard of the others' faults by then, and none withdraws.
+/// The delay before an outranked ATM withdraws its ECMP routes. If all ATMs fail at once, each
+/// receives the others' fault reports in this time, so none withdraws.
 const WITHDRAWAL_DELAY: Duration = Duration::from_millis(100);
 
-/// This ATM's part in serving every address of the cluster.
+/// This ATM's serving status for every address of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Serving {
-    /// The epoch of the forwarding lease, while that is valid.
+    /// The epoch of the forwarding lease, if the lease is valid.
     pub lease: Option<Epoch>,
-    /// The fencing token of the active ATM, while this ATM is active and no check drops everything.
+    /// This ATM's fencing token. `None` if the ATM is not active, or if a failed check has made it
+    /// drop all addresses.
     pub leader_token: Option<Epoch>,
-    /// The generation and the last epoch of the state that this value follows.
+    /// The generation and last epoch of the state from which this value was derived.
     pub generation: u64,
     pub last_epoch: Epoch,
     /// True while a check of `AtmPool` with `on-fail=drop` is down.
@@ -40,25 +42,25 @@ pub struct Serving {
     rest: Status,
     /// The ECMP addresses for which this ATM is among the fittest.
     attracted: BTreeSet<IpAddr>,
-    /// The end of [`WITHDRAWAL_DELAY`], while one of them is about to be withdrawn.
+    /// The end of [`WITHDRAWAL_DELAY`], if an ECMP route is about to be withdrawn.
     withdraw_at: Option<Instant>,
 }
 
-/// This ATM's part in serving one address.
+/// This ATM's serving status for one address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Status {
     /// This ATM alone serves the address, and has this fencing token.
     Owner(Epoch),
-    /// This ATM announces the address beside other ATMs (`active=all`).
+    /// This ATM announces the address together with other ATMs (`active=all`).
     Ecmp,
     /// The address belongs to the leader, and this ATM has no valid lease.
     #[default]
     NoLease,
-    /// The address belongs to another node lease, is moving, or this ATM's node lease is invalid.
+    /// Another ATM owns the address, the address is moving, or this ATM's node lease is invalid.
     NotOwner,
     /// A tracked check with `on-fail=drop` is down.
     Dropped,
-    /// This ATM forwards the ECMP address, but is leaving or knows of a fitter ATM.
+    /// This ATM forwards the ECMP address, but is leaving or is less fit than another ATM.
     Outranked,
     /// The address is new, and waits for its firewall rules.
     AwaitsFirewall,
@@ -74,7 +76,7 @@ impl Status {
         }
     }
 
-    /// Returns true if the address is this ATM's to serve, whether or not it is announced.
+    /// Returns true if the address is assigned to this ATM, whether or not it is announced.
     pub const fn has_role(self) -> bool {
         !matches!(self, Self::NoLease | Self::NotOwner)
     }
@@ -100,20 +102,21 @@ impl Serving {
         statuses.chain(self.leader_status()).collect()
     }
 
-    /// Returns true if this ATM has a valid lease, and every address that it owned in `earlier`.
+    /// Returns true if this ATM has a valid lease and still owns every address that it owned in
+    /// `earlier`.
     pub fn owns_all_of(&self, earlier: &Self) -> bool {
         let mut owned = earlier.addresses.iter().filter(|it| it.1.token().is_some());
         self.lease.is_some() && owned.all(|(it, _)| self.status(*it).token().is_some())
     }
 
-    /// Records that an address is not served before it has its firewall rules.
+    /// Marks an address as waiting for its firewall rules before it can be served.
     pub fn await_firewall(&mut self, address: IpAddr) {
         if self.status(address).is_announced() {
             self.addresses.insert(address, Status::AwaitsFirewall);
         }
     }
 
-    /// Returns this value as it is once the leases have expired.
+    /// Returns the serving state that applies after the leases expire.
     #[must_use]
     pub fn expired(&self) -> Self {
         Self {
@@ -127,7 +130,7 @@ impl Serving {
         }
     }
 
-    /// Derives the value that follows this one. `lease` is the valid forwarding lease.
+    /// Computes the next serving state. `lease` is the valid forwarding lease.
     pub(super) fn next(&self, cx: &mut Context<'_>, lease: Option<Epoch>) -> Self {
         let (state, fitness) = (cx.state(), cx.seen.fitness);
         let drops =
@@ -145,7 +148,8 @@ impl Serving {
             attracted.extend(&self.attracted);
             cx.wake_at(at);
         }
-        // After the node leases have ended, the token must stay above those that they had.
+        // After a return to a plain cluster, the fencing token must still exceed every token issued
+        // under node leases.
         let token = |epoch: Epoch| match state.leader_epoch() {
             Some(it) if it.epoch == epoch && !state.has_node_leases() => state.last_epoch(),
             Some(_) | None => epoch,
@@ -158,7 +162,8 @@ impl Serving {
                 Status::Owner(since.unwrap_or(token(lease)))
             }
             (_, AddressRole::Shared { is_holder, .. }) => {
-                // During a move, no other ATM forwards.
+                // The owner must announce the address during a move, because no other ATM is
+                // forwarding it.
                 let is_moving = state
                     .ownership(address)
                     .is_some_and(|it| it.moving.is_some());
@@ -206,7 +211,8 @@ impl Serving {
         for group in cx.groups.iter() {
             let does_now = !group.addresses.is_disjoint(&self.attracted);
             if !group.is_shared {
-                // An address that had `active=all` keeps its routes until it has moved.
+                // When `active=all` is removed, keep announcing the address until it has moved to
+                // one owner.
                 attracted.extend(group.addresses.intersection(&self.attracted));
             } else if own.announces(group, does_now, &candidates) {
                 attracted.extend(&group.addresses);

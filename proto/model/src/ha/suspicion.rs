@@ -30,9 +30,9 @@ pub struct LogEnd {
 /// How suitable a voter is as the next leader. A better candidacy compares greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Candidacy {
-    /// The log comes first, because a voter with a longer log would refuse its vote.
+    /// Compared first, because a voter rejects a candidate whose log is behind its own.
     pub log: LogEnd,
-    /// False if the voter would have to pass the leadership on, as a witness does.
+    /// False if the voter would have to transfer leadership, as a witness does.
     pub can_serve: bool,
 }
 

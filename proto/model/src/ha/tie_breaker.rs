@@ -1,11 +1,11 @@
-//! Decides when an ATM without a quorum serves, with a lease from its tie-breaker. The numbered
-//! rules and the safety argument are in docs/adr/0031-two-machines.md.
+//! Decides when an ATM without a quorum may serve under a tie-breaker lease. The numbered rules and
+//! the safety argument are in docs/adr/0031-two-machines.md.
 //!
-//! The caller passes on what the dataplane has heard, calls [`TieBreakerRules::step`], and does
-//! what that returns. It holds the lock on the [`LeaseRules`] throughout.
+//! The caller reports the frames that the dataplane received, calls [`TieBreakerRules::step`], and
+//! acts on the result. It holds the lock on the [`LeaseRules`] throughout.
 //!
-//! Invariant: a lease begins only after a whole lease wait in which the tie-breaker replied and no
-//! other ATM was heard to serve. A reply never extends a lease that has expired.
+//! Invariant: a lease begins only after a full lease wait during which the tie-breaker replied and
+//! no other ATM reported serving. A reply never extends an expired lease.
 
 mod hearing;
 mod requests;
@@ -23,47 +23,48 @@ use crate::planted::{self, Bug};
 pub use hearing::Hearing;
 use requests::Requests;
 
-/// The interval between requests while nothing depends on them.
+/// The interval between tie-breaker requests while no lease or takeover depends on them.
 pub const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a beacon describes its sender. This allows for the loss of one.
+/// The time for which a beacon stays valid. This allows for one lost beacon.
 pub const BEACON_VALIDITY: Duration = Duration::from_millis(2500);
 
-/// The time, beyond one lease, that Raft gets to elect a leader after a start.
+/// Time allowed for Raft to elect a leader after startup, in addition to one lease duration.
 const START_GRACE: Duration = Duration::from_secs(1);
 
 /// The number of probes for the VIPs that must go unanswered (RFC 5227 §1.1, `PROBE_NUM`).
 const PROBES: u8 = 3;
 
-/// The time between two probes. A host on the link replies much faster, and each adds to a
+/// The interval between probes. Hosts on the link reply much faster, and each probe delays
 /// failover.
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A beacon can make the lease wait at most this many times longer, because it may be forged.
+/// Maximum factor by which a beacon can extend the lease wait, since beacons may be forged.
 const LEASE_FACTOR_MAX: u32 = 10;
 
 /// The role that an ATM states in its beacon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Standby,
-    /// It has lost its group, and is waiting to take over.
+    /// The ATM has lost contact with its cluster, and is waiting to take over.
     Wants,
-    /// It holds a lease without a majority, or will once the tie-breaker replies.
+    /// The ATM holds a lease without a majority, or will once the tie-breaker replies.
     Serves,
-    /// It is the leader of a majority.
+    /// The ATM is the leader of a majority.
     Leads,
 }
 
-/// The broadcast with which an ATM tells the others of its group what it does.
+/// The broadcast in which an ATM advertises its role to the rest of its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Beacon {
     pub node: NodeId,
     pub role: Role,
-    /// The epoch in which the ATM serves, or else the highest that it has begun alone.
+    /// The ATM's current epoch if it is serving, otherwise the highest epoch that it has begun
+    /// without a quorum.
     pub epoch: Epoch,
-    /// The length of its leases.
+    /// The sender's lease duration.
     pub lease: Duration,
-    /// True if it may become active, has no fault, and gets replies from its tie-breaker.
+    /// True if the sender may become active, has no fault, and gets replies from its tie-breaker.
     pub is_ready: bool,
 }
 
@@ -71,9 +72,9 @@ pub struct Beacon {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
     pub beacon: Beacon,
-    /// True if the VIPs are to be asked for, too.
+    /// True to also probe whether another host answers for the VIPs.
     pub probes_vips: bool,
-    /// True if the VIPs are to be announced again, because another ATM has served them.
+    /// True to announce the VIPs again, because another ATM has served them.
     pub announces_vips: bool,
 }
 
@@ -82,9 +83,9 @@ pub struct Request {
 pub struct Observation {
     /// The address of the tie-breaker, if one is configured and known.
     pub tie_breaker: Option<IpAddr>,
-    /// Whether a tie-breaker is configured, and another member could take over by it.
+    /// Whether a tie-breaker is configured and another member could use it to take over.
     pub has_peer: bool,
-    /// Whether another member's beacons are known not to arrive (rule 12).
+    /// Whether this ATM has detected that it cannot receive another member's beacons (rule 12).
     pub is_deaf: bool,
     /// Whether the other members could form a majority without this ATM.
     pub can_be_outvoted: bool,
@@ -92,7 +93,7 @@ pub struct Observation {
     pub has_link: bool,
     /// Whether this ATM may become active.
     pub is_eligible: bool,
-    /// Whether this ATM knows that it cannot serve clients.
+    /// Whether this ATM has detected a fault that prevents it from serving clients.
     pub has_fault: bool,
     /// Whether the state is forked.
     pub is_forked: bool,
@@ -104,7 +105,7 @@ pub struct Observation {
     pub longest_lease: Duration,
 }
 
-/// Work on the state, which the caller runs beside further steps.
+/// An operation on the state, which the caller runs concurrently with later steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Task {
     Fork,
@@ -115,7 +116,7 @@ pub enum Task {
     Discard,
 }
 
-/// A change that operators are told about.
+/// A change that is reported to operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     TookOver(Epoch),
@@ -141,11 +142,11 @@ pub enum YieldReason {
 /// The result of a [`TieBreakerRules::step`].
 #[derive(Clone, Copy, Debug)]
 pub struct Step {
-    /// To be sent now.
+    /// The request to send now.
     pub request: Option<Request>,
     pub task: Option<Task>,
     pub change: Option<Change>,
-    /// The latest time for the next step.
+    /// The deadline for the next step.
     pub wake: Instant,
 }
 
@@ -154,14 +155,15 @@ pub struct Step {
 enum Takeover {
     None,
     Preparing,
-    /// The last `clear` probes have had a reply from the tie-breaker, and none for a VIP.
+    /// The ATM is probing the VIPs. `clear` counts the consecutive probes in which the tie-breaker
+    /// replied and no host answered for a VIP.
     Probing {
         epoch: Epoch,
         clear: u8,
     },
 }
 
-/// The state machine with which one process uses its tie-breaker.
+/// The state machine that decides when this process may serve under a tie-breaker lease.
 #[derive(Clone, Debug)]
 pub struct TieBreakerRules {
     me: NodeId,
@@ -170,12 +172,12 @@ pub struct TieBreakerRules {
     seen: Observation,
     requests: Requests,
     takeover: Takeover,
-    /// The lease wait counts from this instant at the earliest.
+    /// The earliest time from which the lease wait may be measured.
     listening_since: Instant,
-    /// The last beacon of a leader, and the last of an ATM that takes over before this one.
+    /// The times of the last beacons from a leader and from a higher-ranked takeover candidate.
     leader_heard: Instant,
     better_heard: Instant,
-    /// The last beacon of an ATM that wants to serve.
+    /// The time of the last beacon from an ATM that is waiting to take over.
     wish_heard: Option<Instant>,
     /// The last standby that could take over, and the time of its beacon.
     ready_peer: Option<(NodeId, Instant)>,
@@ -183,13 +185,13 @@ pub struct TieBreakerRules {
     peer_lease: Duration,
     /// True if a host has answered for a VIP since the last request.
     is_vip_taken: bool,
-    /// The first and the last time that an ATM which should yield was heard to serve.
+    /// The first and last times that an ATM reported serving although it should have yielded.
     contested: Option<(Instant, Instant)>,
     change: Option<Change>,
 }
 
-/// Returns the lowest epoch above `used` that the member at `position` among `members` may begin
-/// alone. No two members get the same epoch, even if they know nothing of each other (rule 9).
+/// Returns the lowest epoch above `used` that is reserved for the member at `position` among
+/// `members`. No two members get the same epoch, even if they cannot communicate (rule 9).
 pub fn next_epoch(used: Epoch, position: u64, members: u64) -> Epoch {
     if planted::is(Bug::EpochReused) {
         return used.max(Epoch(1));
@@ -231,7 +233,7 @@ impl TieBreakerRules {
         matches!(self.takeover, Takeover::Probing { .. })
     }
 
-    /// Records a beacon of another ATM of this group.
+    /// Records a beacon from another ATM in this cluster.
     pub fn beacon_received(&mut self, lease: &mut LeaseRules, beacon: Beacon, now: Instant) {
         let from = beacon.node;
         if from == self.me {
@@ -269,8 +271,8 @@ impl TieBreakerRules {
         self.is_vip_taken = !planted::is(Bug::NoAddressProbe);
     }
 
-    /// Records a reply of the tie-breaker that reached this host at `arrived`. Pass on all beacons
-    /// and claims that came before it first.
+    /// Records a tie-breaker reply that reached this host at `arrived`. Report all earlier beacons
+    /// and VIP claims first.
     pub fn reply_received(&mut self, lease: &mut LeaseRules, arrived: Instant, now: Instant) {
         let Some((sent, role)) = self.requests.reply_received(arrived) else {
             return;
@@ -317,7 +319,7 @@ impl TieBreakerRules {
         }
         self.seen = seen;
         lease.set_needs_second(self.needs_second(lease, now));
-        // A sole voter extends its own lease only when it is asked for it.
+        // Query the lease, because a sole voter extends it only during this call.
         lease.lease(now);
         self.follow_lease(lease, now);
         self.resolve_contest(lease, now);
@@ -334,9 +336,11 @@ impl TieBreakerRules {
         }
     }
 
-    /// Returns true if this ATM, as a sole voter, must not be its own quorum (rule 11).
+    /// Returns true if this ATM, even as the sole voter, needs another member's acknowledgement to
+    /// hold a lease (rule 11).
     fn needs_second(&self, lease: &LeaseRules, now: Instant) -> bool {
-        // Without a carrier, the host may only have lost its default route.
+        // Without a carrier, assume that a tie-breaker exists even if none is known, because losing
+        // the carrier can remove the default route.
         let is_usable = match self.seen.tie_breaker {
             Some(_) => !self.requests.is_dead(),
             None => !self.seen.has_link,
@@ -349,7 +353,8 @@ impl TieBreakerRules {
     /// Starts and stops the renewals of a lease (rules 2, 3 and 10).
     fn follow_lease(&mut self, lease: &mut LeaseRules, now: Instant) {
         let needs_renewals = self.seen.is_forked || self.renewals_due(lease, now) <= now;
-        // The other ATM of a pair takes over only if it hears this one. A majority does not ask.
+        // In a pair, the other ATM takes over only if it can receive this ATM's beacons. A majority
+        // takes over regardless.
         let is_unsafe = self.seen.is_deaf && self.seen.can_be_outvoted;
         match lease.standalone_lease() {
             Some(held) if held.until <= now && !planted::is(Bug::RenewalAfterLapse) => {
@@ -366,14 +371,14 @@ impl TieBreakerRules {
         }
     }
 
-    /// Returns the time from which the quorum's lease is too old to rely on.
+    /// Returns when tie-breaker renewals must start if the quorum does not extend the lease again.
     fn renewals_due(&self, lease: &LeaseRules, now: Instant) -> Instant {
         lease
             .quorum_lease(now)
             .map_or(Instant::BOOT, |(_, sent)| sent + self.heartbeat * 135 / 100)
     }
 
-    /// Yields to another ATM that serves, or that would serve better (rule 6).
+    /// Yields to another ATM that is already serving, or is fitter to serve (rule 6).
     fn resolve_contest(&mut self, lease: &mut LeaseRules, now: Instant) {
         let recent = 2 * self.heartbeat;
         self.contested = self.contested.filter(|(_, last)| now < *last + recent);
@@ -392,7 +397,7 @@ impl TieBreakerRules {
         } else if let Some((id, at)) = self.ready_peer
             && now < at + BEACON_VALIDITY
             && self.seen.has_fault
-            // An orderly switchover is better, if the other ATM can be reached.
+            // Prefer an orderly switchover if the other ATM is reachable.
             && lease.member_contact().unwrap_or_default() + self.wait() <= now
         {
             self.give_way(lease, id, YieldReason::Fault, now);
@@ -427,7 +432,8 @@ impl TieBreakerRules {
             let is_stuck = seen.is_stalled && self.answers();
             return (!seen.is_forked && (is_cut_off || is_stuck)).then_some(Task::Fork);
         }
-        // After a lapse, the fork is kept for the next takeover, unless another ATM has served.
+        // After the lease expires, keep the fork for the next takeover unless another ATM has
+        // served.
         let other = self.other_heard(lease).max(lease.successor_heard());
         let is_replaced = other.is_some_and(|at| at > lease.held_until());
         (seen.is_forked && is_replaced && !may_take_over).then_some(Task::Discard)
@@ -437,7 +443,7 @@ impl TieBreakerRules {
         if self.request_due(lease, now)? > now {
             return None;
         }
-        // Time in which this ATM may have been deaf does not count for the lease wait (rule 4).
+        // The lease wait excludes any time in which this ATM may have missed beacons (rule 4).
         let heard = self.last_heard(lease, now);
         let awake_until = self.requests.last_sent().max(heard) + self.silence() + self.interval();
         if now > awake_until || self.requests.is_open_since(heard) {
@@ -490,11 +496,11 @@ impl TieBreakerRules {
         }
     }
 
-    /// Returns when the next request is to be sent, or `None` without a tie-breaker.
+    /// Returns when the next request is due, or `None` if there is no tie-breaker.
     fn request_due(&self, lease: &LeaseRules, now: Instant) -> Option<Instant> {
         self.seen.tie_breaker?;
         let is_recent = |at: Instant| now < at + self.wait();
-        // A leader has to tell an ATM that has lost touch with it not to serve.
+        // A leader must send beacons to keep a disconnected ATM from taking over.
         let is_challenged = self.wish_heard.is_some_and(is_recent)
             || lease.renewals().any(|(_, it)| is_recent(it.at));
         let leads = lease.held(now).is_some() || lease.has_majority(self.lease, now);
@@ -524,7 +530,7 @@ impl TieBreakerRules {
         ahead.fold(now + self.interval(), Instant::min)
     }
 
-    /// Returns true if this ATM could take over, and has not heard of an active ATM for a while.
+    /// Returns true if this ATM could take over, and has seen no recent sign of an active ATM.
     fn is_listening(&self, lease: &LeaseRules, now: Instant) -> bool {
         self.may_serve()
             && lease.standalone_lease().is_none()
@@ -543,13 +549,13 @@ impl TieBreakerRules {
         other.max(lease.group_contact(now))
     }
 
-    /// Returns the last time that another ATM said that it serves or leads.
+    /// Returns the last time that another ATM reported serving or leading.
     fn other_heard(&self, lease: &LeaseRules) -> Option<Instant> {
         let renewals = lease.renewals().map(|(_, renewal)| renewal.at);
         renewals.chain([self.leader_heard]).max()
     }
 
-    /// Returns true if this ATM may take over. Silence proves nothing to a deaf one (rule 12).
+    /// Returns true if this ATM may take over. It must be able to receive beacons (rule 12).
     const fn may_serve(&self) -> bool {
         self.seen.is_eligible && !self.seen.is_deaf
     }
@@ -562,13 +568,13 @@ impl TieBreakerRules {
         lease_wait(self.lease.max(self.peer_lease).max(self.seen.longest_lease))
     }
 
-    /// Returns the silence after which a backup begins to test its link. That must be before the
-    /// active ATM begins its renewals.
+    /// Returns how long a backup waits without contact before testing its link. The test must start
+    /// before the active ATM begins its tie-breaker renewals.
     fn silence(&self) -> Duration {
         self.heartbeat * 110 / 100
     }
 
-    /// Returns the time between two requests on which a lease depends.
+    /// Returns the request interval to use while a lease depends on the tie-breaker.
     fn interval(&self) -> Duration {
         self.heartbeat / 2
     }

@@ -14,7 +14,8 @@ pub const TEXT_BYTES_MAX: usize = 240;
 /// An entry in the event log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterEvent {
-    /// The sequence number, which starts at 1. It skips only events that a merge no longer had.
+    /// The sequence number, starting at 1. Gaps occur only if a fork discarded events before its
+    /// merge.
     pub number: u64,
     /// The time of the event in Unix milliseconds on the proposing ATM's wall clock, or 0 if
     /// unknown.
@@ -31,7 +32,7 @@ pub struct ClusterEvent {
 }
 
 impl ClusterEvent {
-    /// Returns everything but the number.
+    /// Returns all fields of the event except its sequence number.
     fn content(&self) -> (u64, [&str; 4]) {
         let texts = [self.kind.as_str(), &self.server, &self.service, &self.text];
         (self.at_ms, texts)
@@ -92,8 +93,8 @@ impl Events {
         Self { last, kept }
     }
 
-    /// Appends those of `events` that are not in the log yet. The last number becomes at least
-    /// `last`, so that a reader of the log from which they come misses no later event.
+    /// Appends the `events` that are not in the log yet. Advances the sequence number to at least
+    /// `last`, so that readers of the source log miss no later event.
     pub(crate) fn merge(&mut self, mut events: Vec<ClusterEvent>, last: u64) {
         let known: BTreeSet<_> = self.kept.iter().map(ClusterEvent::content).collect();
         events.retain(|event| !known.contains(&event.content()));

@@ -75,7 +75,8 @@ impl Streak {
 pub enum DownReason {
     /// The check failed. The diagnostic text is for display only and is never parsed.
     CheckFailed(String),
-    /// The check program could not be started. This counts only if no ATM could start it.
+    /// The check program could not be started. This result is ignored if another ATM could start
+    /// it.
     NotStarted(String),
     /// The server agent has disappeared, and nothing else decapsulates the server's packets.
     AgentGone,
@@ -273,12 +274,13 @@ impl Judge {
         mut votes: BTreeMap<NodeId, &CheckObservation>,
         mut voters: usize,
     ) -> Option<Majority> {
-        // A file that one ATM lacks must not take servers out of rotation (P11).
+        // A check program that is missing on one ATM must not take servers out of rotation (P11).
         if votes.values().any(|check| check.was_started()) {
             voters -= votes.values().filter(|check| !check.was_started()).count();
             votes.retain(|_, check| check.was_started());
         } else if votes.len() < voters {
-            // An ATM that has not tried yet may be able to start the program.
+            // Give no verdict yet, because an ATM that has not tried may be able to start the
+            // program.
             return None;
         }
         let ups = votes.values().filter(|check| check.is_up()).count();

@@ -1,10 +1,10 @@
 //! The replicated health state: check verdicts, admin states, the event log, and pending `Up` and
 //! `Down` scripts.
 //!
-//! A *check target* is either a server, which is pinged and has the empty service name [`HOST`], or
-//! one service of a server at one of its VIPs. A target without a verdict is up, but a new
-//! server gets clients only after its first one (`pending.rs`). [`judge`] derives verdicts from
-//! the ATMs' reports, which are not replicated.
+//! A *check target* is either a server or one of its services at one VIP. A server is checked by
+//! ping, and its target has the empty service name [`HOST`]. A target without a verdict counts as
+//! up, but a new server gets clients only after its first verdict (`pending.rs`). [`judge`] derives
+//! verdicts from the ATMs' reports, which are not replicated.
 
 mod events;
 pub mod judge;
@@ -84,7 +84,7 @@ pub struct Health {
     pub(crate) roles: BTreeMap<(ServerId, String), RoleEntry>,
 }
 
-/// Says which servers can take connections, given the configuration and their health.
+/// Determines which servers can take connections, given the configuration and their health.
 #[derive(Clone, Copy)]
 pub struct Availability<'a> {
     pub(crate) catalog: &'a Catalog,

@@ -179,7 +179,7 @@ impl Health {
         }
     }
 
-    /// Replaces the admin states of the named servers, as far as the configuration has them.
+    /// Replaces the admin states of the named servers, skipping any that are not configured.
     pub(crate) fn replace_overrides(
         &mut self,
         catalog: &Catalog,

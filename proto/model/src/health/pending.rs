@@ -1,7 +1,7 @@
-//! Keeps clients away from a server that joins a service, until its checks have passed.
+//! Keeps a server that is added to a service out of rotation until its checks have passed.
 //!
-//! The servers of a new service, and so those of the first configuration, are not pending: there is
-//! no better server to send the clients to.
+//! This does not apply to a new service, including any in the first configuration, because such a
+//! service has no other servers to use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use super::{CheckTarget, HOST, Health};
 use crate::config::catalog::Catalog;
 use crate::ids::ServerId;
 
-/// Each server's service names and [`HOST`], each with whether it is pending.
+/// For each server, maps each service name and [`HOST`] to true if its first verdict is pending.
 pub(crate) type Offered = BTreeMap<ServerId, BTreeMap<String, bool>>;
 
 impl Health {
@@ -18,7 +18,8 @@ impl Health {
         from_first.take_while(move |target| target.server == server)
     }
 
-    /// Returns the offers of the current version, for [`mark_pending`](Self::mark_pending).
+    /// Returns the services that each server currently offers, for
+    /// [`mark_pending`](Self::mark_pending).
     pub(crate) fn offered_so_far(&self, catalog: &Catalog) -> Offered {
         let offers = catalog.servers.keys().filter_map(|id| {
             let mut names = catalog.services_of(*id);
@@ -33,8 +34,9 @@ impl Health {
         offers.collect()
     }
 
-    /// Determines the pending targets of a new version. `before` has the offers of the previous
-    /// version, and `is_kept` tells whether an ID still means the same server.
+    /// Determines the pending targets of a new configuration version. `before` lists each server's
+    /// services in the previous version. `is_kept` returns true if an ID still refers to the same
+    /// server.
     pub(crate) fn mark_pending(
         &mut self,
         catalog: &Catalog,

@@ -1,7 +1,7 @@
 //! Derives the servers' roles in single-writer services from the ATMs' reports (ADR-0029).
 //!
-//! A role needs more than half of the ATMs that have a result for the server. An ATM whose check
-//! failed has none, and neither has one that stopped reporting. A tie changes nothing.
+//! A role is accepted if a majority of the ATMs with a result for the server report it. An ATM is
+//! not counted if its check failed or it has stopped reporting. A tie changes nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +32,7 @@ pub struct RoleVotes {
 type Ballots = BTreeMap<NodeId, (Instant, Role)>;
 
 impl RoleVotes {
-    /// Starts without any reports at `now`.
+    /// Starts a vote at `now`, with no reports yet.
     #[must_use]
     pub const fn new(now: Instant) -> Self {
         let atms = BTreeMap::new();
@@ -67,7 +67,7 @@ impl RoleVotes {
                 }
                 let vote = (arrived.saturating_sub(*age), *role);
                 let voters = votes.entry((target.server, target.service.as_str()));
-                // With several VIPs, an ATM's latest check counts.
+                // If an ATM checks the server at several VIPs, use its most recent result.
                 let latest = voters.or_default().entry(*atm).or_insert(vote);
                 if vote.0 > latest.0 {
                     *latest = vote;
@@ -76,7 +76,8 @@ impl RoleVotes {
         }
         let majority = |voters: &Ballots| {
             [Role::Primary, Role::Standby].into_iter().find(|wanted| {
-                // An older result may predate the role that the previous active ATM committed.
+                // Skip results from before this vote began. They may be older than the role that
+                // the previous active ATM committed.
                 let current = voters.values().filter(|(at, _)| *at >= self.began);
                 current.filter(|(_, role)| role == wanted).count() * 2 > voters.len()
             })
@@ -97,8 +98,8 @@ mod tests {
         Instant::BOOT + Duration::from_secs(1_000 + seconds)
     }
 
-    /// Counts at second 20 of the epoch. Each vote is a role, and the seconds at which it was
-    /// checked and reported.
+    /// Counts the votes at time 20 s. Each vote is a role with its check and report times in
+    /// seconds.
     fn count(all: &[(Option<Role>, u64, u64)], began: u64) -> Option<Role> {
         let target = CheckTarget::new(ServerId(1), "db");
         let mut votes = RoleVotes::new(at(began));

@@ -1,4 +1,5 @@
-//! Works out which servers get connections, once for all services that share them (ADR-0042).
+//! Computes which servers get connections. Services with the same servers share the result
+//! (ADR-0042).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,7 +9,7 @@ use crate::SharedList;
 use crate::ids::{ServerId, VirtualServiceId};
 use crate::state::ServiceEntry;
 
-/// The servers of a virtual service. Each field has the result of the method of its name.
+/// The servers of a virtual service. Each field caches the result of the method with the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rotation {
     pub share: SharedList<(ServerId, u16)>,

@@ -30,7 +30,8 @@ pub enum Check {
         protocol: Protocol,
         port: u16,
         /// The port that would be checked without the server's `port=`. NAT does not change the
-        /// protocol, so this port implies TLS just as `port` does.
+        /// protocol, so TLS is the default if either this port or `port` is the well-known TLS
+        /// port.
         service_port: u16,
     },
 }
@@ -54,8 +55,8 @@ pub struct CheckSpec {
 }
 
 impl CheckSpec {
-    /// Returns true if `other` differs at most in its timing and thresholds, so that the results of
-    /// one are valid for the other.
+    /// Returns true if `other` differs only in timing or thresholds, if at all. The two checks can
+    /// then share results.
     #[must_use]
     pub fn asks_the_same(&self, other: &Self) -> bool {
         (&self.check, self.address, self.vip, self.method)
@@ -79,8 +80,8 @@ impl CheckSpec {
     }
 }
 
-/// Everything from which the check targets follow. Two plans compare equal only if their targets
-/// are, and comparing them is much cheaper than listing those.
+/// The inputs that determine the check targets. Equal plans have equal targets, and comparing plans
+/// is much cheaper than listing the targets.
 #[derive(Clone, Debug)]
 pub struct CheckPlan {
     current: Option<Current>,
@@ -102,7 +103,7 @@ impl PartialEq for CheckPlan {
             return self.current.is_none() && other.current.is_none();
         };
         let (one, two) = (&ours.config, &theirs.config);
-        // Only a version changes the rest of the configuration, and the resolved names.
+        // The version number covers the remaining settings and the resolved host names.
         ours.number == theirs.number
             && one.services == two.services
             && one.servers == two.servers

@@ -10,7 +10,7 @@ use crate::config::catalog::Catalog;
 use crate::ids::{ServerId, VirtualServiceId};
 use conf::OnDown;
 
-/// A virtual service as its checks and admin states see it.
+/// Identifies a virtual service for looking up its checks and admin states.
 #[derive(Clone, Copy)]
 struct CheckedService<'a> {
     name: &'a str,
@@ -18,10 +18,10 @@ struct CheckedService<'a> {
 }
 
 impl CheckedService<'_> {
-    /// Returns true if `targets` has one of `server` whose result applies to this service.
+    /// Returns true if `targets` contains a target on `server` that applies to this service.
     fn is_among(self, targets: &BTreeSet<CheckTarget>, server: ServerId) -> bool {
         let mut target = CheckTarget::new(server, HOST);
-        // The target of the server itself sorts first.
+        // The `HOST` target sorts before the targets of the server's services.
         match targets.range(&target..).next() {
             Some(first) if *first == target => return true,
             Some(first) if first.server == server => {}
@@ -49,7 +49,8 @@ impl Availability<'_> {
         !self.fails(server, HOST) && !self.fails(server, service)
     }
 
-    /// Returns true if the server fails a selective check, and so does not have that service now.
+    /// Returns true if the server fails a selective check, meaning that it is not running the
+    /// service.
     pub fn is_unselected(self, server: ServerId, service: &str) -> bool {
         self.catalog.offers.is_selective(server, service) && self.fails(server, service)
     }
@@ -117,7 +118,7 @@ impl Availability<'_> {
     }
 
     /// Returns the servers that may keep clients of a virtual service, regardless of admin state,
-    /// sorted. These are the healthy ones, but only the writer if the service has a single one.
+    /// sorted. These are the healthy servers, restricted to the writer for a single-writer service.
     pub fn serving(self, service: VirtualServiceId) -> Vec<ServerId> {
         let mut servers = self.healthy_servers(service);
         let name = self.catalog.offered_as(service);
@@ -220,8 +221,7 @@ impl Health {
         from_first.take_while(move |down| down.server == server && down.service == service)
     }
 
-    /// Applies health verdicts, and skips those for targets that are not checked. Fails if that
-    /// leaves none.
+    /// Applies health verdicts, skipping those for unchecked targets. Fails if all are skipped.
     pub(crate) fn apply_verdicts(
         &mut self,
         catalog: &Catalog,

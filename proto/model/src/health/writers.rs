@@ -28,14 +28,16 @@ impl Role {
     }
 }
 
-/// A server's claim to the connections, in order of precedence.
+/// A server's eligibility to be the writer, in order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Standing {
-    /// The primary that was chosen. It keeps this standing while it is down, until it is replaced.
+    /// The primary that was chosen as the writer. It remains the writer until it is replaced, even
+    /// while it is down.
     Writer,
     /// A primary that has not been chosen.
     Waiting,
-    /// A former writer that has not been a standby since. It lacks the writes of its successor.
+    /// A former writer that has not been a standby since it was replaced, and so lacks its
+    /// successor's writes.
     Replaced,
     Standby,
 }
@@ -53,7 +55,7 @@ impl Standing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RoleEntry {
     pub(crate) standing: Standing,
-    /// The number of the event with which the server got this role. The earlier primary wins.
+    /// The number of the event that recorded this role. Of two primaries, the earlier one wins.
     pub(crate) since_event: u64,
     /// False if the server has been down since its role was last reported.
     pub(crate) confirmed: bool,
@@ -68,10 +70,10 @@ impl Availability<'_> {
     }
 
     /// Returns the servers whose connections to a single-writer service must be reset: all but the
-    /// writer, even those that have left the configuration.
+    /// writer, including removed servers.
     ///
-    /// Without a writer, these are only the servers known not to be the next one, so that adding
-    /// `standby=` to a running service does not reset the connections of its primary.
+    /// If there is no writer, returns only standbys and replaced writers, so that adding `standby=`
+    /// to a running service does not reset its primary's connections.
     pub(super) fn not_writers(self, service: VirtualServiceId) -> BTreeSet<ServerId> {
         let chosen = self.chosen(service);
         let Some(writer) = chosen.and_then(|(server, _)| self.catalog.servers.get(&server)) else {
@@ -117,7 +119,8 @@ impl Availability<'_> {
             entry.confirmed
                 && match entry.standing {
                     Standing::Writer | Standing::Waiting => true,
-                    // An outage of the writer must not send clients back to stale data.
+                    // A replaced writer has stale data, so it must not take over just because the
+                    // writer is down.
                     Standing::Replaced => !self.has_writer_beside(*server, name),
                     Standing::Standby => false,
                 }
@@ -125,8 +128,8 @@ impl Availability<'_> {
         (self.writer(service) != Some(best)).then_some(best)
     }
 
-    /// Returns true if the service has a writer in rotation at any VIP that `server` serves. A
-    /// standing holds for all VIPs, so a promotion at one of them would displace that writer.
+    /// Returns true if the service has a writer in rotation at any VIP that `server` serves. Writer
+    /// status applies to all VIPs, so promoting `server` at one VIP would displace that writer.
     fn has_writer_beside(self, server: ServerId, name: &str) -> bool {
         let services = self.catalog.services.iter();
         services.filter(|(_, it)| it.name == name).any(|(id, _)| {
@@ -202,7 +205,7 @@ impl Health {
         if self.roles.is_empty() {
             return;
         }
-        // A server may come back in another role, so it has to report again.
+        // A server that is down may recover in a different role, so it must report its role again.
         let mut roles = std::mem::take(&mut self.roles);
         for ((server, service), entry) in &mut roles {
             entry.confirmed &= self.availability(catalog).is_healthy(*server, service);
@@ -237,7 +240,7 @@ impl Health {
                 entry.standing = Standing::Replaced;
             }
         }
-        // The change that led here has just added its own event.
+        // Reuse the timestamp of the event that the triggering change has just added.
         let at_ms = self.events.last_at_ms();
         let text = "gets all connections; those to other servers are reset";
         let target = (catalog.server_name(successor), name);

@@ -1,8 +1,8 @@
 //! Selects the plan that a server follows, among the plans that the ATMs send it.
 //!
-//! Invariants: within one cluster, the server never returns to an older configuration, nor to an
-//! earlier (larger) plan for the same one. It switches to another cluster only if more of
-//! the connected ATMs belong to that cluster than to the current one.
+//! Invariants: within one cluster, the server never returns to an older configuration, or to an
+//! earlier (larger) plan for the same configuration. It switches to another cluster only if that
+//! cluster has more connected ATMs than the current one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ pub struct NodePlan {
     pub group: Vec<u8>,
     /// The configuration version, or 0 if the plan comes from a local file.
     pub version: ConfigNumber,
-    /// Rises with every change of the configuration, even within one version.
+    /// Increases with every configuration change, even within one version.
     #[serde(default)]
     pub generation: u64,
     /// The host's server setup, or `None` if it is not a server in this version. VIPs and the

@@ -1,5 +1,5 @@
-//! Generates a server's nftables tables. One keeps the VIPs out of ARP. The other clamps the
-//! advertised TCP MSS, filters the packets of the tunnel, and keeps replies out of it.
+//! Generates a server's nftables tables. One suppresses ARP for the VIPs. The other clamps the
+//! advertised TCP MSS, filters tunnel packets, and keeps replies out of the tunnel.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ pub const ARP_TABLE: &str = "arp atm_arp";
 pub struct ServerRules<'a> {
     /// The IPv4 and IPv6 VIPs that this server replies from.
     pub vips: &'a [IpAddr],
-    /// The ports that packets from the tunnel may reach, whoever decapsulates them.
+    /// The ports that tunnel packets may reach, whether atmd or the kernel decapsulates them.
     pub ports: &'a ServicePorts,
     /// The limits to which the advertised MSS is clamped.
     pub mss: Mss,
@@ -71,8 +71,8 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
     text += &set("vips", "ipv4_addr", &v4);
     text += &set("vips6", "ipv6_addr", &v6);
     // Clamp the MSS on the server, because the packets that advertise it bypass the ATM: SYN-ACKs,
-    // and the SYN of an FTP data connection from the VIP. The chain follows NAT (priority 100),
-    // which gives the packets of a container behind a published port the VIP as their source.
+    // and the SYN of an FTP data connection from the VIP. The chain runs after NAT (priority 100),
+    // so that packets from a container with a published port already have the VIP as their source.
     text += "  chain clamp {\n    type filter hook postrouting priority 110; policy accept;\n";
     text += &clamp("ip saddr @vips", rules.mss.v4);
     if let Some(mss) = rules.mss.v6 {
@@ -104,11 +104,12 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
     text + &port_filter(rules.ports) + &reply_router() + "}\n"
 }
 
-/// Returns an nft script that replaces the [`ARP_TABLE`] atomically. The kernel then names none of
-/// the IPv4 `vips` as the sender of an ARP packet, whatever its sysctls are.
+/// Returns an nft script that replaces the [`ARP_TABLE`] atomically. The table prevents the IPv4
+/// `vips` from being used as the ARP sender address, regardless of sysctls.
 ///
-/// A request cannot be dropped, because the server would never find its router. Without a sender it
-/// is a probe (RFC 5227 §1.1), which is answered but changes no cache.
+/// Dropping ARP requests would keep the server from resolving its router, so the table clears their
+/// sender address instead. This turns a request into a probe (RFC 5227 §1.1), which is answered but
+/// updates no cache.
 #[must_use]
 pub fn arp_ruleset(vips: &[IpAddr]) -> String {
     let v4: Vec<IpAddr> = vips.iter().copied().filter(IpAddr::is_ipv4).collect();
@@ -148,8 +149,8 @@ pub fn element_changes(table: &str, old: &str, new: &str) -> Option<String> {
 }
 
 /// Returns the chain that steers the ATMs' packets for a VIP to our IPv4 tunnel devices, which
-/// listen on [`TUNNEL_LOCAL`]. At the host's real address, they would take the packets of any
-/// tunnel without a fixed remote end, such as Calico's `tunl0`.
+/// listen on [`TUNNEL_LOCAL`]. If bound to the host's real address, the devices would capture
+/// packets for any tunnel without a fixed remote end, such as Calico's `tunl0`.
 ///
 /// The chain runs after reassembly, and after the host's own firewall has seen the real address.
 fn steering(tunnel: TunnelFilter<'_>, v4: &[IpAddr], v6: &[IpAddr]) -> String {
@@ -190,8 +191,8 @@ fn sender_filter(tunnel: TunnelFilter<'_>, v4: &[IpAddr], v6: &[IpAddr]) -> Stri
     )
 }
 
-/// Returns, for each IP version that has VIPs, its protocol number, the place of the destination in
-/// the inner header, and the VIPs as a set of integers. nft has no names for inner headers.
+/// For each IP version with VIPs, returns the protocol number, the position of the inner
+/// destination address, and the VIPs as a set of integers. nft cannot match inner headers by name.
 fn inner_destinations(v4: &[IpAddr], v6: &[IpAddr]) -> Vec<(u8, &'static str, String)> {
     let number = |vip: &IpAddr| match vip {
         IpAddr::V4(vip) => format!("{:#010x}", vip.to_bits()),
@@ -208,9 +209,11 @@ fn inner_destinations(v4: &[IpAddr], v6: &[IpAddr]) -> Vec<(u8, &'static str, St
         .collect()
 }
 
-/// Returns the chain that lets out of the tunnel only what an ATM would forward, because the outer
-/// source address is easy to forge. Later fragments have no ports, but they are useless without a
-/// first fragment, and the kernel lets none overwrite it (RFC 5722).
+/// Returns a chain that drops any tunnel packet that an ATM would not have forwarded. Checking the
+/// outer source address is not enough, because it is easy to spoof.
+///
+/// Non-initial fragments have no ports to check. They are useless without the first fragment, and
+/// the kernel does not let them overwrite it (RFC 5722).
 fn port_filter(ports: &ServicePorts) -> String {
     let mut text = format!(
         "  counter inner_port {{ }}\n  chain ports {{\n    \
@@ -227,10 +230,11 @@ fn port_filter(ports: &ServicePorts) -> String {
             icmpv6 type < 128 accept\n    counter name inner_port drop\n  }\n"
 }
 
-/// Returns the chains that send UDP replies by the routing table instead of into the tunnel device.
-/// WireGuard and others reply through the device on which the request arrived (IP_PKTINFO), which
-/// the kernel obeys for IPv4. A changed mark makes it route the packet again without that device,
-/// and the second chain changes the mark back.
+/// Returns the chains that route UDP replies normally instead of into the tunnel device.
+///
+/// WireGuard and others reply through the device that received the request (IP_PKTINFO), which the
+/// kernel honours for IPv4. Changing the packet mark forces a new route lookup without that device.
+/// The second chain restores the mark.
 fn reply_router() -> String {
     let chain = |(name, kind, priority): (&str, &str, i32)| {
         format!(

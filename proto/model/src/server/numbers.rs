@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Maximum number of VIPs on one server. It leaves room for removed VIPs that still have
-/// connections. Each adds a line to the server agent's journal, which is always rewritten in full.
+/// Maximum number of VIPs on one server, including removed VIPs that still have connections. Each
+/// VIP adds a line to the server agent's journal, which is always rewritten in full.
 pub const VIPS_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
 
 /// Name of the device that delivers decapsulated packets, whether atmd or the kernel decapsulates
@@ -13,8 +13,9 @@ pub const TUNNEL_DEVICE: &str = "atmtun0";
 /// Name of the additional `sit` device that the kernel needs to decapsulate IPv6 in IPv4.
 pub const TUNNEL_DEVICE_6IN4: &str = "atmtun1";
 
-/// The local address of the kernel's IPv4 tunnel devices. It is reserved (RFC 1112 §4) and on no
-/// interface, so they receive only the packets that the server's nftables table steers there.
+/// The local address of the kernel's IPv4 tunnel devices. The address is reserved (RFC 1112 §4) and
+/// not assigned to any interface, so the devices receive only packets that the server's nftables
+/// table redirects to it.
 pub const TUNNEL_LOCAL: Ipv4Addr = Ipv4Addr::new(240, 65, 84, 77);
 
 /// The `arp_ignore` values that suppress ARP replies for a VIP on `lo` (ip-sysctl.rst). Value 2 is
@@ -33,13 +34,13 @@ pub const ARP_IGNORE: i32 = 1;
 /// and never a VIP on `lo`.
 pub const ARP_ANNOUNCE: i32 = 2;
 
-/// The bit of the packet mark with which our nftables rules influence a route lookup. They restore
-/// it right after the lookup. Docker, Kubernetes, Calico, Cilium and Tailscale use higher bits.
+/// The packet mark bit that our nftables rules use to influence a route lookup, and restore right
+/// afterwards. Docker, Kubernetes, Calico, Cilium and Tailscale use higher bits.
 pub const ROUTING_MARK: u32 = 0x20;
 
-/// The addresses of a tunnel device, each only with a VIP of its IP version. dnsmasq closes a TCP
-/// connection that arrives through a device without an address of the same IP version. Their scopes
-/// keep the kernel from using them as the source of a packet to another host.
+/// The tunnel device's addresses, each added only if there is a VIP of that IP version. If the
+/// device has no address, dnsmasq closes TCP connections that arrive through it. The addresses'
+/// scopes keep the kernel from using them as the source of packets to other hosts.
 pub const TUNNEL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(127, 74, 11, 1)),
     IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x7411)),
@@ -60,7 +61,7 @@ pub const TUNNEL_IPV6: [(&str, i32); 4] = [
 const HEADERS_V4: u32 = 40;
 const HEADERS_V6: u32 = 60;
 /// The smallest useful MSS, in bytes; smaller segments would be mostly headers. Every host accepts
-/// an MSS of 536 (RFC 9293 §3.7.1), but a tunnel may not have room for segments that large.
+/// an MSS of 536 (RFC 9293 §3.7.1), but a tunnel's MTU may be too small for such segments.
 const MSS_MIN: u32 = 88;
 /// Minimum MTUs for an IPv4 tunnel (RFC 791 §3.1) and for an IPv6 link (RFC 8200 §5). The kernel
 /// disables IPv6 on an interface with a smaller MTU.
@@ -113,7 +114,7 @@ pub fn can_be_vip(vip: IpAddr) -> bool {
     let special = vip.is_unspecified() || vip.is_loopback() || vip.is_multicast();
     let version = match vip {
         IpAddr::V4(vip) => !vip.is_broadcast(),
-        // Sockets treat an IPv4-mapped address as IPv4.
+        // Reject IPv4-mapped addresses, because sockets treat them as IPv4.
         IpAddr::V6(vip) => vip.to_ipv4_mapped().is_none() && !vip.is_unicast_link_local(),
     };
     !special && version

@@ -21,8 +21,8 @@ pub struct ServerSpec {
     pub address: IpAddr,
     /// The VIPs that the server must have on `lo`, sorted.
     pub vips: Vec<IpAddr>,
-    /// The ports that packets from the tunnel may reach: those of the server's services, and those
-    /// at which they are checked through the tunnel.
+    /// The ports that tunnel packets may reach: the server's service ports, and the ports of health
+    /// checks that use the tunnel.
     pub ports: ServicePorts,
     pub method: Method,
     /// The gateway that the server must route its replies through, if it is reached by `nat`
@@ -106,8 +106,8 @@ impl ServerSpec {
 }
 
 /// The setup that a host must keep for live connections, although the current configuration no
-/// longer requires it. A removed server, service or method stays until its connections end, and
-/// until it has left the service's current server set (ADR-0032).
+/// longer requires it. The setup for a removed server, service or method is kept until its
+/// connections have ended and no current server set refers to it (ADR-0032).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Draining {
     /// Names of the `Server` lines, current or removed, that the connections use.
@@ -121,7 +121,8 @@ pub struct Draining {
 }
 
 /// Returns the draining requirements of each server, keyed by its address. Within one configuration
-/// version they only shrink, because new connections follow that version.
+/// version the requirements only shrink, because new connections always use the current
+/// configuration.
 #[must_use]
 pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     let mut draining: BTreeMap<IpAddr, Draining> = BTreeMap::new();
@@ -131,7 +132,8 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
         else {
             continue;
         };
-        // NAT and outbound connections use the server's own address, so they need no VIP there.
+        // NAT and outbound connections use the server's own address, so the server needs no VIP for
+        // them.
         let by_own_address = server.method == ForwardingMethod::Nat || service.is_outbound();
         if by_own_address {
             continue;
@@ -146,8 +148,8 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
             .map(|current| current.reached_by(server.method, server.address));
         draining.tunnel |= reached_by == Some(ForwardingMethod::Tunnel);
     }
-    // Keep the former ports of a service whatever the counts say. They do not tell ports apart, and
-    // they leave out unreplicated connections.
+    // Always keep a service's former ports. The connection counts are not per port, and they omit
+    // unreplicated connections.
     for (id, service) in state.services() {
         let servers = (!service.former_ports.is_empty()).then(|| state.catalog().offering(*id));
         let servers = servers.iter().flatten();
@@ -161,8 +163,8 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     draining
 }
 
-/// Returns the pairs of [`crate::connections::homes::Usage::in_use`] whose server is not in the
-/// service's group.
+/// Returns the (service, server) pairs from [`crate::connections::homes::Usage::in_use`] in which
+/// the server no longer offers the service.
 fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
     let none = SharedList::default();
     let catalog = state.catalog();
@@ -235,7 +237,7 @@ impl ServerSpec {
     }
 }
 
-/// Returns the pools that list one of `servers`, or that offer a service whose fallback is one.
+/// Returns the pools that use any of `servers`, as a member or as a service's fallback.
 fn pools_served_by<'a>(config: &'a Config, servers: &[&str]) -> BTreeSet<&'a String> {
     let falls_back: Vec<&str> = fallbacks(config)
         .filter(|(_, server)| servers.contains(server))

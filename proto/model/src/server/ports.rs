@@ -1,4 +1,4 @@
-//! The ports that a server's tunnel may reach.
+//! The ports on a server that tunnel packets may reach.
 
 use std::ops::RangeInclusive;
 
@@ -15,7 +15,6 @@ pub struct ServicePorts {
 }
 
 impl ServicePorts {
-    /// Adds `ports` to the set for `protocol`.
     pub fn add(&mut self, protocol: Protocol, ports: &Ports) {
         let known = match protocol {
             Protocol::Tcp => &mut self.tcp,

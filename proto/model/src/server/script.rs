@@ -29,7 +29,6 @@ pub struct SetupScript<'a> {
     pub mtu: u32,
 }
 
-/// An error from generating a server setup script.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetupScriptError {
     /// The interface name is invalid, or unsafe to use in a shell command.
@@ -169,7 +168,8 @@ impl SetupScript<'_> {
         text + ".\n"
     }
 
-    /// Returns a comment about the NAT gateway. The script leaves routes to the operator.
+    /// Returns a shell comment that shows how to route replies through the NAT gateway. The script
+    /// does not change routes itself.
     fn gateway(&self) -> String {
         self.part.nat_gateway.map_or_else(String::new, |gateway| {
             format!(

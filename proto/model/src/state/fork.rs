@@ -1,7 +1,7 @@
-//! The local copy of the state on which an ATM works while it serves alone (ADR-0031).
+//! The local copy of the state that an ATM uses while it serves alone (ADR-0031).
 //!
-//! Invariant: a fork keeps the configuration and the members that it began with, so its server and
-//! service IDs never change. [`merge`](crate::state::merge) brings its changes back to the group.
+//! Invariant: a fork keeps its initial configuration and members, so its server and service IDs
+//! never change. [`merge`](crate::state::merge) applies its changes to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,8 +28,8 @@ pub struct Fork {
 impl Fork {
     /// Forks `state`, which must include every entry of the local log.
     ///
-    /// A fork always has orphans (ADR-0032). Its ATM may move to a new epoch of the group at any
-    /// time, and then forgets the connections that have no record.
+    /// A fork is always marked as having orphans (ADR-0032), because its ATM may enter a new
+    /// cluster epoch at any time and discard its unrecorded connections.
     pub fn new(mut state: State) -> Self {
         state.homes.add_orphans(|_, homes| !homes.has_orphans);
         Self {
@@ -44,7 +44,7 @@ impl Fork {
         &self.state
     }
 
-    /// Returns false for a command that only the group may decide.
+    /// Returns false for a command that requires a quorum.
     pub fn accepts(command: &Command) -> bool {
         match command {
             Command::Connections { .. } => true,
@@ -52,10 +52,10 @@ impl Fork {
         }
     }
 
-    /// Applies a command that the fork [`accepts`](Self::accepts). `group` is Raft's own state.
+    /// Applies a command that the fork [`accepts`](Self::accepts). `group` is the replicated state.
     ///
-    /// The lease moves to a new epoch of the group before the fork is merged. The fork follows at
-    /// the first command of that epoch, so that no new connection is refused in between.
+    /// The lease moves to a new cluster epoch before the fork is merged. The fork adopts that epoch
+    /// on the first command that uses it, so that no new connection is refused in between.
     pub fn apply(&mut self, command: Command, group: &State) -> Response {
         debug_assert!(Self::accepts(&command));
         if let (Some(own), Some(next)) = (self.state.leader_epoch(), group.leader_epoch())
@@ -65,7 +65,8 @@ impl Fork {
         {
             self.state.leases.leader_epoch = Some(next.clone());
         }
-        // A proposal that was in flight at the fork comes from the log, and then from its proposer.
+        // A proposal in flight when the state forked arrives twice: from the log and from its
+        // proposer.
         if let Command::Control(Control::Note { at_ms, kind, text }) = &command
             && self
                 .state
@@ -81,15 +82,16 @@ impl Fork {
         if !matches!(response, Response::Connections { .. }) {
             self.keep_orphans();
         }
-        // A drain that changes nothing here counts, too: the group may not have the first one.
+        // Record even a repeated drain, because the cluster may not have the original command.
         if matches!(response, Response::Changed(_)) {
             self.administered.extend(server);
         }
         response
     }
 
-    /// Leaves out the services of a `Settle` that would only lose their orphans. The sets
-    /// themselves do settle, or a drained server would stay a home while the ATM is alone.
+    /// Removes services with unchanged server sets from a `Settle`, so that their orphan flags stay
+    /// set. Changed sets must still be settled, or a drained server would remain a home while the
+    /// ATM serves alone.
     fn without_idle_settles(&self, mut command: Command) -> Command {
         if let Command::Control(Control::Settle { services, .. }) = &mut command {
             let homes = |id| self.state.homes(id);
@@ -116,8 +118,8 @@ impl Fork {
         Command::Control(Control::Merge(Box::new(saved))).encode(self.state.level())
     }
 
-    /// Restores the admin states of an earlier fork. Returns false, and changes nothing, if the
-    /// group has recorded any event since that fork: it may have set other admin states.
+    /// Restores the admin states of an earlier fork. Returns false, with no effect, if the cluster
+    /// has recorded any event since that fork, because its admin states may be newer.
     pub fn restore(&mut self, saved: &[u8]) -> bool {
         let Ok(Command::Control(Control::Merge(saved))) = Command::decode(saved) else {
             return false;
@@ -140,8 +142,9 @@ impl Fork {
         true
     }
 
-    /// Returns the servers whose `saved` admin state differs from that in `group`. Returns `None`
-    /// while a later fork could still [`restore`](Self::restore) them, or if nothing is saved.
+    /// Returns the servers whose `saved` admin state differs from the cluster's (`group`). Returns
+    /// `None` if nothing is saved, or if a later fork could still [`restore`](Self::restore) the
+    /// saved states.
     pub fn unmerged(saved: &[u8], group: &State) -> Option<Vec<String>> {
         let Ok(Command::Control(Control::Merge(saved))) = Command::decode(saved) else {
             return None;
@@ -174,7 +177,7 @@ impl Fork {
     }
 }
 
-/// Returns the name of the server whose admin state `command` sets, if it does.
+/// Returns the server's name if `command` sets an admin state.
 pub fn administered_by(command: &Command) -> Option<&str> {
     let Command::Control(outer) = command else {
         return None;
@@ -204,9 +207,10 @@ fn is_local(control: &Control) -> bool {
         | Control::Move { .. }
         | Control::Known { .. }
         | Control::Merge(_) => false,
-        // An ATM that serves alone makes its fork a plain cluster (ADR-0036).
+        // Allow only `End`, which an ATM serving alone uses to close its fork's node leases
+        // (ADR-0036).
         Control::Lease { change, .. } => matches!(change, LeaseChange::End { .. }),
-        // A revocation needs no merge: every ATM saves it, and commits it if the group lacks it.
+        // Revocations need no merge: each ATM saves them, and commits any that the cluster lacks.
         Control::Revoke { .. }
         | Control::BeginEpoch { .. }
         | Control::EndEpoch { .. }

@@ -28,13 +28,13 @@ pub enum Violation {
     Sticky(VirtualServiceId, ServerId),
     /// A server set of this service is malformed or has an unknown ID, or its current set is empty.
     Homes(VirtualServiceId),
-    /// This node lease shares its member or its slot, or has an epoch that was not given out.
+    /// This node lease has the same member or slot as another, or an epoch that was never assigned.
     NodeLease(Epoch),
-    /// The holding of this address names a lease that is not open, or its move is malformed.
+    /// This address's ownership refers to a lease that is not open, or has a malformed move.
     Ownership(IpAddr),
     /// The current configuration version is not the newest one in the history.
     CurrentNotNewest,
-    /// A part has no block in the current version.
+    /// A part has no `Part` block in the current configuration.
     PartWithoutBlock(String),
 }
 

@@ -1,8 +1,8 @@
-//! Brings the changes of a [`Fork`] back to the group, as ordinary commands (ADR-0031).
+//! Merges the changes of a [`Fork`] into the cluster, as ordinary commands (ADR-0031).
 //!
-//! The group decides the configuration and the members. The fork decides the connections, the
-//! sticky clients, the homes and the health, because it has served the clients. Of the admin states
-//! and the blocks, it decides only those that an operator has changed in it.
+//! The cluster is authoritative for the configuration and members. The fork is authoritative for
+//! connections, sticky clients, homes and health, because it served the clients. Admin states and
+//! blocks are taken from the fork only if an operator changed them there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,24 +23,25 @@ use crate::ids::{ConfigNumber, Epoch, ServerId, VirtualServiceId};
 use crate::state::fork::Fork;
 use crate::state::{ServerEntry, ServiceEntry, State};
 
-/// The most by which a merge advances the numbers of events and script runs. No fork gets near it,
-/// and a malformed command cannot make them overflow (P9).
+/// Maximum amount by which a merge advances the event and script run counters. No real fork comes
+/// close, and the limit keeps a malformed command from overflowing them (P9).
 const ADVANCE_MAX: u64 = 1 << 32;
 
-/// The changes of a fork, except for connections and sticky clients, under the group's IDs.
+/// A fork's changes, except for connections and sticky clients, using the cluster's IDs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Merge {
     pub(crate) epoch: Epoch,
-    /// The generation of the group's configuration. The IDs are valid only while it is current.
+    /// The cluster's configuration generation. The IDs are valid only while it is current.
     pub(crate) version: ConfigNumber,
-    /// The entries that are removed, that the group lacks, or that have other ports there.
+    /// The fork's servers and services that are no longer configured, are missing from the cluster,
+    /// or have different ports there.
     pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
     pub(crate) services: BTreeMap<VirtualServiceId, ServiceEntry>,
-    /// The fork's current server sets, where the group has others.
+    /// The fork's current server sets that differ from the cluster's.
     pub(crate) homes: BTreeMap<VirtualServiceId, Vec<HomeServer>>,
     /// The last version that the fork has given to a server set.
     pub(crate) homes_version: u32,
-    /// The targets that the group has as pending, but for which the fork has a verdict.
+    /// The targets that are pending in the cluster but have a verdict in the fork.
     pub(crate) judged: Vec<CheckTarget>,
     /// All targets that are down.
     pub(crate) outages: BTreeMap<CheckTarget, Outage>,
@@ -56,7 +57,7 @@ pub struct Merge {
     pub(crate) last_event: u64,
 }
 
-/// Computes the commands that merge one fork into the group. It is valid until the group's
+/// Computes the commands that merge one fork into the cluster. Valid until the cluster's
 /// configuration changes.
 #[derive(Clone, Debug)]
 pub struct Merger {
@@ -66,8 +67,8 @@ pub struct Merger {
 }
 
 impl Merger {
-    /// Matches the servers and services of a fork's state with those of the group. Their IDs may
-    /// differ if one of the two logs had a configuration version that the other lacked.
+    /// Matches the fork's servers and services with the cluster's. Their IDs may differ if one log
+    /// had a configuration version that the other lacked.
     pub fn new(fork: &State, group: &State) -> Self {
         Self {
             version: ConfigNumber(group.generation()),
@@ -76,7 +77,7 @@ impl Merger {
         }
     }
 
-    /// Returns true if every ID of the fork means the same in the group.
+    /// Returns true if every ID in the fork has the same meaning in the cluster.
     pub fn keeps_ids(&self) -> bool {
         self.servers.is_identity() && self.services.is_identity()
     }
@@ -130,10 +131,11 @@ impl Merger {
         })))
     }
 
-    /// Returns the sync records that give `group` the connections and sticky clients of `fork`.
+    /// Returns the sync records that make the connections and sticky clients of `group` match
+    /// `fork`.
     ///
-    /// `merged` is the earlier state of the fork whose records the group has applied last, if any.
-    /// The time then depends only on the changes since, and not on the size of the tables.
+    /// `merged` is the most recently merged state of the fork, if any. If it is given, the running
+    /// time depends only on the changes since that state, not on the size of the tables.
     pub fn records(
         &self,
         fork: &State,
@@ -142,7 +144,7 @@ impl Merger {
     ) -> Vec<ConnectionChange> {
         let (keys, mut clients) = self.candidates(fork, group, merged);
         let (mut records, mut opened) = (Vec::new(), Vec::new());
-        // Opening a connection also binds its client, perhaps to another server than in the fork.
+        // Opening a connection also binds its sticky client, which may override the fork's binding.
         let mut rebound = BTreeSet::new();
         for key in keys {
             let (known, wanted) = (group.connections().record(&key), self.record(fork, key));
@@ -168,7 +170,7 @@ impl Merger {
                 rebound.extend(group.sticky_rules().key(key.service, key.client));
             }
         }
-        // Removals come first, because they free room and source ports.
+        // Removals come first, because they free table capacity and source ports.
         records.append(&mut opened);
         clients.extend(&rebound);
         let mut stuck = Vec::new();
@@ -185,7 +187,7 @@ impl Merger {
         records
     }
 
-    /// Returns the fork's current server sets that differ from the group's, under the group's IDs.
+    /// Returns the fork's current server sets that differ from the cluster's, using cluster IDs.
     fn homes(&self, fork: &State, group: &State) -> BTreeMap<VirtualServiceId, Vec<HomeServer>> {
         let home = |home: &HomeServer| {
             let server = self.servers.in_group(home.server)?;
@@ -201,7 +203,7 @@ impl Merger {
         sets.collect()
     }
 
-    /// Returns the connections and sticky clients that may differ, under the group's IDs.
+    /// Returns the connections and sticky clients that may differ, using the cluster's IDs.
     fn candidates(
         &self,
         fork: &State,
@@ -230,8 +232,8 @@ impl Merger {
         (keys.chain(gone).collect(), clients.collect())
     }
 
-    /// Returns the services for a [`Merge`]. The group may lack any of their ports, so each carries
-    /// the `allow=` of all.
+    /// Returns the services for a [`Merge`]. Each service's `former_allow` covers all of its ports,
+    /// because any of them may be missing from the cluster's configuration.
     fn differing_services(
         &self,
         fork: &State,
@@ -248,7 +250,7 @@ impl Merger {
         services
     }
 
-    /// Looks up a connection in the fork. The key and the result have the group's IDs.
+    /// Looks up a connection in the fork. The key and the result use the cluster's IDs.
     fn record(&self, fork: &State, key: ConnectionKey) -> Option<(Binding, RefSet)> {
         let service = self.services.in_fork(key.service)?;
         let (binding, users) = fork
@@ -258,8 +260,8 @@ impl Merger {
         Some((Binding { server, ..binding }, users))
     }
 
-    /// Looks up a sticky client in the fork. As after a change of the configuration, a client is
-    /// forgotten if the group's rules would not have bound it like that.
+    /// Looks up a sticky client in the fork. Drops the binding if the cluster's sticky rules do not
+    /// allow it, just as a configuration change would.
     fn sticky_server(&self, fork: &State, group: &State, client: StickyKey) -> Option<ServerId> {
         let service = self.services.in_fork(client.service)?;
         let server = fork.sticky().get(&StickyKey { service, ..client })?;
@@ -270,7 +272,7 @@ impl Merger {
     }
 }
 
-/// A one-to-one mapping from the IDs of a fork to those of the group.
+/// A one-to-one mapping from a fork's IDs to the cluster's.
 #[derive(Clone, Debug)]
 struct Ids<I> {
     in_group: BTreeMap<I, I>,
@@ -278,8 +280,8 @@ struct Ids<I> {
 }
 
 impl<I: Copy + Ord + From<u16>> Ids<I> {
-    /// Maps each entry to the group's entry for the same thing, or else to a free ID. An entry
-    /// keeps its ID whenever it can.
+    /// Maps each entry to the matching cluster entry, or to a free ID if there is none. Entries
+    /// keep their IDs where possible.
     fn new<T: Numbered>(fork: &BTreeMap<I, T>, group: &BTreeMap<I, T>) -> Self {
         let mut ids = Self {
             in_group: BTreeMap::new(),
@@ -331,8 +333,8 @@ impl<I: Copy + Ord + From<u16>> Ids<I> {
         self.in_group.iter().all(|(own, other)| own == other)
     }
 
-    /// Returns the fork's entries that the group does not have in the same form. Removed entries
-    /// always count, because a `Settle` that is still in the group's log may drop them.
+    /// Returns the fork's entries that are missing or different in the cluster. Always includes
+    /// removed entries, because a pending `Settle` in the cluster's log may drop them.
     fn differing<T: Numbered + PartialEq>(
         &self,
         fork: &BTreeMap<I, T>,
@@ -354,7 +356,7 @@ impl State {
         if expected != current {
             return Err(Refusal::OtherVersion { expected, current });
         }
-        // Servers and services that the configuration lacks stay for their connections (P8).
+        // Keep unconfigured servers and services, because their connections still need them (P8).
         for (id, mut entry) in merge.servers {
             entry.retire();
             self.catalog.servers.entry(id).or_insert(entry);

@@ -46,8 +46,8 @@ use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol};
 /// history adds little to a snapshot.
 pub const VERSIONS_MAX: usize = 64;
 
-/// The state that Raft replicates to all ATMs. It dispatches commands to its tables, and orders
-/// the steps of those that change several.
+/// The state that Raft replicates to all ATMs. It dispatches commands to its tables, and
+/// coordinates updates that span several tables.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
     pub(crate) catalog: Catalog,
@@ -132,8 +132,8 @@ pub struct Current {
     pub number: ConfigNumber,
     /// The operator's file.
     pub file: Arc<Config>,
-    /// The configuration in effect: the file with the objects of the parts. It is derived, and not
-    /// stored in snapshots.
+    /// The configuration in effect: the file merged with the parts' objects. It is derived, and is
+    /// not stored in snapshots.
     pub config: Arc<Config>,
     /// The resolved addresses of the host names in the configuration.
     pub hosts: Arc<BTreeMap<String, IpAddr>>,
@@ -201,10 +201,11 @@ pub struct ServiceEntry {
     pub ports: Ports,
     /// Ports that were removed from the service but may still have live connections.
     pub former_ports: Ports,
-    /// The clients that were allowed on all [removed ports](Self::removed_ports), at most
-    /// [`conf::ALLOWED_NETWORKS_MAX`] networks. Empty allows all.
+    /// The client networks that were allowed on all [removed ports](Self::removed_ports), up to
+    /// [`conf::ALLOWED_NETWORKS_MAX`]. An empty list allows every client.
     pub former_allow: Vec<Prefix>,
-    /// The port on which `nat` servers without a `port=` listen, if it is not the service's.
+    /// The port on which `nat` servers without `port=` listen, if it differs from the service's
+    /// port.
     pub server_port: Option<u16>,
     /// The service's name in the configuration.
     pub name: String,
@@ -221,7 +222,7 @@ impl ServiceEntry {
         self.virtual_host.is_empty()
     }
 
-    /// Returns the ports that the configuration no longer gives to this service.
+    /// Returns the ports that were removed from this service's configuration.
     pub fn removed_ports(&self) -> Ports {
         if self.configured {
             self.former_ports.clone()
@@ -434,7 +435,7 @@ impl State {
         self.leases.ownership(address)
     }
 
-    /// Returns the lease of an address's holder, which may be revoked.
+    /// Returns the node lease of an address's owner. The lease may be revoked.
     pub fn holder_of(&self, address: IpAddr) -> Option<&NodeLease> {
         self.leases.node_lease(self.ownership(address)?.holder?)
     }
@@ -454,8 +455,8 @@ impl State {
         self.catalog.current.as_ref()
     }
 
-    /// Returns a number that rises with every change of the current configuration, whether or not
-    /// that is a new version. IDs may mean something else in another generation.
+    /// Returns a counter that increases with every configuration change, even one that creates no
+    /// new version. An ID may have a different meaning in another generation.
     pub fn generation(&self) -> u64 {
         self.config_number()
             .0
@@ -550,7 +551,6 @@ impl State {
         &self.health.runs
     }
 
-    /// Returns the event log.
     pub fn events(&self) -> &Events {
         &self.health.events
     }
@@ -602,8 +602,8 @@ impl State {
         Ok(Response::Applied(number))
     }
 
-    /// Makes `current` the configuration, and updates everything that follows from it. `version` is
-    /// its source if it is a new version. Fails, and changes nothing, if the IDs run out.
+    /// Installs `current` as the configuration, and updates all derived state. For a new version,
+    /// `version` holds the source. Fails with no effect if the IDs run out.
     pub(crate) fn set_current(
         &mut self,
         current: Current,
@@ -655,10 +655,10 @@ impl State {
         Ok(())
     }
 
-    /// Updates the writers and the homes, which follow from the other tables.
+    /// Updates the writers and the homes, which are derived from the other tables.
     pub(crate) fn reconcile(&mut self) {
         self.health.choose_writers(&self.catalog);
-        // No connection can depend on a set before the first epoch.
+        // Before the first epoch, no connection can depend on the homes.
         let is_unused = self.leader_epoch().is_none();
         let availability = self.health.availability(&self.catalog);
         self.homes.update_homes(availability, is_unused);

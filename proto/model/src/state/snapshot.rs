@@ -16,7 +16,6 @@ use crate::state::invariants::Violation;
 use crate::state::level::{Level, UnknownLevel};
 use crate::state::stored::{MalformedRecord, Stored};
 
-/// An error from decoding a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum BadSnapshot {
     /// The data is truncated, or is not a snapshot.

@@ -291,7 +291,7 @@ fn an_atm_whose_disk_has_stalled_forwards_until_another_can_take_over() {
     assert_eq!(failover.step(stalled, ms(21)), Action::Idle);
     assert_eq!(failover.active(), Some(Epoch(3)));
 
-    // One healthy backup of two is no majority.
+    // If only one of the two backups is healthy, there is no majority.
     assert_eq!(failover.step(stalled, ms(120)), Action::FindSuccessor);
     switch_to(&mut failover, 3, 120);
     assert_eq!(failover.step(stalled, ms(120)), Action::TestCommit);
@@ -310,7 +310,8 @@ fn an_atm_whose_disk_has_stalled_forwards_until_another_can_take_over() {
     assert_eq!(failover.step(stalled, ms(1001)), stop);
 }
 
-/// The other ATMs can commit the epoch. If they cannot, they could not elect another leader either.
+/// The other ATMs can commit the epoch without the leader's disk. If they could not, they would be
+/// unable to elect another leader anyway.
 #[test]
 fn an_elected_atm_whose_disk_has_stalled_claims_the_vips() {
     let stalled = Observation {

@@ -531,7 +531,7 @@ fn a_new_server_gets_clients_after_its_first_good_checks() {
     assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1), (NEW, 1)]);
     assert_eq!(state.script_runs().len(), 0, "it was never down");
 
-    // Only the added service of a known server waits.
+    // When an existing server gains a service, only that service is pending.
     config(
         &mut state,
         &with_new_server().replace("new smtp/1", "new smtp/1 imap/1"),

@@ -19,8 +19,8 @@ use crate::tests::{begin_epoch, set_admin_state};
 const WEB: VirtualServiceId = VirtualServiceId(1);
 const OTHER: VirtualServiceId = VirtualServiceId(2);
 
-/// Returns a configuration with one service on the VIPs with these last bytes. The server `a` has
-/// the address 10.0.1.10, `b` 10.0.1.11, and so on.
+/// Returns a configuration with one service on each VIP. `vips` holds their last octets. Server `a`
+/// has the address 10.0.1.10, `b` has 10.0.1.11, and so on.
 fn text(service: &str, servers: &[&str], vips: &[u8]) -> String {
     let (mut lines, mut added) = (String::new(), String::new());
     for server in servers {
@@ -43,13 +43,13 @@ fn config(text: String) -> Control {
     Control::apply_text(text, BTreeMap::new(), None, "root").unwrap()
 }
 
-/// Returns a version whose service has no checks, so that a new server joins it at once.
+/// Returns a configuration without health checks, so that a new server is used immediately.
 fn web(servers: &[&str], vips: &[u8]) -> Control {
     let text = text("tcp:80 none", servers, vips);
     config(text.replace(" tunnel\n", " tunnel noping\n"))
 }
 
-/// Applies a command after passing both it and the state through their stored forms.
+/// Applies a command after encoding and decoding both the command and the state.
 fn apply(state: &mut State, control: Control) -> Response {
     *state = State::decode(&state.encode()).unwrap();
     let stored = Command::Control(control).encode(state.level());
@@ -71,7 +71,7 @@ fn epoch(state: &State) -> Epoch {
     state.leader_epoch().unwrap().epoch
 }
 
-/// Returns the `Settle` that the active ATM would decide on now.
+/// Returns the `Settle` command that the active ATM would propose in this state.
 fn settlement(state: &State) -> Control {
     let services = state.homes.services.iter();
     Control::Settle {
@@ -89,8 +89,8 @@ fn set(server: &str, action: AdminState) -> Control {
     set_admin_state(server, HOST, action)
 }
 
-/// Describes a service's sets as `current>next`. A server that is no home is in parentheses, and a
-/// `!` stands for orphans.
+/// Formats a service's sets as `current>next`. Servers that are not homes are in parentheses, and
+/// `!` marks orphans.
 fn sets(state: &State, service: VirtualServiceId) -> String {
     let Some(homes) = state.homes(service) else {
         return String::new();
@@ -141,7 +141,7 @@ fn only_a_settle_of_the_current_epoch_and_version_moves_the_homes() {
     apply(&mut state, set("b", AdminState::Disable));
     assert_eq!(apply(&mut state, early.clone()), Response::Changed(false));
     assert_eq!(sets(&state, WEB), "abc>c");
-    // The same set again is another version: connections may have opened under the one between.
+    // Restoring a set creates a new version, since connections may have opened in the meantime.
     apply(&mut state, set("b", AdminState::Enable));
     assert_eq!(apply(&mut state, early), Response::Changed(false));
 
@@ -220,7 +220,7 @@ fn a_removed_home_keeps_its_id_and_its_vip_until_it_is_settled() {
     let changes = vec![ConnectionChange::Open(key, ServerId(2).into())];
     let epoch = epoch(&state);
     state.apply(Command::connections(epoch, changes));
-    // Without the homes, the second version would give the ID of `a` to `e`.
+    // If `a` were not still a home, the second of these versions would reuse its ID for `e`.
     apply(&mut state, web(&["c", "d"], &[100]));
     apply(&mut state, web(&["c", "d", "e"], &[100]));
     assert_eq!(sets(&state, WEB), "abc>cde");
@@ -288,7 +288,7 @@ fn a_nat_port_is_a_home_of_one_service_at_a_time() {
     settle(&mut state);
     assert_eq!(both(&state), ["", "(a)(b)c>a(b)c"]);
     settle(&mut state);
-    // The service with the lower ID does not take the port back.
+    // The re-added service does not reclaim the NAT server's port, although it has the lower ID.
     apply(&mut state, web(&servers, &[100, 101]));
     assert_eq!(both(&state), ["(a)(b)c>(a)(b)c", "a(b)c>a(b)c"]);
 
@@ -332,7 +332,7 @@ fn a_merge_brings_back_the_homes_that_the_group_has_settled_away() {
     apply(&mut group, web(&["b"], &[100]));
     let fork = Fork::new(group.clone());
     let merger = Merger::new(fork.state(), &group);
-    // The `Settle` is in the group's log, but is applied only after the merge has begun.
+    // The `Settle` is in the cluster's log, but is applied only after the merge has begun.
     let first = merger.command(&fork, &group, epoch(&group));
     settle(&mut group);
     assert_eq!(group.servers().len(), 1);

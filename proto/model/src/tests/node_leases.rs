@@ -1,4 +1,4 @@
-//! Node leases and holdings in the replicated state, and the rules that no simulation reaches.
+//! Tests of node leases and address ownership, including rules that no simulation covers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -115,7 +115,7 @@ fn an_address_has_no_holder_until_the_last_one_has_reported_or_is_closed() {
         reached(&mut state, 0, Epoch(since.0 - 1));
         reached(&mut state, 2, since);
         assert_eq!(roles(&state), [NONE; 3]);
-        // A second move must not forget the first holder.
+        // A second move must still wait for the original owner.
         let since = move_vip(&mut state, 2, false);
         change(&mut state, LeaseChange::Revoke(LEASES[0]));
         assert_eq!(roles(&state), [NONE; 3]);
@@ -154,7 +154,7 @@ fn a_removed_address_that_returns_still_waits_for_its_last_holder() {
         &mut state,
         with_hosts(3, [format!("{} prefer=10.0.0.2", ADDRESSES[1])]),
     );
-    // Its service stays for as long as it may have connections.
+    // The removed VIP's service is kept while it may have connections.
     assert_eq!(Supervisor::leftovers(&state), None);
     change(&mut state, LeaseChange::Release(vec![VIP]));
     apply(&mut state, configuration(true));
@@ -282,7 +282,7 @@ pub(super) fn with_hosts(atms: usize, hosts: impl IntoIterator<Item = String>) -
     Control::apply_text(text, BTreeMap::new(), None, "root").unwrap()
 }
 
-/// Applies a command, and checks that the command and the state survive their stored forms.
+/// Applies a command, and checks that it and the state round-trip through their stored forms.
 fn apply(state: &mut State, control: Control) -> Response {
     let command = Command::Control(control);
     assert_eq!(
@@ -331,7 +331,8 @@ fn three_leases() -> State {
     state
 }
 
-/// Moves the first address to one of [`LEASES`], and returns the epoch of the barrier.
+/// Moves the first address to one of [`LEASES`], and returns the epoch that the ATMs must reach for
+/// the move to complete.
 fn move_vip(state: &mut State, to: usize, is_shared: bool) -> Epoch {
     let control = Control::Move {
         epoch: OWNED,

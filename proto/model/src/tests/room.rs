@@ -1,4 +1,4 @@
-//! Counts the lists, checks and bytes that 2,000 services on 100 servers take (ADR-0042).
+//! Counts the lists, checks and bytes needed for 2,000 services on 100 servers (ADR-0042).
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -228,7 +228,8 @@ fn another_server_port_makes_another_service() {
 #[test]
 fn the_removed_services_of_a_part_cannot_use_up_the_ids() {
     let mut state = cluster(SERVICES);
-    // Each new port makes new services, and the old ones stay until their homes have settled.
+    // Each port change creates new services, and the old ones remain until their homes have
+    // settled.
     let refusal = (1..10).find_map(|round| {
         let mut hosts: Vec<_> = (0..SERVICES).map(host).collect();
         for (_, host) in &mut hosts {

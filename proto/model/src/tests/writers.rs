@@ -1,4 +1,4 @@
-//! Tests of single-writer services: which server gets the connections, and whose are reset.
+//! Tests of single-writer services: which server is the writer, and which connections are reset.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -171,7 +171,7 @@ fn connections_do_not_move_back_to_a_former_writer_by_themselves() {
     cluster.admin(2, AdminState::Disable).expect(&[1], &[2, 3]);
     cluster.health(2, true).role(2, Primary);
     cluster.admin(2, AdminState::Enable).expect(&[1], &[2, 3]);
-    // Having been a standby, it has the data again.
+    // Server 2 has up-to-date data again once it has been a standby.
     cluster.role(2, Standby).role(2, Primary);
     cluster.health(1, false).expect(&[2], &[1, 3]);
 }

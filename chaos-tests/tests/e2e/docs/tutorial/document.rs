@@ -91,8 +91,8 @@ pub(crate) fn blocks(text: &str) -> Result<Vec<Block>, String> {
     Ok(found)
 }
 
-/// Checks that the output which a page shows meets the same expectation as the real output, and has
-/// no line that the expectation leaves unchecked.
+/// Checks the sample output shown on a page against the block's `text expect` patterns. Every line
+/// of the sample must match a pattern.
 fn check_sample(block: Option<&Block>, sample: &str) -> Result<(), String> {
     let expected = block.and_then(|block| block.expected.as_ref());
     let (words, expected) = expected.ok_or("a sample must follow an expectation")?;

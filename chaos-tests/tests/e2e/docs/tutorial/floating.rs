@@ -1,5 +1,5 @@
-//! Plays the how-to pages about floating addresses. They are written for two machines and IPv4, and
-//! `floating-address.md` says how to change them for three machines and for IPv6.
+//! Runs the how-to pages about floating addresses. They are written for two machines and IPv4, and
+//! `floating-address.md` explains how to adapt them to three machines and to IPv6.
 
 use std::net::Ipv4Addr;
 
@@ -9,10 +9,10 @@ use super::document::{Block, blocks};
 use super::{can_play, machines, pages, play};
 use crate::common::lacks_ipv6;
 
-/// The page that precedes each of the others.
+/// The page that runs before each of the other pages.
 const PREPARATION: &str = "address";
 
-/// The number of machines and the IP version with which a page is played.
+/// The number of machines and the IP version to run a page with.
 #[derive(Clone, Copy)]
 struct Shape {
     atms: u8,
@@ -20,7 +20,7 @@ struct Shape {
 }
 
 impl Shape {
-    /// Returns `text` for this IP version. Loopback addresses stay, and a /24 becomes a /64.
+    /// Adapts `text` to this IP version. Loopback addresses are kept, and a /24 becomes a /64.
     fn translate(self, text: &str) -> String {
         let is_separator = |c: char| !c.is_ascii_digit() && c != '.';
         let words = text.split_inclusive(is_separator).map(|piece| {
@@ -50,7 +50,7 @@ impl Shape {
         blocks
     }
 
-    /// Returns a configuration that only tells the lab which hosts to build.
+    /// Returns a configuration that is used only to define the lab's hosts.
     fn hosts(self, nat: &str, servers: &str) -> String {
         let atms = (1..=self.atms).map(|n| format!("AddAtm 10.1.0.{n}\n"));
         let atms = atms.collect::<Vec<_>>().concat();
@@ -70,8 +70,8 @@ impl Shape {
         Ok(lab)
     }
 
-    /// Starts the ATMs between the client's LAN and serv1, which is the provider's router and the
-    /// host behind it. serv1 has no route to the LAN.
+    /// Starts the ATMs between the client's LAN and serv1, which acts as both the provider's router
+    /// and a host behind that router. serv1 has no route to the LAN.
     fn start_as_gateways(self) -> Result<Lab, LabError> {
         let nat = "NAT\nGateway 203.0.113.9\nEndNAT\n";
         let builder = Lab::builder().conf(self.hosts(nat, "Server serv1 203.0.113.254 nat\n"));
@@ -116,8 +116,8 @@ impl Shape {
     }
 }
 
-/// Defines a module for each page, with a test for each shape. A page is skipped without its
-/// program.
+/// Defines a module for each page, with a test for each shape. A page is skipped if the program it
+/// needs is missing.
 macro_rules! in_every_shape {
     ($($page:ident needs $program:literal),*) => {$(
         mod $page {

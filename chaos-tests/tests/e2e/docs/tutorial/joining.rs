@@ -32,11 +32,11 @@ VirtualHost 10.1.0.100
 EndVirtualHost
 ";
 
-/// Prints all that `init` and `join` may change on a host.
+/// Prints everything that `init` and `join` may change on a host.
 const TRACES: &str = "find /etc/clusterserver /var/lib/atmd* 2>&1 | sort\n\
     cat /etc/clusterserver/atmd.toml\npidof atmd || :";
 
-/// Machines with the package. serv2 and atm4 are not in the configuration.
+/// Machines with the package installed. serv2 and atm4 are not in the configuration.
 struct Hosts(Lab);
 
 impl Hosts {
@@ -68,7 +68,7 @@ impl Hosts {
         Some(hosts)
     }
 
-    /// Returns the output of a script, as an error if it fails.
+    /// Runs a script and returns its output, in `Err` if the script fails.
     fn attempt(&self, host: &str, script: &str) -> Result<String, String> {
         let script = format!("exec 2>&1\nPATH=/usr/local/sbin:/usr/sbin:/usr/bin\n{script}");
         let output = self.0.host(host).unwrap().exec(["sh", "-ec", &script]);
@@ -129,7 +129,7 @@ fn a_join_that_must_fail_changes_nothing() {
     ] {
         hosts.refuses("atm2", &join(1, token), words);
     }
-    // Ten calls with an old token take their turns, even if they come at once.
+    // Ten concurrent calls with a revoked token are handled one at a time.
     let one = format!(
         "printf '\\0\\0\\0\\0\\{:o}\\n\\{:o}{revoked}' | curl -ski --data-binary @- \
          -H content-type:application/grpc --connect-to ::10.1.0.1:7410 \
@@ -154,7 +154,7 @@ fn a_join_that_must_fail_changes_nothing() {
     hosts.refuses("atm1", &join(1, &atm), "already set up");
     hosts.refuses("serv1", "atmctl init --config /dev/null", "invalid");
 
-    // A host that only claims the address of a server does not get its key.
+    // A host that merely claims a server's address is not issued that server's key.
     let claim = "ip address add 10.1.0.11/32 dev lo\n\
         nft 'add table ip t; add chain ip t c { type nat hook postrouting priority 0; }; \
         add rule ip t c snat to 10.1.0.31'";
@@ -162,7 +162,7 @@ fn a_join_that_must_fail_changes_nothing() {
     let claim = join(1, &server) + " --interface eth0";
     hosts.refuses("serv2", &claim, "must call from 10.1.0.11");
 
-    // A port that is taken is found before the cluster is changed.
+    // A port conflict is detected before the cluster is changed.
     hosts.run(
         "atm4",
         "python3 -m http.server 7410 > /dev/null 2>&1 &\necho $! > /run/pid",
@@ -171,7 +171,7 @@ fn a_join_that_must_fail_changes_nothing() {
     hosts.refuses("atm4", &join(1, &atm), "cannot listen");
     hosts.run("atm4", "kill $(cat /run/pid)");
 
-    // Another cluster is what a man in the middle looks like. This one runs without systemd.
+    // A second cluster simulates a man in the middle. It runs without systemd.
     hosts.run("atm4", "rm /usr/local/sbin/systemctl");
     assert!(
         hosts
@@ -180,7 +180,8 @@ fn a_join_that_must_fail_changes_nothing() {
     );
     hosts.refuses("atm2", &join(32, &atm), "the token was not sent");
 
-    // The group cannot reach this host, which is found only after its start.
+    // Make this host unreachable from the cluster. `join` can detect that only after it has started
+    // the daemon.
     let block = "nft 'add table ip t; add chain ip t c { type filter hook output priority 0; }; \
         add rule ip t c meta skuid atmd drop'";
     hosts.run("atm2", block);
@@ -192,7 +193,7 @@ fn a_join_that_must_fail_changes_nothing() {
     hosts.run("atm2", &join(1, &atm));
     hosts.run("serv1", &join(2, &server));
     hosts.refuses("serv1", &join(1, &server), "already set up");
-    // A reinstalled ATM does not replace a voter until an operator says so.
+    // A reinstalled ATM cannot rejoin until an operator runs `atmctl atm forget`.
     hosts.run("atm3", &join(1, &atm));
     let reinstall = "systemctl stop atmd; rm -r /etc/clusterserver/cluster.key /var/lib/atmd*";
     hosts.run("atm3", reinstall);
@@ -200,7 +201,8 @@ fn a_join_that_must_fail_changes_nothing() {
     hosts.wait("atm1", "atmctl atm forget 10.1.0.3");
     hosts.run("atm3", &join(1, &atm));
 
-    // The events suffice to revoke a key, and its token does not give the host another.
+    // Find the key's serial number in the event log, and revoke it. The host then cannot obtain a
+    // new key with the same token.
     let serial = "atmctl events | sed -n 's/.*token-used.* serv1 .*for the key //p' | tail -1";
     let serial = hosts.run("atm1", serial);
     let shown = hosts.run("serv1", "atmctl pki show /etc/clusterserver/cluster.key");
@@ -269,7 +271,7 @@ fn hosts_join_at_once_and_without_the_first_and_never_found_a_group() {
         "certificate authority",
     );
 
-    // Even if every ATM loses its data, none founds a group until an operator says so.
+    // Even if all ATMs lose their data, none bootstraps a cluster without an operator.
     let atms = ["atm1", "atm2", "atm3", "atm4"];
     for host in atms {
         let file = "/etc/clusterserver/clusterserver.conf";
@@ -297,7 +299,7 @@ fn hosts_join_at_once_and_without_the_first_and_never_found_a_group() {
 fn a_join_that_is_killed_can_be_repeated() {
     let Some(hosts) = Hosts::start() else { return };
     let command = join(1, &hosts.token("atm1", "atm"));
-    // Each attempt gets a little further, until one has written the key.
+    // Kill `join` a little later on each attempt, until one attempt has written the key.
     let killed = format!(
         "for time in $(seq 0.01 0.01 9); do\n  timeout --foreground -s KILL $time {command} || :\n  \
          [ ! -e /etc/clusterserver/cluster.key ] || break\ndone"
@@ -354,7 +356,8 @@ fn servers_and_witnesses_renew_their_keys_without_the_first_host() {
             &(show(&format!("/var/lib/atmd-keys/{role}.crt")) + &is_valid),
         );
     }
-    // The renewed certificate outlasts a restart, and the first one's serial number revokes it.
+    // The renewed certificate survives a restart, and can be revoked using the original serial
+    // number.
     hosts.run(
         "serv1",
         ": > /var/log/atmd.stand-in.log; systemctl restart atmd",
@@ -386,7 +389,7 @@ fn a_failing_check_and_wrong_clocks_do_not_keep_hosts_out() {
             "AddAtm 10.1.0.3 witness\nTrack process missing",
         )
         .replace("Server serv1 10.1.0.11 direct", servers);
-    // Only an ATM can begin, and only if nobody has the VIP.
+    // `init` works only on an ATM, and only if no host has the VIP.
     for host in ["serv1", "atm3", "atm4"] {
         let init = format!("echo '{configuration}' | atmctl init --config -");
         hosts.refuses(host, &init, "as it was");
@@ -415,7 +418,7 @@ fn a_failing_check_and_wrong_clocks_do_not_keep_hosts_out() {
         );
         assert!(hosts.run(host, &skewed).contains("clock differs"));
     }
-    // An ATM and a witness that are servers too have the keys for both roles.
+    // An ATM or a witness that is also a server has keys for both roles.
     for host in ["atm2", "atm3"] {
         hosts.wait(host, "journalctl -u atmd | grep 'agent connected to ATM'");
     }

@@ -71,7 +71,7 @@ pub(crate) fn start_between_networks(blocks: &[Block]) -> Result<Lab, LabError> 
     Ok(lab)
 }
 
-/// Starts the hosts of the configuration in `blocks`, and the two that the how-to pages add.
+/// Starts the hosts of the configuration in `blocks`, plus two hosts that the how-to pages add.
 pub(crate) fn start_web_farm(blocks: &[Block]) -> Result<Lab, LabError> {
     let lab = Lab::builder()
         .conf(find_configuration(blocks))
@@ -113,8 +113,8 @@ pub(crate) fn install_command(lab: &Lab) -> String {
     )
 }
 
-/// Returns a directory with the package's programs, stripped as in the package. Each machine gets
-/// a copy, and with debug information these would not fit into the memory of `guest/run`.
+/// Returns a directory with stripped copies of the package's programs. Each machine gets its own
+/// copy, and unstripped copies would not fit in the memory of `guest/run`.
 fn stripped_programs(lab: &Lab) -> PathBuf {
     let dir = lab.dir().join("programs");
     if !dir.exists() {
@@ -140,7 +140,7 @@ pub(crate) fn start_machine(
 ) -> Result<(), LabError> {
     let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
     binds.push((PathBuf::from(packaging), PathBuf::from(PACKAGING)));
-    // The package also has admin.proto.
+    // The package also installs admin.proto.
     let proto = concat!(env!("CARGO_MANIFEST_DIR"), "/../proto");
     binds.push((PathBuf::from(proto), PathBuf::from("/mnt/proto")));
     let spec = MachineSpec {

@@ -22,7 +22,7 @@ const MAIL: &str = include_str!("../../../../../docs/tutorial/clustered-mail-ser
 
 const NAT: &str = include_str!("../../../../../docs/tutorial/nat-behind-two-networks.md");
 
-/// The web farm tutorial and the pages that continue with its cluster, in running order.
+/// The web farm tutorial and the pages that reuse its cluster, in the order in which they run.
 const WEB_FARM: [&str; 9] = [
     "docs/tutorial/web-farm.md",
     "docs/how-to/firewall.md",
@@ -47,7 +47,7 @@ fn can_play() -> bool {
     lacks.is_none()
 }
 
-/// Plays the blocks that have no `part=` tag, and those of `part`.
+/// Runs the blocks that belong to `part` or have no `part=` tag.
 fn play(lab: &Lab, blocks: &[Block], part: Option<&str>) {
     let mut player = player::Player::new(lab, part);
     for block in blocks {

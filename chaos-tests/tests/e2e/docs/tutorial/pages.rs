@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A page may shorten a message to this many bytes and `...`.
+/// A page may abbreviate a message with `...`, but must quote at least this many bytes.
 const QUOTE_MIN: usize = 24;
 
 fn root() -> &'static Path {

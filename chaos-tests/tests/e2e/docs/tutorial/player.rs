@@ -1,4 +1,4 @@
-//! Plays the blocks of a tutorial on the machines of a lab.
+//! Runs the blocks of a tutorial on the machines of a lab.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -29,7 +29,6 @@ const END: &str = "END-OF-FILE";
 /// Root's `PATH` on Debian (`ENV_SUPATH` in login.defs(5)).
 const ROOT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Plays one tutorial.
 pub(crate) struct Player<'a> {
     lab: &'a Lab,
     part: Option<&'a str>,
@@ -76,7 +75,8 @@ impl<'a> Player<'a> {
         self.ran += 1;
         let mut hosts = self.hosts_of(block);
         if block.has("apt") {
-            // The simulation is slow, and all machines have the same packages.
+            // Use only one host: `apt-get --simulate` is slow, and all machines have the same
+            // packages.
             hosts.truncate(1);
         }
         for host in hosts {
@@ -189,7 +189,8 @@ impl<'a> Player<'a> {
             .tags
             .get("exit")
             .map_or(0, |exit| exit.parse().unwrap());
-        // On a busy machine, one failed attempt can take longer than the tag allows.
+        // Allow extra time: on a busy machine, a single failed attempt can exceed the `retry=`
+        // limit.
         let patience = block.tags.get("retry").map_or(Duration::ZERO, |seconds| {
             Duration::from_secs(seconds.parse().unwrap()) + SETTLE_MAX
         });
@@ -204,7 +205,7 @@ impl<'a> Player<'a> {
             let Some(wrong) = wrong else {
                 let stdout = String::from_utf8_lossy(&output.stdout);
                 if block.expected.is_some() {
-                    // The source of the page's samples.
+                    // The page's sample output is taken from this printout.
                     println!("--- line {} on {host}\n{stdout}---", block.line);
                 }
                 self.remember_tokens(&stdout);

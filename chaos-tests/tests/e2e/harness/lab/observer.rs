@@ -145,7 +145,8 @@ fn sending_after_losing_the_vip_is_a_split_brain() {
 #[test]
 fn a_prober_asks_and_its_answers_reach_no_client() {
     let Some(lab) = lab(2) else { return };
-    // A kernel that has the address replies like an ATM, from the same MAC address.
+    // Simulate an active ATM by adding the VIP to its host. The kernel then replies to ARP from the
+    // same MAC address as the ATM would.
     let holder = lab.host("atm1").unwrap();
     let take = ["ip", "addr", "add", "10.1.0.100/32", "dev", "eth0"];
     holder.capture_stdout(take).unwrap();

@@ -13,7 +13,7 @@ use chaos_tests::lab::{
     ATMD, Condition, Identity, Lab, LabError, end_stale_labs, registered, write_program,
 };
 
-/// How long a killed process or namespace may take to be gone on a loaded machine.
+/// Time limit for a killed process or namespace to disappear on a loaded machine.
 const GONE_WAIT: Duration = Duration::from_secs(60);
 
 /// Starts a dummy process under the daemon's name.

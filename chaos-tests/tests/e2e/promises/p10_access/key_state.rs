@@ -1,4 +1,4 @@
-//! Revocations and keys last through restarts, lost files, wrong files and a new group.
+//! Revocations and keys survive restarts, lost files, wrong files and a rebuilt cluster.
 
 use std::fs;
 use std::time::Duration;
@@ -36,7 +36,7 @@ fn a_key_stays_revoked_without_a_leader_and_in_a_new_group() {
     let [backup, absent]: [String; 2] = cluster.others(&active).try_into().unwrap();
     let [revoked, valid] =
         ["eve", "ada"].map(|it| lab.key_of(&authority, Role::Admin, it).unwrap());
-    // Each ATM lists the events itself, so no leader can refuse the call in its place.
+    // `events` is served locally, so a refusal comes from this ATM and not from the leader.
     let wait_for_refusal = |atm: &str, words: &str| {
         retry(words, || {
             let (code, printed) = with_key(&cluster, atm, &revoked, &["events"]);
@@ -63,7 +63,7 @@ fn a_key_stays_revoked_without_a_leader_and_in_a_new_group() {
     for atm in [&active, &backup] {
         wait_for_refusal(atm, "is revoked");
     }
-    // This ATM can learn of the revocation only from the new group.
+    // This ATM can get the revocation only from the new cluster.
     let events = || cluster.atmctl(&absent, &["events"]).unwrap().stdout;
     wait_for_output("earlier group", events);
     wait_for_refusal(&absent, "is revoked");
@@ -80,7 +80,7 @@ fn hosts_that_lose_their_key_files_do_not_run_without_them() {
         return;
     };
     let (lab, nemesis) = (cluster.lab(), Nemesis::new(&cluster));
-    // The cluster can be whole before the server has read its key.
+    // The cluster can be ready before the server has read its key.
     cluster
         .wait_for_log("serv1", "server agent connected to ATM")
         .unwrap();
@@ -112,7 +112,7 @@ fn an_atm_does_not_use_a_key_of_another_authority() {
     let foreign = Authority::create().unwrap();
     give(&foreign);
     wait_for_notice(&cluster, &cluster.atms(), "does not use the new keys");
-    // The restart replaces the connection between the backups, which the failover then needs.
+    // The restart makes the backups reconnect to each other, which the failover depends on.
     lab.restart(&other, ATMD).unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
     let injected = cluster.fail_over(Fault::KILL).unwrap();

@@ -27,7 +27,8 @@ use crate::common::{
     wait_for_flow, wait_for_notice, wait_for_status,
 };
 
-/// Has no health checks and slow heartbeats, so that only the test's calls change the state.
+/// A configuration with slow heartbeats and without health checks, so that only the test's calls
+/// change the state.
 const CONF: &str = "
 Services
   Service lines tcp:7000 none
@@ -61,7 +62,8 @@ fn every_call_is_made_with_every_kind_of_key() {
     };
     let (active, _) = cluster.active().unwrap();
     let backup = &cluster.others(&active)[0];
-    // The foreign certificates trust our ATMs, so the rejection has to come from the ATMs.
+    // Clients with foreign certificates also trust our CA, so any rejection must come from the
+    // ATMs.
     let other = Authority::create().unwrap().also_trust(&authority);
     let mut void = vec![
         (Some(self_signed(&authority)), AccessOutcome::NoConnection),
@@ -378,7 +380,7 @@ fn floods_stop_neither_clients_nor_a_failover() {
     wait_for_flow(&cluster, &lines);
     drop(flood);
 
-    // A single flooding connection announces 300 MB of messages.
+    // Memory use must stay bounded, although each flooding connection declares 300 MB of messages.
     let after = ["VmHWM", "VmPeak"].map(peak);
     println!("resident and reserved bytes: {before:?} before, {after:?} after");
     assert!(after[0] - before[0] < 128 << 20 && after[1] - before[1] < 1 << 30);

@@ -212,7 +212,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         wait_for_flow(&cluster, &lines);
     }
 
-    // A source address no longer grants access, not even that of another ATM.
+    // With keys, no source address grants access, not even the address of another ATM.
     let (active, _) = cluster.active().unwrap();
     let atm = cluster.lab().host(&active).unwrap();
     let other = cluster.lab().host(&cluster.others(&active)[0]).unwrap();
@@ -302,7 +302,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         cluster.lab().host("client").unwrap().address()
     );
     assert!(history.stdout.contains(&who), "{history:?}");
-    // This call was audited last, so the lines of the others precede it.
+    // This call was audited last, so the other calls are already in the log.
     let log = cluster.wait_for_log(backup, &who).unwrap();
     let noted = log
         .lines()

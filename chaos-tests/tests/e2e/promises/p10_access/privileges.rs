@@ -1,4 +1,5 @@
-//! The daemon gives up root, and the configuration gets only what atmd.toml allows.
+//! The daemon drops root privileges, and the cluster configuration can do only what atmd.toml
+//! allows.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -17,7 +18,7 @@ use crate::common::{
 /// A user that every Debian host has, and that is not `nobody`.
 const USER: &str = "daemon";
 
-/// The server is `direct`, because /dev/net/tun may be closed to other users on this machine.
+/// The server is `direct`, because /dev/net/tun may be accessible only to root on this machine.
 const CONF: &str = "
 Services
   Service lines tcp:7000 none
@@ -82,13 +83,13 @@ fn an_unprivileged_daemon_serves_and_runs_only_listed_programs_as_root() {
                   echo $(ps -o user= $p; grep -E '^(CapPrm|NoNewPrivs)' /proc/$p/status); done";
     // The capabilities are NET_BIND_SERVICE, NET_ADMIN, NET_RAW and BPF.
     let rights = format!("{USER} CapPrm: 0000008000003400 NoNewPrivs: 1\n");
-    // A child has the daemon's name between its fork and its exec.
+    // Retry, because a child process has the daemon's name between fork and exec.
     retry("one daemon with these rights", || {
         let found = expect(&cluster, daemon, USER);
         ensure(found == rights, found)
     });
 
-    // The lab lists its own directory, but not those of its hosts.
+    // Programs are allowed in the lab's directory, but not in its hosts' directories.
     let dir = cluster.lab().dir().display().to_string();
     let programs = ["listed", "atm1/other", "atm1/harmless"].map(|name| format!("{dir}/{name}"));
     for path in &programs {
@@ -143,7 +144,7 @@ fn a_password_goes_only_to_the_server_and_only_from_a_listed_file() {
         .in_netns(|| TcpListener::bind("0.0.0.0:21"))
         .unwrap()
         .unwrap();
-    // This server quotes the commands that it does not understand.
+    // This fake FTP server echoes unknown commands in its error replies.
     let (sender, commands) = std::sync::mpsc::channel();
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {

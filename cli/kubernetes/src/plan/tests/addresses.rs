@@ -85,7 +85,7 @@ fn dual_stack_follows_the_families_and_their_policy() {
     assert_eq!(world.addresses("requires"), NONE);
     assert_eq!(world.addresses("prefers"), ["10.1.0.100"]);
 
-    // A Service that gains a family keeps its address, even if there is no second one.
+    // A Service that gains an IP family keeps its address, even if no second address is free.
     world.edit("prefers", json!({"spec": dual("RequireDualStack")}));
     world.settle();
     assert_eq!(world.addresses("prefers"), ["10.1.0.100"]);

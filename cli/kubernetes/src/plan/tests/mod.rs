@@ -25,7 +25,7 @@ struct World {
 }
 
 impl World {
-    /// The part has three IPv4 addresses and one of IPv6. There are two nodes with `atmd`.
+    /// Creates a part with three IPv4 addresses and one IPv6 address, and two nodes with `atmd`.
     fn new() -> Self {
         let mut world = Self {
             settings: Settings {

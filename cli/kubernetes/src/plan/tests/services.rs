@@ -51,7 +51,7 @@ fn ports_and_options_become_services() {
     );
     assert_eq!(world.condition("dns")["status"], "True");
 
-    // The ATMs spell a single address without its prefix length.
+    // The ATMs print a single address without its prefix length.
     world.part.hosts.get_mut("dns.default").unwrap().services[0].allow[0] = "10.0.0.1".into();
     assert_eq!(world.run_round(&mut Vec::new()), 0);
 }
@@ -149,7 +149,7 @@ fn an_empty_list_or_another_cluster_deletes_nothing() {
     world.add_node("node9", "tunnel", &["10.1.0.19"]);
     assert_eq!(world.run_round(&mut Vec::new()), 0);
 
-    // A rebuilt cluster gets its addresses back by name.
+    // In a rebuilt cluster, a Service with the same name gets its old address back.
     world.create("mail", json!({}));
     world.create("shop", json!({}));
     world.settle();

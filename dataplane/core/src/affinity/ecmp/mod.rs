@@ -1,8 +1,9 @@
-//! Decides on the packets of addresses that several ATMs forward at once (ADR-0037).
-//! `records` handles the replies of the log.
+//! Decides how to forward packets for ECMP addresses, which several ATMs serve at once (ADR-0037).
+//! `records` handles the log's replies.
 //!
-//! Invariant: a packet leaves by a record that this ATM has joined, or for its home if it has no
-//! record and its slot is not watched. An entry without a record never decides on the server.
+//! Invariant: a packet is forwarded in only two cases. If this ATM has joined the connection's
+//! record, the packet goes to the recorded server. If there is no record and the slot is not
+//! remapped, the packet goes to its home. An entry without a record never determines the server.
 
 pub(crate) mod records;
 mod unmatched;
@@ -28,13 +29,13 @@ use records::{Wait, Waits};
 use unmatched::UnmatchedFragments;
 
 /// Each quota allows 2,000 connections a second, after a burst of 10,000. A rehash brings many
-/// unknown connections at once, but nothing tells them from forged segments.
+/// unknown connections at once, but they are indistinguishable from forged segments.
 const QUOTA_INTERVAL: Duration = Duration::from_micros(500);
 const QUOTA_BURST: u32 = 10_000;
-/// For this long after a change, a SYN may repeat one that went home through another ATM. A client
-/// repeats its SYN after 1 and 3 s (RFC 6298 §2.1, §5.5).
+/// For this long after the homes change, a SYN may be a retransmission, and another ATM may already
+/// have sent the original to its home. Clients retransmit after 1 and 3 s (RFC 6298 §2.1, §5.5).
 const SYN_REPEATS: Duration = Duration::from_secs(4);
-/// The least time between two requests to postpone the `Settle` of a service.
+/// The minimum time between two requests to postpone a service's `Settle`.
 const POSTPONE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The policy for the addresses that several ATMs forward.
@@ -42,22 +43,22 @@ const POSTPONE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Ecmp {
     pub(super) waits: Waits,
     pub(crate) unmatched: UnmatchedFragments,
-    /// The quota for entries of unknown connections. A packet beyond it is forwarded untracked.
+    /// Rate-limits new entries for unknown connections. Excess packets are forwarded untracked.
     pub(crate) adoptions: Limiter,
-    /// The quota for their requests to the log. A packet beyond it is dropped.
+    /// Rate-limits log requests for unknown connections. Excess packets are dropped.
     pub(crate) requests: Limiter,
 }
 
 /// The reason why a connection needs a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
-    /// A first packet, which follows the record if there is one.
+    /// A connection's first packet. It goes to the recorded server if a record already exists.
     Open,
-    /// A first packet that should not go to the server of its record.
+    /// A first packet that needs a different server from the one in the existing record.
     Move,
     /// A packet of a connection for which this ATM had an entry.
     Known,
-    /// A segment that opens nothing and has no entry.
+    /// A segment that has no entry and does not open a connection.
     Unknown,
 }
 
@@ -131,7 +132,7 @@ impl Ecmp {
                 let id = self.entry_at_home(cx, (flow, home), found, segment, now, permit);
                 return forward(cx, flow, id, home.into(), segment, now);
             }
-            // A repeated or forged SYN must not move a connection that this ATM knows to be alive.
+            // A retransmitted or forged SYN must not move a connection that is known to be alive.
             let is_alive = entry.is_some_and(|(id, entry)| {
                 let server = entry.binding.server;
                 (entry.is_open() || entry.may_be_alive() || !segment.opens)
@@ -147,7 +148,7 @@ impl Ecmp {
         Ok(Decision::Request(found, intent))
     }
 
-    /// Returns the entry of a connection in a slot that is not watched. It makes one if it may.
+    /// Finds or, if allowed, creates the entry of a connection whose slot is not remapped.
     fn entry_at_home<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
@@ -161,7 +162,7 @@ impl Ecmp {
             if cx.flows.connections[id].usable_binding() == Ok(home.into()) {
                 return found;
             }
-            // The entry is of an earlier connection, from before the homes were settled.
+            // The entry belongs to an earlier connection, from before the homes were settled.
             cx.flows.connections.remove(id);
         }
         if !segment.opens {
@@ -176,8 +177,8 @@ impl Ecmp {
         cx.open_at_home(flow, home, segment, now).ok()
     }
 
-    /// Holds a packet, and asks the log for its connection's record. `found` is its entry.
-    /// Returns the server that the connection expects, if any.
+    /// Holds a packet, and requests its connection's record from the log. `found` is the
+    /// connection's entry, if it has one. Returns the expected server, if known.
     #[cold]
     pub(crate) fn wait_for_record<S: Sink>(
         &mut self,
@@ -225,7 +226,7 @@ impl Ecmp {
     }
 }
 
-/// Decides to forward a segment. `id` is its entry.
+/// Builds the decision to forward a segment. `id` is the connection's entry.
 fn forward(
     cx: &mut Context<'_>,
     flow: Flow,
@@ -243,7 +244,7 @@ fn forward(
     Ok(Decision::Forward(target))
 }
 
-/// Returns the binding of a connection without waiting: that of its record, or else its home.
+/// Returns a connection's recorded binding, or its home if it has no record. Never waits.
 pub(crate) fn binding(cx: &Context<'_>, flow: Flow) -> Result<Binding, DropReason> {
     let entry = cx.flows.connections.get(flow);
     if let Some(entry) = entry.filter(|entry| entry.record.is_recorded()) {
@@ -253,8 +254,8 @@ pub(crate) fn binding(cx: &Context<'_>, flow: Flow) -> Result<Binding, DropReaso
     home.map(Binding::from).ok_or(DropReason::NoConnection)
 }
 
-/// Returns the wish for a connection whose record, if it has one, names `recorded`. Returns
-/// `None` if the wish must wait until every ATM has the version of the homes.
+/// Returns the proposal for a connection. `recorded` is the server in its record, if any. Returns
+/// `None` if the proposal must wait until every ATM has the current version of the homes.
 fn wish(
     cx: &mut Context<'_>,
     flow: Flow,
@@ -294,7 +295,7 @@ fn wish(
     }))
 }
 
-/// Tells the address's holder that a connection in a watched slot may still lack its record.
+/// Notifies the address's owner that a connection in a remapped slot may still lack its record.
 #[cold]
 pub(crate) fn postpone_settle<S: Sink>(
     cx: &mut Context<'_>,

@@ -1,7 +1,7 @@
-//! Asks the log for the records of shared addresses, and applies its replies (ADR-0037).
+//! Requests records for ECMP addresses from the log, and applies the replies (ADR-0037).
 //!
-//! Invariant: only the reply to the latest request for a key gives the right to forward. An earlier
-//! one may be followed in the log by this ATM's own request to leave.
+//! Invariant: only the reply to the latest request for a key permits forwarding. A reply to an
+//! earlier request is not enough, because this ATM may since have asked to leave the record.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,14 +21,16 @@ use crate::pipeline::track::Context;
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink};
 
-/// The time after which a request that could not be made, or was refused, is decided again.
+/// The delay before retrying a request that was refused or could not be made.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// The most requests for one held packet. Two changes of the homes in a row need three.
+/// The maximum number of requests per held packet. A packet needs three requests if the homes
+/// change twice while it waits.
 const REQUESTS_MAX: u8 = 8;
-/// A SYN that has waited longer may have been repeated, and the copy may have gone home through an
-/// ATM that lagged. This is well below a client's first timeout of 1 s (RFC 6298 §2.1).
+/// The maximum age at which a held SYN may still be assigned a server other than its home. An older
+/// SYN may have been retransmitted, and a lagging ATM may have sent the copy to its home. The limit
+/// is well below a client's first timeout of 1 s (RFC 6298 §2.1).
 const SYN_AGE_MAX: Duration = Duration::from_millis(250);
-/// The number of connections decided again per call, which takes about 100 µs.
+/// The number of connections retried per call, which takes about 100 µs.
 pub(crate) const RETRY_SLICE: usize = 256;
 
 /// The state of a connection whose packets are held.
@@ -37,11 +39,11 @@ pub(crate) struct Wait {
     pub(crate) intent: Intent,
     /// The first held frame.
     pub(crate) frame: FrameInfo,
-    /// The sequence number of the first packet, unless the connection may have begun earlier.
+    /// The sequence number of the first packet, or `None` if the connection may have begun earlier.
     begins: Option<u32>,
-    /// The arrival of the latest held packet.
+    /// The arrival time of the latest held packet.
     heard: Instant,
-    /// The server of the record that the connection had when it began to wait.
+    /// The server in the connection's record when the wait began.
     recorded: Option<ServerId>,
     /// The ticket of the request that is in flight.
     ticket: Option<u16>,
@@ -63,11 +65,11 @@ impl Wait {
     }
 }
 
-/// The pending connections of shared addresses. The pool of held packets bounds their number.
+/// The pending connections of ECMP addresses. The pool of held packets bounds their number.
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
     by_flow: BTreeMap<Flow, Wait>,
-    /// The connections to decide again, each with its time. The times ascend.
+    /// The connections to retry, sorted by due time.
     retries: VecDeque<(Instant, Flow)>,
     last_ticket: u16,
 }
@@ -77,24 +79,24 @@ impl Waits {
         self.by_flow.insert(flow, Wait { recorded, ..wait });
     }
 
-    /// Returns whether the connection was waiting.
+    /// Removes a connection, and returns whether it was waiting.
     pub(crate) fn remove(&mut self, flow: Flow) -> bool {
         self.by_flow.remove(&flow).is_some()
     }
 
-    /// Notes a further packet of a pending connection.
+    /// Records another packet of a pending connection.
     pub(crate) fn note_packet(&mut self, flow: Flow, segment: &Segment, now: Instant) {
         let Some(wait) = self.by_flow.get_mut(&flow) else {
             return;
         };
         wait.heard = now;
         if segment.protocol == Protocol::Tcp && segment.kind != SegmentKind::Syn {
-            // The client is past its handshake, so the held SYN is not that of a new connection.
+            // The client is past its handshake, so the held SYN does not open a new connection.
             (wait.begins, wait.intent) = (None, Intent::Known);
         }
     }
 
-    /// Gives up the request in flight, if any, and returns whether the connection is waiting.
+    /// Abandons the request in flight, if any, and returns whether the connection is waiting.
     pub(crate) fn retry(&mut self, flow: Flow, now: Instant) -> bool {
         let Some(wait) = self.by_flow.get_mut(&flow) else {
             return false;
@@ -110,8 +112,8 @@ impl Waits {
 }
 
 impl Ecmp {
-    /// Asks for the record of a pending connection. Without a wish or room in the queue, the
-    /// connection is decided again later.
+    /// Requests the record of a pending connection. Retries later if there is no proposal yet, or
+    /// if the queue is full.
     pub(super) fn request<S: Sink>(
         &mut self,
         cx: &Context<'_>,
@@ -132,8 +134,8 @@ impl Ecmp {
         }
     }
 
-    /// Decides again on the pending connections that are due, until one stops waiting. Each one
-    /// decrements `budget`.
+    /// Retries the pending connections that are due, until one is resolved. Each retry decrements
+    /// `budget`.
     pub(crate) fn retry_waits(
         &mut self,
         cx: &mut Context<'_>,
@@ -154,8 +156,8 @@ impl Ecmp {
         None
     }
 
-    /// Makes a new request for a pending connection, or gives it up. If it `has_no_record` and
-    /// cannot get one, its client is refused.
+    /// Makes a new request for a pending connection, or abandons the connection. Refuses the client
+    /// if `has_no_record` is set and no record can be created.
     fn decide_again(
         &mut self,
         cx: &mut Context<'_>,
@@ -168,7 +170,7 @@ impl Ecmp {
         let (id, wait) = (connections.find(flow)?, *self.waits.by_flow.get(&flow)?);
         let entry = &connections[id];
         let recorded = entry.record.is_recorded().then_some(entry.binding.server);
-        // A record that has replaced the old one is that of the new connection.
+        // If the old record has been replaced, the replacement belongs to the new connection.
         let is_replaced = wait.intent == Intent::Move && recorded != wait.recorded;
         let intent = if is_replaced {
             Intent::Open
@@ -322,7 +324,8 @@ fn leaves_tcp_home(cx: &Context<'_>, flow: Flow, server: ServerId) -> bool {
     })
 }
 
-/// Leaves a record that another ATM wants to replace, unless its TCP connection is busy.
+/// Removes this ATM from the users of a record so that another ATM can replace the record. Does
+/// nothing for a busy TCP connection.
 fn yield_record(cx: &mut Context<'_>, flow: Flow, slot: u8, now: Instant, out: &mut impl Sink) {
     let connections = &mut cx.flows.connections;
     let found = connections.find_current(flow);

@@ -1,5 +1,6 @@
-//! Finds the server of fragments whose first fragment went to another ATM (ADR-0037). Some routers
-//! hash the first fragment by its ports, and the others by their addresses alone.
+//! Finds the server for a datagram whose first fragment went to another ATM (ADR-0037). This
+//! happens because some routers include the ports when they hash the first fragment, but hash later
+//! fragments only by address.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,22 +12,22 @@ use crate::limiter::Limiter;
 use crate::pipeline::track::Context;
 use crate::{DatagramKey, Sink};
 
-/// The wait before each question. The first outlasts reordering, and the others a first fragment
-/// that waits for its record.
+/// The delay before each query. The first delay allows for packet reordering. The later delays
+/// allow for a first fragment that is waiting for its record.
 const WAITS: [Duration; 3] = [
     Duration::from_millis(20),
     Duration::from_millis(100),
     Duration::from_millis(400),
 ];
-/// The other ATMs are asked about at most 2,000 datagrams a second, after a burst of 256. This also
-/// bounds the questions that are waiting.
+/// Queries to the other ATMs are limited to 2,000 datagrams a second, after a burst of 256. This
+/// also bounds the number of pending queries.
 const QUESTION_INTERVAL: Duration = Duration::from_micros(500);
 const QUESTION_BURST: u32 = 256;
 
-/// The datagrams about which the other ATMs will be asked.
+/// The datagrams to query the other ATMs about.
 #[derive(Debug)]
 pub(crate) struct UnmatchedFragments {
-    /// The time of each question, with its index in [`WAITS`].
+    /// The due time of each query, with its index in [`WAITS`].
     due: BTreeSet<(Instant, DatagramKey, usize)>,
     limit: Limiter,
 }
@@ -55,7 +56,7 @@ impl UnmatchedFragments {
         }
     }
 
-    /// Asks about the datagrams that are due and still lack their first fragment.
+    /// Sends the due queries for datagrams that still lack their first fragment.
     pub(crate) fn ask(&mut self, cx: &Context<'_>, now: Instant, out: &mut impl Sink) {
         while self.poll_timeout().is_some_and(|due| due <= now)
             && let Some((_, key, attempt)) = self.due.pop_first()

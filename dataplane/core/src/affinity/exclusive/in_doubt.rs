@@ -1,9 +1,11 @@
-//! Remembers the keys for which the log may have, or may still get, a record that no entry shows:
-//! the open record was given up, or the entry was evicted before its close record was committed.
+//! Tracks connection keys that are *in doubt*: the log may contain or later commit a record for the
+//! key, but the connection table has no matching entry. This happens if an open record was
+//! abandoned, or if an entry was evicted before its close record was committed.
 //!
-//! A connection with such a key must not go to its home without a record, because a successor would
-//! follow the old record to another server (ADR-0032). The doubt ends when an open record is
-//! committed, which creates an entry, or a close record that follows every open record.
+//! A connection with such a key must not go to its home without a record, because the next active
+//! ATM would use the old record and choose another server (ADR-0032). The doubt ends when the log
+//! commits an open record, which creates an entry. It also ends when the log commits a close record
+//! after all open records.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,22 +19,24 @@ use crate::conntrack::{Connections, ExpiryOwner, Flow, SyncState};
 use crate::gate::TxPermit;
 use crate::hashing::ConfigSet;
 
-/// With this many keys in doubt, no record is requested for another one. Records that are already
-/// in flight can exceed the limit.
+/// Once this many keys are in doubt, no records are requested for other keys. Records that are
+/// already in flight can still push the count over this limit.
 const KEYS_MAX: usize = 1 << 18;
-/// The time after which a key in doubt is closed. It is long enough for several elections.
+/// The time after which a close record is requested for a key in doubt. It is long enough for
+/// several elections.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The time between two passes over the keys.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of keys examined per call, which takes about 100 µs.
 const SLICE: usize = 256;
 
-/// The keys in doubt, of the services that have homes.
+/// The keys in doubt, for services that have homes.
 #[derive(Debug)]
 pub(crate) struct InDoubt {
     services: ConfigSet<VirtualServiceId>,
     keys: BTreeMap<Flow, Doubt>,
-    /// The keys that were added (`true`) or removed, in order, if the punts need them.
+    /// The keys that were added (`true`) or removed, in order. `None` unless the punt bitmap needs
+    /// them.
     changes: Option<Vec<(Flow, bool)>>,
     last_commit: Instant,
     next_pass: Instant,
@@ -42,7 +46,7 @@ pub(crate) struct InDoubt {
 
 #[derive(Clone, Copy, Debug)]
 struct Doubt {
-    /// Set if an open record may be in flight that no close record is known to follow.
+    /// Set if an open record may be in flight, unless a close record is known to follow it.
     may_open: bool,
     /// Set if a close record has been requested in this epoch, and is not committed yet.
     is_closing: bool,
@@ -87,7 +91,7 @@ impl InDoubt {
             || self.contains(flow)
     }
 
-    /// Notes that an open record was given up, although it may still be committed.
+    /// Notes that an open record was abandoned, although it may still be committed.
     pub(super) fn note_abandoned(&mut self, flow: Flow, now: Instant) {
         if let Some(doubt) = self.insert(flow, now) {
             doubt.may_open = true;
@@ -101,7 +105,8 @@ impl InDoubt {
         }
     }
 
-    /// Applies a committed open record. Returns whether a close record of this ATM follows it.
+    /// Applies a committed open record. Returns whether this ATM has requested a later close
+    /// record.
     pub(crate) fn apply_open(&mut self, flow: Flow, now: Instant) -> bool {
         self.last_commit = now;
         let Some(doubt) = self.keys.get(&flow).copied() else {
@@ -113,7 +118,6 @@ impl InDoubt {
         doubt.is_closing
     }
 
-    /// Applies a committed close record.
     pub(crate) fn apply_close(&mut self, flow: Flow, now: Instant) {
         self.last_commit = now;
         let Some(doubt) = self.keys.get_mut(&flow).filter(|doubt| doubt.is_closing) else {
@@ -126,15 +130,15 @@ impl InDoubt {
         }
     }
 
-    /// Gives up the close records in flight, because the epoch of these services is over. The keys
-    /// stay in doubt.
+    /// Abandons the close records in flight for services whose epoch has ended. The keys stay in
+    /// doubt.
     pub(crate) fn end_epoch(&mut self, is_over: impl Fn(VirtualServiceId) -> bool) {
         for (flow, doubt) in &mut self.keys {
             doubt.is_closing &= !is_over(flow.service());
         }
     }
 
-    /// Forgets the keys of the services that have become shared. The log refuses their old records.
+    /// Removes the keys of services that have switched to ECMP. The log refuses their old records.
     pub(crate) fn forget(&mut self, is_shared: impl Fn(VirtualServiceId) -> bool) {
         let keys = self.keys.keys().copied();
         let shared: Vec<Flow> = keys.filter(|flow| is_shared(flow.service())).collect();
@@ -153,7 +157,7 @@ impl InDoubt {
         self.next_pass = now + PASS_INTERVAL;
     }
 
-    /// Requests close records for the next slice of keys that have been in doubt for long.
+    /// Requests close records for the next slice of keys that have been in doubt too long.
     pub(crate) fn close_some<S: Sink>(
         &mut self,
         connections: &Connections,
@@ -170,7 +174,8 @@ impl InDoubt {
                 return self.postpone(now);
             };
             self.cursor = Bound::Excluded(flow);
-            // While the log hangs, the last close record is late rather than lost.
+            // Do not repeat the request while the log is stalled: the last close record is delayed,
+            // not lost.
             let is_in_flight = doubt.is_closing && self.last_commit <= doubt.since;
             let is_ours = connections.owners.of(flow.service()) == ExpiryOwner::Local;
             if !is_ours || is_in_flight || now < doubt.since + PATIENCE {

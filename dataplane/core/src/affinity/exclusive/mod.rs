@@ -1,8 +1,9 @@
-//! Decides on the packets of addresses that one ATM forwards (ADR-0032). A packet follows its
-//! entry, waits for a record, or goes to its home without one. `records` deals with the log.
+//! Decides how to forward packets for addresses that a single ATM serves (ADR-0032). A packet goes
+//! to the server in its entry, waits for a record, or goes to its home unrecorded. `records`
+//! handles the log.
 //!
-//! Invariant: a live connection without a record is at the server that the `current` set of its
-//! service gives for it.
+//! Invariant: a live connection without a record always uses its home in the service's `current`
+//! server set.
 
 mod in_doubt;
 pub(crate) mod records;
@@ -28,8 +29,8 @@ use crate::transport::Segment;
 use crate::{DropReason, Sink};
 use in_doubt::InDoubt;
 
-/// At most 100 TCP connections a second are adopted, after a burst of 1,000. Each costs a record,
-/// and nothing tells a forged segment from a real one.
+/// At most 100 TCP connections a second are adopted, after a burst of 1,000. The limit is needed
+/// because each adoption writes a record, and forged segments are indistinguishable from real ones.
 const ADOPTION_INTERVAL: Duration = Duration::from_millis(10);
 const ADOPTION_BURST: u32 = 1000;
 
@@ -37,8 +38,8 @@ const ADOPTION_BURST: u32 = 1000;
 #[derive(Debug)]
 pub(crate) struct Exclusive {
     pub(crate) in_doubt: InDoubt,
-    /// The committed connections that were evicted, until the next record of their key. The
-    /// replicated table still has them, and so bounds their number.
+    /// Committed connections that have been evicted. Each is kept until the next record for its key
+    /// arrives. They remain in the replicated table, which bounds their number.
     pub(crate) evicted: BTreeMap<Flow, Binding>,
     /// The quota for connections that get an entry without a handshake.
     pub(crate) adoptions: Limiter,
@@ -54,9 +55,9 @@ pub(crate) struct Opening {
     pub(crate) record: SyncState,
     /// Set if the first packet waits for the record.
     pub(crate) holds: bool,
-    /// The entry that has the same key.
+    /// The existing entry with the same key, which this connection replaces.
     pub(crate) before: Option<u32>,
-    /// The entry that has the same NAT port.
+    /// The existing entry with the same NAT port, which this connection evicts.
     pub(crate) displaced: Option<u32>,
 }
 
@@ -134,7 +135,7 @@ impl Exclusive {
         }
     }
 
-    /// Decides on a packet that matches no connection.
+    /// Decides how to handle a packet that matches no connection.
     fn decide_new<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
@@ -191,7 +192,8 @@ impl Exclusive {
         let (table, connections) = (&cx.routing.table, &cx.flows.connections);
         let service = cx.service(flow)?;
         let (binding, displaced) = self.nat.bind(table, connections, flow, server, now)?;
-        // The record of a connection that this one replaces or displaces may still be in the log.
+        // If this connection replaces or evicts another, the other's record may still be in the
+        // log.
         let follows_record =
             before.is_some() || displaced.is_some_and(|id| !connections[id].record.is_local());
         let is_at_home = (!follows_record || planted::is(Bug::HomeDespiteRecord))
@@ -256,8 +258,9 @@ impl Exclusive {
         })
     }
 
-    /// Returns the server for a SYN that has no entry, if it may be a repeated or forged one of an
-    /// existing connection. Such a SYN is not scheduled, but counts as a first packet.
+    /// Returns the server for a SYN that has no entry but may belong to an existing connection, as
+    /// a retransmission or a forgery. Such a SYN bypasses the scheduler, but counts as a first
+    /// packet.
     fn home_of_syn(
         &self,
         cx: &mut Context<'_>,
@@ -275,7 +278,7 @@ impl Exclusive {
         {
             return None;
         }
-        // An added server must not wait for its share until the homes can change.
+        // A newly added server must get its share without waiting for the homes to settle.
         if service.homes.next(flow) != Some(home) && !service.homes.expects_repeated_syns(now) {
             return None;
         }
@@ -284,7 +287,7 @@ impl Exclusive {
         Some(home)
     }
 
-    /// Returns whether nothing speaks against a new connection to `home` without a record.
+    /// Returns whether a new connection may go to `home` without a record.
     fn may_go_unrecorded(
         &self,
         cx: &Context<'_>,
@@ -294,7 +297,8 @@ impl Exclusive {
         now: Instant,
     ) -> bool {
         let (table, connections) = (&cx.routing.table, &cx.flows.connections);
-        // A reply to an ATM's host is never matched by its home: it may be for a health check.
+        // A NAT connection from an ATM's own host needs a record. Replies to such a host are never
+        // matched to a home by hash, because they may belong to health checks.
         let is_from_atm = frame.is_local() || cx.routing.is_atm_address(flow.client());
         if is_from_atm && nat::reverse_key(table, flow, home.into()).is_some() {
             return false;
@@ -340,7 +344,7 @@ impl Exclusive {
         cx.note_untracked(flow, true, now);
     }
 
-    /// Starts the requests to mark a service as hashed, if its latest first packet calls for that.
+    /// Schedules requests to mark a service as hashed, if its latest first packet requires it.
     fn begin_marking(&mut self, cx: &Context<'_>, flow: Flow, now: Instant) {
         let service = cx.service(flow);
         if service.is_ok_and(|service| service.homes.needs_mark()) {
@@ -348,7 +352,8 @@ impl Exclusive {
         }
     }
 
-    /// Decides on a client's TCP segment that has no entry and opens no connection.
+    /// Decides how to handle a client's TCP segment that has no entry and does not open a
+    /// connection.
     #[cold]
     #[inline(never)]
     fn decide_unknown<S: Sink>(
@@ -375,8 +380,8 @@ impl Exclusive {
     }
 }
 
-/// Schedules an existing flow again: for a new TCP connection that reuses its ports, or for a UDP
-/// client whose server is out of rotation. Returns `None` if the flow keeps its server.
+/// Reschedules an existing flow. This is needed when a new TCP connection reuses the flow's ports,
+/// or when a UDP flow's server is out of rotation. Returns `None` if the flow keeps its server.
 #[cold]
 fn reschedule(cx: &mut Context<'_>, id: u32, now: Instant) -> Result<Option<ServerId>, DropReason> {
     let entry = &cx.flows.connections[id];
@@ -390,7 +395,7 @@ fn reschedule(cx: &mut Context<'_>, id: u32, now: Instant) -> Result<Option<Serv
     Ok((server != before.server).then_some(server))
 }
 
-/// Returns whether the replies of `home` on this connection would match another one's entry.
+/// Returns whether replies from `home` on this connection would match another connection's entry.
 fn collides(cx: &Context<'_>, flow: Flow, home: Option<ServerId>) -> bool {
     let reply = home.and_then(|home| nat::reverse_key(&cx.routing.table, flow, home.into()));
     reply.is_some_and(|reply| cx.flows.connections.find_reverse(&reply).is_some())

@@ -1,4 +1,4 @@
-//! Requests the sync records of the addresses that one ATM forwards, and applies them (ADR-0002).
+//! Requests and applies sync records for addresses that a single ATM serves (ADR-0002).
 
 use conf::Replication;
 use dataplane_wire::ip::Ip;
@@ -76,7 +76,7 @@ impl Exclusive {
             return None;
         };
         if is_closing && connections[id].waits() {
-            // The connection goes on waiting, because its own record follows the close record.
+            // The connection keeps waiting, because its own record follows the close record.
             connections.sync(id, SyncEvent::RecordedWhilePending);
             connections.set_binding(id, binding);
             cx.link(id);
@@ -92,8 +92,8 @@ impl Exclusive {
         Some(Resolution::Release(id))
     }
 
-    /// Applies a committed close record. If the connection has carried traffic in the meantime, it
-    /// is replicated again instead of being cut.
+    /// Applies a committed close record. If the connection has carried traffic since the record was
+    /// requested, it is replicated again instead of being removed.
     pub(crate) fn apply_close<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
@@ -135,8 +135,8 @@ impl Exclusive {
         cx.flows.connections.remove(id);
     }
 
-    /// Gives up an open record. A connection that waits for it is dropped. One at its home asks
-    /// again, and any other continues unreplicated.
+    /// Abandons an open record. If the connection was waiting for the record, it is dropped. If it
+    /// is at its home, the request is retried. Otherwise it continues unreplicated.
     pub(crate) fn refuse(&mut self, cx: &mut Context<'_>, id: u32, now: Instant) {
         let connections = &mut cx.flows.connections;
         let entry = &connections[id];
@@ -154,8 +154,9 @@ impl Exclusive {
         }
     }
 
-    /// Gives up a pending connection. If an earlier connection with its key is still committed, the
-    /// entry stays until that is closed. The caller must have taken the held packets.
+    /// Abandons a pending connection. If an earlier connection with the same key is still
+    /// committed, the entry stays until that connection is closed. The caller must have taken the
+    /// held packets.
     pub(crate) fn abandon(&mut self, connections: &mut Connections, id: u32) {
         let Connection { flow, record, .. } = connections[id];
         if record.is_recorded() && connections.owners.of(flow.service()) == ExpiryOwner::Local {
@@ -166,8 +167,8 @@ impl Exclusive {
         self.in_doubt.note_abandoned(flow, connections.latest);
     }
 
-    /// Gives up the close records in flight, because the epoch of these services is over. Evicted
-    /// connections get their entries back, for the next ATM has them and may use them again.
+    /// Abandons the close records in flight for services whose epoch has ended. Restores the
+    /// entries of evicted connections, because the next ATM still has them and may use them.
     pub(crate) fn end_epoch(
         &mut self,
         cx: &mut Context<'_>,
@@ -214,9 +215,10 @@ impl Exclusive {
     }
 }
 
-/// Gives a connection that begins on an existing entry the same records as a new one: the old
-/// connection's close record may be in flight, and its sticky client may have expired. Returns
-/// whether the packet is held. `was_open` is the entry's state before this packet.
+/// Requests records for a new connection that reuses an existing entry. They are needed if the old
+/// connection's close record is in flight, or if the sticky assignment has expired.
+///
+/// `was_open` is true if the entry was open before this packet. Returns whether the packet is held.
 #[cold]
 pub(crate) fn record_reuse<S: Sink>(
     cx: &mut Context<'_>,
@@ -258,8 +260,9 @@ pub(crate) fn record_reuse<S: Sink>(
     Ok(true)
 }
 
-/// Assigns an expired sticky client again, for a SYN on an entry that may still be in use. The
-/// SYN does not wait for the record, because a pending entry would lose its guaranteed time.
+/// Restores a client's expired sticky assignment when a SYN matches an entry that may still be in
+/// use. The SYN is not held for the record, because a pending entry would lose the protection of
+/// `ConnectionTimeout`.
 #[cold]
 pub(crate) fn stick_again<S: Sink>(
     cx: &mut Context<'_>,

@@ -1,5 +1,5 @@
-//! Tests that packets with a connection's addresses and ports, but without its sequence numbers, do
-//! not shorten its guaranteed life (ADR-0016, "Blind packets").
+//! Tests that spoofed packets cannot shorten a connection's guaranteed lifetime. They have the
+//! right addresses and ports, but the wrong sequence numbers (ADR-0016, "Blind packets").
 
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -8,9 +8,9 @@ use super::nat::{SERVER, SERVER_MAC, nat_table};
 use super::*;
 use crate::testing::{FIN, RST};
 
-/// The client's initial sequence number. Its later ones wrap around.
+/// The client's initial sequence number, chosen so that later ones wrap around.
 const INITIAL: u32 = u32::MAX - 2;
-/// A `ConnectionTimeout` that is longer than the lives of half-open and closed connections.
+/// A `ConnectionTimeout` that exceeds the lifetimes of half-open and closed connections.
 const GUARANTEE: Duration = Duration::from_secs(300);
 const ENTRIES: u16 = 8;
 
@@ -99,7 +99,7 @@ impl Target {
         Some(connections[id].binding.server)
     }
 
-    /// Returns whether the entry outlasts two seconds of silence and a flood.
+    /// Returns whether the entry survives two idle seconds and a flood.
     fn outlasts_a_flood(&mut self) -> bool {
         for port in 200..200 + ENTRIES {
             for flags in [SYN, ACK] {
@@ -112,7 +112,7 @@ impl Target {
     }
 }
 
-/// Writes a sequence number (`at` 4) or an acknowledgement number (`at` 8) into a segment.
+/// Sets a segment's sequence number (if `at` is 4) or acknowledgement number (if `at` is 8).
 pub(super) fn numbered(segment: Packet, at: usize, number: u32) -> Packet {
     segment.with(|packet| {
         packet.payload[at..at + 4].copy_from_slice(&number.to_be_bytes());
@@ -125,7 +125,7 @@ enum Step {
     /// The client sends a bare ACK or one byte.
     Client(&'static [u8]),
     Forged(u8, u32, &'static [u8]),
-    /// An RST with the address of the server behind NAT.
+    /// A spoofed RST whose source address is that of the server behind NAT.
     ForgedByServer(u32),
     ForgedIcmp(u8),
     Sleep(u64),
@@ -137,7 +137,7 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let data = || select(vec![&b""[..], b"x"]);
     let flags = select(vec![SYN, SYN | ACK, ACK, FIN | ACK, FIN, RST, RST | ACK]);
-    // The attacker knows the numbers of its own packets, so they often fit each other.
+    // An attacker's sequence numbers are often consistent with each other.
     let guess = || prop_oneof![4 => Just(1 << 30), 1 => 1_u32 << 21..INITIAL - (1 << 21)];
     prop_oneof![
         3 => data().prop_map(Step::Client),
@@ -180,7 +180,7 @@ fn run(port: u16, early: &[(u8, u32)], steps: Vec<Step>) -> Result<(), TestCaseE
                 let _verdict = target.rig.packet(&error);
             }
             Step::Sleep(seconds) => {
-                // Stop just short of the end of the guaranteed time.
+                // Stop just before the guaranteed lifetime ends.
                 let left = guaranteed.saturating_since(target.rig.now);
                 let left = left.saturating_sub(Duration::from_millis(1));
                 target.sleep(left.min(Duration::from_secs(seconds)));

@@ -1,5 +1,5 @@
-//! Tests of which frames the kernel keeps from the forwarder. `oracle.rs` checks in every test that
-//! the forwarder has no use for them.
+//! Tests which frames bypass the forwarder in the kernel. In every test, `oracle.rs` checks that
+//! the forwarder does not need them.
 
 use super::ipv6::{ATM6, CLIENT6, DIRECT6, VIP6};
 use super::*;

@@ -217,7 +217,7 @@ pub(super) fn reseal(frame: &mut [u8]) {
     frame[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
 }
 
-/// Tests the checker itself: it must detect a change to any byte, also inside a tunnel.
+/// Tests the checker itself: it must detect a change to any byte, even inside a tunnel.
 #[test]
 fn every_damage_is_found() {
     use super::*;

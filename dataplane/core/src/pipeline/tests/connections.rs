@@ -121,7 +121,8 @@ fn each_limit_has_its_name_and_spares_what_is_established() {
     assert_eq!(rig.tcp(1000, QUORUM, ACK), Verdict::Transmit);
 }
 
-/// Only 25 of 100 entries may be half-open. The oldest handshakes are evicted, and nothing else.
+/// Only 25 of the 100 entries may be half-open. A flood evicts only the oldest half-open
+/// connections.
 #[test]
 fn a_flood_leaves_room_for_new_clients() {
     let mut rig = Rig::active();
@@ -510,8 +511,8 @@ fn a_forged_reset_ends_nothing_while_the_client_goes_on() {
     assert_eq!(rig.out.closed, []);
 }
 
-/// Checks where a SYN on a used port goes, depending on the old connection's last packet and on its
-/// server's weight and health.
+/// Checks which server receives a SYN from a reused port. That depends on the old connection's last
+/// packet, and on the old server's weight and health.
 #[test]
 fn a_new_connection_from_old_ports_is_shared_out_if_its_server_takes_no_more() {
     for (last, weight, serves, server) in [
@@ -663,7 +664,7 @@ fn half_closed_connections_count_while_the_client_acknowledges_data() {
         }
         assert_eq!(acknowledge(&mut rig, 3, SYN, 0), full);
     }
-    // The first ends with the server's FIN, and the second falls silent.
+    // The first connection ends with the server's FIN, and the second goes idle.
     assert_eq!(acknowledge(&mut rig, 1, ACK, 111), Verdict::Transmit);
     assert_eq!(acknowledge(&mut rig, 3, SYN, 0), Verdict::Transmit);
     assert_eq!(acknowledge(&mut rig, 4, SYN, 0), full);

@@ -56,7 +56,7 @@ fn the_rows_of_a_verdict_sum_to_its_counter() {
     }
     let rows = rig.counters().by_service();
     for verdict in Verdict::ALL {
-        // Only ARP, and frames from before the lease, have no service.
+        // Only ARP frames, and frames received before the lease was granted, have no service.
         if matches!(verdict, Verdict::Host | Verdict::Replied) {
             continue;
         }

@@ -31,7 +31,7 @@ impl Rig {
 
 const VARIANTS: usize = 15;
 
-/// Returns a forwarder with one offloaded connection, and a frame of it.
+/// Returns a forwarder with one offloaded connection, and a frame that belongs to that connection.
 fn path(number: usize) -> (Rig, Vec<u8>) {
     let four = |port| [SYN, ACK].map(|flags| tcp(1, port, flags, b"some data").frame(ROUTER, ATM));
     let six = |port| {

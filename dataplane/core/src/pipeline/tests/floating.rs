@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A floating address without services. `VIP` is floating too, and has them.
+/// A floating address without services. `VIP` is also floating, but has services.
 const PLAIN: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
 const OTHER_PORT: u16 = 8404;
 

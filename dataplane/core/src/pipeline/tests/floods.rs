@@ -1,10 +1,10 @@
-//! Tests that a flood does not use up what other clients need.
+//! Tests that a flood does not starve other clients of resources.
 
 use super::*;
 
 const CLOSED: u16 = 9;
 
-/// Returns the sources of two floods: one address, and many.
+/// Returns the source addresses for two floods: one from a single address, and one from many.
 fn floods() -> [Vec<Ipv4Addr>; 2] {
     let many = (0..3_000).map(|host| Ipv4Addr::from_bits(0xc612_0000 + host));
     [vec![[198, 51, 100, 7].into(); 3_000], many.collect()]

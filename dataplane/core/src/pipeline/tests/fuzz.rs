@@ -12,7 +12,7 @@ const SEGMENT: u16 = 1448;
 /// The length of a sequence, enough for a datagram, its fragments and a commit.
 const STEPS_MAX: usize = 24;
 
-/// A valid frame with its offload.
+/// A valid frame with its offload metadata.
 #[derive(Clone)]
 struct Input {
     bytes: Vec<u8>,
@@ -201,7 +201,8 @@ fn frames_max(input: &Input) -> usize {
     let len = packet.header_len + packet.payload.len();
     let piece = match input.offload.gso {
         Gso::Tcp { segment } => usize::from(segment).max(PIECE_MIN),
-        // Datagrams may be smaller, but no more numerous than segments.
+        // UDP datagrams may be smaller than TCP segments, but their number per frame has the same
+        // limit.
         Gso::Udp { segment } => usize::from(segment).max(len / 1400).max(1),
         Gso::None | Gso::Other(_) => usize::MAX,
     };
@@ -257,7 +258,7 @@ fn run(all: &[Input], bytes: &[u8]) -> usize {
         assert!(sent.len() <= max, "{} frames, not {max}", sent.len());
         transmitted += sent.len();
         for frame in &sent {
-            // Local delivery has room for an outer header around a full-sized packet.
+            // Local delivery allows for an outer header around a full-sized packet.
             let to_local_delivery = frame[..12] == [0; 12];
             let room = if to_local_delivery { 40 } else { 0 };
             assert!(
@@ -284,8 +285,8 @@ fn everything_sent(rig: &mut Rig) -> Vec<Vec<u8>> {
     sent
 }
 
-/// Passes one input to the forwarder. Returns how many frames may have left, and whether they must
-/// be valid.
+/// Passes one input to the forwarder. Returns the maximum number of frames that it may have sent,
+/// and whether they must be valid.
 fn receive(rig: &mut Rig, input: &Input, state: &mut RunState) -> (usize, bool) {
     let right = checker::is_right(&input.bytes, input.offload);
     let held = state.held;

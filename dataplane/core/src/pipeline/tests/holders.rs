@@ -1,4 +1,4 @@
-//! Tests of an ATM that has a valid lease, but holds only some of the addresses.
+//! Tests of an ATM that has a valid lease, but owns only some of the addresses.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{Holders, OtherAtms, Roles};
 
 const OWN_VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
 
-/// Installs a table in which this ATM holds `held`, and lets it finish its announcements.
+/// Installs a table in which this ATM owns `held`, and lets it finish its announcements.
 fn hold(rig: &mut Rig, held: &[Ipv4Addr]) {
     let since = Some(Epoch(1));
     let roles = held
@@ -29,7 +29,7 @@ fn hold(rig: &mut Rig, held: &[Ipv4Addr]) {
     rig.sleep(SECOND);
 }
 
-/// Returns an ATM that holds `OWN_VIP`. The third ATM, which is not the active one, holds `VIP`.
+/// Returns an ATM that owns `OWN_VIP`. The third ATM, which is not active, owns `VIP`.
 fn holder() -> Rig {
     let mut rig = Rig::active();
     hold(&mut rig, &[OWN_VIP]);

@@ -9,7 +9,8 @@ use crate::testing::FIN;
 
 const OTHER_CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 8);
 
-/// A name, a change of [`nat_table`], and the [`flows`] whose entries it must invalidate.
+/// A test case: its name, a change to [`nat_table`], and the [`flows`] whose entries the change
+/// must invalidate.
 type Change = (&'static str, fn(&mut ForwardingTable), &'static [usize]);
 
 const CHANGES: [Change; 17] = [

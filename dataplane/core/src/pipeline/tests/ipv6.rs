@@ -126,7 +126,7 @@ fn packet_too_big_reports_the_right_mtu() {
             .with(|p| (p.class, p.hops) = (0xc0, 64));
         assert_eq!(rig.sent(), [reply.frame(ATM, ROUTER)]);
     }
-    // An IPv6 host cannot be told about an MTU below 1280.
+    // An MTU below 1280 cannot be reported to an IPv6 host.
     let mut rig = Rig::active6();
     rig.forwarder.set_link(IfaceId::FIRST, ATM, 1270);
     let big = tcp6(1, DIRECT6, SYN, &[7; 1271 - 60]).frame(ROUTER, ATM);

@@ -1,5 +1,5 @@
-//! Example-based tests of the lease (P1) and of the frame age limit. `properties` has the random
-//! ones.
+//! Example-based tests of the lease (P1) and of the frame age limit. The randomized tests are in
+//! `properties`.
 
 use super::*;
 use crate::FRAME_AGE_MAX;
@@ -8,7 +8,8 @@ fn ask(target: Ipv4Addr) -> Vec<u8> {
     who_has(target, ROUTER, Ipv4Addr::new(10, 1, 0, 254))
 }
 
-/// Returns frames that need the lease: an ARP request, a ping, a first packet and a later one.
+/// Returns frames that require the lease: an ARP request, a ping, and a connection's first and
+/// later packets.
 fn for_the_vip() -> [Vec<u8>; 4] {
     [
         ask(VIP),
@@ -141,8 +142,8 @@ fn an_inherited_connection_counts_from_its_next_packet() {
     };
     assert_eq!(live(&rig), Some((2, 0)));
 
-    // The second connection may have closed unnoticed, because an ATM that crashed cannot report
-    // that.
+    // In a new epoch, connections are not counted as live until they send again. They may have
+    // closed under an ATM that crashed before it could report the close.
     rig.lease(2, at(3_600_000));
     assert_eq!(live(&rig), Some((0, 2)));
     assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);

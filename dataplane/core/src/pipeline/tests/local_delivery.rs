@@ -90,7 +90,7 @@ fn every_tunnel_goes_to_the_local_delivery_and_nothing_to_the_wire() {
         assert_eq!(rig.raw(&frame), Verdict::Deliver, "{name}");
         let delivered = rig.delivered();
         assert_eq!(checker::check(&as_frame(&delivered[0])), Ok(()), "{name}");
-        // Ignore the identification, which is arbitrary, and the checksum that covers it.
+        // Ignore the arbitrary IP ID field, and the checksum that covers it.
         let but_for_identification = |mut packet: Vec<u8>| {
             if packet[0] >> 4 == 4 {
                 packet[4..6].fill(0);
@@ -190,7 +190,7 @@ fn errors_about_what_the_server_sent_come_to_it() {
     assert_eq!(delivered, [to_oneself(&error, &delivered[0])]);
 }
 
-/// Local delivery has room for a full-sized packet plus the outer header.
+/// Local delivery accepts a full-sized packet plus the outer header.
 #[test]
 fn full_sized_packets_fit_and_larger_ones_get_an_error() {
     for port in [UNREPLICATED, FOUR_IN_SIX] {
@@ -283,7 +283,7 @@ fn local_delivery_needs_a_tunnel() {
     assert!(rig.delivered().is_empty() && rig.sent().is_empty());
 }
 
-/// An ARP request for one's own address would announce it (RFC 5227 §1.1).
+/// An ARP request for the host's own address would be an announcement (RFC 5227 §1.1).
 #[test]
 fn the_own_address_is_never_resolved() {
     let mut rig = Rig::here();

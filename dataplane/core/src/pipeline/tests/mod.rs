@@ -84,7 +84,7 @@ const SERVERS: [Ipv4Addr; 3] = [
     Ipv4Addr::new(10, 1, 0, 3),
 ];
 
-/// The ports of the virtual services, each named after what distinguishes it.
+/// The ports of the virtual services, named after each service's distinguishing setting.
 const QUORUM: u16 = 25;
 const ASYNC: u16 = 80;
 const UNREPLICATED: u16 = 143;
@@ -119,8 +119,8 @@ fn interface() -> Interface {
     }
 }
 
-/// Returns a table in which each service has one server, so that its packets are predictable. Most
-/// use server 0, by tunnel.
+/// Returns a table with one server per service, so that forwarding is predictable. Most services
+/// use server 0 through a tunnel.
 fn table() -> ForwardingTable {
     let service = |id, port, replication, share: &[(u16, u16)]| VirtualService {
         replication,
@@ -345,14 +345,15 @@ impl Rig {
             let outcome = (verdict, self.out.frames.len());
             assert_eq!(outcome, (Verdict::Host, sent), "{bytes:02x?} is withheld");
         }
-        // The kernel leaves a stray segment for its home to refuse.
+        // The kernel forwards a stray segment to its home, which is expected to reject it.
         if !self.oracle.reports.is_empty() && verdict == drop(DropReason::NoConnection) {
             before.clear();
         }
         // A BPF test run supports neither offloads nor stale frames.
         if offload == Offload::default() && verdict != drop(DropReason::Stale) {
             let mut after = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
-            // The home maps say nothing about a frame that came before them.
+            // Skip the comparison, because the home maps do not apply to a frame that predates
+            // them.
             if !self.oracle.reports.is_empty() {
                 after.clear();
             }
@@ -368,9 +369,8 @@ impl Rig {
         verdict
     }
 
-    /// Resolves `CLIENT` and the sender of an IP packet to the router, if the table has them on the
-    /// link. The router thus acts as a proxy for them (RFC 1027), and tests that are not about
-    /// routes need no ARP.
+    /// Resolves `CLIENT` and the sender of an IP packet to the router's MAC address, if they are
+    /// on-link. This simulates proxy ARP (RFC 1027), so that only routing tests need ARP frames.
     fn introduce_clients(&mut self, frame: &[u8]) {
         use dataplane_wire::ethernet::{self, Ethernet};
         use dataplane_wire::{ipv4, ipv6};

@@ -204,7 +204,7 @@ fn a_successor_gives_out_no_port_twice() {
     });
     nat.servers.push(full_nat_server());
     rig.install(nat);
-    // The previous active ATM has taken the ports at which this epoch starts.
+    // The previous active ATM has already allocated the ports that this epoch tries first.
     rig.forwarder.pipeline.affinity.exclusive.nat.seed_ports(1);
     let begin = rig.forwarder.pipeline.affinity.exclusive.nat.next_port;
     let taken =

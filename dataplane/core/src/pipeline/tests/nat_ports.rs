@@ -11,7 +11,7 @@ use super::*;
 /// The ports of two services. The first has both servers, and the second only the first server.
 const WEB: u16 = 8;
 const API: u16 = 9;
-/// The ports of the two servers, which are one host.
+/// The ports of the two servers, which run on the same host.
 const PORTS: [u16; 2] = [8080, 8081];
 
 /// The source and the destination of a packet.
@@ -87,7 +87,7 @@ impl Variant {
         rig
     }
 
-    /// Builds a frame without MAC addresses. A `forwarded` packet has lost one hop.
+    /// Builds a frame without MAC addresses. If `forwarded` is set, the TTL is decremented.
     fn segment(self, ends: Ends, flags: u8, forwarded: bool) -> Vec<u8> {
         let (hops, none) = (u8::from(forwarded), MacAddr::ZERO);
         match ends {
@@ -128,7 +128,7 @@ impl Variant {
         }
     }
 
-    /// Returns the ends of a client's packet before and after NAT.
+    /// Returns the source and destination of a client's packet before and after NAT.
     fn ends(self, key: ConnectionKey, binding: Binding) -> (Ends, Ends) {
         let client = SocketAddr::new(self.client, key.port);
         let source = self.source.zip(binding.source_port);
@@ -185,7 +185,7 @@ fn between(from: MacAddr, to: MacAddr, frame: Vec<u8>) -> Vec<u8> {
 fn both_ports_of_a_host_are_served_by_the_core_and_by_the_kernel() {
     for variant in variants() {
         let mut rig = variant.rig();
-        // The second client's port is also that of a server.
+        // The second client uses the same port number as one of the servers.
         let connections = [1, PORTS[1]].map(|port| variant.open(&mut rig, port, WEB));
         assert_ne!(connections[0].1.server, connections[1].1.server);
         rig.now = rig.now + Duration::from_secs(2);
@@ -240,7 +240,7 @@ fn two_services_that_lead_to_one_port_never_share_a_five_tuple() {
         let mut rig = variant.rig();
         let first = variant.open(&mut rig, 1, API);
         variant.exchange(&mut rig, first);
-        // The scheduler picks the same server, but there is another one.
+        // The scheduler picks the same server. On a NAT collision, the other server is used.
         let second = variant.open(&mut rig, 1, WEB);
         assert_eq!(second.1.server == first.1.server, variant.source.is_some());
         variant.exchange(&mut rig, second);

@@ -1,8 +1,8 @@
-//! Runs the kernel's fast path beside the forwarder in every test, and compares their output.
+//! Runs the kernel's fast path alongside the forwarder in every test, and compares their output.
 //!
 //! The kernel gets each frame twice: before the forwarder, to expose stale flow entries, and after
-//! it, to try the entry that the frame created. The forwarder must send whatever the kernel would,
-//! byte for byte. It must also leave to the host whatever the kernel would withhold from it.
+//! it, to test the entry that the frame created. The forwarder must send whatever the kernel would,
+//! byte for byte. If the kernel would filter a frame out, the forwarder must leave it to the host.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -41,14 +41,15 @@ impl KernelOracle {
         SPARE.is_some()
     }
 
-    /// Returns the programs as the last run has left them.
+    /// Returns the BPF programs, with their state from the last run.
     pub(super) fn kernel(&self) -> &Kernel {
         self.kernel.as_ref().unwrap()
     }
 
     /// Returns whether the socket filter would keep this frame from the forwarder.
     pub(super) fn bypasses(&mut self, forwarder: &Forwarder, frame: &[u8], now: Instant) -> bool {
-        // The kernel would strip a VLAN tag first, as it does for the ports.
+        // Skip tagged frames, because the kernel would strip the VLAN tag before running the
+        // filter.
         let is_tagged = matches!(frame.get(12..14), Some([0x81, 0] | [0x88, 0xa8]));
         let kernel = borrow(&mut self.kernel).filter(|_| can_rehearse(frame) && !is_tagged);
         let Some(kernel) = kernel else {
@@ -123,7 +124,8 @@ fn deadline(forwarder: &Forwarder, now: Instant) -> u64 {
     lease.map_or(1, |()| u64::MAX)
 }
 
-/// Brings the home maps up to date without waiting for their review. Returns whether there are any.
+/// Updates the home maps without waiting for their next scheduled review. Returns whether any maps
+/// exist.
 fn update_homes(kernel: &Kernel, forwarder: &mut Forwarder, now: Instant) -> bool {
     let is_stale = forwarder.next_review().is_some() && forwarder.review_home_maps(now);
     if is_stale || forwarder.offloader.templates.is_empty() {

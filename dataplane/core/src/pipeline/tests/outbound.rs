@@ -59,7 +59,7 @@ fn binding(port: u16) -> Binding {
     }
 }
 
-/// Lets the router reply to the ATM's ARP requests on the client network.
+/// Simulates the router's replies to the ATM's ARP requests on the client network.
 fn resolve_router(rig: &mut Rig) {
     let reply = is_at(CLIENT, ROUTER);
     rig.tick();
@@ -115,7 +115,7 @@ fn no_two_have_one_port_to_the_same_end() {
     let mut rig = with_outbound(active());
     assert_eq!(connect_out(&mut rig, 4000), Verdict::Held);
     rig.record();
-    // Take the port with a committed connection of another server.
+    // Occupy the port by committing a connection from another server.
     rig.commit(&[ConnectionChange::Open(key_of(4001), binding(7))]);
     assert_eq!(connect_out(&mut rig, 4001), Verdict::Held);
     let opened = std::mem::take(&mut rig.out.opened);
@@ -217,7 +217,7 @@ fn replies_of_a_tunnel_server_are_routed() {
     assert_eq!(from_server_side(&mut rig, &reply), Verdict::Transmit);
     let onward = reply.with(|p| p.ttl -= 1).frame(ATM, ROUTER);
     assert_eq!(sent(&mut rig), [(IfaceId::FIRST, onward)]);
-    // The ATM knows no such connection.
+    // This connection is not in the ATM's table.
     let other = Packet::tcp((VIP, UNREPLICATED), (CLIENT, 10), SYN | ACK, b"");
     assert_eq!(from_server_side(&mut rig, &other), Verdict::Host);
 }

@@ -12,11 +12,10 @@ const OPTIONS: [&str; 6] = [
     "replication=none",
 ];
 
-/// An active ATM with one service, and clients that each have an address of their own.
+/// An active ATM with one service, and clients with distinct addresses.
 struct Site {
     rig: Rig,
     table: ForwardingTable,
-    /// The ID of each server.
     ids: Vec<ServerId>,
     /// The servers whose replies do not reach the clients.
     broken: Vec<ServerId>,
@@ -61,7 +60,8 @@ impl Site {
             "{verdict:?}"
         );
         let server = self.rig.forwarder.labels().server.unwrap();
-        // The close record of a moved connection precedes its open record.
+        // When a connection moves, the old server's close record precedes the new server's open
+        // record.
         let closed = std::mem::take(&mut self.rig.out.closed).into_iter();
         let closed: Vec<_> = closed.map(ConnectionChange::Close).collect();
         self.rig.commit(&closed);
@@ -74,7 +74,8 @@ impl Site {
         self.rig.resolve_neighbours();
     }
 
-    /// Connects a new client, which repeats its SYN once. Returns the server of its first SYN.
+    /// Connects a new client, which retransmits its SYN once. Returns the server that received the
+    /// first SYN.
     fn connect(&mut self) -> ServerId {
         let client = self.new_client();
         let first = self.send(client, SYN);
@@ -144,7 +145,7 @@ fn a_server_that_still_fails_is_ejected_for_longer_after_one_client() {
     }
 }
 
-/// The flooded server gets no real client, which would clear it, while the other one does.
+/// Real clients reach only the other server, so no handshake proves the flooded one healthy.
 #[test]
 fn a_flood_that_is_aimed_at_one_server_and_repeats_its_syns_ejects_nothing() {
     for options in [

@@ -33,7 +33,8 @@ fn nat_replies_to_this_host_go_to_its_own_mac_address() {
     let to_server = Packet::tcp((ATM_ADDRESS, 9), (SERVER, NAT), SYN, b"");
     assert_eq!(rig.raw(&syn.frame(ATM, ATM)), Verdict::Transmit);
     assert_eq!(rig.sent(), [onward(to_server, SERVER_MAC)]);
-    // This connection opened under another ATM, and this host has sent nothing on it since.
+    // This connection was opened while another ATM was active, and this host has sent nothing on it
+    // since.
     let before = ConnectionKey {
         client: ATM_ADDRESS.into(),
         port: 10,

@@ -66,7 +66,8 @@ fn invalid_packets_are_dropped_silently() {
     let broadcast = syn().frame(ROUTER, MacAddr::BROADCAST);
     expect(&broadcast, drop(LinkBroadcast), 0);
     expect_drop(&udp().with(|p| p.protocol = 132), UnsupportedProtocol, 0);
-    // An unaligned first fragment, one that overlaps the TCP flags, and a fragmented ping.
+    // The cases are an unaligned first fragment, a fragment that overlaps the TCP flags, and a
+    // fragmented ping.
     let ping = Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], &[0; 16]);
     expect_drop(&syn().with(|p| p.fragment = 0x2000), Fragment, 0);
     expect_drop(&syn().with(|p| p.fragment = 1), Fragment, 0);
@@ -90,7 +91,7 @@ fn malformed_packets_are_counted_by_their_fault() {
     for (at, byte, fault) in [
         (14, 0x55, Version),
         (14, 0x44, HeaderLength),
-        // The total length lies past the frame, inside the IP header, inside the TCP header.
+        // The total length ends past the frame, in the IP header, or in the TCP header.
         (17, 41, TotalLength),
         (17, 19, TotalLength),
         (17, 39, Truncated),
@@ -150,8 +151,8 @@ fn the_fewest_connections_per_weight_win() {
     table.services[1].scheduler = Scheduler::Wlc;
     table.services[1].share = vec![(ServerId(0), 2), (ServerId(1), 1)].into();
     rig.install(table);
-    // Commit four connections of this service on the second server, and two of another on the
-    // first.
+    // Commit four connections of this service on the second server, and two connections of another
+    // service on the first server.
     for (port, service) in [(1, 2), (2, 2), (3, 2), (4, 2), (5, 3), (6, 3)] {
         let server = ServerId(if service == 2 { 1 } else { 0 });
         let open = ConnectionChange::Open(key(port, service), server.into());

@@ -34,7 +34,7 @@ fn rig() -> (Rig, Vec<u8>) {
     (rig, outer)
 }
 
-/// Sends a packet that fits the link, and returns the MTU that the client is told, if any.
+/// Sends a packet that fits the link, and returns the MTU reported to the client, if any.
 fn reported_mtu(rig: &mut Rig) -> Option<u16> {
     rig.sent();
     let verdict = rig.packet(&tcp(1, QUORUM, ACK, &[7; 1440]));
@@ -152,8 +152,8 @@ fn what_is_not_about_a_tunnel_of_ours_teaches_nothing() {
 
 #[test]
 fn tunnels_over_ipv6_and_their_clients_of_both_versions() {
-    // Each case has the reported MTU, and the resulting MTUs for IPv4 and IPv6. IPv6 never gets
-    // less than 1280.
+    // Each case lists the reported MTU and the resulting MTUs for IPv4 and IPv6. The IPv6 MTU is
+    // never below 1280.
     for (mtu, fits4, fits6) in [
         (1400, 1360, 1360),
         (1300, 1260, 1280),

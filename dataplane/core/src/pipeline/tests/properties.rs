@@ -172,7 +172,7 @@ fn is_relay(frame: &[u8]) -> bool {
         && frame[6..12] == ATM.0
 }
 
-/// Checks all output since the last call. `held` tells whether the lease was valid.
+/// Checks all output since the last call. `held` is set if the lease was valid.
 fn check_output(rig: &mut Rig, held: bool) -> Result<(), TestCaseError> {
     let out = std::mem::take(&mut *rig.out);
     for frame in &out.relayed {
@@ -415,7 +415,7 @@ fn no_bytes_panic() {
                 Gso::Tcp { segment: word(6) }
             },
         };
-        // Also try the bytes where they get further: as ARP, TCP, ICMP and a quoted packet.
+        // To reach deeper code, also wrap the bytes as ARP, TCP, ICMP and a quoted packet.
         let arp = crate::testing::ethernet(ROUTER, ATM, 0x0806, rest);
         let segment = Packet::new(CLIENT, VIP, 6, [&[0, 1, 0, 25], rest].concat());
         let message = Packet::new(CLIENT, VIP, 1, rest.to_vec());

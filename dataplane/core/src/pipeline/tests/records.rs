@@ -186,7 +186,8 @@ fn a_table_that_is_inherited_in_slices_loses_nothing_meanwhile() {
     rig.tick();
     rig.resolve_neighbours();
     rig.lease(1, rig.now + TIMEOUT);
-    // When the second epoch begins, these connections are half-open, too many, and overdue.
+    // When the second epoch begins, these half-open connections exceed both their limit and their
+    // timeout.
     rig.commit(&(1..=MANY).rev().map(open).collect::<Vec<_>>());
     for flags in [ACK, crate::testing::FIN | ACK] {
         assert_eq!(rig.tcp(1, QUORUM, flags), Verdict::Transmit);

@@ -90,8 +90,8 @@ fn a_sender_gets_a_thousand_a_second_at_most() {
     assert_eq!([count_refusals(1_500), count_refusals(100)], [1_000, 10]);
 }
 
-/// A stale-ARP frame arrives from the backup that relayed it, and the rejection must not go back
-/// there.
+/// A relayed frame has the backup's MAC address as its source. The rejection must not be sent to
+/// that backup.
 #[test]
 fn a_relayed_packet_is_rejected_via_the_routing_table() {
     let other = Ipv4Addr::new(10, 1, 0, 11);

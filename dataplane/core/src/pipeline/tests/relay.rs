@@ -27,7 +27,7 @@ pub(super) fn learn_mac(rig: &mut Rig, mac: MacAddr, address: Ipv4Addr) {
     assert_eq!(rig.raw(&reply), Verdict::Host);
 }
 
-/// Tells the rig about the two other ATMs and their MAC addresses.
+/// Configures the rig with the two other ATMs and their MAC addresses.
 fn introduced(mut rig: Rig, active: Option<Ipv4Addr>) -> Rig {
     let mut table = table();
     table.applied_index = 2;
@@ -45,7 +45,7 @@ pub(super) fn backup() -> Rig {
     introduced(Rig::backup(), Some(ACTIVE_ADDRESS))
 }
 
-/// Returns `frame` with other MAC addresses.
+/// Returns `frame` with its MAC addresses replaced.
 fn between(source: MacAddr, destination: MacAddr, frame: &[u8]) -> Vec<u8> {
     [&destination.0[..], &source.0, &frame[12..]].concat()
 }
@@ -197,7 +197,8 @@ fn relaying_is_rate_limited() {
     assert_eq!(rig.raw(&frame), drop(DropReason::RelayLimited));
 }
 
-/// The relay finishes offloads, so the active ATM gets separate segments with valid checksums.
+/// The backup completes any offloads before relaying, so the active ATM receives separate segments
+/// with valid checksums.
 #[test]
 fn what_the_senders_stack_left_undone_is_done() {
     let mut rig = backup();
@@ -216,7 +217,7 @@ fn what_the_senders_stack_left_undone_is_done() {
     }
 }
 
-/// Each of three ATMs takes another for the active one. A frame must still be relayed only once.
+/// Each of three ATMs believes that another is active. A frame must still be relayed only once.
 #[test]
 fn disagreeing_atms_make_no_loop() {
     const MACS: [MacAddr; 3] = [ATM, ACTIVE, THIRD];
@@ -558,7 +559,7 @@ fn a_backup_filters_before_it_relays() {
         ([10, 1, 0, 255], DropReason::Martian),
     ] {
         let syn = Packet::tcp((source.into(), 1), (VIP, QUORUM), SYN, b"");
-        // More than the burst of the relay limit.
+        // Exceed the burst size of the relay rate limit.
         for _ in 0..1_001 {
             assert_eq!(rig.packet(&syn), drop(reason), "{source:?}");
         }

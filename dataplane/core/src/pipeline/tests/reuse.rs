@@ -1,4 +1,4 @@
-//! Tests of connections that begin on an entry whose close record is in flight (P2).
+//! Tests of new connections that reuse an entry whose close record is in flight (P2).
 
 use super::connections::{close, datagram, open, udp_rig};
 use super::*;
@@ -27,7 +27,8 @@ fn leaving() -> Rig {
     rig
 }
 
-/// Checks that `first` leaves only after both the close record and a new open record are committed.
+/// Checks that `first` is sent only after both the close record and a new open record are
+/// committed.
 fn check_held(rig: &mut Rig, first: &Packet, key: ConnectionKey) {
     assert_eq!(rig.packet(first), Verdict::Held);
     let (opened, binding) = rig.out.opened.pop().unwrap();
@@ -121,7 +122,7 @@ fn a_syn_that_cannot_be_recorded_is_dropped_and_its_retransmission_waits() {
     check_held(&mut rig, &syn, key(1, 1));
 }
 
-/// An entry that is missing only here would never be closed, and would block its port.
+/// Without a local entry, the record would never be closed and would block its port.
 #[test]
 fn the_entry_stays_for_as_long_as_the_old_record_does() {
     for is_closed in [false, true] {
@@ -147,7 +148,7 @@ fn a_close_record_is_requested_again_if_both_records_are_lost() {
     assert_eq!(rig.counters().held_dropped(DropReason::HoldExpired), 1);
 }
 
-/// The next active ATM has the record, and serves a new connection by it without another one.
+/// The next active ATM still has the old record, and reuses it for a new connection.
 #[test]
 fn an_evicted_connection_is_back_if_its_epoch_ends_before_its_close() {
     for is_committed in [false, true] {

@@ -215,7 +215,7 @@ fn the_segment_is_measured_and_not_the_frame() {
         let gso = Gso::Tcp { segment };
         assert_eq!(rig.packet_with(&packet, offload(gso, checksum)), verdict);
     }
-    // Without DF the segments are made to fit.
+    // Without DF, the segment size is reduced to fit the MTU.
     let mut rig = Rig::connected();
     let (packet, checksum) = large(ACK, 4000, |p| p.fragment = 0);
     let gso = Gso::Tcp { segment: 1448 };

@@ -1,4 +1,4 @@
-//! Tests of two groups that serve the same VIPs, and of hosts that pretend to be such a group.
+//! Tests of two clusters that serve the same VIPs, and of hosts that impersonate such a cluster.
 
 use std::net::Ipv6Addr;
 
@@ -13,7 +13,7 @@ use crate::testing::neighbour;
 const OTHER_VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
 const OTHER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 20);
 
-/// Returns an active ATM that has finished announcing. Its group has the rank `rank`.
+/// Returns an active ATM that has finished announcing, in a cluster with the given `rank`.
 fn group(rank: u8, mac: MacAddr, vips: &[IpAddr]) -> Rig {
     let mut rig = Rig::active();
     let table = ForwardingTable {
@@ -28,7 +28,7 @@ fn group(rank: u8, mac: MacAddr, vips: &[IpAddr]) -> Rig {
     rig
 }
 
-/// Lets `seconds` pass, in which each ATM receives the frames of the others.
+/// Advances the clock by `seconds`, delivering each ATM's frames to the others.
 fn connect(rigs: &mut [&mut Rig], seconds: u32) {
     for _ in 0..seconds * 10 {
         for from in 0..rigs.len() {
@@ -76,7 +76,7 @@ fn beacon_of(rank: u8) -> Vec<u8> {
 #[test]
 fn the_younger_group_yields_the_shared_vips_while_it_hears_the_older() {
     let shared = [VIP.into(), VIP6.into()];
-    // The shared VIPs are in the second of two beacons.
+    // The VIPs that both clusters serve are in the second of two beacons.
     let own = (0..40).map(|host| IpAddr::from([10, 1, 1, host]));
     let mut old = group(1, OTHER_ATM, &own.chain(shared).collect::<Vec<_>>());
     let mut young = group(2, ATM, &[VIP.into(), OTHER_VIP.into(), VIP6.into()]);
@@ -171,7 +171,8 @@ fn an_atm_without_ipv4_names_itself_in_beacons_and_sends_no_arp_request() {
     old.forwarder.set_rank(Rank([1; 16]));
     old.lease(1, at(3_600_000));
     old.sleep(SECOND);
-    // The table's servers have IPv4 addresses. A request from 0.0.0.0 would be a probe for them.
+    // The servers have IPv4 addresses, but this ATM must not resolve them: an ARP request from
+    // 0.0.0.0 would be an ARP probe.
     let is_request = |frame: &Vec<u8>| frame[12..14] == [8, 6] && frame[20..22] == [0, 1];
     assert!(!old.out.frames.iter().any(is_request));
 

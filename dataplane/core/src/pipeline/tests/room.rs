@@ -1,4 +1,4 @@
-//! Tests that thousands of services share their lists, and that a change spares them (ADR-0042).
+//! Tests that thousands of services share their server lists, even across updates (ADR-0042).
 
 use model::SharedList;
 use model::connections::homes::{HomeServer, Homes};
@@ -8,7 +8,7 @@ use crate::offload::fast_path::{Direction, FlowSpec};
 use crate::{Event, FastPath, FiveTuple, FlowLabels};
 
 /// Returns [`table`] with more VIPs, whose services have the same servers and homes. As in the
-/// node, each table has lists of its own.
+/// daemon, each table allocates its own lists.
 fn large_table(vips: u16) -> ForwardingTable {
     let mut table = table();
     let servers: SharedList<_> = [1, 0].map(ServerId).into_iter().collect();

@@ -11,7 +11,7 @@ fn with_routed(routed: &[Ipv4Addr], rig: &mut Rig) {
     rig.install(table);
 }
 
-/// Lets the announcements of a change pass, and counts the ARP packets that claim the VIP.
+/// Waits for pending announcements, and counts the ARP packets that claim the VIP.
 pub(super) fn claims(rig: &mut Rig) -> usize {
     rig.sleep(Duration::from_millis(600));
     let sent = rig.sent().into_iter();
@@ -25,7 +25,7 @@ fn a_routed_vip_is_forwarded_but_never_claimed_or_defended() {
     let mut rig = Rig::active();
     rig.sent();
     with_routed(&[VIP], &mut rig);
-    // Another site may have the address, so its claim is no conflict.
+    // Another site may use the same address, so its claim is not a conflict.
     for sender in [ASKER, VIP] {
         let to_all = (ROUTER, MacAddr::BROADCAST);
         let frame = arp(to_all, 1, (ROUTER, sender), (MacAddr::ZERO, VIP));

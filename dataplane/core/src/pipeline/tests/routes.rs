@@ -1,4 +1,4 @@
-//! Tests that everything for clients follows the routing table and the neighbour table.
+//! Tests that all packets to clients follow the routing table and the neighbour table.
 
 use std::net::Ipv6Addr;
 
@@ -12,8 +12,8 @@ const NEXT_HOP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 253);
 const NEXT_HOP6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 const NEAR: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 77);
 const NEAR6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x77);
-/// The MAC address of the next hop, and the one that it moves to. Clients' packets come from
-/// [`ROUTER`], so routing is asymmetric throughout.
+/// The next hop's old and new MAC addresses. Client packets come from [`ROUTER`], so routing is
+/// always asymmetric.
 const OLD: MacAddr = MacAddr([2, 0, 0, 0, 9, 1]);
 const NEW: MacAddr = MacAddr([2, 0, 0, 0, 9, 2]);
 const CLOSED: u16 = 9;
@@ -44,7 +44,7 @@ fn routed(has_default_routes: bool) -> ForwardingTable {
     table
 }
 
-/// Returns an active ATM that has resolved no next hop towards clients.
+/// Returns an active ATM that has not yet resolved any next hop towards clients.
 fn rig(has_default_routes: bool) -> Rig {
     let mut rig = Rig::active6();
     rig.has_proxy_arp = false;
@@ -75,7 +75,7 @@ fn ping(client: IpAddr, from: MacAddr) -> Vec<u8> {
     }
 }
 
-/// Returns a reply to the ATM's request, or else an announcement to all.
+/// Builds a reply to the ATM's request if `is_solicited`, and an announcement otherwise.
 fn advertisement(address: IpAddr, mac: MacAddr, is_solicited: bool) -> Vec<u8> {
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     match (address, is_solicited) {
@@ -110,8 +110,8 @@ impl Rig {
         packets.map(|frame| destination(frame)).collect()
     }
 
-    /// Lets time pass, in which the servers and the host `address` at `mac` reply to requests.
-    /// Returns the number of requests that the host has replied to.
+    /// Advances the clock while the servers and the host `address` at `mac` answer neighbour
+    /// requests. Returns how many requests that host answered.
     fn sleep_beside(&mut self, address: IpAddr, mac: MacAddr, millis: u32) -> usize {
         let hosts = [
             (address, mac),
@@ -163,7 +163,7 @@ fn replies_to_a_silent_client_follow_an_announcement() {
     }
 }
 
-/// Only the kernel sees this connection's packets, for longer than an unused entry lives.
+/// The connection stays on the fast path for longer than an unused neighbour entry is kept.
 #[test]
 fn a_next_hop_that_moves_without_an_announcement_is_found_again() {
     for (client, next_hop) in CLIENTS.into_iter().filter(|_| KernelOracle::is_there()) {
@@ -362,7 +362,7 @@ fn without_a_route_nat_replies_are_dropped_and_own_replies_go_back() {
     assert_eq!(rig.destinations(), [ROUTER]);
 }
 
-/// A container, or a socket with another of the host's addresses.
+/// The client may be a container, or a socket bound to another of the host's addresses.
 #[test]
 fn replies_to_a_client_on_this_host_stay_here() {
     let (mut rig, client) = (rig(true), IpAddr::from(CLIENT));

@@ -18,7 +18,8 @@ fn install(rig: &mut Rig, scheduler: Scheduler, servers: &[u16]) {
     rig.install(table);
 }
 
-/// Connects 400 clients, and returns those that got server 1. With `brief`, each closes at once.
+/// Connects 400 clients, and returns those assigned to server 1. If `brief` is set, each connection
+/// closes immediately.
 fn connect(rig: &mut Rig, port: u16, brief: bool) -> Vec<u32> {
     let at_second = (0..400).filter(|host| {
         let from = (Ipv4Addr::from_bits(0xc612_0000 + host), port);
@@ -31,7 +32,7 @@ fn connect(rig: &mut Rig, port: u16, brief: bool) -> Vec<u32> {
     at_second.collect()
 }
 
-/// Returns an ATM at which server 0 has 400 connections, and server 1 has just returned.
+/// Returns an ATM where server 0 has 400 connections and server 1 has just rejoined the rotation.
 fn returned(scheduler: Scheduler) -> Rig {
     let mut rig = Rig::active();
     install(&mut rig, scheduler, &[0]);
@@ -46,7 +47,8 @@ fn returned(scheduler: Scheduler) -> Rig {
 fn every_scheduler_raises_the_share_gradually() {
     for scheduler in SCHEDULERS {
         let mut rig = returned(scheduler);
-        // `wlc` prefers the idle server whenever it may, and the others half of the time.
+        // At full weight, `wlc` always picks the idle server. The other schedulers pick it half the
+        // time.
         let full: usize = if scheduler == Scheduler::Wlc {
             400
         } else {

@@ -235,7 +235,7 @@ fn new_rules_apply_before_the_scan_is_over() {
         Default::default(),
         crowd.chain([(network(), ServerId(2))]),
     ));
-    // The clients' server leaves, and returns as second in the round robin.
+    // Remove the clients' server and add it back, which makes it second in the round robin.
     rig.install(compiled(&CONFIG.replace("  AddServer two web/1\n", ""), 3).1);
     rig.install(compiled(CONFIG, 4).1);
     rig.resolve_neighbours();
@@ -305,7 +305,7 @@ fn the_replicated_state_agrees() {
     }
 }
 
-/// Returns a client in a network of its own.
+/// Returns a client address in a different network for each `number`.
 fn numbered(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(198, 18, number, 0)
 }
@@ -334,7 +334,8 @@ fn committed_clients_are_kept_whatever_the_limit() {
     assert_eq!(sticky_clients(&rig), 50);
 }
 
-/// Returns a rig whose client has expired, while its closed connection from port 1 is still there.
+/// Returns a rig whose sticky client has expired, but whose table still has the client's closed
+/// connection from port 1.
 fn expired_with_a_closed_connection() -> (Rig, ServerId) {
     let mut rig = rig();
     let server = open(&mut rig, CLIENT, 1);

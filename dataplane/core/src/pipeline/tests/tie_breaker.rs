@@ -1,4 +1,4 @@
-//! Tests of the frames with which an ATM asks its tie-breaker, and hears the others of its group.
+//! Tests of an ATM's requests to its tie-breaker, and of the beacons from its peers.
 
 use std::net::Ipv6Addr;
 

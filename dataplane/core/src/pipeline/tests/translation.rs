@@ -62,7 +62,7 @@ fn errors_are_translated_with_what_they_quote() {
         };
         let error = |from, to, quote: &[u8]| Packet::icmp(from, to, 3, 4, [0, 0, 5, 0], quote);
         let router = Ipv4Addr::new(198, 51, 100, 9);
-        // First, an error from the outside about a server's packet.
+        // First, an external host sends an ICMP error about a server's packet.
         let sent = Packet::tcp((VIP, NAT), (CLIENT, 9), ACK, b"some data of the server");
         let known = Packet::tcp((SERVER, NAT), (CLIENT, 9), ACK, b"some data of the server");
         assert_eq!(
@@ -73,7 +73,7 @@ fn errors_are_translated_with_what_they_quote() {
             rig.sent(),
             [onward(error(router, SERVER, &quote(known)), SERVER_MAC)]
         );
-        // Then, an error from the server about a client's packet.
+        // Then the server sends an ICMP error about a client's packet.
         let sent = Packet::tcp((CLIENT, 9), (SERVER, NAT), ACK, b"some data of the client");
         let known = Packet::tcp((CLIENT, 9), (VIP, NAT), ACK, b"some data of the client");
         let icmp_error = error(SERVER, CLIENT, &quote(sent)).frame(SERVER_MAC, ATM);

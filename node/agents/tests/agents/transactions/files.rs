@@ -197,7 +197,8 @@ async fn a_connection_is_enough_for_connect() {
 #[tokio::test]
 async fn nobody_there() {
     let address = Ipv4Addr::new(127, 0, 0, 2);
-    // Bound, but never listening: a closed listener could live on in another test's forked child.
+    // Bind without listening to get a closed port. A dropped listener could stay open in a child
+    // process that another test has forked.
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind((address, 0).into()).unwrap();
     let target = target(socket.local_addr().unwrap(), Transport::Tcp);

@@ -79,7 +79,7 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
             ],
             "PASS: expected +OK: the answer was -ERR (withheld)",
         ),
-        // The greeting comes before the password, and is quoted as usual.
+        // The greeting arrives before the password is sent, so the error message may quote it.
         (
             BuiltInAgent::Pop,
             vec![send("-ERR busy\r\n")],

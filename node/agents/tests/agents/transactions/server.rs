@@ -17,7 +17,6 @@ use tokio_rustls::rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 /// One step of a server's script.
 #[derive(Clone, Debug)]
 pub(crate) enum Act {
-    /// Sends these bytes.
     Send(Vec<u8>),
     /// Reads a line that must start with this prefix.
     Recv(&'static str),

@@ -1,4 +1,4 @@
-//! Tests the checks that send a text, or search a reply for one.
+//! Tests the checks that send a string, or search the reply for one.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Switches the readers and the data plane between Raft's own state and a local fork (ADR-0031).
 //!
-//! Invariant: the data plane has exactly one of the two states. Every step that changes this runs
-//! in a task of its own, so that a caller that is cancelled cannot leave it half done.
+//! Invariant: the data plane has exactly one of the two states. Each switch runs in its own task,
+//! so that a cancelled caller cannot leave it half done.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,10 +21,10 @@ use super::{Delivery, StateMachine, index};
 use crate::cluster::raft::{LogStore, snapshot_file};
 use crate::host;
 
-/// The file in the data directory with the admin states that were set on the last fork.
+/// The file in the data directory that stores the admin states set on the most recent fork.
 const SAVED: &str = "alone";
 
-/// The right to change the fork. The end of a merge holds it, so that the fork stands still.
+/// The lock for changing the fork. The last step of a merge holds it to freeze the fork.
 type Turn = OwnedMutexGuard<()>;
 
 /// The parts of the state machine that only a fork needs.
@@ -32,7 +32,7 @@ pub(super) struct Forking {
     exists: watch::Sender<bool>,
     turn: Arc<Mutex<()>>,
     path: PathBuf,
-    /// The latest [`Fork::saved`]. It is kept in memory, so that a takeover needs no disk.
+    /// The latest [`Fork::saved`], cached in memory so that a takeover does not read the disk.
     saved: watch::Sender<Vec<u8>>,
     writing: Mutex<()>,
 }
@@ -63,12 +63,12 @@ impl StateMachine {
     /// Waits until there is a fork.
     pub(in crate::cluster::replica) async fn forked(&self) {
         let mut exists = self.shared.forking.exists.subscribe();
-        // The sender lives as long as `self`.
+        // The wait cannot fail, because the sender lives as long as `self`.
         let _never_closed = exists.wait_for(|exists| *exists).await;
     }
 
-    /// Forks the state, unless there is a fork already. The fork includes the entries of `store`
-    /// that are not applied yet, because they may have been committed (P2, P3).
+    /// Forks the state, unless a fork already exists. The fork includes the unapplied entries in
+    /// `store`, because they may have been committed (P2, P3).
     pub(crate) async fn fork(&self, store: &LogStore) -> io::Result<()> {
         let (this, store) = (self.clone(), store.clone());
         tokio::spawn(async move { this.begin_fork(&store).await }).await?
@@ -91,7 +91,7 @@ impl StateMachine {
         if tail.first().is_some_and(|it| it.log_id().index() != next) {
             return Err(io::Error::other("a snapshot is being installed"));
         }
-        // The data plane gets nothing before the whole tail has proved readable.
+        // Decode the whole log tail before delivering anything to the data plane.
         let (mut deliveries, is_replaying) = (Vec::new(), self.is_replaying());
         for entry in tail {
             match entry.payload {
@@ -110,7 +110,7 @@ impl StateMachine {
         if fork.restore(&self.shared.forking.saved.borrow()) {
             info!("restored the admin states that were set while alone");
         }
-        // A fork has orphans, even if nothing else differs (ADR-0032).
+        // Always deliver a table: a fork has orphans even if nothing else differs (ADR-0032).
         deliveries.push(Delivery::Table(Box::new(fork.state().for_forwarding())));
         if is_replaying {
             let packets = &self.shared.packets;
@@ -124,13 +124,13 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Waits for the right to change the fork.
+    /// Acquires the lock for changing the fork.
     pub(in crate::cluster::replica) async fn fork_turn(&self) -> Turn {
         Arc::clone(&self.shared.forking.turn).lock_owned().await
     }
 
     /// Applies a command that a fork accepts, and returns the response and Raft's applied index.
-    /// Returns `None` if there is no fork, or no longer one.
+    /// Returns `None` if there is no fork.
     pub(crate) async fn apply_to_fork(&self, command: Command) -> Option<(Response, u64)> {
         let (this, turn) = (self.clone(), self.fork_turn().await);
         let apply = async move {
@@ -174,8 +174,8 @@ impl StateMachine {
         let _shutting_down = tokio::spawn(save).await;
     }
 
-    /// Deletes the saved admin states once no fork can restore them, and returns the servers for
-    /// which the group has others. Does not wait for the disk.
+    /// Deletes the saved admin states once no fork can restore them. Returns the servers whose
+    /// saved admin state differs from the cluster's. Does not wait for the disk.
     pub(crate) fn take_unmerged(&self) -> Vec<String> {
         let saved = &self.shared.forking.saved;
         let bytes = saved.borrow().clone();
@@ -185,7 +185,7 @@ impl StateMachine {
         let Some(servers) = self.read_group(|group| Fork::unmerged(&bytes, group)) else {
             return Vec::new();
         };
-        // A new fork may have saved its own meanwhile.
+        // A new fork may have saved other admin states in the meantime.
         saved.send_if_modified(|now| *now == bytes && !std::mem::take(now).is_empty());
         let this = self.clone();
         tokio::spawn(async move {
@@ -214,9 +214,9 @@ impl StateMachine {
         host::blocking(&*self.shared.host, work).await
     }
 
-    /// Drops the fork, and gives Raft's own state to the data plane. Set `has_same_connections` if
-    /// both states have the same connections under the same IDs. The data plane then keeps its
-    /// connection table, with the packets that wait in it.
+    /// Drops the fork and installs Raft's own state in the data plane. Set `has_same_connections`
+    /// if both states have the same connections under the same IDs. The data plane then keeps its
+    /// connection table and its held packets.
     pub(in crate::cluster::replica) async fn drop_fork(
         &self,
         turn: Option<Turn>,
@@ -242,7 +242,7 @@ impl StateMachine {
 
     fn set_fork(&self, fork: Option<Fork>) {
         let exists = fork.is_some();
-        // A large fork takes a while to free, so that happens outside the lock.
+        // Drop the old fork outside the lock, because freeing a large fork is slow.
         let old = std::mem::replace(&mut self.core().fork, fork);
         self.shared.forking.exists.send_replace(exists);
         self.announce();

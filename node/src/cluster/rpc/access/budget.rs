@@ -43,7 +43,7 @@ impl CallLimits {
             Some(_) if path.ends_with("/ApplyConfig") || path.ends_with("/ChangePart") => {
                 (16 << 20, 4 << 20)
             }
-            // A host may list 256 addresses.
+            // An `AdmitHost` request may list up to 256 addresses.
             Some(_) if path.ends_with("/AdmitHost") => (16 << 20, 16 << 10),
             // Keep requests small, because error messages quote the invalid input.
             Some(_) => (16 << 20, 4 << 10),

@@ -2,7 +2,8 @@
 
 use trust::Role;
 
-/// The only method that needs no role. It exists only for TLS connections without a certificate.
+/// The only method that needs no role. It is available only on TLS connections without a client
+/// certificate.
 pub(super) const JOIN: &str = "/atm.join.v1.JoinService/Join";
 
 /// The minimum role for every method of every service.
@@ -82,11 +83,11 @@ const CALLS: [(&str, Role, &[&str]); 9] = [
     ("atm.join.v1.JoinService", Role::Peer, &["RenewAtmKey"]),
 ];
 
-/// The methods of the Admin service that the key of a part may call. Their handlers confine the
+/// The Admin service methods that may be called with a part's key. Their handlers restrict the
 /// caller to that part.
 const PART_CALLS: [&str; 3] = ["ChangePart", "GetPart", "OpenConsole"];
 
-/// Returns true if the key of a part may call `/SERVICE/METHOD`.
+/// Returns true if `/SERVICE/METHOD` may be called with a part's key.
 pub(super) fn is_open_to_parts(path: &str) -> bool {
     let method = path.strip_prefix("/atm.admin.v1.AdminService/");
     method.is_some_and(|method| PART_CALLS.contains(&method))

@@ -3,8 +3,8 @@
 //!
 //! In a cluster with keys, a certificate identifies the caller. Without keys, only the source
 //! address is known: configured ATMs get the peer role, configured servers get the server role, and
-//! other hosts are refused unless `atmd.toml` trusts them. A privileged source port tells a host's
-//! daemon from its other users (ADR-0028). Local users may always use the ATM's Unix socket.
+//! other hosts are refused unless `atmd.toml` trusts them. A privileged source port distinguishes a
+//! host's daemon from its other users (ADR-0028). Local users may always use the ATM's Unix socket.
 
 mod budget;
 mod calls;
@@ -85,8 +85,8 @@ fn count_refusal() {
     REFUSED.fetch_add(1, Ordering::Relaxed);
 }
 
-/// A request extension that marks an unauthorized call which still reaches its service. It holds
-/// the reason for the refusal.
+/// A request extension for an unauthorized call that is still passed to its service. It holds the
+/// reason for the refusal.
 #[derive(Clone, Debug)]
 pub(crate) struct Unauthorized(pub(crate) String);
 
@@ -209,7 +209,8 @@ impl Access {
         is_relayed: bool,
     ) -> Result<Option<Unauthorized>, Status> {
         if path == JOIN && matches!(caller, Caller::Joining(_)) {
-            // The service checks the token. Until then, the connection stays on probation.
+            // The Join service checks the join token. Until then, the connection stays on
+            // probation.
             return Ok(Some(Unauthorized(String::new())));
         }
         let needed = needed(path).ok_or_else(|| Status::unimplemented("there is no such call"))?;
@@ -231,8 +232,8 @@ impl Access {
                     && let Some(why) = issued.invalid_at(SystemTime::now())
                 {
                     let why = self.refuse(*address, format!("the key of {caller} {why}"));
-                    // Pass the call on for the Plan service to refuse, so that the service still
-                    // learns that the server agent is running.
+                    // Let the Plan service refuse this call itself, so that it can still record
+                    // that the server agent is running.
                     if who.role == Role::Server && needed == Role::Server {
                         return Ok(Some(Unauthorized(why)));
                     }
@@ -248,7 +249,7 @@ impl Access {
                     who.role == needed
                 };
                 // The key may have been revoked while this ATM was down. An ATM that serves alone
-                // has nobody to learn that from, and must stay operable.
+                // is exempt, because it cannot catch up and must stay operable.
                 let is_stale = || !self.state_machine.has_caught_up(&self.local);
                 if is_allowed && who.role >= Role::Part && is_stale() {
                     return Err(self.not_caught_up());
@@ -409,7 +410,7 @@ impl Access {
     }
 }
 
-/// Wraps a gRPC service. Rejects unauthorized calls, and keeps the others away from heartbeats.
+/// Wraps a gRPC service. Rejects unauthorized calls, and keeps API calls from delaying heartbeats.
 #[derive(Clone)]
 pub(crate) struct Checked<S> {
     service: S,
@@ -469,7 +470,7 @@ where
 struct Origin {
     /// The caller's description for the event log.
     name: String,
-    /// The caller, unless the call was relayed for one without a key.
+    /// The caller, or `None` for a relayed call whose original caller has no key.
     caller: Option<Caller>,
 }
 
@@ -483,12 +484,13 @@ pub(crate) fn who() -> Option<String> {
     ORIGIN.try_with(|origin| origin.name.clone()).ok()
 }
 
-/// Returns the original caller of the current call. It is always known if they have a key.
+/// Returns the original caller of the current call. A caller with a key is always known, even if
+/// the call was relayed.
 pub(crate) fn original_caller() -> Option<Caller> {
     ORIGIN.try_with(|origin| origin.caller.clone()).ok()?
 }
 
-/// Runs `call` with another original caller. Without `caller`, it is this ATM's own call.
+/// Runs `call` on behalf of `caller`, or of this ATM itself if `caller` is `None`.
 pub(crate) async fn on_behalf_of<T>(
     name: &str,
     caller: Option<Caller>,

@@ -1,5 +1,5 @@
-//! Describes the original caller's certificate in a relayed call, so that the ATM that carries the
-//! call out can check the caller itself.
+//! Encodes the original caller's certificate in a relayed call, so that the executing ATM can
+//! authorize the caller itself.
 
 use std::time::{Duration, SystemTime};
 
@@ -31,7 +31,8 @@ pub(crate) fn decode(value: &[u8]) -> Option<Caller> {
         return None;
     };
     let time = |text: &str| {
-        // A later time cannot be printed (RFC 3339), nor occur in a certificate.
+        // Times from the year 10000 on cannot be formatted (RFC 3339) and cannot occur in a
+        // certificate.
         const YEAR_10000: u64 = 253_402_300_800;
         let seconds = text.parse().ok().filter(|seconds| *seconds < YEAR_10000)?;
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))

@@ -38,7 +38,7 @@ pub(crate) struct Sessions {
     open: Mutex<Vec<Session>>,
 }
 
-/// The TLS server of the console's port, and the keys whose CAs it accepts for clients.
+/// The console's TLS server, and the keys whose CAs it trusts for client certificates.
 pub(crate) struct Tls {
     pub(crate) https: Https,
     pub(crate) keys: Option<Arc<Keys>>,
@@ -86,7 +86,7 @@ impl Sessions {
         tls.trusts(self.keyring.now().as_ref())
     }
 
-    /// Creates a token, or else a single-use login link, with the rights of `caller`.
+    /// Creates a token or a single-use login link with the rights of `caller`.
     pub(crate) fn invite(
         &self,
         caller: Caller,

@@ -113,7 +113,8 @@ fn edited(mut bytes: Vec<u8>, at: usize, value: u8) -> Vec<u8> {
 fn each_packet_inside_has_one_verdict_whatever_carries_it() {
     let v4 = || inside(Version::V4, 1, b"eightbyt");
     let v6 = || inside(Version::V6, 58, b"eightbyt");
-    /// Name, announced IP version, inner packet, and the accepted length or the drop reason.
+    /// A test case: its name, the IP version that the outer header indicates, the inner packet, and
+    /// the expected length or drop reason.
     type Case = (&'static str, Version, Vec<u8>, Result<usize, Discard>);
     let cases: &[Case] = &[
         ("IPv4 to a VIP", Version::V4, v4(), Ok(28)),
@@ -256,7 +257,7 @@ fn the_outer_header_is_looked_at_first() {
         filter().check(unknown_sender, Version::V4, &inner),
         Err(Discard::OuterSource)
     );
-    // Accepting an ATM's IPv4 address does not accept its IPv6 address.
+    // A filter that accepts an ATM's IPv4 address must still reject its IPv6 address.
     let only_v4 = Filter::new(&[VIP.into()], &[ATM.into()]);
     let from_atm6 = Outer::V6 {
         source: ATM6,

@@ -120,7 +120,7 @@ fn nat_servers_need_a_gateway_and_a_subnet_of_their_ip_version() {
     assert_eq!(check("printed", &printed).config, Some(config));
 }
 
-/// A source address may conflict with an ATM, a server or a VIP only after names are resolved.
+/// Some conflicts of a source address with an ATM, server or VIP appear only after name resolution.
 #[test]
 fn a_source_address_is_compared_with_addresses_of_names() {
     let source = BASE

@@ -1,4 +1,4 @@
-//! Problems in the lines for floating addresses and pairs.
+//! Tests of problems in the directives for floating addresses and two-ATM clusters.
 
 use std::fmt::Write;
 
@@ -23,7 +23,7 @@ macro_rules! floating {
     };
 }
 
-/// A case that adds lines outside of the blocks.
+/// A test case that adds top-level lines.
 macro_rules! at_top {
     ($lines:literal $(, $code:ident $at:literal)*) => {
         ("NetworkMask", concat!($lines, "\nNetworkMask"), &[$((Code::$code, $at)),*])

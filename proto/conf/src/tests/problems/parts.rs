@@ -3,7 +3,7 @@
 use super::{BASE, Case};
 use crate::{Code, check, print};
 
-/// A case that adds parts. The last one gets a network for its servers.
+/// Builds a test case that adds `Part` blocks, and ends the last with a `ServerNetwork` line.
 macro_rules! parts {
     ($lines:literal $(, $code:ident $at:literal)*) => {
         (

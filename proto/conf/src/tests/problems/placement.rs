@@ -3,7 +3,7 @@
 use super::{BASE, Case, codes};
 use crate::{Code, check, print};
 
-/// A case that adds virtual hosts.
+/// Builds a test case that adds virtual hosts to the configuration.
 macro_rules! hosts {
     ($lines:literal $(, $code:ident $at:literal)*) => {
         ("EndAtmPool", concat!("EndAtmPool\n", $lines, "\nEndVirtualHost"), &[$((Code::$code, $at)),*])

@@ -1,6 +1,6 @@
-//! Derives the configuration that is in effect from the operator's file and the parts.
+//! Derives the effective configuration from the operator's file and the parts.
 //!
-//! The name of each object begins with that of its part and a slash, which no name in a file has.
+//! Each object's name is prefixed with `<part>/`. Names in a file cannot contain a slash.
 
 use std::sync::Arc;
 
@@ -11,16 +11,18 @@ use conf::{
 
 use super::{PartHost, PartPool, PartService, Parts};
 
-/// Splits the name of a virtual host, a service or a server into that of its part and the rest.
-/// Returns `None` for a name from the operator's file.
+/// Splits a virtual host, service or server name into the part name and the rest. Returns `None`
+/// for a name from the operator's file.
 #[must_use]
 pub fn owner_of(name: &str) -> Option<(&str, &str)> {
     name.split_once('/')
 }
 
 impl Parts {
-    /// Returns `file` with the objects of the parts, which must fit it. `before` has other parts
-    /// and their result for the same file. It only saves compiling unchanged services again (P4).
+    /// Merges the parts' objects into `file`. The objects must be valid for that file.
+    ///
+    /// `before` holds the previous parts and their merged configuration for the same file. It is
+    /// only a cache of compiled services, and does not affect the result (P4).
     pub(crate) fn effective(
         &self,
         file: &Arc<Config>,
@@ -60,7 +62,7 @@ impl Parts {
             }
         }
         config.share_pools(pools);
-        // The shared pools are checked as their `Part` blocks say.
+        // Shared pools take their health check settings from their `Part` blocks.
         for pool in &mut config.server_pools {
             if let Some(block) = owner_of(&pool.name).and_then(|(part, _)| file.part(part)) {
                 let checks = &block.checks;
@@ -74,7 +76,7 @@ impl Parts {
         Arc::new(config)
     }
 
-    /// Returns the virtual hosts with their blocks, sorted by the part's name and then their own.
+    /// Returns each virtual host with its `Part` block, sorted by part name and then by host name.
     fn hosts<'a>(
         &'a self,
         file: &'a Config,
@@ -85,7 +87,7 @@ impl Parts {
     }
 }
 
-/// Adds a `Server` line for each address at which the pool's servers get packets.
+/// Adds a `Server` line for each server address in the pool that packets are forwarded to.
 fn add_servers(
     lines: &mut Vec<Server>,
     block: &conf::Part,
@@ -95,7 +97,7 @@ fn add_servers(
     let (pool, mut members) = (format!("{}/{name}", block.name), Vec::new());
     for (name, server) in servers {
         let method = server.method;
-        // A tunnel carries both IP versions.
+        // A tunnel carries both IP versions, so it needs only the server's first address.
         let used = if method == ForwardingMethod::Tunnel {
             1
         } else {

@@ -1,7 +1,7 @@
-//! The parts of the configuration that programs own (ADR-0041).
+//! The parts of the configuration that are managed by programs (ADR-0041).
 //!
-//! Invariant: each part fits its `Part` block in the current version, and in the version to which a
-//! confirmed commit would revert.
+//! Invariant: each part stays within the limits of its `Part` block, both in the current version
+//! and in the version to which a confirmed commit would revert.
 
 mod effective;
 mod rules;
@@ -28,16 +28,17 @@ pub(crate) const REMOVED_MAX: usize = 4096;
 /// The objects of all parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Parts {
-    /// The parts that have been changed since their blocks were added.
+    /// The parts that have been changed at least once since their `Part` blocks were added.
     pub(crate) by_name: BTreeMap<String, Arc<PartState>>,
-    /// The last version that any part got. So a part that is removed and added repeats no version.
+    /// The latest version of any part. All parts share this counter, so a part that is removed and
+    /// added again never reuses a version.
     pub(crate) last_version: u64,
 }
 
 /// The objects of one part, and its last change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartState {
-    /// Rises with each change. 0 before the first one.
+    /// Increases with each change. Zero before the first change.
     pub version: u64,
     /// The author of the last change, with an optional comment.
     pub by: String,
@@ -52,7 +53,7 @@ pub struct PartState {
 pub struct PartHost {
     /// One VIP, or one of each IP version.
     pub addresses: Vec<IpAddr>,
-    /// A note that only the part's program interprets.
+    /// An opaque note for use by the program that manages the part.
     pub owner: String,
     pub services: Vec<PartService>,
 }
@@ -70,7 +71,7 @@ pub struct PartService {
     pub scheduler: Scheduler,
     /// How long a client keeps its server, if the service is sticky.
     pub persist: Option<Duration>,
-    /// The clients that may open connections, sorted. Empty allows all.
+    /// The client networks that may open connections, sorted. An empty list allows every client.
     pub allow: Vec<Prefix>,
     pub check: Option<PartCheck>,
 }
@@ -78,11 +79,11 @@ pub struct PartService {
 /// A health check over TCP, at each server's own address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartCheck {
-    /// The port to check, if it is not the one that serves the clients.
+    /// The port to check, if it differs from the port on which the server serves clients.
     pub port: Option<u16>,
     /// The path to GET. Without one, the check only connects.
     pub http_path: Option<String>,
-    /// Set if only the servers that have the service pass, so that a failure is no fault.
+    /// True if the check detects which servers run the service, so failing it is not a fault.
     pub is_selective: bool,
 }
 
@@ -92,7 +93,7 @@ pub type PartPool = BTreeMap<String, PartServer>;
 /// A server in a pool of a part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartServer {
-    /// One address, or one of each IP version. A tunnel goes to the first.
+    /// One address, or one per IP version. Tunnels use the first address.
     pub addresses: Vec<IpAddr>,
     pub method: ForwardingMethod,
     pub weight: u16,
@@ -100,17 +101,17 @@ pub struct PartServer {
     pub is_drained: bool,
 }
 
-/// A transaction on one part. Its fields take effect in this order.
+/// A transaction on one part. The fields are applied in the order of their declaration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartChange {
     pub part: String,
     /// If set, the change is refused unless the part has this version.
     pub expected: Option<u64>,
-    /// Deletes all objects.
+    /// If true, all of the part's existing objects are deleted first.
     pub replaces: bool,
     pub delete_hosts: Vec<String>,
     pub delete_pools: Vec<String>,
-    /// Pairs of a pool's name and a server's name.
+    /// The servers to delete, as (pool name, server name) pairs.
     pub delete_servers: Vec<(String, String)>,
     pub put_hosts: BTreeMap<String, Arc<PartHost>>,
     pub put_pools: BTreeMap<String, Arc<PartPool>>,
@@ -183,7 +184,7 @@ impl State {
 }
 
 impl Catalog {
-    /// Returns the `Part` block of this name and the part's objects, or `None` without a block.
+    /// Returns the named part's `Part` block and objects, or `None` if there is no such block.
     pub fn part(&self, name: &str) -> Option<(&conf::Part, Arc<PartState>)> {
         let block = self.current.as_ref()?.file.part(name)?;
         let objects = self.parts.by_name.get(name).cloned();
@@ -202,8 +203,8 @@ impl Catalog {
         rules::check_all(&self.parts, file).map_err(Refusal::PartInUse)
     }
 
-    /// Fails if a new version of the file drops the `Server` line from which a part's server gets
-    /// its VIPs. This only guards the operator's requests, so that a revert still always succeeds.
+    /// Fails if `file` removes the `Server` line of a part's server, and the server would lose its
+    /// VIPs as a result. Only operator requests are checked, so that a revert always succeeds.
     pub fn check_part_agents(&self, file: Resolved<'_>) -> Result<(), Refusal> {
         let Some(current) = &self.current else {
             return Ok(());
@@ -215,7 +216,7 @@ impl Catalog {
         rules::check_agents(&self.parts, before, file).map_err(Refusal::PartInUse)
     }
 
-    /// Forgets the parts whose blocks are gone. They have no objects.
+    /// Removes the parts whose blocks were deleted. Such parts are already empty.
     pub(crate) fn drop_stale_parts(&mut self) {
         if let Some(Current { file, .. }) = &self.current {
             self.parts
@@ -224,7 +225,8 @@ impl Catalog {
         }
     }
 
-    /// Fails if `change` puts an object while too many removed ones of its part keep their IDs.
+    /// Fails if `change` adds or replaces an object while too many of the part's removed services
+    /// and servers still occupy IDs.
     fn check_removed(&self, change: &PartChange) -> Result<(), String> {
         let services = self.services.values().map(|it| (&it.name, it.configured));
         let servers = self.servers.values().map(|it| (&it.name, it.configured));
@@ -240,7 +242,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Returns the part's present version, and the parts after `change` if it alters them.
+    /// Returns the part's current version, and the updated parts if `change` has any effect.
     fn parts_after(&self, change: &PartChange) -> Result<(u64, Option<Parts>), Refusal> {
         let name = &change.part;
         let (Some(current), Some((_, before))) = (&self.current, self.part(name)) else {

@@ -14,7 +14,7 @@ use crate::server::Resolved;
 
 /// Maximum length of a name in bytes. It fits a Kubernetes namespace and the name of a Service.
 const NAME_BYTES_MAX: usize = 128;
-/// Maximum length of an owner, and of the path of a check, in bytes.
+/// Maximum length of the `owner` note and of a health check's HTTP path, in bytes.
 const TEXT_BYTES_MAX: usize = 256;
 /// Maximum number of `allow` networks in a part, so that the whole part fits into one response.
 const NETWORKS_MAX: usize = 65_536;
@@ -115,7 +115,7 @@ fn check_service(service: &PartService) -> Checked {
     require(service.allow.len() <= ALLOWED_NETWORKS_MAX, || {
         format!("allow at most {ALLOWED_NETWORKS_MAX} networks")
     })?;
-    // A blank or a line end would let the path write a request of its own (RFC 9112 §3).
+    // A space or line break in the path would allow request injection (RFC 9112 §3).
     let is_path = |path: &str| {
         let is_graphic = path.bytes().all(|byte| byte.is_ascii_graphic());
         path.starts_with('/') && path.len() <= TEXT_BYTES_MAX && is_graphic
@@ -135,8 +135,8 @@ pub(super) fn check_all(parts: &Parts, file: Resolved<'_>) -> Checked {
     check_totals(parts, file)
 }
 
-/// Checks that each `tunnel` or `direct` server with a line in `before` also has one in `after`.
-/// Its checks go to its own address, so they would pass although it has lost the VIPs.
+/// Checks that no `tunnel` or `direct` server loses its `Server` line between `before` and `after`.
+/// Such a server would lose its VIPs, yet still pass the checks at its own address.
 pub(super) fn check_agents(parts: &Parts, before: Resolved<'_>, after: Resolved<'_>) -> Checked {
     let [before, after] = [before, after].map(|file| {
         let lines = file.config.servers.iter();
@@ -185,7 +185,7 @@ fn check_part(name: &str, part: &PartState, new: &Hosts, file: Resolved<'_>) -> 
         (part.server_count(), "servers", servers_max, "NumServers"),
         (networks, "allowed networks", NETWORKS_MAX, "the limit"),
     ] {
-        // A text without the count stays the same, so a program can tell a repeated refusal.
+        // Omit the count from the message, so that a program can recognize a repeated refusal.
         require(count <= limit, || {
             format!("there are too many {what}: {setting} is {limit}")
         })?;
@@ -248,11 +248,12 @@ fn check_pool(
             let is_atm = config.atm_pool.atms.iter().any(|atm| is_here(&atm.host));
             let lines = config.servers.iter().filter(|line| is_here(&line.host));
             let methods: Vec<_> = lines.map(|line| line.method).collect();
-            // Without a line, its atmd would not take the packets, but the checks would pass.
+            // An ATM without a `Server` line would pass the checks but not accept the packets.
             if is_atm && methods.is_empty() {
                 return wrong("which is an ATM without a Server line");
             }
-            // Its atmd would set the host up anew, and meanwhile drop the operator's VIPs.
+            // A different method would make atmd reconfigure the server, interrupting the
+            // operator's VIPs.
             let needs_setup = server.method != ForwardingMethod::Nat || network.source.is_none();
             if needs_setup && !methods.is_empty() && !methods.contains(&server.method) {
                 return wrong("whose Server line has another forwarding method");
@@ -298,7 +299,7 @@ fn check_totals(parts: &Parts, file: Resolved<'_>) -> Checked {
     for part in parts.by_name.values() {
         let hosts = part.hosts.values();
         vips += hosts.map(|host| host.addresses.len()).sum::<usize>();
-        // Services share a check if they agree in all of this.
+        // Services share a check if all of these fields match.
         let distinct = part.services().filter_map(|service| {
             let check = service.check.as_ref()?;
             let port = check.port.or(service.server_port).unwrap_or(service.port);

@@ -1,4 +1,4 @@
-//! Tests of changes of parts, and of versions that meet parts in use.
+//! Tests changes to parts, and configuration changes that affect parts in use.
 
 use super::*;
 use crate::command::{Command, Control};
@@ -17,7 +17,7 @@ NumServices 2\nNumServers 3\nCheckPortFrequency 17
 EndPart
 ";
 
-/// Applies a command after passing both it and the state through their stored forms.
+/// Applies a command after encoding and decoding both the command and the state.
 fn apply(state: &mut State, control: Control) -> Response {
     let restored = State::decode(&state.encode()).unwrap();
     assert_eq!(restored.current(), state.current());
@@ -98,7 +98,7 @@ fn in_use() -> State {
     state
 }
 
-/// Returns a change with every field set, and a state with a part, for the pinned bytes.
+/// Returns a change with every field set and a state with a part, for the storage format tests.
 pub(crate) fn stored_examples() -> (Control, State) {
     let put_servers = put_server("drained", "10.1.0.12", ForwardingMethod::Tunnel).put_servers;
     let change = PartChange {
@@ -116,7 +116,7 @@ pub(crate) fn stored_examples() -> (Control, State) {
     (Control::ChangePart(Box::new(change)), in_use())
 }
 
-/// Asserts that a command is refused with a message that has `text`, and changes nothing.
+/// Asserts that a command changes nothing and is refused with a message containing `text`.
 #[track_caller]
 fn assert_refused(state: &mut State, control: Control, text: &str) {
     let before = state.encode();
@@ -157,7 +157,8 @@ fn the_objects_of_a_part_serve_clients_and_are_no_version() {
     assert!(checks.any(|check| check.frequency == Duration::from_secs(17)));
 }
 
-/// Tries every sequence of three changes. A snapshot compiles everything (P4).
+/// Tries every sequence of three changes, and compares the result with a restored snapshot, which
+/// is compiled from scratch (P4).
 #[test]
 fn a_change_compiles_only_its_own_services_and_agrees_with_a_snapshot() {
     let mut edit = put_host("a", "10.1.0.129");

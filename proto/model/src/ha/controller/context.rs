@@ -48,7 +48,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Returns the state in use, which is the fork while there is one.
+    /// Returns the fork if there is one, otherwise the replicated state.
     pub(in crate::ha) fn state(&self) -> &'a State {
         self.seen.fork.unwrap_or(self.seen.replicated)
     }
@@ -57,13 +57,13 @@ impl<'a> Context<'a> {
         self.seen.fork.is_some()
     }
 
-    /// Returns the epoch of the leader lease, while that is valid.
+    /// Returns the epoch of the leader lease, if the lease is valid.
     pub(in crate::ha) fn leader_epoch(&self) -> Option<Epoch> {
         let lease = self.leases.leader_lease()?;
         (self.now < lease.until).then_some(lease.epoch)
     }
 
-    /// Returns true if a quorum has acknowledged a round within the length of a lease.
+    /// Returns true if a quorum has acknowledged a heartbeat sent less than one lease duration ago.
     pub(super) fn has_quorum(&self) -> bool {
         let contact = self.leases.leader.quorum_contact(self.now);
         contact.is_some_and(|sent| self.now < sent + self.settings.lease)
@@ -78,7 +78,8 @@ impl<'a> Context<'a> {
             .is_some()
     }
 
-    /// Returns the other member that serves without a quorum, unless this ATM has a lease too.
+    /// Returns the other member that is serving without a quorum, if any. Returns `None` if this
+    /// ATM holds a valid leader lease itself.
     pub(super) fn standalone_member(&self) -> Option<NodeId> {
         let member = self
             .leases
@@ -91,10 +92,10 @@ impl<'a> Context<'a> {
         self.seen.members.iter().find(|it| it.id == id)
     }
 
-    /// Returns why a member should get no addresses, whatever its fitness.
+    /// Returns the reason, if any, why a member should own no addresses even if it is fit.
     pub(super) fn why_leaving(&self, member: &Member) -> Option<String> {
         let bar = self.state().ineligibility(&member.name);
-        // An ATM that is being removed may not know it yet.
+        // An ATM may not have learned of its own removal yet, so check the configuration.
         let is_listed = self.pool.atms.is_empty() || self.pool.atms.contains(&member.name);
         let removed = (!is_listed).then_some("it leaves the group");
         let stopping = member.is_stopping.then_some("its atmd is shutting down");
@@ -112,8 +113,8 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Returns the epoch of a member's node lease, unless that is revoked or, for this ATM, belongs
-    /// to an earlier run.
+    /// Returns the epoch of a member's node lease. Ignores revoked leases, and this ATM's leases
+    /// from before a restart.
     pub(super) fn node_lease(&self, id: NodeId) -> Option<Epoch> {
         let lease = self
             .state()
@@ -139,7 +140,7 @@ impl<'a> Context<'a> {
         self.step.reports.push(report);
     }
 
-    /// Asks for a step at `at`, unless that time has passed.
+    /// Schedules a step for `at`, unless that time has passed.
     pub(in crate::ha) fn wake_at(&mut self, at: Instant) {
         if at > self.now {
             self.step.wake = self.step.wake.min(at);

@@ -1,7 +1,7 @@
-//! Runs [`Failover`], and decides where the leader lease meets a fork or node leases.
+//! Runs [`Failover`], and coordinates the leader lease with forks and node leases.
 //!
-//! Invariant: an epoch of the cluster is above every epoch that a voter has begun without it, and
-//! none begins while a voter still serves by its tie-breaker (ADR-0031).
+//! Invariant: a cluster epoch exceeds every epoch that a voter has begun without a quorum. No
+//! cluster epoch begins while a voter still holds a tie-breaker lease (ADR-0031).
 
 use super::successor::{StepDown, Successors};
 use super::{Action, Context, Outcome, Report, Settings, Task};
@@ -29,14 +29,14 @@ pub(super) struct Leadership {
 #[derive(Debug)]
 enum Awaited {
     Proposal,
-    /// A commit or a merge, after which this command is proposed.
+    /// A commit or merge that must complete before the given command is proposed.
     Precondition(Control),
     Barrier,
     Stop,
     TestCommit,
     CatchUp,
     Transfer,
-    /// No action, but an epoch after this one, until the deadline.
+    /// Waits for a later epoch until the deadline. No action is in flight.
     Successor(Epoch, Instant),
     StepDown,
     /// The test commit before the fork is merged in this epoch.
@@ -112,7 +112,8 @@ impl Leadership {
                 self.step_down = StepDown::default();
                 self.failover
                     .note_last_heard(cx.leases.leader.last_append());
-                // From here on, the appends of this ATM restart its successor's lease wait.
+                // After this call, each append that this ATM sends restarts the next leader's lease
+                // wait.
                 cx.leases.leader.elected(term, now);
                 cx.report(Report::Elected(term));
             }
@@ -140,7 +141,7 @@ impl Leadership {
             Next::StopForwarding(why) => {
                 cx.report(Report::Releasing(why));
                 cx.leases.end_leader_lease(now);
-                // With a node lease, the engine goes on forwarding.
+                // With a node lease, the engine keeps forwarding.
                 let goes_on =
                     cx.leases.refresh(now).is_some() || cx.leases.forwarding.has_node_leases();
                 let action = if goes_on {
@@ -175,7 +176,7 @@ impl Leadership {
             }
             Awaited::Barrier => ActionResult::BarrierPassed(is_ok),
             Awaited::Stop => {
-                // After an error the engine has ended, and any service may have orphans.
+                // An error means that the engine has stopped, so any service may have orphans.
                 if let Ok(Outcome::Recorded(services)) = result {
                     self.recorded = services;
                 }
@@ -205,23 +206,25 @@ impl Leadership {
         self.failover.complete(result, cx.now);
     }
 
-    /// Starts the action that must precede the start or the end of an epoch, or else proposes it.
+    /// Proposes the start or end of an epoch, first running any prerequisite action.
     fn prepare_proposal(&mut self, cx: &mut Context<'_>, mut control: Control) {
         let complete = std::mem::take(&mut self.recorded);
         if let Control::EndEpoch { epoch, recorded } = &mut control {
             if cx.is_forked() {
-                // The state was forked during the switchover. The successor needs its connections.
+                // The state was forked during the switchover. Merge the fork first, because the
+                // successor needs the connections recorded in it.
                 return match plan_merge(cx, *epoch) {
                     Some(merge) => self.run(cx, merge, Awaited::Precondition(control)),
                     None => self.fail_proposal(cx, "the other ATM's lease may not have expired"),
                 };
             }
-            // The engine's list does not hold after another lease.
+            // The list of fully recorded services is stale if this ATM has acquired a lease again.
             if cx.leases.leader_lease().is_none() {
                 *recorded = complete;
             }
         } else if cx.seen.link.is_some_and(|link| link.is_configured) {
-            // The acknowledgements of this term's first entry say what the voters have done alone.
+            // Await this term's first commit: its acknowledgements show whether a voter served
+            // alone.
             return self.run(cx, Action::AwaitCommit, Awaited::Precondition(control));
         }
         self.propose(cx, control);
@@ -257,7 +260,7 @@ impl Leadership {
         cx.wake_at(deadline);
     }
 
-    /// Starts to merge the fork, once this ATM serves in an epoch of the cluster and has a quorum.
+    /// Starts merging the fork once this ATM has a quorum and serves in a cluster epoch.
     fn begin_merge(&mut self, cx: &mut Context<'_>) {
         if let Some(epoch) = self.failover.active()
             && cx.leader_epoch() == Some(epoch)
@@ -275,8 +278,9 @@ impl Leadership {
     }
 }
 
-/// Returns the epoch that the next one must exceed. A sole voter commits without its learner, which
-/// may take over by the tie-breaker. So it too uses only its own epochs (ADR-0031, rule 9).
+/// Returns an exclusive lower bound for the next epoch. A sole voter uses only the epochs reserved
+/// for it, because the learner may miss commits and take over via the tie-breaker (ADR-0031, rule
+/// 9).
 fn epoch_bound(cx: &Context<'_>) -> Epoch {
     let (used, members) = (cx.leases.leader.used_epoch(), cx.seen.members);
     let mut voters = (0..).zip(members).filter(|(_, it)| it.is_voter);
@@ -295,8 +299,9 @@ fn ineligibility(cx: &Context<'_>) -> Option<String> {
     (!planted::is(Bug::WitnessClaims)).then(|| bar.to_string())
 }
 
-/// Returns the merge of the fork, or `None` without a fork or while another node lease may be
-/// valid. The cluster's node leases end as the fork's did, and open again afterwards (ADR-0036).
+/// Returns the action that merges the fork, or `None` if there is no fork or another ATM's node
+/// lease may still be valid. The action closes the cluster's node leases to match the fork. They
+/// are reopened later (ADR-0036).
 fn plan_merge(cx: &Context<'_>, epoch: Epoch) -> Option<Action> {
     let fork = cx.seen.fork.filter(|fork| !fork.has_node_leases())?;
     if !cx.seen.replicated.has_node_leases() {

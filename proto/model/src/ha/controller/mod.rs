@@ -1,12 +1,12 @@
-//! Makes every decision about failover, and performs no IO (ADR-0045). The daemon's driver and the
-//! lease simulation both run this code.
+//! Makes all failover decisions, and performs no IO (ADR-0045). The daemon's driver and the lease
+//! simulation both run this code.
 //!
-//! The caller passes what has happened to [`Controller::step`], gives the engine the resulting
-//! lease, and only then runs the actions. It holds the locks on the state and on the [`Leases`]
-//! during a step. Appends, votes and renewals go to the leases directly, when they arrive.
+//! The caller passes events to [`Controller::step`], gives the engine the resulting lease, and only
+//! then runs the actions. It holds the locks on the state and on the [`Leases`] during a step.
+//! Appends, votes and renewals go directly to the leases on arrival.
 //!
-//! Invariant: each [`Task`] has at most one action in flight, and none waits for another's. So a
-//! hung disk delays no renewal by the tie-breaker.
+//! Invariant: each [`Task`] has at most one action in flight, and tasks never wait for each other.
+//! A hung disk therefore cannot delay a tie-breaker renewal.
 
 mod context;
 mod leadership;
@@ -33,11 +33,11 @@ use crate::ids::{Epoch, NodeId, VirtualServiceId};
 use crate::state::State;
 pub(super) use context::Context;
 
-/// The time for which the address groups of one version are reused. Deriving them is slow, and
-/// they change without a version only when the last connections of an earlier one end.
+/// Cache lifetime of the address groups, which are slow to derive. Within a configuration version,
+/// they change only when the last connections from an earlier version end.
 const GROUPS_FOR: Duration = Duration::from_secs(1);
 
-/// The failover state of one run of atmd.
+/// The failover state of one atmd process.
 #[derive(Debug)]
 pub struct Controller {
     settings: Settings,
@@ -56,19 +56,19 @@ pub struct Settings {
     /// This ATM's name in `AtmPool`.
     pub name: String,
     pub heartbeat: Duration,
-    /// The length of its leases.
+    /// The duration of this ATM's leases.
     pub lease: Duration,
-    /// The silence after which another ATM counts as failed.
+    /// The timeout after which a silent ATM is considered failed.
     pub detection: Duration,
 }
 
 /// The conditions at the time of a step.
 #[derive(Clone, Copy)]
 pub struct Observation<'a> {
-    /// Raft's own state, and the index of the last entry in it.
+    /// The replicated state, and the index of the last entry applied to it.
     pub replicated: &'a State,
     pub applied: u64,
-    /// The state on which this ATM works while it has no quorum.
+    /// The forked state that this ATM uses while it has no quorum.
     pub fork: Option<&'a State>,
     /// The index of the last entry in the local log.
     pub last_index: u64,
@@ -78,7 +78,7 @@ pub struct Observation<'a> {
     pub members: &'a [Member],
     /// This ATM's own fitness.
     pub fitness: &'a Fitness,
-    /// True once the replicated state has the registration of this run.
+    /// True once this process is registered in the replicated state.
     pub is_registered: bool,
     pub is_stopping: bool,
     /// True if flushing the Raft log is taking too long.
@@ -87,16 +87,16 @@ pub struct Observation<'a> {
     pub link: Option<Link>,
 }
 
-/// A member of the cluster, as this ATM knows it.
+/// This ATM's view of a cluster member.
 #[derive(Clone, Debug)]
 pub struct Member {
     pub id: NodeId,
     pub name: String,
     pub is_voter: bool,
     pub is_stopping: bool,
-    /// The index of the last log entry that it has acknowledged to this leader.
+    /// The index of the last log entry that the member has acknowledged to this leader.
     pub matched: Option<u64>,
-    /// `None` if it has not replied to the latest query.
+    /// `None` if the member has not replied to the latest query.
     pub fitness: Option<Fitness>,
 }
 
@@ -105,31 +105,31 @@ pub struct Member {
 pub struct Link {
     /// True if the cluster has a tie-breaker. Otherwise the other fields have their defaults.
     pub is_configured: bool,
-    /// The address of the tie-breaker, if that is known and usable.
+    /// The tie-breaker's address, if known and usable.
     pub tie_breaker: Option<IpAddr>,
-    /// True if another member could take over by the tie-breaker.
+    /// True if another member could take over using the tie-breaker.
     pub has_peer: bool,
     /// True if all interfaces have a carrier.
     pub has_carrier: bool,
-    /// True if another member's beacons are known not to arrive.
+    /// True if this ATM has detected that it cannot receive another member's beacons.
     pub is_deaf: bool,
 }
 
 /// Something that has happened since the last step.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The action of a task has ended.
+    /// A task's action has completed.
     Done(Task, Result<Outcome, String>),
-    /// A switchover is requested. Pass the next one only after [`Report::Response`].
+    /// A switchover was requested. Wait for [`Report::Response`] before passing another request.
     Switchover(SwitchoverRequest),
     Beacon(Beacon),
     /// Another host has answered for a VIP.
     VipClaimed,
-    /// A reply of the tie-breaker arrived at this time. Pass earlier beacons and claims first.
+    /// A tie-breaker reply arrived at this time. Deliver earlier beacons and VIP claims first.
     TieBreakerReply(Instant),
 }
 
-/// A request to pass on the active role.
+/// A request to transfer the active role.
 #[derive(Clone, Debug)]
 pub struct SwitchoverRequest {
     /// The name of the successor, or `None` for the best one.
@@ -138,10 +138,10 @@ pub struct SwitchoverRequest {
     pub why: String,
 }
 
-/// A sequence of actions that runs beside the others.
+/// A sequence of actions that runs concurrently with other tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Task {
-    /// Takes the leader lease after an election, and passes it on.
+    /// Acquires the leader lease after an election, and performs switchovers.
     Leadership,
     /// Forks the state, and prepares a takeover without a quorum.
     Standalone,
@@ -151,18 +151,18 @@ pub enum Task {
     Move(usize),
 }
 
-/// Work for the caller, which reports its end as [`Event::Done`]. Raft's work needs a timeout.
+/// Work for the caller, which reports completion with [`Event::Done`]. Raft calls need a timeout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Commit the first configuration. Returns [`Outcome::Response`].
     ProposeConfig,
     /// Commit a command through Raft, even if there is a fork. Returns [`Outcome::Response`].
     Propose(Control),
-    /// Wait until the entries that are in the log now are applied.
+    /// Wait until all entries currently in the log are applied.
     AwaitCommit,
-    /// The same, and then commit a blank entry, which proves that a majority can write.
+    /// Like `AwaitCommit`, but then commit a blank entry to prove that a majority can write.
     TestCommit,
-    /// Wait until the engine has all applied entries, and the host its first firewall rules.
+    /// Wait until the engine has all applied entries and the initial firewall rules are installed.
     Barrier,
     /// Wait until the engine has seen the current lease.
     Flush,
@@ -172,11 +172,11 @@ pub enum Action {
     CatchUp(NodeId, Instant),
     /// Start to transfer Raft's leadership to this member.
     Transfer(NodeId),
-    /// Fork the state with all entries of the log, unless there is a fork.
+    /// Fork the state, including all log entries, unless a fork already exists.
     Fork,
     /// Apply a command to the fork. Returns [`Outcome::Response`] unless the fork is gone.
     ApplyToFork(Control),
-    /// Write this epoch to the disk, so that no later run uses it again.
+    /// Persist this epoch, so that it is not reused after a restart.
     SaveEpoch(Epoch),
     /// Commit the command, if there is one. Then commit the fork's changes, and drop the fork.
     Merge(Epoch, Option<Control>),
@@ -192,11 +192,11 @@ pub enum Outcome {
     Recorded(Vec<VirtualServiceId>),
 }
 
-/// A decision for the log, the events or the API.
+/// A decision to publish in the log, as an event, or through the API.
 #[derive(Clone, Debug)]
 pub enum Report {
     Elected(Term),
-    /// This leader passes on the leadership instead of becoming active.
+    /// This leader is transferring leadership instead of becoming active.
     SteppingDown {
         to: String,
         why: String,
@@ -205,7 +205,8 @@ pub enum Report {
     StepDownTimedOut,
     /// The leader lease of this term has begun.
     Acquired(Term, Timeline),
-    /// A takeover has reached the lease wait or, without a quorum, its lease.
+    /// The timeline of a takeover, reported when the lease wait starts. A takeover without a quorum
+    /// reports it on acquiring the lease.
     Timeline(Timeline),
     Deposed(Epoch),
     /// The successor has caught up, so the switchover goes ahead.
@@ -216,7 +217,7 @@ pub enum Report {
     Releasing(StopReason),
     /// The result of the latest [`Event::Switchover`].
     Response(Result<SwitchedOver, SwitchoverError>),
-    /// The result of a switchover that this ATM began by itself.
+    /// The result of an automatic switchover.
     SwitchedOver(Result<SwitchedOver, SwitchoverError>),
     /// The disk has stalled, and no switchover is possible. This is reported once for each stall.
     Stuck(SwitchoverError),
@@ -225,12 +226,12 @@ pub enum Report {
     /// The fork is ready for a takeover.
     Prepared(Timeline),
     Standalone(Change),
-    /// The node leases have changed as described.
+    /// A description of a change to the node leases.
     NodeLeases {
         text: String,
         is_failure: bool,
     },
-    /// A group of addresses moves as described.
+    /// A description of an address group's move.
     Moved(String),
 }
 
@@ -240,11 +241,11 @@ pub struct Step {
     pub actions: Vec<(Task, Action)>,
     /// A beacon and a request for the tie-breaker, to be sent now.
     pub request: Option<Request>,
-    /// True if the renewal is to be sent now, because the replies say when a lease has ended.
+    /// True to send a renewal now. The replies show when a revoked lease expires.
     pub renews_now: bool,
     pub reports: Vec<Report>,
-    /// The latest time for the next step. Take it sooner after an event, or if the observation or
-    /// the validity of a lease changes.
+    /// The deadline for the next step. Call `step` earlier if an event occurs, the observation
+    /// changes, or a lease becomes valid or invalid.
     pub wake: Instant,
 }
 
@@ -314,7 +315,8 @@ impl Controller {
         cx.step
     }
 
-    /// Returns what this ATM served at the last step. The pointer changes only with the value.
+    /// Returns the serving state as of the last step. The `Arc` is replaced only if the value
+    /// changes.
     pub const fn serving(&self) -> &Arc<Serving> {
         &self.serving
     }

@@ -1,4 +1,4 @@
-//! Proposes a move for each address group that is not with the node lease that should have it.
+//! Proposes a move for each address group that is not on its intended ATM.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,10 +13,10 @@ use crate::ha::placement::{Placement, Reason};
 use crate::ha::rank::Candidate;
 use crate::ids::{Epoch, NodeId};
 
-/// The pause after a move was not committed.
+/// Delay before retrying a move that was not committed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The most virtual hosts that one report names.
+/// Maximum number of virtual hosts listed in one report.
 const LISTED_MAX: usize = 4;
 
 #[derive(Debug, Default)]
@@ -86,7 +86,8 @@ impl Moves {
         let owner = leases.find_map(|lease| find(state.leases().node_lease(lease)?.node));
         let (from, mut proposed) = (owner.map(|it| it.id), Proposed::default());
         let to = if group.is_default() || is_shared {
-            // Any ATM can coordinate an ECMP address, and a move would add orphans.
+            // Keep an ECMP address with its current coordinator: any ATM can do that job, and a
+            // move would create orphans.
             let stays = owner.filter(|it| is_shared && !it.is_leaving);
             stays.or(find(cx.settings.me)).or(owner)?
         } else if let Some((to, why)) = self

@@ -1,6 +1,6 @@
 //! Runs [`TieBreakerRules`], and prepares the fork on which an ATM serves without a quorum.
 //!
-//! Invariant: an epoch is on the disk before it begins in the fork, and the engine has that fork
+//! Invariant: an epoch is persisted before it begins in the fork, and the engine loads the fork
 //! before the lease begins (P3).
 
 use std::time::Duration;
@@ -12,8 +12,8 @@ use crate::ha::failover::Timeline;
 use crate::ha::tie_breaker::{self, Beacon, Change, Observation, TieBreakerRules, next_epoch};
 use crate::ids::Epoch;
 
-/// The state is forked if no entry has been applied for this long, although some are waiting. That
-/// happens if either disk of a pair hangs.
+/// The state is forked if entries are pending and none is applied for this long. In a two-ATM
+/// cluster, this happens if either disk hangs.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -22,13 +22,14 @@ pub(super) struct Standalone {
     awaited: Option<Awaited>,
     /// After an error, no action starts before this time.
     retry_at: Instant,
-    /// The applied index, and the last time that it rose or no entry was waiting.
+    /// The applied index, and the last time it advanced or had caught up with the log.
     progress: (u64, Instant),
-    /// The timeline of the latest preparation.
+    /// The timeline of the most recently prepared takeover.
     takeover: Timeline,
 }
 
-/// The action in flight. All but the first are the steps that prepare a takeover, in order.
+/// The action in flight. The variants from `Fork` onwards are the steps that prepare a takeover, in
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Awaited {
     ForkOrDiscard,
@@ -49,8 +50,9 @@ impl Standalone {
         }
     }
 
-    /// Beacons are not authenticated, and can delay a failover. So without a tie-breaker, only
-    /// those of learners count, which may still have an older configuration.
+    /// Handles a beacon. Beacons are unauthenticated and can delay a failover, so they are ignored
+    /// unless there is a tie-breaker or a fork. Beacons from learners are always accepted, because
+    /// a learner may still have an older configuration.
     pub(super) fn beacon_received(&mut self, cx: &mut Context<'_>, beacon: Beacon) {
         let is_configured = cx.seen.link.is_some_and(|link| link.is_configured);
         if is_configured || cx.is_forked() || cx.member(beacon.node).is_some_and(|it| !it.is_voter)
@@ -66,7 +68,7 @@ impl Standalone {
         if seen.applied >= seen.last_index || seen.applied != self.progress.0 {
             self.progress = (seen.applied, now);
         }
-        // After a start, only the fork shows whether this ATM is still disabled.
+        // Until this process has registered, only a fork shows whether this ATM is still disabled.
         let is_barred = (seen.is_registered || cx.is_forked())
             && cx.state().ineligibility(&cx.settings.name).is_some();
         let last = cx.state().leader_epoch();
@@ -137,7 +139,7 @@ impl Standalone {
                 cx.report(Report::Prepared(self.takeover));
                 self.rules.prepared(Some(self.takeover.epoch), cx.now);
             }
-            // This includes a fork that is gone, because the quorum has returned meanwhile.
+            // Preparation failed, for example because the quorum returned and the fork was dropped.
             (Some(_), _) => self.rules.prepared(None, cx.now),
         }
     }

@@ -1,7 +1,7 @@
-//! Decides when this ATM passes on the leadership, and asks [`rank`] for the successor.
+//! Decides when this ATM transfers leadership, and uses [`rank`] to choose the successor.
 //!
 //! Invariant: a switchover begins only once the successor has acknowledged a recent heartbeat with
-//! a synced log. The peer table alone may describe an ATM that has died since.
+//! a synced log. The peer table is not enough, because it may list a dead ATM as fit.
 
 use std::time::Duration;
 
@@ -16,30 +16,30 @@ use crate::ha::rank::{Candidate, rank};
 use crate::ids::NodeId;
 use crate::planted::{self, Bug};
 
-/// The pause after a switchover for a fault, and after any that this ATM began in vain. It limits
-/// flapping between two ATMs with bad links.
+/// Hold-down time after a fault-triggered switchover or a failed preemption. It limits flapping
+/// between two ATMs with bad links.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// The time that a new leader waits for its successor's log, and then for the transfer. It is short
-/// because no ATM serves meanwhile.
+/// Timeout for a new leader's successor to catch up, and again for the leadership transfer. It is
+/// short because no ATM serves in the meantime.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval at which such a leader first looks at the successor's log.
+/// The initial interval at which a leader that is stepping down polls its successor's progress.
 const STEP_DOWN_POLL: Duration = Duration::from_millis(2);
 
-/// The switchovers of the active ATM.
+/// Starts and tracks switchovers on the active ATM.
 #[derive(Debug, Default)]
 pub(super) struct Successors {
     placement: Placement,
     request: Option<SwitchoverRequest>,
-    /// The time since which a switchover has been waiting for the successor's acknowledgement.
+    /// The time at which a switchover started waiting for the successor's acknowledgement.
     wanted_since: Option<Instant>,
-    /// The cause of the running switchover, and its report until that is made.
+    /// The cause of the running switchover, and its report if not yet emitted.
     running: Option<(Cause, Option<Report>)>,
     paused_until: Instant,
-    /// A failed preemption delays only the next one, and no switchover for a fault.
+    /// The earliest time to retry a failed preemption. Fault-triggered switchovers ignore it.
     preempts_at: Instant,
-    /// True once [`Report::Stuck`] has been made for the present stall.
+    /// True once [`Report::Stuck`] has been emitted for the current disk stall.
     is_stuck: bool,
 }
 
@@ -56,7 +56,7 @@ impl Successors {
         (self.request, self.wanted_since) = (Some(request), None);
     }
 
-    /// Begins a switchover if one is due, and then returns true. Call this while `failover` is
+    /// Begins a switchover if one is due, and returns true if so. Call this while `failover` is
     /// idle.
     pub(super) fn step(&mut self, cx: &mut Context<'_>, failover: &mut Failover) -> bool {
         self.is_stuck &= cx.seen.is_disk_stalled;
@@ -88,7 +88,7 @@ impl Successors {
         has_begun
     }
 
-    /// Begins a switchover to the best ATM that can write, whatever its fitness.
+    /// Begins a switchover to the best ATM that can write to its log, even if that ATM is unfit.
     pub(super) fn leave_stalled_disk(&mut self, cx: &mut Context<'_>, failover: &mut Failover) {
         self.running = Some((Cause::StalledDisk, None));
         let best = successors(cx)
@@ -132,7 +132,7 @@ impl Successors {
         cx.report(Report::SwitchedOver(outcome));
     }
 
-    /// Returns the ATM that should replace this one, because it is fitter or preempts.
+    /// Returns the ATM that should replace this one, because it is fitter or `Preempt` prefers it.
     fn choose<'a>(
         &mut self,
         cx: &Context<'a>,
@@ -168,8 +168,8 @@ impl Successors {
     }
 }
 
-/// Returns the successor for a request that was made at `since`. An ATM that stays silent for the
-/// detection time is passed over.
+/// Chooses the successor for a request made at `since`. Skips ATMs that do not respond within the
+/// failure detection timeout.
 fn choose_requested<'a>(
     cx: &Context<'a>,
     to: Option<&str>,
@@ -208,8 +208,8 @@ fn choose_requested<'a>(
         .ok_or(SwitchoverError::Unreachable(name))
 }
 
-/// Fails if the successor would pass the role straight back, because of `Track`, `Preempt` or its
-/// BGP session. An ATM that is disabled, has failed or is shutting down may go to any successor.
+/// Fails if the successor would immediately switch back because of `Track`, `Preempt` or its BGP
+/// session. A disabled, failed or stopping ATM may switch over to any successor.
 fn refuse_return(cx: &Context<'_>, to: Option<Candidate<'_>>) -> Result<(), SwitchoverError> {
     let (own, fitness, preempts) = (
         &cx.settings.name,
@@ -237,8 +237,8 @@ fn refuse_return(cx: &Context<'_>, to: Option<Candidate<'_>>) -> Result<(), Swit
     Err(SwitchoverError::WouldReturn(why, own.clone()))
 }
 
-/// The attempt of a new leader to pass on the leadership before it claims any address. Even a
-/// witness can win an election, because its log may be the longest.
+/// A new leader's attempt to transfer leadership before claiming any address. Even a witness can
+/// win an election, because its log may be the longest.
 #[derive(Debug, Default)]
 pub(super) struct StepDown(Option<Attempt>);
 
@@ -256,8 +256,8 @@ impl StepDown {
         self.0.is_some()
     }
 
-    /// Returns the member to transfer the leadership to. `bar` says why this ATM must not become
-    /// active. One that only has a fault ends the attempt if no fitter ATM takes over in time.
+    /// Returns the member to transfer leadership to. `bar` is the reason why this ATM must not
+    /// become active. A faulty but eligible ATM stays leader if no fitter ATM takes over in time.
     pub(super) fn step(&mut self, cx: &mut Context<'_>, bar: Option<String>) -> Option<NodeId> {
         let (earlier, now) = (self.0.take(), cx.now);
         let term = cx.seen.leading.filter(|_| !cx.is_standalone())?;
@@ -296,10 +296,10 @@ impl StepDown {
             |it: &Candidate<'_>| it.is_fit_for(&group) || it.outranks(&own, &group, false);
         let is_early = now < attempt.since + STEP_DOWN_TIMEOUT;
         let awaits_fitter = is_early && ranked.iter().any(is_fitter);
-        // The best ATM by the peer table may be the one whose failure caused the election.
+        // Check reachability: the top-ranked ATM may be the one whose failure caused the election.
         let has_log =
             |it: &Candidate<'_>| it.matched >= Some(attempt.last_index) && is_reachable(cx, it.id);
-        // An ATM with a fault may still serve some clients, and an ineligible one serves none.
+        // An ineligible leader accepts even a faulty successor, which may still serve some clients.
         let is_wanted = |it: &Candidate<'_>| is_fitter(it) || (must_go && !awaits_fitter);
         let to = ranked.into_iter().filter(has_log).find(is_wanted);
         if let Some(to) = to.map(|it| it.name.to_owned()) {
@@ -323,8 +323,8 @@ fn successors<'a>(cx: &Context<'a>) -> Vec<Candidate<'a>> {
     rank(&AddressGroup::default(), &candidates, &cx.pool)
 }
 
-/// Describes this ATM. It never counts as leaving, because a shutdown asks for its own switchover,
-/// and a disabled ATM has a fault.
+/// Returns this ATM as a candidate. It is never marked as leaving, because shutdown requests its
+/// own switchover, and being disabled counts as a fault.
 fn own_candidate<'a>(cx: &Context<'a>) -> Candidate<'a> {
     Candidate {
         id: cx.settings.me,

@@ -1,7 +1,7 @@
-//! Proposes the changes of node leases that the [`Supervisor`] asks for, one at a time.
+//! Proposes the node lease changes that the [`Supervisor`] requests, one at a time.
 //!
-//! Invariant: a change is decided only under a valid leader lease, so every earlier one has ended,
-//! and it is fenced by that epoch.
+//! Invariant: changes are decided only under a valid leader lease, so all earlier leader leases
+//! have ended. Each change is fenced by that lease's epoch.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::ha::node_leases::LeaseChange;
 use crate::ha::node_leases::supervisor::Supervisor;
 use crate::ids::Epoch;
 
-/// The interval at which addresses that the cluster no longer has are looked for.
+/// The interval between scans for addresses that were removed from the cluster.
 const LEFTOVERS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The active ATM asks the voters this often for their last grants while a lease is revoked. Its
-/// addresses are not served meanwhile.
+/// The interval at which the active ATM asks the voters when they last renewed a revoked lease.
+/// That lease's addresses are not served in the meantime.
 const ASK_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl Supervision {
             return cx.wake_at(self.retry_at);
         }
         if let Some(fork) = cx.seen.fork {
-            // The other ATM's lease needs this one's grants, and it gives none while it has a fork.
+            // The other ATM's lease will expire, because this ATM grants no renewals while forked.
             if fork.has_node_leases() && cx.leases.have_grants_expired(fork, now) {
                 let (text, is_failure) = ("serving alone: took all addresses".to_owned(), false);
                 (self.is_busy, self.report) = (true, Some(Report::NodeLeases { text, is_failure }));
@@ -76,7 +76,7 @@ impl Supervision {
 
     fn next(&mut self, cx: &Context<'_>, epoch: Epoch) -> Option<Control> {
         let state = cx.seen.replicated;
-        // The rest of a deposed ATM's lease is valid, but it decides nothing.
+        // A deposed ATM must not make decisions, even if its lease has not expired yet.
         state.leader_epoch().filter(|it| it.epoch == epoch)?;
         if cx.leases.forwarding.is_ending() {
             return Some(end_leases(epoch));

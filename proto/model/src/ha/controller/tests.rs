@@ -1,4 +1,5 @@
-//! Tests whom the controller chooses. The lease simulation tests that every choice is safe.
+//! Tests the controller's choice of successor. The lease simulation tests that every choice is
+//! safe.
 
 use std::collections::BTreeMap;
 
@@ -46,8 +47,8 @@ impl Rig {
         }
     }
 
-    /// Runs for two seconds, or until a transfer or a refusal. Of the `atms`, `+` is fit, `f` has a
-    /// fault, `l` is a learner, and `d` has died although the peer table calls it fit.
+    /// Runs for two seconds, or until a transfer or a refusal. In `atms`, `+` is fit, `f` is
+    /// faulty, `l` is a learner, and `d` is dead but listed as fit in the peer table.
     fn run(&mut self, atms: &str, event: Option<Event>) -> Result<u64, SwitchoverError> {
         let members = (1..).zip(atms.chars()).map(|(id, atm)| Member {
             id: NodeId(id),

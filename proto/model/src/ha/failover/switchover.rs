@@ -34,7 +34,7 @@ pub enum SwitchoverError {
     /// The target may not become active, for the given reason.
     #[error("{0} cannot take over: {1}")]
     Ineligible(String, String),
-    /// The target would pass the role straight back. The fields are the reason and this ATM's name.
+    /// The target would immediately switch back. The fields are the reason and this ATM's name.
     #[error("{0}; nothing was changed. To move the role anyway, run `atmctl atm disable {1}`")]
     WouldReturn(String, String),
     /// The target did not acknowledge a heartbeat.
@@ -112,7 +112,7 @@ impl SwitchoverState {
                 Action::CatchUp(self.to, self.requested_at + CATCH_UP_TIMEOUT)
             }
             SwitchoverStep::Stop => Action::StopForwarding(self.reason),
-            // Only the dataplane knows which services are recorded, so the driver adds them.
+            // The driver fills in `recorded`, because only the dataplane has that information.
             SwitchoverStep::End => Action::Propose(Control::EndEpoch {
                 epoch,
                 recorded: Vec::new(),

@@ -1,8 +1,8 @@
-//! The lease of an ATM that has no quorum, and how it excludes the leases of the group (ADR-0031).
+//! The lease of an ATM without a quorum, and its mutual exclusion with cluster leases (ADR-0031).
 //! [`crate::ha::tie_breaker`] decides when such a lease begins and ends.
 //!
-//! Invariant: while this process holds a lease from the tie-breaker, each of its acknowledgements
-//! says so, and extends no other lease.
+//! Invariant: while this process holds a tie-breaker lease, it reports that lease in its
+//! acknowledgements. These acknowledgements do not extend any other lease.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use crate::Instant;
 use crate::ids::{Epoch, NodeId};
 use crate::planted::{self, Bug};
 
-/// The most ATMs whose renewals or acknowledgements are remembered. A group has at most seven.
+/// Limit on the ATMs whose renewals or acknowledgements are tracked. A cluster has at most seven.
 const ATMS_MAX: usize = 16;
 
-/// The most that one beacon can raise the used epochs. Beacons are not authenticated, and a forger
-/// must not be able to use up all epochs.
+/// Maximum amount by which one beacon can raise the highest used epoch. Beacons are
+/// unauthenticated, and an attacker must not be able to exhaust the epochs.
 const EPOCH_STEP_MAX: u64 = 1 << 16;
 
 /// The part of an acknowledgement that describes the sender's use of the tie-breaker.
@@ -24,18 +24,18 @@ const EPOCH_STEP_MAX: u64 = 1 << 16;
 pub struct StandaloneReport {
     /// The epoch in which the sender holds a lease from the tie-breaker.
     pub serving: Option<Epoch>,
-    /// The highest epoch that the sender has begun alone, or 0.
+    /// The highest epoch that the sender has begun without a quorum, or 0.
     pub begun: Epoch,
 }
 
-/// The latest sign that another ATM serves without a quorum.
+/// The latest evidence that another ATM is serving without a quorum.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Renewal {
     pub(crate) at: Instant,
     pub(crate) epoch: Epoch,
-    /// The length of that ATM's lease, or zero if it is unknown.
+    /// The other ATM's lease duration, or zero if unknown.
     length: Duration,
-    /// The last time that it said so in an acknowledgement.
+    /// The last time that the other ATM reported serving alone in an acknowledgement.
     reported: Option<Instant>,
 }
 
@@ -43,17 +43,17 @@ pub(crate) struct Renewal {
 pub(super) struct Standalone {
     /// The lease that the tie-breaker renews. It may have expired.
     pub(super) lease: Option<Lease>,
-    /// The latest lease of either kind that the dataplane has been given.
+    /// The latest lease given to the dataplane, whether from the quorum or the tie-breaker.
     pub(super) held: Option<Lease>,
-    /// True if a sole voter is not its own quorum.
+    /// True if a sole voter needs a second member's acknowledgements for its lease.
     pub(super) needs_second: bool,
-    /// The arrival time of the latest append after which another ATM may have served.
+    /// The arrival time of the latest append that indicated that another ATM may be serving.
     pub(super) successor_heard: Option<Instant>,
     begun: Epoch,
-    /// No lease of the group is valid in this epoch or an earlier one.
+    /// No cluster lease is valid in this epoch or an earlier one.
     used: Epoch,
     is_revoked: bool,
-    /// For each ATM, the send time of the latest round of any term and age that it acknowledged.
+    /// The send time of each ATM's latest acknowledged round, regardless of term and age.
     acknowledged: BTreeMap<NodeId, Instant>,
     renewals: BTreeMap<NodeId, Renewal>,
 }
@@ -68,8 +68,8 @@ impl LeaseRules {
         }
     }
 
-    /// Records that `from` acknowledged `round` with `report`. The round counts for the lease only
-    /// if that ATM does not serve alone.
+    /// Records that `from` acknowledged `round` with `report`. The acknowledgement counts towards
+    /// the lease only if `from` is not serving alone.
     pub fn response_received(
         &mut self,
         round: Round,
@@ -105,27 +105,27 @@ impl LeaseRules {
         }
     }
 
-    /// Returns the ATM that has said in an acknowledgement of the last `within` that it serves
-    /// alone. A leader passes the leadership to it, instead of claiming the VIPs.
+    /// Returns the ATM that reported serving alone in an acknowledgement no older than `within`. A
+    /// leader transfers leadership to that ATM instead of claiming the VIPs.
     pub fn standalone_member(&self, within: Duration, now: Instant) -> Option<NodeId> {
         let mut renewals = self.standalone.renewals.iter();
         let found = renewals.find(|(_, it)| it.reported.is_some_and(|at| now < at + within));
         found.map(|(id, _)| *id)
     }
 
-    /// Returns the highest epoch that an ATM may have used without the group. The next `BeginEpoch`
-    /// must be above it.
+    /// Returns the highest epoch that an ATM may have used without a quorum. The next `BeginEpoch`
+    /// must exceed it.
     pub const fn used_epoch(&self) -> Epoch {
         self.standalone.used
     }
 
-    /// Records that this ATM has saved `epoch` on its disk, to use it alone.
+    /// Records that this ATM has persisted `epoch` for use without a quorum.
     pub fn epoch_saved(&mut self, epoch: Epoch) {
         self.standalone.begun = self.standalone.begun.max(epoch);
         self.standalone.used = self.standalone.used.max(epoch);
     }
 
-    /// Records that the engine takes no lease of `epoch` any more, so the group must begin another.
+    /// Records that the engine rejects further leases of `epoch`, so the cluster needs a new epoch.
     pub fn epoch_spent(&mut self, epoch: Epoch) {
         self.standalone.used = self.standalone.used.max(epoch);
     }
@@ -135,8 +135,8 @@ impl LeaseRules {
         self.standalone.needs_second = needs_second;
     }
 
-    /// Returns true once after this ATM has yielded. The caller must then revoke the lease that the
-    /// dataplane has.
+    /// Returns and clears the flag that is set when this ATM yields. If true, the caller must
+    /// revoke the dataplane's lease.
     pub const fn take_revocation(&mut self) -> bool {
         std::mem::replace(&mut self.standalone.is_revoked, false)
     }
@@ -147,14 +147,14 @@ impl LeaseRules {
         self.latest_of_quorum(&self.standalone.acknowledged, now)
     }
 
-    /// Returns the last time that any other member is known to have been in touch.
+    /// Returns the time of the last known contact with any other member.
     pub(crate) fn member_contact(&self) -> Option<Instant> {
         let acknowledged = self.standalone.acknowledged.values().copied().max();
         acknowledged.max(self.last_append)
     }
 
-    /// Returns the last time at which the group may have supported a lease, as far as this process
-    /// took part in that. It lies in the future while this process holds one.
+    /// Returns the last time at which this process may have helped the cluster support a lease. The
+    /// result is in the future while this process holds a lease.
     pub(crate) fn group_contact(&self, now: Instant) -> Instant {
         let acknowledged = if self.standalone.needs_second && self.is_sole_voter() {
             self.member_contact()
@@ -165,8 +165,9 @@ impl LeaseRules {
         latest.max(self.held_until())
     }
 
-    /// Returns true if this process wants to be active, and a quorum of several ATMs that do not
-    /// serve alone has acknowledged a round in the last `within`.
+    /// Returns true if this process intends to be active and a quorum has acknowledged a round no
+    /// older than `within`. The quorum must have at least two ATMs, not counting any that serve
+    /// alone.
     pub(crate) fn has_majority(&self, within: Duration, now: Instant) -> bool {
         let leading = self.leading.as_ref().filter(|it| it.term >= self.fence);
         let sent = leading.and_then(|leading| self.quorum_sent(leading, now));
@@ -174,7 +175,7 @@ impl LeaseRules {
             && sent.is_some_and(|sent| now < sent + within)
     }
 
-    /// Returns the valid lease of either kind, if there is one.
+    /// Returns the valid quorum or tie-breaker lease, if any.
     pub(crate) fn held(&self, now: Instant) -> Option<Lease> {
         self.standalone.held.filter(|lease| now < lease.until)
     }
@@ -197,7 +198,8 @@ impl LeaseRules {
         self.standalone.renewals.iter().map(|(id, it)| (*id, *it))
     }
 
-    /// Records a beacon of an ATM that serves `epoch` without a quorum, with leases of `length`.
+    /// Records a beacon from an ATM that is serving in `epoch` without a quorum. `length` is that
+    /// ATM's lease duration.
     pub(crate) fn renewal_heard(
         &mut self,
         from: NodeId,
@@ -216,7 +218,7 @@ impl LeaseRules {
         evict(&mut self.standalone.renewals, |renewal| renewal.at);
     }
 
-    /// Records the epoch of a beacon. An active ATM ignores it, so that no forger can depose it.
+    /// Records a beacon's epoch. An active ATM ignores it, so that forged beacons cannot depose it.
     pub(crate) fn epoch_heard(&mut self, epoch: Epoch, now: Instant) {
         if self.held(now).is_none() && !planted::is(Bug::EpochReused) {
             let most = Epoch(self.standalone.used.0.saturating_add(EPOCH_STEP_MAX));
@@ -224,7 +226,7 @@ impl LeaseRules {
         }
     }
 
-    /// Lets the tie-breaker renew the current lease of the group. Returns false if that lease has
+    /// Lets the tie-breaker renew the current cluster lease. Returns false if that lease has
     /// expired, or if this process may already have acknowledged a later leader.
     pub(crate) fn continue_alone(&mut self, now: Instant) -> bool {
         let leading = self.leading.as_ref();
@@ -248,7 +250,7 @@ impl LeaseRules {
         self.support(sent);
     }
 
-    /// Stops renewing by the tie-breaker. The rest of the lease stays valid.
+    /// Stops tie-breaker renewals. The lease stays valid until it expires.
     pub(crate) const fn stop_renewing(&mut self) {
         self.standalone.lease = None;
     }
@@ -263,8 +265,8 @@ impl LeaseRules {
         self.standalone.is_revoked = true;
     }
 
-    /// Returns the lease from the tie-breaker. It continues in a later epoch that the group has
-    /// given to this process.
+    /// Returns the tie-breaker lease. If the cluster has since given this process a later epoch,
+    /// the lease uses that epoch.
     pub(super) fn standalone_lease_in_latest_epoch(&self) -> Option<Lease> {
         let lease = self.standalone.lease?;
         let owned = self
@@ -275,8 +277,8 @@ impl LeaseRules {
         Some(Lease { epoch, ..lease })
     }
 
-    /// Returns false if the group must not give this process a lease of `epoch` now: the epoch has
-    /// been used, or the lease would begin before a lone lease of another ATM has expired.
+    /// Returns false if this process must not hold a cluster lease of `epoch` now: either the epoch
+    /// was already used, or the lease would begin before another ATM's tie-breaker lease expires.
     pub(super) fn may_hold(&self, epoch: Epoch, length: Duration, now: Instant) -> bool {
         let has_expired = |it: &Renewal| it.at + lease_wait(length.max(it.length)) <= now;
         epoch > self.standalone.used

@@ -1,7 +1,8 @@
 //! Decides which node leases a voter renews, and how long this process may forward (ADR-0036).
 //!
-//! Invariant: a grant is noted before it is sent, and none follows once the state has the lease as
-//! revoked. The age that a voter reports for a revoked lease therefore covers all of its grants.
+//! Invariant: a voter records each grant before sending it, and stops granting a lease once it has
+//! applied the revocation. The age reported for a revoked lease therefore accounts for all of that
+//! voter's grants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,13 +14,13 @@ use crate::ids::{Epoch, NodeId};
 use crate::planted::{self, Bug};
 use crate::state::State;
 
-/// The most ATMs whose renewals or grants are remembered. A group has at most seven.
+/// Limit on the ATMs whose renewals or grants are tracked. A cluster has at most seven.
 pub(super) const ATMS_MAX: usize = 16;
 
-/// A deadline that has always passed. The lease cell takes zero for "no lease".
+/// A deadline that is always in the past. Not zero, which the lease cell treats as "no lease".
 const EXPIRED: Instant = Instant::from_nanos(1);
 
-/// The position in the log up to which an ATM's engine and kernel have followed the state.
+/// The log position that an ATM's engine and kernel have caught up to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     pub last_epoch: Epoch,
@@ -44,18 +45,18 @@ impl Progress {
     }
 }
 
-/// A request to renew a lease, or to open one. It is also the sender's report.
+/// A request to renew or open a lease. It also reports the sender's progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Renewal {
     pub node: NodeId,
-    /// The token of the sender's run.
+    /// The start token of the sender's atmd process.
     pub start: String,
-    /// The lease that the sender's engine has the table for.
+    /// The lease in the forwarding table that the sender's engine has installed.
     pub lease: Option<Epoch>,
-    /// The length of the sender's leases.
+    /// The duration of the sender's leases.
     pub length: Duration,
     pub progress: Progress,
-    /// The index of the last entry that the sender has applied. Its new connections wait for that.
+    /// The sender's last applied log index. Its new connections stall if this index lags.
     pub applied: u64,
     /// The sender will never again forward in this epoch or an earlier one.
     pub released: Epoch,
@@ -66,20 +67,20 @@ pub struct Renewal {
 /// A member's reply to a [`Renewal`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
-    /// Empty if the renewal is refused. Otherwise the voter sets of every membership from the one
-    /// that the member has applied to the latest in its log.
+    /// The voter sets of all memberships, from the last one that the member applied to the latest
+    /// in its log. An empty list means that the renewal is refused.
     pub voters: Voters,
-    /// For each lease that the member knows as revoked, the time since it may last have granted it.
+    /// For each revoked lease, the time since the member may last have renewed it.
     pub ages: Vec<(Epoch, Duration)>,
 }
 
-/// The grants that this process has given.
+/// Tracks the lease renewals that this process has granted.
 #[derive(Clone, Debug)]
 pub struct Grantor {
-    /// No grant that is missing from `grants` was given after this instant.
+    /// An upper bound on the time of any grant that is missing from `grants`.
     forgotten: Instant,
     grants: BTreeMap<NodeId, Instant>,
-    /// The longest lease that was asked for.
+    /// The longest lease duration requested so far.
     longest: Duration,
 }
 
@@ -94,10 +95,11 @@ impl Grantor {
         }
     }
 
-    /// Replies to a renewal by the applied `state`, which must not change during the call.
+    /// Replies to a renewal based on the applied `state`, which must not change during the call.
     ///
-    /// `voters` is as in [`Reply::voters`]. Pass an empty list while this process has a fork, and
-    /// until it has applied its own registration: before a restart, it may have applied more.
+    /// `voters` is as in [`Reply::voters`]. Pass an empty list while this process has a fork. Also
+    /// pass an empty list until the process has applied its own registration, because until then
+    /// its state may be older than it was before the restart.
     pub fn reply(
         &mut self,
         state: &State,
@@ -129,8 +131,8 @@ impl Grantor {
         Reply { voters, ages }
     }
 
-    /// Returns the time by which every lease that this process has granted to another ATM than
-    /// `me` has expired. `state` gives the lengths of those from before the start.
+    /// Returns the time by which all leases granted to ATMs other than `me` will have expired.
+    /// `state` provides the durations of leases granted before this process started.
     #[must_use]
     pub fn expiry(&self, me: NodeId, state: &State) -> Instant {
         let others = self.grants.iter().filter(|(node, _)| **node != me);
@@ -152,18 +154,19 @@ impl Grantor {
     }
 }
 
-/// The forwarding lease of this process: the active ATM's lease in a plain cluster, and otherwise
-/// its node lease.
+/// Computes this process's forwarding lease, which is the leader lease in a plain cluster and the
+/// node lease otherwise.
 #[derive(Clone, Debug)]
 pub struct ForwardingRules {
     me: NodeId,
     start: String,
     has_node_leases: bool,
     own: Option<OwnLease>,
-    /// The current ownership, and the one in which this process is about to end the leases.
+    /// The current leader epoch. `ending_in` is the epoch in which this process began to end the
+    /// node leases.
     leader_epoch: Epoch,
     ending_in: Option<Epoch>,
-    /// The highest epoch that the engine has been given, and the highest that it never gets again.
+    /// The highest epoch given to the engine, and the highest epoch released permanently.
     given: Epoch,
     released: Epoch,
     is_leaving: bool,
@@ -175,13 +178,13 @@ struct OwnLease {
     length: Duration,
     /// True once the engine has a table with this lease.
     is_installed: bool,
-    /// For each member, the send time of the latest renewal that it granted, and its voters.
+    /// For each member, the send time of the latest renewal it granted, and the voters it reported.
     grants: BTreeMap<NodeId, (Instant, Voters)>,
     until: Instant,
 }
 
 impl ForwardingRules {
-    /// Creates the state for the run of `me` that has the token `start`.
+    /// Creates the state for member `me`, whose atmd process has the start token `start`.
     #[must_use]
     pub const fn new(me: NodeId, start: String) -> Self {
         Self {
@@ -204,7 +207,7 @@ impl ForwardingRules {
         (lease.start == self.start && !lease.is_revoked).then_some(lease.epoch)
     }
 
-    /// Follows the state in use. Call this before the engine gets the table of that state.
+    /// Updates the lease from `state`. Call this before sending that state's table to the engine.
     pub fn state_changed(&mut self, state: &State) {
         self.has_node_leases = state.has_node_leases();
         self.leader_epoch = state.leader_epoch().map(|it| it.epoch).unwrap_or_default();
@@ -231,7 +234,7 @@ impl ForwardingRules {
         }
     }
 
-    /// Returns the lease to renew, which the engine has the table for.
+    /// Returns the lease to renew, once the engine has installed its forwarding table.
     #[must_use]
     pub fn renewable(&self) -> Option<Epoch> {
         let own = self.own.as_ref().filter(|own| own.is_installed)?;
@@ -240,8 +243,9 @@ impl ForwardingRules {
 
     /// Records the reply of `from` to the renewal of `lease` that was sent at `sent`.
     pub fn reply_received(&mut self, lease: Epoch, sent: Instant, from: NodeId, voters: Voters) {
-        // After a fork is dropped, the same lease is back while the engine may still have the
-        // fork's table, with all addresses. A renewal from before the fork must not count then.
+        // Ignore grants until the table is installed. Dropping a fork restores the same lease while
+        // the engine may still serve all addresses, so a renewal from before the fork must not
+        // count.
         let own = self.own.as_mut().filter(|own| own.is_installed);
         let Some(own) = own.filter(|own| own.epoch == lease) else {
             return;
@@ -258,19 +262,19 @@ impl ForwardingRules {
         }
     }
 
-    /// Stops using grants for as long as `ownership` lasts. Call this before proposing the end of
-    /// the leases: a successor that finds a plain cluster waits only for the active ATM's lease.
+    /// Stops using grants for the rest of `leader_epoch`. Call this before proposing to end the
+    /// node leases: a successor that finds a plain cluster waits only for the active ATM's lease.
     pub const fn begin_ending(&mut self, leader_epoch: Epoch) {
         self.ending_in = Some(leader_epoch);
     }
 
-    /// Returns true from [`Self::begin_ending`] until the leases or that ownership have ended.
+    /// Returns true from [`Self::begin_ending`] until the node leases or the leader epoch end.
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.ending_in == Some(self.leader_epoch)
     }
 
-    /// Gives up the forwarding lease for good, because the process is shutting down.
+    /// Releases the forwarding lease permanently, because the process is shutting down.
     pub fn leave(&mut self) {
         self.is_leaving = true;
         let own = self.own.as_ref().map(|own| own.epoch).unwrap_or_default();
@@ -294,10 +298,10 @@ impl ForwardingRules {
         self.released
     }
 
-    /// Returns the lease that the engine must have, given the `active` ATM's lease of this process.
+    /// Returns the lease for the engine. `active` is this process's leader lease.
     ///
-    /// The deadline may have passed, and may be earlier than before. Epochs never fall, and after
-    /// `None` the next lease has a higher one.
+    /// The deadline may have passed, and may move backwards. Epochs never decrease, and the first
+    /// lease after `None` has a higher epoch.
     pub fn lease(&mut self, active: Option<Lease>, now: Instant) -> Option<Lease> {
         let wanted = if self.has_node_leases {
             self.node_lease(active)
@@ -318,7 +322,8 @@ impl ForwardingRules {
     }
 
     fn node_lease(&self, active: Option<Lease>) -> Option<Lease> {
-        // The first lease continues the epoch in which the engine serves all addresses already.
+        // The first node lease needs no new forwarding table, because the engine is already serving
+        // all addresses in the same epoch.
         let own = self.own.as_ref();
         let own = own.filter(|own| own.is_installed || own.epoch == self.given)?;
         let granted = if self.is_ending() { EXPIRED } else { own.until };
@@ -329,10 +334,11 @@ impl ForwardingRules {
     }
 }
 
-/// Returns true if some of the members that granted a renewal sent at `since` or later are a
-/// majority of every voter set that one of them reports.
+/// Returns true if a quorum has granted renewals that were sent at or after `since`. The granting
+/// members must form a majority of every voter set that they report.
 ///
-/// One member is never enough: the learner of a sole voter may serve alone (ADR-0031).
+/// One member is never enough, because the learner in a cluster with a sole voter may serve alone
+/// (ADR-0031).
 fn has_quorum(grants: &BTreeMap<NodeId, (Instant, Voters)>, since: Instant) -> bool {
     let recent = grants.iter().filter(|(_, (at, _))| *at >= since);
     let mut nodes: Vec<NodeId> = recent.map(|(node, _)| *node).collect();
@@ -346,7 +352,7 @@ fn has_quorum(grants: &BTreeMap<NodeId, (Instant, Voters)>, since: Instant) -> b
     false
 }
 
-/// Returns true if the distinct `nodes` are a majority of every voter set, and there is such a set.
+/// Returns true if `voters` is not empty and the distinct `nodes` are a majority of each set.
 pub(super) fn is_quorum(voters: &Voters, nodes: &[NodeId]) -> bool {
     let has_majority = |set: &BTreeSet<NodeId>| {
         nodes.iter().filter(|it| set.contains(*it)).count() > set.len() / 2

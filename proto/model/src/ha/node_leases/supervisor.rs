@@ -1,6 +1,7 @@
 //! Decides when the active ATM opens, revokes and closes node leases, and ends barriers (ADR-0036).
 //!
-//! Every ATM keeps a [`Supervisor`] informed, so that a new active ATM can act at once.
+//! Every ATM keeps its own [`Supervisor`] up to date, so that it can act as soon as it becomes
+//! active.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,8 +16,8 @@ use crate::ids::{Epoch, NodeId};
 use crate::planted::{self, Bug};
 use crate::state::State;
 
-/// The time that an ATM has to follow a change of the state before it loses its lease. Moves and
-/// new connections wait for it meanwhile.
+/// Time allowed for an ATM to apply a state change before it loses its lease. Moves and new
+/// connections wait for that ATM in the meantime.
 pub const LAG_MAX: Duration = Duration::from_secs(3);
 
 /// The reason why a lease is revoked.
@@ -34,18 +35,19 @@ pub enum Cause {
     Unneeded,
 }
 
-/// The things that the other ATMs have reported to this one.
+/// Tracks the reports that this ATM receives from the others.
 #[derive(Clone, Debug)]
 pub struct Supervisor {
     me: NodeId,
-    /// The silence after which a lease is revoked.
+    /// The timeout after which a silent ATM's lease is revoked.
     detection: Duration,
     reports: BTreeMap<NodeId, Report>,
     /// For each revoked lease, the latest time at which each member may have granted it.
     last_grants: BTreeMap<Epoch, BTreeMap<NodeId, Instant>>,
     voters: Voters,
     voters_since: Instant,
-    /// The last observation, and the first one since the process was last paused.
+    /// The time of the last observation. `awake_since` is the time of the first observation after
+    /// this process was last paused.
     observed: Instant,
     awake_since: Instant,
 }
@@ -54,7 +56,7 @@ pub struct Supervisor {
 struct Report {
     renewal: Renewal,
     at: Instant,
-    /// The position and the log index that the ATM has yet to reach, and since when.
+    /// The position and log index that the ATM must reach, and when the wait began.
     due: Option<(Progress, u64, Instant)>,
 }
 
@@ -74,7 +76,8 @@ impl Supervisor {
         }
     }
 
-    /// Records a renewal of any ATM, this one included. Returns true if its report is new.
+    /// Records a renewal from any ATM, including this one. Returns true if it contains new
+    /// information.
     pub fn renewal_received(&mut self, renewal: Renewal, now: Instant) -> bool {
         let before = self.reports.remove(&renewal.node);
         if self.reports.len() >= ATMS_MAX {
@@ -94,7 +97,7 @@ impl Supervisor {
         is_new
     }
 
-    /// Records the ages in a reply of `from` that arrived `now`.
+    /// Records the ages from a reply that `from` sent and that arrived at `now`.
     pub fn ages_received(&mut self, from: NodeId, ages: &[(Epoch, Duration)], now: Instant) {
         for (lease, age) in ages.iter().take(SLOTS.into()) {
             let at = now.saturating_sub(*age);
@@ -104,17 +107,17 @@ impl Supervisor {
         }
     }
 
-    /// Sets the voters of the latest membership in the log.
+    /// Updates the supervisor's voters to match the latest membership entry in the Raft log.
     pub fn set_voters(&mut self, voters: &Voters, now: Instant) {
         if self.voters != *voters {
             (self.voters, self.voters_since) = (voters.clone(), now);
         }
     }
 
-    /// Follows Raft's own state, which is at index `applied`. Call this at least three times in
-    /// each detection time.
+    /// Observes the replicated state at index `applied`. Call this at least three times per failure
+    /// detection timeout.
     pub fn observe(&mut self, state: &State, applied: u64, now: Instant) {
-        // After a pause of this process, the others only seem to be silent.
+        // Detect a pause of this process, which would make the other ATMs appear silent.
         if now >= self.observed + self.detection / 2 {
             self.awake_since = now;
         }
@@ -135,8 +138,8 @@ impl Supervisor {
         }
     }
 
-    /// Returns the next command for the active ATM of `epoch`, if there is anything to do. `state`
-    /// is Raft's own, and has just been [observed](Self::observe).
+    /// Returns the next command for the active ATM of `epoch`, if any. `state` must be the
+    /// replicated state that was just [observed](Self::observe).
     #[must_use]
     pub fn next(&self, state: &State, epoch: Epoch, now: Instant) -> Option<Control> {
         let ending = |lease: &NodeLease| {
@@ -189,8 +192,8 @@ impl Supervisor {
         }
     }
 
-    /// Returns the change that releases the addresses which the cluster no longer has. This takes
-    /// longer than [`Self::next`], and is not urgent.
+    /// Returns the change that releases addresses removed from the cluster. This is slower than
+    /// [`Self::next`], and is not urgent.
     #[must_use]
     pub fn leftovers(state: &State) -> Option<LeaseChange> {
         if !state.has_node_leases() {
@@ -204,7 +207,7 @@ impl Supervisor {
         (!addresses.is_empty()).then_some(LeaseChange::Release(addresses))
     }
 
-    /// Returns the latest report of the run that has `lease`.
+    /// Returns the latest report from the process that holds `lease`.
     fn report(&self, lease: &NodeLease) -> Option<&Report> {
         let report = self.reports.get(&lease.node);
         report.filter(|report| report.renewal.start == lease.start)
@@ -216,7 +219,8 @@ impl Supervisor {
         let is_needed = if node == self.me {
             state.needs_node_leases() || state.has_node_leases()
         } else {
-            // Until its engine has its first lease, the active ATM serves every address.
+            // Other ATMs must wait: the active ATM serves every address until its first lease is
+            // installed.
             let own = state.leases().lease_of(self.me)?;
             state.needs_node_leases() && self.report(own)?.renewal.lease == Some(own.epoch)
         };
@@ -244,7 +248,7 @@ impl Supervisor {
         let members = self.last_grants.get(&lease.epoch).into_iter().flatten();
         let members = members.filter(|(_, at)| is_over(**at));
         let members: Vec<NodeId> = members.map(|(node, _)| *node).collect();
-        // A quorum of earlier voters need not have a member in common with this one.
+        // Also wait after a voter change, because the old and new quorums may not overlap.
         let has_expired = is_quorum(&self.voters, &members) && is_over(self.voters_since);
         lease.is_revoked && (has_expired || planted::is(Bug::NodeLeaseNoWait))
     }
@@ -261,7 +265,8 @@ impl Supervisor {
         })
     }
 
-    /// Returns the command for the latest version of the homes that all open leases have.
+    /// Returns a `Known` command for the latest version of the homes that every ATM with an open
+    /// lease has reported, unless that version is already recorded.
     fn known(&self, state: &State, epoch: Epoch) -> Option<Control> {
         state.leases().ownerships().find(|(_, it)| it.is_shared)?;
         let last = state.homes.last_version;
@@ -276,7 +281,8 @@ impl Supervisor {
         (!state.leases().is_known(version)).then_some(Control::Known { epoch, version })
     }
 
-    /// Returns the next step back to a plain cluster, if the configuration asks for one.
+    /// Returns the next command for reverting to a plain cluster, if the configuration does not
+    /// need node leases.
     fn way_back(&self, state: &State, epoch: Epoch) -> Option<Control> {
         let own = state.leases().lease_of(self.me);
         let to = own

@@ -1,26 +1,26 @@
-//! Finds the members whose beacons do not reach this ATM (rule 12).
+//! Detects the members whose beacons do not reach this ATM (rule 12).
 //!
-//! Invariant: only a beacon, or the member's removal, clears a member. A partition does not,
-//! because that is when the verdict is needed.
+//! Invariant: a member stays marked until one of its beacons arrives or it is removed. The mark
+//! survives a partition, which is when it is needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::NodeId;
 
-/// A member is unheard after this many rounds in a row. The reports of one or two may be older than
-/// its crash.
+/// A member is marked as `unheard` after this many consecutive rounds without its beacon. One or
+/// two misses can occur if the member crashes just after sending a report.
 const ROUNDS: u8 = 3;
 
-/// The evidence on whether this ATM hears the other members.
+/// Tracks whether this ATM receives the other members' beacons.
 #[derive(Clone, Debug, Default)]
 pub struct Hearing {
-    /// The number of rounds in a row in which a member has sent beacons in vain.
+    /// For each member, the number of consecutive rounds in which its beacons were lost.
     misses: BTreeMap<NodeId, u8>,
     unheard: BTreeSet<NodeId>,
 }
 
 impl Hearing {
-    /// Continues from the [`unheard`](Self::unheard) members of the last run.
+    /// Restores the [`unheard`](Self::unheard) members from before a restart.
     pub const fn new(unheard: BTreeSet<NodeId>) -> Self {
         Self {
             misses: BTreeMap::new(),
@@ -28,8 +28,9 @@ impl Hearing {
         }
     }
 
-    /// Records a round of queries. `senders` have reported that their tie-breaker answers them, so
-    /// their beacons have left. Pass none unless this ATM's own tie-breaker answers, too.
+    /// Records a round of queries. `senders` lists the members that reported getting tie-breaker
+    /// replies, and must therefore be sending beacons. Pass an empty list unless this ATM also gets
+    /// tie-breaker replies.
     pub fn record_round(&mut self, senders: impl IntoIterator<Item = NodeId>) {
         let before = std::mem::take(&mut self.misses);
         for id in senders {

@@ -1,7 +1,7 @@
-//! Matches the tie-breaker's replies to requests, and judges whether it works.
+//! Matches the tie-breaker's replies to requests, and detects its failure.
 //!
-//! Invariant: ARP and neighbour discovery have no sequence numbers, so a reply counts for the
-//! oldest request that it can belong to.
+//! Invariant: ARP and neighbour discovery have no sequence numbers, so each reply is attributed to
+//! the oldest request that it could answer.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use crate::Instant;
 /// The tie-breaker counts as silent after this many requests in a row without a reply.
 const MISSES_MAX: u8 = 3;
 
-/// The tie-breaker counts as dead after this many of them, if another member was in touch before
-/// and after each. The fault is then not in this ATM's link.
+/// The tie-breaker is considered dead after this many unanswered requests, if another member was
+/// reachable before and after each one. That rules out a fault in this ATM's link.
 const MISSES_IN_TOUCH_MAX: u8 = 2;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
-    /// The send time of the last request, and whether another member was in touch then.
+    /// The send time of the last request, and whether another member was reachable then.
     last: Option<(Instant, bool)>,
     /// The send time and the role of the oldest request that awaits a reply.
     open: Option<(Instant, Role)>,
@@ -28,8 +28,8 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Counts the last request as missed if it has had no reply. Call this before the next one.
-    /// `contact` is the last time that another member was in touch.
+    /// Counts the last request as missed if it is unanswered. Call this before sending the next
+    /// one. `contact` is the time of the last contact with another member.
     pub(super) fn count_miss(&mut self, contact: Option<Instant>) {
         if let Some((sent, was_in_touch)) = self.last
             && self.is_open()
@@ -41,7 +41,7 @@ impl Requests {
         }
     }
 
-    /// Records a request. One that has been open for `patience` is given up.
+    /// Records a request. An earlier request times out once it has been pending for `patience`.
     pub(super) fn sent(&mut self, role: Role, is_in_touch: bool, patience: Duration, now: Instant) {
         let older = self.open;
         let older = older.filter(|(sent, was)| *was == role && now < *sent + patience);
@@ -50,8 +50,8 @@ impl Requests {
         self.is_hurried = false;
     }
 
-    /// Records a reply, and returns the send time and the role of its request. A reply that arrived
-    /// before that was sent has waited in a queue, and proves nothing.
+    /// Records a reply, and returns the send time and role of its request. A reply that arrived
+    /// before the request was sent is a stale queued frame, and is ignored.
     pub(super) fn reply_received(&mut self, arrived: Instant) -> Option<(Instant, Role)> {
         let request = self.open.take_if(|(sent, _)| *sent <= arrived)?;
         (self.has_replied, self.misses, self.misses_in_touch) = (true, 0, 0);
@@ -63,7 +63,8 @@ impl Requests {
         self.is_hurried = true;
     }
 
-    /// Ignores the reply to the open request, and makes the next one due at once.
+    /// Discards the pending request, so that its reply is ignored. The next request is due
+    /// immediately.
     pub(super) const fn forget_open(&mut self) {
         self.open = None;
         self.hurry();
@@ -87,13 +88,13 @@ impl Requests {
         self.is_open() && self.last_sent() >= since
     }
 
-    /// Returns true if a reply is missing, and it is too early to say why.
+    /// Returns true if a reply is missing and the cause is not yet known.
     pub(super) const fn is_in_doubt(&self) -> bool {
         let is_in_touch = matches!(self.last, Some((_, true)));
         self.is_open() && (self.misses < MISSES_MAX || (is_in_touch && !self.is_dead()))
     }
 
-    /// Returns true if the last request that has had its time got a reply.
+    /// Returns true if the last completed request was answered rather than timed out.
     pub(super) const fn was_answered(&self) -> bool {
         self.has_replied && self.misses == 0
     }

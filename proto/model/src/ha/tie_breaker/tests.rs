@@ -104,7 +104,8 @@ impl Pair {
         (0..ms).for_each(|_| self.tick());
     }
 
-    /// Runs, and checks after each step that the leases are in these epochs.
+    /// Runs for `ms` milliseconds, and asserts after each step that the ATMs' lease epochs are
+    /// `epochs`.
     fn keeps(&mut self, ms: u32, epochs: [Option<u64>; 2]) {
         for _ in 0..ms {
             self.tick();
@@ -337,12 +338,12 @@ fn a_leader_that_returns_in_its_old_term_gets_no_lease() {
     let mut pair = Pair::active(&[A, B]);
     pair.cut(A, true);
     pair.run(1000);
-    // The Peer port returns before any beacon does.
+    // The Peer connection recovers before any beacon arrives.
     pair.is_connected = true;
     pair.keeps(1000, [None, Some(3)]);
     let leader = &pair.atms[A].lease;
     assert_eq!(leader.standalone_member(LEASE, pair.now), Some(id(B)));
-    // Its epoch stays dead when the other has stopped.
+    // A's epoch must not resume after B stops serving.
     pair.atms[B].reaches_tie_breaker = false;
     pair.run(270);
     pair.keeps(1000, [None, None]);

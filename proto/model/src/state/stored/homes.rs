@@ -26,7 +26,8 @@ impl Stored for HomeServer {
     }
 }
 
-/// Stores each pair of sets only once, because thousands of services may have the same.
+/// Converts the homes to their stored form. Each pair of `current` and `next` sets is stored only
+/// once, because thousands of services may share it.
 pub(super) fn homes(all: &BTreeMap<VirtualServiceId, Homes>) -> Vec<store::Homes> {
     let mut first_with = BTreeMap::new();
     let stored = all.iter().map(|(service, homes)| {

@@ -1,4 +1,4 @@
-//! Converts node leases and holdings to and from their protobuf form.
+//! Converts node leases and address ownership to and from their protobuf form.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -45,7 +45,7 @@ impl Stored for LeaseTable {
         });
         let open = from_forms::<NodeLease>(form.open)?.into_iter();
         Ok(Self {
-            // The snapshot has a field of its own for this.
+            // The snapshot stores the leader epoch in a separate field.
             leader_epoch: None,
             open: open.map(|lease| (lease.epoch, lease)).collect(),
             ownerships: ownerships.collect::<Result<_, MalformedRecord>>()?,

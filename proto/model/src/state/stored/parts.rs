@@ -14,7 +14,7 @@ use crate::config::parts::{
     PartChange, PartCheck, PartHost, PartPool, PartServer, PartService, PartState,
 };
 
-/// Objects by their names.
+/// A part's objects of one kind, keyed by name.
 type Objects<T> = BTreeMap<String, Arc<T>>;
 
 impl Stored for Part {

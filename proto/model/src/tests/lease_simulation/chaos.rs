@@ -15,19 +15,19 @@ use crate::tests::node_leases::{ADDRESSES, with_hosts};
 pub(crate) enum Fault {
     Election,
     Switchover,
-    /// An ATM is killed, and is back within a lease.
+    /// An ATM is killed, and restarts within one lease duration.
     Restart,
     Crash,
-    /// An ATM gives up its role and its node lease before it ends.
+    /// An ATM releases its role and its node lease, and then exits.
     Stop,
     /// SIGSTOP: messages queue up, and the published lease stays valid.
     Pause,
     Drift,
-    /// Messages are lost, duplicated and late, and so are the tasks of a process.
+    /// Messages are lost, duplicated or delayed, and tasks are delayed.
     Jitter,
-    /// One link of an ATM or all of them fail, in one direction or in both.
+    /// One or all of an ATM's links fail, in one or both directions.
     CutLinks,
-    /// The ATMs fall into two sides, and one of them campaigns.
+    /// The network splits into two partitions, and one side starts an election.
     Split,
     Reconnect,
     DisksHang,
@@ -38,19 +38,19 @@ pub(crate) enum Fault {
     /// An ATM is disabled or enabled, and campaigns. A disabled leader claims no lease.
     Disable,
     ChangeVoters,
-    /// A new version places the addresses differently, and may begin or end the node leases.
+    /// A new configuration changes the address placement, and may turn node leases on or off.
     Configure,
-    /// Voters that have just restarted, and cannot reach the leader, elect another.
+    /// Newly restarted voters that cannot reach the leader elect a new one.
     ForgetfulElection,
-    /// The leader votes for a successor that has not heard from it for a while.
+    /// The leader votes for a successor that has missed its recent heartbeats.
     UninformedElection,
-    /// An ATM may reach a majority, but the leader takes it for dead.
+    /// An ATM may still reach a majority, but the leader considers it dead.
     Unheard,
-    /// The same, and one of the voters restarts while that ATM goes on renewing its lease.
+    /// Like `Unheard`, but a voter also restarts while the suspected ATM keeps renewing its lease.
     GrantorRestarts,
-    /// The voters change behind the back of one, which stays with another former voter.
+    /// A voter misses a membership change, and is partitioned together with another former voter.
     AbandonVoters,
-    /// An ATM reaches neither the other one nor the tie-breaker.
+    /// An ATM loses contact with both the other ATM and the tie-breaker.
     Unplug,
     TieBreakerDies,
 }
@@ -70,7 +70,7 @@ impl World {
         self.inject();
     }
 
-    /// Lets a leader complete a change of the voters, and undo lasting faults after the last one.
+    /// Makes a leader finish any voter change, and undo persistent faults after the fault phase.
     pub(crate) fn administer(&mut self, me: usize) {
         let members = self.hosts[me].raft.members();
         if !self.hosts[me].raft.is_settled() {
@@ -93,7 +93,8 @@ impl World {
         }
     }
 
-    /// Sometimes deposes a leader that ends the node leases, before it and one grantor apply that.
+    /// Randomly deposes a leader that is ending the node leases. The leader and one random process
+    /// are delayed in applying the `End` entry.
     pub(crate) fn disturb_end(&mut self, me: usize) {
         if self.scenario.pace == Pace::Moderate && !self.is_healed() && self.rng.random() {
             let (grantor, candidate) = (self.any_process(), self.any_process());
@@ -103,7 +104,7 @@ impl World {
         }
     }
 
-    /// Returns a version with random places for the addresses.
+    /// Returns a configuration version with random address placement.
     pub(crate) fn configuration(&mut self, needs_leases: bool) -> Control {
         let hosts = ADDRESSES.map(|address| match self.rng.random_range(0..4) {
             _ if !needs_leases => address.to_string(),
@@ -120,8 +121,8 @@ impl World {
         Some((0..self.hosts.len()).filter_map(term).max()?.1)
     }
 
-    /// Injects the next fault once the cluster is whole, and its log has stayed at `length` for
-    /// long enough that a new lease has its first grants.
+    /// Injects the next fault once the cluster has recovered. The log must first stay at `length`
+    /// entries for a while, so that any new lease has time to be renewed.
     fn inject_after_recovery(&mut self, length: usize) {
         let committed = self.checker.committed.len();
         let is_idle = self.hosts.iter().all(|it| it.raft.log.len() == length);
@@ -138,21 +139,23 @@ impl World {
         let fault = pick(&mut self.rng, &self.scenario.faults.concat());
         let (me, other) = (self.any_process(), self.any_process());
         let leader = self.find_leader().unwrap_or(other);
-        // Some faults of a pair outlast the grace after a start, and the timeout of a stalled log.
+        // In a pair, make some faults outlast the startup grace period and the log stall timeout.
         let is_long = self.net.is_pair() && self.rng.random_ratio(15, 100);
         let until = self.within(if is_long { 3_000 * MS } else { 450 * MS });
         let soon = self.within(40 * MS);
         self.trace(me, (fault, "until", until / MS));
         let host = &mut self.hosts[me];
         match fault {
-            // P1 excludes a sole voter that has seen its tie-breaker fail (ADR-0031, rule 11).
+            // Skip these faults: P1 does not cover a sole voter whose tie-breaker appears dead
+            // (ADR-0031, rule 11).
             Fault::TieBreakerDies | Fault::EngineHangs if self.group == Group::ChangingPair => {}
             Fault::TieBreakerDies => self.net.tie_breaker_dead_until = until,
             Fault::EngineHangs => host.engine_hangs_until = until,
             Fault::ApplyHangs => host.apply_hangs_until = until,
             Fault::Pause => host.paused_until = until.max(host.paused_until),
             Fault::Unfit => host.unfit_until = until,
-            // A shorter gap could lose a beacon but no reply, which ADR-0031 assumes not to happen.
+            // A shorter outage could drop a beacon but not the tie-breaker's reply. ADR-0031
+            // assumes that this cannot happen.
             Fault::Unplug => self.net.unplugged_until[me] = until.max(self.now + 30 * MS),
             Fault::Drift => host.clock.drift(&mut self.rng, self.now),
             Fault::Jitter => self.jitter_until = until.max(self.jitter_until),
@@ -275,7 +278,7 @@ impl World {
         });
     }
 
-    /// Lets the leader `me` disable or enable `target`.
+    /// Makes the leader `me` disable or enable `target`.
     fn toggle(&mut self, me: usize, target: usize) {
         let control = Control::SetAtmState {
             name: name(target),
@@ -295,7 +298,7 @@ impl World {
         self.rng.random_range(0..self.hosts.len())
     }
 
-    /// Returns a random time within `longest` from now, but none after the fault phase.
+    /// Returns a random time up to `longest` from now, capped at the end of the fault phase.
     fn within(&mut self, longest: TrueTime) -> TrueTime {
         (self.now + self.rng.random_range(0..longest)).min(self.heal_at)
     }

@@ -1,6 +1,7 @@
 //! The safety properties that must hold at every instant of true time, and the test for recovery.
 //!
-//! A process gains a lease or a role only in an event, so a check after each finds every overlap.
+//! A process acquires a lease or role only while handling an event, so checking after each event
+//! finds every overlap.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -46,14 +47,14 @@ pub(crate) enum Violation {
     NotRecovered,
 }
 
-/// The memory of a global observer.
+/// The state of an observer that sees all processes.
 #[derive(Default)]
 pub(crate) struct Checker {
     /// The committed log with its responses, from the first process that applied each entry.
     pub(crate) committed: Vec<(Entry, Response)>,
-    /// The state after those entries.
+    /// The state after applying the committed log.
     pub(crate) truth: State,
-    /// The lease length of each committed ownership.
+    /// The lease duration of each committed leader epoch.
     pub(crate) lengths: BTreeMap<Epoch, Duration>,
     /// The process that was active in each epoch, with its start count.
     epochs: BTreeMap<Epoch, (usize, u64)>,
@@ -134,7 +135,8 @@ impl Checker {
         Ok(())
     }
 
-    /// Returns true if every address is served, and every ATM is back with any lease that it needs.
+    /// Returns true if every address is served, and every ATM is running and holds any lease it
+    /// needs.
     pub(crate) fn is_whole(&self, atms: Atms<'_>) -> bool {
         let (truth, all) = (&self.truth, || 0..atms.hosts.len());
         let is_needed = self.needs_node_leases();
@@ -157,14 +159,14 @@ impl Checker {
             let closed = lease.filter(|it| self.truth.leases().node_lease(*it).is_none());
             return closed.map_or(Ok(()), |it| Err(Violation::ClosedLease(id, it)));
         };
-        // A lease on a fork continues in a new epoch of the cluster, and the fork follows later.
+        // A forked ATM's lease enters a new cluster epoch before the fork does.
         let is_behind = process.table.epoch < epoch && !process.table.is_of_fork;
         if is_behind && !self.epochs.contains_key(&epoch) {
             return Err(Violation::OldTable(id, epoch));
         } else if let Some(other) = atms.others(me).find(|it| atms.active(*it).is_some()) {
             return Err(Violation::SplitBrain(id, node_id(other)));
         }
-        // The epochs of a pair never repeat, but can fall until its ATMs have heard each other.
+        // A pair's epochs never repeat, but may decrease until the ATMs are back in contact.
         let (run, may_fall) = ((me, atms.hosts[me].starts), atms.hosts.len() == 2);
         let epochs = &mut self.epochs;
         let is_reused = *epochs.entry(epoch).or_insert(run) != run;
@@ -177,7 +179,7 @@ impl Checker {
     fn check_addresses(&self, atms: Atms<'_>, me: usize) -> Result<(), Violation> {
         let table = &atms.processes[me].table;
         let version = table.sent.map(|it| it.progress.version);
-        // A learner that serves alone cannot have what a sole voter has committed without it.
+        // A learner that serves alone may lack entries that the sole voter has committed.
         let may_lag = table.is_of_fork && self.is_changing_pair;
         for (at, role) in atms.roles(me).into_iter().enumerate() {
             let forwards = |it| atms.roles(it)[at] != AddressRole::None;
@@ -218,14 +220,14 @@ impl<'a> Atms<'a> {
         (0..self.hosts.len()).filter(move |it| *it != me)
     }
 
-    /// Returns the roles by which an engine forwards now. The kernel does so during a pause, too.
+    /// Returns an engine's current forwarding roles. The kernel keeps forwarding during a pause.
     pub(crate) fn roles(&self, me: usize) -> [AddressRole; ADDRESSES.len()] {
         let Process { cell, table, .. } = &self.processes[me];
         let lease = self.valid(me, *cell);
         lease.map_or([AddressRole::None; ADDRESSES.len()], |_| table.roles)
     }
 
-    /// Returns the status of an address in `Serving`, as long as the lease of that value is valid.
+    /// Returns an address's status in `Serving`, taking lease expiry into account.
     fn status(&self, me: usize, at: usize) -> Status {
         let serving = self.processes[me].controller.serving();
         match serving.lease.is_some() && serving.lease == self.valid(me, self.processes[me].cell) {

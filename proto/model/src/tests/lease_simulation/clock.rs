@@ -23,7 +23,7 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// Creates the clock of a host that booted at about `now` if `just_now` is set, and long before
+    /// Creates a host's clock. The host booted at about `now` if `just_now` is true, and long ago
     /// otherwise.
     pub(crate) fn boot(rng: &mut Pcg64, now: TrueTime, just_now: bool) -> Self {
         let read_then = if just_now {

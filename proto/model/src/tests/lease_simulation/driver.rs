@@ -21,7 +21,7 @@ use crate::state::merge::Merger;
 
 const COMMIT_TIMEOUT: TrueTime = 1_000 * MS;
 
-/// The rest of an action. It gets the outcome of the part before, or `None` if that has failed.
+/// An action's continuation. It receives the previous step's outcome, or `None` on failure.
 type Then = Box<dyn FnOnce(&mut World, Option<Outcome>)>;
 
 type Condition = Box<dyn Fn(&Process, &Host) -> bool>;
@@ -30,7 +30,7 @@ type Condition = Box<dyn Fn(&Process, &Host) -> bool>;
 pub(crate) struct Wait(Condition, TrueTime, Then);
 
 impl World {
-    /// Resumes the actions that can go on, and steps the controller if that is due.
+    /// Resumes the actions that are ready, and steps the controller if a step is due.
     pub(crate) fn drive(&mut self, me: usize) {
         for Wait(condition, deadline, then) in std::mem::take(&mut self.processes[me].waits) {
             let process = &mut self.processes[me];
@@ -81,7 +81,7 @@ impl World {
                 is_configured: is_pair,
                 tie_breaker: is_pair.then_some([10, 0, 0, 254].into()),
                 has_peer: is_pair,
-                // A link that fails behind the switch is the worse case.
+                // Keep the carrier up, because a link failure beyond the switch is the harder case.
                 has_carrier: is_pair,
                 is_deaf: false,
             }),
@@ -222,7 +222,7 @@ impl World {
         self.commit(me, control.into(), Box::new(falsify));
     }
 
-    /// Proposes an entry and waits for its response. After a failure, it may still be committed.
+    /// Proposes an entry and waits for its response. The entry may be committed even if this fails.
     fn commit(&mut self, me: usize, payload: Payload, then: Then) {
         let Some(index) = self.propose(me, payload) else {
             return then(self, None);

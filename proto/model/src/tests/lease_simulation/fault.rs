@@ -28,45 +28,45 @@ pub(crate) enum Planted {
     /// A new leader waits only for the previous owner's lease, although an older one may last
     /// longer.
     ForgetsOlderLease,
-    /// A process ends its ownership before its lease wait is over.
+    /// A new leader ends its epoch before its lease wait is over.
     EndsUnbegunOwnership,
     /// The lease rules keep using the voters that the process knew at startup.
     OldVoters,
     /// A new leader becomes active without applying the entry that begins its epoch.
     NoCatchUpBarrier,
-    /// A switchover ends the ownership in the log, but does not revoke the packet path's lease.
+    /// A switchover ends the epoch in the log, but does not revoke the packet path's lease.
     EndsWithoutFencing,
     /// A voter whose disk hangs acknowledges heartbeats although it has voted in a later term.
     AcknowledgesAfterVote,
-    /// The same, but only if it has restarted since that vote.
+    /// Like `AcknowledgesAfterVote`, but only if the voter has restarted since that vote.
     ForgetsStoredVote,
 
-    // These concern node leases.
-    /// A lease counts from the arrival of a grant.
+    // Node lease bugs.
+    /// A lease is measured from the arrival of a grant.
     CountsFromGrant,
-    /// A revoked lease is closed as soon as a majority knows of the revocation.
+    /// A revoked lease is closed as soon as a majority has seen the revocation.
     ClosesAtOnce,
-    /// The wait before the close has no margin for clock drift.
+    /// The wait before closing a lease has no margin for clock drift.
     ClosesWithoutMargin,
-    /// A voter renews a lease that it knows as revoked.
+    /// A voter renews a lease after applying its revocation.
     GrantsRevoked,
-    /// A restarted voter grants by its old state.
+    /// A restarted voter grants renewals based on stale state.
     GrantsBeforeCatchUp,
     /// A restarted voter assumes that it granted nothing before.
     ForgetsGrants,
-    /// An ATM counts grants by the voters that it knows itself.
+    /// An ATM counts grants against its own voter set instead of the reported ones.
     IgnoresReportedVoters,
     /// The active ATM closes a lease right after the voters have changed.
     NoWaitAfterNewVoters,
-    /// An ATM reports a move before its engine has followed.
+    /// An ATM acknowledges a move before its engine has applied it.
     NoMoveBarrier,
     /// An ATM reports a version of the homes before its engine has it.
     NoVersionBarrier,
-    /// The active ATM goes on using grants while it ends the leases.
+    /// The active ATM keeps using grants while it ends the node leases.
     NoStopBeforeEnd,
 
-    // These show that the runs reach the risky moments of a pair.
-    /// An ATM takes over although it could hear the other's beacons.
+    // Tie-breaker bugs, which prove that the simulation reaches a pair's critical states.
+    /// An ATM takes over although the other ATM's beacons reach it.
     IgnoresBeacons,
     /// An acknowledgement does not say that its sender serves alone.
     NoStandaloneReport,

@@ -51,8 +51,8 @@ const BOTH: &[&[Fault]] = &[ROLES, RISKY, HOSTS, LINKS, SLOW, ETHERNET, MOVES];
 const QUORUMS: &[Group] = &[Three, Changing, Five];
 const PAIRS: &[Group] = &[Pair, Pair, ChangingPair];
 
-/// Each test has a number of seeds, a scenario, and the things that its runs must reach. The module
-/// `many` repeats it with more seeds.
+/// Defines tests from a seed count, a scenario, and the events that the runs must cover. The `many`
+/// module repeats each test with more seeds.
 macro_rules! promises {
     ($($name:ident: $runs:expr, $many:expr, $scenario:expr, $reached:expr;)*) => {
         $(#[test]
@@ -87,7 +87,7 @@ promises! {
         ["dead leaders", "dead followers", "voter changes", "ends"];
 }
 
-/// Each test has a planted bug, and the groups and the faults that expose it.
+/// Defines tests from a planted bug and the clusters and faults that expose it.
 macro_rules! detected {
     ($kind:ident, $pace:ident; $($name:ident: $bug:ident, $group:ident, $faults:expr;)*) => {
         $(#[test]
@@ -185,7 +185,8 @@ fn run_seeds(test: &str, scenario: Scenario, runs: u64, reached: &[&str]) {
     assert!(replayed.is_some() || reached.iter().all(|it| sum.contains_key(it)));
 }
 
-/// Asserts that some seed breaks the right promise with the planted bug, and none without it.
+/// Asserts that the planted bug causes the expected violation for some seed, and that the same seed
+/// passes without the bug.
 fn assert_detected(planted: Planted, scenario: Scenario) {
     use Violation::*;
     for seed in 1..=env_number("LEASE_RUNS").unwrap_or(20_000) {

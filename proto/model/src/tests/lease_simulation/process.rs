@@ -26,9 +26,10 @@ use crate::tests::node_leases::ADDRESSES;
 
 const HEARTBEAT: Duration = Duration::from_millis(30);
 
-/// The things that outlast a run of atmd.
+/// The state that survives a restart of atmd.
 pub(crate) struct Host {
-    /// The lease lengths of the hosts may differ, as they do during a configuration change.
+    /// The host's settings. Lease durations may differ between hosts, as during a configuration
+    /// change.
     pub(crate) settings: Settings,
     pub(crate) clock: Clock,
     pub(crate) raft: Raft,
@@ -37,7 +38,7 @@ pub(crate) struct Host {
     pub(crate) starts: u64,
     pub(crate) is_up: bool,
     pub(crate) paused_until: TrueTime,
-    /// Raft takes no append and casts no vote before this time.
+    /// Raft accepts no appends and casts no votes before this time.
     pub(crate) disk_hangs_until: TrueTime,
     pub(crate) apply_hangs_until: TrueTime,
     pub(crate) engine_hangs_until: TrueTime,
@@ -55,19 +56,19 @@ pub(crate) struct Process {
     /// The leader lease and the forwarding lease, as last published.
     pub(crate) active: Option<Lease>,
     pub(crate) cell: Option<Lease>,
-    /// The engine's table, and the tables and frames that wait for the engine.
+    /// The engine's installed table. `tables` and `frames` are the engine's input queues.
     pub(crate) table: Table,
     pub(crate) tables: VecDeque<Table>,
     pub(crate) frames: Vec<Event>,
     pub(crate) renewal: Option<Renewal>,
-    /// The inputs of the controller's next step. The role and the peer table lag behind the truth.
+    /// The inputs of the controller's next step. The role and the peer table may be stale.
     pub(crate) events: Vec<Event>,
     pub(crate) leading: Option<Term>,
     pub(crate) members: Vec<Member>,
     pub(crate) is_registered: bool,
     pub(crate) is_stopping: bool,
     pub(crate) is_switching_over: bool,
-    /// The controller takes its next step on news, or else at `wake`.
+    /// True if the controller has new input. Otherwise its next step is at `wake`.
     pub(crate) has_news: bool,
     pub(crate) wake: TrueTime,
     pub(crate) waits: Vec<Wait>,
@@ -75,17 +76,18 @@ pub(crate) struct Process {
     pub(crate) role: Option<Term>,
     memberships: Vec<(usize, Members)>,
     pub(crate) election_at: TrueTime,
-    /// The time of the start or of the last append, for [`Planted::NoOwnLease`].
+    /// The time of the last append, or of startup if there was none. Used by
+    /// [`Planted::NoOwnLease`].
     pub(crate) last_append: Instant,
 }
 
-/// The part of a forwarding table that matters here.
+/// The subset of a forwarding table that the simulation needs.
 #[derive(Clone, Copy)]
 pub(crate) struct Table {
     pub(crate) number: usize,
     pub(crate) roles: [AddressRole; ADDRESSES.len()],
     pub(crate) sent: Option<SentTable>,
-    /// The epoch of the latest ownership.
+    /// The latest leader epoch.
     pub(crate) epoch: Epoch,
     pub(crate) is_of_fork: bool,
 }
@@ -300,7 +302,7 @@ impl World {
         }
     }
 
-    /// Sends the engine the table of the state in use.
+    /// Sends the engine a forwarding table, built from the fork if there is one.
     pub(crate) fn send_table(&mut self, me: usize) {
         let process = &mut self.processes[me];
         let state = process.fork.as_ref().map_or(&process.state, Fork::state);

@@ -1,4 +1,4 @@
-//! Carries the renewals of node leases, and the frames by which a pair uses its tie-breaker.
+//! Simulates the delivery of node lease renewals and of a pair's tie-breaker frames.
 
 use rand::prelude::*;
 
@@ -15,19 +15,19 @@ use crate::ha::tie_breaker::Request;
 use crate::ids::Epoch;
 
 impl World {
-    /// Renews twice in each heartbeat interval.
+    /// Renews the node lease twice per heartbeat interval.
     pub(crate) fn keep_renewing(&mut self, me: usize) {
         let next = self.now + self.rng.random_range(14 * MS..16 * MS);
         self.run_at(next, me, move |world| world.keep_renewing(me));
         self.renew(me, 0..self.hosts.len());
     }
 
-    /// Keeps the report in step with the engine, and with the floating addresses, which follow
-    /// `Serving`.
+    /// Updates the progress reported in renewals to match the engine's table and `Serving`, which
+    /// stands in for the floating addresses.
     pub(crate) fn update_renewal(&mut self, me: usize) {
         let process = &mut self.processes[me];
         if process.tables.iter().any(|it| it.is_of_fork) {
-            // The daemon waits for the engine, and goes on sending its last renewal.
+            // The daemon keeps sending its last renewal while it waits for the engine.
             return;
         }
         let group = Progress::from_state(&process.state);
@@ -46,7 +46,8 @@ impl World {
         if process.renewal != renewal {
             process.renewal = renewal;
             self.publish(me);
-            // Only the leader needs a new report at once, and the rest would slow the run down.
+            // Only the leader needs the new report immediately. Sending it to all would slow the
+            // test.
             self.renew(me, self.find_leader());
         }
     }
@@ -67,8 +68,8 @@ impl World {
         }
     }
 
-    /// Broadcasts a beacon, and asks the tie-breaker. As ADR-0031 assumes, the beacon reaches every
-    /// ATM that is on the link, and a reply takes less than half a heartbeat interval.
+    /// Broadcasts a beacon, and sends a request to the tie-breaker. As ADR-0031 assumes, the beacon
+    /// reaches every ATM on the link, and a reply takes less than half a heartbeat interval.
     pub(crate) fn broadcast(&mut self, me: usize, request: Request) {
         let (host, peer) = (&self.hosts[me], 1 - me);
         if self.now < self.net.unplugged_until[me].max(host.engine_hangs_until) {

@@ -59,19 +59,20 @@ impl World {
         let index = self.hosts[me].raft.propose(payload)?;
         self.processes[me].follow_members(&self.hosts[me], self.now);
         self.send_round(me);
-        // A sole voter gets no acknowledgement that would prompt it to apply the entry.
+        // Wake the process to apply the entry, because a sole voter gets no acknowledgement that
+        // would.
         self.spawn(me, |_| {});
         Some(index)
     }
 
-    /// Proposes a command that is not the controller's. An ATM with a fork refuses it.
+    /// Proposes a command from outside the controller. An ATM with a fork refuses it.
     pub(crate) fn submit(&mut self, me: usize, payload: impl Into<Payload>) {
         if self.processes[me].fork.is_none() {
             self.propose(me, payload.into());
         }
     }
 
-    /// Applies newly committed entries, and lets the controller know of a new role after a delay.
+    /// Applies newly committed entries, and notifies the controller of a new role after a delay.
     pub(crate) fn follow_raft(&mut self, me: usize) {
         let raft = &mut self.hosts[me].raft;
         if raft.is_learner() {
@@ -114,7 +115,8 @@ impl World {
     fn vote(&mut self, me: usize, from: Target, request: VoteRequest) {
         let until = self.hosts[me].disk_hangs_until;
         if self.now < until {
-            // The vote is being written, and heartbeats of older terms are still acknowledged.
+            // Delay the vote until the disk recovers. Heartbeats of older terms are acknowledged
+            // meanwhile.
             self.run_at(until, me, move |world| world.vote(me, from, request));
         } else if self.hosts[me].raft.vote(from.process, request) {
             self.reset_election_timer(me);
@@ -189,7 +191,7 @@ impl World {
                 world.acknowledged(leader, me, round, report, matched)
             });
         } else if self.is_healed() {
-            // Until then a stale leader is not told, which is the worse case.
+            // Send a stale leader the new term only after the fault phase, to make the test harder.
             self.send(me, from, move |world| {
                 world.hosts[leader].raft.observe_term(term)
             });
@@ -219,7 +221,7 @@ impl World {
             let before = raft.commit;
             raft.acknowledged(round.term, from, matched);
             if raft.commit > before && world.scenario.has_node_leases {
-                // Moves wait until the followers know of the commit.
+                // Moves cannot complete until the followers receive the new commit index.
                 world.send_round(me);
             }
         };

@@ -16,7 +16,8 @@ use super::raft::{Members, PROCESSES_MAX, Set};
 /// The cluster must recover within this time after the last fault. It allows for a switchover to
 /// time out first.
 const HEALED_WITHIN: TrueTime = 8_000 * MS;
-/// A lease proves recovery only this long after the last fault, when older messages are gone.
+/// A lease counts as proof of recovery only this long after the last fault, when old messages have
+/// drained.
 const HEALED_AFTER: TrueTime = 200 * MS;
 
 /// The initial cluster of a run.
@@ -36,15 +37,16 @@ pub(crate) enum Group {
 /// The timing of the faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// Several in each lease from the very start, with [`Fault::Jitter`] throughout.
+    /// Several faults per lease duration from the start, with [`Fault::Jitter`] throughout.
     Rapid,
-    /// They begin in a working cluster. They overlap, but leave time for moves and merges.
+    /// Faults start once the cluster is up. They overlap, but leave time for moves and merges.
     Moderate,
-    /// Each waits until the cluster has recovered, and must cost no other ATM its lease.
+    /// Each fault is injected after the cluster has recovered, and must not interrupt another ATM's
+    /// lease.
     OneAtATime,
 }
 
-/// A kind of run. The seed chooses from each list.
+/// The parameters of a run. The seed determines which entries are picked from each list.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scenario {
     pub(crate) groups: &'static [Group],
@@ -54,14 +56,14 @@ pub(crate) struct Scenario {
     pub(crate) faults: &'static [&'static [Fault]],
 }
 
-/// The number of times that each notable thing has happened.
+/// Counts of notable events, by name.
 pub(crate) type Stats = BTreeMap<&'static str, u64>;
 
-/// The process that handles an event. The event waits while that is paused.
+/// The process that handles an event. Delivery waits while the process is paused.
 #[derive(Clone, Copy)]
 pub(crate) struct Target {
     pub(crate) process: usize,
-    /// Timers and responses reach only the run with this start count. Requests reach any.
+    /// Restricts timers and responses to the process with this start count. `None` for requests.
     pub(crate) starts: Option<u64>,
 }
 
@@ -110,7 +112,8 @@ impl World {
             Group::Changing => (5, 0b111),
         };
         let is_rapid = scenario.pace == Pace::Rapid;
-        // An ATM of a pair takes over no sooner than a second after its start.
+        // In a pair, delay the first fault, because an ATM cannot take over within a second of
+        // starting.
         let (first_fault, length) = match (is_rapid, count) {
             (true, _) => (0, rng.random_range(300..1_200) * MS),
             (false, 2) => (1_000 * MS, 5_000 * MS),
@@ -191,7 +194,8 @@ impl World {
         self.queue.insert(key, (target, Box::new(work)));
     }
 
-    /// Runs `work` in the current run of `me`.
+    /// Runs `work` in process `me` at time `at`, unless the process has exited or restarted by
+    /// then.
     pub(crate) fn run_at(&mut self, at: TrueTime, me: usize, work: impl Work) {
         self.schedule(at, Some(self.hosts[me].run()), work);
     }
@@ -204,7 +208,7 @@ impl World {
         }
     }
 
-    /// Runs `work` after a random delay, such as a task or a queue would add.
+    /// Runs `work` after a random delay that simulates task scheduling or queueing.
     pub(crate) fn defer(&mut self, me: usize, work: impl Work) {
         let at = self.after_delay(&[MS, 3 * MS, 30 * MS, 120 * MS]);
         self.run_at(at, me, work);
@@ -222,12 +226,13 @@ impl World {
         }
     }
 
-    /// Returns true with this probability during [`Fault::Jitter`], and otherwise never.
+    /// Returns true with the given probability during [`Fault::Jitter`], and false otherwise.
     pub(crate) fn jitters(&mut self, percent: u32) -> bool {
         self.now < self.jitter_until && self.rng.random_ratio(percent, 100)
     }
 
-    /// Returns a time within the first of `limits` from now, or within any during jitter.
+    /// Returns the current time plus a random delay of up to `limits[0]`. During jitter, the limit
+    /// is picked at random from `limits`.
     pub(crate) fn after_delay(&mut self, limits: &[TrueTime]) -> TrueTime {
         let choices = if self.jitters(100) { limits.len() } else { 1 };
         let limit = pick(&mut self.rng, &limits[..choices]);

@@ -126,8 +126,8 @@ fn numbers_keep_their_meaning(before: &State, after: &State) -> Checked {
     Ok(())
 }
 
-/// Checks that only a matching `Settle` changes a current set or ends its orphans, and that only an
-/// epoch without a clean end adds orphans (ADR-0032).
+/// Checks that only a matching `Settle` changes a current set or clears its orphans, and that only
+/// an epoch that ends uncleanly adds orphans (ADR-0032).
 fn homes_move_only_when_settled(
     before: &State,
     after: &State,
@@ -160,8 +160,8 @@ fn homes_move_only_when_settled(
     Ok(())
 }
 
-/// Checks that only `MarkHashed` marks a service, that it voids no `Settle`, and that only an epoch
-/// without orphans clears the mark (ADR-0032).
+/// Checks that only `MarkHashed` marks a service as hashed, and that doing so never invalidates a
+/// `Settle`. Only an epoch without orphans may clear the mark (ADR-0032).
 fn marks_last_while_there_are_orphans(
     before: &State,
     after: &State,
@@ -183,7 +183,7 @@ fn marks_last_while_there_are_orphans(
     Ok(())
 }
 
-/// Checks that each next set is the service's share, and that a new one has a new version.
+/// Checks that each `next` set matches the service's `share`, and gets a new version on change.
 fn next_sets_follow_the_shares(before: &State, after: &State) -> Checked {
     for (id, entry) in after.services() {
         let homes = after.homes(*id).cloned().unwrap_or_default();
@@ -305,7 +305,7 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
         services.flat_map(|homes| &homes.current)
     };
     if !matches!(response, Response::Applied(_)) {
-        // Only removed entries that were homes may go, because they have been settled away.
+        // An entry may disappear only if it is unconfigured and `Settle` removed it from the homes.
         let (mut servers, mut services) = (before.servers().clone(), before.services().clone());
         let (used_services, used_servers): (BTreeSet<_>, BTreeSet<_>) =
             after.usage().in_use().unzip();
@@ -349,8 +349,8 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
     Ok(())
 }
 
-/// Checks that server-side five-tuples are unique, and that connections have a source port exactly
-/// if they need one.
+/// Checks that server-side five-tuples are unique, and that a connection has a source port if and
+/// only if it needs one.
 fn no_port_is_given_out_twice(state: &State) -> Checked {
     let (mut taken, mut called) = (BTreeSet::new(), BTreeSet::new());
     for (key, binding) in state.connections().iter() {

@@ -18,7 +18,7 @@ use crate::state::fork::Fork;
 use crate::state::merge::Merger;
 use crate::tests::set_admin_state;
 
-/// Random records are mostly refused, so these choose among the servers and services that exist.
+/// A test action. `Open` picks existing servers and services, since random IDs are mostly refused.
 #[derive(Clone, Debug)]
 enum Action {
     Step(Step),
@@ -70,8 +70,8 @@ impl Action {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// With the same configuration, the group ends up with exactly the tables of the fork, however
-    /// the two have diverged, and although the fork changes during the merge.
+    /// With the same configuration, a merge makes the cluster's tables equal to the fork's. This
+    /// holds however far the tables have diverged, and even if the fork changes during the merge.
     #[test]
     fn a_merge_gives_the_group_the_tables_of_the_fork(
         steps in history(10),
@@ -84,7 +84,8 @@ proptest! {
         let mut fork = Fork::new(group.clone());
         for action in &in_group {
             let command = action.command(&group);
-            // If both sides drop entries, two removed services with a common port may be matched.
+            // Skip `Settle`. If the cluster and the fork both drop entries, the merge may confuse
+            // removed services that share a port.
             let drops = matches!(command, Command::Control(Control::Settle { .. }));
             if Fork::accepts(&command) && !drops {
                 group.apply(command);
@@ -93,7 +94,7 @@ proptest! {
         work_alone(&mut fork, &alone);
         prop_assert!(Merger::new(fork.state(), &group).keeps_ids());
         let refused = merge(&mut fork, &mut group, &meanwhile);
-        // A smaller limit in a later version leaves the table overfull, with no room to reopen.
+        // Lowering the limit can leave the table over capacity, so connections cannot be reopened.
         let len = fork.state().connections().len().max(fork.state().sticky().len());
         prop_assume!(len <= group.catalog().connections_max());
         prop_assert_eq!(refused, 0);
@@ -114,8 +115,8 @@ proptest! {
         }
     }
 
-    /// Each log may have configuration versions that the other lacks. Every connection of the fork
-    /// then keeps its server's address and its source port, and the group keeps its configuration.
+    /// Even if each log has configuration versions that the other lacks, the fork's connections
+    /// keep their server addresses and source ports, and the cluster keeps its configuration.
     #[test]
     fn connections_survive_a_merge_into_another_configuration(
         steps in history(10),
@@ -179,7 +180,7 @@ fn a_fork_refuses_what_only_the_group_may_decide() {
 fn the_orders_of_both_sides_survive_and_no_event_is_recorded_twice() {
     let mut group = configured();
     let mut own = group.clone();
-    // The group never gets this entry of the tail, and the operator repeats it while alone.
+    // This log entry never reaches the cluster, and the operator repeats the command on the fork.
     own.apply(order("a", AdminState::Disable));
     let mut fork = Fork::new(own);
     let repeated = fork.apply(order("a", AdminState::Disable), &group);
@@ -241,7 +242,7 @@ fn a_fork_follows_its_owner_into_the_next_epoch_of_the_group() {
     assert!(is_accepted(&mut fork, &group));
 }
 
-/// The last step of a merge holds up new connections, so it must not grow with the table.
+/// The last step of a merge blocks new connections, so its cost must not grow with the table size.
 #[test]
 fn the_last_step_of_a_large_merge_is_small() {
     let mut group = configured();
@@ -275,7 +276,7 @@ fn order(server: &str, action: AdminState) -> Command {
     Command::Control(set_admin_state(server, HOST, action))
 }
 
-/// Opens one connection for each number. Every 16 of them share a client.
+/// Opens one connection for each number, with 16 connections per client address.
 fn open(state: &State, numbers: std::ops::Range<u32>) -> Command {
     let changes = numbers.map(|number| {
         let key = ConnectionKey {
@@ -329,7 +330,7 @@ fn work_alone(fork: &mut Fork, actions: &[Action]) {
     }
 }
 
-/// Merges in the steps that the daemon takes. Returns the number of refused connections.
+/// Merges using the same steps as the daemon. Returns the number of refused connections.
 fn merge(fork: &mut Fork, group: &mut State, meanwhile: &[Action]) -> usize {
     begin_epoch(group, 1);
     let merger = Merger::new(fork.state(), group);

@@ -45,7 +45,7 @@ pub(crate) enum Step {
     },
     Settle {
         behind: u64,
-        /// Services, each with the distance of the given version from its current one.
+        /// Pairs of a service ID and the amount to subtract from the current version of its homes.
         services: Vec<(u16, u32)>,
     },
     MarkHashed {
@@ -85,8 +85,8 @@ pub(crate) enum Step {
     },
 }
 
-/// The outline of a random configuration. Each server has the last byte of its address and a
-/// forwarding method.
+/// The outline of a random configuration. Each server is described by the last byte of its address
+/// and its forwarding method.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     servers: Vec<(u8, usize, bool)>,

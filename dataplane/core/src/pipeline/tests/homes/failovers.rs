@@ -1,5 +1,5 @@
-//! A property test of P2: two ATMs take turns over a log that commits late, while the servers
-//! change. No connection whose SYN was forwarded may ever reach another server.
+//! A property test of P2: two ATMs alternate as the active one while commits are delayed and the
+//! servers change. Once its SYN is forwarded, a connection must never reach another server.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +12,7 @@ const SETS: [&[u16]; 3] = [ALL, FEWER, &[0]];
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// The client of this port sends its SYN, or a segment once that has been forwarded.
+    /// The client on this port sends its SYN, or another segment if the SYN has been forwarded.
     Send(u16),
     /// The log commits up to this many requests.
     Commit(usize),

@@ -1,4 +1,4 @@
-//! Tests which first packets wait, and which connections are recorded later.
+//! Tests which first packets are held for a sync record, and which connections are recorded later.
 
 use super::*;
 
@@ -6,7 +6,7 @@ fn default_rig() -> Rig {
     Rig::serving(table_with(Scheduler::Auto, &homes(ALL, ALL, 1)))
 }
 
-/// Sends a SYN, commits its record if it has one, and returns whether it waited.
+/// Sends a SYN and commits its sync record, if any. Returns whether the SYN was held.
 fn waits(rig: &mut Rig, port: u16) -> bool {
     let verdict = rig.packet(&segment(port, SYN, 0));
     rig.record();
@@ -23,7 +23,7 @@ fn short_connections_and_floods_never_reach_the_log() {
         rig.forward(&segment(port, FIN | ACK, 1));
         rig.forward(&segment(port, ACK, 2));
         rig.forward(&segment(100 + port, SYN, 0));
-        // These do not follow their SYN.
+        // These segments' sequence numbers are inconsistent with that of their SYN.
         rig.forward(&segment(100 + port, ACK, 0));
         rig.forward(&segment(100 + port, ACK, 1 << 30));
         assert!(rig.server_of(&datagram(port)).is_some());
@@ -149,7 +149,8 @@ fn a_prompt_refusal_does_not_make_the_log_slow() {
     assert_eq!(rig.packet(&segment(2, SYN, 0)), Verdict::Held);
 }
 
-/// Returns a rig that has given up a record of `port` for server 0, and goes by hash.
+/// Returns a rig that schedules by hash and has abandoned a sync record assigning `port` to server
+/// 0.
 fn abandoned(port: u16) -> Rig {
     let mut rig = default_rig();
     assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);

@@ -9,7 +9,7 @@ use super::*;
 
 /// The servers whose replies bypass the ATM.
 const DSR: &[u16] = &[0, 1];
-/// The client ports from here on make the service busy.
+/// The first of the client ports that are used to make the service busy.
 const BURST: u16 = 60_000;
 
 /// Returns an ATM whose TCP service is busy, or `None` if BPF is unavailable.
@@ -25,14 +25,16 @@ fn settled(servers: &[u16]) -> ForwardingTable {
 
 impl Rig {
     fn burst(&mut self) {
-        // The ports of an earlier epoch may still have their records.
+        // Use different ports in each epoch, because earlier connections may still have sync
+        // records.
         let epoch = self.forwarder.pipeline.gate.lease().unwrap().epoch.0;
         for port in (BURST + 200 * u16::try_from(epoch).unwrap()..).take(70) {
             let _sent_or_held = self.packet(&segment(port, SYN, 0));
         }
     }
 
-    /// Offers a frame to the kernel alone, and replays its report. Returns the server that got it.
+    /// Runs a frame through the fast path only, and replays its report. Returns the server that
+    /// received it.
     fn frame_by_kernel(&mut self, frame: &[u8]) -> Option<u16> {
         let (forwarder, now) = (&mut self.forwarder, self.now);
         let sent = self.oracle.run(forwarder, IfaceId::FIRST, frame, now);
@@ -126,7 +128,7 @@ fn ipv6_clients_have_the_same_homes_in_the_kernel() {
         |client, port| Packet6::tcp((client, port), (vip, QUORUM), SYN, b"").frame(ROUTER, ATM);
     for port in 1..200 {
         let client = Ipv6Addr::new(0x2001, 0xdb8, port, 1, 2, 3, 4, port);
-        // The oracle compares the kernel's choice.
+        // The oracle checks that the kernel chooses the same server as the forwarder.
         assert_eq!(rig.raw(&syn(client, port)), Verdict::Transmit);
     }
     let client = "2001:db8:7::7".parse().unwrap();
@@ -211,7 +213,7 @@ fn the_default_takes_turns_again_when_it_is_quiet_and_waits_for_its_mark() {
     let marked = table_with(Scheduler::Auto, &homes(DSR, DSR, 1));
     rig.install(marked);
     rig.forward(&segment(1, SYN, 0));
-    // Reports alone keep the service busy.
+    // The kernel's reports are enough to keep the service marked as busy.
     for port in 2..200 {
         rig.wait(Duration::from_millis(40));
         assert!(rig.by_kernel(&segment(port, SYN, 0)).is_some());
@@ -335,7 +337,7 @@ fn a_handshake_that_has_lost_its_entry_to_a_flood_is_not_forgotten() {
     }
     assert!(rig.forwarder.connections() <= 100);
     assert_eq!(rig.state(1), None);
-    // Another client's stray does not count.
+    // A stray segment from another client does not count.
     assert!(rig.by_kernel(&segment(700, ACK, 1)).is_some());
     let service = rig
         .forwarder

@@ -88,7 +88,7 @@ fn ports(in_all: u16, in_fewer: u16) -> impl Iterator<Item = u16> {
     })
 }
 
-/// Returns the first such port.
+/// Returns the first client port with these homes in `ALL` and in `FEWER`.
 fn port(in_all: u16, in_fewer: u16) -> u16 {
     ports(in_all, in_fewer).next().unwrap()
 }
@@ -115,7 +115,7 @@ impl Rig {
         rig
     }
 
-    /// Returns an active ATM whose services always go by hash.
+    /// Returns an active ATM whose services always schedule by hash.
     fn hashing(homes: &Homes) -> Self {
         Self::serving(table_with(Scheduler::Maglev, homes))
     }
@@ -134,7 +134,7 @@ impl Rig {
         self.resolve_neighbours();
     }
 
-    /// Sets the clock forward without running the timers on the way.
+    /// Advances the clock without running the timers in between.
     fn skip(&mut self, duration: Duration) {
         self.now = self.now + duration;
         self.wait(Duration::ZERO);
@@ -151,7 +151,7 @@ impl Rig {
         assert_eq!(self.packet(packet), Verdict::Transmit);
     }
 
-    /// Returns the server that got the last frame sent, if any did.
+    /// Returns the server that received the most recently sent frame, if any.
     fn last_server(&self) -> Option<u16> {
         let frame = self.out.frames.last()?;
         let mut servers = (0..).zip(SERVER_MACS);
@@ -159,7 +159,7 @@ impl Rig {
         found.map(|(id, _)| id)
     }
 
-    /// Opens a connection that must not wait, and returns its server.
+    /// Opens a connection, asserts that its SYN is not held, and returns its server.
     fn connect_home(&mut self, port: u16) -> u16 {
         self.sent();
         self.forward(&segment(port, SYN, 0));
@@ -173,7 +173,7 @@ impl Rig {
         self.counters().event(event)
     }
 
-    /// Returns the versions for which the TCP service was asked to settle since the last call.
+    /// Returns the versions in the TCP service's settle requests since the last call.
     fn settles(&mut self) -> Vec<u32> {
         let all = std::mem::take(&mut self.out.settled).into_iter();
         all.filter(|it| it.0 == STREAMS).map(|it| it.1).collect()

@@ -1,4 +1,4 @@
-//! Tests that new connections and repeated SYNs leave the connections without an entry alone.
+//! Tests that new connections and retransmitted SYNs do not disturb connections without an entry.
 
 use super::super::nat::{SERVER, SERVER_MAC, from_server};
 use super::*;

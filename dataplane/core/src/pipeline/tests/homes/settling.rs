@@ -1,4 +1,4 @@
-//! Tests when the active ATM asks to replace the `current` set.
+//! Tests when the active ATM requests that the `current` set of homes be replaced.
 
 use super::*;
 

@@ -152,7 +152,7 @@ fn a_syn_that_crosses_the_syn_ack_of_an_orphan_keeps_its_server() {
 fn an_untracked_reply_is_translated_from_the_servers_own_port_and_in_fragments() {
     let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, ALL, 2)));
     table.servers[2].port = Some(8053);
-    // The port is part of the server's hash, so only a set of one has a known home.
+    // The port affects the server's hash, so use a single server to get a known home.
     table.services[1].homes = with_orphans(homes(&[2], &[2], 2));
     let mut rig = Rig::serving(table);
     let whole = Packet::udp((SERVER, 8053), (CLIENT, 9), &[7; 1000]);

@@ -1,13 +1,14 @@
-//! Checks on random histories that no packet of a live connection reaches another server.
+//! Checks with random event sequences that a live connection's packets never reach a different
+//! server.
 //!
-//! The ATMs apply the log late, their proposals arrive late or never, they crash, and every packet
-//! may reach any of them. Meanwhile servers change, clients fall silent, and ports are reused.
+//! ATMs apply the log late and may crash. Their proposals are delayed or lost, and any packet may
+//! reach any ATM. Meanwhile servers change, clients go idle, and ports are reused.
 
 use super::*;
 
 const PORTS: u16 = 24;
 const STEPS: usize = 1500;
-/// A client gives up on a handshake after this time, which is before the ATM does.
+/// The client's handshake timeout, which is shorter than the ATM's.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// A client that has been silent for this long closes its connection.
 const SILENCE_MAX: Duration = Duration::from_mins(120);
@@ -17,11 +18,11 @@ const NUMBER_SHIFT: u32 = 21;
 /// The latest connection from one port.
 struct Connection {
     number: u32,
-    /// The server that got its SYN.
+    /// The server that received the connection's SYN.
     server: Option<usize>,
     is_established: bool,
     is_over: bool,
-    /// The time of its SYN, or at which a later packet last reached its server.
+    /// The time of the latest packet that reached the server, or initially the time of the SYN.
     heard: Instant,
 }
 
@@ -30,14 +31,14 @@ struct History {
     random: u64,
     connections: BTreeMap<u16, Connection>,
     is_down: [bool; 3],
-    /// The ATM that rarely applies the log or gets a proposal through.
+    /// The index of the slow ATM, which rarely applies log entries or has its proposals committed.
     slow: usize,
     /// The number of packets that have reached their servers after the SYN.
     checked: usize,
 }
 
 impl History {
-    /// Returns the next number of Knuth's MMIX generator, so that a seed never changes its meaning.
+    /// Returns a random number. Uses Knuth's MMIX generator, so that seeds stay reproducible.
     fn below(&mut self, bound: usize) -> usize {
         self.random = self
             .random
@@ -89,7 +90,7 @@ impl History {
         self.check();
     }
 
-    /// Lets one of these numbers of seconds pass.
+    /// Advances the clock by a duration picked at random from `seconds`.
     fn pass(&mut self, seconds: &[u32]) {
         let duration = SECOND * seconds[self.below(seconds.len())];
         let now = self.cluster.now + duration;
@@ -120,7 +121,7 @@ impl History {
         }
     }
 
-    /// Tells an ATM that its oldest proposal has timed out. It may still be committed.
+    /// Times out an ATM's oldest proposal, which may still be committed later.
     fn lose_proposal(&mut self, atm: usize) {
         let is_lost = self.below(2) == 0;
         let atm = &mut self.cluster.atms[atm];
@@ -141,14 +142,14 @@ impl History {
         }
     }
 
-    /// Sends the next packet of some port. The higher ports rarely have one.
+    /// Sends the next packet from a random client port. Higher ports are picked less often.
     fn send(&mut self, atm: usize) {
         let bound = if self.below(8) == 0 { PORTS } else { PORTS / 2 };
         let port = u16::try_from(self.below(bound.into())).unwrap() + 1;
         let (now, closes) = (self.cluster.now, self.below(8) == 0);
         let known = self.connections.get_mut(&port);
         let (number, flags) = match known {
-            // A SYN that an ATM still holds would be a duplicate for the next connection.
+            // An ATM may still hold the previous SYN, which would disturb a new connection.
             Some(it) if it.server.is_none() && now <= it.heard + SECOND => return,
             Some(it) if it.server.is_some() && !it.is_over => {
                 it.is_over = closes;
@@ -233,7 +234,7 @@ fn no_packet_reaches_another_server() {
     run(0..8);
 }
 
-/// A holder replaces a record, and then loads a snapshot from before that change.
+/// An address owner replaces a record, and then loads a snapshot from before that change.
 #[test]
 fn a_snapshot_does_not_revive_a_record_that_is_being_replaced() {
     run(40..41);

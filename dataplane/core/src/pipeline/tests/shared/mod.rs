@@ -45,7 +45,7 @@ fn configuration(scheduler: &str, weights: [u16; 3]) -> String {
     )
 }
 
-/// The part of a log entry that an engine gets.
+/// The part of a log entry that is passed to an engine.
 enum Entry {
     Table(Box<State>),
     Changes(Vec<ConnectionChange>),
@@ -56,14 +56,14 @@ struct Atm {
     lease: Epoch,
     /// The number of log entries applied.
     applied: usize,
-    /// The last epoch and the last version of the homes in its table.
+    /// The latest epoch and the latest version of the homes in this ATM's table.
     reached: (Epoch, u32),
     batch: u64,
-    /// The commands that are on their way to the log.
+    /// The commands that have been proposed but not yet committed.
     proposed: VecDeque<Command>,
 }
 
-/// Three ATMs, of which the first holds both VIPs at the start.
+/// Three ATMs. The first initially owns both VIPs.
 struct Cluster {
     scheduler: &'static str,
     state: State,
@@ -73,7 +73,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Returns a cluster that shares `VIP`, and whose third server has no weight yet.
+    /// Returns a cluster in which `VIP` is an ECMP address and the third server has weight 0.
     fn new(scheduler: &'static str) -> Self {
         let mut cluster = Self::unshared(scheduler);
         cluster.give(VIP, 0, true);
@@ -115,7 +115,7 @@ impl Cluster {
         cluster
     }
 
-    /// Opens a lease for a new run of an ATM, which loads a snapshot.
+    /// Starts an ATM with a new lease, and loads a snapshot into it.
     fn start(&mut self, atm: usize) -> Atm {
         let (node, start) = (NodeId(atm as u64 + 1), self.log.len().to_string());
         let member = MemberEntry {
@@ -147,7 +147,7 @@ impl Cluster {
         started
     }
 
-    /// Closes an ATM's lease, and starts it again. Its proposals may still be on their way.
+    /// Closes an ATM's lease and restarts the ATM. Its proposals may still be in flight.
     fn restart(&mut self, atm: usize) {
         self.close(atm);
         let started = self.start(atm);
@@ -228,7 +228,7 @@ impl Cluster {
         }
     }
 
-    /// Commits what the active ATM learns from the renewals.
+    /// Commits the progress that the ATMs report when they renew their leases.
     fn supervise(&mut self) {
         let is_open = |atm: &&Atm| self.state.leases().node_lease(atm.lease).is_some();
         let open = self.atms.iter().filter(is_open);
@@ -264,7 +264,7 @@ impl Cluster {
         true
     }
 
-    /// Lets an ATM apply the next entry. Returns `false` if it has applied all.
+    /// Applies the next log entry on an ATM. Returns `false` if the ATM is up to date.
     fn apply(&mut self, atm: usize) -> bool {
         let atm = &mut self.atms[atm];
         let Some(entry) = self.log.get(atm.applied) else {
@@ -279,7 +279,7 @@ impl Cluster {
         true
     }
 
-    /// Commits an ATM's proposals, and lets it apply the log. The others go on lagging.
+    /// Commits an ATM's proposals, and applies the log on that ATM only.
     fn serve(&mut self, atm: usize) -> bool {
         let mut is_busy = false;
         while self.propose(atm) || self.apply(atm) {
@@ -300,7 +300,7 @@ impl Cluster {
         }
     }
 
-    /// Sets the clocks forward, and runs the timers that are due by then.
+    /// Advances the clocks, and runs the timers that are due.
     fn pass(&mut self, duration: Duration) {
         self.now = self.now + duration;
         for atm in &mut self.atms {
@@ -309,7 +309,7 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass in ten steps, in each of which the ATMs catch up.
+    /// Advances the clocks in ten steps. The ATMs catch up at each step.
     fn wait(&mut self, duration: Duration) {
         for _ in 0..10 {
             self.pass(duration / 10);
@@ -374,7 +374,7 @@ impl Cluster {
         Some(self.state.connections().record(&self.key(port))?.1)
     }
 
-    /// Returns the client ports whose `current` and `next` homes at the first ATM are these.
+    /// Returns the client ports that have the given `current` and `next` homes on the first ATM.
     fn ports(&self, current: usize, next: usize) -> Vec<u16> {
         let table = &self.atms[0].rig.forwarder.pipeline.routing.table;
         let homes = &table.service_of(self.key(0).service).unwrap().homes;
@@ -407,7 +407,7 @@ impl Atm {
         self.tick();
     }
 
-    /// Catches up by a snapshot, which has gone through its encoding.
+    /// Catches up by loading a snapshot that has been encoded and decoded.
     fn load(&mut self, state: &State, index: usize) {
         let state = State::decode(&state.encode()).unwrap();
         self.applied = index;
@@ -462,13 +462,13 @@ impl Atm {
     }
 }
 
-/// Returns the server for which a frame is meant, if it is an IPv4 packet for one.
+/// Returns the destination server of an IPv4 frame, if it is addressed to a server.
 fn server_of(frame: &[u8]) -> Option<usize> {
     let server = SERVER_MACS.iter().position(|mac| frame[..6] == mac.0);
     server.filter(|_| frame[12..14] == [8, 0])
 }
 
-/// Builds a segment of the client, whose SYN has the sequence number 0.
+/// Builds a client segment. The connection's initial sequence number is 0.
 fn segment(port: u16, flags: u8) -> Packet {
     numbered(tcp(port, QUORUM, flags, b""), 4, u32::from(flags != SYN))
 }

@@ -1,4 +1,4 @@
-//! Tests of addresses that come to an ATM or leave it, while its lease goes on.
+//! Tests of an ATM that gains or loses addresses while its lease stays valid.
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn an_address_moves_with_its_connections_and_leaves_the_others_alone() {
         "only the other VIP's SYN is released"
     );
     assert_eq!(cluster.users(8), None);
-    // The oracle fails if a flow entry is left.
+    // The oracle fails the test if a flow entry remains in the kernel.
     assert_eq!(
         cluster.receive(0, &segment(7, ACK)),
         drop(DropReason::NotActive)

@@ -1,4 +1,4 @@
-//! Tests of each rule for shared addresses.
+//! Tests of each rule for ECMP addresses.
 
 use super::*;
 use crate::DatagramKey;
@@ -88,7 +88,7 @@ fn in_a_watched_slot_old_connections_stay_and_new_ones_move() {
     assert_eq!(cluster.after_commit(0, &segment(old, ACK)), 0);
     assert_eq!(cluster.after_commit(0, &segment(new, SYN)), 2);
     assert_eq!(cluster.at_once(0, &segment(new, ACK)), 2);
-    // The second ATM has not applied the record, and wishes for the home.
+    // The second ATM has not applied the record yet, so it proposes the home as the server.
     assert_eq!(cluster.after_commit(1, &segment(new, ACK)), 2);
     assert_eq!(cluster.users(new), both(0, 1));
     cluster.run();
@@ -114,7 +114,8 @@ fn a_flow_entry_ends_when_its_slot_becomes_watched() {
     cluster.at_once(0, &segment(port, SYN));
     cluster.at_once(0, &segment(port, ACK));
     cluster.replace_server();
-    // The oracle fails if the kernel forwards this. The ATM's own entry keeps the SYN at home.
+    // The oracle fails the test if the kernel forwards this SYN. The ATM's entry pins the
+    // connection to its old home.
     assert_eq!(cluster.receive(0, &segment(port, SYN)), Verdict::Held);
     assert_eq!(cluster.receive(0, &segment(port, ACK)), Verdict::Held);
     cluster.sent(0);
@@ -149,7 +150,8 @@ fn a_user_that_has_asked_to_leave_must_join_again() {
     cluster.after_commit(0, &segment(port, SYN));
     cluster.run();
     cluster.pass(20 * SECOND);
-    // This join shows the first ATM's bit, although its request to leave is on its way.
+    // The second ATM joins the record while the first ATM's request to leave is in flight, so the
+    // first is still listed as a user.
     cluster.after_commit(1, &segment(port, ACK));
     while cluster.apply(0) {}
     assert_eq!(cluster.after_commit(0, &segment(port, ACK)), 2);
