@@ -1,7 +1,7 @@
 //! The bounded queue through which the engine requests sync records.
 
 use dataplane_core::DatagramKey;
-use model::connections::ecmp::SharedChange;
+use model::connections::ecmp::EcmpChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
@@ -15,10 +15,10 @@ pub enum SyncEvent {
     /// A connection has ended.
     Close(ConnectionKey),
     /// A record change for an ECMP address (ADR-0037). Valid only in the epoch of its lease.
-    Shared {
+    Ecmp {
         epoch: Epoch,
         key: ConnectionKey,
-        change: SharedChange,
+        change: EcmpChange,
         /// The latest version of the homes in the table when the request was made.
         seen: u32,
     },

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use dataplane_bpf::{Kernel, TX_MARK};
 use dataplane_core::{DatagramKey, FlowKey, IfaceId, Lease, MacAddr, Sink, TsoParams};
 use model::Instant;
-use model::connections::ecmp::SharedChange;
+use model::connections::ecmp::EcmpChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
@@ -394,9 +394,9 @@ impl Sink for TxQueue {
         self.send_event(SyncEvent::Unstick(key))
     }
 
-    fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+    fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {
         self.authorised.is_some_and(|epoch| {
-            self.send_event(SyncEvent::Shared {
+            self.send_event(SyncEvent::Ecmp {
                 epoch,
                 key,
                 change,

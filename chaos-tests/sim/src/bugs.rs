@@ -74,13 +74,13 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::SettleWithoutWait
         | Bug::OrphansForgotten
         | Bug::HomeBeforeEntry
-        | Bug::LastingNotRecorded => Passing(HOMES, ""),
+        | Bug::LongLivedNotRecorded => Passing(HOMES, ""),
         // These bugs need a server with only unrecorded connections, so keep the load low.
         Bug::HomeServerDropped => Passing(HOMES, "busy=no,onset=early"),
         // Avoid failovers: they leave orphans, which prevent a `Settle`.
         Bug::SettleAnyVersion => Passing(HOMES, "busy=no,onset=early,faults=no-new-connections"),
-        Bug::WishUnfenced => Passing(ECMP, "busy=yes,faults=stalled-engine+hung-disk+hold"),
-        Bug::KnownAtOnce | Bug::WatchedGoesHome | Bug::LastRecordWins | Bug::SharedSettleEarly => {
+        Bug::ProposalUnfenced => Passing(ECMP, "busy=yes,faults=stalled-engine+hung-disk+hold"),
+        Bug::KnownAtOnce | Bug::WatchedGoesHome | Bug::LastRecordWins | Bug::EcmpSettleEarly => {
             Passing(ECMP, "")
         }
         // These bugs involve records, and `wrr` creates one for every connection.

@@ -85,12 +85,12 @@ impl Connections {
     /// Adds a connection whose first SYN is due at once. After its handshake, it sends nothing for
     /// `idle_ms`. Behind ECMP, the ACK is sent immediately, so that it may reach an ATM that has no
     /// record of the SYN yet.
-    pub(crate) fn open(&mut self, host: usize, is_shared: bool, now_ms: u64, idle_ms: u64) {
+    pub(crate) fn open(&mut self, host: usize, is_ecmp: bool, now_ms: u64, idle_ms: u64) {
         self.next += 1;
         let client = configuration::client(self.next);
         let connection = Connection {
             host,
-            acks_at_once: is_shared || idle_ms > 0,
+            acks_at_once: is_ecmp || idle_ms > 0,
             opened_ms: now_ms,
             next_ms: now_ms,
             idle_ms,

@@ -434,9 +434,9 @@ impl<'a> World<'a> {
     }
 
     fn connect(&mut self, host: usize, idle_ms: u64) {
-        let is_shared = self.cluster.shape.hosts[host].placement == Placement::All;
+        let is_ecmp = self.cluster.shape.hosts[host].placement == Placement::All;
         self.connections
-            .open(host, is_shared, self.cluster.now_ms, idle_ms);
+            .open(host, is_ecmp, self.cluster.now_ms, idle_ms);
     }
 
     fn summary(mut self) -> Summary {

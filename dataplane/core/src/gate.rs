@@ -14,7 +14,7 @@ use dataplane_wire::arp::{Arp, Operation};
 use dataplane_wire::beacon::MemberBeacon;
 use dataplane_wire::{ethernet, nd, word};
 use model::Instant;
-use model::connections::ecmp::SharedChange;
+use model::connections::ecmp::EcmpChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ha::lease::Lease;
@@ -180,7 +180,7 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 
     #[must_use]
-    pub(crate) fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+    pub(crate) fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {
         self.out.share(key, change, seen)
     }
 
@@ -314,7 +314,7 @@ impl<S: Sink> Sink for Resolving<'_, S> {
         self.out.close(key)
     }
 
-    fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+    fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {
         self.out.share(key, change, seen)
     }
 

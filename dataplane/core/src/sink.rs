@@ -1,7 +1,7 @@
 //! The output interface of the forwarder.
 
 use model::Instant;
-use model::connections::ecmp::SharedChange;
+use model::connections::ecmp::EcmpChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::VirtualServiceId;
@@ -49,7 +49,7 @@ pub trait Sink {
 
     /// Requests a change to a connection record at an ECMP address (ADR-0037). `seen` is the latest
     /// version of the homes in the table. Returns `false` if the queue is full.
-    fn share(&mut self, _key: ConnectionKey, _change: SharedChange, _seen: u32) -> bool {
+    fn share(&mut self, _key: ConnectionKey, _change: EcmpChange, _seen: u32) -> bool {
         false
     }
 

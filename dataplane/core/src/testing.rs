@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
-use model::connections::ecmp::SharedChange;
+use model::connections::ecmp::EcmpChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
@@ -40,7 +40,7 @@ pub struct Recorder {
     /// The requested close records.
     pub closed: Vec<ConnectionKey>,
     /// The requested ECMP record changes, each with the latest version of the homes.
-    pub shared: Vec<(ConnectionKey, SharedChange, u32)>,
+    pub shared: Vec<(ConnectionKey, EcmpChange, u32)>,
     /// The datagrams that the forwarder asked the other ATMs to look up.
     pub datagrams: Vec<DatagramKey>,
     /// The requested unstick records.
@@ -75,7 +75,7 @@ impl Sink for Recorder {
         enqueue(&mut self.closed, key, self.full)
     }
 
-    fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+    fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {
         enqueue(&mut self.shared, (key, change, seen), self.full)
     }
 

@@ -75,7 +75,7 @@ fn unchanged(state: &State) -> Wait {
 fn unconfirmed_homes(state: &State, service: VirtualServiceId) -> Option<Wait> {
     let ownership = state.ownership(state.services().get(&service)?.vip)?;
     let version = state.homes(service)?.version;
-    (ownership.is_shared && !state.leases().is_known(version))
+    (ownership.is_ecmp && !state.leases().are_homes_installed(version))
         .then_some(Wait::Homes(service, version))
 }
 

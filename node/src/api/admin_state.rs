@@ -149,9 +149,9 @@ fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
 /// that has only used round robin has no orphans, because it recorded all connections.
 fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
     state.services().iter().any(|(service, entry)| {
-        let is_shared = state.ownership(entry.vip).is_some_and(|it| it.is_shared);
+        let is_ecmp = state.ownership(entry.vip).is_some_and(|it| it.is_ecmp);
         let takes_turns = entry.protocol == Protocol::Tcp
-            && !is_shared
+            && !is_ecmp
             && state
                 .catalog()
                 .settings(*service)

@@ -105,7 +105,7 @@ impl StatusSources {
                 has_it.then(|| self.node.local.name.clone())
             }
             Owner::Nobody | Owner::Node(_) | Owner::All { .. } => {
-                state.holder_of(address).map(|lease| lease.name.clone())
+                state.owner_of(address).map(|lease| lease.name.clone())
             }
         };
         let mut status = v1::GetStatusResponse {

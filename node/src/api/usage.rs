@@ -65,7 +65,7 @@ impl AtmUsage {
             let paths = recorded.range((service, ServerId(0))..=(service, ServerId(u16::MAX)));
             match role {
                 // An ECMP connection is always either recorded or at its home (ADR-0037).
-                Some(AddressRole::Shared { .. }) => u64::MAX,
+                Some(AddressRole::Ecmp { .. }) => u64::MAX,
                 // A fork's records are not replicated to any other ATM.
                 _ if is_alone => at_home.into(),
                 _ => u64::from(at_home) + paths.map(|(_, count)| count).sum::<u64>(),

@@ -14,7 +14,7 @@ use dataplane_core::DatagramKey;
 use futures_util::future::join4;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
-use model::connections::ecmp::SharedChange;
+use model::connections::ecmp::EcmpChange;
 use model::ids::{Epoch, VirtualServiceId};
 use tokio::sync::mpsc;
 use tracing::debug;
@@ -104,7 +104,7 @@ impl Replicator {
                 match event {
                     SyncEvent::Open(key, to) => changes.push(ConnectionChange::Open(key, to)),
                     SyncEvent::Close(key) => changes.push(ConnectionChange::Close(key)),
-                    SyncEvent::Shared {
+                    SyncEvent::Ecmp {
                         epoch,
                         key,
                         change,
@@ -113,7 +113,7 @@ impl Replicator {
                         // Skip requests from an earlier lease, which the engine has abandoned.
                         if current.is_none_or(|current| current == epoch) {
                             oldest_seen.get_or_insert(seen);
-                            changes.push(ConnectionChange::Shared(key, change));
+                            changes.push(ConnectionChange::Ecmp(key, change));
                         }
                     }
                     SyncEvent::Unstick(key) => changes.push(ConnectionChange::Unstick(key)),
@@ -232,7 +232,7 @@ impl Replicator {
             .fetch_add(changes.len() as u64, Ordering::Relaxed);
         for change in changes {
             if let ConnectionChange::Open(key, _)
-            | ConnectionChange::Shared(key, SharedChange::Take { .. }) = change
+            | ConnectionChange::Ecmp(key, EcmpChange::Acquire { .. }) = change
                 && self.engine.refuse(*key).await.is_err()
             {
                 return;

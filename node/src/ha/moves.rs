@@ -46,7 +46,7 @@ pub(crate) async fn await_vacated(node: &Node, name: &str) -> bool {
             .address_groups()
             .into_iter()
             .flat_map(|it| it.addresses);
-        !has_successor || addresses.all(|it| state.holder_of(it).is_some_and(|it| it.name != name))
+        !has_successor || addresses.all(|it| state.owner_of(it).is_some_and(|it| it.name != name))
     })
     .await
 }
@@ -60,7 +60,7 @@ pub(crate) async fn await_default_group(node: &Node, name: &str) {
             .flat_map(|it| it.addresses);
         addresses.all(|it| {
             state.leases().owner(it) == Owner::Leader
-                || state.holder_of(it).is_some_and(|it| it.name == name)
+                || state.owner_of(it).is_some_and(|it| it.name == name)
         })
     })
     .await;

@@ -136,11 +136,11 @@ pub enum Control {
         addresses: Vec<IpAddr>,
         /// The next owner's node lease, which must not be revoked.
         to: Epoch,
-        is_shared: bool,
+        is_ecmp: bool,
     },
     /// Records that every ATM with an open node lease has reported having this version of the
     /// homes.
-    Known {
+    HomesInstalled {
         /// The proposer's epoch as the active ATM.
         epoch: Epoch,
         version: u32,
@@ -298,7 +298,7 @@ pub enum Refusal {
     #[error("batch {0} is out of order")]
     StaleBatch(u64),
     #[error("another ATM holds {0}")]
-    NotHolder(IpAddr),
+    NotOwner(IpAddr),
     /// A leader of a later term has already begun an epoch.
     #[error("term {given} is stale; a leader of term {current} has already become active")]
     StaleTerm { given: u64, current: u64 },

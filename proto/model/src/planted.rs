@@ -101,7 +101,7 @@ pub enum Bug {
     /// A packet is sent to its home although its connection table entry specifies another server.
     HomeBeforeEntry,
     /// A connection to its home server is never recorded, however long it stays open.
-    LastingNotRecorded,
+    LongLivedNotRecorded,
     /// A short-lived connection to its home server is recorded unnecessarily.
     ShortRecorded,
     /// A first packet that has a home is dropped because the connection table is full.
@@ -116,9 +116,9 @@ pub enum Bug {
     /// A record of an ECMP address is removed as soon as any of its users leaves.
     AnyUserCloses,
     /// A proposal creates a record although the homes have changed since it was made.
-    WishUnfenced,
+    ProposalUnfenced,
     /// The homes of an ECMP address are settled without waiting for idle connections.
-    SharedSettleEarly,
+    EcmpSettleEarly,
     /// An ATM forwards according to a record without joining it as a user.
     ForwardWithoutJoin,
     /// The active ATM keeps its role although its self-check fails and another ATM is fit.
@@ -176,15 +176,15 @@ impl Bug {
         Self::OrphansForgotten,
         Self::HomeServerDropped,
         Self::HomeBeforeEntry,
-        Self::LastingNotRecorded,
+        Self::LongLivedNotRecorded,
         Self::ShortRecorded,
         Self::OverflowRefused,
         Self::UntrackedForgotten,
         Self::WatchedGoesHome,
         Self::LastRecordWins,
         Self::AnyUserCloses,
-        Self::WishUnfenced,
-        Self::SharedSettleEarly,
+        Self::ProposalUnfenced,
+        Self::EcmpSettleEarly,
         Self::ForwardWithoutJoin,
         Self::FaultKeepsRole,
         Self::SwitchoverForPeerFault,
@@ -238,15 +238,15 @@ impl Bug {
             Self::OrphansForgotten => "orphans-forgotten",
             Self::HomeServerDropped => "home-server-dropped",
             Self::HomeBeforeEntry => "home-before-entry",
-            Self::LastingNotRecorded => "lasting-not-recorded",
+            Self::LongLivedNotRecorded => "long-lived-not-recorded",
             Self::ShortRecorded => "short-recorded",
             Self::OverflowRefused => "overflow-refused",
             Self::UntrackedForgotten => "untracked-forgotten",
             Self::WatchedGoesHome => "watched-goes-home",
             Self::LastRecordWins => "last-record-wins",
             Self::AnyUserCloses => "any-user-closes",
-            Self::WishUnfenced => "wish-unfenced",
-            Self::SharedSettleEarly => "shared-settle-early",
+            Self::ProposalUnfenced => "proposal-unfenced",
+            Self::EcmpSettleEarly => "ecmp-settle-early",
             Self::ForwardWithoutJoin => "forward-without-join",
             Self::FaultKeepsRole => "fault-keeps-role",
             Self::SwitchoverForPeerFault => "switchover-for-peer-fault",

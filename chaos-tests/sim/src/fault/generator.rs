@@ -122,20 +122,20 @@ impl Dice<'_> {
         let Some(&host) = self.shape.balanced().choose(self.rng) else {
             return steps;
         };
-        let is_shared = self.shape.redraws || self.shape.hosts[host].placement == Placement::All;
+        let is_ecmp = self.shape.redraws || self.shape.hosts[host].placement == Placement::All;
         for _ in 0..self.rng.random_range(1..=2) {
             let at_ms = self
                 .rng
-                .random_range(if is_shared { 400..700 } else { 0..1500 });
+                .random_range(if is_ecmp { 400..700 } else { 0..1500 });
             let change = self.change_of_server(host).after(at_ms);
             steps.push(change);
-            if is_shared && matches!(change.fault, Fault::Drain { .. }) {
+            if is_ecmp && matches!(change.fault, Fault::Drain { .. }) {
                 steps.extend(handshakes_around(host, at_ms));
                 steps.extend(handshakes_around(host, at_ms + change.for_ms));
             }
             // A second change may race with the `Settle` or the records caused by the first.
             if self.rng.random() {
-                let delay_ms = self.rng.random_range(0..if is_shared { 400 } else { 12 });
+                let delay_ms = self.rng.random_range(0..if is_ecmp { 400 } else { 12 });
                 steps.push(self.change_of_server(host).after(at_ms + delay_ms));
             }
         }
@@ -148,7 +148,7 @@ impl Dice<'_> {
             let reconnect = Fault::Reconnect { one_in }.lasting(0);
             steps.push(reconnect.after(self.rng.random_range(0..1000)));
         }
-        if is_shared {
+        if is_ecmp {
             for _ in 0..3 {
                 let count = self.rng.random_range(1..=8);
                 let idle_ms = self.rng.random_range(0..=1) * self.rng.random_range(500..10_000);

@@ -38,7 +38,7 @@ pub(super) struct Addresses {
     /// The last time at which node leases were off, or about to be turned off.
     plain_at: u64,
     /// For each virtual host, the newest ownership epoch in which a frame was sent.
-    newest_holdings: Vec<Option<Epoch>>,
+    newest_ownerships: Vec<Option<Epoch>>,
 }
 
 #[derive(Clone)]
@@ -67,18 +67,18 @@ impl Addresses {
             mode_changes: 0,
             has_node_leases: shape.needs_node_leases(),
             plain_at: 0,
-            newest_holdings: history.ownerships.clone(),
+            newest_ownerships: history.ownerships.clone(),
             atms: vec![history; shape.atms],
         }
     }
 
     /// Records the ownership epochs in which `atm` sends. Call this before checking its frames.
-    pub(super) fn follow_holdings(&mut self, cluster: &Cluster, atm: usize) {
+    pub(super) fn follow_ownerships(&mut self, cluster: &Cluster, atm: usize) {
         let ownerships = self.atms[atm].ownerships.iter_mut();
         for (ownership, role) in ownerships.zip(&cluster.atms[atm].roles) {
             match role {
-                AddressRole::Holder { since } => *ownership = *since,
-                AddressRole::Shared { .. } => *ownership = None,
+                AddressRole::Owner { since } => *ownership = *since,
+                AddressRole::Ecmp { .. } => *ownership = None,
                 AddressRole::None => {}
             }
         }
@@ -86,9 +86,12 @@ impl Addresses {
 
     /// Checks a frame that `atm` has sent for a virtual host.
     pub(super) fn check_sender(&mut self, checker: &mut Checker, atm: usize, host: usize) {
-        let (own, newest) = (self.atms[atm].ownerships[host], self.newest_holdings[host]);
+        let (own, newest) = (
+            self.atms[atm].ownerships[host],
+            self.newest_ownerships[host],
+        );
         self.holders += u64::from(own > newest);
-        self.newest_holdings[host] = newest.max(own);
+        self.newest_ownerships[host] = newest.max(own);
         if own.is_some() && own < newest {
             let message = format!(
                 "atm{} sends under the holding {own:?}, after {newest:?}",
@@ -108,7 +111,7 @@ impl Addresses {
         (0..cluster.atms.len()).for_each(|atm| self.check_lease_and_route(cluster, checker, atm));
         for host in 0..cluster.shape.hosts.len() {
             if !may_overlap {
-                check_single_holder(cluster, checker, host);
+                check_single_owner(cluster, checker, host);
             }
             if cluster.shape.hosts[host].is_floating {
                 (0..cluster.atms.len())
@@ -193,10 +196,10 @@ impl Addresses {
     }
 }
 
-fn check_single_holder(cluster: &Cluster, checker: &mut Checker, host: usize) {
+fn check_single_owner(cluster: &Cluster, checker: &mut Checker, host: usize) {
     let address = vip(host);
     let servers = Vec::from_iter(cluster.servers_of(host));
-    let holds = |atm: &usize| matches!(cluster.atms[*atm].roles[host], AddressRole::Holder { .. });
+    let holds = |atm: &usize| matches!(cluster.atms[*atm].roles[host], AddressRole::Owner { .. });
     if let [one, other, ..] = servers[..]
         && servers.iter().any(holds)
     {

@@ -88,8 +88,8 @@ impl Cluster {
             let hosts = self.shape.hosts.iter().zip(&atm.roles).enumerate();
             let mut shared = hosts.filter(|(_, (host, role))| {
                 // Connections that use an earlier forwarding method may pin an address to one ATM.
-                let is_shared = matches!(role, AddressRole::Shared { .. }) || !self.shape.redraws;
-                host.placement == Placement::All && is_shared
+                let is_ecmp = matches!(role, AddressRole::Ecmp { .. }) || !self.shape.redraws;
+                host.placement == Placement::All && is_ecmp
             });
             let routes = atm.machine.routes();
             if self.shape.needs_node_leases()

@@ -89,7 +89,7 @@ impl World<'_> {
                 mix(&mut self.fingerprint, u64::from_be_bytes(prefix));
                 self.checker.check_digest(index, (applied, digest));
             }
-            self.addresses.follow_holdings(&self.cluster, index);
+            self.addresses.follow_ownerships(&self.cluster, index);
             self.deliver_sent(index, forwarded_by);
         }
         self.deliver_late_replies();

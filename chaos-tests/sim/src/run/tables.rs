@@ -235,7 +235,7 @@ impl World<'_> {
             }
             let role = self.cluster.atms[active].roles[connection.host];
             let server = view.state_in_use(|state| record(state, connection));
-            if !matches!(role, AddressRole::Shared { .. }) && server.flatten().is_none() {
+            if !matches!(role, AddressRole::Ecmp { .. }) && server.flatten().is_none() {
                 return Err(format!("the connection of {client:?} gets no record"));
             }
         }

@@ -175,8 +175,8 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::WatchedGoesHome
         | Bug::LastRecordWins
         | Bug::AnyUserCloses
-        | Bug::WishUnfenced
-        | Bug::SharedSettleEarly
+        | Bug::ProposalUnfenced
+        | Bug::EcmpSettleEarly
         | Bug::ForwardWithoutJoin
         | Bug::FaultKeepsRole
         | Bug::SwitchoverForPeerFault
@@ -218,7 +218,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::OrphansForgotten
         | Bug::HomeServerDropped
         | Bug::HomeBeforeEntry
-        | Bug::LastingNotRecorded
+        | Bug::LongLivedNotRecorded
         | Bug::ShortRecorded
         | Bug::OverflowRefused
         | Bug::UntrackedForgotten => (3, "process,operation"),

@@ -89,7 +89,7 @@ impl Router {
                     SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
                     SyncEvent::Settle(..)
                     | SyncEvent::MarkHashed(_)
-                    | SyncEvent::Shared { .. }
+                    | SyncEvent::Ecmp { .. }
                     | SyncEvent::FindDatagram(_) => {
                         continue;
                     }

@@ -11,7 +11,7 @@ mod settle;
 
 use conf::Protocol;
 use model::Instant;
-use model::connections::ecmp::{RefSet, SharedChange};
+use model::connections::ecmp::{EcmpChange, RefSet};
 use model::connections::{Binding, ConnectionChange};
 use model::ids::{ServerId, VirtualServiceId};
 
@@ -125,21 +125,26 @@ impl Affinity {
         now: Instant,
         out: &mut impl Sink,
     ) -> Option<Resolution> {
-        use ConnectionChange::{Close, Open, Shared, Stick, Unstick};
+        use ConnectionChange::{Close, Open, Stick, Unstick};
         let (connections, flow) = (&mut cx.flows.connections, Flow::from_key);
         match (change, connections.owners.of(change.service())) {
-            (Shared(key, SharedChange::Record(binding, users)), ExpiryOwner::Local) => {
+            (
+                ConnectionChange::Ecmp(key, EcmpChange::Record(binding, users)),
+                ExpiryOwner::Local,
+            ) => {
                 match connections.find_current(flow(&key)) {
                     Some(id) => connections.entries[id].users = users,
                     None => ecmp::records::apply_record(cx, flow(&key), (binding, users), now),
                 }
                 return self.exclusive.apply_open(cx, flow(&key), binding, now);
             }
-            (Shared(key, change), _) => return self.ecmp.apply(cx, flow(&key), change, now, out),
-            (Open(key, binding), ExpiryOwner::Shared { .. }) => {
-                ecmp::records::apply_record(cx, flow(&key), (binding, RefSet::UNSHARED), now);
+            (ConnectionChange::Ecmp(key, change), _) => {
+                return self.ecmp.apply(cx, flow(&key), change, now, out);
             }
-            (Close(key), ExpiryOwner::Shared { .. }) => ecmp::records::apply_end(cx, flow(&key)),
+            (Open(key, binding), ExpiryOwner::Ecmp { .. }) => {
+                ecmp::records::apply_record(cx, flow(&key), (binding, RefSet::EXCLUSIVE), now);
+            }
+            (Close(key), ExpiryOwner::Ecmp { .. }) => ecmp::records::apply_end(cx, flow(&key)),
             (Open(key, binding), _) => {
                 return self.exclusive.apply_open(cx, flow(&key), binding, now);
             }

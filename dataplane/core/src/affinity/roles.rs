@@ -35,8 +35,8 @@ impl Affinity {
                 moved.insert(service.id);
                 changed.push((service.id, RefSet::ALL));
             } else if let (
-                ExpiryOwner::Shared { users: had, .. },
-                ExpiryOwner::Shared { users: has, .. },
+                ExpiryOwner::Ecmp { users: had, .. },
+                ExpiryOwner::Ecmp { users: has, .. },
             ) = (
                 before.of(service.id),
                 cx.flows.connections.owners.of(service.id),
@@ -47,7 +47,7 @@ impl Affinity {
         }
         let is_moved =
             |vip: &IpAddr| old.is_vip(*vip) && !is_same_ownership(old.role(*vip), new.role(*vip));
-        let has_come = |vip: &IpAddr| matches!(new.role(*vip), AddressRole::Holder { .. });
+        let has_come = |vip: &IpAddr| matches!(new.role(*vip), AddressRole::Owner { .. });
         let come = new.vips.iter().filter(|vip| is_moved(vip) && has_come(vip));
         let come: Vec<IpAddr> = come.copied().collect();
         if !come.is_empty() && cx.gate.check_lease(now).is_ok() {
@@ -75,25 +75,25 @@ impl Affinity {
             nic.neighbours.discard_queues();
         }
         self.give_up_if(cx, is_moved, DropReason::NotActive);
-        let shared = cx.shared_services();
-        let is_shared = |service| shared.contains(&service);
+        let shared = cx.ecmp_services();
+        let is_ecmp = |service| shared.contains(&service);
         // For an ECMP address, an entry without a record never determines the server.
         cx.flows
             .connections
             .forget_unrecorded_if(|service, record| {
-                is_moved(service) && !(is_shared(service) && record.is_local())
+                is_moved(service) && !(is_ecmp(service) && record.is_local())
             });
         self.exclusive.end_epoch(cx, is_moved, now);
         self.exclusive
             .in_doubt
-            .forget(|service| is_moved(service) && is_shared(service));
+            .forget(|service| is_moved(service) && is_ecmp(service));
         let table = &mut cx.routing.table;
         for service in table.services_mut().iter_mut().filter(|it| is_moved(it.id)) {
             service.homes.begin_epoch(now);
             service.outliers.clear();
             if old
                 .service_of(service.id)
-                .is_ok_and(|it| it.homes.is_shared())
+                .is_ok_and(|it| it.homes.is_ecmp())
             {
                 service.homes.note_untracked(now);
             }
@@ -105,12 +105,10 @@ impl Affinity {
 pub(crate) fn is_same_ownership(old: AddressRole, new: AddressRole) -> bool {
     match (old, new) {
         // The active ATM keeps its addresses when node leases begin or end.
-        (AddressRole::Holder { since: old }, AddressRole::Holder { since: new }) => {
+        (AddressRole::Owner { since: old }, AddressRole::Owner { since: new }) => {
             old == new || old.is_none() || new.is_none()
         }
-        (AddressRole::Shared { slot: old, .. }, AddressRole::Shared { slot: new, .. }) => {
-            old == new
-        }
+        (AddressRole::Ecmp { slot: old, .. }, AddressRole::Ecmp { slot: new, .. }) => old == new,
         (old, new) => old == new,
     }
 }
@@ -122,14 +120,14 @@ fn owners(table: &ServiceTable) -> ExpiryOwners {
     }
     let owner = |role| match role {
         AddressRole::None => ExpiryOwner::Other,
-        AddressRole::Holder { .. } => ExpiryOwner::Local,
-        AddressRole::Shared { slot, is_holder } => {
-            let closed = if is_holder {
+        AddressRole::Owner { .. } => ExpiryOwner::Local,
+        AddressRole::Ecmp { slot, is_owner } => {
+            let closed = if is_owner {
                 RefSet::ALL.without(roles.open_slots)
             } else {
                 RefSet::NONE
             };
-            ExpiryOwner::Shared {
+            ExpiryOwner::Ecmp {
                 slot,
                 users: closed.with(RefSet::only(slot)),
             }

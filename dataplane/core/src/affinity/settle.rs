@@ -133,7 +133,7 @@ impl Settler {
             self.record_from = id + 1;
             let (flow, binding) = connections[id].owner();
             if (connections.entries.is_old(id, now) || planted::is(Bug::ShortRecorded))
-                && !planted::is(Bug::LastingNotRecorded)
+                && !planted::is(Bug::LongLivedNotRecorded)
                 && exclusive.in_doubt.has_capacity_for(flow)
             {
                 if connections.owners.slot(flow.service()).is_some() {
@@ -163,20 +163,18 @@ fn settle<S: Sink>(
         return None;
     }
     match homes.role {
-        AddressRole::Holder { .. } => {}
-        AddressRole::Shared {
-            is_holder: true, ..
-        } => {
+        AddressRole::Owner { .. } => {}
+        AddressRole::Ecmp { is_owner: true, .. } => {
             let due = homes.all_recorded_at()?;
-            if now < due && !planted::is(Bug::SharedSettleEarly) {
+            if now < due && !planted::is(Bug::EcmpSettleEarly) {
                 return Some(due);
             }
         }
-        AddressRole::Shared { .. } | AddressRole::None => return None,
+        AddressRole::Ecmp { .. } | AddressRole::None => return None,
     }
     let due = match homes.settling {
         Settling::Ready(due) => due,
-        Settling::Scanning(_) if homes.is_shared() => now,
+        Settling::Scanning(_) if homes.is_ecmp() => now,
         Settling::Scanning(_)
             if homes.expects_unknown(now) && !planted::is(Bug::SettleWithoutWait) =>
         {

@@ -25,7 +25,7 @@ pub(super) const HOLD_MAX: Duration = Duration::from_secs(1);
 /// only after the log replies to its request (ADR-0037). The limit is twice [`LAG_MAX`], the lag
 /// that an ATM may have without losing its lease, because a request may have to wait for an earlier
 /// one.
-pub(super) const SHARED_HOLD_MAX: Duration = LAG_MAX.saturating_mul(2);
+pub(super) const ECMP_HOLD_MAX: Duration = LAG_MAX.saturating_mul(2);
 /// The longest UDP flow that is treated as a single request and reply, such as the A and AAAA
 /// queries of a DNS lookup. A flow that lasts longer is considered established.
 const EXCHANGE_MAX: Duration = Duration::from_secs(2);
@@ -396,7 +396,7 @@ mod tests {
 
     fn entry(protocol: Protocol, state: FlowState) -> Connection {
         Connection {
-            users: RefSet::UNSHARED,
+            users: RefSet::EXCLUSIVE,
             flow: Flow::new([192, 0, 2, 1].into(), 1, VirtualServiceId(1), 1),
             binding: ServerId(1).into(),
             reverse_key: None,

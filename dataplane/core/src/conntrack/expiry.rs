@@ -6,7 +6,7 @@ use conf::Protocol;
 use model::Instant;
 use model::planted::{self, Bug};
 
-use super::entry::{FlowState, GRACE, HOLD_MAX, LINGER, SHARED_HOLD_MAX};
+use super::entry::{ECMP_HOLD_MAX, FlowState, GRACE, HOLD_MAX, LINGER};
 use super::wheel::{ExpiryQueue, Wheel};
 use super::{Connection, Connections, Entries, Offers};
 use crate::FlowKey;
@@ -267,7 +267,7 @@ impl Connections {
             }
             let stays = self.timers.offers.contains(&entry.offer());
             let limit = match waits {
-                true if self.owners.slot(entry.flow.service()).is_some() => SHARED_HOLD_MAX,
+                true if self.owners.slot(entry.flow.service()).is_some() => ECMP_HOLD_MAX,
                 true => HOLD_MAX,
                 false => self.timers.timeout,
             };

@@ -393,7 +393,7 @@ impl Connections {
     /// close record was committed.
     pub(crate) fn reopened(&mut self, id: u32) {
         self.sync(id, SyncEvent::Reopened);
-        self.entries[id].users = RefSet::UNSHARED;
+        self.entries[id].users = RefSet::EXCLUSIVE;
     }
 
     /// Removes a connection. The caller must have taken its held packets.
@@ -452,7 +452,7 @@ impl Connections {
             held: None,
             sequence: 0,
             trust: Trust::None,
-            users: RefSet::UNSHARED,
+            users: RefSet::EXCLUSIVE,
         };
         self.unrecorded.add(&entry);
         if !record.relies_on_home() {

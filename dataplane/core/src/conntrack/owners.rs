@@ -6,7 +6,7 @@
 use conf::Protocol;
 use model::Instant;
 use model::connections::Binding;
-use model::connections::ecmp::{RefSet, SharedChange};
+use model::connections::ecmp::{EcmpChange, RefSet};
 use model::ids::VirtualServiceId;
 
 use super::entry::{Flow, FlowState};
@@ -24,7 +24,7 @@ pub(crate) enum ExpiryOwner {
     /// This ATM expires entries that have no record, or whose record lists one of `users`. `users`
     /// always contains this ATM's `slot`. If this ATM owns the address, it also contains all slots
     /// without an open lease.
-    Shared {
+    Ecmp {
         slot: u8,
         users: RefSet,
     },
@@ -54,17 +54,17 @@ impl ExpiryOwners {
     /// Returns this ATM's slot if the service is at an ECMP address.
     pub(crate) fn slot(&self, service: VirtualServiceId) -> Option<u8> {
         match self.of(service) {
-            ExpiryOwner::Shared { slot, .. } => Some(slot),
+            ExpiryOwner::Ecmp { slot, .. } => Some(slot),
             ExpiryOwner::Other | ExpiryOwner::Local => None,
         }
     }
 
     /// Returns the request that removes this ATM from a record's users, for an ECMP address.
-    pub(crate) fn leave_request(&self, entry: &Connection) -> Option<SharedChange> {
-        let ExpiryOwner::Shared { users, .. } = self.of(entry.flow.service()) else {
+    pub(crate) fn release_request(&self, entry: &Connection) -> Option<EcmpChange> {
+        let ExpiryOwner::Ecmp { users, .. } = self.of(entry.flow.service()) else {
             return None;
         };
-        Some(SharedChange::Leave {
+        Some(EcmpChange::Release {
             users: users.common(entry.users),
             last_epoch: self.last_epoch,
         })
@@ -75,7 +75,7 @@ impl ExpiryOwners {
             _ if !entry.record.is_recorded() => true,
             ExpiryOwner::Other => false,
             ExpiryOwner::Local => true,
-            ExpiryOwner::Shared { users, .. } => entry.users.overlaps(users),
+            ExpiryOwner::Ecmp { users, .. } => entry.users.overlaps(users),
         }
     }
 }
@@ -83,7 +83,7 @@ impl ExpiryOwners {
 impl Connections {
     /// Checks that there is capacity for a connection to wait for an ECMP record. The replicated
     /// table enforces `NumConnections`, so that local unrecorded entries cannot block new records.
-    pub(crate) fn admit_shared(&self) -> Result<(), DropReason> {
+    pub(crate) fn admit_ecmp(&self) -> Result<(), DropReason> {
         if self.entries.len() >= self.max.saturating_mul(3).min(ENTRIES_MAX) {
             return Err(DropReason::TableFull);
         }
@@ -91,7 +91,7 @@ impl Connections {
     }
 
     /// Applies a record and its users. This can revoke the right to forward, but never grants it.
-    pub(crate) fn apply_shared(
+    pub(crate) fn apply_ecmp(
         &mut self,
         id: u32,
         (binding, users): (Binding, RefSet),
@@ -154,7 +154,7 @@ impl Connections {
     }
 
     /// Adds the entry of a record that another ATM has made. Returns `None` at [`ENTRIES_MAX`].
-    pub(crate) fn adopt_shared(
+    pub(crate) fn adopt_ecmp(
         &mut self,
         flow: Flow,
         protocol: Protocol,
@@ -194,7 +194,7 @@ impl Connections {
     /// needed after a snapshot, which does not show when that user last forwarded a packet.
     pub(crate) fn restart_for_others(&mut self, id: u32, now: Instant) {
         let entry = &self.entries[id];
-        if let ExpiryOwner::Shared { slot, users } = self.owners.of(entry.flow.service())
+        if let ExpiryOwner::Ecmp { slot, users } = self.owners.of(entry.flow.service())
             && entry.users.overlaps(users.without(RefSet::only(slot)))
         {
             self.restart(id, now);

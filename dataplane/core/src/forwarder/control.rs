@@ -45,8 +45,8 @@ impl Forwarder {
         connections.clients.set_services(limited.map(|it| it.id));
         let services = table.services.iter();
         let with_homes = services.filter(|service| {
-            let is_shared = matches!(table.role(service.vip), AddressRole::Shared { .. });
-            !service.homes.current.is_empty() && !is_shared
+            let is_ecmp = matches!(table.role(service.vip), AddressRole::Ecmp { .. });
+            !service.homes.current.is_empty() && !is_ecmp
         });
         let in_doubt = &mut affinity.exclusive.in_doubt;
         in_doubt.set_services(with_homes.map(|service| service.id));
@@ -219,7 +219,7 @@ impl Forwarder {
         let flow = Flow::new(key.source, 0, service, 0);
         let compiled = pipeline.routing.table.service_of(service);
         let is_its_vip = compiled.is_ok_and(|it| it.vip == key.destination);
-        if !is_its_vip || !pipeline.is_shared(flow) {
+        if !is_its_vip || !pipeline.is_ecmp(flow) {
             return;
         }
         let mut out = Resolving::new(out);

@@ -88,10 +88,10 @@ impl Forwarder {
                 service.homes.note_untracked(now);
             }
         }
-        if (with.step, with.next) == (0, 0) && cx.routing.table.has_shared {
+        if (with.step, with.next) == (0, 0) && cx.routing.table.has_ecmp {
             // A snapshot contains no replies to this ATM's requests, so abandon the pending ECMP
             // connections. It also does not show what other ATMs dropped, so postpone settling.
-            let shared = cx.shared_services();
+            let shared = cx.ecmp_services();
             affinity.give_up_if(cx, |id| shared.contains(&id), DropReason::NotActive);
             for service in cx.routing.table.services_mut() {
                 service.homes.postpone(now);
@@ -178,11 +178,11 @@ impl FlowTracker {
             let (connections, protocol) = (&mut self.connections, table.protocol_of(flow));
             match connections.find_current(flow) {
                 Some(id) => {
-                    connections.apply_shared(id, (binding, users), now);
+                    connections.apply_ecmp(id, (binding, users), now);
                     connections.restart_for_others(id, now);
                     Some(id)
                 }
-                None => connections.adopt_shared(flow, protocol, (binding, users), now),
+                None => connections.adopt_ecmp(flow, protocol, (binding, users), now),
             }
         } else if let Some(id) = self.connections.find(flow) {
             self.drop_held_of(counters, id, self.flow_labels(flow), DropReason::NotActive);

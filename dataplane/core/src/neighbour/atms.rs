@@ -23,14 +23,14 @@ pub struct OtherAtms {
     pub elsewhere: bool,
     /// The address of the active ATM, if it is listed in `here`.
     pub active: Option<IpAddr>,
-    pub holders: Holders,
+    pub owners: Owners,
 }
 
 /// The ATMs that own the cluster's addresses. Each is `None` unless it is in [`OtherAtms::here`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Holders {
+pub struct Owners {
     pub by_address: BTreeMap<IpAddr, Option<IpAddr>>,
-    /// The holder of the gateways, which gets the packets to any address that is not listed. By
+    /// The owner of the gateways, which gets the packets to any address that is not listed. By
     /// default, the active ATM gets them.
     pub of_gateway: Option<IpAddr>,
 }
@@ -98,12 +98,12 @@ impl OtherAtms {
                 others.elsewhere |= !atm.witness || is_active;
             }
         }
-        let holder = |address| by_name.get(&state.holder_of(address)?.name).copied();
+        let owner = |address| by_name.get(&state.owner_of(address)?.name).copied();
         let mut gateways = current.config.nat.iter().flat_map(conf::Nat::gateways);
         let owned = state.leases().ownerships();
-        others.holders = Holders {
-            by_address: owned.map(|(it, _)| (it, holder(it))).collect(),
-            of_gateway: gateways.find_map(holder),
+        others.owners = Owners {
+            by_address: owned.map(|(it, _)| (it, owner(it))).collect(),
+            of_gateway: gateways.find_map(owner),
         };
         others
     }
@@ -184,9 +184,9 @@ impl AtmNeighbours {
     /// that ATM is unresolved, or if the frame's sender `from` may itself be an ATM.
     pub(crate) fn relay_to(&self, from: MacAddr, to: IpAddr) -> Option<MacAddr> {
         let config = self.config.as_ref()?;
-        let listed = config.holders.by_address.get(&to).copied();
-        let holder = listed.unwrap_or(config.holders.of_gateway.or(config.active));
-        let mac = self.neighbours.mac(self.neighbours.position(holder?)?)?;
+        let listed = config.owners.by_address.get(&to).copied();
+        let owner = listed.unwrap_or(config.owners.of_gateway.or(config.active));
+        let mac = self.neighbours.mac(self.neighbours.position(owner?)?)?;
         (self.owner(from) == Claimant::Foreign).then_some(mac)
     }
 
@@ -241,7 +241,7 @@ mod tests {
         let mut atms = AtmNeighbours::default();
         let here = vec![A, B];
         let others = OtherAtms {
-            holders: Default::default(),
+            owners: Default::default(),
             here,
             elsewhere,
             active,
@@ -318,7 +318,7 @@ mod tests {
         atms.learn(A, mac(1), Instant::BOOT);
         atms.learn(B, mac(2), Instant::BOOT);
         let others = OtherAtms {
-            holders: Default::default(),
+            owners: Default::default(),
             here: vec![B],
             elsewhere: false,
             active: Some(B),
@@ -346,7 +346,7 @@ mod tests {
         let ours = |address| address == IpAddr::from([10, 0, 0, 3]);
         let others = |state: &State| OtherAtms::from_state(state, ours, |_| true);
         let mut expected = OtherAtms {
-            holders: Default::default(),
+            owners: Default::default(),
             here: vec![A, B],
             elsewhere: false,
             active: None,

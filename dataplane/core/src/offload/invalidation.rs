@@ -123,7 +123,7 @@ fn forwards_alike(one: &CompiledService, other: &CompiledService) -> bool {
     let settings = |it: &CompiledService| (it.vip, it.protocol, it.outbound, it.server_port);
     let (sets, other_sets) = (one.homes.agreed(), other.homes.agreed());
     // At an ECMP address, an unrecorded flow must leave the fast path when its slot is remapped.
-    let keeps_homes = !one.homes.is_shared()
+    let keeps_homes = !one.homes.is_ecmp()
         || (sets.current == other_sets.current && sets.next == other_sets.next);
     is_same_ownership(one.homes.role, other.homes.role)
         && keeps_homes

@@ -63,8 +63,7 @@ impl FlowTracker {
         let may_be_unknown = |flow: &Flow| {
             let service = table.service_of(flow.service());
             protocol == Protocol::Tcp
-                && service
-                    .is_ok_and(|it| it.homes.unknown_until().is_some() || it.homes.is_shared())
+                && service.is_ok_and(|it| it.homes.unknown_until().is_some() || it.homes.is_ecmp())
         };
         // A removed service has no servers, so its UDP flows move to the service that took over the
         // port.
@@ -136,7 +135,7 @@ impl FlowTracker {
             return true;
         }
         let (key, seen) = (entry.flow.key(), self.connections.owners.homes_version);
-        let asked = match self.connections.owners.leave_request(entry) {
+        let asked = match self.connections.owners.release_request(entry) {
             Some(leave) => permit.share(key, leave, seen),
             None => permit.close(key),
         };

@@ -100,9 +100,8 @@ impl Pipeline {
     }
 
     #[inline(always)]
-    pub(crate) fn is_shared(&self, flow: Flow) -> bool {
-        self.routing.table.has_shared
-            && self.flows.connections.owners.slot(flow.service()).is_some()
+    pub(crate) fn is_ecmp(&self, flow: Flow) -> bool {
+        self.routing.table.has_ecmp && self.flows.connections.owners.slot(flow.service()).is_some()
     }
 
     pub(crate) fn handle_vip_packet<S: Sink>(
@@ -180,7 +179,7 @@ impl Pipeline {
         let flow = self.lookup_flow(client, vip, protocol, false)?;
         self.check_allowed(flow, false)?;
         let binding = match self.flows.connections.find(flow) {
-            _ if self.is_shared(flow) => ecmp::binding(&self.context(), flow)?,
+            _ if self.is_ecmp(flow) => ecmp::binding(&self.context(), flow)?,
             Some(id) => self.flows.connections[id].usable_binding()?,
             None => {
                 let home = schedule::home_of_unknown(&self.routing.table, flow, now);
@@ -197,9 +196,9 @@ impl Pipeline {
 
     /// Like [`Context::adopt`], but uses the quota of the connection's policy.
     fn adopt(&mut self, flow: Flow, home: ServerId, syn: Option<u32>, now: Instant) -> Option<u32> {
-        let is_shared = self.is_shared(flow);
+        let is_ecmp = self.is_ecmp(flow);
         let (affinity, cx) = &mut self.split();
-        let quota = if is_shared {
+        let quota = if is_ecmp {
             &mut affinity.ecmp.adoptions
         } else {
             &mut affinity.exclusive.adoptions

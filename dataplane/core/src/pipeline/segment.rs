@@ -56,14 +56,14 @@ impl Pipeline {
         if self.routing.table.restricts_clients {
             self.check_allowed(flow, segment.kind == SegmentKind::Syn)?;
         }
-        let is_shared = self.is_shared(flow);
+        let is_ecmp = self.is_ecmp(flow);
         let (
             Affinity {
                 exclusive, ecmp, ..
             },
             cx,
         ) = &mut self.split();
-        let decision = if is_shared {
+        let decision = if is_ecmp {
             ecmp.decide(cx, flow, segment, now, permit)
         } else {
             exclusive.decide(cx, flow, segment, &frame, now, permit)
@@ -104,7 +104,7 @@ impl Pipeline {
             }
         }
 
-        let exclusive_id = target.id.filter(|_| !is_shared);
+        let exclusive_id = target.id.filter(|_| !is_ecmp);
         if target.resets {
             self.labels.server = exclusive_id.is_none().then_some(target.binding.server);
             return self

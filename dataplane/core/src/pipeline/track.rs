@@ -131,9 +131,9 @@ impl Context<'_> {
         self.routing.table.service_mut_of(flow.service())
     }
 
-    pub(crate) fn shared_services(&self) -> BTreeSet<VirtualServiceId> {
+    pub(crate) fn ecmp_services(&self) -> BTreeSet<VirtualServiceId> {
         let services = self.routing.table.services().iter();
-        let shared = services.filter(|service| service.homes.is_shared());
+        let shared = services.filter(|service| service.homes.is_ecmp());
         shared.map(|service| service.id).collect()
     }
 

@@ -148,13 +148,13 @@ impl ServiceHomes {
     }
 
     /// Returns whether this ATM serves the service's VIP as an ECMP address (ADR-0037).
-    pub(crate) const fn is_shared(&self) -> bool {
-        matches!(self.role, AddressRole::Shared { .. })
+    pub(crate) const fn is_ecmp(&self) -> bool {
+        matches!(self.role, AddressRole::Ecmp { .. })
     }
 
     /// Returns whether this ATM is the service's only forwarder, provided that its lease is valid.
     pub(crate) const fn is_held(&self) -> bool {
-        matches!(self.role, AddressRole::Holder { .. })
+        matches!(self.role, AddressRole::Owner { .. })
     }
 
     /// Returns the time at which all ATMs were confirmed to have this version of the homes.
@@ -185,7 +185,7 @@ impl ServiceHomes {
         self.is_hashing = !self.agreed.next.is_empty()
             && match self.scheduler {
                 Scheduler::Auto => {
-                    self.activity.count_first_packet(now) || is_log_slow || self.is_shared()
+                    self.activity.count_first_packet(now) || is_log_slow || self.is_ecmp()
                 }
                 Scheduler::Maglev => {
                     self.activity.count_first_packet(now);
@@ -202,7 +202,7 @@ impl ServiceHomes {
     pub(crate) fn auto_hashes(&self, is_log_slow: bool, now: Instant) -> bool {
         self.scheduler == Scheduler::Auto
             && !self.agreed.next.is_empty()
-            && (self.activity.is_still_busy(now) || is_log_slow || self.is_shared())
+            && (self.activity.is_still_busy(now) || is_log_slow || self.is_ecmp())
     }
 
     /// Returns whether the service is busy and would schedule its next new connection by hash,
@@ -284,7 +284,7 @@ impl ServiceHomes {
     }
 
     /// Returns a connection's home if the `current` and `next` sets agree on it.
-    pub(crate) fn lasting(&self, flow: Flow) -> Option<ServerId> {
+    pub(crate) fn stable(&self, flow: Flow) -> Option<ServerId> {
         self.current(flow)
             .filter(|home| self.next(flow) == Some(*home))
     }
@@ -305,11 +305,11 @@ impl ServiceHomes {
     /// Returns the home of a flow that has no entry, if the flow may be a live connection.
     pub(crate) fn home_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
         match self.settling {
-            _ if self.is_shared() => self.current(flow),
+            _ if self.is_ecmp() => self.current(flow),
             _ if !self.expects_unknown(now) => None,
             Settling::Scanning(_) => self.current(flow),
             // A `Settle` may be in flight, so no new entry may depend on `current`.
-            Settling::Ready(_) => self.lasting(flow),
+            Settling::Ready(_) => self.stable(flow),
         }
     }
 

@@ -37,7 +37,7 @@ pub(crate) struct ServiceTable {
     pub(crate) reply_sources: ReplySources,
     pub(crate) roles: Roles,
     /// Set if this ATM serves any ECMP address.
-    pub(crate) has_shared: bool,
+    pub(crate) has_ecmp: bool,
     /// Set if some service has `allow=`.
     pub(crate) restricts_clients: bool,
     vip_ifaces: ConfigMap<AddressKey, IfaceId>,
@@ -228,7 +228,7 @@ impl ServiceTable {
                     // Disable passive checks for an ECMP address. No single ATM sees all of its
                     // handshakes, and none may decide on its own to avoid a home server.
                     passive_checks: service.passive_checks
-                        && !matches!(table.role(service.vip), AddressRole::Shared { .. }),
+                        && !matches!(table.role(service.vip), AddressRole::Ecmp { .. }),
                     outliers: Outliers::default(),
                 };
                 compiled.resume(service, old, now)
@@ -295,7 +295,7 @@ impl ServiceTable {
         let with_services = table.services.iter().map(|it| AddressKey::from(it.vip));
         Self {
             reply_sources: ReplySources::new(&table),
-            has_shared: services.iter().any(|service| service.homes.is_shared()),
+            has_ecmp: services.iter().any(|service| service.homes.is_ecmp()),
             restricts_clients: services
                 .iter()
                 .any(|it| !it.allow.is_empty() || !it.former_allow.is_empty()),

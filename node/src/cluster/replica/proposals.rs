@@ -178,7 +178,7 @@ mod tests {
         };
         let services = Vec::new();
         let settle = Command::Control(Control::Settle { epoch, services });
-        let known = Command::Control(Control::Known { epoch, version: 1 });
+        let known = Command::Control(Control::HomesInstalled { epoch, version: 1 });
         let epochs = [batch(1), settle, batch(0), known].map(|it| member_epoch(&it));
         assert_eq!(epochs, [Some(epoch), Some(epoch), None, None]);
     }

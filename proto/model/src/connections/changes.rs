@@ -2,7 +2,7 @@
 
 use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
-use crate::connections::ecmp::{Proposer, RefSet, SharedChange};
+use crate::connections::ecmp::{EcmpChange, Proposer, RefSet};
 use crate::connections::homes::HomeTable;
 use crate::connections::source_ports::{ServerTuple, SourcePorts};
 use crate::connections::sticky::{StickyKey, StickyTable};
@@ -78,12 +78,9 @@ impl RecordEditor<'_> {
                     .writer_role(self.catalog, epoch, change.service())
             });
             match (role, change) {
-                (None | Some(Ok(AddressRole::Holder { .. })), _) => {}
-                (
-                    Some(Ok(AddressRole::Shared { slot, .. })),
-                    ConnectionChange::Shared(key, change),
-                ) => {
-                    self.change_shared(Proposer { slot, seen }, key, change, &mut accepted);
+                (None | Some(Ok(AddressRole::Owner { .. })), _) => {}
+                (Some(Ok(AddressRole::Ecmp { slot, .. })), ConnectionChange::Ecmp(key, change)) => {
+                    self.change_ecmp(Proposer { slot, seen }, key, change, &mut accepted);
                     continue;
                 }
                 (Some(_), ConnectionChange::Open(key, _)) => {
@@ -93,7 +90,7 @@ impl RecordEditor<'_> {
                 (Some(_), _) => continue,
             }
             match change {
-                ConnectionChange::Shared(key, SharedChange::Record(binding, users))
+                ConnectionChange::Ecmp(key, EcmpChange::Record(binding, users))
                     if batch == 0 && users != RefSet::NONE =>
                 {
                     match self.open(key, binding) {
@@ -104,7 +101,7 @@ impl RecordEditor<'_> {
                         Err(refusal) => refused.push((key, refusal)),
                     }
                 }
-                ConnectionChange::Shared(..) => {}
+                ConnectionChange::Ecmp(..) => {}
                 ConnectionChange::Open(key, binding) => {
                     if let Err(refusal) = self.open(key, binding) {
                         refused.push((key, refusal));
@@ -230,7 +227,7 @@ impl Records {
     pub(crate) fn record_of(&self, key: ConnectionKey) -> ConnectionChange {
         match self.connections.record(&key) {
             Some((binding, users)) => {
-                ConnectionChange::Shared(key, SharedChange::Record(binding, users))
+                ConnectionChange::Ecmp(key, EcmpChange::Record(binding, users))
             }
             None => ConnectionChange::Close(key),
         }

@@ -20,7 +20,7 @@ impl RefSet {
     pub const NONE: Self = Self(0);
     pub const ALL: Self = Self(u8::MAX);
     /// The placeholder user of a record created for a non-ECMP address. No lease has this slot.
-    pub const UNSHARED: Self = Self(0x80);
+    pub const EXCLUSIVE: Self = Self(0x80);
 
     /// Returns the set that has only the lease in `slot`, which is below 7.
     #[must_use]
@@ -73,10 +73,10 @@ impl Proposal {
     }
 }
 
-/// The result of [`SharedChange::Take`].
+/// The result of [`EcmpChange::Acquire`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The proposer is a user of the record. It may forward the connection until it sends `Leave`.
+    /// The proposer is a user of the record. It may forward the connection until it sends `Release`.
     Granted,
     /// The proposer must try again, because the homes have changed or other ATMs must leave the
     /// record first.
@@ -89,18 +89,18 @@ pub enum Outcome {
 
 /// A request that concerns a connection record of an ECMP address, or the effect of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SharedChange {
+pub enum EcmpChange {
     /// Asks to become a user of the record. The reply echoes `ticket`.
-    Take { wish: Proposal, ticket: u16 },
+    Acquire { proposal: Proposal, ticket: u16 },
     /// Removes the proposer from the record's users. The closed leases in `users` are also removed,
     /// unless a lease was opened after `last_epoch`. That field holds the low bits of the latest
     /// epoch that the proposer saw.
-    Leave { users: RefSet, last_epoch: u32 },
+    Release { users: RefSet, last_epoch: u32 },
     /// Reports that a packet was dropped because it had no record, so `Settle` must wait.
     Postpone,
     /// The current contents of the record. This may be proposed only when a fork is merged.
     Record(Binding, RefSet),
-    /// The reply to a `Take` from the ATM whose lease is in `slot`. Any `Record` precedes this
+    /// The reply to a `Acquire` from the ATM whose lease is in `slot`. Any `Record` precedes this
     /// reply.
     Reply {
         slot: u8,
@@ -121,28 +121,28 @@ pub(crate) struct Proposer {
 
 impl RecordEditor<'_> {
     /// Applies a request, and appends its effects to `effects`.
-    pub(crate) fn change_shared(
+    pub(crate) fn change_ecmp(
         &mut self,
         proposer: Proposer,
         key: ConnectionKey,
-        change: SharedChange,
+        change: EcmpChange,
         effects: &mut Vec<ConnectionChange>,
     ) {
         let slot = proposer.slot;
-        let shared = |change| ConnectionChange::Shared(key, change);
+        let shared = |change| ConnectionChange::Ecmp(key, change);
         match change {
-            SharedChange::Take { wish, ticket } => {
-                let outcome = self.take(proposer, key, wish, effects);
+            EcmpChange::Acquire { proposal, ticket } => {
+                let outcome = self.take(proposer, key, proposal, effects);
                 if outcome == Outcome::Granted {
                     effects.push(self.records.record_of(key));
                 }
-                effects.push(shared(SharedChange::Reply {
+                effects.push(shared(EcmpChange::Reply {
                     slot,
                     ticket,
                     outcome,
                 }));
             }
-            SharedChange::Leave { users, last_epoch } => {
+            EcmpChange::Release { users, last_epoch } => {
                 let is_current = last_epoch == self.leases.last_epoch_bits();
                 let closed = users.without(self.leases.open_slots());
                 self.leave(
@@ -151,8 +151,8 @@ impl RecordEditor<'_> {
                 );
                 effects.push(self.records.record_of(key));
             }
-            SharedChange::Postpone => effects.push(shared(change)),
-            SharedChange::Record(..) | SharedChange::Reply { .. } | SharedChange::Contest => {}
+            EcmpChange::Postpone => effects.push(shared(change)),
+            EcmpChange::Record(..) | EcmpChange::Reply { .. } | EcmpChange::Contest => {}
         }
     }
 
@@ -160,16 +160,18 @@ impl RecordEditor<'_> {
         &mut self,
         proposer: Proposer,
         key: ConnectionKey,
-        wish: Proposal,
+        proposal: Proposal,
         effects: &mut Vec<ConnectionChange>,
     ) -> Outcome {
         let own = RefSet::only(proposer.slot);
         let record = self.records.connections.record(&key);
         if let Some((binding, users)) = record {
-            let moves = wish.server().is_some_and(|server| server != binding.server);
+            let moves = proposal
+                .server()
+                .is_some_and(|server| server != binding.server);
             let is_forced = moves && planted::is(Bug::LastRecordWins);
             let replaces = moves
-                && matches!(wish, Proposal::Replace(_))
+                && matches!(proposal, Proposal::Replace(_))
                 && (users == own || self.availability.is_given_up(key, binding.server));
             if !replaces && !is_forced {
                 self.records.connections.set_users(&key, users.with(own));
@@ -178,19 +180,19 @@ impl RecordEditor<'_> {
             // The other ATMs must leave the record first. Otherwise a lagging ATM would send the
             // new connection to the old server.
             if users.without(own).overlaps(self.leases.open_slots()) && !is_forced {
-                effects.push(ConnectionChange::Shared(key, SharedChange::Contest));
+                effects.push(ConnectionChange::Ecmp(key, EcmpChange::Contest));
                 return Outcome::Retry;
             }
         }
         let is_newer = |version: u32| version.wrapping_sub(proposer.seen).cast_signed() > 0;
         let homes = self.homes.services.get(&key.service);
-        if homes.is_some_and(|it| is_newer(it.version)) && !planted::is(Bug::WishUnfenced) {
+        if homes.is_some_and(|it| is_newer(it.version)) && !planted::is(Bug::ProposalUnfenced) {
             return Outcome::Retry;
         }
-        let Some(server) = wish.server() else {
+        let Some(server) = proposal.server() else {
             return Outcome::NoRecord;
         };
-        let has_room = match wish {
+        let has_room = match proposal {
             _ if record.is_some() => true,
             Proposal::Adopt(_) => {
                 self.records.connections.len() * 4 < self.catalog.connections_max() * 3

@@ -110,12 +110,10 @@ impl HomeTable {
         leases.check_writer(epoch)?;
         let mut released = Vec::new();
         for (id, version) in services {
-            let is_shared = match leases.writer_role(catalog, epoch, id) {
-                Ok(AddressRole::Holder { .. }) => false,
-                Ok(AddressRole::Shared {
-                    is_holder: true, ..
-                }) => true,
-                Ok(AddressRole::Shared { .. } | AddressRole::None) | Err(_) => continue,
+            let is_ecmp = match leases.writer_role(catalog, epoch, id) {
+                Ok(AddressRole::Owner { .. }) => false,
+                Ok(AddressRole::Ecmp { is_owner: true, .. }) => true,
+                Ok(AddressRole::Ecmp { .. } | AddressRole::None) | Err(_) => continue,
             };
             if let Some(homes) = self.services.get_mut(&id)
                 && (homes.version == version || planted::is(Bug::SettleAnyVersion))
@@ -124,7 +122,7 @@ impl HomeTable {
                 let set = std::mem::replace(&mut homes.current, homes.next.clone());
                 released.push((id, set));
                 homes.has_orphans = false;
-                if is_shared {
+                if is_ecmp {
                     // Advance the version, so that pending proposals for an old home create no
                     // records (ADR-0037).
                     homes.version = advance(&mut self.last_version);
@@ -145,7 +143,7 @@ impl HomeTable {
         leases.check_writer(epoch)?;
         let mut is_changed = false;
         for id in services {
-            if let Ok(AddressRole::Holder { .. }) = leases.writer_role(catalog, epoch, *id)
+            if let Ok(AddressRole::Owner { .. }) = leases.writer_role(catalog, epoch, *id)
                 && let Some(homes) = self.services.get_mut(id)
             {
                 is_changed |= !std::mem::replace(&mut homes.is_hashed, true);

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
-use crate::connections::ecmp::{Outcome, Proposal, RefSet, SharedChange};
+use crate::connections::ecmp::{EcmpChange, Outcome, Proposal, RefSet};
 use crate::connections::sharded::{Fnv, ShardKey, Sharded};
 use crate::connections::sticky::StickyKey;
 use crate::ids::{ServerId, VirtualServiceId};
@@ -69,7 +69,7 @@ pub enum ConnectionChange {
     /// [`Fork`](crate::state::fork::Fork) needs this.
     Stick(StickyKey, ServerId),
     /// A change to a connection of an ECMP address (ADR-0037).
-    Shared(ConnectionKey, SharedChange),
+    Ecmp(ConnectionKey, EcmpChange),
 }
 
 /// Size of an encoded change in bytes. The size is fixed, so batches need no length prefix per
@@ -87,9 +87,9 @@ const UNSTICK: u8 = 3;
 const STICK: u8 = 4;
 const JOIN: u8 = 5;
 const ADOPT: u8 = 6;
-const TAKE: u8 = 7;
+const ACQUIRE: u8 = 7;
 const REPLACE: u8 = 8;
-const LEAVE: u8 = 9;
+const RELEASE: u8 = 9;
 const POSTPONE: u8 = 10;
 const RECORD: u8 = 11;
 const CONTEST: u8 = 12;
@@ -102,14 +102,14 @@ impl ConnectionChange {
     /// Returns the affected connection, or `None` for the record of a sticky client.
     pub const fn key(&self) -> Option<&ConnectionKey> {
         match self {
-            Self::Open(key, _) | Self::Close(key) | Self::Shared(key, _) => Some(key),
+            Self::Open(key, _) | Self::Close(key) | Self::Ecmp(key, _) => Some(key),
             Self::Unstick(_) | Self::Stick(..) => None,
         }
     }
 
     pub const fn service(&self) -> VirtualServiceId {
         match self {
-            Self::Open(key, _) | Self::Close(key) | Self::Shared(key, _) => key.service,
+            Self::Open(key, _) | Self::Close(key) | Self::Ecmp(key, _) => key.service,
             Self::Unstick(client) | Self::Stick(client, _) => client.service,
         }
     }
@@ -118,7 +118,7 @@ impl ConnectionChange {
     ///
     /// The big-endian fields and their sizes in bytes are: kind (1), users (1), server (2), service
     /// (2), client port (2), client address (16; IPv4 is mapped as in RFC 4291 §2.5.5.2), source
-    /// port (2) and VIP port (2). Unused fields are zero. A [`SharedChange`] stores a ticket in the
+    /// port (2) and VIP port (2). Unused fields are zero. A [`EcmpChange`] stores a ticket in the
     /// source port field, or an epoch across the server and source port fields.
     pub fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
@@ -126,7 +126,7 @@ impl ConnectionChange {
             Self::Close(key) => fields(CLOSE, ServerId(0).into(), key),
             Self::Unstick(key) => fields(UNSTICK, ServerId(0).into(), &portless(*key)),
             Self::Stick(key, server) => fields(STICK, (*server).into(), &portless(*key)),
-            Self::Shared(key, change) => encode_shared(key, *change),
+            Self::Ecmp(key, change) => encode_ecmp(key, *change),
         }
     }
 
@@ -138,32 +138,32 @@ impl ConnectionChange {
             CLOSE => Ok(Self::Close(key)),
             UNSTICK => Ok(Self::Unstick(sticky(key))),
             STICK => Ok(Self::Stick(sticky(key), binding.server)),
-            kind => Ok(Self::Shared(key, decode_shared(kind, bytes[1], binding)?)),
+            kind => Ok(Self::Ecmp(key, decode_ecmp(kind, bytes[1], binding)?)),
         }
     }
 }
 
-fn encode_shared(key: &ConnectionKey, change: SharedChange) -> [u8; CHANGE_LEN] {
+fn encode_ecmp(key: &ConnectionKey, change: EcmpChange) -> [u8; CHANGE_LEN] {
     let (kind, byte, server, port) = match change {
-        SharedChange::Take { wish, ticket } => match wish {
+        EcmpChange::Acquire { proposal, ticket } => match proposal {
             Proposal::Join => (JOIN, 0, 0, ticket),
             Proposal::Adopt(server) => (ADOPT, 0, server.0, ticket),
-            Proposal::Open(server) => (TAKE, 0, server.0, ticket),
+            Proposal::Open(server) => (ACQUIRE, 0, server.0, ticket),
             Proposal::Replace(server) => (REPLACE, 0, server.0, ticket),
         },
-        SharedChange::Leave { users, last_epoch } => {
+        EcmpChange::Release { users, last_epoch } => {
             let [a, b, c, d] = last_epoch.to_be_bytes();
             (
-                LEAVE,
+                RELEASE,
                 users_byte(users),
                 u16::from_be_bytes([a, b]),
                 u16::from_be_bytes([c, d]),
             )
         }
-        SharedChange::Postpone => (POSTPONE, 0, 0, 0),
-        SharedChange::Record(binding, users) => return with_users(RECORD, binding, users, key),
-        SharedChange::Contest => (CONTEST, 0, 0, 0),
-        SharedChange::Reply {
+        EcmpChange::Postpone => (POSTPONE, 0, 0, 0),
+        EcmpChange::Record(binding, users) => return with_users(RECORD, binding, users, key),
+        EcmpChange::Contest => (CONTEST, 0, 0, 0),
+        EcmpChange::Reply {
             slot,
             ticket,
             outcome,
@@ -187,13 +187,13 @@ fn encode_shared(key: &ConnectionKey, change: SharedChange) -> [u8; CHANGE_LEN] 
     bytes
 }
 
-fn decode_shared(kind: u8, byte: u8, binding: Binding) -> Result<SharedChange, BadRecord> {
+fn decode_ecmp(kind: u8, byte: u8, binding: Binding) -> Result<EcmpChange, BadRecord> {
     let (server, ticket) = (
         binding.server,
         binding.source_port.map_or(0, NonZeroU16::get),
     );
-    let take = |wish| SharedChange::Take { wish, ticket };
-    let reply = |outcome| SharedChange::Reply {
+    let take = |proposal| EcmpChange::Acquire { proposal, ticket };
+    let reply = |outcome| EcmpChange::Reply {
         slot: byte,
         ticket,
         outcome,
@@ -201,15 +201,15 @@ fn decode_shared(kind: u8, byte: u8, binding: Binding) -> Result<SharedChange, B
     Ok(match kind {
         JOIN => take(Proposal::Join),
         ADOPT => take(Proposal::Adopt(server)),
-        TAKE => take(Proposal::Open(server)),
+        ACQUIRE => take(Proposal::Open(server)),
         REPLACE => take(Proposal::Replace(server)),
-        LEAVE => SharedChange::Leave {
+        RELEASE => EcmpChange::Release {
             users: parse_users(byte),
             last_epoch: u32::from(server.0) << 16 | u32::from(ticket),
         },
-        POSTPONE => SharedChange::Postpone,
-        RECORD => SharedChange::Record(binding, parse_users(byte)),
-        CONTEST => SharedChange::Contest,
+        POSTPONE => EcmpChange::Postpone,
+        RECORD => EcmpChange::Record(binding, parse_users(byte)),
+        CONTEST => EcmpChange::Contest,
         GRANTED => reply(Outcome::Granted),
         RETRY => reply(Outcome::Retry),
         NO_RECORD => reply(Outcome::NoRecord),
@@ -220,11 +220,11 @@ fn decode_shared(kind: u8, byte: u8, binding: Binding) -> Result<SharedChange, B
 
 /// Encodes the users as one byte, which is zero if the address never used ECMP.
 const fn users_byte(users: RefSet) -> u8 {
-    users.0 ^ RefSet::UNSHARED.0
+    users.0 ^ RefSet::EXCLUSIVE.0
 }
 
 const fn parse_users(byte: u8) -> RefSet {
-    RefSet(byte ^ RefSet::UNSHARED.0)
+    RefSet(byte ^ RefSet::EXCLUSIVE.0)
 }
 
 fn with_users(kind: u8, binding: Binding, users: RefSet, key: &ConnectionKey) -> [u8; CHANGE_LEN] {
@@ -408,7 +408,7 @@ impl ConnectionTable {
 
     /// Inserts a connection. The key must not be in the table yet.
     pub(crate) fn insert(&mut self, key: ConnectionKey, binding: Binding) {
-        let old = self.put(key, (binding, RefSet::UNSHARED));
+        let old = self.put(key, (binding, RefSet::EXCLUSIVE));
         debug_assert_eq!(old, None, "a connection keeps its server");
         let pair = (key.service, binding.server);
         *self.counts.entry(pair).or_default() += 1;

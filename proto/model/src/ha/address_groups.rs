@@ -22,7 +22,7 @@ pub struct AddressGroup {
     /// The names of the group's virtual hosts, in file order.
     pub virtual_hosts: Vec<String>,
     /// True with `active=all`.
-    pub is_shared: bool,
+    pub is_ecmp: bool,
     /// The ATMs listed in `prefer=`, in order of preference.
     pub prefer: Vec<String>,
     /// The names of the group's own tracked checks, as [`conf::Track`] displays them.
@@ -33,7 +33,7 @@ impl AddressGroup {
     /// Returns true for the group with no placement options, which follows the active ATM.
     #[must_use]
     pub fn is_default(&self) -> bool {
-        !self.is_shared && self.prefer.is_empty() && self.tracks.is_empty()
+        !self.is_ecmp && self.prefer.is_empty() && self.tracks.is_empty()
     }
 
     /// Returns the name of the group's first virtual host, or an empty string for the default
@@ -45,8 +45,7 @@ impl AddressGroup {
     }
 
     fn has_options_of(&self, other: &Self) -> bool {
-        (self.is_shared, &self.prefer, &self.tracks)
-            == (other.is_shared, &other.prefer, &other.tracks)
+        (self.is_ecmp, &self.prefer, &self.tracks) == (other.is_ecmp, &other.prefer, &other.tracks)
     }
 }
 
@@ -130,7 +129,7 @@ impl Catalog {
             let addresses = members.iter().filter_map(|it| sets.get(*it));
             group.addresses.extend(addresses.flatten());
             // Keep the VIP on one ATM while it has NAT connections that predate `active=all`.
-            group.is_shared = group.is_shared && !self.has_reply_address(&group.addresses);
+            group.is_ecmp = group.is_ecmp && !self.has_reply_address(&group.addresses);
             match groups.iter_mut().find(|it| it.has_options_of(&group)) {
                 Some(same) => {
                     same.addresses.extend(group.addresses);
@@ -154,13 +153,13 @@ impl Catalog {
 
 /// Combines the options of virtual hosts that must be on the same ATM.
 fn without_addresses(hosts: &[&VirtualHost]) -> AddressGroup {
-    let is_shared = !hosts.is_empty() && hosts.iter().all(|host| host.active == Active::All);
-    let preferring = hosts.iter().find(|it| !is_shared && !it.prefer.is_empty());
+    let is_ecmp = !hosts.is_empty() && hosts.iter().all(|host| host.active == Active::All);
+    let preferring = hosts.iter().find(|it| !is_ecmp && !it.prefer.is_empty());
     let tracks = hosts.iter().flat_map(|host| &host.tracks);
     AddressGroup {
         addresses: BTreeSet::new(),
         virtual_hosts: hosts.iter().map(|host| host.host.to_string()).collect(),
-        is_shared,
+        is_ecmp,
         prefer: preferring.map(|it| it.prefer.clone()).unwrap_or_default(),
         tracks: tracks.map(ToString::to_string).collect(),
     }
@@ -197,7 +196,7 @@ mod tests {
     /// Describes each group by its kind and the last two octets of its addresses.
     fn groups(state: &State) -> Vec<String> {
         let describe = |group: AddressGroup| {
-            let kind = match (group.is_default(), group.is_shared) {
+            let kind = match (group.is_default(), group.is_ecmp) {
                 (true, _) => "default",
                 (_, true) => "shared",
                 _ => "own",

@@ -32,10 +32,10 @@ impl LeaseTable {
     #[must_use]
     pub fn owner(&self, address: IpAddr) -> Owner {
         match self.ownership(address) {
-            Some(ownership) if ownership.is_shared => Owner::All {
-                coordinator: ownership.holder,
+            Some(ownership) if ownership.is_ecmp => Owner::All {
+                coordinator: ownership.owner,
             },
-            Some(ownership) => ownership.holder.map_or(Owner::Nobody, Owner::Node),
+            Some(ownership) => ownership.owner.map_or(Owner::Nobody, Owner::Node),
             None if self.has_node_leases() => Owner::Nobody,
             None => Owner::Leader,
         }

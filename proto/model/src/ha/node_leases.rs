@@ -78,7 +78,7 @@ pub struct LeaseTable {
     /// The last epoch assigned to a node lease or address owner. The leader epoch may be higher.
     pub(crate) last_epoch: Epoch,
     /// The last leader epoch that was also used for a node lease.
-    pub(crate) last_shared_epoch: Epoch,
+    pub(crate) last_reused_epoch: Epoch,
     /// The version of the homes that every ATM with an open lease has reported.
     pub(crate) known: u32,
 }
@@ -124,7 +124,7 @@ impl State {
                 if is_first {
                     // The first node lease reuses the active ATM's epoch, so `epoch` identifies it.
                     let addresses = self.all_addresses();
-                    self.edit_leases().hold_all(epoch, addresses);
+                    self.edit_leases().own_all(epoch, addresses);
                 }
                 true
             }
@@ -179,7 +179,7 @@ impl LeaseTable {
     }
 
     /// Returns true if every ATM that may forward has this version of the homes, or a later one.
-    pub fn is_known(&self, version: u32) -> bool {
+    pub fn are_homes_installed(&self, version: u32) -> bool {
         !self.has_node_leases() || is_at_least(self.known, version)
     }
 
@@ -231,8 +231,8 @@ impl LeaseTable {
         }
         // Reuse the leader epoch, so that the active ATM's engine stays in the same epoch when node
         // leases are turned on or off.
-        let epoch = if node == owner && (is_first || owned > self.last_shared_epoch) {
-            self.last_shared_epoch = owned;
+        let epoch = if node == owner && (is_first || owned > self.last_reused_epoch) {
+            self.last_reused_epoch = owned;
             owned
         } else {
             self.take_epoch()
@@ -257,7 +257,7 @@ impl LeaseTable {
         slots.fold(RefSet::NONE, RefSet::with)
     }
 
-    /// Returns the `last_epoch` value for `SharedChange::Leave`. The value changes whenever a lease
+    /// Returns the `last_epoch` value for `EcmpChange::Release`. The value changes whenever a lease
     /// is opened.
     #[expect(clippy::cast_possible_truncation, reason = "it is only compared")]
     pub fn last_epoch_bits(&self) -> u32 {
@@ -275,12 +275,12 @@ impl LeaseTable {
         let is_open = |lease: &Epoch| self.node_lease(*lease).is_some();
         for (address, ownership) in self.ownerships() {
             let is_valid = self.has_node_leases()
-                && ownership.holder.iter().all(is_open)
+                && ownership.owner.iter().all(is_open)
                 && ownership.epoch <= self.last_epoch()
                 && ownership.moving.as_ref().is_none_or(|moving| {
                     !moving.waits_for.is_empty()
                         && moving.waits_for.iter().chain(&moving.to).all(is_open)
-                        && (ownership.is_shared || ownership.holder.is_none())
+                        && (ownership.is_ecmp || ownership.owner.is_none())
                 });
             if !is_valid {
                 found.push(Violation::Ownership(address));
@@ -292,10 +292,14 @@ impl LeaseTable {
 impl LeaseEditor<'_> {
     /// Records that every ATM with an open lease has `version` of the homes. Fails unless `epoch`
     /// is the current leader epoch.
-    pub(crate) fn set_known(&mut self, epoch: Epoch, version: u32) -> Result<Response, Refusal> {
+    pub(crate) fn set_homes_installed(
+        &mut self,
+        epoch: Epoch,
+        version: u32,
+    ) -> Result<Response, Refusal> {
         self.leases.current_ownership(epoch)?;
-        let is_new =
-            !self.leases.is_known(version) && is_at_least(self.homes.last_version, version);
+        let is_new = !self.leases.are_homes_installed(version)
+            && is_at_least(self.homes.last_version, version);
         if is_new {
             self.leases.known = version;
         }
@@ -309,7 +313,7 @@ impl LeaseEditor<'_> {
         if !self.leases.has_node_leases() {
             return self.end_leases(Epoch(0));
         }
-        self.drop_holder(lease);
+        self.drop_owner(lease);
         true
     }
 

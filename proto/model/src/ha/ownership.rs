@@ -16,12 +16,12 @@ use crate::planted::{self, Bug};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ownership {
     /// The owner's node lease.
-    pub holder: Option<Epoch>,
+    pub owner: Option<Epoch>,
     /// True if the address is forwarded in ECMP mode.
-    pub is_shared: bool,
+    pub is_ecmp: bool,
     /// The fencing token for `Notify` programs. It increases whenever the owner changes.
     pub epoch: Epoch,
-    /// The move in progress, if any. Until it completes, only the owner in `holder` may forward.
+    /// The move in progress, if any. Until it completes, only the owner in `owner` may forward.
     pub moving: Option<PendingMove>,
 }
 
@@ -31,7 +31,7 @@ pub struct PendingMove {
     /// The next owner's node lease, or `None` if the address will have no owner.
     pub to: Option<Epoch>,
     /// True if the address will be an ECMP address.
-    pub is_shared: bool,
+    pub is_ecmp: bool,
     /// The state's last epoch when the move began.
     pub since: Epoch,
     /// The open leases that have not yet reported reaching `since`. Never empty.
@@ -44,21 +44,21 @@ pub enum AddressRole {
     /// The ATM acts only as a backup.
     None,
     /// The ATM owns the address, like the active ATM of a plain cluster.
-    Holder {
+    Owner {
         /// [`Ownership::epoch`], or `None` in a plain cluster.
         since: Option<Epoch>,
     },
     /// The ATM forwards in ECMP mode. The owner also does the housekeeping.
-    Shared {
+    Ecmp {
         /// The slot of this ATM's lease.
         slot: u8,
-        is_holder: bool,
+        is_owner: bool,
     },
 }
 
 impl AddressRole {
     /// The role for an address that belongs to whichever ATM has the leader lease.
-    pub const LEADER: Self = Self::Holder { since: None };
+    pub const LEADER: Self = Self::Owner { since: None };
 }
 
 impl Ownership {
@@ -66,8 +66,8 @@ impl Ownership {
     #[must_use]
     pub const fn target(&self) -> (Option<Epoch>, bool) {
         match &self.moving {
-            Some(moving) => (moving.to, moving.is_shared),
-            None => (self.holder, self.is_shared),
+            Some(moving) => (moving.to, moving.is_ecmp),
+            None => (self.owner, self.is_ecmp),
         }
     }
 }
@@ -92,13 +92,13 @@ impl LeaseTable {
         let (Some(lease), Some(ownership)) = (lease, self.ownership(address)) else {
             return self.default_role();
         };
-        let is_holder = ownership.holder == Some(lease.epoch);
-        if ownership.is_shared && (is_holder || ownership.moving.is_none()) {
+        let is_owner = ownership.owner == Some(lease.epoch);
+        if ownership.is_ecmp && (is_owner || ownership.moving.is_none()) {
             let slot = lease.slot;
-            AddressRole::Shared { slot, is_holder }
-        } else if is_holder {
+            AddressRole::Ecmp { slot, is_owner }
+        } else if is_owner {
             let since = Some(ownership.epoch);
-            AddressRole::Holder { since }
+            AddressRole::Owner { since }
         } else {
             AddressRole::None
         }
@@ -136,7 +136,7 @@ impl LeaseTable {
         let vip = catalog.services.get(&service).ok_or(Refusal::Unknown)?.vip;
         let role = self.address_role(vip, Some(epoch));
         if role == AddressRole::None {
-            return Err(Refusal::NotHolder(vip));
+            return Err(Refusal::NotOwner(vip));
         }
         Ok(role)
     }
@@ -149,11 +149,11 @@ impl LeaseEditor<'_> {
         epoch: Epoch,
         addresses: Vec<IpAddr>,
         to: Epoch,
-        is_shared: bool,
+        is_ecmp: bool,
     ) -> Result<Response, Refusal> {
         self.leases.current_ownership(epoch)?;
         self.leases.usable_lease(to)?;
-        let is_changed = self.move_addresses(addresses, Some(to), is_shared);
+        let is_changed = self.move_addresses(addresses, Some(to), is_ecmp);
         Ok(Response::Changed(is_changed))
     }
 
@@ -163,11 +163,11 @@ impl LeaseEditor<'_> {
         &mut self,
         mut addresses: Vec<IpAddr>,
         to: Option<Epoch>,
-        is_shared: bool,
+        is_ecmp: bool,
     ) -> bool {
         addresses.retain(|address| {
             let ownership = self.leases.ownership(*address);
-            ownership.map_or((None, false), Ownership::target) != (to, is_shared)
+            ownership.map_or((None, false), Ownership::target) != (to, is_ecmp)
         });
         if addresses.is_empty() {
             return false;
@@ -177,31 +177,31 @@ impl LeaseEditor<'_> {
         for address in &addresses {
             let ownership = self.leases.ownerships.entry(*address).or_default();
             let earlier = ownership.moving.take();
-            let is_open_to_all = ownership.is_shared && earlier.is_none();
+            let is_open_to_all = ownership.is_ecmp && earlier.is_none();
             let mut waits_for = earlier.map(|it| it.waits_for).unwrap_or_default();
-            if is_shared {
+            if is_ecmp {
                 // The owner keeps forwarding, but the other ATMs must wait for it to switch to ECMP
                 // mode.
-                if !ownership.is_shared {
-                    waits_for.extend(ownership.holder);
-                    ownership.is_shared = true;
+                if !ownership.is_ecmp {
+                    waits_for.extend(ownership.owner);
+                    ownership.is_ecmp = true;
                 }
             } else if is_open_to_all {
                 // The next owner is already forwarding, and stays in ECMP mode until the others
                 // stop.
                 waits_for.extend(open.iter().filter(|lease| Some(**lease) != to));
-                if ownership.holder != to {
-                    (ownership.holder, ownership.epoch) = (to, since);
+                if ownership.owner != to {
+                    (ownership.owner, ownership.epoch) = (to, since);
                 }
-            } else if ownership.holder != to {
-                waits_for.extend(ownership.holder.take());
+            } else if ownership.owner != to {
+                waits_for.extend(ownership.owner.take());
             }
             if planted::is(Bug::MoveWithoutBarrier) {
                 waits_for.clear();
             }
             ownership.moving = Some(PendingMove {
                 to,
-                is_shared,
+                is_ecmp,
                 since,
                 waits_for,
             });
@@ -224,10 +224,10 @@ impl LeaseEditor<'_> {
     }
 
     /// Gives every address to the first lease, whose ATM has served them all until now.
-    pub(crate) fn hold_all(&mut self, lease: Epoch, addresses: BTreeSet<IpAddr>) {
+    pub(crate) fn own_all(&mut self, lease: Epoch, addresses: BTreeSet<IpAddr>) {
         self.leases.known = self.homes.last_version.wrapping_sub(1);
         let ownership = Ownership {
-            holder: Some(lease),
+            owner: Some(lease),
             epoch: self.leases.last_epoch(),
             ..Ownership::default()
         };
@@ -237,10 +237,10 @@ impl LeaseEditor<'_> {
     }
 
     /// Removes a closed lease from all ownership records and moves.
-    pub(crate) fn drop_holder(&mut self, lease: Epoch) {
+    pub(crate) fn drop_owner(&mut self, lease: Epoch) {
         let mut served = BTreeSet::new();
         for (address, ownership) in &mut self.leases.ownerships {
-            if ownership.holder.take_if(|it| *it == lease).is_some() || ownership.is_shared {
+            if ownership.owner.take_if(|it| *it == lease).is_some() || ownership.is_ecmp {
                 served.insert(*address);
             }
             if let Some(moving) = &mut ownership.moving {
@@ -258,13 +258,13 @@ impl LeaseEditor<'_> {
         let mut finished = BTreeSet::new();
         self.leases.ownerships.retain(|address, ownership| {
             if let Some(moving) = ownership.moving.take_if(|it| it.waits_for.is_empty()) {
-                if ownership.holder != moving.to {
-                    (ownership.holder, ownership.epoch) = (moving.to, next);
+                if ownership.owner != moving.to {
+                    (ownership.owner, ownership.epoch) = (moving.to, next);
                 }
-                ownership.is_shared = moving.is_shared;
+                ownership.is_ecmp = moving.is_ecmp;
                 finished.insert(*address);
             }
-            ownership.holder.is_some() || ownership.is_shared || ownership.moving.is_some()
+            ownership.owner.is_some() || ownership.is_ecmp || ownership.moving.is_some()
         });
         if !finished.is_empty() {
             self.leases.last_epoch = next;

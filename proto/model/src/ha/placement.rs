@@ -186,16 +186,16 @@ mod tests {
 
     impl Rig {
         /// Returns the owner after one decision.
-        fn step(&mut self, holder: &str, states: &str, second: u64) -> String {
+        fn step(&mut self, owner: &str, states: &str, second: u64) -> String {
             let Self(placement, group, preempt) = self;
             let pool = PoolOrder {
                 atms: names("abc"),
                 preempt: *preempt,
             };
             let (atms, now) = (atms(states), Instant::BOOT + Duration::from_secs(second));
-            let id = atms.iter().find(|it| it.name == holder).map(|it| it.id);
+            let id = atms.iter().find(|it| it.name == owner).map(|it| it.id);
             let Some((to, why)) = placement.choose(group, id, &atms, &pool, now) else {
-                return holder.to_owned();
+                return owner.to_owned();
             };
             if why == Reason::Preferred {
                 placement.record_preemption(group.name(), id.unwrap(), to.name.to_owned(), now);
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn a_group_moves_only_to_an_atm_that_is_known_to_be_better() {
-        for (prefer, holder, states, next) in [
+        for (prefer, owner, states, next) in [
             ("cb", "a", "+++", "c"),
             ("cb", "a", "++n", "b"),
             ("cb", "c", "++-", "b"),
@@ -228,9 +228,9 @@ mod tests {
         ] {
             let mut rig = Rig(Placement::default(), group(prefer), None);
             assert_eq!(
-                rig.step(holder, states, 0),
+                rig.step(owner, states, 0),
                 next,
-                "{prefer} {holder} {states}"
+                "{prefer} {owner} {states}"
             );
         }
     }
@@ -275,11 +275,11 @@ mod tests {
     #[test]
     fn an_atm_whose_check_fails_whenever_it_holds_the_group_waits_longer_each_time() {
         let mut rig = Rig(Placement::default(), group("bc"), None);
-        let (mut holder, mut taken) = ("c".to_owned(), Vec::new());
+        let (mut owner, mut taken) = ("c".to_owned(), Vec::new());
         for second in 0..60 {
-            let states = if holder == "b" { "+c+" } else { "+++" };
-            holder = rig.step(&holder, states, second);
-            taken.extend((holder == "b").then_some(second));
+            let states = if owner == "b" { "+c+" } else { "+++" };
+            owner = rig.step(&owner, states, second);
+            taken.extend((owner == "b").then_some(second));
         }
         assert_eq!(taken, [0, 2, 14, 36]);
     }

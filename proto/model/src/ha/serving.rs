@@ -158,16 +158,16 @@ impl Serving {
         let status = |address: IpAddr| match (lease, state.leases().address_role(address, own)) {
             (None, _) | (_, AddressRole::None) => Status::NotOwner,
             _ if drops_all || dropped.contains(&address) => Status::Dropped,
-            (Some(lease), AddressRole::Holder { since }) => {
+            (Some(lease), AddressRole::Owner { since }) => {
                 Status::Owner(since.unwrap_or(token(lease)))
             }
-            (_, AddressRole::Shared { is_holder, .. }) => {
+            (_, AddressRole::Ecmp { is_owner, .. }) => {
                 // The owner must announce the address during a move, because no other ATM is
                 // forwarding it.
                 let is_moving = state
                     .ownership(address)
                     .is_some_and(|it| it.moving.is_some());
-                match attracted.contains(&address) || (is_holder && is_moving) {
+                match attracted.contains(&address) || (is_owner && is_moving) {
                     true => Status::Ecmp,
                     false => Status::Outranked,
                 }
@@ -210,7 +210,7 @@ impl Serving {
         };
         for group in cx.groups.iter() {
             let does_now = !group.addresses.is_disjoint(&self.attracted);
-            if !group.is_shared {
+            if !group.is_ecmp {
                 // When `active=all` is removed, keep announcing the address until it has moved to
                 // one owner.
                 attracted.extend(group.addresses.intersection(&self.attracted));

@@ -178,7 +178,7 @@ pub struct TieBreakerRules {
     leader_heard: Instant,
     better_heard: Instant,
     /// The time of the last beacon from an ATM that is waiting to take over.
-    wish_heard: Option<Instant>,
+    candidate_heard_at: Option<Instant>,
     /// The last standby that could take over, and the time of its beacon.
     ready_peer: Option<(NodeId, Instant)>,
     /// The lease length in the latest beacon.
@@ -214,7 +214,7 @@ impl TieBreakerRules {
             listening_since: now + START_GRACE + lease,
             leader_heard: Instant::BOOT,
             better_heard: Instant::BOOT,
-            wish_heard: None,
+            candidate_heard_at: None,
             ready_peer: None,
             peer_lease: Duration::ZERO,
             is_vip_taken: false,
@@ -245,7 +245,7 @@ impl TieBreakerRules {
         match beacon.role {
             Role::Standby => {}
             Role::Wants => {
-                self.wish_heard = Some(now);
+                self.candidate_heard_at = Some(now);
                 let own = lease.standalone_report(now).begun;
                 if (beacon.is_ready, beacon.epoch, Reverse(from))
                     > (self.is_ready(), own, Reverse(self.me))
@@ -501,7 +501,7 @@ impl TieBreakerRules {
         self.seen.tie_breaker?;
         let is_recent = |at: Instant| now < at + self.wait();
         // A leader must send beacons to keep a disconnected ATM from taking over.
-        let is_challenged = self.wish_heard.is_some_and(is_recent)
+        let is_challenged = self.candidate_heard_at.is_some_and(is_recent)
             || lease.renewals().any(|(_, it)| is_recent(it.at));
         let leads = lease.held(now).is_some() || lease.has_majority(self.lease, now);
         let interval = if self.is_probing() && !self.is_vip_taken && !self.requests.is_open() {

@@ -205,7 +205,7 @@ fn is_local(control: &Control) -> bool {
         | Control::AddToken { .. }
         | Control::RevokeToken { .. }
         | Control::Move { .. }
-        | Control::Known { .. }
+        | Control::HomesInstalled { .. }
         | Control::Merge(_) => false,
         // Allow only `End`, which an ATM serving alone uses to close its fork's node leases
         // (ADR-0036).

@@ -12,7 +12,7 @@ use crate::access::blocks::{BLOCKS_MAX, Block};
 use crate::command::{Command, Control, Refusal, Response};
 use crate::config::allow::intersect;
 use crate::config::numbering::Numbered;
-use crate::connections::ecmp::{RefSet, SharedChange};
+use crate::connections::ecmp::{EcmpChange, RefSet};
 use crate::connections::homes::HomeServer;
 use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
@@ -160,10 +160,10 @@ impl Merger {
             let Some((binding, users)) = wanted else {
                 continue;
             };
-            if is_same || users != RefSet::UNSHARED {
-                opened.push(ConnectionChange::Shared(
+            if is_same || users != RefSet::EXCLUSIVE {
+                opened.push(ConnectionChange::Ecmp(
                     key,
-                    SharedChange::Record(binding, users),
+                    EcmpChange::Record(binding, users),
                 ));
             } else {
                 opened.push(ConnectionChange::Open(key, binding));

@@ -308,11 +308,11 @@ impl State {
                 epoch,
                 addresses,
                 to,
-                is_shared,
-            } => self
-                .edit_leases()
-                .begin_move(epoch, addresses, to, is_shared),
-            Control::Known { epoch, version } => self.edit_leases().set_known(epoch, version),
+                is_ecmp,
+            } => self.edit_leases().begin_move(epoch, addresses, to, is_ecmp),
+            Control::HomesInstalled { epoch, version } => {
+                self.edit_leases().set_homes_installed(epoch, version)
+            }
             Control::Register { node, member } => roster.register(catalog, node, member),
             Control::SetAtmState {
                 name,
@@ -436,8 +436,8 @@ impl State {
     }
 
     /// Returns the node lease of an address's owner. The lease may be revoked.
-    pub fn holder_of(&self, address: IpAddr) -> Option<&NodeLease> {
-        self.leases.node_lease(self.ownership(address)?.holder?)
+    pub fn owner_of(&self, address: IpAddr) -> Option<&NodeLease> {
+        self.leases.node_lease(self.ownership(address)?.owner?)
     }
 
     /// See [`LeaseTable::last_epoch`].

@@ -56,12 +56,12 @@ pub(super) fn stored_examples() -> (Vec<Control>, State) {
         LeaseChange::End { above: Epoch(5) },
     ];
     let mut commands = Vec::from(changes.map(|change| Control::Lease { epoch, change }));
-    commands.push(Control::Known { epoch, version: 6 });
+    commands.push(Control::HomesInstalled { epoch, version: 6 });
     commands.push(Control::Move {
         epoch,
         addresses: vec![VIP],
         to: lease,
-        is_shared: true,
+        is_ecmp: true,
     });
     let mut state = three_leases();
     move_vip(&mut state, 1, true);
@@ -76,7 +76,7 @@ fn the_first_lease_is_the_active_atms_and_keeps_its_epoch_and_addresses() {
     assert_eq!(change(&mut state, open(2)), refused);
     change(&mut state, open(1));
     let since = Some(OWNED);
-    assert_eq!(roles(&state), [AddressRole::Holder { since }, NONE, NONE]);
+    assert_eq!(roles(&state), [AddressRole::Owner { since }, NONE, NONE]);
     change(&mut state, open(2));
     assert_eq!(change(&mut state, open(2)), refused);
 }
@@ -125,13 +125,13 @@ fn an_address_has_no_holder_until_the_last_one_has_reported_or_is_closed() {
             reached(&mut state, 0, since);
         }
         let since = Some(Epoch(since.0 + 1));
-        assert_eq!(roles(&state), [NONE, NONE, AddressRole::Holder { since }]);
+        assert_eq!(roles(&state), [NONE, NONE, AddressRole::Owner { since }]);
     }
 }
 
 #[test]
 fn sharing_begins_and_ends_without_interrupting_the_atm_that_stays() {
-    let shared = |slot, is_holder| AddressRole::Shared { slot, is_holder };
+    let shared = |slot, is_owner| AddressRole::Ecmp { slot, is_owner };
     let mut state = three_leases();
     let since = move_vip(&mut state, 0, true);
     assert_eq!(roles(&state), [shared(0, true), NONE, NONE]);
@@ -144,7 +144,7 @@ fn sharing_begins_and_ends_without_interrupting_the_atm_that_stays() {
     assert_eq!(roles(&state), [NONE, shared(1, true), NONE]);
     reached(&mut state, 2, since);
     let since = Some(since);
-    assert_eq!(roles(&state), [NONE, AddressRole::Holder { since }, NONE]);
+    assert_eq!(roles(&state), [NONE, AddressRole::Owner { since }, NONE]);
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn batches_are_fenced_by_their_lease_and_their_number() {
     );
     assert_eq!(
         state.leases.writer_role(&state.catalog, LEASES[1], service),
-        Err(Refusal::NotHolder(VIP))
+        Err(Refusal::NotOwner(VIP))
     );
     change(&mut state, LeaseChange::Revoke(LEASES[1]));
     assert_eq!(
@@ -194,10 +194,7 @@ fn a_fork_can_only_end_the_leases_and_raises_the_fencing_token() {
     assert!(!Fork::accepts(&lease(LeaseChange::Close(LEASES[1]))));
     let mut fork = Fork::new(group.clone());
     fork.apply(lease(LeaseChange::End { above: Epoch(0) }), &group);
-    assert_eq!(
-        roles(fork.state()),
-        [AddressRole::Holder { since: None }; 3]
-    );
+    assert_eq!(roles(fork.state()), [AddressRole::Owner { since: None }; 3]);
     assert!(fork.state().last_epoch() > group.last_epoch());
 }
 
@@ -333,12 +330,12 @@ fn three_leases() -> State {
 
 /// Moves the first address to one of [`LEASES`], and returns the epoch that the ATMs must reach for
 /// the move to complete.
-fn move_vip(state: &mut State, to: usize, is_shared: bool) -> Epoch {
+fn move_vip(state: &mut State, to: usize, is_ecmp: bool) -> Epoch {
     let control = Control::Move {
         epoch: OWNED,
         addresses: vec![VIP],
         to: LEASES[to],
-        is_shared,
+        is_ecmp,
     };
     assert_eq!(apply(state, control.clone()), Response::Changed(true));
     assert_eq!(apply(state, control), Response::Changed(false));

@@ -14,7 +14,7 @@ use conf::Protocol;
 use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
-use model::connections::ecmp::{Proposal, SharedChange};
+use model::connections::ecmp::{EcmpChange, Proposal};
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
@@ -126,7 +126,7 @@ impl Ecmp {
             let home = if planted::is(Bug::WatchedGoesHome) {
                 homes.current(flow)
             } else {
-                homes.lasting(flow)
+                homes.stable(flow)
             };
             if let Some(home) = home {
                 let id = self.entry_at_home(cx, (flow, home), found, segment, now, permit);
@@ -197,7 +197,7 @@ impl Ecmp {
             return Err(DropReason::RecordLimited);
         }
         cx.flows.connections.held.admit()?;
-        let wish = wish(cx, flow, wait.intent, recorded, now)?;
+        let proposal = proposal(cx, flow, wait.intent, recorded, now)?;
         let first = (packet.bytes(), wait.frame.offload);
         let id = if let (Some(id), Some(_)) = (found, recorded) {
             cx.flows.connections.reopen_held(id, first, now)?;
@@ -210,10 +210,10 @@ impl Ecmp {
                 if wait.intent != Intent::Unknown {
                     cx.flows.make_room(cx.counters, now, permit);
                 }
-                cx.flows.connections.admit_shared()?;
+                cx.flows.connections.admit_ecmp()?;
             }
             let service = cx.routing.table.service_of(flow.service())?;
-            let server = wish
+            let server = proposal
                 .and_then(Proposal::server)
                 .or_else(|| service.homes.current(flow));
             let binding = server.unwrap_or(Connection::NO_SERVER).into();
@@ -221,7 +221,7 @@ impl Ecmp {
             connections.open((flow, binding), service.protocol, record, Some(first), now)?
         };
         self.waits.insert(flow, wait, recorded);
-        self.request(cx, flow, wish, now, permit);
+        self.request(cx, flow, proposal, now, permit);
         Ok(cx.flows.connections[id].server())
     }
 }
@@ -256,7 +256,7 @@ pub(crate) fn binding(cx: &Context<'_>, flow: Flow) -> Result<Binding, DropReaso
 
 /// Returns the proposal for a connection. `recorded` is the server in its record, if any. Returns
 /// `None` if the proposal must wait until every ATM has the current version of the homes.
-fn wish(
+fn proposal(
     cx: &mut Context<'_>,
     flow: Flow,
     intent: Intent,
@@ -305,12 +305,12 @@ pub(crate) fn postpone_settle<S: Sink>(
 ) {
     let seen = cx.flows.connections.owners.homes_version;
     if let Ok(service) = cx.service_mut(flow)
-        && service.homes.current(flow) != service.homes.lasting(flow)
+        && service.homes.current(flow) != service.homes.stable(flow)
         && service
             .homes
             .last_postponed()
             .is_none_or(|last| now >= last + POSTPONE_INTERVAL)
-        && permit.share(flow.key(), SharedChange::Postpone, seen)
+        && permit.share(flow.key(), EcmpChange::Postpone, seen)
     {
         service.homes.postpone(now);
     }

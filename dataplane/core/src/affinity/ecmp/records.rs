@@ -9,10 +9,10 @@ use std::time::Duration;
 use conf::Protocol;
 use model::Instant;
 use model::connections::Binding;
-use model::connections::ecmp::{Outcome, Proposal, RefSet, SharedChange};
+use model::connections::ecmp::{EcmpChange, Outcome, Proposal, RefSet};
 use model::ids::ServerId;
 
-use super::{Ecmp, Intent, postpone_settle, wish};
+use super::{Ecmp, Intent, postpone_settle, proposal};
 use crate::affinity::Resolution;
 use crate::conntrack::{Flow, SegmentKind, SyncState};
 use crate::frame::FrameInfo;
@@ -118,14 +118,14 @@ impl Ecmp {
         &mut self,
         cx: &Context<'_>,
         flow: Flow,
-        wish: Option<Proposal>,
+        proposal: Option<Proposal>,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) {
         let (waits, seen) = (&mut self.waits, cx.flows.connections.owners.homes_version);
         let ticket = waits.last_ticket.wrapping_add(1);
-        if let (Some(wait), Some(wish)) = (waits.by_flow.get_mut(&flow), wish)
-            && permit.share(flow.key(), SharedChange::Take { wish, ticket }, seen)
+        if let (Some(wait), Some(proposal)) = (waits.by_flow.get_mut(&flow), proposal)
+            && permit.share(flow.key(), EcmpChange::Acquire { proposal, ticket }, seen)
         {
             (wait.ticket, wait.requests) = (Some(ticket), wait.requests + 1);
             waits.last_ticket = ticket;
@@ -181,7 +181,7 @@ impl Ecmp {
             Ok(permit) => permit,
             Err(fenced) => return Some(Resolution::Drop(id, fenced)),
         };
-        let reason = match wish(cx, flow, intent, recorded, now) {
+        let reason = match proposal(cx, flow, intent, recorded, now) {
             Ok(Some(Proposal::Join)) if has_no_record => DropReason::NoConnection,
             Ok(_) if wait.requests >= REQUESTS_MAX => DropReason::RecordRefused,
             Ok(Some(Proposal::Open(server)))
@@ -189,8 +189,8 @@ impl Ecmp {
             {
                 DropReason::HoldExpired
             }
-            Ok(wish) => {
-                self.request(cx, flow, wish, now, &mut permit);
+            Ok(proposal) => {
+                self.request(cx, flow, proposal, now, &mut permit);
                 return None;
             }
             Err(reason) => reason,
@@ -208,14 +208,14 @@ impl Ecmp {
         &mut self,
         cx: &mut Context<'_>,
         flow: Flow,
-        change: SharedChange,
+        change: EcmpChange,
         now: Instant,
         out: &mut impl Sink,
     ) -> Option<Resolution> {
         let own = cx.flows.connections.owners.slot(flow.service());
         match change {
-            SharedChange::Record(binding, users) => apply_record(cx, flow, (binding, users), now),
-            SharedChange::Reply {
+            EcmpChange::Record(binding, users) => apply_record(cx, flow, (binding, users), now),
+            EcmpChange::Reply {
                 slot,
                 ticket,
                 outcome,
@@ -226,17 +226,17 @@ impl Ecmp {
                     return self.apply_reply(cx, flow, wait, outcome, now, out);
                 }
             }
-            SharedChange::Contest => {
+            EcmpChange::Contest => {
                 if let Some(slot) = own {
                     yield_record(cx, flow, slot, now, out);
                 }
             }
-            SharedChange::Postpone => {
+            EcmpChange::Postpone => {
                 if let Ok(service) = cx.service_mut(flow) {
                     service.homes.postpone(now);
                 }
             }
-            SharedChange::Take { .. } | SharedChange::Leave { .. } => {}
+            EcmpChange::Acquire { .. } | EcmpChange::Release { .. } => {}
         }
         None
     }
@@ -294,9 +294,9 @@ pub(crate) fn apply_record(
     let connections = &mut cx.flows.connections;
     let protocol = cx.routing.table.protocol_of(flow);
     if let Some(id) = connections.find_current(flow) {
-        connections.apply_shared(id, record, now);
+        connections.apply_ecmp(id, record, now);
     } else if connections
-        .adopt_shared(flow, protocol, record, now)
+        .adopt_ecmp(flow, protocol, record, now)
         .is_none()
     {
         cx.counters.count_event(Event::RecordIgnored);

@@ -48,7 +48,7 @@ impl UnmatchedFragments {
     pub(crate) fn note(&mut self, cx: &Context<'_>, key: DatagramKey, now: Instant) {
         if matches!(
             cx.routing.table.role(key.destination),
-            AddressRole::Shared { .. }
+            AddressRole::Ecmp { .. }
         ) && cx.flows.fragments.unmatched(key) == 1
             && self.limit.take(now)
         {

@@ -139,9 +139,9 @@ impl InDoubt {
     }
 
     /// Removes the keys of services that have switched to ECMP. The log refuses their old records.
-    pub(crate) fn forget(&mut self, is_shared: impl Fn(VirtualServiceId) -> bool) {
+    pub(crate) fn forget(&mut self, is_ecmp: impl Fn(VirtualServiceId) -> bool) {
         let keys = self.keys.keys().copied();
-        let shared: Vec<Flow> = keys.filter(|flow| is_shared(flow.service())).collect();
+        let shared: Vec<Flow> = keys.filter(|flow| is_ecmp(flow.service())).collect();
         for flow in shared {
             self.remove(flow);
         }

@@ -234,7 +234,7 @@ impl Exclusive {
         };
         let homes = &service.homes;
         let is_hashed_home = homes.may_skip_record()
-            && (homes.lasting(flow) == Some(server)
+            && (homes.stable(flow) == Some(server)
                 || (planted::is(Bug::HomeIgnoresNext) && homes.current(flow) == Some(server)));
         (is_hashed_home && self.may_go_unrecorded(cx, flow, server, frame, now))
             || self.home_of_datagram(cx, flow, frame, now) == Some(server)
@@ -321,7 +321,7 @@ impl Exclusive {
     ) -> Result<Decision, DropReason> {
         let service = cx.service(flow)?;
         let home = self.home_of_datagram(cx, flow, frame, now).or_else(|| {
-            let home = service.homes.lasting(flow);
+            let home = service.homes.stable(flow);
             home.filter(|home| {
                 service.takes(*home) && self.may_go_unrecorded(cx, flow, *home, frame, now)
             })

@@ -11,7 +11,7 @@ use std::sync::{LazyLock, Mutex};
 use std::thread;
 
 use model::Instant;
-use model::connections::ecmp::SharedChange;
+use model::connections::ecmp::EcmpChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::VirtualServiceId;
@@ -96,7 +96,7 @@ impl Sink for Capture {
         self.recorder.relay(iface, head, body);
     }
 
-    fn share(&mut self, key: ConnectionKey, change: SharedChange, seen: u32) -> bool {
+    fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {
         self.recorder.share(key, change, seen)
     }
 

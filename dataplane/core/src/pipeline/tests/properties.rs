@@ -297,7 +297,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
             }
             Step::Others { active, all } => {
                 let others = OtherAtms {
-                    holders: Default::default(),
+                    owners: Default::default(),
                     here: OTHERS[..if all { 2 } else { 1 }]
                         .iter()
                         .map(|&v4| v4.into())

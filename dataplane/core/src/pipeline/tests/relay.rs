@@ -15,7 +15,7 @@ const CLIENT6: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0x2001, 0xdb8, 1, 0,
 
 pub(super) fn others(active: Option<Ipv4Addr>) -> OtherAtms {
     OtherAtms {
-        holders: Default::default(),
+        owners: Default::default(),
         here: vec![ACTIVE_ADDRESS.into(), THIRD_ADDRESS.into()],
         elsewhere: false,
         active: active.map(IpAddr::from),
@@ -236,7 +236,7 @@ fn disagreeing_atms_make_no_loop() {
             let others = [(me + 1) % 3, (me + 2) % 3];
             let active = others[beliefs >> me & 1];
             let other_atms = OtherAtms {
-                holders: Default::default(),
+                owners: Default::default(),
                 here: others.map(|other| ADDRESSES[other].into()).to_vec(),
                 elsewhere: false,
                 active: Some(ADDRESSES[active].into()),

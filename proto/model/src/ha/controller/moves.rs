@@ -78,17 +78,17 @@ impl Moves {
         group: &AddressGroup,
         candidates: &[Candidate<'_>],
     ) -> Option<(Control, Proposed)> {
-        let (state, is_shared) = (cx.state(), group.is_shared);
+        let (state, is_ecmp) = (cx.state(), group.is_ecmp);
         let target = |address: &IpAddr| state.ownership(*address).map(Ownership::target);
         let find = |id: NodeId| candidates.iter().find(|it| it.id == id).copied();
         // The group's addresses may be on different ATMs after a change of the configuration.
         let mut leases = group.addresses.iter().filter_map(|it| target(it)?.0);
         let owner = leases.find_map(|lease| find(state.leases().node_lease(lease)?.node));
         let (from, mut proposed) = (owner.map(|it| it.id), Proposed::default());
-        let to = if group.is_default() || is_shared {
+        let to = if group.is_default() || is_ecmp {
             // Keep an ECMP address with its current coordinator: any ATM can do that job, and a
             // move would create orphans.
-            let stays = owner.filter(|it| is_shared && !it.is_leaving);
+            let stays = owner.filter(|it| is_ecmp && !it.is_leaving);
             stays.or(find(cx.settings.me)).or(owner)?
         } else if let Some((to, why)) = self
             .placement
@@ -105,14 +105,14 @@ impl Moves {
         let misplaced = group
             .addresses
             .iter()
-            .filter(|it| target(it) != Some((Some(to), is_shared)));
+            .filter(|it| target(it) != Some((Some(to), is_ecmp)));
         let addresses = Some(Vec::from_iter(misplaced.copied())).filter(|it| !it.is_empty())?;
         Some((
             Control::Move {
                 epoch,
                 addresses,
                 to,
-                is_shared,
+                is_ecmp,
             },
             proposed,
         ))

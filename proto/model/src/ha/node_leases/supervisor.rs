@@ -185,9 +185,10 @@ impl Supervisor {
         } else if due.is_some_and(|(.., since)| now >= since.max(self.awake_since) + LAG_MAX) {
             Some(Cause::Lagging)
         } else {
-            let has_role = state.leases().ownerships().any(|(_, it)| {
-                it.is_shared || it.moving.is_some() || it.holder == Some(lease.epoch)
-            });
+            let has_role = state
+                .leases()
+                .ownerships()
+                .any(|(_, it)| it.is_ecmp || it.moving.is_some() || it.owner == Some(lease.epoch));
             (!state.needs_node_leases() && !has_role).then_some(Cause::Unneeded)
         }
     }
@@ -265,10 +266,10 @@ impl Supervisor {
         })
     }
 
-    /// Returns a `Known` command for the latest version of the homes that every ATM with an open
+    /// Returns a `HomesInstalled` command for the latest version of the homes that every ATM with an open
     /// lease has reported, unless that version is already recorded.
     fn known(&self, state: &State, epoch: Epoch) -> Option<Control> {
-        state.leases().ownerships().find(|(_, it)| it.is_shared)?;
+        state.leases().ownerships().find(|(_, it)| it.is_ecmp)?;
         let last = state.homes.last_version;
         let mut behind = 0;
         for lease in state.node_leases() {
@@ -278,7 +279,8 @@ impl Supervisor {
             }
         }
         let version = last.wrapping_sub(behind.cast_unsigned());
-        (!state.leases().is_known(version)).then_some(Control::Known { epoch, version })
+        (!state.leases().are_homes_installed(version))
+            .then_some(Control::HomesInstalled { epoch, version })
     }
 
     /// Returns the next command for reverting to a plain cluster, if the configuration does not
@@ -289,8 +291,8 @@ impl Supervisor {
             .filter(|it| !it.is_revoked && !state.needs_node_leases())?
             .epoch;
         let elsewhere = state.leases().ownerships().filter(|(_, ownership)| {
-            let (holder, is_shared) = ownership.target();
-            is_shared || holder.is_some_and(|holder| holder != to)
+            let (owner, is_ecmp) = ownership.target();
+            is_ecmp || owner.is_some_and(|owner| owner != to)
         });
         let addresses: Vec<IpAddr> = elsewhere.map(|(address, _)| address).collect();
         if !addresses.is_empty() {
@@ -298,7 +300,7 @@ impl Supervisor {
                 epoch,
                 addresses,
                 to,
-                is_shared: false,
+                is_ecmp: false,
             });
         }
         let change = LeaseChange::End { above: Epoch(0) };

@@ -83,17 +83,19 @@ impl Stored for Control {
                 epoch,
                 addresses: moved,
                 to,
-                is_shared,
+                is_ecmp,
             } => Change::MoveAddresses(store::MoveAddresses {
                 epoch: epoch.0,
                 addresses: addresses(moved),
                 to: to.0,
-                is_shared,
+                is_ecmp,
             }),
-            Self::Known { epoch, version } => Change::Known(store::Known {
-                epoch: epoch.0,
-                version,
-            }),
+            Self::HomesInstalled { epoch, version } => {
+                Change::HomesInstalled(store::HomesInstalled {
+                    epoch: epoch.0,
+                    version,
+                })
+            }
             Self::Register { node, member } => Change::Register(store::Register {
                 node: node.0,
                 member: Some(member.to_form()),
@@ -239,9 +241,9 @@ impl Stored for Control {
                 epoch: Epoch(form.epoch),
                 addresses: addresses_from(&form.addresses)?,
                 to: Epoch(form.to),
-                is_shared: form.is_shared,
+                is_ecmp: form.is_ecmp,
             },
-            Change::Known(known) => Self::Known {
+            Change::HomesInstalled(known) => Self::HomesInstalled {
                 epoch: Epoch(known.epoch),
                 version: known.version,
             },

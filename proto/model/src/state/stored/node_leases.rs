@@ -19,8 +19,8 @@ impl Stored for LeaseTable {
             .iter()
             .map(|(at, ownership)| store::Ownership {
                 address: to_bytes(*at),
-                holder: ownership.holder.map(|lease| lease.0),
-                is_shared: ownership.is_shared,
+                owner: ownership.owner.map(|lease| lease.0),
+                is_ecmp: ownership.is_ecmp,
                 epoch: ownership.epoch.0,
                 moving: ownership.moving.as_ref().map(Stored::to_form),
             });
@@ -28,7 +28,7 @@ impl Stored for LeaseTable {
             open: self.open.values().map(Stored::to_form).collect(),
             ownerships: ownerships.collect(),
             last_epoch: self.last_epoch.0,
-            last_shared_epoch: self.last_shared_epoch.0,
+            last_reused_epoch: self.last_reused_epoch.0,
             known: self.known,
         }
     }
@@ -36,8 +36,8 @@ impl Stored for LeaseTable {
     fn from_form(form: store::NodeLeases) -> Result<Self, MalformedRecord> {
         let ownerships = form.ownerships.into_iter().map(|form| {
             let ownership = Ownership {
-                holder: form.holder.map(Epoch),
-                is_shared: form.is_shared,
+                owner: form.owner.map(Epoch),
+                is_ecmp: form.is_ecmp,
                 epoch: Epoch(form.epoch),
                 moving: form.moving.map(PendingMove::from_form).transpose()?,
             };
@@ -50,7 +50,7 @@ impl Stored for LeaseTable {
             open: open.map(|lease| (lease.epoch, lease)).collect(),
             ownerships: ownerships.collect::<Result<_, MalformedRecord>>()?,
             last_epoch: Epoch(form.last_epoch),
-            last_shared_epoch: Epoch(form.last_shared_epoch),
+            last_reused_epoch: Epoch(form.last_reused_epoch),
             known: form.known,
         })
     }
@@ -92,7 +92,7 @@ impl Stored for PendingMove {
     fn to_form(&self) -> store::PendingMove {
         store::PendingMove {
             to: self.to.map(|lease| lease.0),
-            is_shared: self.is_shared,
+            is_ecmp: self.is_ecmp,
             since: self.since.0,
             waits_for: self.waits_for.iter().map(|lease| lease.0).collect(),
         }
@@ -101,7 +101,7 @@ impl Stored for PendingMove {
     fn from_form(form: store::PendingMove) -> Result<Self, MalformedRecord> {
         Ok(Self {
             to: form.to.map(Epoch),
-            is_shared: form.is_shared,
+            is_ecmp: form.is_ecmp,
             since: Epoch(form.since),
             waits_for: form.waits_for.into_iter().map(Epoch).collect(),
         })

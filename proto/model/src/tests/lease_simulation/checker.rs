@@ -95,7 +95,7 @@ impl Checker {
         self.lengths.extend(length);
         for (address, last) in ADDRESSES.map(IpAddr::V4).iter().zip(&mut self.tokens) {
             let token = match truth.ownership(*address) {
-                Some(ownership) => ownership.holder.map(|_| ownership.epoch),
+                Some(ownership) => ownership.owner.map(|_| ownership.epoch),
                 None => (truth.node_leases().count() == 0).then(|| truth.last_epoch()),
             };
             if token.is_some_and(|token| token < std::mem::replace(last, token)) {
@@ -184,11 +184,11 @@ impl Checker {
         for (at, role) in atms.roles(me).into_iter().enumerate() {
             let forwards = |it| atms.roles(it)[at] != AddressRole::None;
             let owns = |it| atms.status(it, at).token().is_some();
-            if matches!(role, AddressRole::Holder { .. }) && atms.others(me).any(forwards) {
+            if matches!(role, AddressRole::Owner { .. }) && atms.others(me).any(forwards) {
                 return Err(Violation::TwoHolders(node_id(me), ADDRESSES[at].into()));
             } else if owns(me) && atms.others(me).any(owns) {
                 return Err(Violation::TwoOwners(node_id(me), ADDRESSES[at].into()));
-            } else if matches!(role, AddressRole::Shared { .. })
+            } else if matches!(role, AddressRole::Ecmp { .. })
                 && !may_lag
                 && version < Some(self.truth.leases.known)
             {

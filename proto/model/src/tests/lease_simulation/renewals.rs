@@ -81,11 +81,11 @@ impl World {
         let host = &self.hosts[peer];
         let hangs_until = host.paused_until.max(host.engine_hangs_until);
         let atms = Atms::new(&self.hosts, &self.processes, self.now);
-        let is_holder = |role: &_| matches!(role, AddressRole::Holder { .. });
+        let is_owner = |role: &_| matches!(role, AddressRole::Owner { .. });
         if request.probes_vips
             && self.net.answers_probes
             && self.now >= hangs_until.max(self.net.unplugged_until[peer])
-            && atms.roles(peer).iter().any(is_holder)
+            && atms.roles(peer).iter().any(is_owner)
         {
             self.receive_frame(me, Event::VipClaimed);
         }

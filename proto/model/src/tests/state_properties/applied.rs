@@ -403,7 +403,7 @@ fn clients_stick(before: &State, after: &State, response: &Response) -> Checked 
                         expected.insert(client, binding.server);
                     }
                 }
-                ConnectionChange::Stick(..) | ConnectionChange::Shared(..) => {
+                ConnectionChange::Stick(..) | ConnectionChange::Ecmp(..) => {
                     unreachable!("histories have no merge")
                 }
                 ConnectionChange::Unstick(client) => {

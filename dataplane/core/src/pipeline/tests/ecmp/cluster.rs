@@ -78,13 +78,13 @@ impl History {
             }
             995..997 => {
                 self.cluster.restart(atm);
-                if self.cluster.state.holder_of(VIP.into()).is_none() {
+                if self.cluster.state.owner_of(VIP.into()).is_none() {
                     self.cluster.give(VIP, atm, true);
                 }
             }
             _ => {
-                let is_shared = self.below(4) > 0;
-                self.cluster.give(VIP, atm, is_shared);
+                let is_ecmp = self.below(4) > 0;
+                self.cluster.give(VIP, atm, is_ecmp);
             }
         }
         self.check();
@@ -127,10 +127,10 @@ impl History {
         let atm = &mut self.cluster.atms[atm];
         if let Some(Command::Connections { changes, .. }) = atm.proposed.front() {
             let opening = changes.iter().filter(|it| {
-                use model::connections::ecmp::SharedChange::Take;
+                use model::connections::ecmp::EcmpChange::Acquire;
                 matches!(
                     it,
-                    ConnectionChange::Open(..) | ConnectionChange::Shared(_, Take { .. })
+                    ConnectionChange::Open(..) | ConnectionChange::Ecmp(_, Acquire { .. })
                 )
             });
             for key in opening.filter_map(ConnectionChange::key) {
@@ -255,8 +255,8 @@ fn each_planted_bug_is_found() {
         Bug::WatchedGoesHome,
         Bug::LastRecordWins,
         Bug::AnyUserCloses,
-        Bug::WishUnfenced,
-        Bug::SharedSettleEarly,
+        Bug::ProposalUnfenced,
+        Bug::EcmpSettleEarly,
         Bug::ForwardWithoutJoin,
     ] {
         let _planted = on_this_thread(bug);

@@ -73,7 +73,7 @@ fn connections_survive_sharing_and_its_end() {
         assert_eq!(cluster.after_commit(1, &segment(7, ACK)), before);
         assert_eq!(
             cluster.users(7),
-            Some(RefSet::UNSHARED.with(RefSet::only(1)))
+            Some(RefSet::EXCLUSIVE.with(RefSet::only(1)))
         );
         let _held_or_sent = cluster.receive(2, &segment(8, SYN));
         cluster.run();
@@ -88,7 +88,7 @@ fn connections_survive_sharing_and_its_end() {
             .routing
             .table
             .role(VIP.into());
-        assert!(matches!(role, AddressRole::Holder { .. }), "{role:?}");
+        assert!(matches!(role, AddressRole::Owner { .. }), "{role:?}");
         assert_eq!(cluster.at_once(1, &segment(7, ACK)), before);
         assert_eq!(cluster.at_once(1, &segment(8, ACK)), during);
     }

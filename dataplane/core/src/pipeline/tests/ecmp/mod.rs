@@ -189,12 +189,12 @@ impl Cluster {
         });
     }
 
-    fn give(&mut self, address: Ipv4Addr, atm: usize, is_shared: bool) {
+    fn give(&mut self, address: Ipv4Addr, atm: usize, is_ecmp: bool) {
         self.control(Control::Move {
             epoch: OWNERSHIP,
             addresses: vec![address.into()],
             to: self.atms[atm].lease,
-            is_shared,
+            is_ecmp,
         });
     }
 
@@ -241,7 +241,7 @@ impl Cluster {
             .map(|(_, (_, version))| *version)
             .min()
             .unwrap();
-        self.control(Control::Known {
+        self.control(Control::HomesInstalled {
             epoch: OWNERSHIP,
             version,
         });
@@ -435,7 +435,7 @@ impl Atm {
         let opened = take(&mut out.opened).into_iter();
         let opened = opened.map(|(key, binding)| ConnectionChange::Open(key, binding));
         let shared = take(&mut out.shared).into_iter();
-        let shared = shared.map(|(key, change, _)| ConnectionChange::Shared(key, change));
+        let shared = shared.map(|(key, change, _)| ConnectionChange::Ecmp(key, change));
         let changes: Vec<_> = closed.chain(opened).chain(shared).collect();
         if !changes.is_empty() {
             self.batch += 1;
