@@ -7,17 +7,9 @@ use proptest::prelude::*;
 use tokio::io::AsyncWriteExt as _;
 
 use super::*;
+use BuiltInAgent::{Dns, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
 
-const AGENTS: [BuiltInAgent; 8] = [
-    BuiltInAgent::Http,
-    BuiltInAgent::Smtp,
-    BuiltInAgent::Pop,
-    BuiltInAgent::Imap,
-    BuiltInAgent::Ftp,
-    BuiltInAgent::Nntp,
-    BuiltInAgent::Dns,
-    BuiltInAgent::Ldap,
-];
+const AGENTS: [BuiltInAgent; 8] = [Http, Smtp, Pop, Imap, Ftp, Nntp, Dns, Ldap];
 
 /// Fragments of real responses, so that random input sometimes gets past the greeting.
 const FRAGMENTS: [&[u8]; 26] = [
@@ -116,7 +108,7 @@ proptest! {
     #[test]
     fn pieces_make_no_difference(agent in 0..AGENTS.len(), bytes in server_bytes(), piece in 1_usize..64) {
         // Skip DNS, whose query ID differs between runs.
-        prop_assume!(AGENTS[agent] != BuiltInAgent::Dns);
+        prop_assume!(AGENTS[agent] != Dns);
         let whole = run_against(AGENTS[agent], &bytes, usize::MAX);
         let pieces = run_against(AGENTS[agent], &bytes, piece);
         prop_assert_eq!(whole.is_ok(), pieces.is_ok());
@@ -127,26 +119,17 @@ proptest! {
 #[test]
 fn the_fragments_reach_the_end() {
     for (agent, server_bytes) in [
-        (BuiltInAgent::Smtp, "220 x\r\n250-\r\n250 x\r\n"),
-        (BuiltInAgent::Pop, "+OK\r\n+OK\r\n.\r\n"),
-        (BuiltInAgent::Pop, "+OK\r\n-ERR\r\n+OK\r\n"),
-        (
-            BuiltInAgent::Imap,
-            "* OK x\r\n* CAPABILITY IMAP4rev1\r\na2 OK\r\n",
-        ),
-        (
-            BuiltInAgent::Ftp,
-            "220-x\r\n.\r\n220 x\r\n500 x\r\n200 x\r\n",
-        ),
-        (BuiltInAgent::Nntp, "200 x\r\n101 x\r\n.\r\n"),
-        (
-            BuiltInAgent::Http,
-            "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n",
-        ),
+        (Smtp, "220 x\r\n250-\r\n250 x\r\n"),
+        (Pop, "+OK\r\n+OK\r\n.\r\n"),
+        (Pop, "+OK\r\n-ERR\r\n+OK\r\n"),
+        (Imap, "* OK x\r\n* CAPABILITY IMAP4rev1\r\na2 OK\r\n"),
+        (Ftp, "220-x\r\n.\r\n220 x\r\n500 x\r\n200 x\r\n"),
+        (Nntp, "200 x\r\n101 x\r\n.\r\n"),
+        (Http, "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n"),
     ] {
         for piece in [1, 7, 1000] {
             run_against(agent, server_bytes.as_bytes(), piece).unwrap();
         }
     }
-    run_against(BuiltInAgent::Ldap, FRAGMENTS[21], 1).unwrap();
+    run_against(Ldap, FRAGMENTS[21], 1).unwrap();
 }

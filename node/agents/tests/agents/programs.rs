@@ -25,8 +25,18 @@ fn agent(name: &str, arguments: &[&str]) -> Command {
     command
 }
 
-fn run(name: &str, arguments: &[&str]) -> Output {
-    agent(name, arguments).output().unwrap()
+/// Runs an agent, and asserts that its exit status is `code`.
+#[track_caller]
+fn run(name: &str, arguments: &[&str], code: i32) -> Output {
+    let output = agent(name, arguments).output().unwrap();
+    let found = output.status.code();
+    assert_eq!(found, Some(code), "{name} {arguments:?}: {output:?}");
+    output
+}
+
+#[track_caller]
+fn run_tcp(name: &str, port: &str, options: &[&str], code: i32) -> Output {
+    run(name, &[&["127.0.0.1", port, "1"], options].concat(), code)
 }
 
 fn stderr(output: &Output) -> &str {
@@ -84,8 +94,7 @@ fn healthy_is_0_and_silence() {
             &["--timeout", "30s", "127.0.0.1", &port, "1"],
             &["127.0.0.1", &port, "1", "--timeout=30s", "--plain"],
         ] {
-            let output = run(name, arguments);
-            assert_eq!(output.status.code(), Some(0), "{name}: {output:?}");
+            let output = run(name, arguments, 0);
             assert!(
                 output.stdout.is_empty() && output.stderr.is_empty(),
                 "{output:?}"
@@ -102,8 +111,7 @@ fn under_its_own_name_the_first_argument_names_the_agent() {
         ("popAgent", 1, "expected +OK"),
         ("gopherAgent", 2, "Agents: smtpAgent popAgent"),
     ] {
-        let output = run("atm-agent", &[name, "127.0.0.1", &port, "1"]);
-        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        let output = run("atm-agent", &[name, "127.0.0.1", &port, "1"], code);
         assert!(stderr(&output).contains(printed), "{output:?}");
     }
 }
@@ -123,10 +131,8 @@ fn dns_is_asked_over_udp() {
         }
     });
     let arguments = ["127.0.0.1", &port, "2", "--query", "example"];
-    let output = run("dnsAgent", &arguments);
-    assert_eq!(output.status.code(), Some(0), "{output:?}");
-    let output = run("dnsAgent", &arguments);
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    run("dnsAgent", &arguments, 0);
+    let output = run("dnsAgent", &arguments, 1);
     assert_eq!(
         stderr(&output),
         format!(
@@ -138,8 +144,7 @@ fn dns_is_asked_over_udp() {
 #[test]
 fn a_failed_transaction_is_1_and_one_line() {
     let port = serve(b"554 go\x07 away\r\n", &[]).to_string();
-    let output = run("smtpAgent", &["127.0.0.1", &port, "1"]);
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let output = run_tcp("smtpAgent", &port, &[], 1);
     assert!(output.stdout.is_empty());
     assert_eq!(
         stderr(&output),
@@ -148,38 +153,31 @@ fn a_failed_transaction_is_1_and_one_line() {
         )
     );
     let port = serve(b"", &[]).to_string();
-    let output = run("popAgent", &["127.0.0.1", &port, "1", "--timeout", "200ms"]);
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let output = run_tcp("popAgent", &port, &["--timeout", "200ms"], 1);
     assert_eq!(
         stderr(&output),
         format!("popAgent: 127.0.0.1 tcp:{port}: greeting: expected +OK: timed out after 200ms\n")
     );
-    let output = run("ftpAgent", &["127.0.0.1", &port, "2"]);
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let output = run("ftpAgent", &["127.0.0.1", &port, "2"], 1);
     assert!(stderr(&output).contains("supports only TCP"), "{output:?}");
 }
 
 #[test]
 fn options_reach_the_transaction() {
     let port = serve(b"", &[b"HTTP/1.1 401 Who?\r\n\r\n"]).to_string();
-    let output = run(
-        "httpAgent",
-        &["127.0.0.1", &port, "1", "--expect", "200,401"],
-    );
-    assert_eq!(output.status.code(), Some(0), "{output:?}");
-    let output = run("httpAgent", &["127.0.0.1", &port, "1", "--expect=200"]);
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    run_tcp("httpAgent", &port, &["--expect", "200,401"], 0);
+    let output = run_tcp("httpAgent", &port, &["--expect=200"], 1);
     assert!(
         stderr(&output).contains("expected a status of 200: the answer was \"HTTP/1.1 401 Who?\""),
         "{output:?}"
     );
     let port = serve(b"220\r\n", &[b"250\r\n", b"454 none\r\n"]).to_string();
-    let output = run("smtpAgent", &["--starttls", "127.0.0.1", &port, "1"]);
+    let output = run("smtpAgent", &["--starttls", "127.0.0.1", &port, "1"], 1);
     assert!(
         stderr(&output).contains("STARTTLS: expected 220"),
         "{output:?}"
     );
-    let output = run("smtpAgent", &["--tls", "127.0.0.1", &port, "1"]);
+    let output = run("smtpAgent", &["--tls", "127.0.0.1", &port, "1"], 1);
     assert!(stderr(&output).contains("TLS handshake: "), "{output:?}");
 }
 
@@ -200,12 +198,7 @@ fn wrong_usage_is_2_with_a_usage_line() {
             &["127.0.0.1", "25", "1", "--server-name", "a b"],
             &["127.0.0.1", "25", "1", "--nonsense"],
         ] {
-            let output = run(name, arguments);
-            assert_eq!(
-                output.status.code(),
-                Some(2),
-                "{name} {arguments:?}: {output:?}"
-            );
+            let output = run(name, arguments, 2);
             assert!(output.stdout.is_empty(), "{output:?}");
             let printed = stderr(&output);
             assert!(printed.starts_with("error: "), "{printed}");
@@ -231,7 +224,7 @@ fn the_exit_status_is_told_where_nobody_reads_why() {
 #[test]
 fn each_agent_has_the_options_of_its_protocol() {
     for (name, _) in BuiltInAgent::PROGRAMS {
-        let help = String::from_utf8(run(name, &["--help"]).stdout).unwrap();
+        let help = String::from_utf8(run(name, &["--help"], 0).stdout).unwrap();
         for (option, value, owners) in [
             ("--path", "/", &["httpAgent"][..]),
             ("--expect", "200", &["httpAgent"]),
@@ -240,13 +233,8 @@ fn each_agent_has_the_options_of_its_protocol() {
             let owns = owners.contains(&name);
             assert_eq!(help.contains(option), owns, "{name}: {help}");
             // Port 1 is closed, so an agent that accepts the option exits with 1 rather than 2.
-            let output = run(name, &["127.0.0.1", "1", "1", option, value]);
             let expected = if owns { 1 } else { 2 };
-            assert_eq!(
-                output.status.code(),
-                Some(expected),
-                "{name} {option}: {output:?}"
-            );
+            run(name, &["127.0.0.1", "1", "1", option, value], expected);
         }
         let starttls = !["httpAgent", "dnsAgent"].contains(&name);
         assert_eq!(help.contains("--starttls"), starttls, "{name}: {help}");
@@ -314,31 +302,21 @@ fn a_certificate_has_to_lead_to_a_root_and_bear_the_name() {
     fs::write(&empty, "").unwrap();
     let elsewhere = tempfile::tempdir().unwrap();
     let (_, foreign) = serve_https(elsewhere.path());
+    let invalid = Some("TLS handshake: expected a TLS session: invalid peer certificate");
+    let verify_www = &["--verify", "--server-name", "www.example"][..];
     for (roots, options, refused) in [
-        (
-            &root,
-            &["--verify", "--server-name", "www.example"][..],
-            None,
-        ),
+        (&root, verify_www, None),
         (&root, &["--server-name", "other.example"], None),
         (
             &root,
             &["--verify", "--server-name", "other.example"],
-            Some("TLS handshake: expected a TLS session: invalid peer certificate"),
+            invalid,
         ),
-        (
-            &root,
-            &["--verify"],
-            Some("TLS handshake: expected a TLS session: invalid peer certificate"),
-        ),
-        (
-            &foreign,
-            &["--verify", "--server-name", "www.example"],
-            Some("TLS handshake: expected a TLS session: invalid peer certificate"),
-        ),
+        (&root, &["--verify"], invalid),
+        (&foreign, verify_www, invalid),
         (
             &empty,
-            &["--verify", "--server-name", "www.example"],
+            verify_www,
             Some("this host has no roots to check certificates against"),
         ),
     ] {

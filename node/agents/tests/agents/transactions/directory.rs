@@ -7,14 +7,16 @@ use agents::{BuiltInAgent, CheckFailure, Options, Tls, Transport, check_within};
 use tokio::net::UdpSocket;
 
 use super::server::{
-    Act, SILENCE, Scripted, failing, healthy, judge, limit, play_all, send, target, with_tls,
+    Act, SILENCE, Scripted, check_error, failing, healthy, judge, limit, play_all, send, target,
+    with_tls,
 };
+use DnsBehaviour::{Half, LateThenRight, Nothing, OtherQuestion, Rcode};
 
 /// Reads the agent's search request, which is 44 bytes long.
 const SEARCH: Act = Act::RecvBytes(44);
 
 /// Encodes an LDAPMessage.
-fn message(id: u8, tag: u8, content: &[u8]) -> Vec<u8> {
+pub(super) fn message(id: u8, tag: u8, content: &[u8]) -> Vec<u8> {
     let operation = [
         &[0x02, 0x01, id, tag, u8::try_from(content.len()).unwrap()],
         content,
@@ -24,7 +26,7 @@ fn message(id: u8, tag: u8, content: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes an LDAPResult.
-fn result(code: u8, diagnostics: &str) -> Vec<u8> {
+pub(super) fn result(code: u8, diagnostics: &str) -> Vec<u8> {
     let head = [
         0x0a,
         0x01,
@@ -98,40 +100,31 @@ fn responses(query: &[u8], response: DnsBehaviour) -> Vec<Vec<u8>> {
         right
     };
     match response {
-        DnsBehaviour::Rcode(rcode) => vec![right(rcode)],
-        DnsBehaviour::LateThenRight => {
+        Rcode(rcode) => vec![right(rcode)],
+        LateThenRight => {
             let mut late = right(2);
             late[0] ^= 0xff;
             vec![late, right(0)]
         }
-        DnsBehaviour::OtherQuestion => {
+        OtherQuestion => {
             let mut other = right(0);
             other[13] ^= 0x01;
             vec![other]
         }
-        DnsBehaviour::Half => vec![right(0)[..query.len() - 3].to_vec()],
-        DnsBehaviour::Nothing => Vec::new(),
+        Half => vec![right(0)[..query.len() - 3].to_vec()],
+        Nothing => Vec::new(),
     }
 }
 
 const DNS_CASES: [(DnsBehaviour, Option<&str>); 8] = [
-    (DnsBehaviour::Rcode(0), None),
-    (DnsBehaviour::Rcode(3), None),
-    (
-        DnsBehaviour::Rcode(1),
-        Some("the answer was FORMERR (RCODE 1)"),
-    ),
-    (
-        DnsBehaviour::Rcode(2),
-        Some("the answer was SERVFAIL (RCODE 2)"),
-    ),
-    (
-        DnsBehaviour::Rcode(5),
-        Some("the answer was REFUSED (RCODE 5)"),
-    ),
-    (DnsBehaviour::Rcode(9), Some("the answer was RCODE 9")),
-    (DnsBehaviour::Half, Some("not a DNS message")),
-    (DnsBehaviour::Nothing, Some(SILENCE)),
+    (Rcode(0), None),
+    (Rcode(3), None),
+    (Rcode(1), Some("the answer was FORMERR (RCODE 1)")),
+    (Rcode(2), Some("the answer was SERVFAIL (RCODE 2)")),
+    (Rcode(5), Some("the answer was REFUSED (RCODE 5)")),
+    (Rcode(9), Some("the answer was RCODE 9")),
+    (Half, Some("not a DNS message")),
+    (Nothing, Some(SILENCE)),
 ];
 
 async fn over_udp(
@@ -164,15 +157,15 @@ async fn over_udp(
 #[tokio::test]
 async fn dns_over_udp() {
     let address = (Ipv4Addr::LOCALHOST, 0).into();
-    for (response, failure) in DNS_CASES.into_iter().chain([
-        (DnsBehaviour::LateThenRight, None),
-        (DnsBehaviour::OtherQuestion, Some(SILENCE)),
-    ]) {
+    for (response, failure) in DNS_CASES
+        .into_iter()
+        .chain([(LateThenRight, None), (OtherQuestion, Some(SILENCE))])
+    {
         let outcome = over_udp(address, response, limit(failure)).await;
         judge(response, &outcome, failure);
     }
     let v6 = (Ipv6Addr::LOCALHOST, 0).into();
-    over_udp(v6, DnsBehaviour::Rcode(0), Duration::from_secs(10))
+    over_udp(v6, Rcode(0), Duration::from_secs(10))
         .await
         .unwrap();
 }
@@ -188,7 +181,7 @@ async fn a_lost_question_is_asked_again() {
         let (length, _) = server.recv_from(&mut first).await.unwrap();
         let (_, client) = server.recv_from(&mut second).await.unwrap();
         assert_eq!(first, second);
-        for datagram in responses(&second[..length], DnsBehaviour::Rcode(0)) {
+        for datagram in responses(&second[..length], Rcode(0)) {
             server.send_to(&datagram, client).await.unwrap();
         }
     };
@@ -207,20 +200,14 @@ async fn a_closed_udp_port_is_known_at_once() {
     let port = socket.local_addr().unwrap().port();
     drop(socket);
     let target = target((address, port), Transport::Udp);
-    let failure = agents::check(BuiltInAgent::Dns, &target, &Options::default())
-        .await
-        .unwrap_err();
+    let failure = check_error(BuiltInAgent::Dns, &target, &Options::default()).await;
     assert!(
-        failure
-            .to_string()
-            .ends_with("Connection refused (os error 111)"),
+        failure.ends_with("Connection refused (os error 111)"),
         "{failure}"
     );
     let options = with_tls(Tls::Implicit);
-    let failure = agents::check(BuiltInAgent::Dns, &target, &options)
-        .await
-        .unwrap_err();
-    assert!(failure.to_string().contains("use tcp"), "{failure}");
+    let failure = check_error(BuiltInAgent::Dns, &target, &options).await;
+    assert!(failure.contains("use tcp"), "{failure}");
 }
 
 /// Adds the length prefix that DNS uses over TCP.
@@ -232,7 +219,7 @@ fn framed(message: &[u8]) -> Vec<u8> {
 #[tokio::test]
 async fn dns_over_tcp() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let stray = (DnsBehaviour::OtherQuestion, Some("to another question"));
+    let stray = (OtherQuestion, Some("to another question"));
     for (response, failure) in DNS_CASES.into_iter().chain([stray]) {
         let server = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
             .await
@@ -283,11 +270,9 @@ async fn start_tls_is_refused_before_the_search() {
     let refusal = message(1, 0x78, &result(2, "no TLS"));
     let server = Scripted::start(vec![Act::RecvBytes(31), send(&refusal)]).await;
     let options = with_tls(Tls::StartTls);
-    let failure = agents::check(BuiltInAgent::Ldap, &server.target, &options)
-        .await
-        .unwrap_err();
+    let failure = check_error(BuiltInAgent::Ldap, &server.target, &options).await;
     assert_eq!(
-        failure.to_string(),
+        failure,
         r#"StartTLS: expected resultCode 0: the answer was resultCode 2 "no TLS""#
     );
     server.received().await;

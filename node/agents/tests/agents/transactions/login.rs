@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use agents::{BuiltInAgent, Login, Options, check_within};
 
-use super::server::{Act, Scripted, recv, send};
+use super::server::{Act, Scripted, recv, send, transcript};
+use BuiltInAgent::{Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
 
 const TIME_LIMIT: Duration = Duration::from_secs(20);
 
@@ -27,6 +28,10 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
         1, 0, 4, 0, 4, 0,
     ];
     let refused = [0x30, 0x0c, 2, 1, 4, 0x61, 7, 0x0a, 1, 49, 4, 0, 4, 0];
+    let ftp = |rest| {
+        let login = transcript("S: 220 | C: USER check | S: 331 | C: PASS secret");
+        [login, transcript(rest)].concat()
+    };
     let smtp = |response: &str| {
         vec![
             send("220\r\n"),
@@ -50,14 +55,14 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
         lines.into_iter().chain(rest).collect()
     };
     for (agent, acts, expected) in [
-        (BuiltInAgent::Smtp, smtp("235 2.7.0 welcome\r\n"), ""),
+        (Smtp, smtp("235 2.7.0 welcome\r\n"), ""),
         (
-            BuiltInAgent::Smtp,
+            Smtp,
             smtp("500 'AUTH PLAIN AGNoZWNrAHNlY3' not understood\r\n"),
             "AUTH: expected 235: the answer was 500 (withheld)",
         ),
         (
-            BuiltInAgent::Imap,
+            Imap,
             vec![
                 send("* OK\r\n"),
                 recv("a2 CAPABILITY"),
@@ -69,85 +74,44 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
             "",
         ),
         (
-            BuiltInAgent::Pop,
-            vec![
-                send("+OK\r\n"),
-                recv("USER check"),
-                send("+OK\r\n"),
-                recv("PASS secret"),
-                send("-ERR [AUTH] SECRET is wrong\r\n"),
-            ],
+            Pop,
+            transcript(
+                "S: +OK | C: USER check | S: +OK | C: PASS secret | \
+                 S: -ERR [AUTH] SECRET is wrong",
+            ),
             "PASS: expected +OK: the answer was -ERR (withheld)",
         ),
         // The greeting arrives before the password is sent, so the error message may quote it.
         (
-            BuiltInAgent::Pop,
+            Pop,
             vec![send("-ERR busy\r\n")],
             r#"greeting: expected +OK: the answer was "-ERR busy""#,
         ),
         (
-            BuiltInAgent::Ftp,
-            vec![
-                send("220\r\n"),
-                recv("USER check"),
-                send("331\r\n"),
-                recv("PASS secret"),
-                send("500 'PASS secr"),
-                Act::Close,
-            ],
+            Ftp,
+            ftp("S: 500 'PASS secr... | close"),
             "PASS: expected 230: the server closed the connection",
         ),
         // A server may echo the password in its reply to a later command.
         (
-            BuiltInAgent::Ftp,
-            vec![
-                send("220\r\n"),
-                recv("USER check"),
-                send("331\r\n"),
-                recv("PASS secret"),
-                send("230\r\n"),
-                recv("FEAT"),
-                send("PASS secret\r\n"),
-            ],
+            Ftp,
+            ftp("S: 230 | C: FEAT | S: PASS secret"),
             "FEAT: expected 211: the answer was unexpected (withheld)",
         ),
+        (Ftp, ftp("S: 230 | C: FEAT | S: 211 | C: QUIT"), ""),
         (
-            BuiltInAgent::Ftp,
-            vec![
-                send("220\r\n"),
-                recv("USER check"),
-                send("331\r\n"),
-                recv("PASS secret"),
-                send("230\r\n"),
-                recv("FEAT"),
-                send("211\r\n"),
-                recv("QUIT"),
-            ],
+            Nntp,
+            transcript(
+                "S: 200 | C: AUTHINFO USER check | S: 381 | C: AUTHINFO PASS secret | S: 281 | \
+                 C: CAPABILITIES | S: 101\r\n. | C: QUIT",
+            ),
             "",
         ),
-        (
-            BuiltInAgent::Nntp,
-            vec![
-                send("200\r\n"),
-                recv("AUTHINFO USER check"),
-                send("381\r\n"),
-                recv("AUTHINFO PASS secret"),
-                send("281\r\n"),
-                recv("CAPABILITIES"),
-                send("101\r\n.\r\n"),
-                recv("QUIT"),
-            ],
-            "",
-        ),
-        (BuiltInAgent::Http, get("HTTP/1.1 200 OK\r\n\r\n"), ""),
+        (Http, get("HTTP/1.1 200 OK\r\n\r\n"), ""),
         // The bind request is 25 bytes long.
+        (Ldap, vec![Act::RecvBytes(25), send(bound)], ""),
         (
-            BuiltInAgent::Ldap,
-            vec![Act::RecvBytes(25), send(bound)],
-            "",
-        ),
-        (
-            BuiltInAgent::Ldap,
+            Ldap,
             vec![Act::RecvBytes(25), send(refused)],
             "bind: expected resultCode 0: the answer was resultCode 49 (withheld)",
         ),

@@ -38,6 +38,48 @@ pub(crate) fn recv(line: &'static str) -> Act {
     Act::Recv(line)
 }
 
+/// Parses a script in the notation of the RFCs, with ` | ` between the steps.
+///
+/// - `S: text` sends the text and CRLF. `S: text...` sends only the text.
+/// - `C: text` reads a line that must start with the text.
+/// - `flood: text` and `close` stand for [`Act::Flood`] and [`Act::Close`].
+pub(crate) fn transcript(steps: &'static str) -> Vec<Act> {
+    let parse = |step: &'static str| match step.split_once(": ") {
+        Some(("S", text)) => match text.strip_suffix("...") {
+            Some(part) => send(part),
+            None => send(format!("{text}\r\n")),
+        },
+        Some(("C", line)) => recv(line),
+        Some(("flood", text)) => Act::Flood(text.as_bytes()),
+        None if step == "close" => Act::Close,
+        _ => panic!("{step:?} is not a step"),
+    };
+    steps.split(" | ").map(parse).collect()
+}
+
+/// A list of steps, or a [`transcript`].
+pub(crate) trait Script {
+    fn into_acts(self) -> Vec<Act>;
+}
+
+impl Script for &'static str {
+    fn into_acts(self) -> Vec<Act> {
+        transcript(self)
+    }
+}
+
+impl Script for Vec<Act> {
+    fn into_acts(self) -> Vec<Act> {
+        self
+    }
+}
+
+impl<const N: usize> Script for [Act; N] {
+    fn into_acts(self) -> Vec<Act> {
+        self.into()
+    }
+}
+
 /// A server that runs a script for its first client and records the lines received until the client
 /// closes.
 pub(crate) struct Scripted {
@@ -165,21 +207,17 @@ enum Last {
     Any,
 }
 
-pub(crate) fn healthy(name: &'static str, acts: impl Into<Vec<Act>>) -> Case {
+pub(crate) fn healthy(name: &'static str, acts: impl Script) -> Case {
     Case {
         name,
-        acts: acts.into(),
+        acts: acts.into_acts(),
         options: Options::default(),
         failure: None,
         last: Last::Goodbye,
     }
 }
 
-pub(crate) fn failing(
-    name: &'static str,
-    acts: impl Into<Vec<Act>>,
-    failure: &'static str,
-) -> Case {
+pub(crate) fn failing(name: &'static str, acts: impl Script, failure: &'static str) -> Case {
     Case {
         failure: Some(failure),
         ..healthy(name, acts)
@@ -263,4 +301,10 @@ pub(crate) fn with_tls(tls: Tls) -> Options {
         tls,
         ..Options::default()
     }
+}
+
+/// Runs a check that must fail, and returns its error message.
+pub(crate) async fn check_error(agent: BuiltInAgent, target: &Target, options: &Options) -> String {
+    let outcome = agents::check(agent, target, options).await;
+    outcome.unwrap_err().to_string()
 }

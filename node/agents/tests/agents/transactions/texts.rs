@@ -24,18 +24,18 @@ async fn connect_sends_and_expects() {
         healthy("far into the reply", replying(&late)),
         failing(
             "another text",
-            [recv("PING"), send("-LOADING"), Act::Close],
+            "C: PING | S: -LOADING... | close",
             r#"reply: expected "+PONG": the answer was "-LOADING""#,
         ),
         failing(
             "no reply",
-            [recv("PING"), Act::Close],
+            "C: PING | close",
             "the server closed the connection",
         ),
         failing("silence", [recv("PING")], SILENCE),
         failing(
             "an endless reply",
-            [recv("PING"), Act::Flood(b"+PON")],
+            "C: PING | flood: +PON",
             "without it in the first 1048576 bytes",
         ),
     ];

@@ -6,66 +6,51 @@ use std::time::Duration;
 
 use agents::{BuiltInAgent, Options, Tls, Transport, check_within};
 
-use super::server::{Act, Scripted, recv, send, target, with_tls};
+use super::directory::{message, result};
+use super::server::{Act, Scripted, check_error, recv, send, target, transcript, with_tls};
+use BuiltInAgent::{Connect, Dns, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
 
 /// Returns a server's script in four parts, so that a test can start TLS implicitly or with
 /// STARTTLS.
 fn parts(agent: BuiltInAgent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
     match agent {
-        BuiltInAgent::Smtp => (
-            vec![send("220\r\n")],
-            vec![
-                recv("EHLO"),
-                send("250\r\n"),
-                recv("STARTTLS"),
-                send("220 go\r\n"),
-            ],
-            vec![recv("EHLO"), send("250\r\n")],
-            vec![recv("QUIT"), send("221\r\n")],
+        Smtp => (
+            transcript("S: 220"),
+            transcript("C: EHLO | S: 250 | C: STARTTLS | S: 220 go"),
+            transcript("C: EHLO | S: 250"),
+            transcript("C: QUIT | S: 221"),
         ),
-        BuiltInAgent::Pop => (
-            vec![send("+OK\r\n")],
-            vec![recv("STLS"), send("+OK\r\n")],
-            vec![recv("CAPA"), send("+OK\r\n.\r\n")],
-            vec![recv("QUIT"), send("+OK\r\n")],
+        Pop => (
+            transcript("S: +OK"),
+            transcript("C: STLS | S: +OK"),
+            transcript("C: CAPA | S: +OK\r\n."),
+            transcript("C: QUIT | S: +OK"),
         ),
-        BuiltInAgent::Imap => (
-            vec![send("* OK\r\n")],
-            vec![recv("a1 STARTTLS"), send("a1 OK\r\n")],
-            vec![recv("a2 CAPABILITY"), send("* CAPABILITY X\r\na2 OK\r\n")],
-            vec![recv("a9 LOGOUT"), send("* BYE\r\na9 OK\r\n")],
+        Imap => (
+            transcript("S: * OK"),
+            transcript("C: a1 STARTTLS | S: a1 OK"),
+            transcript("C: a2 CAPABILITY | S: * CAPABILITY X\r\na2 OK"),
+            transcript("C: a9 LOGOUT | S: * BYE\r\na9 OK"),
         ),
-        BuiltInAgent::Ftp => (
-            vec![send("220\r\n")],
-            vec![recv("AUTH TLS"), send("234\r\n")],
-            vec![recv("FEAT"), send("211\r\n")],
-            vec![recv("QUIT"), send("221\r\n")],
+        Ftp => (
+            transcript("S: 220"),
+            transcript("C: AUTH TLS | S: 234"),
+            transcript("C: FEAT | S: 211"),
+            transcript("C: QUIT | S: 221"),
         ),
-        BuiltInAgent::Nntp => (
-            vec![send("200\r\n")],
-            vec![recv("STARTTLS"), send("382\r\n")],
-            vec![recv("CAPABILITIES"), send("101\r\n.\r\n")],
-            vec![recv("QUIT"), send("205\r\n")],
+        Nntp => (
+            transcript("S: 200"),
+            transcript("C: STARTTLS | S: 382"),
+            transcript("C: CAPABILITIES | S: 101\r\n."),
+            transcript("C: QUIT | S: 205"),
         ),
-        BuiltInAgent::Ldap => (
+        Ldap => (
             vec![],
-            vec![
-                Act::RecvBytes(31),
-                send([
-                    0x30, 0x0c, 0x02, 0x01, 0x01, 0x78, 0x07, 0x0a, 0x01, 0x00, 0x04, 0x00, 0x04,
-                    0x00,
-                ]),
-            ],
-            vec![
-                Act::RecvBytes(44),
-                send([
-                    0x30, 0x0c, 0x02, 0x01, 0x02, 0x65, 0x07, 0x0a, 0x01, 0x00, 0x04, 0x00, 0x04,
-                    0x00,
-                ]),
-            ],
+            vec![Act::RecvBytes(31), send(message(1, 0x78, &result(0, "")))],
+            vec![Act::RecvBytes(44), send(message(2, 0x65, &result(0, "")))],
             vec![Act::RecvBytes(7)],
         ),
-        BuiltInAgent::Http => (
+        Http => (
             vec![],
             vec![],
             [
@@ -75,7 +60,7 @@ fn parts(agent: BuiltInAgent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
             .concat(),
             vec![],
         ),
-        BuiltInAgent::Connect | BuiltInAgent::Dns => (vec![], vec![], vec![], vec![]),
+        Connect | Dns => (vec![], vec![], vec![], vec![]),
     }
 }
 
@@ -96,16 +81,7 @@ async fn check(
 #[tokio::test]
 async fn from_the_first_byte() {
     let options = with_tls(Tls::Implicit);
-    for agent in [
-        BuiltInAgent::Smtp,
-        BuiltInAgent::Pop,
-        BuiltInAgent::Imap,
-        BuiltInAgent::Ftp,
-        BuiltInAgent::Nntp,
-        BuiltInAgent::Ldap,
-        BuiltInAgent::Http,
-        BuiltInAgent::Connect,
-    ] {
+    for agent in [Smtp, Pop, Imap, Ftp, Nntp, Ldap, Http, Connect] {
         let (greeting, _, transaction, goodbye) = parts(agent);
         let acts = [vec![Act::Tls], greeting, transaction, goodbye].concat();
         let received = check(agent, acts, &options).await;
@@ -120,27 +96,17 @@ async fn by_the_protocols_own_request() {
         server_name: Some("mail.example".to_owned()),
         ..Options::default()
     };
-    for agent in [
-        BuiltInAgent::Smtp,
-        BuiltInAgent::Pop,
-        BuiltInAgent::Imap,
-        BuiltInAgent::Ftp,
-        BuiltInAgent::Nntp,
-        BuiltInAgent::Ldap,
-    ] {
+    for agent in [Smtp, Pop, Imap, Ftp, Nntp, Ldap] {
         let (greeting, request, transaction, goodbye) = parts(agent);
         let acts = [greeting, request, vec![Act::Tls], transaction, goodbye].concat();
         let received = check(agent, acts, &options).await;
         assert!(received.is_ok(), "{agent:?}: {received:?}");
     }
-    for agent in [BuiltInAgent::Http, BuiltInAgent::Connect, BuiltInAgent::Dns] {
+    for agent in [Http, Connect, Dns] {
         let server = Scripted::start(Vec::new()).await;
-        let failure = agents::check(agent, &server.target, &options)
-            .await
-            .unwrap_err();
-        let output = failure.to_string();
-        assert!(output.contains("no request that starts TLS"), "{output}");
-        assert!(output.contains("tls=implicit"), "{output}");
+        let failure = check_error(agent, &server.target, &options).await;
+        assert!(failure.contains("no request that starts TLS"), "{failure}");
+        assert!(failure.contains("tls=implicit"), "{failure}");
     }
 }
 
@@ -158,7 +124,7 @@ async fn a_certificate_is_checked_only_if_it_is_asked_for() {
             server_name: server_name.map(str::to_owned),
             ..Options::default()
         };
-        match check(BuiltInAgent::Connect, vec![Act::Tls], &options).await {
+        match check(Connect, vec![Act::Tls], &options).await {
             Ok(_) => assert!(!verify),
             Err(sentence) => {
                 assert!(verify, "{sentence}");
@@ -210,7 +176,7 @@ async fn a_server_has_what_key_it_likes() {
         let target = target(([127, 0, 0, 1], port.unwrap()), Transport::Tcp);
         let options = with_tls(Tls::Implicit);
         let limit = Duration::from_secs(10);
-        let outcome = check_within(BuiltInAgent::Connect, &target, &options, limit).await;
+        let outcome = check_within(Connect, &target, &options, limit).await;
         running.kill().unwrap();
         running.wait().unwrap();
         assert!(outcome.is_ok(), "{key}: {outcome:?}");
@@ -221,7 +187,7 @@ async fn a_server_has_what_key_it_likes() {
 async fn no_tls_there() {
     let options = with_tls(Tls::Implicit);
     let acts = vec![send("220 ready\r\n"), Act::RecvBytes(1), Act::Close];
-    let sentence = check(BuiltInAgent::Smtp, acts, &options).await.unwrap_err();
+    let sentence = check(Smtp, acts, &options).await.unwrap_err();
     assert!(
         sentence.starts_with("TLS handshake: expected a TLS session: "),
         "{sentence}"
@@ -229,7 +195,7 @@ async fn no_tls_there() {
 
     let server = Scripted::start(Vec::new()).await;
     let limit = Duration::from_millis(200);
-    let failure = check_within(BuiltInAgent::Smtp, &server.target, &options, limit)
+    let failure = check_within(Smtp, &server.target, &options, limit)
         .await
         .unwrap_err();
     assert_eq!(

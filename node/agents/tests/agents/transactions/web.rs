@@ -2,7 +2,7 @@
 
 use agents::{BuiltInAgent, Options};
 
-use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send};
+use super::server::{Act, SILENCE, Scripted, check_error, failing, healthy, play_all, recv, send};
 
 /// Returns the steps that read the agent's request line and headers.
 fn request() -> [Act; 6] {
@@ -25,77 +25,73 @@ fn answering(response: &str) -> Vec<Act> {
 async fn http() {
     let many = format!("HTTP/1.1 200 OK\r\n{}\r\n", "X: y\r\n".repeat(150));
     let large = format!("HTTP/1.1 200 OK\r\nX: {}\r\n\r\n", "y".repeat(70_000));
-    play_all(
-        BuiltInAgent::Http,
-        "",
-        [
-            healthy(
-                "200",
-                answering("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"),
-            ),
-            healthy("301, HTTP/1.0", answering("HTTP/1.0 301 Moved\r\n\r\n")),
-            healthy("no reason", answering("HTTP/1.1 204\r\n\r\n")),
-            healthy("many headers", answering(&many)),
-            healthy(
-                "headers that are folded, or have a blank before the colon",
-                answering("HTTP/1.1 200 OK\r\nX: a\r\n  b\r\nY : z\r\n\r\n"),
-            ),
-            healthy(
-                "early hints",
-                answering("HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 200 OK\r\n\r\n"),
-            ),
-            healthy(
-                "401 where that is expected",
-                answering("HTTP/1.1 401 Who?\r\n\r\n"),
-            )
-            .with(|options| options.expect = "2xx,401".parse().unwrap()),
-            failing(
-                "not there",
-                answering("HTTP/1.1 404 Not Found\r\n\r\n"),
-                r#"GET: expected a status of 2xx,3xx: the answer was "HTTP/1.1 404 Not Found""#,
-            ),
-            failing(
-                "broken",
-                answering("HTTP/1.1 503 Busy\r\nRetry-After: 3\r\n\r\n"),
-                r#"the answer was "HTTP/1.1 503 Busy""#,
-            ),
-            failing(
-                "200 where another one is expected",
-                answering("HTTP/1.1 200 OK\r\n\r\n"),
-                r#"GET: expected a status of 3xx: the answer was "HTTP/1.1 200 OK""#,
-            )
-            .with(|options| options.expect = "3xx".parse().unwrap()),
-            failing(
-                "SMTP",
-                answering("220 ready\r\n"),
-                r#"the answer was "220 ready""#,
-            ),
-            failing(
-                "HTTP/2",
-                answering("HTTP/2.0 200 OK\r\n\r\n"),
-                r#"the answer was "HTTP/2.0 200 OK""#,
-            ),
-            failing(
-                "a head without an end",
-                answering("HTTP/1.1 200 OK\r\nServer: x\r\n"),
-                SILENCE,
-            ),
-            failing(
-                "closed within the head",
-                [answering("HTTP/1.1 200 OK\r\nServ"), vec![Act::Close]].concat(),
-                r#"the server closed the connection after "HTTP/1.1 200 OK\r\nServ""#,
-            ),
-            failing("silence", request(), SILENCE),
-            failing("a large head", answering(&large), "more than 65536 bytes").flooded(),
-            failing(
-                "endless headers of early hints",
-                [&request()[..], &[Act::Flood(b"HTTP/1.1 103 E\r\n\r\n")]].concat(),
-                "more than 65536 bytes",
-            )
-            .flooded(),
-        ],
-    )
-    .await;
+    let cases = [
+        healthy(
+            "200",
+            answering("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"),
+        ),
+        healthy("301, HTTP/1.0", answering("HTTP/1.0 301 Moved\r\n\r\n")),
+        healthy("no reason", answering("HTTP/1.1 204\r\n\r\n")),
+        healthy("many headers", answering(&many)),
+        healthy(
+            "headers that are folded, or have a blank before the colon",
+            answering("HTTP/1.1 200 OK\r\nX: a\r\n  b\r\nY : z\r\n\r\n"),
+        ),
+        healthy(
+            "early hints",
+            answering("HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 200 OK\r\n\r\n"),
+        ),
+        healthy(
+            "401 where that is expected",
+            answering("HTTP/1.1 401 Who?\r\n\r\n"),
+        )
+        .with(|options| options.expect = "2xx,401".parse().unwrap()),
+        failing(
+            "not there",
+            answering("HTTP/1.1 404 Not Found\r\n\r\n"),
+            r#"GET: expected a status of 2xx,3xx: the answer was "HTTP/1.1 404 Not Found""#,
+        ),
+        failing(
+            "broken",
+            answering("HTTP/1.1 503 Busy\r\nRetry-After: 3\r\n\r\n"),
+            r#"the answer was "HTTP/1.1 503 Busy""#,
+        ),
+        failing(
+            "200 where another one is expected",
+            answering("HTTP/1.1 200 OK\r\n\r\n"),
+            r#"GET: expected a status of 3xx: the answer was "HTTP/1.1 200 OK""#,
+        )
+        .with(|options| options.expect = "3xx".parse().unwrap()),
+        failing(
+            "SMTP",
+            answering("220 ready\r\n"),
+            r#"the answer was "220 ready""#,
+        ),
+        failing(
+            "HTTP/2",
+            answering("HTTP/2.0 200 OK\r\n\r\n"),
+            r#"the answer was "HTTP/2.0 200 OK""#,
+        ),
+        failing(
+            "a head without an end",
+            answering("HTTP/1.1 200 OK\r\nServer: x\r\n"),
+            SILENCE,
+        ),
+        failing(
+            "closed within the head",
+            [answering("HTTP/1.1 200 OK\r\nServ"), vec![Act::Close]].concat(),
+            r#"the server closed the connection after "HTTP/1.1 200 OK\r\nServ""#,
+        ),
+        failing("silence", request(), SILENCE),
+        failing("a large head", answering(&large), "more than 65536 bytes").flooded(),
+        failing(
+            "endless headers of early hints",
+            [&request()[..], &[Act::Flood(b"HTTP/1.1 103 E\r\n\r\n")]].concat(),
+            "more than 65536 bytes",
+        )
+        .flooded(),
+    ];
+    play_all(BuiltInAgent::Http, "", cases).await;
 }
 
 #[tokio::test]
@@ -144,10 +140,8 @@ async fn nothing_is_slipped_into_a_request() {
             server_name: name.map(str::to_owned),
             ..Options::default()
         };
-        let failure = agents::check(BuiltInAgent::Http, &server.target, &options)
-            .await
-            .unwrap_err();
-        assert!(failure.to_string().contains(" is not a "), "{failure}");
+        let failure = check_error(BuiltInAgent::Http, &server.target, &options).await;
+        assert!(failure.contains(" is not a "), "{failure}");
         assert_eq!(server.received().await, [""; 0], "{path:?} {name:?}");
     }
 }
