@@ -8,7 +8,7 @@ use crate::Instant;
 use crate::command::{Command, Control, Response};
 use crate::connections::{ConnectionChange, ConnectionKey};
 use crate::health::{AdminState, OverrideKey};
-use crate::ids::{Epoch, NodeId};
+use crate::tests::begin_epoch;
 
 const CONFIG: SessionConfig = SessionConfig {
     asn: 65000,
@@ -277,13 +277,8 @@ fn a_route_needs_a_server_that_takes_connections_has_some_or_opens_some() {
             at_ms: 1,
         }));
         if has_connection {
-            state.apply(Command::Control(Control::BeginEpoch {
-                node: NodeId(1),
-                name: "10.1.0.1".into(),
-                term: 1,
-                lease: Duration::from_secs(1),
-                above: Epoch(0),
-            }));
+            let begin = begin_epoch(1, "10.1.0.1", 1, Duration::from_secs(1));
+            state.apply(Command::Control(begin));
             let key = ConnectionKey {
                 client: Ipv4Addr::new(10, 9, 9, 9).into(),
                 port: 4000,

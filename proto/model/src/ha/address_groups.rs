@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
     use crate::command::{Command, Control, Response};
-    use crate::ids::{Epoch, NodeId};
+    use crate::tests::begin_epoch;
 
     const FARM: &str = "\
         NAT\n Gateway 10.0.1.1\nEndNAT\n\
@@ -232,13 +232,8 @@ mod tests {
     fn a_vip_stays_with_the_gateway_while_nat_connections_may_be_left() {
         let mut state = State::default();
         apply(&mut state, &[("", "n")]);
-        let _begun = state.apply(Command::Control(Control::BeginEpoch {
-            node: NodeId(1),
-            name: "10.0.0.1".to_owned(),
-            term: 1,
-            lease: Duration::from_secs(1),
-            above: Epoch(0),
-        }));
+        let begin = begin_epoch(1, "10.0.0.1", 1, Duration::from_secs(1));
+        let _begun = state.apply(Command::Control(begin));
         let shared = [("announce=bgp active=all", "t")];
         apply(&mut state, &shared);
         assert_eq!(groups(&state), ["default {0.101, 1.1, 1.2}"]);

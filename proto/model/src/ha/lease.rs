@@ -392,12 +392,9 @@ impl LeaseRules {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::ms;
 
     const LEASE: Duration = Duration::from_millis(100);
-
-    fn ms(ms: u64) -> Instant {
-        Instant::from_nanos(ms * 1_000_000)
-    }
 
     fn round(term: Term, sent_ms: u64) -> Round {
         Round {
@@ -415,44 +412,39 @@ mod tests {
         )
     }
 
-    #[test]
-    fn a_lease_counts_from_the_send_time_of_the_youngest_quorum_round() {
+    /// Returns the rules of node 1, which was elected in term 5 at 2000 ms and began epoch 1.
+    fn leader() -> LeaseRules {
         let mut rules = three(1);
         rules.elected(5, ms(2000));
         rules.ownership_begun(5, Epoch(1), LEASE);
+        rules
+    }
+
+    fn lease_until(until_ms: u64) -> Option<Lease> {
+        let (epoch, until) = (Epoch(1), ms(until_ms));
+        Some(Lease { epoch, until })
+    }
+
+    #[test]
+    fn a_lease_counts_from_the_send_time_of_the_youngest_quorum_round() {
+        let mut rules = leader();
         assert_eq!(rules.lease(ms(2010)), None);
         rules.round_acknowledged(round(5, 2005), NodeId(2));
-        assert_eq!(
-            rules.lease(ms(2010)),
-            Some(Lease {
-                epoch: Epoch(1),
-                until: ms(2105)
-            })
-        );
+        assert_eq!(rules.lease(ms(2010)), lease_until(2105));
         rules.round_acknowledged(round(5, 2001), NodeId(3));
-        assert_eq!(
-            rules.lease(ms(2020)),
-            Some(Lease {
-                epoch: Epoch(1),
-                until: ms(2105)
-            })
-        );
+        assert_eq!(rules.lease(ms(2020)), lease_until(2105));
     }
 
     #[test]
     fn rounds_of_another_term_extend_nothing() {
-        let mut rules = three(1);
-        rules.elected(5, ms(2000));
-        rules.ownership_begun(5, Epoch(1), LEASE);
+        let mut rules = leader();
         rules.round_acknowledged(round(6, 2005), NodeId(2));
         assert_eq!(rules.lease(ms(2010)), None);
     }
 
     #[test]
     fn a_granted_vote_fences_the_lease_of_the_voter() {
-        let mut rules = three(1);
-        rules.elected(5, ms(2000));
-        rules.ownership_begun(5, Epoch(1), LEASE);
+        let mut rules = leader();
         rules.round_acknowledged(round(5, 2050), NodeId(2));
         assert!(rules.lease(ms(2051)).is_some());
         // The lease may be valid until 2150, so the vote's age must count from the round sent at
@@ -542,13 +534,7 @@ mod tests {
         let mut rules = LeaseRules::new(NodeId(1), vec![BTreeSet::from([NodeId(1)])], ms(1000));
         rules.elected(1, ms(1010));
         rules.ownership_begun(1, Epoch(1), LEASE);
-        assert_eq!(
-            rules.lease(ms(1020)),
-            Some(Lease {
-                epoch: Epoch(1),
-                until: ms(1120)
-            })
-        );
+        assert_eq!(rules.lease(ms(1020)), lease_until(1120));
     }
 
     #[test]

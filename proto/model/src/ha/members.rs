@@ -284,6 +284,7 @@ pub fn describe_changes(before: &[PeerAddr], after: &[PeerAddr]) -> Vec<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use MembershipStep::{Admit, Finish, Idle, Remove, SetVoters, Wait};
 
     /// Builds a view from a compact notation. Each member is an ID, then `v` (voter) or `l`
     /// (learner), then `+` (caught up), `~` (catching up) or `-` (unreachable). A trailing `M`
@@ -319,129 +320,51 @@ mod tests {
     }
 
     fn votes(ids: &[u64]) -> MembershipStep {
-        MembershipStep::SetVoters(ids.iter().copied().map(NodeId).collect())
+        SetVoters(ids.iter().copied().map(NodeId).collect())
     }
 
     #[test]
     fn one_step_leads_to_the_next() {
-        for (what, wanted, members, waiting, expected) in [
-            (
-                "as it should be",
-                &[1, 2, 3][..],
-                "1v+ 2v+ 3v+",
-                &[][..],
-                Some(MembershipStep::Idle),
-            ),
-            (
-                "a new one is not there",
-                &[1, 2, 3, 4],
-                "1v+ 2v+ 3v+",
-                &[],
-                None,
-            ),
+        let step = |wanted: &[u64], members| view(wanted, members, &[]).next_step();
+        let third_waits = |members| view(&[1, 2, 3], members, &[3]).next_step();
+        let found = step(&[1, 2, 3], "1v+ 2v+ 3v+");
+        assert_eq!(found, Idle, "as it should be");
+        let found = step(&[1, 2, 3, 4], "1v+ 2v+ 3v+ 4l+");
+        assert_eq!(found, votes(&[1, 2, 3, 4]), "it has learned");
+        let found = step(&[1, 2, 4], "1v+ 2v+ 3v+ 4l+");
+        assert_eq!(found, votes(&[1, 2, 4]), "in place of another");
+        let found = step(&[2, 3, 4], "1v+ 2v+ 3v+ 4l+");
+        assert_eq!(found, votes(&[1, 2, 3, 4]), "in place of the leader");
+        let found = step(&[1, 2], "1v+ 2v+ 3v+");
+        assert_eq!(found, votes(&[1, 2]), "one goes");
+        let found = step(&[1, 2], "1v+ 2v+ 3l+");
+        assert_eq!(found, Remove(NodeId(3)), "it knows");
+        let found = step(&[1, 2], "1v+ 2v+ 3l-");
+        assert_eq!(found, Remove(NodeId(3)), "it cannot know");
+        let found = step(&[1, 2], "1v+ 2v+ 3v-");
+        assert_eq!(found, votes(&[1, 2]), "a dead one goes");
+        let found = step(&[1, 2, 3], "1v+ 2v+ 3v-M");
+        assert_eq!(found, votes(&[1, 2]), "it has moved");
+        let found = step(&[1, 2], "1v+ 2v+ 3v+ 4v- 5v-");
+        assert_eq!(found, votes(&[1, 2, 3, 5]), "the dead go first");
+        let found = third_waits("1v+ 2v+ 3l-");
+        assert_eq!(found, Remove(NodeId(3)), "its directory is lost");
+        let found = third_waits("1v+ 2v+ 3v-");
+        assert_eq!(found, Idle, "its voter's directory is lost");
+        for (what, found) in [
+            ("a new one is not there", step(&[1, 2, 3, 4], "1v+ 2v+ 3v+")),
             (
                 "it is not there and another goes",
-                &[1, 2, 4],
-                "1v+ 2v+ 3v+",
-                &[],
-                None,
+                step(&[1, 2, 4], "1v+ 2v+ 3v+"),
             ),
-            ("it learns", &[1, 2, 3, 4], "1v+ 2v+ 3v+ 4l~", &[], None),
-            (
-                "it has learned",
-                &[1, 2, 3, 4],
-                "1v+ 2v+ 3v+ 4l+",
-                &[],
-                Some(votes(&[1, 2, 3, 4])),
-            ),
-            (
-                "in place of another",
-                &[1, 2, 4],
-                "1v+ 2v+ 3v+ 4l+",
-                &[],
-                Some(votes(&[1, 2, 4])),
-            ),
-            (
-                "in place of the leader",
-                &[2, 3, 4],
-                "1v+ 2v+ 3v+ 4l+",
-                &[],
-                Some(votes(&[1, 2, 3, 4])),
-            ),
-            ("the leader is to go", &[2, 3], "1v+ 2v+ 3v+", &[], None),
-            (
-                "one goes",
-                &[1, 2],
-                "1v+ 2v+ 3v+",
-                &[],
-                Some(votes(&[1, 2])),
-            ),
-            (
-                "it knows",
-                &[1, 2],
-                "1v+ 2v+ 3l+",
-                &[],
-                Some(MembershipStep::Remove(NodeId(3))),
-            ),
-            (
-                "it cannot know",
-                &[1, 2],
-                "1v+ 2v+ 3l-",
-                &[],
-                Some(MembershipStep::Remove(NodeId(3))),
-            ),
-            (
-                "a dead one goes",
-                &[1, 2],
-                "1v+ 2v+ 3v-",
-                &[],
-                Some(votes(&[1, 2])),
-            ),
-            (
-                "no majority would be left",
-                &[1, 2],
-                "1v+ 2v- 3v+",
-                &[],
-                None,
-            ),
-            (
-                "it has moved",
-                &[1, 2, 3],
-                "1v+ 2v+ 3v-M",
-                &[],
-                Some(votes(&[1, 2])),
-            ),
-            ("it has not yet", &[1, 2, 3], "1v+ 2v+ 3v+M", &[], None),
-            ("one after the other", &[1, 2, 3], "1v+ 2v-M", &[], None),
-            (
-                "the dead go first",
-                &[1, 2],
-                "1v+ 2v+ 3v+ 4v- 5v-",
-                &[],
-                Some(votes(&[1, 2, 3, 5])),
-            ),
-            (
-                "its directory is lost",
-                &[1, 2, 3],
-                "1v+ 2v+ 3l-",
-                &[3],
-                Some(MembershipStep::Remove(NodeId(3))),
-            ),
-            (
-                "its voter's directory is lost",
-                &[1, 2, 3],
-                "1v+ 2v+ 3v-",
-                &[3],
-                Some(MembershipStep::Idle),
-            ),
-            ("from one to three", &[1, 2, 3], "1v+ 2l+", &[3], None),
+            ("it learns", step(&[1, 2, 3, 4], "1v+ 2v+ 3v+ 4l~")),
+            ("the leader is to go", step(&[2, 3], "1v+ 2v+ 3v+")),
+            ("no majority would be left", step(&[1, 2], "1v+ 2v- 3v+")),
+            ("it has not yet", step(&[1, 2, 3], "1v+ 2v+ 3v+M")),
+            ("one after the other", step(&[1, 2, 3], "1v+ 2v-M")),
+            ("from one to three", third_waits("1v+ 2l+")),
         ] {
-            let found = view(wanted, members, waiting).next_step();
-            match (&found, expected) {
-                (found, Some(expected)) => assert_eq!(*found, expected, "{what}"),
-                (MembershipStep::Wait(_) | MembershipStep::Admit(_), None) => {}
-                (found, None) => panic!("{what}: {found:?}"),
-            }
+            assert!(matches!(found, Wait(_) | Admit(_)), "{what}: {found:?}");
         }
     }
 
@@ -453,10 +376,10 @@ mod tests {
             view.next_step()
         };
         assert_eq!(step("1v+ 2v+ 3v-"), votes(&[1, 2]));
-        assert_eq!(step("1v+ 2v+ 3l-"), MembershipStep::Remove(NodeId(3)));
-        assert!(matches!(step("1v+ 2v+"), MembershipStep::Admit(_)));
-        assert_eq!(step("1v+ 2v+ 3v+"), MembershipStep::Idle);
-        assert!(matches!(step("1v+ 2v- 3v-"), MembershipStep::Wait(_)));
+        assert_eq!(step("1v+ 2v+ 3l-"), Remove(NodeId(3)));
+        assert!(matches!(step("1v+ 2v+"), Admit(_)));
+        assert_eq!(step("1v+ 2v+ 3v+"), Idle);
+        assert!(matches!(step("1v+ 2v- 3v-"), Wait(_)));
     }
 
     #[test]
@@ -465,7 +388,7 @@ mod tests {
         assert_eq!(step("1v+ 2v+S"), votes(&[1]));
         for away in ["1v+ 2l+S", "1v+ 2l-S", "1v+ 2l-"] {
             let why = "atm2 at 10.1.0.2:7410 has no vote while it is stopped: start its atmd";
-            assert_eq!(step(away), MembershipStep::Wait(why.to_owned()), "{away}");
+            assert_eq!(step(away), Wait(why.to_owned()), "{away}");
         }
         assert_eq!(step("1v+ 2l+"), votes(&[1, 2]));
         // A leader that is shutting down still promotes the learner, because it needs a successor.
@@ -476,10 +399,10 @@ mod tests {
     fn a_stop_changes_nothing_if_that_is_useless_or_impossible() {
         for members in ["1v+S 2v+S", "1v+S 2v+", "1v+ 2v-S"] {
             let step = view(&[1, 2], members, &[]).next_step();
-            assert_eq!(step, MembershipStep::Idle, "{members}");
+            assert_eq!(step, Idle, "{members}");
         }
         let three = view(&[1, 2, 3], "1v+ 2v+S 3v+", &[]);
-        assert_eq!(three.next_step(), MembershipStep::Idle);
+        assert_eq!(three.next_step(), Idle);
     }
 
     #[test]
@@ -498,6 +421,6 @@ mod tests {
     fn a_change_that_was_left_half_done_comes_first() {
         let mut view = view(&[1, 2], "1v+ 2v+ 3l+", &[]);
         view.voters.push(BTreeSet::from([NodeId(1), NodeId(3)]));
-        assert_eq!(view.next_step(), MembershipStep::Finish);
+        assert_eq!(view.next_step(), Finish);
     }
 }

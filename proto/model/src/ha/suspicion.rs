@@ -172,12 +172,9 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::tests::ms;
 
     const VALIDITY: Duration = Duration::from_millis(40);
-
-    fn ms(ms: u64) -> Instant {
-        Instant::from_nanos(ms * 1_000_000)
-    }
 
     fn log(index: u64) -> Candidacy {
         Candidacy {

@@ -397,46 +397,49 @@ mod tests {
 
     #[test]
     fn the_majority_of_those_who_report_decides() {
-        for (what, all, verdicts, suspected) in [
-            ("all agree", &["++-", "++-", "++-"][..], "++-", vec![]),
-            ("two of three", &["+--", "+--", "+++"], "+--", vec![]),
-            ("one of three", &["-++", "+++", "+++"], "+++", vec![]),
-            (
-                "the active ATM breaks a tie",
-                &["+-+", "++-"],
-                "+-+",
-                vec![],
-            ),
-            ("one of two abstains", &["..+", "+-+"], "+-+", vec![]),
-            (
-                "a tie without the active ATM",
-                &["", "+-+", "++-"],
-                "+..",
-                vec![],
-            ),
-            ("no ATM has the program", &["!++", "!++"], "-++", vec![]),
-            ("one ATM has it", &["!!+", "!!+", "+-+"], "+-+", vec![]),
-            ("one has not tried", &["!++", ".++"], ".++", vec![]),
-            ("one alone", &["+-."], "+-.", vec![]),
+        for (what, all, verdicts) in [
+            ("all agree", &["++-", "++-", "++-"][..], "++-"),
+            ("two of three", &["+--", "+--", "+++"], "+--"),
+            ("one of three", &["-++", "+++", "+++"], "+++"),
+            ("the active ATM breaks a tie", &["+-+", "++-"], "+-+"),
+            ("one of two abstains", &["..+", "+-+"], "+-+"),
+            ("a tie without the active ATM", &["", "+-+", "++-"], "+.."),
+            ("no ATM has the program", &["!++", "!++"], "-++"),
+            ("one ATM has it", &["!!+", "!!+", "+-+"], "+-+"),
+            ("one has not tried", &["!++", ".++"], ".++"),
+            ("one alone", &["+-."], "+-."),
             (
                 "one who has not come to it yet",
                 &["+-.", "+-.", "..+"],
                 "+-.",
-                vec![],
             ),
             (
                 "one word of three is no majority",
                 &["-..", "+++", "+++"],
                 "+++",
-                vec![],
             ),
             (
                 "nor is it where others have none",
                 &["-+.", ".+.", ".+."],
                 ".+.",
-                vec![],
             ),
-            ("alone in the dark", &["---", "+++", "++-"], "++.", vec![1]),
+            ("all in the dark", &["---", "---"], "---"),
+            (
+                "one that has only come to what nobody reaches",
+                &["--.", "--+", "--+"],
+                "--+",
+            ),
+            ("one subject is not everything", &["-..", "+..", ""], "-.."),
+        ] {
+            assert_eq!(judged(all), (verdicts.into(), vec![]), "{what}");
+        }
+        for (what, all, verdicts, suspected) in [
+            (
+                "alone in the dark",
+                &["---", "+++", "++-"][..],
+                "++.",
+                vec![1],
+            ),
             ("alone of two", &["---", "+++"], "+++", vec![1]),
             (
                 "two in the dark are no majority",
@@ -444,22 +447,8 @@ mod tests {
                 "+-+",
                 vec![1, 2],
             ),
-            ("all in the dark", &["---", "---"], "---", vec![]),
-            (
-                "one that has only come to what nobody reaches",
-                &["--.", "--+", "--+"],
-                "--+",
-                vec![],
-            ),
-            (
-                "one subject is not everything",
-                &["-..", "+..", ""],
-                "-..",
-                vec![],
-            ),
         ] {
-            let (found, who) = judged(all);
-            assert_eq!((found.as_str(), who), (verdicts, suspected), "{what}");
+            assert_eq!(judged(all), (verdicts.into(), suspected), "{what}");
         }
     }
 

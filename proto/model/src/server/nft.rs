@@ -271,13 +271,7 @@ fn set(name: &str, kind: &str, addresses: &[IpAddr]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn addresses(texts: &[&str]) -> Vec<IpAddr> {
-        texts
-            .iter()
-            .map(|address| address.parse().unwrap())
-            .collect()
-    }
+    use crate::tests::addresses;
 
     fn vips() -> Vec<IpAddr> {
         addresses(&["10.1.0.101", "10.1.0.100", "2001:db8::100"])

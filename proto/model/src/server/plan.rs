@@ -326,7 +326,8 @@ mod tests {
     use super::*;
     use crate::command::{Command, Control, Response};
     use crate::connections::{ConnectionChange, ConnectionKey};
-    use crate::ids::{ConfigNumber, Epoch, NodeId};
+    use crate::ids::{ConfigNumber, Epoch};
+    use crate::tests::{addresses, begin_epoch};
 
     const FILE: &str = "\
 NAT
@@ -377,13 +378,6 @@ EndVirtualHost
         let hosts = BTreeMap::new();
         let hosts = &hosts;
         ServerSpec::from_config(&Resolved { config, hosts }, name)
-    }
-
-    fn addresses(listed: &[&str]) -> Vec<IpAddr> {
-        listed
-            .iter()
-            .map(|address| address.parse().unwrap())
-            .collect()
     }
 
     #[test]
@@ -466,47 +460,39 @@ EndVirtualHost
         }
     }
 
-    #[test]
-    fn connections_to_a_configured_fallback_are_not_draining() {
+    fn apply(state: &mut State, source: String) -> Response {
+        let version = Control::apply_text(source, BTreeMap::new(), None, "10.1.0.1");
+        state.apply(Command::Control(version.unwrap()))
+    }
+
+    /// Returns a state with the configuration `source`, and one `http` connection to `server`.
+    fn connected(source: String, server: &str, vip_port: u16) -> State {
         let mut state = State::default();
-        let version = |source| {
-            Command::Control(
-                Control::apply_text(source, BTreeMap::new(), None, "10.1.0.1").unwrap(),
-            )
-        };
-        let applied = state.apply(version(with_fallback("tunnel")));
+        let applied = apply(&mut state, source);
         assert_eq!(applied, Response::Applied(ConfigNumber(1)));
-        state.apply(Command::Control(Control::BeginEpoch {
-            node: NodeId(1),
-            name: "10.1.0.1".to_owned(),
-            term: 1,
-            lease: Duration::from_millis(100),
-            above: Default::default(),
-        }));
-        let sorry = state
-            .servers()
-            .iter()
-            .find(|(_, known)| known.name == "sorry");
-        let sorry = *sorry.unwrap().0;
-        let http = state
-            .services()
-            .iter()
-            .find(|(_, known)| known.name == "http");
+        let begin = begin_epoch(1, "10.1.0.1", 1, Duration::from_millis(100));
+        state.apply(Command::Control(begin));
+        let mut services = state.services().iter();
         let key = ConnectionKey {
-            service: *http.unwrap().0,
+            service: *services.find(|(_, it)| it.name == "http").unwrap().0,
             client: "192.0.2.7".parse().unwrap(),
             port: 4_000,
-            vip_port: 80,
+            vip_port,
         };
-        state.apply(Command::connections(
-            Epoch(1),
-            vec![ConnectionChange::Open(key, sorry.into())],
-        ));
+        let mut servers = state.servers().iter();
+        let server = *servers.find(|(_, it)| it.name == server).unwrap().0;
+        let open = ConnectionChange::Open(key, server.into());
+        state.apply(Command::connections(Epoch(1), vec![open]));
+        state
+    }
+
+    #[test]
+    fn connections_to_a_configured_fallback_are_not_draining() {
+        let mut state = connected(with_fallback("tunnel"), "sorry", 80);
         assert_eq!(state.connections().len(), 1);
         assert_eq!(draining(&state), BTreeMap::new());
-        let applied = state.apply(version(
-            with_fallback("tunnel").replace(" fallback=sorry", ""),
-        ));
+        let without = with_fallback("tunnel").replace(" fallback=sorry", "");
+        let applied = apply(&mut state, without);
         assert_eq!(applied, Response::Applied(ConfigNumber(2)));
         let left: Vec<_> = draining(&state).into_keys().collect();
         assert_eq!(left, addresses(&["10.1.0.19"]), "it is one no more");
@@ -533,32 +519,7 @@ EndVirtualHost
     fn connections_of_older_versions_keep_their_ports() {
         let with_ports = |ports| with_fallback("tunnel").replace("tcp:80", ports);
         for (next, expected) in [("tcp:80", "80,443"), ("tcp:81", "80,81,443")] {
-            let mut state = State::default();
-            let apply = |state: &mut State, source: String| {
-                let version = Control::apply_text(source, BTreeMap::new(), None, "10.1.0.1");
-                state.apply(Command::Control(version.unwrap()));
-            };
-            apply(&mut state, with_ports("tcp:80,443"));
-            state.apply(Command::Control(Control::BeginEpoch {
-                node: NodeId(1),
-                name: "10.1.0.1".to_owned(),
-                term: 1,
-                lease: Duration::from_millis(100),
-                above: Default::default(),
-            }));
-            let mut services = state.services().iter();
-            let key = ConnectionKey {
-                service: *services.find(|(_, it)| it.name == "http").unwrap().0,
-                client: "192.0.2.7".parse().unwrap(),
-                port: 4_000,
-                vip_port: 443,
-            };
-            let mut servers = state.servers().iter();
-            let web1 = *servers.find(|(_, it)| it.name == "web1").unwrap().0;
-            state.apply(Command::connections(
-                Epoch(1),
-                vec![ConnectionChange::Open(key, web1.into())],
-            ));
+            let mut state = connected(with_ports("tcp:80,443"), "web1", 443);
             apply(&mut state, with_ports(next));
             let now = part(&config(&with_ports(next)), "web1");
             let kept = ServerSpec::with_draining(now, &Names::default(), &draining(&state));

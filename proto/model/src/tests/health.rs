@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use crate::command::{Command, Control, Refusal, Response};
 use crate::health::{
-    AdminState, CheckTarget, EventKind, HOST, HealthVerdict, Mode, OverrideKey, RUNS_MAX,
-    ScriptStep,
+    AdminState, CheckTarget, EventKind, HOST, HealthVerdict, Mode, RUNS_MAX, ScriptStep,
 };
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::state::State;
-use crate::tests::begin_epoch;
+use crate::tests::{begin_epoch, set_admin_state};
+use Response::{Applied, Changed, EpochBegun, Noted, Refused};
 
 const FILE: &str = "\
 UserCheck mail\n  Check /usr/bin/smtpAgent\n  Up /etc/up\n  Down /etc/down\nEndUserCheck\n\
@@ -39,7 +39,12 @@ fn config(state: &mut State, source: &str) {
         state,
         Control::apply_text(source, BTreeMap::new(), None, "10.0.0.1").unwrap(),
     );
-    assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
+    assert!(matches!(applied, Applied(_)), "{applied:?}");
+}
+
+/// Applies [`FILE`] with `from` replaced by `to`.
+fn edit(state: &mut State, from: &str, to: &str) {
+    config(state, &FILE.replace(from, to));
 }
 
 fn begin(state: &mut State, node: u64, term: u64) {
@@ -52,7 +57,7 @@ fn begin(state: &mut State, node: u64, term: u64) {
             Duration::from_millis(100),
         ),
     );
-    assert!(matches!(begun, Response::EpochBegun { .. }), "{begun:?}");
+    assert!(matches!(begun, EpochBegun { .. }), "{begun:?}");
 }
 
 fn example() -> State {
@@ -73,33 +78,24 @@ fn verdict(state: &mut State, server: ServerId, service: &str, healthy: bool) ->
 
 fn verdict_of(state: &mut State, target: CheckTarget, healthy: bool) -> Response {
     let epoch = state.leader_epoch().unwrap().epoch;
-    apply(
-        state,
-        Control::Verdicts {
-            epoch,
-            verdicts: vec![HealthVerdict {
-                target,
-                healthy,
-                reason: "said so".to_owned(),
-            }],
-            at_ms: 1_000,
-        },
-    )
+    apply(state, verdicts(epoch, vec![target], healthy))
+}
+
+fn verdicts(epoch: Epoch, targets: Vec<CheckTarget>, healthy: bool) -> Control {
+    let verdict = |target| HealthVerdict {
+        target,
+        healthy,
+        reason: "said so".to_owned(),
+    };
+    Control::Verdicts {
+        epoch,
+        verdicts: targets.into_iter().map(verdict).collect(),
+        at_ms: 1_000,
+    }
 }
 
 fn order(state: &mut State, server: &str, service: &str, order: AdminState) -> Response {
-    apply(
-        state,
-        Control::SetAdminState {
-            key: OverrideKey {
-                server: server.to_owned(),
-                service: service.to_owned(),
-            },
-            action: order,
-            by: "10.0.0.2".to_owned(),
-            at_ms: 2_000,
-        },
-    )
+    apply(state, set_admin_state(server, service, order))
 }
 
 fn script(state: &mut State, run: u64, step: ScriptStep) -> Response {
@@ -125,22 +121,13 @@ fn kinds(state: &State) -> Vec<EventKind> {
 fn a_verdict_takes_out_of_rotation_and_back() {
     let mut state = example();
     assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1)]);
-    assert_eq!(
-        verdict(&mut state, S1, "smtp", false),
-        Response::Changed(true)
-    );
-    assert_eq!(
-        verdict(&mut state, S1, "smtp", false),
-        Response::Changed(false)
-    );
+    assert_eq!(verdict(&mut state, S1, "smtp", false), Changed(true));
+    assert_eq!(verdict(&mut state, S1, "smtp", false), Changed(false));
     assert_eq!(state.share(SMTP), [(S2, 1)]);
     assert_eq!(state.share(IMAP), [(S1, 1)], "another service of it");
     let (_, found) = state.health().outage(S1, "smtp").unwrap();
     assert_eq!((found.since_ms, found.reason.as_str()), (1_000, "said so"));
-    assert_eq!(
-        verdict(&mut state, S1, "smtp", true),
-        Response::Changed(true)
-    );
+    assert_eq!(verdict(&mut state, S1, "smtp", true), Changed(true));
     assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1)]);
     assert_eq!(
         kinds(&state),
@@ -151,10 +138,7 @@ fn a_verdict_takes_out_of_rotation_and_back() {
 #[test]
 fn a_server_that_answers_no_ping_is_down_with_all_its_services() {
     let mut state = example();
-    assert_eq!(
-        verdict(&mut state, S1, HOST, false),
-        Response::Changed(true)
-    );
+    assert_eq!(verdict(&mut state, S1, HOST, false), Changed(true));
     assert_eq!(state.share(SMTP), [(S2, 1)]);
     assert_eq!(state.share(IMAP), []);
     assert_eq!(state.availability().reset(SMTP), [S1], "on-down=reset");
@@ -174,7 +158,7 @@ fn a_server_serves_the_vips_at_which_it_answers() {
     let mut state = State::default();
     let (vip4, vip6) = ("10.0.0.100", "fd00::100");
     let both = format!("VirtualHost www.my.org\n  Address {vip4}\n  Address {vip6}\n");
-    config(&mut state, &FILE.replace("VirtualHost 10.0.0.100\n", &both));
+    edit(&mut state, "VirtualHost 10.0.0.100\n", &both);
     begin(&mut state, 1, 1);
     let lookup = |vip: &str, name: &str| {
         let mut services = state.services().iter();
@@ -206,10 +190,7 @@ fn a_server_serves_the_vips_at_which_it_answers() {
 
     // A service that is down at all of its VIPs also starts as down at a new VIP.
     let three = format!("{both}  Address 10.0.0.101\n");
-    config(
-        &mut state,
-        &FILE.replace("VirtualHost 10.0.0.100\n", &three),
-    );
+    edit(&mut state, "VirtualHost 10.0.0.100\n", &three);
     assert!(!state.availability().is_healthy(S1, "smtp"));
     assert!(state.health().is_down(&at("10.0.0.101")));
     let own = FILE.replace("tcp:25 mail", "tcp:25 mail check=server");
@@ -222,26 +203,11 @@ fn what_is_not_checked_gets_no_verdict() {
     let mut state = example();
     for (server, service) in [(S2, HOST), (S2, "imap"), (S1, "pop"), (ServerId(9), "smtp")] {
         let response = verdict(&mut state, server, service, false);
-        assert_eq!(
-            response,
-            Response::Refused(Refusal::Unknown),
-            "{server} {service}"
-        );
+        assert_eq!(response, Refused(Refusal::Unknown), "{server} {service}");
     }
-    let late = Control::Verdicts {
-        epoch: Epoch(9),
-        verdicts: vec![HealthVerdict {
-            target: CheckTarget::new(S1, "smtp"),
-            healthy: false,
-            reason: String::new(),
-        }],
-        at_ms: 0,
-    };
+    let late = verdicts(Epoch(9), vec![CheckTarget::new(S1, "smtp")], false);
     let response = apply(&mut state, late);
-    assert!(matches!(
-        response,
-        Response::Refused(Refusal::StaleEpoch { .. })
-    ));
+    assert!(matches!(response, Refused(Refusal::StaleEpoch { .. })));
 }
 
 #[test]
@@ -255,20 +221,11 @@ fn verdicts_in_one_entry_have_the_effect_of_one_entry_each() {
     for target in &targets {
         verdict_of(&mut apart, target.clone(), false);
     }
-    let down = |target| HealthVerdict {
-        target,
-        healthy: false,
-        reason: "said so".to_owned(),
-    };
-    let all = Control::Verdicts {
-        epoch: together.leader_epoch().unwrap().epoch,
-        verdicts: targets.into_iter().map(down).collect(),
-        at_ms: 1_000,
-    };
-    assert_eq!(apply(&mut together, all.clone()), Response::Changed(true));
+    let all = verdicts(together.leader_epoch().unwrap().epoch, targets, false);
+    assert_eq!(apply(&mut together, all.clone()), Changed(true));
     assert!(!together.availability().is_healthy(S1, "smtp"));
     assert_eq!(together.health, apart.health);
-    assert_eq!(apply(&mut together, all), Response::Changed(false));
+    assert_eq!(apply(&mut together, all), Changed(false));
 }
 
 #[test]
@@ -277,13 +234,10 @@ fn verdicts_end_with_what_is_checked() {
     verdict(&mut state, S1, HOST, false);
     verdict(&mut state, S1, "imap", false);
     verdict(&mut state, S2, "smtp", false);
-    config(
-        &mut state,
-        &FILE.replace("10.0.0.11 tunnel", "10.0.0.11 tunnel noping"),
-    );
+    edit(&mut state, "10.0.0.11 tunnel", "10.0.0.11 tunnel noping");
     assert_eq!(state.share(SMTP), [(S1, 2)], "nobody pings it any more");
     assert_eq!(state.share(IMAP), []);
-    config(&mut state, &FILE.replace("tcp:143 connect", "tcp:143 none"));
+    edit(&mut state, "tcp:143 connect", "tcp:143 none");
     assert_eq!(state.share(IMAP), [(S1, 1)], "nobody checks it any more");
 }
 
@@ -296,10 +250,7 @@ fn the_fallback_serves_when_no_other_server_does() {
     assert_eq!(state.share(SMTP), [(S2, 0), (SORRY, 1)]);
     order(&mut state, "s2", HOST, AdminState::Disable);
     assert_eq!(state.share(SMTP), [(SORRY, 1)]);
-    assert_eq!(
-        verdict(&mut state, SORRY, "smtp", false),
-        Response::Changed(true)
-    );
+    assert_eq!(verdict(&mut state, SORRY, "smtp", false), Changed(true));
     assert_eq!(state.share(SMTP), []);
     verdict(&mut state, S1, "smtp", true);
     assert_eq!(state.share(SMTP), [(S1, 2)]);
@@ -315,9 +266,10 @@ fn a_draining_server_keeps_its_connections() {
     verdict(&mut state, S1, "smtp", false);
     assert_eq!(state.availability().serving(SMTP), [S2, SORRY]);
     assert_eq!(state.catalog().offering(SMTP), [S1, S2, SORRY]);
-    config(
+    edit(
         &mut state,
-        &FILE.replace("AddServer s1 smtp/2 imap/1", "AddServer s1 imap/1"),
+        "AddServer s1 smtp/2 imap/1",
+        "AddServer s1 imap/1",
     );
     assert_eq!(state.catalog().offering(SMTP), [S2, SORRY]);
 }
@@ -326,14 +278,8 @@ fn a_draining_server_keeps_its_connections() {
 fn the_admin_state_of_a_service_overrides_that_of_its_server() {
     let mut state = example();
     let drain = AdminState::Drain { sticky: true };
-    assert_eq!(
-        order(&mut state, "s1", HOST, drain),
-        Response::Changed(true)
-    );
-    assert_eq!(
-        order(&mut state, "s1", HOST, drain),
-        Response::Changed(false)
-    );
+    assert_eq!(order(&mut state, "s1", HOST, drain), Changed(true));
+    assert_eq!(order(&mut state, "s1", HOST, drain), Changed(false));
     assert_eq!(state.share(SMTP), [(S1, 0), (S2, 1)]);
     order(&mut state, "s1", "imap", AdminState::Enable);
     assert_eq!(state.share(IMAP), [(S1, 1)]);
@@ -362,17 +308,17 @@ fn the_admin_state_of_an_unknown_server_is_refused() {
     ] {
         let response = order(&mut state, server, service, AdminState::Disable);
         let refusal = Refusal::UnknownServer(name.to_owned());
-        assert_eq!(response, Response::Refused(refusal));
+        assert_eq!(response, Refused(refusal));
     }
     assert_eq!(
         order(&mut state, "sorry", "smtp", AdminState::Disable),
-        Response::Changed(true)
+        Changed(true)
     );
     assert_eq!(
         order(&mut state, "s2", "smtp", AdminState::Disable),
-        Response::Changed(true)
+        Changed(true)
     );
-    config(&mut state, &FILE.replace(" fallback=sorry", ""));
+    edit(&mut state, " fallback=sorry", "");
     assert_eq!(state.overrides().len(), 1);
     let last = state.events().since(0).last().unwrap();
     assert_eq!(
@@ -413,17 +359,11 @@ fn each_change_of_a_service_runs_its_script_once() {
             ("/etc/up", true, address(), 25)
         ]
     );
-    assert_eq!(
-        script(&mut state, 1, ScriptStep::Begin),
-        Response::Noted(true)
-    );
-    assert_eq!(
-        script(&mut state, 1, ScriptStep::Begin),
-        Response::Noted(false)
-    );
+    assert_eq!(script(&mut state, 1, ScriptStep::Begin), Noted(true));
+    assert_eq!(script(&mut state, 1, ScriptStep::Begin), Noted(false));
     let end = ScriptStep::End("exit status 0".to_owned());
-    assert_eq!(script(&mut state, 1, end.clone()), Response::Noted(true));
-    assert_eq!(script(&mut state, 1, end), Response::Noted(false));
+    assert_eq!(script(&mut state, 1, end.clone()), Noted(true));
+    assert_eq!(script(&mut state, 1, end), Noted(false));
     assert_eq!(state.script_runs().keys().collect::<Vec<_>>(), [&2]);
 }
 
@@ -434,14 +374,8 @@ fn a_script_that_may_have_run_runs_again_and_says_so() {
     verdict(&mut state, S2, "smtp", false);
     script(&mut state, 1, ScriptStep::Begin);
     begin(&mut state, 2, 2);
-    assert_eq!(
-        script(&mut state, 1, ScriptStep::Begin),
-        Response::Noted(true)
-    );
-    assert_eq!(
-        script(&mut state, 2, ScriptStep::Begin),
-        Response::Noted(true)
-    );
+    assert_eq!(script(&mut state, 1, ScriptStep::Begin), Noted(true));
+    assert_eq!(script(&mut state, 2, ScriptStep::Begin), Noted(true));
     let events: Vec<_> = state.events().since(3).collect();
     let kinds: Vec<_> = events.iter().map(|event| event.kind).collect();
     let expected = [
@@ -522,10 +456,7 @@ fn a_new_server_gets_clients_after_its_first_good_checks() {
         assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1)]);
         assert_eq!(state.for_forwarding().share(SMTP), [(S1, 2), (S2, 1)]);
     }
-    assert_eq!(
-        verdict(&mut state, NEW, HOST, true),
-        Response::Changed(true)
-    );
+    assert_eq!(verdict(&mut state, NEW, HOST, true), Changed(true));
     assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1)]);
     verdict(&mut state, NEW, "smtp", true);
     assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1), (NEW, 1)]);

@@ -10,13 +10,19 @@ mod state_properties;
 mod stored_bytes;
 mod writers;
 
+use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::Instant;
 use crate::command::Control;
 use crate::health::{AdminState, OverrideKey};
 use crate::ids::{Epoch, NodeId};
 
-fn begin_epoch(node: u64, name: &str, term: u64, lease: Duration) -> Control {
+pub(crate) fn ms(ms: u64) -> Instant {
+    Instant::from_nanos(ms * 1_000_000)
+}
+
+pub(crate) fn begin_epoch(node: u64, name: &str, term: u64, lease: Duration) -> Control {
     Control::BeginEpoch {
         node: NodeId(node),
         name: name.into(),
@@ -34,4 +40,8 @@ fn set_admin_state(server: &str, service: &str, action: AdminState) -> Control {
         by: "root".into(),
         at_ms: 1,
     }
+}
+
+pub(crate) fn addresses(texts: &[&str]) -> Vec<IpAddr> {
+    texts.iter().map(|text| text.parse().unwrap()).collect()
 }

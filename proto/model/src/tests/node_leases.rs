@@ -15,7 +15,7 @@ use crate::ids::{Epoch, NodeId};
 use crate::state::fork::Fork;
 use crate::state::level::Level;
 use crate::state::{MemberEntry, State};
-use crate::tests::begin_epoch;
+use crate::tests::{begin_epoch, ms};
 
 pub(super) const ADDRESSES: [Ipv4Addr; 2] =
     [Ipv4Addr::new(10, 0, 0, 100), Ipv4Addr::new(10, 0, 0, 101)];
@@ -259,10 +259,6 @@ fn a_lagging_atm_is_revoked_but_none_for_the_supervisors_own_pause() {
 }
 
 const NONE: AddressRole = AddressRole::None;
-
-fn ms(ms: u64) -> Instant {
-    Instant::from_nanos(ms * 1_000_000)
-}
 
 pub(super) fn with_hosts(atms: usize, hosts: impl IntoIterator<Item = String>) -> Control {
     let mut text = "Services\n Service web tcp:80 connect\nEndServices\n\

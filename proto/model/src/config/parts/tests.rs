@@ -4,6 +4,8 @@ use super::*;
 use crate::command::{Command, Control};
 use crate::ids::ConfigNumber;
 use crate::state::fork::Fork;
+use ForwardingMethod::{Direct, Nat, Tunnel};
+use Response::{Applied, PartChanged, PartUnchanged, Refused};
 
 const FILE: &str = "\
 AtmPool\nAddAtm 10.1.0.1\nEndAtmPool
@@ -38,6 +40,12 @@ fn nothing() -> PartChange {
         part: "web".to_owned(),
         ..PartChange::default()
     }
+}
+
+fn only(set: impl FnOnce(&mut PartChange)) -> PartChange {
+    let mut change = nothing();
+    set(&mut change);
+    change
 }
 
 fn addresses(list: &str) -> Vec<IpAddr> {
@@ -89,18 +97,15 @@ fn put_server(name: &str, own: &str, method: ForwardingMethod) -> PartChange {
 fn in_use() -> State {
     let mut state = State::default();
     apply(&mut state, version(FILE));
-    change(
-        &mut state,
-        put_server("a", "10.1.0.11,fd00::11", ForwardingMethod::Nat),
-    );
+    change(&mut state, put_server("a", "10.1.0.11,fd00::11", Nat));
     let added = change(&mut state, put_host("shop", "10.1.0.128,fd00::80"));
-    assert_eq!(added, Response::PartChanged(2));
+    assert_eq!(added, PartChanged(2));
     state
 }
 
 /// Returns a change with every field set and a state with a part, for the storage format tests.
 pub(crate) fn stored_examples() -> (Control, State) {
-    let put_servers = put_server("drained", "10.1.0.12", ForwardingMethod::Tunnel).put_servers;
+    let put_servers = put_server("drained", "10.1.0.12", Tunnel).put_servers;
     let change = PartChange {
         expected: Some(2),
         replaces: true,
@@ -120,7 +125,7 @@ pub(crate) fn stored_examples() -> (Control, State) {
 #[track_caller]
 fn assert_refused(state: &mut State, control: Control, text: &str) {
     let before = state.encode();
-    let Response::Refused(refusal) = apply(state, control) else {
+    let Refused(refusal) = apply(state, control) else {
         panic!("not refused: {text}");
     };
     assert!(refusal.to_string().contains(text), "{refusal}");
@@ -131,10 +136,7 @@ fn assert_refused(state: &mut State, control: Control, text: &str) {
 fn the_objects_of_a_part_serve_clients_and_are_no_version() {
     let mut state = in_use();
     let (events, generation) = (state.events().last(), state.generation());
-    change(
-        &mut state,
-        put_server("drained", "10.1.0.12", ForwardingMethod::Tunnel),
-    );
+    change(&mut state, put_server("drained", "10.1.0.12", Tunnel));
     assert!(state.generation() > generation);
     assert_eq!((state.versions().len(), state.events().last()), (1, events));
     let offered: Vec<String> = (state.services().iter())
@@ -199,13 +201,11 @@ fn a_change_compiles_only_its_own_services_and_agrees_with_a_snapshot() {
 
 #[test]
 fn a_part_cannot_reach_beyond_its_block() {
-    use ForwardingMethod::{Nat, Tunnel};
     let mut state = in_use();
     let mut three = put_host("x", "10.1.0.129");
     three
         .put_hosts
         .extend(put_host("y", "10.1.0.130").put_hosts);
-    let delete_pools = vec!["nodes".to_owned()];
     for (change, text) in [
         (put_host("x", "10.1.0.100"), "outside the part's Addresses"),
         (put_host("x", "10.1.0.160"), "outside the part's Addresses"),
@@ -224,19 +224,10 @@ fn a_part_cannot_reach_beyond_its_block() {
         (put_server("x", "10.1.0.1", Tunnel), "is an ATM"),
         (put_server("x", "10.3.0.1", Nat), "no source="),
         (
-            PartChange {
-                delete_pools,
-                ..nothing()
-            },
+            only(|it| it.delete_pools = vec!["nodes".to_owned()]),
             "would not have",
         ),
-        (
-            PartChange {
-                expected: Some(1),
-                ..nothing()
-            },
-            "version 2, not 1",
-        ),
+        (only(|it| it.expected = Some(1)), "version 2, not 1"),
         (PartChange::default(), "no part"),
     ] {
         assert_refused(&mut state, Control::ChangePart(Box::new(change)), text);
@@ -249,11 +240,11 @@ fn a_part_cannot_change_the_method_of_the_operators_server() {
     let line = "Servers\nServer own 10.1.0.12 direct\nEndServers\n";
     apply(&mut state, version(&(FILE.to_owned() + line)));
     let put = |method| Control::ChangePart(Box::new(put_server("x", "10.1.0.12", method)));
-    let by_tunnel = put(ForwardingMethod::Tunnel);
+    let by_tunnel = put(Tunnel);
     assert_refused(&mut state, by_tunnel, "another forwarding method");
-    for method in [ForwardingMethod::Direct, ForwardingMethod::Nat] {
+    for method in [Direct, Nat] {
         let response = apply(&mut state, put(method));
-        assert!(matches!(response, Response::PartChanged(_)), "{response:?}");
+        assert!(matches!(response, PartChanged(_)), "{response:?}");
     }
 }
 
@@ -267,10 +258,7 @@ fn a_request_cannot_drop_the_line_that_gives_a_server_its_vips() {
     };
     let line = "Servers\nServer own 10.1.0.12 direct\nEndServers\n";
     apply(&mut state, version(&(FILE.to_owned() + line)));
-    for (method, is_refused) in [
-        (ForwardingMethod::Direct, true),
-        (ForwardingMethod::Nat, false),
-    ] {
+    for (method, is_refused) in [(Direct, true), (Nat, false)] {
         change(&mut state, put_server("x", "10.1.0.12", method));
         assert_eq!(
             state.catalog().check_part_agents(without).is_err(),
@@ -283,7 +271,7 @@ fn a_request_cannot_drop_the_line_that_gives_a_server_its_vips() {
 fn a_repeated_change_keeps_the_version() {
     let mut state = in_use();
     let repeated = change(&mut state, put_host("shop", "10.1.0.128,fd00::80"));
-    assert_eq!(repeated, Response::PartUnchanged(2));
+    assert_eq!(repeated, PartUnchanged(2));
 }
 
 #[test]
@@ -312,29 +300,17 @@ fn a_version_cannot_take_away_what_a_part_uses() {
         assert_refused(&mut state, version(&text), why);
     }
     let smaller = version(&FILE.replace("10.1.0.128/28", "10.1.0.128/30"));
-    assert_eq!(
-        apply(&mut state, smaller),
-        Response::Applied(ConfigNumber(2))
-    );
+    assert_eq!(apply(&mut state, smaller), Applied(ConfigNumber(2)));
     assert_eq!(state.services().len(), 2);
 
-    change(
-        &mut state,
-        PartChange {
-            replaces: true,
-            ..nothing()
-        },
-    );
+    change(&mut state, only(|it| it.replaces = true));
     assert_eq!(
         apply(&mut state, version(&without)),
-        Response::Applied(ConfigNumber(3))
+        Applied(ConfigNumber(3))
     );
     apply(&mut state, version(FILE));
-    let first = change(
-        &mut state,
-        put_server("a", "10.1.0.11", ForwardingMethod::Tunnel),
-    );
-    assert_eq!(first, Response::PartChanged(4), "no version is repeated");
+    let first = change(&mut state, put_server("a", "10.1.0.11", Tunnel));
+    assert_eq!(first, PartChanged(4), "no version is repeated");
 }
 
 #[test]
@@ -345,16 +321,13 @@ fn a_change_leaves_a_confirmed_commit_able_to_revert() {
     let granted = Control::ChangePart(Box::new(put_host("new", "10.1.0.150")));
     assert_refused(&mut state, granted, "not confirmed yet");
     let added = change(&mut state, put_host("new", "10.1.0.129"));
-    assert_eq!(added, Response::PartChanged(3));
+    assert_eq!(added, PartChanged(3));
     let revert = Control::EndConfirmedCommit {
         version: ConfigNumber(2),
         confirmed_by: None,
         at_ms: 1000,
     };
-    assert_eq!(
-        apply(&mut state, revert),
-        Response::Applied(ConfigNumber(3))
-    );
+    assert_eq!(apply(&mut state, revert), Applied(ConfigNumber(3)));
     assert_eq!(state.services().len(), 3);
 }
 

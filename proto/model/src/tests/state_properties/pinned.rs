@@ -12,6 +12,9 @@ use crate::state::invariants::Violation;
 use crate::state::snapshot::BadSnapshot;
 
 use super::stored::{begin, config};
+use Refusal::{
+    NeedlessSourcePort, NoSourcePort, OtherServer, OtherSourcePort, SourcePortTaken, Unknown,
+};
 
 /// Builds a configuration with one service on TCP port 25 of each VIP. serv1 and serv2 share a
 /// full-NAT source address, and serv3 uses a tunnel.
@@ -119,34 +122,14 @@ fn a_source_port_belongs_to_one_connection_of_a_server() {
     for (key, binding, expected) in [
         // A duplicate record is accepted.
         (key("192.0.2.1", 1), binding(1, 7), Ok(())),
-        (
-            key("192.0.2.1", 1),
-            binding(1, 8),
-            Err(Refusal::OtherSourcePort),
-        ),
-        (
-            key("192.0.2.1", 1),
-            binding(2, 7),
-            Err(Refusal::OtherServer),
-        ),
-        (
-            key("192.0.2.2", 1),
-            binding(1, 7),
-            Err(Refusal::SourcePortTaken),
-        ),
+        (key("192.0.2.1", 1), binding(1, 8), Err(OtherSourcePort)),
+        (key("192.0.2.1", 1), binding(2, 7), Err(OtherServer)),
+        (key("192.0.2.2", 1), binding(1, 7), Err(SourcePortTaken)),
         // The server sees the same five-tuple, whichever VIP the client used.
-        (other_vip, binding(1, 7), Err(Refusal::SourcePortTaken)),
-        (
-            key("192.0.2.2", 1),
-            binding(1, 0),
-            Err(Refusal::NoSourcePort),
-        ),
-        (
-            key("192.0.2.2", 1),
-            binding(3, 7),
-            Err(Refusal::NeedlessSourcePort),
-        ),
-        (key("192.0.2.2", 1), binding(9, 7), Err(Refusal::Unknown)),
+        (other_vip, binding(1, 7), Err(SourcePortTaken)),
+        (key("192.0.2.2", 1), binding(1, 0), Err(NoSourcePort)),
+        (key("192.0.2.2", 1), binding(3, 7), Err(NeedlessSourcePort)),
+        (key("192.0.2.2", 1), binding(9, 7), Err(Unknown)),
         // Another server can use the same source address and port, because the five-tuple differs.
         (key("192.0.2.2", 1), binding(2, 7), Ok(())),
         (key("192.0.2.3", 1), binding(1, 8), Ok(())),
@@ -184,14 +167,11 @@ fn a_port_is_taken_for_as_long_as_its_connection_lives() {
         service: *moved,
         ..key("192.0.2.2", 1)
     };
-    assert_eq!(
-        open(&mut state, newer, binding(1, 7)),
-        Err(Refusal::SourcePortTaken)
-    );
+    assert_eq!(open(&mut state, newer, binding(1, 7)), Err(SourcePortTaken));
     let mut restored = State::decode(&state.encode()).unwrap();
     assert_eq!(
         open(&mut restored, newer, binding(1, 7)),
-        Err(Refusal::SourcePortTaken)
+        Err(SourcePortTaken)
     );
     close(&mut restored, key("192.0.2.1", 1));
     assert_eq!(open(&mut restored, newer, binding(1, 7)), Ok(()));
@@ -261,7 +241,7 @@ fn services_that_lead_to_one_port_share_its_source_ports() {
     assert_eq!(open(&mut state, first, binding(1, 7)), Ok(()));
     assert_eq!(
         open(&mut state, second, binding(1, 7)),
-        Err(Refusal::SourcePortTaken)
+        Err(SourcePortTaken)
     );
     close(&mut state, first);
     assert_eq!(open(&mut state, second, binding(1, 7)), Ok(()));
@@ -301,7 +281,7 @@ fn a_client_belongs_to_the_server_of_its_latest_connection() {
     // Neither a refused connection nor a close changes the sticky entry.
     assert_eq!(
         open(&mut state, key("192.0.2.78", 2), binding(1, 7)),
-        Err(Refusal::SourcePortTaken)
+        Err(SourcePortTaken)
     );
     close(&mut state, key("192.0.2.77", 2));
     assert_eq!(
@@ -337,7 +317,8 @@ fn a_client_without_room_is_served_and_not_remembered() {
 #[test]
 fn clients_are_forgotten_with_what_they_belong_to() {
     let vip = ["10.1.0.100"];
-    let before = text(" sticky mask=24", &ALL, &vip, 100);
+    let masked = |servers: &[&str], vips: &[&str]| text(" sticky mask=24", servers, vips, 100);
+    let before = masked(&ALL, &vip);
     for (name, after, left) in [
         ("nothing", before.clone(), 2),
         (
@@ -348,26 +329,13 @@ fn clients_are_forgotten_with_what_they_belong_to() {
         // A server with weight 0 keeps its sticky clients.
         (
             "weight",
-            text(
-                " sticky mask=24",
-                &["serv1/0", "serv2/1", "serv3/0"],
-                &vip,
-                100,
-            ),
+            masked(&["serv1/0", "serv2/1", "serv3/0"], &vip),
             2,
         ),
-        (
-            "server",
-            text(" sticky mask=24", &["serv2/1", "serv3/1"], &vip, 100),
-            1,
-        ),
+        ("server", masked(&["serv2/1", "serv3/1"], &vip), 1),
         ("mask", text(" sticky mask=25", &ALL, &vip, 100), 0),
         ("sticky", text("", &ALL, &vip, 100), 0),
-        (
-            "vip",
-            text(" sticky mask=24", &ALL, &["10.1.0.101"], 100),
-            0,
-        ),
+        ("vip", masked(&ALL, &["10.1.0.101"]), 0),
     ] {
         let mut state = state(&before);
         assert_eq!(open(&mut state, key("192.0.2.1", 1), binding(1, 7)), Ok(()));
