@@ -534,17 +534,14 @@ mod tests {
 
     /// Sends a frame with no port open. Returns the increases in `NoPort` (frame permitted) and
     /// `WithheldAtSend` (frame not permitted).
-    fn try_send(tx_queue: &mut TxQueue, stats: &Stats, frame: &[u8]) -> (u64, u64) {
-        let before = (
-            stats.count(Count::NoPort),
-            stats.count(Count::WithheldAtSend),
-        );
+    fn try_send(tx_queue: &mut TxQueue, frame: &[u8]) -> (u64, u64) {
+        let stats = Arc::clone(&tx_queue.stats);
+        let counts = || [Count::NoPort, Count::WithheldAtSend].map(|count| stats.count(count));
+        let before = counts();
         tx_queue.transmit(IfaceId::FIRST, frame, &[]);
         tx_queue.flush();
-        (
-            stats.count(Count::NoPort) - before.0,
-            stats.count(Count::WithheldAtSend) - before.1,
-        )
+        let after = counts();
+        (after[0] - before[0], after[1] - before[1])
     }
 
     const ALLOWED: (u64, u64) = (1, 0);
@@ -554,35 +551,15 @@ mod tests {
     #[test]
     fn the_planted_fault_withholds_nothing() {
         let _planted = planted::on_this_thread(Bug::LeaseOff);
-        let (mut tx_queue, _lease, stats, _events) = tx_queue();
+        let (mut tx_queue, _lease, _stats, _events) = tx_queue();
         assert_eq!(tx_queue.begin(boottime()), None);
-        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
+        assert_eq!(try_send(&mut tx_queue, &[0; 60]), ALLOWED);
     }
 
     #[test]
     fn a_backup_may_only_resolve_addresses() {
-        let (mut tx_queue, _lease, stats, _events) = tx_queue();
+        let (mut tx_queue, _lease, _stats, _events) = tx_queue();
         assert_eq!(tx_queue.begin(boottime()), None);
-        assert_eq!(
-            try_send(&mut tx_queue, &stats, &arp(1, 9)),
-            ALLOWED,
-            "request"
-        );
-        assert_eq!(
-            try_send(&mut tx_queue, &stats, &arp(1, 1)),
-            WITHHELD,
-            "gratuitous"
-        );
-        assert_eq!(
-            try_send(&mut tx_queue, &stats, &arp(2, 9)),
-            WITHHELD,
-            "reply"
-        );
-        assert_eq!(
-            try_send(&mut tx_queue, &stats, &[0; 60]),
-            WITHHELD,
-            "packet"
-        );
         let neighbour = |kind: u8| {
             let mut frame = vec![0; 86];
             frame[12..14].copy_from_slice(&[0x86, 0xdd]);
@@ -590,21 +567,17 @@ mod tests {
             frame[54] = kind;
             frame
         };
-        assert_eq!(
-            try_send(&mut tx_queue, &stats, &neighbour(135)),
-            ALLOWED,
-            "solicitation"
-        );
-        assert_eq!(
-            try_send(&mut tx_queue, &stats, &neighbour(136)),
-            WITHHELD,
-            "advertisement"
-        );
-        assert_eq!(
-            try_send(&mut tx_queue, &stats, &neighbour(1)),
-            WITHHELD,
-            "ICMPv6 error"
-        );
+        for (name, frame, expected) in [
+            ("request", arp(1, 9), ALLOWED),
+            ("gratuitous", arp(1, 1), WITHHELD),
+            ("reply", arp(2, 9), WITHHELD),
+            ("packet", vec![0; 60], WITHHELD),
+            ("solicitation", neighbour(135), ALLOWED),
+            ("advertisement", neighbour(136), WITHHELD),
+            ("ICMPv6 error", neighbour(1), WITHHELD),
+        ] {
+            assert_eq!(try_send(&mut tx_queue, &frame), expected, "{name}");
+        }
     }
 
     #[test]
@@ -666,21 +639,21 @@ mod tests {
 
     #[test]
     fn what_the_lease_no_longer_covers_is_withheld() {
-        let (mut tx_queue, lease, stats, _events) = tx_queue();
+        let (mut tx_queue, lease, _stats, _events) = tx_queue();
         lease.grant(Epoch(1), soon());
         assert!(tx_queue.begin(boottime()).is_some());
-        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
+        assert_eq!(try_send(&mut tx_queue, &[0; 60]), ALLOWED);
         lease.grant(Epoch(2), soon());
         assert_eq!(
-            try_send(&mut tx_queue, &stats, &[0; 60]),
+            try_send(&mut tx_queue, &[0; 60]),
             WITHHELD,
             "decided under another epoch"
         );
         tx_queue.begin(boottime());
-        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
+        assert_eq!(try_send(&mut tx_queue, &[0; 60]), ALLOWED);
         lease.revoke();
         assert_eq!(
-            try_send(&mut tx_queue, &stats, &[0; 60]),
+            try_send(&mut tx_queue, &[0; 60]),
             WITHHELD,
             "revoked after the decision"
         );
@@ -688,41 +661,41 @@ mod tests {
 
     #[test]
     fn a_lease_that_runs_out_between_decision_and_send_withholds() {
-        let (mut tx_queue, lease, stats, _events) = tx_queue();
+        let (mut tx_queue, lease, _stats, _events) = tx_queue();
         let until = boottime() + std::time::Duration::from_millis(5);
         lease.grant(Epoch(1), until);
         tx_queue.begin(boottime());
         while boottime() < until {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
-        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
+        assert_eq!(try_send(&mut tx_queue, &[0; 60]), WITHHELD);
     }
 
     /// On an overloaded machine, an announcement may be discarded after a failover. The engine must
     /// repeat it, or the network will not learn the VIP's new owner.
     #[test]
     fn a_withheld_announcement_is_reported_to_the_engine() {
-        let (mut tx_queue, lease, stats, _events) = tx_queue();
+        let (mut tx_queue, lease, _stats, _events) = tx_queue();
         lease.grant(Epoch(1), soon());
         tx_queue.begin(boottime());
         lease.revoke();
-        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
+        assert_eq!(try_send(&mut tx_queue, &[0; 60]), WITHHELD);
         assert!(!tx_queue.announcement_withheld);
-        assert_eq!(try_send(&mut tx_queue, &stats, &arp(1, 1)), WITHHELD);
+        assert_eq!(try_send(&mut tx_queue, &arp(1, 1)), WITHHELD);
         assert!(tx_queue.announcement_withheld);
     }
 
     #[test]
     fn a_relinquished_epoch_stays_fenced_although_its_lease_is_valid() {
-        let (mut tx_queue, lease, stats, _events) = tx_queue();
+        let (mut tx_queue, lease, _stats, _events) = tx_queue();
         lease.grant(Epoch(3), soon());
         tx_queue.begin(boottime());
         tx_queue.relinquish();
-        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), WITHHELD);
+        assert_eq!(try_send(&mut tx_queue, &[0; 60]), WITHHELD);
         assert_eq!(tx_queue.begin(boottime()), None);
         lease.grant(Epoch(4), soon());
         assert!(tx_queue.begin(boottime()).is_some());
-        assert_eq!(try_send(&mut tx_queue, &stats, &[0; 60]), ALLOWED);
+        assert_eq!(try_send(&mut tx_queue, &[0; 60]), ALLOWED);
     }
 
     #[test]

@@ -26,6 +26,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use conf::ForwardingMethod::{Direct, Nat, Tunnel};
 use conf::{ForwardingMethod, Protocol, Replication};
 use dataplane_core::testing::{
     ACK, Packet, Packet6, SYN, arp, neighbour, real_server, virtual_service,
@@ -52,34 +53,14 @@ const SERVERS: u8 = 8;
 
 /// The rows of the table: each client family with each forwarding method.
 const SCENARIOS: [Scenario; 8] = [
-    scenario(
-        "tunnel 4in4",
-        Family::V4,
-        Family::V4,
-        ForwardingMethod::Tunnel,
-    ),
-    scenario(
-        "tunnel 4in6",
-        Family::V4,
-        Family::V6,
-        ForwardingMethod::Tunnel,
-    ),
-    scenario(
-        "tunnel 6in6",
-        Family::V6,
-        Family::V6,
-        ForwardingMethod::Tunnel,
-    ),
-    scenario(
-        "tunnel 6in4",
-        Family::V6,
-        Family::V4,
-        ForwardingMethod::Tunnel,
-    ),
-    scenario("direct 4", Family::V4, Family::V4, ForwardingMethod::Direct),
-    scenario("direct 6", Family::V6, Family::V6, ForwardingMethod::Direct),
-    scenario("nat 4", Family::V4, Family::V4, ForwardingMethod::Nat),
-    scenario("nat 6", Family::V6, Family::V6, ForwardingMethod::Nat),
+    scenario("tunnel 4in4", Family::V4, Family::V4, Tunnel),
+    scenario("tunnel 4in6", Family::V4, Family::V6, Tunnel),
+    scenario("tunnel 6in6", Family::V6, Family::V6, Tunnel),
+    scenario("tunnel 6in4", Family::V6, Family::V4, Tunnel),
+    scenario("direct 4", Family::V4, Family::V4, Direct),
+    scenario("direct 6", Family::V6, Family::V6, Direct),
+    scenario("nat 4", Family::V4, Family::V4, Nat),
+    scenario("nat 6", Family::V6, Family::V6, Nat),
 ];
 /// The kinds of frames, in the order in which they are measured.
 const FRAMES: [&str; 3] = ["hit", "miss", "drop"];

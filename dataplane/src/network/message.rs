@@ -174,6 +174,11 @@ mod tests {
     use rtnetlink::packet_route::route::RouteLwEnCapType;
 
     use super::*;
+    use RouteAction::{Nowhere, OnLink, Via};
+    use RouteAttribute::{Destination, EncapType, MultiPath, Oif, Priority};
+    use RouteType::{
+        Anycast, BlackHole, Broadcast, Local, Multicast, Prohibit, Throw, Unicast, Unreachable,
+    };
 
     const E0: u32 = 7;
     const E1: u32 = 8;
@@ -196,15 +201,13 @@ mod tests {
         message.attributes = attributes;
         // The kernel leaves out the destination of a default route.
         if length != "0" {
-            message
-                .attributes
-                .push(RouteAttribute::Destination(to.into()));
+            message.attributes.push(Destination(to.into()));
         }
         message
     }
 
     fn unicast(prefix: &str, attributes: Vec<RouteAttribute>) -> RouteMessage {
-        message(RouteType::Unicast, prefix, attributes)
+        message(Unicast, prefix, attributes)
     }
 
     fn gateway(router: &str) -> RouteAttribute {
@@ -216,38 +219,34 @@ mod tests {
     }
 
     fn via(router: &str) -> Option<RouteAction> {
-        Some(RouteAction::Via(router.parse::<IpAddr>().unwrap().into()))
+        Some(Via(router.parse::<IpAddr>().unwrap().into()))
     }
 
     #[test]
     fn routes_of_both_families_are_read() {
         let default = unicast(
             "0.0.0.0/0",
-            vec![
-                RouteAttribute::Oif(E0),
-                gateway("10.0.0.254"),
-                RouteAttribute::Priority(100),
-            ],
+            vec![Oif(E0), gateway("10.0.0.254"), Priority(100)],
         );
         let expected = Route {
             prefix: "0.0.0.0".parse().unwrap(),
             prefix_len: 0,
             metric: 100,
-            action: RouteAction::Via("10.0.0.254".parse::<IpAddr>().unwrap().into()),
+            action: Via("10.0.0.254".parse::<IpAddr>().unwrap().into()),
         };
         assert_eq!(route(&default, &[E0]), Some(expected));
-        let link = unicast("2001:db8::/64", vec![RouteAttribute::Oif(E0)]);
+        let link = unicast("2001:db8::/64", vec![Oif(E0)]);
         let expected = Route {
             prefix: "2001:db8::".parse().unwrap(),
             prefix_len: 64,
             metric: 0,
-            action: RouteAction::OnLink(IfaceId::FIRST),
+            action: OnLink(IfaceId::FIRST),
         };
         assert_eq!(route(&link, &[E0]), Some(expected));
         let mixed = unicast(
             "10.5.0.0/16",
             vec![
-                RouteAttribute::Oif(E0),
+                Oif(E0),
                 RouteAttribute::Via(RouteVia::Inet6("fe80::1".parse().unwrap())),
             ],
         );
@@ -256,11 +255,8 @@ mod tests {
 
     #[test]
     fn other_interfaces_tables_and_kinds_decide_nothing() {
-        assert_eq!(
-            action(&unicast("10.5.0.0/16", vec![RouteAttribute::Oif(E1)])),
-            None
-        );
-        let ours = || vec![RouteAttribute::Oif(E0)];
+        assert_eq!(action(&unicast("10.5.0.0/16", vec![Oif(E1)])), None);
+        let ours = || vec![Oif(E0)];
         let mut other = unicast("10.5.0.0/16", ours());
         other.header.table = 255;
         assert_eq!(action(&other), None);
@@ -270,19 +266,14 @@ mod tests {
         let mut main = unicast("10.5.0.0/16", ours());
         main.header.table = RouteHeader::RT_TABLE_UNSPEC;
         main.attributes.push(RouteAttribute::Table(254));
-        assert_eq!(action(&main), Some(RouteAction::OnLink(IfaceId::FIRST)));
+        assert_eq!(action(&main), Some(OnLink(IfaceId::FIRST)));
         let mut some = unicast("10.5.0.0/16", ours());
         some.header.tos = 8;
         assert_eq!(action(&some), None);
         let mut learned = unicast("10.5.0.1/32", ours());
         learned.header.flags = RouteFlags::Cloned;
         assert_eq!(action(&learned), None);
-        for kind in [
-            RouteType::Local,
-            RouteType::Broadcast,
-            RouteType::Multicast,
-            RouteType::Anycast,
-        ] {
+        for kind in [Local, Broadcast, Multicast, Anycast] {
             assert_eq!(
                 action(&message(kind, "10.5.0.0/16", ours())),
                 None,
@@ -294,39 +285,25 @@ mod tests {
     #[test]
     fn a_route_names_its_iface() {
         let actions = |to: &str, index, router: Option<&str>| {
-            let mut attributes = vec![RouteAttribute::Oif(index)];
+            let mut attributes = vec![Oif(index)];
             attributes.extend(router.map(gateway));
             route(&unicast(to, attributes), &[E0, E1]).map(|route| route.action)
         };
-        assert_eq!(
-            actions("10.6.0.0/16", E1, None),
-            Some(RouteAction::OnLink(IfaceId(1)))
-        );
+        assert_eq!(actions("10.6.0.0/16", E1, None), Some(OnLink(IfaceId(1))));
         let behind = Hop {
             iface: IfaceId(1),
             address: "10.6.0.1".parse().unwrap(),
         };
         let router = Some("10.6.0.1");
-        assert_eq!(
-            actions("0.0.0.0/0", E1, router),
-            Some(RouteAction::Via(behind))
-        );
-        assert_eq!(
-            actions("10.5.0.0/16", E0, None),
-            Some(RouteAction::OnLink(IfaceId(0)))
-        );
+        assert_eq!(actions("0.0.0.0/0", E1, router), Some(Via(behind)));
+        assert_eq!(actions("10.5.0.0/16", E0, None), Some(OnLink(IfaceId(0))));
     }
 
     #[test]
     fn a_refusing_route_counts_on_every_interface() {
-        for kind in [
-            RouteType::BlackHole,
-            RouteType::Unreachable,
-            RouteType::Prohibit,
-            RouteType::Throw,
-        ] {
-            let message = message(kind, "2001:db8::/32", vec![RouteAttribute::Oif(1)]);
-            assert_eq!(action(&message), Some(RouteAction::Nowhere), "{kind:?}");
+        for kind in [BlackHole, Unreachable, Prohibit, Throw] {
+            let message = message(kind, "2001:db8::/32", vec![Oif(1)]);
+            assert_eq!(action(&message), Some(Nowhere), "{kind:?}");
         }
     }
 
@@ -340,8 +317,7 @@ mod tests {
             hop
         };
         let (up, dead) = (RouteNextHopFlags::empty(), RouteNextHopFlags::Dead);
-        let several =
-            |hops: Vec<RouteNextHop>| unicast("10.5.0.0/16", vec![RouteAttribute::MultiPath(hops)]);
+        let several = |hops: Vec<RouteNextHop>| unicast("10.5.0.0/16", vec![MultiPath(hops)]);
         let (elsewhere, broken) = (hop(E1, up, "10.1.0.1"), hop(E0, dead, "10.0.0.1"));
         let (sound, second) = (hop(E0, up, "10.0.0.2"), hop(E0, up, "10.0.0.3"));
         let all = several(vec![elsewhere.clone(), broken.clone(), sound, second]);
@@ -352,13 +328,8 @@ mod tests {
             "the kernel goes on to a route with a higher metric"
         );
         let mut labelled = hop(E0, up, "10.0.0.1");
-        labelled
-            .attributes
-            .push(RouteAttribute::EncapType(RouteLwEnCapType::Mpls));
-        assert_eq!(
-            action(&several(vec![labelled.clone()])),
-            Some(RouteAction::Nowhere)
-        );
+        labelled.attributes.push(EncapType(RouteLwEnCapType::Mpls));
+        assert_eq!(action(&several(vec![labelled.clone()])), Some(Nowhere));
         assert_eq!(
             action(&several(vec![labelled, hop(E0, up, "10.0.0.2")])),
             via("10.0.0.2")
@@ -368,26 +339,15 @@ mod tests {
 
     #[test]
     fn what_cannot_be_used_is_not_used() {
-        let mut dead = unicast(
-            "10.5.0.0/16",
-            vec![RouteAttribute::Oif(E0), gateway("10.0.0.1")],
-        );
+        let mut dead = unicast("10.5.0.0/16", vec![Oif(E0), gateway("10.0.0.1")]);
         dead.header.flags = RouteFlags::Dead;
         assert_eq!(action(&dead), None);
-        let mut labelled = unicast(
-            "10.5.0.0/16",
-            vec![RouteAttribute::Oif(E0), gateway("10.0.0.1")],
-        );
-        labelled
-            .attributes
-            .push(RouteAttribute::EncapType(RouteLwEnCapType::Mpls));
-        assert_eq!(action(&labelled), Some(RouteAction::Nowhere));
+        let mut labelled = unicast("10.5.0.0/16", vec![Oif(E0), gateway("10.0.0.1")]);
+        labelled.attributes.push(EncapType(RouteLwEnCapType::Mpls));
+        assert_eq!(action(&labelled), Some(Nowhere));
         // A route without carrier is kept, as in the kernel, because the carrier may come back.
-        let mut unplugged = unicast("10.5.0.0/16", vec![RouteAttribute::Oif(E0)]);
+        let mut unplugged = unicast("10.5.0.0/16", vec![Oif(E0)]);
         unplugged.header.flags = RouteFlags::Linkdown;
-        assert_eq!(
-            action(&unplugged),
-            Some(RouteAction::OnLink(IfaceId::FIRST))
-        );
+        assert_eq!(action(&unplugged), Some(OnLink(IfaceId::FIRST)));
     }
 }

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use LaterFragment::{Follow, Held};
 
 const CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
@@ -14,6 +15,9 @@ const SMALL: Bounds = Bounds {
     held_max: 5,
     held_bytes_max: 1000,
 };
+
+const BYTES_FULL: LaterFragment<u32> = LaterFragment::Full(Full::Bytes);
+const DATAGRAM_FULL: LaterFragment<u32> = LaterFragment::Full(Full::Datagram);
 
 fn key(identification: u16) -> DatagramKey {
     DatagramKey::ipv4(CLIENT, VIP, identification, UDP)
@@ -40,46 +44,40 @@ fn later_ones_follow_their_first() {
     let mut table = table();
     assert!(table.first(key(1), 11, false, at(0)).is_empty());
     assert!(table.first(key(2), 22, false, at(0)).is_empty());
-    assert_eq!(table.later(key(1), b"b", at(1)), LaterFragment::Follow(11));
-    assert_eq!(table.later(key(2), b"b", at(1)), LaterFragment::Follow(22));
-    assert_eq!(
-        table.later(key(1), b"c", at(14_999)),
-        LaterFragment::Follow(11)
-    );
+    assert_eq!(table.later(key(1), b"b", at(1)), Follow(11));
+    assert_eq!(table.later(key(2), b"b", at(1)), Follow(22));
+    assert_eq!(table.later(key(1), b"c", at(14_999)), Follow(11));
 }
 
 #[test]
 fn what_came_before_its_first_goes_after_it_in_order() {
     let mut table = table();
     for packet in [b"c", b"b", b"d"] {
-        assert_eq!(table.later(key(1), packet, at(0)), LaterFragment::Held);
+        assert_eq!(table.later(key(1), packet, at(0)), Held);
     }
-    assert_eq!(table.later(key(2), b"x", at(0)), LaterFragment::Held);
+    assert_eq!(table.later(key(2), b"x", at(0)), Held);
     let held = table.first(key(1), 11, false, at(999));
     assert_eq!(bytes(&held), [b"c", b"b", b"d"]);
-    assert_eq!(
-        table.later(key(1), b"e", at(999)),
-        LaterFragment::Follow(11)
-    );
+    assert_eq!(table.later(key(1), b"e", at(999)), Follow(11));
     assert_eq!((table.held(), table.take_dropped()), (1, dropped(0, 0)));
 }
 
 #[test]
 fn fragments_of_a_pending_connection_are_held_and_released() {
     let mut table = table();
-    assert_eq!(table.later(key(1), b"c", at(0)), LaterFragment::Held);
+    assert_eq!(table.later(key(1), b"c", at(0)), Held);
     assert!(table.first(key(1), 11, true, at(1)).is_empty());
-    assert_eq!(table.later(key(1), b"b", at(2)), LaterFragment::Held);
+    assert_eq!(table.later(key(1), b"b", at(2)), Held);
     assert!(table.first(key(2), 22, true, at(2)).is_empty());
-    assert_eq!(table.later(key(2), b"x", at(2)), LaterFragment::Held);
+    assert_eq!(table.later(key(2), b"x", at(2)), Held);
     // A second datagram of the same connection waits for the same sync record.
     assert!(table.first(key(3), 11, true, at(3)).is_empty());
-    assert_eq!(table.later(key(3), b"y", at(3)), LaterFragment::Held);
+    assert_eq!(table.later(key(3), b"y", at(3)), Held);
 
     let released = table.release(|&decision| decision == 11);
     assert_eq!(bytes(&released), [b"c", b"b", b"y"]);
-    assert_eq!(table.later(key(1), b"d", at(4)), LaterFragment::Follow(11));
-    assert_eq!(table.later(key(2), b"z", at(4)), LaterFragment::Held);
+    assert_eq!(table.later(key(1), b"d", at(4)), Follow(11));
+    assert_eq!(table.later(key(2), b"z", at(4)), Held);
     assert!(table.release(|&decision| decision == 11).is_empty());
     assert_eq!(bytes(&table.release(|_| true)), [b"x", b"z"]);
     assert_eq!((table.held(), table.waiting_bytes), (0, 0));
@@ -90,10 +88,7 @@ fn the_newest_first_counts() {
     let mut table = table();
     table.first(key(1), 11, false, at(0));
     table.first(key(1), 12, false, at(10_000));
-    assert_eq!(
-        table.later(key(1), b"b", at(20_000)),
-        LaterFragment::Follow(12)
-    );
+    assert_eq!(table.later(key(1), b"b", at(20_000)), Follow(12));
     assert_eq!(table.len(), 1);
 }
 
@@ -120,7 +115,7 @@ fn expiry_does_not_depend_on_the_timer() {
     let mut table = table();
     table.first(key(1), 11, false, at(0));
     table.later(key(2), b"b", at(0));
-    assert_eq!(table.later(key(1), b"b", at(15_000)), LaterFragment::Held);
+    assert_eq!(table.later(key(1), b"b", at(15_000)), Held);
     assert!(table.first(key(2), 22, false, at(1000)).is_empty());
     assert_eq!(table.take_dropped(), dropped(1, 0));
 }
@@ -132,11 +127,11 @@ fn a_flood_without_firsts_displaces_its_own_kind_only() {
     table.first(key(2), 22, true, at(0));
     table.later(key(2), b"w", at(0));
     for id in 100..200 {
-        assert_eq!(table.later(key(id), b"x", at(1)), LaterFragment::Held);
+        assert_eq!(table.later(key(id), b"x", at(1)), Held);
     }
     assert_eq!(table.take_dropped(), dropped(0, 97));
     assert_eq!((table.len(), table.held()), (5, 4));
-    assert_eq!(table.later(key(1), b"b", at(1)), LaterFragment::Follow(11));
+    assert_eq!(table.later(key(1), b"b", at(1)), Follow(11));
     assert_eq!(bytes(&table.release(|_| true)), [b"w"]);
     // Only the newest three remain.
     assert_eq!(bytes(&table.first(key(197), 0, false, at(1))), [b"x"]);
@@ -154,8 +149,8 @@ fn a_flood_of_firsts_displaces_the_oldest_first() {
     }
     assert_eq!(table.take_dropped(), dropped(0, 1));
     assert!(table.release(|_| true).is_empty());
-    assert_eq!(table.later(key(1), b"c", at(1)), LaterFragment::Held);
-    assert_eq!(table.later(key(2), b"c", at(1)), LaterFragment::Follow(2));
+    assert_eq!(table.later(key(1), b"c", at(1)), Held);
+    assert_eq!(table.later(key(2), b"c", at(1)), Follow(2));
     assert_eq!(bytes(&table.first(key(50), 5, false, at(1))), [b"early"]);
 }
 
@@ -163,46 +158,31 @@ fn a_flood_of_firsts_displaces_the_oldest_first() {
 fn one_datagram_holds_so_many_packets() {
     let mut table = table();
     for _ in 0..SMALL.held_max {
-        assert_eq!(table.later(key(1), b"x", at(0)), LaterFragment::Held);
+        assert_eq!(table.later(key(1), b"x", at(0)), Held);
     }
-    assert_eq!(
-        table.later(key(1), b"x", at(0)),
-        LaterFragment::Full(Full::Datagram)
-    );
-    assert_eq!(table.later(key(2), b"x", at(0)), LaterFragment::Held);
+    assert_eq!(table.later(key(1), b"x", at(0)), DATAGRAM_FULL);
+    assert_eq!(table.later(key(2), b"x", at(0)), Held);
     table.first(key(1), 11, true, at(0));
-    assert_eq!(
-        table.later(key(1), b"x", at(0)),
-        LaterFragment::Full(Full::Datagram)
-    );
+    assert_eq!(table.later(key(1), b"x", at(0)), DATAGRAM_FULL);
 }
 
 #[test]
 fn bytes_are_bounded_each_kind_apart() {
     let mut table = table();
     let (half, whole) = ([0; 500], [0; 1000]);
-    assert_eq!(
-        table.later(key(1), &[0; 1001], at(0)),
-        LaterFragment::Full(Full::Bytes)
-    );
+    assert_eq!(table.later(key(1), &[0; 1001], at(0)), BYTES_FULL);
     assert_eq!(table.len(), 0);
-    assert_eq!(table.later(key(1), &half, at(0)), LaterFragment::Held);
-    assert_eq!(table.later(key(2), &half, at(0)), LaterFragment::Held);
+    assert_eq!(table.later(key(1), &half, at(0)), Held);
+    assert_eq!(table.later(key(2), &half, at(0)), Held);
     // The oldest datagram is evicted to fit other datagrams' fragments, but never to fit its own.
-    assert_eq!(
-        table.later(key(1), b"x", at(0)),
-        LaterFragment::Full(Full::Bytes)
-    );
-    assert_eq!(table.later(key(2), b"x", at(0)), LaterFragment::Held);
+    assert_eq!(table.later(key(1), b"x", at(0)), BYTES_FULL);
+    assert_eq!(table.later(key(2), b"x", at(0)), Held);
     assert_eq!(table.take_dropped(), dropped(0, 1));
     // Waiting datagrams have their own byte budget, and are not evicted.
     table.first(key(2), 22, true, at(0));
-    assert_eq!(table.later(key(3), &whole, at(0)), LaterFragment::Held);
-    assert_eq!(
-        table.later(key(2), &half, at(0)),
-        LaterFragment::Full(Full::Bytes)
-    );
-    assert_eq!(table.later(key(2), &[0; 499], at(0)), LaterFragment::Held);
+    assert_eq!(table.later(key(3), &whole, at(0)), Held);
+    assert_eq!(table.later(key(2), &half, at(0)), BYTES_FULL);
+    assert_eq!(table.later(key(2), &[0; 499], at(0)), Held);
     // When an undecided datagram starts waiting, its held fragments must fit the waiting budget
     // too.
     table.first(key(3), 33, true, at(0));
@@ -222,7 +202,7 @@ fn the_end_of_a_lease_leaves_nothing() {
         (table.len(), table.held(), table.poll_timeout()),
         (0, 0, None)
     );
-    assert_eq!(table.later(key(3), b"b", at(0)), LaterFragment::Held);
+    assert_eq!(table.later(key(3), b"b", at(0)), Held);
 }
 
 #[test]
@@ -236,11 +216,7 @@ fn keys_distinguish_datagrams() {
         DatagramKey::ipv4(CLIENT, VIP, 2, UDP),
         DatagramKey::ipv4(CLIENT, VIP, 1, 6),
     ] {
-        assert_eq!(
-            table.later(key, b"b", at(0)),
-            LaterFragment::Held,
-            "{key:?}"
-        );
+        assert_eq!(table.later(key, b"b", at(0)), Held, "{key:?}");
     }
 }
 
@@ -256,8 +232,8 @@ fn an_identification_of_ipv6_has_32_bits() {
     );
     let mut later =
         |identification| table.later(DatagramKey::ipv6(client, vip, identification), b"b", at(0));
-    assert_eq!(later(0x0001_0001), LaterFragment::Follow(11));
-    assert_eq!(later(0x0000_0001), LaterFragment::Held);
+    assert_eq!(later(0x0001_0001), Follow(11));
+    assert_eq!(later(0x0000_0001), Held);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -299,7 +275,7 @@ proptest! {
                     out = table.first(key(id), decision, waits, now);
                     prop_assert!(!waits || out.is_empty());
                     if !waits {
-                        prop_assert_eq!(table.later(key(id), b"", now), LaterFragment::Follow(decision));
+                        prop_assert_eq!(table.later(key(id), b"", now), Follow(decision));
                     }
                 }
                 Step::Later(id, len) => {
@@ -307,8 +283,8 @@ proptest! {
                     let mut packet = vec![0; len + 8];
                     packet[..8].copy_from_slice(&serial.to_be_bytes());
                     match table.later(key(id), &packet, now) {
-                        LaterFragment::Held => held += 1,
-                        LaterFragment::Follow(_) | LaterFragment::Full(_) => {}
+                        Held => held += 1,
+                        Follow(_) | LaterFragment::Full(_) => {}
                     }
                 }
                 Step::Release(decision) => {

@@ -33,6 +33,8 @@ const SEGMENT: [u8; 22] = [
 fn frames_of_every_kind() {
     const IPV4: [u8; 2] = [8, 0];
     const IPV6: [u8; 2] = [0x86, 0xdd];
+    let v4 = |protocol, fragment, data: &[u8]| ip(IPV4, &v4_packet(protocol, fragment, data));
+    let v6 = |protocol, data: &[u8]| ip(IPV6, &v6_packet(protocol, data));
     let datagram = [0x9c, 0x40, 0, 53, 0, 11, 0, 0, 1, 2, 3];
     let arp = |operation| {
         [
@@ -48,51 +50,45 @@ fn frames_of_every_kind() {
     let later = [&[6, 0, 0x05, 0xa8, 0, 0, 0, 0][..], &SEGMENT].concat();
     for (text, expected) in [
         (
-            ip(IPV4, &v4_packet(6, 0x4000, &SEGMENT)),
+            v4(6, 0x4000, &SEGMENT),
             "192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN,ACK] len 2",
         ),
         (
-            ip(IPV6, &v6_packet(6, &SEGMENT)),
+            v6(6, &SEGMENT),
             "[2001:db8::7]:40000 > [2001:db8::100]:80 tcp [SYN,ACK] len 2",
         ),
         (
-            ip(IPV4, &v4_packet(17, 0, &datagram)),
+            v4(17, 0, &datagram),
             "192.0.2.7:40000 > 10.0.0.100:53 udp len 3",
         ),
         (
-            ip(IPV4, &v4_packet(1, 0, &[8, 0, 0, 0])),
+            v4(1, 0, &[8, 0, 0, 0]),
             "192.0.2.7 > 10.0.0.100 icmp echo-request",
         ),
         (
-            ip(IPV6, &v6_packet(58, &[2, 0, 0, 0])),
+            v6(58, &[2, 0, 0, 0]),
             "2001:db8::7 > 2001:db8::100 icmp6 packet-too-big",
         ),
         (
-            ip(IPV4, &v4_packet(6, 0x2000, &SEGMENT)),
+            v4(6, 0x2000, &SEGMENT),
             "192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN,ACK] len 2 fragment at 0",
         ),
         (
-            ip(IPV4, &v4_packet(6, 185, &SEGMENT)),
+            v4(6, 185, &SEGMENT),
             "192.0.2.7 > 10.0.0.100 tcp fragment at 1480",
         ),
         (
-            ip(IPV6, &v6_packet(44, &fragment)),
+            v6(44, &fragment),
             "[2001:db8::7]:40000 > [2001:db8::100]:80 tcp [SYN,ACK] len 2 fragment at 0",
         ),
         (
-            ip(IPV6, &v6_packet(44, &later)),
+            v6(44, &later),
             "2001:db8::7 > 2001:db8::100 tcp fragment at 1448",
         ),
+        (v4(4, 0, &[]), "192.0.2.7 > 10.0.0.100 ipip"),
+        (v4(132, 0, &[]), "192.0.2.7 > 10.0.0.100 protocol 132"),
         (
-            ip(IPV4, &v4_packet(4, 0, &[])),
-            "192.0.2.7 > 10.0.0.100 ipip",
-        ),
-        (
-            ip(IPV4, &v4_packet(132, 0, &[])),
-            "192.0.2.7 > 10.0.0.100 protocol 132",
-        ),
-        (
-            ip(IPV4, &v4_packet(6, 0, &SEGMENT[..8])),
+            v4(6, 0, &SEGMENT[..8]),
             "192.0.2.7:40000 > 10.0.0.100:80 tcp cut",
         ),
         (ip([8, 6], &arp(1)), "arp who-has 10.0.0.100 tell 10.0.0.1"),
