@@ -590,39 +590,18 @@ mod tests {
     fn our_agents_are_known_by_name_and_by_path() {
         use agents::BuiltInAgent::{Connect, Http, Imap, Smtp};
         let user = |name: &str| Agent::User(name.to_owned());
-        for (check, expected) in [
-            (agent_check(Agent::Http, None, 80, None), (Http, Tls::None)),
-            (
-                agent_check(Agent::Http, None, 443, None),
-                (Http, Tls::Implicit),
-            ),
-            (
-                agent_check(Agent::Connect, None, 7, None),
-                (Connect, Tls::None),
-            ),
-            (
-                agent_check(user("smtpAgent"), None, 25, None),
-                (Smtp, Tls::None),
-            ),
-            (
-                agent_check(
-                    user("mine"),
-                    Some("/usr/bin/smtpAgent"),
-                    25,
-                    Some(CheckTls::StartTls),
-                ),
-                (Smtp, Tls::StartTls),
-            ),
-            (
-                agent_check(user("imapAgent"), None, 993, None),
-                (Imap, Tls::Implicit),
-            ),
-            (
-                agent_check(user("imapAgent"), None, 993, Some(CheckTls::None)),
-                (Imap, Tls::None),
-            ),
+        let (smtp, imap) = (user("smtpAgent"), user("imapAgent"));
+        let (path, starttls) = (Some("/usr/bin/smtpAgent"), Some(CheckTls::StartTls));
+        for (agent, program, port, tls, expected) in [
+            (&Agent::Http, None, 80, None, (Http, Tls::None)),
+            (&Agent::Http, None, 443, None, (Http, Tls::Implicit)),
+            (&Agent::Connect, None, 7, None, (Connect, Tls::None)),
+            (&smtp, None, 25, None, (Smtp, Tls::None)),
+            (&user("mine"), path, 25, starttls, (Smtp, Tls::StartTls)),
+            (&imap, None, 993, None, (Imap, Tls::Implicit)),
+            (&imap, None, 993, Some(CheckTls::None), (Imap, Tls::None)),
         ] {
-            match runner(&check) {
+            match runner(&agent_check(agent.clone(), program, port, tls)) {
                 Runner::Agent(agent, options) => assert_eq!((agent, options.tls), expected),
                 Runner::Program(program) => panic!("{program:?}"),
             }
@@ -734,20 +713,20 @@ mod tests {
         }
     }
 
+    async fn run_locally(check: Check) -> Result<(), CheckError> {
+        let open = || unreachable!("no VIP is asked");
+        let checks = Checks::new(Vec::new(), Arc::new(open), programs());
+        let spec = local(check, None);
+        checks.check(&spec, &mut History::default()).await.map(drop)
+    }
+
     #[tokio::test]
     async fn a_login_that_is_missing_says_nothing_about_a_service() {
         let mut check = agent_check(Agent::Http, None, 80, None);
         if let Check::Agent { options, .. } = &mut check {
             options.login = Some("/does/not/exist".to_owned());
         }
-        let checks = Checks::new(
-            Vec::new(),
-            Arc::new(|| unreachable!("no VIP is asked")),
-            programs(),
-        );
-        let outcome = checks
-            .check(&local(check, None), &mut History::default())
-            .await;
+        let outcome = run_locally(check).await;
         assert!(
             matches!(&outcome, Err(CheckError::Local(why)) if why.to_string().starts_with("agent-login=/does/not/exist: No such file")),
             "{outcome:?}"
@@ -758,14 +737,7 @@ mod tests {
     async fn a_program_that_is_missing_is_a_failed_check() {
         let missing = Some("/does/not/exist");
         let check = agent_check(Agent::User("mine".to_owned()), missing, 80, None);
-        let checks = Checks::new(
-            Vec::new(),
-            Arc::new(|| unreachable!("no VIP is asked")),
-            programs(),
-        );
-        let outcome = checks
-            .check(&local(check, None), &mut History::default())
-            .await;
+        let outcome = run_locally(check).await;
         assert!(
             matches!(&outcome, Err(CheckError::Failed(why)) if why.to_string().contains("/does/not/exist cannot be started")),
             "{outcome:?}"

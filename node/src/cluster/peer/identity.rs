@@ -543,6 +543,7 @@ mod tests {
     use std::hash::{BuildHasher, RandomState};
 
     use super::*;
+    use DataDirError::{Busy, Damaged, Foreign, Io, Newer, Unreadable};
 
     fn open(path: &Path, name: &str) -> Result<DataDir, DataDirError> {
         DataDir::open(path, name, || RandomState::new().hash_one(()))
@@ -553,10 +554,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (first, _file) = {
             let mut data = open(dir.path(), "atm1").unwrap();
-            assert!(matches!(
-                open(dir.path(), "atm1"),
-                Err(DataDirError::Busy(_))
-            ));
+            assert!(matches!(open(dir.path(), "atm1"), Err(Busy(_))));
             data.set_member(Member::new(2, &[0xab, 0x01], Level::FIRST))
                 .unwrap();
             fs::create_dir(data.log()).unwrap();
@@ -571,10 +569,7 @@ mod tests {
             Some((2, vec![0xab, 0x01].into()))
         );
         drop(data);
-        assert!(matches!(
-            open(dir.path(), "atm2"),
-            Err(DataDirError::Foreign { .. })
-        ));
+        assert!(matches!(open(dir.path(), "atm2"), Err(Foreign { .. })));
         fs::remove_dir(dir.path().join("log")).unwrap();
         let error = open(dir.path(), "atm1").unwrap_err().to_string();
         assert!(error.contains("votes"), "{error}");
@@ -611,16 +606,13 @@ mod tests {
         fs::create_dir(data.log()).unwrap();
         drop(data);
         let error = open(dir.path(), "atm1").unwrap_err();
-        let DataDirError::Newer { source, .. } = error else {
+        let Newer { source, .. } = error else {
             panic!("{error}")
         };
         assert_eq!(source, UnknownLevel(newer));
         let unknown = with_checksum(b"format = 2\n");
         fs::write(dir.path().join("identity.toml"), unknown).unwrap();
-        assert!(matches!(
-            open(dir.path(), "atm1"),
-            Err(DataDirError::Unreadable { .. })
-        ));
+        assert!(matches!(open(dir.path(), "atm1"), Err(Unreadable { .. })));
     }
 
     #[test]
@@ -637,20 +629,11 @@ mod tests {
     fn damage_is_named() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("identity.toml"), "format = ").unwrap();
-        assert!(matches!(
-            open(dir.path(), "atm1"),
-            Err(DataDirError::Damaged { .. })
-        ));
+        assert!(matches!(open(dir.path(), "atm1"), Err(Damaged { .. })));
         let other = tempfile::tempdir().unwrap();
         fs::create_dir(other.path().join("log")).unwrap();
-        assert!(matches!(
-            open(other.path(), "atm1"),
-            Err(DataDirError::Damaged { .. })
-        ));
+        assert!(matches!(open(other.path(), "atm1"), Err(Damaged { .. })));
         let file = tempfile::NamedTempFile::new().unwrap();
-        assert!(matches!(
-            open(file.path(), "atm1"),
-            Err(DataDirError::Io { .. })
-        ));
+        assert!(matches!(open(file.path(), "atm1"), Err(Io { .. })));
     }
 }

@@ -173,10 +173,9 @@ async fn a_leader_cannot_take_back_its_entries() {
             ..Default::default()
         };
         let (mut first, last) = (append(known.last, None), later(1, 3));
-        first.entries.extend((1..=3).map(|index| v1::Entry {
-            id: Some(later(1, index)),
-            payload: None,
-        }));
+        first
+            .entries
+            .extend((1..=3).map(|index| blank(later(1, index))));
         target.send(Message::Append(first)).await.unwrap();
         let requests = [append(later(wrong_term, 2), None), append(last, Some(last))];
         let requests = stream::iter(requests.map(|request| target.address(request)));
@@ -257,6 +256,13 @@ fn at(term: u64, index: u64) -> v1::LogId {
     v1::LogId { term, index }
 }
 
+fn blank(id: v1::LogId) -> v1::Entry {
+    v1::Entry {
+        id: Some(id),
+        payload: None,
+    }
+}
+
 fn vote(term: u64, node: u64, committed: bool) -> v1::RaftVote {
     v1::RaftVote {
         term,
@@ -302,13 +308,14 @@ fn invalid_messages(known: &Known) -> Vec<(&'static str, Message)> {
     let term = known.vote.term + 1;
     let next = at(term, last.index + 1);
     let leader = vote(term, other, true);
+    let candidate = Some(vote(term, other, false));
+    let far_leader = Some(vote(FAR, other, true));
+    let itself = Some(vote(term, me, true));
+    let future = at(term + 1, 9);
     let mut all = Vec::new();
 
     let mut append = |what, change: &dyn Fn(&mut v1::AppendRequest, &mut v1::Entry)| {
-        let mut entry = v1::Entry {
-            id: Some(next),
-            payload: None,
-        };
+        let mut entry = blank(next);
         let mut append = v1::AppendRequest {
             vote: Some(leader),
             prev: Some(last),
@@ -321,13 +328,13 @@ fn invalid_messages(known: &Known) -> Vec<(&'static str, Message)> {
     };
     append("append without a vote", &|append, _| append.vote = None);
     append("append of a far term", &|append, _| {
-        append.vote = Some(vote(FAR, other, true));
+        append.vote = far_leader;
     });
     append("append of a candidate", &|append, _| {
-        append.vote = Some(vote(term, other, false));
+        append.vote = candidate;
     });
     append("append in the ATM's own name", &|append, _| {
-        append.vote = Some(vote(term, me, true));
+        append.vote = itself;
     });
     append("append of node 0", &|append, _| {
         append.vote = Some(vote(term, 0, true));
@@ -396,11 +403,7 @@ fn invalid_messages(known: &Known) -> Vec<(&'static str, Message)> {
         Some(vote(term, me, false)),
         next,
     );
-    ask(
-        "a vote with a log of the future",
-        Some(vote(term, other, false)),
-        at(term + 1, 9),
-    );
+    ask("a vote with a log of the future", candidate, future);
     ask(
         "a vote for a stranger",
         Some(vote(term, NON_MEMBER, false)),
@@ -417,26 +420,10 @@ fn invalid_messages(known: &Known) -> Vec<(&'static str, Message)> {
         all.push((what, Message::Transfer(request)));
     };
     pass_on("a transfer from nobody", None, last);
-    pass_on(
-        "a transfer of a far term",
-        Some(vote(FAR, other, true)),
-        last,
-    );
-    pass_on(
-        "a transfer by a candidate",
-        Some(vote(term, other, false)),
-        last,
-    );
-    pass_on(
-        "a transfer from the ATM itself",
-        Some(vote(term, me, true)),
-        last,
-    );
-    pass_on(
-        "a transfer with a log of the future",
-        Some(leader),
-        at(term + 1, 9),
-    );
+    pass_on("a transfer of a far term", far_leader, last);
+    pass_on("a transfer by a candidate", candidate, last);
+    pass_on("a transfer from the ATM itself", itself, last);
+    pass_on("a transfer with a log of the future", Some(leader), future);
 
     let mut snapshot = |what, change: &dyn Fn(&mut v1::SnapshotRequest, &mut v1::SnapshotMeta)| {
         let mut meta = v1::SnapshotMeta {
@@ -455,10 +442,10 @@ fn invalid_messages(known: &Known) -> Vec<(&'static str, Message)> {
         all.push((what, Message::Snapshot(snapshot)));
     };
     snapshot("a snapshot of a far term", &|snapshot, _| {
-        snapshot.vote = Some(vote(FAR, other, true));
+        snapshot.vote = far_leader;
     });
     snapshot("a snapshot by a candidate", &|snapshot, _| {
-        snapshot.vote = Some(vote(term, other, false));
+        snapshot.vote = candidate;
     });
     snapshot("a snapshot of no entry", &|_, meta| meta.last = None);
     snapshot("a snapshot of a far entry", &|_, meta| {
@@ -492,10 +479,7 @@ fn late(known: &Known) -> [(&'static str, Message); 4] {
     let before = vote(0, known.other, true);
     let append = v1::AppendRequest {
         vote: Some(before),
-        entries: vec![v1::Entry {
-            id: Some(at(0, 0)),
-            payload: None,
-        }],
+        entries: vec![blank(at(0, 0))],
         ..Default::default()
     };
     let ask = v1::VoteRequest {
@@ -556,10 +540,8 @@ fn near(known: &Known, seed: u64) -> Message {
             ..Default::default()
         }),
         _ => {
-            let entries = (first..first + below(6)).map(|index| v1::Entry {
-                id: Some(at(term.saturating_sub(below(2)), index)),
-                payload: None,
-            });
+            let entries = (first..first + below(6))
+                .map(|index| blank(at(term.saturating_sub(below(2)), index)));
             Message::Append(v1::AppendRequest {
                 vote: sender,
                 prev,
@@ -745,28 +727,16 @@ impl Member {
                 let mut replies = client.append(append).await?.into_inner();
                 replies.message().await.map(drop)
             }
-            Message::Vote(vote) => {
-                let vote = v1::VoteRequest {
-                    group,
-                    target,
-                    ..vote
-                };
+            Message::Vote(mut vote) => {
+                (vote.group, vote.target) = (group, target);
                 client.vote(vote).await.map(drop)
             }
-            Message::Snapshot(snapshot) => {
-                let snapshot = v1::SnapshotRequest {
-                    group,
-                    target,
-                    ..snapshot
-                };
+            Message::Snapshot(mut snapshot) => {
+                (snapshot.group, snapshot.target) = (group, target);
                 client.snapshot(stream::iter([snapshot])).await.map(drop)
             }
-            Message::Transfer(transfer) => {
-                let transfer = v1::TransferLeaderRequest {
-                    group,
-                    target,
-                    ..transfer
-                };
+            Message::Transfer(mut transfer) => {
+                (transfer.group, transfer.target) = (group, target);
                 client.transfer_leader(transfer).await.map(drop)
             }
             Message::Report(from) => {

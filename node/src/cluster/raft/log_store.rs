@@ -565,7 +565,6 @@ impl Performed {
 mod tests {
     use super::*;
     use crate::host::Linux;
-    use openraft::RaftTypeConfig;
     use openraft::type_config::async_runtime::oneshot::Oneshot as _;
     use openraft::vote::leader_id_std::CommittedLeaderId;
 
@@ -573,12 +572,13 @@ mod tests {
         LogStore::open(&Linux, path)
     }
 
+    fn log_id(term: u64, index: u64) -> LogId {
+        LogId::new(CommittedLeaderId::new(term), index)
+    }
+
     fn entry(term: u64, index: u64) -> Entry {
         let command = super::super::StoredCommand(prost::bytes::Bytes::from(vec![1; 100]));
-        Entry::new(
-            LogId::new(CommittedLeaderId::new(term), index),
-            EntryPayload::Normal(command),
-        )
+        Entry::new(log_id(term, index), EntryPayload::Normal(command))
     }
 
     async fn append(store: &mut LogStore, entries: Vec<Entry>) {
@@ -610,14 +610,8 @@ mod tests {
             assert!(indexes(&mut store).await.is_empty());
             store.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
             append(&mut store, (0..10).map(|index| entry(3, index)).collect()).await;
-            store
-                .truncate_after(Some(LogId::new(CommittedLeaderId::new(3), 7)))
-                .await
-                .unwrap();
-            store
-                .purge(LogId::new(CommittedLeaderId::new(3), 2))
-                .await
-                .unwrap();
+            store.truncate_after(Some(log_id(3, 7))).await.unwrap();
+            store.purge(log_id(3, 2)).await.unwrap();
             append(&mut store, vec![entry(4, 8)]).await;
         }
         let mut store = open(&path).unwrap();
@@ -678,9 +672,4 @@ mod tests {
                 .is_empty()
         );
     }
-
-    const _: fn() = || {
-        fn config<C: RaftTypeConfig>() {}
-        config::<TypeConfig>();
-    };
 }

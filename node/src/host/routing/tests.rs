@@ -104,6 +104,13 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.block_on(future)
 }
 
+/// Runs `test` in a new namespace, or skips it if there is none.
+fn in_namespace(test: impl AsyncFnOnce(&Host) + Send) {
+    if let Some(host) = Host::new(thread::current().name().unwrap_or_default()) {
+        host.on(|| block_on(test(&host)));
+    }
+}
+
 async fn until(monitor: &mut RouteMonitor, what: &str, seen: impl Fn(&View) -> bool) {
     let wait = async { while !seen(&monitor.next().await) {} };
     tokio::time::timeout(LIMIT, wait)
@@ -118,129 +125,119 @@ fn next_hop(view: &View, to: &str) -> Option<String> {
 
 #[test]
 fn the_kernels_routes_and_addresses_are_followed() {
-    let Some(host) = Host::new("the_kernels_routes_and_addresses_are_followed") else {
-        return;
-    };
-    host.on(|| {
-        block_on(async {
-            let preferred = "fd00:9::2".parse().unwrap();
-            let mut monitor = RouteMonitor::open(&["e0".to_owned()], Some(preferred)).unwrap();
-            let first = monitor.read_view().unwrap();
-            assert_eq!(next_hop(&first, "10.9.0.77").unwrap(), "10.9.0.77");
-            assert_eq!(next_hop(&first, "10.50.0.1"), None);
-            assert_eq!(first.own.first().unwrap(), &IpAddr::from([10, 9, 0, 2]));
+    in_namespace(async |host| {
+        let preferred = "fd00:9::2".parse().unwrap();
+        let mut monitor = RouteMonitor::open(&["e0".to_owned()], Some(preferred)).unwrap();
+        let first = monitor.read_view().unwrap();
+        assert_eq!(next_hop(&first, "10.9.0.77").unwrap(), "10.9.0.77");
+        assert_eq!(next_hop(&first, "10.50.0.1"), None);
+        assert_eq!(first.own.first().unwrap(), &IpAddr::from([10, 9, 0, 2]));
 
-            for (commands, to, expected) in [
-                (
-                    "route add default via 10.9.0.254",
-                    "10.50.0.1",
-                    Some("10.9.0.254"),
-                ),
-                (
-                    "route add 10.50.0.0/24 via 10.9.0.253",
-                    "10.50.0.1",
-                    Some("10.9.0.253"),
-                ),
-                (
-                    "route replace 10.50.0.0/24 via 10.9.0.252",
-                    "10.50.0.1",
-                    Some("10.9.0.252"),
-                ),
-                (
-                    "route add 10.50.0.0/24 via 10.9.0.251 metric 7",
-                    "10.50.0.1",
-                    Some("10.9.0.252"),
-                ),
-                (
-                    "route del 10.50.0.0/24 via 10.9.0.252",
-                    "10.50.0.1",
-                    Some("10.9.0.251"),
-                ),
-                ("route add blackhole 10.50.0.1/32", "10.50.0.1", None),
-                ("route replace unreachable 10.50.0.0/28", "10.50.0.2", None),
-                (
-                    "route add 10.51.0.0/24 nexthop via 10.9.0.9 nexthop via 10.9.0.8",
-                    "10.51.0.1",
-                    Some("10.9.0.9"),
-                ),
-                (
-                    "addr add fd00:9::1/64 dev e0 nodad",
-                    "fd00:9::7",
-                    Some("fd00:9::7"),
-                ),
-                (
-                    "route add 2001:db8::/32 via fd00:9::fe dev e0",
-                    "2001:db8::1",
-                    Some("fd00:9::fe"),
-                ),
-                (
-                    "route replace 2001:db8::/32 via fe80::fe dev e0",
-                    "2001:db8::1",
-                    Some("fe80::fe"),
-                ),
-                (
-                    "route add ::/0 via fe80::1 dev e0",
-                    "2001:db9::1",
-                    Some("fe80::1"),
-                ),
-                ("route del default", "10.52.0.1", None),
-            ] {
-                // Changes to another interface trigger a read but must not affect the result.
-                host.ip(&format!(
-                    "{commands}\naddr add 10.60.0.2/24 dev p0\naddr del 10.60.0.2/24 dev p0\n"
-                ));
-                until(&mut monitor, commands, |view| {
-                    next_hop(view, to).as_deref() == expected
-                })
-                .await;
-            }
+        for (commands, to, expected) in [
+            (
+                "route add default via 10.9.0.254",
+                "10.50.0.1",
+                Some("10.9.0.254"),
+            ),
+            (
+                "route add 10.50.0.0/24 via 10.9.0.253",
+                "10.50.0.1",
+                Some("10.9.0.253"),
+            ),
+            (
+                "route replace 10.50.0.0/24 via 10.9.0.252",
+                "10.50.0.1",
+                Some("10.9.0.252"),
+            ),
+            (
+                "route add 10.50.0.0/24 via 10.9.0.251 metric 7",
+                "10.50.0.1",
+                Some("10.9.0.252"),
+            ),
+            (
+                "route del 10.50.0.0/24 via 10.9.0.252",
+                "10.50.0.1",
+                Some("10.9.0.251"),
+            ),
+            ("route add blackhole 10.50.0.1/32", "10.50.0.1", None),
+            ("route replace unreachable 10.50.0.0/28", "10.50.0.2", None),
+            (
+                "route add 10.51.0.0/24 nexthop via 10.9.0.9 nexthop via 10.9.0.8",
+                "10.51.0.1",
+                Some("10.9.0.9"),
+            ),
+            (
+                "addr add fd00:9::1/64 dev e0 nodad",
+                "fd00:9::7",
+                Some("fd00:9::7"),
+            ),
+            (
+                "route add 2001:db8::/32 via fd00:9::fe dev e0",
+                "2001:db8::1",
+                Some("fd00:9::fe"),
+            ),
+            (
+                "route replace 2001:db8::/32 via fe80::fe dev e0",
+                "2001:db8::1",
+                Some("fe80::fe"),
+            ),
+            (
+                "route add ::/0 via fe80::1 dev e0",
+                "2001:db9::1",
+                Some("fe80::1"),
+            ),
+            ("route del default", "10.52.0.1", None),
+        ] {
+            // Changes to another interface trigger a read but must not affect the result.
+            host.ip(&format!(
+                "{commands}\naddr add 10.60.0.2/24 dev p0\naddr del 10.60.0.2/24 dev p0\n"
+            ));
+            until(&mut monitor, commands, |view| {
+                next_hop(view, to).as_deref() == expected
+            })
+            .await;
+        }
 
-            host.ip("addr add fd00:9::2/64 dev e0 nodad\n");
-            until(&mut monitor, "the preferred address", |view| {
-                view.ifaces[0].link.ours6.address == Some(preferred)
-            })
-            .await;
-            // The kernel sends no notification for IPv4 routes that are removed with a link.
-            host.ip("link set e0 down\n");
-            until(&mut monitor, "the link that went", |view| {
-                next_hop(view, "10.9.0.77").is_none()
-            })
-            .await;
-            host.ip("link set e0 up\n");
-            until(&mut monitor, "the link that came", |view| {
-                next_hop(view, "10.9.0.77").is_some() && next_hop(view, "10.51.0.1").is_none()
-            })
-            .await;
-        });
+        host.ip("addr add fd00:9::2/64 dev e0 nodad\n");
+        until(&mut monitor, "the preferred address", |view| {
+            view.ifaces[0].link.ours6.address == Some(preferred)
+        })
+        .await;
+        // The kernel sends no notification for IPv4 routes that are removed with a link.
+        host.ip("link set e0 down\n");
+        until(&mut monitor, "the link that went", |view| {
+            next_hop(view, "10.9.0.77").is_none()
+        })
+        .await;
+        host.ip("link set e0 up\n");
+        until(&mut monitor, "the link that came", |view| {
+            next_hop(view, "10.9.0.77").is_some() && next_hop(view, "10.51.0.1").is_none()
+        })
+        .await;
     });
 }
 
 /// Overflows the socket's buffer. Notifications are lost, but the final routes must be correct.
 #[test]
 fn lost_messages_lose_no_route() {
-    let Some(host) = Host::new("lost_messages_lose_no_route") else {
-        return;
-    };
-    host.on(|| {
-        block_on(async {
-            let mut monitor = RouteMonitor::open(&["e0".to_owned()], None).unwrap();
-            let mut commands = String::new();
-            for number in 0..3000 {
-                let (high, low) = (number / 250, number % 250);
-                commands += &format!("route add 10.50.{high}.{low}/32 via 10.9.0.254\n");
-            }
-            host.ip(&commands);
-            // The buffer holds only the oldest notifications, so the last route needs a full read.
-            until(&mut monitor, "the last of many", |view| {
-                next_hop(view, "10.50.11.249").as_deref() == Some("10.9.0.254")
-            })
-            .await;
-            host.ip("route replace 10.50.11.249/32 via 10.9.0.253\n");
-            until(&mut monitor, "what came after them", |view| {
-                next_hop(view, "10.50.11.249").as_deref() == Some("10.9.0.253")
-            })
-            .await;
-        });
+    in_namespace(async |host| {
+        let mut monitor = RouteMonitor::open(&["e0".to_owned()], None).unwrap();
+        let mut commands = String::new();
+        for number in 0..3000 {
+            let (high, low) = (number / 250, number % 250);
+            commands += &format!("route add 10.50.{high}.{low}/32 via 10.9.0.254\n");
+        }
+        host.ip(&commands);
+        // The buffer holds only the oldest notifications, so the last route needs a full read.
+        until(&mut monitor, "the last of many", |view| {
+            next_hop(view, "10.50.11.249").as_deref() == Some("10.9.0.254")
+        })
+        .await;
+        host.ip("route replace 10.50.11.249/32 via 10.9.0.253\n");
+        until(&mut monitor, "what came after them", |view| {
+            next_hop(view, "10.50.11.249").as_deref() == Some("10.9.0.253")
+        })
+        .await;
     });
 }
 
@@ -248,24 +245,19 @@ fn lost_messages_lose_no_route() {
 /// new index.
 #[test]
 fn an_interface_that_comes_back_is_followed_again() {
-    let Some(host) = Host::new("an_interface_that_comes_back_is_followed_again") else {
-        return;
-    };
-    host.on(|| {
-        block_on(async {
-            let mut monitor = RouteMonitor::open(&["e0".to_owned()], None).unwrap();
-            monitor.read_view().unwrap();
-            host.ip("link del e0\n");
-            let none = tokio::time::timeout(2 * RETRY, monitor.next()).await;
-            assert!(none.is_err(), "{none:?}");
-            host.ip(
-                "link add e0 type veth peer name p0\nlink set p0 up\nlink set e0 up\n\
-                     addr add 10.9.0.2/24 dev e0\nroute add 10.50.0.0/24 via 10.9.0.1\n",
-            );
-            until(&mut monitor, "the interface that came back", |view| {
-                next_hop(view, "10.50.0.1").as_deref() == Some("10.9.0.1")
-            })
-            .await;
-        });
+    in_namespace(async |host| {
+        let mut monitor = RouteMonitor::open(&["e0".to_owned()], None).unwrap();
+        monitor.read_view().unwrap();
+        host.ip("link del e0\n");
+        let none = tokio::time::timeout(2 * RETRY, monitor.next()).await;
+        assert!(none.is_err(), "{none:?}");
+        host.ip(
+            "link add e0 type veth peer name p0\nlink set p0 up\nlink set e0 up\n\
+             addr add 10.9.0.2/24 dev e0\nroute add 10.50.0.0/24 via 10.9.0.1\n",
+        );
+        until(&mut monitor, "the interface that came back", |view| {
+            next_hop(view, "10.50.0.1").as_deref() == Some("10.9.0.1")
+        })
+        .await;
     });
 }

@@ -9,6 +9,11 @@ use dataplane_wire::ipv6::HEADER_LEN as IPV6_LEN;
 use proptest::prelude::*;
 
 use super::*;
+use Discard::{
+    InnerDestination, InnerHeaderLength, InnerTotalLength, InnerTruncated, InnerVersion,
+    OuterCongestion, OuterMalformed, OuterSource,
+};
+use Version::{V4, V6};
 
 const ATM: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 11);
@@ -18,7 +23,7 @@ const ATM6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 const CLIENT6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x50);
 const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x100);
 
-const VERSIONS: [Version; 2] = [Version::V4, Version::V6];
+const VERSIONS: [Version; 2] = [V4, V6];
 
 fn filter() -> Filter {
     let second = Ipv4Addr::new(10, 1, 0, 101);
@@ -60,15 +65,15 @@ fn ipv6(source: Ipv6Addr, destination: Ipv6Addr, protocol: u8, payload: &[u8]) -
 /// Builds a packet from the client to the VIP.
 fn inside(version: Version, protocol: u8, payload: &[u8]) -> Vec<u8> {
     match version {
-        Version::V4 => ipv4(CLIENT, VIP, protocol, payload),
-        Version::V6 => ipv6(CLIENT6, VIP6, protocol, payload),
+        V4 => ipv4(CLIENT, VIP, protocol, payload),
+        V6 => ipv6(CLIENT6, VIP6, protocol, payload),
     }
 }
 
 /// Encapsulates `inner` with the given outer ECN codepoint, as the raw socket would deliver it.
 fn delivered(outer: Version, ecn: u8, inner: &[u8]) -> (Outer, Vec<u8>) {
     match outer {
-        Version::V4 => {
+        V4 => {
             let protocol = if inner.first().is_some_and(|byte| byte >> 4 == 6) {
                 41
             } else {
@@ -78,7 +83,7 @@ fn delivered(outer: Version, ecn: u8, inner: &[u8]) -> (Outer, Vec<u8>) {
             datagram[1] = ecn;
             (Outer::V4, datagram)
         }
-        Version::V6 => {
+        V6 => {
             let outer = Outer::V6 {
                 source: ATM6,
                 traffic_class: 0b1010_1000 | ecn,
@@ -88,10 +93,17 @@ fn delivered(outer: Version, ecn: u8, inner: &[u8]) -> (Outer, Vec<u8>) {
     }
 }
 
+fn outer_from(source: Ipv6Addr) -> Outer {
+    Outer::V6 {
+        source,
+        traffic_class: 0,
+    }
+}
+
 fn start_of(outer: Version) -> usize {
     match outer {
-        Version::V4 => IPV4_MIN,
-        Version::V6 => 0,
+        V4 => IPV4_MIN,
+        V6 => 0,
     }
 }
 
@@ -111,133 +123,62 @@ fn edited(mut bytes: Vec<u8>, at: usize, value: u8) -> Vec<u8> {
 
 #[test]
 fn each_packet_inside_has_one_verdict_whatever_carries_it() {
-    let v4 = || inside(Version::V4, 1, b"eightbyt");
-    let v6 = || inside(Version::V6, 58, b"eightbyt");
-    /// A test case: its name, the IP version that the outer header indicates, the inner packet, and
-    /// the expected length or drop reason.
-    type Case = (&'static str, Version, Vec<u8>, Result<usize, Discard>);
-    let cases: &[Case] = &[
-        ("IPv4 to a VIP", Version::V4, v4(), Ok(28)),
-        (
-            "to the other VIP",
-            Version::V4,
-            edited(v4(), 19, 101),
-            Ok(28),
-        ),
-        (
-            "bytes behind it",
-            Version::V4,
-            [v4(), vec![0; 6]].concat(),
-            Ok(28),
-        ),
-        ("IPv6 to a VIP", Version::V6, v6(), Ok(48)),
-        (
-            "bytes behind it",
-            Version::V6,
-            [v6(), vec![0; 6]].concat(),
-            Ok(48),
-        ),
-        (
-            "IPv6 without payload",
-            Version::V6,
-            inside(Version::V6, 59, &[]),
-            Ok(40),
-        ),
-        ("nothing", Version::V4, vec![], Err(Discard::InnerTruncated)),
-        ("nothing", Version::V6, vec![], Err(Discard::InnerTruncated)),
-        (
-            "19 bytes",
-            Version::V4,
-            v4()[..19].to_vec(),
-            Err(Discard::InnerTruncated),
-        ),
-        (
-            "39 bytes",
-            Version::V6,
-            v6()[..39].to_vec(),
-            Err(Discard::InnerTruncated),
-        ),
-        (
-            "IPv6 as protocol 4",
-            Version::V4,
-            v6(),
-            Err(Discard::InnerVersion),
-        ),
-        (
-            "IPv4 as protocol 41",
-            Version::V6,
-            inside(Version::V4, 1, &[0; 40]),
-            Err(Discard::InnerVersion),
-        ),
-        (
-            "header of 16 bytes",
-            Version::V4,
-            edited(v4(), 0, 0x44),
-            Err(Discard::InnerHeaderLength),
-        ),
-        (
-            "header behind the end",
-            Version::V4,
-            edited(v4(), 0, 0x4f),
-            Err(Discard::InnerHeaderLength),
-        ),
-        (
-            "total below its header",
-            Version::V4,
-            edited(v4(), 3, 19),
-            Err(Discard::InnerTotalLength),
-        ),
-        (
-            "total behind the end",
-            Version::V4,
-            edited(v4(), 3, 29),
-            Err(Discard::InnerTotalLength),
-        ),
-        (
-            "payload behind the end",
-            Version::V6,
-            edited(v6(), 5, 9),
-            Err(Discard::InnerTotalLength),
-        ),
-        (
-            "to another address",
-            Version::V4,
-            edited(v4(), 19, 99),
-            Err(Discard::InnerDestination),
-        ),
-        (
-            "to another address",
-            Version::V6,
-            edited(v6(), 39, 99),
-            Err(Discard::InnerDestination),
-        ),
-        (
-            "to this server itself",
-            Version::V4,
-            ipv4(CLIENT, SERVER, 1, &[]),
-            Err(Discard::InnerDestination),
-        ),
-    ];
-    for outer in VERSIONS {
-        for (name, version, packet, expected) in cases {
-            let (carried, bytes) = delivered(outer, 0, packet);
+    let v4 = || inside(V4, 1, b"eightbyt");
+    let v6 = || inside(V6, 58, b"eightbyt");
+    // `version` is the IP version that the outer header indicates, and `expected` is the inner
+    // packet's length or the drop reason.
+    let check = |name: &str, version, packet: Vec<u8>, expected: Result<usize, Discard>| {
+        for outer in VERSIONS {
+            let (carried, bytes) = delivered(outer, 0, &packet);
             let expected = expected.and_then(|len| good(start_of(outer), len));
-            assert_eq!(
-                filter().check(carried, *version, &bytes),
-                expected,
-                "{name}, {version:?} in {outer:?}"
-            );
+            let found = filter().check(carried, version, &bytes);
+            assert_eq!(found, expected, "{name}, {version:?} in {outer:?}");
         }
-    }
+    };
+    check("IPv4 to a VIP", V4, v4(), Ok(28));
+    check("to the other VIP", V4, edited(v4(), 19, 101), Ok(28));
+    check("bytes behind it", V4, [v4(), vec![0; 6]].concat(), Ok(28));
+    check("IPv6 to a VIP", V6, v6(), Ok(48));
+    check("bytes behind it", V6, [v6(), vec![0; 6]].concat(), Ok(48));
+    check("IPv6 without payload", V6, inside(V6, 59, &[]), Ok(40));
+
+    let error = Err(InnerTruncated);
+    check("nothing", V4, vec![], error);
+    check("nothing", V6, vec![], error);
+    check("19 bytes", V4, v4()[..19].to_vec(), error);
+    check("39 bytes", V6, v6()[..39].to_vec(), error);
+
+    let error = Err(InnerVersion);
+    check("IPv6 as protocol 4", V4, v6(), error);
+    check("IPv4 as protocol 41", V6, inside(V4, 1, &[0; 40]), error);
+
+    let error = Err(InnerHeaderLength);
+    check("header of 16 bytes", V4, edited(v4(), 0, 0x44), error);
+    check("header behind the end", V4, edited(v4(), 0, 0x4f), error);
+
+    let error = Err(InnerTotalLength);
+    check("total below its header", V4, edited(v4(), 3, 19), error);
+    check("total behind the end", V4, edited(v4(), 3, 29), error);
+    check("payload behind the end", V6, edited(v6(), 5, 9), error);
+
+    let error = Err(InnerDestination);
+    check("to another address", V4, edited(v4(), 19, 99), error);
+    check("to another address", V6, edited(v6(), 39, 99), error);
+    check(
+        "to this server itself",
+        V4,
+        ipv4(CLIENT, SERVER, 1, &[]),
+        error,
+    );
 }
 
 #[test]
 fn the_outer_header_is_looked_at_first() {
-    let inner = inside(Version::V4, 1, b"eightbyt");
-    let check = |datagram: &[u8]| filter().check(Outer::V4, Version::V4, datagram);
-    assert_eq!(check(&[]), Err(Discard::OuterMalformed));
+    let inner = inside(V4, 1, b"eightbyt");
+    let check = |datagram: &[u8]| filter().check(Outer::V4, V4, datagram);
+    assert_eq!(check(&[]), Err(OuterMalformed));
     let cut = &ipv4(ATM, SERVER, 4, &inner)[..30];
-    assert_eq!(check(cut), Err(Discard::OuterMalformed));
+    assert_eq!(check(cut), Err(OuterMalformed));
     let mut options = edited(
         ipv4(ATM, SERVER, 4, &[[1; 4].as_slice(), &inner].concat()),
         0,
@@ -245,44 +186,26 @@ fn the_outer_header_is_looked_at_first() {
     );
     options[3] = 52;
     assert_eq!(check(&options), good(24, 28));
+    assert_eq!(check(&ipv4(CLIENT, SERVER, 4, &inner)), Err(OuterSource));
     assert_eq!(
-        check(&ipv4(CLIENT, SERVER, 4, &inner)),
-        Err(Discard::OuterSource)
-    );
-    let unknown_sender = Outer::V6 {
-        source: CLIENT6,
-        traffic_class: 0,
-    };
-    assert_eq!(
-        filter().check(unknown_sender, Version::V4, &inner),
-        Err(Discard::OuterSource)
+        filter().check(outer_from(CLIENT6), V4, &inner),
+        Err(OuterSource)
     );
     // A filter that accepts an ATM's IPv4 address must still reject its IPv6 address.
     let only_v4 = Filter::new(&[VIP.into()], &[ATM.into()]);
-    let from_atm6 = Outer::V6 {
-        source: ATM6,
-        traffic_class: 0,
-    };
     assert_eq!(
-        only_v4.check(from_atm6, Version::V4, &inner),
-        Err(Discard::OuterSource)
+        only_v4.check(outer_from(ATM6), V4, &inner),
+        Err(OuterSource)
     );
 }
 
 #[test]
 fn without_a_list_of_atms_every_sender_is_accepted() {
     let anyone = Filter::new(&[VIP.into(), VIP6.into()], &[]);
-    let datagram = ipv4(CLIENT, SERVER, 4, &inside(Version::V4, 1, &[]));
+    let datagram = ipv4(CLIENT, SERVER, 4, &inside(V4, 1, &[]));
+    assert_eq!(anyone.check(Outer::V4, V4, &datagram), good(20, 20));
     assert_eq!(
-        anyone.check(Outer::V4, Version::V4, &datagram),
-        good(20, 20)
-    );
-    let unknown_sender = Outer::V6 {
-        source: CLIENT6,
-        traffic_class: 0,
-    };
-    assert_eq!(
-        anyone.check(unknown_sender, Version::V6, &inside(Version::V6, 59, &[])),
+        anyone.check(outer_from(CLIENT6), V6, &inside(V6, 59, &[])),
         good(0, 40)
     );
 }
@@ -304,32 +227,32 @@ fn congestion_on_the_way_arrives_inside() {
                     // Set the field's other bits, to check that they are preserved.
                     let mut packet = inside(version, 17, b"eightbyt");
                     match version {
-                        Version::V4 => packet[1] = 0b1011_0100,
-                        Version::V6 => packet[..2].copy_from_slice(&[0x6b, 0b0100_1111]),
+                        V4 => packet[1] = 0b1011_0100,
+                        V6 => packet[..2].copy_from_slice(&[0x6b, 0b0100_1111]),
                     }
-                    if version == Version::V4 {
+                    if version == V4 {
                         ipv4::seal(&mut packet[..20]);
                     }
                     set_ecn(&mut packet, inner_ecn);
                     let (carried, mut bytes) = delivered(outer, outer_ecn, &packet);
                     let verdict = filter().check(carried, version, &bytes);
                     let Some(expected) = expected else {
-                        assert_eq!(verdict, Err(Discard::OuterCongestion));
+                        assert_eq!(verdict, Err(OuterCongestion));
                         continue;
                     };
                     let inner = verdict.unwrap();
                     let out = &mut bytes[inner.start..inner.start + inner.len];
                     inner.finish(out);
                     let at = match version {
-                        Version::V4 => 0,
-                        Version::V6 => 4,
+                        V4 => 0,
+                        V6 => 4,
                     };
                     let what = format!(
                         "{version:?} in {outer:?}, {inner_ecn} inside and {outer_ecn} outside"
                     );
                     assert_eq!(out[1] >> at & 0b11, expected, "{what}");
                     assert_eq!(out[1] & !(0b11 << at), packet[1] & !(0b11 << at), "{what}");
-                    if version == Version::V4 {
+                    if version == V4 {
                         assert_eq!(Sum::default().bytes(&out[..20]).folded(), 0xffff, "{what}");
                     }
                 }
@@ -365,8 +288,8 @@ fn an_unfinished_checksum_is_told_from_a_finished_one() {
                 };
                 let partial = PartialChecksum {
                     start: match version {
-                        Version::V4 => 20,
-                        Version::V6 => 40,
+                        V4 => 20,
+                        V6 => 40,
                     },
                     offset: u16::try_from(offset).unwrap(),
                 };
@@ -388,42 +311,32 @@ fn a_full_checksum_that_looks_unfinished_is_left_alone() {
         segment[16..18].copy_from_slice(&pseudo.to_be_bytes());
         let missing = Sum::default().word(pseudo).bytes(&segment).finish();
         segment[20..22].copy_from_slice(&missing.to_be_bytes());
-        assert_eq!(
-            partial_of(Version::V4, version, &inside(version, 6, &segment)),
-            None
-        );
+        assert_eq!(partial_of(V4, version, &inside(version, 6, &segment)), None);
     }
 }
 
 #[test]
 fn a_fragment_keeps_its_checksum() {
     let mut segment = vec![0_u8; 24];
-    let sum = pseudo(Version::V4, 6, 24).folded();
+    let sum = pseudo(V4, 6, 24).folded();
     segment[16..18].copy_from_slice(&sum.to_be_bytes());
     segment[20] = 7;
-    let whole = inside(Version::V4, 6, &segment);
-    let partial = |packet: &[u8]| partial_of(Version::V4, Version::V4, packet);
+    let whole = inside(V4, 6, &segment);
+    let partial = |packet: &[u8]| partial_of(V4, V4, packet);
     assert!(partial(&whole).is_some());
     assert_eq!(partial(&edited(whole.clone(), 6, 0x20)), None);
     assert_eq!(partial(&edited(whole, 7, 1)), None);
 
-    let sum = pseudo(Version::V6, 6, 24).folded();
+    let sum = pseudo(V6, 6, 24).folded();
     segment[16..18].copy_from_slice(&sum.to_be_bytes());
-    assert!(partial_of(Version::V6, Version::V6, &inside(Version::V6, 6, &segment)).is_some());
+    assert!(partial_of(V6, V6, &inside(V6, 6, &segment)).is_some());
     // Put a fragment header (RFC 8200 §4.5) before the TCP header.
     let fragment = [[6, 0, 0, 1, 0, 0, 0, 9].as_slice(), &segment].concat();
-    assert_eq!(
-        partial_of(
-            Version::V6,
-            Version::V6,
-            &inside(Version::V6, 44, &fragment)
-        ),
-        None
-    );
+    assert_eq!(partial_of(V6, V6, &inside(V6, 44, &fragment)), None);
 }
 
 fn versions() -> impl Strategy<Value = Version> {
-    prop_oneof![Just(Version::V4), Just(Version::V6)]
+    prop_oneof![Just(V4), Just(V6)]
 }
 
 proptest! {
@@ -435,7 +348,7 @@ proptest! {
         version in versions(),
         ecn in 0_u8..4,
     ) {
-        let (carried, mut bytes) = if wrapped || outer == Version::V6 {
+        let (carried, mut bytes) = if wrapped || outer == V6 {
             delivered(outer, ecn, &head)
         } else {
             (Outer::V4, head)
@@ -479,8 +392,8 @@ proptest! {
         if let Ok(inner) = filter().check(carried, version, &bytes) {
             let out = &bytes[inner.start..inner.start + inner.len];
             let to_vip = match version {
-                Version::V4 => out[16..20] == VIP.octets() || out[16..20] == [10, 1, 0, 101],
-                Version::V6 => out[24..40] == VIP6.octets(),
+                V4 => out[16..20] == VIP.octets() || out[16..20] == [10, 1, 0, 101],
+                V6 => out[24..40] == VIP6.octets(),
             };
             prop_assert!(to_vip);
         }
