@@ -4,18 +4,17 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::double::{Call, Double, Script};
-use crate::run::{atmctl_against, json_from};
+use crate::run::{atmctl_against, json_from, words};
 
 fn double(changed: bool) -> Double {
     Double::start(Script {
         server_state: v1::SetServerStateResponse {
             changed,
-            silent_atms: Vec::new(),
             connections: 3,
             index: 77,
             idle_connections: 2,
-            orphans: false,
             server: "serv1".into(),
+            ..Default::default()
         },
         ..Script::default()
     })
@@ -23,54 +22,9 @@ fn double(changed: bool) -> Double {
 
 #[test]
 fn sends_and_reports_each_admin_state() {
-    for (arguments, action, service, weight, output) in [
-        (
-            &["drain", "serv1"][..],
-            Action::Drain,
-            "",
-            None,
-            "serv1 gets no new connections except those of its sticky clients; 3 connections left, and 2 idle\n",
-        ),
-        (
-            &["drain", "serv1", "--all", "--service", "smtp"],
-            Action::DrainAll,
-            "smtp",
-            None,
-            "smtp of serv1 gets no new connections; 3 connections left, and 2 idle\n",
-        ),
-        (
-            &["disable", "serv1"],
-            Action::Disable,
-            "",
-            None,
-            "serv1 gets no new connections; 3 connections left, and 2 idle\n",
-        ),
-        (
-            &["enable", "serv1"],
-            Action::Enable,
-            "",
-            None,
-            "serv1 gets new connections again, if it is healthy; 3 connections left, and 2 idle\n",
-        ),
-        (
-            &["weight", "serv1", "65535"],
-            Action::Weight,
-            "",
-            Some(65_535),
-            "serv1 has weight 65535; 3 connections left, and 2 idle\n",
-        ),
-        (
-            &["weight", "serv1", "default"],
-            Action::Weight,
-            "",
-            None,
-            "serv1 has its configured weight again; 3 connections left, and 2 idle\n",
-        ),
-    ] {
+    let send = |line: &str, action: Action, service: &str, weight| {
         let double = double(true);
-        let arguments = [&["server"], arguments].concat();
-        let outcome = atmctl_against(&double, &arguments).done();
-        assert_eq!(outcome.stdout, output);
+        let outcome = atmctl_against(&double, &words(&format!("server {line}"))).done();
         let request = v1::SetServerStateRequest {
             server: "serv1".into(),
             service: service.into(),
@@ -79,7 +33,35 @@ fn sends_and_reports_each_admin_state() {
             ..Default::default()
         };
         assert_eq!(double.calls(), [Call::AdminState(request)]);
-    }
+        let rest = "; 3 connections left, and 2 idle\n";
+        let output = outcome.stdout.strip_suffix(rest).expect(&outcome.stdout);
+        output.to_owned()
+    };
+    assert_eq!(
+        send("drain serv1", Action::Drain, "", None),
+        "serv1 gets no new connections except those of its sticky clients"
+    );
+    let one_service = "drain serv1 --all --service smtp";
+    assert_eq!(
+        send(one_service, Action::DrainAll, "smtp", None),
+        "smtp of serv1 gets no new connections"
+    );
+    assert_eq!(
+        send("disable serv1", Action::Disable, "", None),
+        "serv1 gets no new connections"
+    );
+    assert_eq!(
+        send("enable serv1", Action::Enable, "", None),
+        "serv1 gets new connections again, if it is healthy"
+    );
+    assert_eq!(
+        send("weight serv1 65535", Action::Weight, "", Some(65_535)),
+        "serv1 has weight 65535"
+    );
+    assert_eq!(
+        send("weight serv1 default", Action::Weight, "", None),
+        "serv1 has its configured weight again"
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::double::{Call, Double, Script};
-use crate::run::{atmctl_against, json_from};
+use crate::run::{atmctl_against, json_from, words};
 
 fn double(changed: bool, until_unix_ms: u64) -> Double {
     Double::start(Script {
@@ -30,40 +30,8 @@ fn double(changed: bool, until_unix_ms: u64) -> Double {
 fn clients_are_blocked_and_let_in() {
     const UNTIL: u64 = 1_700_000_000_000;
     let blocked = "203.0.113.0/24 is blocked until 2023-11-14T22:13:20.000Z\n";
-    for (arguments, for_ms, wide, response, output) in [
-        (
-            &["block", "203.0.113.9/24"][..],
-            3_600_000,
-            false,
-            (true, UNTIL),
-            blocked,
-        ),
-        (
-            &["block", "203.0.113.0/24", "--for", "90s", "--wide"],
-            90_000,
-            true,
-            (false, UNTIL),
-            blocked,
-        ),
-        (
-            &["unblock", "203.0.113.0/24"],
-            0,
-            false,
-            (true, 0),
-            "203.0.113.0/24 is no longer blocked\n",
-        ),
-        (
-            &["unblock", "203.0.113.0/24"],
-            0,
-            false,
-            (false, 0),
-            "203.0.113.0/24 was not blocked\n",
-        ),
-    ] {
-        let double = double(response.0, response.1);
-        let arguments = [&["client"], arguments].concat();
-        let outcome = atmctl_against(&double, &arguments).done();
-        assert_eq!(outcome.stdout, output);
+    let send = |line, for_ms, wide, double: Double| {
+        let outcome = atmctl_against(&double, &words(line)).done();
         let request = v1::BlockClientsRequest {
             clients: "203.0.113.0/24".into(),
             for_ms,
@@ -71,15 +39,23 @@ fn clients_are_blocked_and_let_in() {
             ..Default::default()
         };
         assert_eq!(double.calls(), [Call::Block(request)]);
-    }
+        outcome.stdout
+    };
+    let line = "client block 203.0.113.9/24";
+    assert_eq!(send(line, 3_600_000, false, double(true, UNTIL)), blocked);
+    let line = "client block 203.0.113.0/24 --for 90s --wide";
+    assert_eq!(send(line, 90_000, true, double(false, UNTIL)), blocked);
+    let line = "client unblock 203.0.113.0/24";
+    let unblock = |changed| send(line, 0, false, double(changed, 0));
+    assert_eq!(unblock(true), "203.0.113.0/24 is no longer blocked\n");
+    assert_eq!(unblock(false), "203.0.113.0/24 was not blocked\n");
 }
 
 #[test]
 fn prints_the_json() {
     let double = double(true, 0);
-    let unblock = ["client", "unblock", "203.0.113.0/24", "--output", "json"];
     assert_eq!(
-        atmctl_against(&double, &unblock).done().json(),
+        json_from(&double, &["client", "unblock", "203.0.113.0/24"]),
         json!({"clients": "203.0.113.0/24", "changed": true, "until_unix_ms": 0, "index": 77})
     );
     assert_eq!(
@@ -130,11 +106,8 @@ fn sticky_clients_are_forgotten() {
             service: service.into(),
         };
         assert_eq!(double.calls(), [Call::ForgetClients(request)]);
-        let json = [&arguments[..], &["--output", "json"]].concat();
-        assert_eq!(
-            atmctl_against(&double, &json).done().json(),
-            json!({"forgotten": forgotten})
-        );
+        let json = json_from(&double, &arguments);
+        assert_eq!(json, json!({"forgotten": forgotten}));
     }
 }
 

@@ -20,7 +20,6 @@ fn connection(client: &str, service: &str) -> v1::Connection {
 
 fn list(connections: Vec<v1::Connection>) -> v1::ListConnectionsResponse {
     v1::ListConnectionsResponse {
-        next_page_token: String::new(),
         connections,
         total: 5,
         atms: vec!["atm1".into()],
@@ -100,13 +99,12 @@ fn filters_are_passed_on_and_the_limit_holds_whatever_comes() {
     assert_eq!(
         double.calls(),
         [Call::Connections(v1::ListConnectionsRequest {
-            page_token: String::new(),
             service: "smtp".into(),
             server: "serv1".into(),
             limit: 1,
             client: "192.0.2.0/24".into(),
             local: true,
-            states: Vec::new(),
+            ..Default::default()
         })]
     );
 }

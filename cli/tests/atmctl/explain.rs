@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::capture::{at_once, pcap, pcap_big_endian, pcapng};
 use crate::config::Files;
-use crate::run::{Outcome, atmctl, command, outcome};
+use crate::run::{Outcome, atmctl, command, outcome, words};
 
 const CONF: &str = "\
 Services
@@ -351,20 +351,10 @@ fn names_and_mac_addresses_are_given() {
     let atm_mac = MacAddr([0x52, 0x54, 0, 0, 0, 0x99]);
     let syn = tcp(40_000, 80, SYN, &[]);
     let capture = pcap(&at_once([syn.frame(ROUTER_MAC, atm_mac)]));
-    let run = explain(
-        &conf,
-        &capture,
-        &[
-            "--hosts",
-            &hosts,
-            "--own",
-            "10.0.0.2",
-            "--neigh",
-            "10.0.0.2=52:54:00:00:00:99",
-            "--neigh",
-            "10.0.0.11=52:54:00:00:00:11",
-        ],
-    );
+    let options = "--own 10.0.0.2 --neigh 10.0.0.2=52:54:00:00:00:99 \
+                   --neigh 10.0.0.11=52:54:00:00:00:11";
+    let options = [vec!["--hosts", &hosts], words(options)].concat();
+    let run = explain(&conf, &capture, &options);
     assert_eq!(lines(&run), [(1, "transmit", Some("serv1"), 1)]);
     let own = Ipv4Addr::new(10, 0, 0, 2);
     let serv1_mac = MacAddr([0x52, 0x54, 0, 0, 0, 0x11]);
@@ -543,30 +533,19 @@ fn a_jumbo_frame_passes_where_the_interface_carries_it() {
 fn rejects_contradictory_options() {
     let capture = pcap(&[]);
     for (options, part) in [
+        ("--own 10.0.0.100", "10.0.0.100 is a virtual address"),
+        ("--own 10.0.0.1 --own 10.0.0.2", "have the same IP version"),
         (
-            &["--own", "10.0.0.100"][..],
-            "10.0.0.100 is a virtual address",
-        ),
-        (
-            &["--own", "10.0.0.1", "--own", "10.0.0.2"],
-            "have the same IP version",
-        ),
-        (
-            &[
-                "--neigh",
-                "10.0.0.11=2:0:0:0:0:1",
-                "--neigh",
-                "10.0.0.11=2:0:0:0:0:2",
-            ],
+            "--neigh 10.0.0.11=2:0:0:0:0:1 --neigh 10.0.0.11=2:0:0:0:0:2",
             "has two MAC addresses",
         ),
-        (&["--neigh", "10.0.0.11"], "must be IP=MAC"),
-        (&["--vlan", "0"], "0 is not in 1..=4094"),
-        (&["--vlan", "4095"], "4095 is not in 1..=4094"),
-        (&["--mtu", "67"], "67 is not in 68..=65535"),
-        (&["--hosts", "/nowhere/hosts"], "cannot read /nowhere/hosts"),
+        ("--neigh 10.0.0.11", "must be IP=MAC"),
+        ("--vlan 0", "0 is not in 1..=4094"),
+        ("--vlan 4095", "4095 is not in 1..=4094"),
+        ("--mtu 67", "67 is not in 68..=65535"),
+        ("--hosts /nowhere/hosts", "cannot read /nowhere/hosts"),
     ] {
-        let outcome = run_files(CONF, &capture, options).failed(2);
+        let outcome = run_files(CONF, &capture, &words(options)).failed(2);
         assert!(outcome.stderr.contains(part), "{part}: {outcome:?}");
     }
     let outcome = run_files(&CONF.replace("tunnel", "tunel"), &capture, &[]).failed(1);

@@ -24,13 +24,6 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         applied_index,
         lag: 1200 - applied_index,
         reachable,
-        behind: false,
-        tie_breaker_silent: false,
-        without_vote: false,
-        bgp: None,
-        node_lease: String::new(),
-        cannot_reach: Vec::new(),
-        tracked: Vec::new(),
         node,
         address: format!("10.0.0.{node}"),
         suspected: node == 4,
@@ -54,6 +47,7 @@ fn atm(name: &str, node: u64, role: i32, applied_index: u64, reachable: bool) ->
         } else {
             String::new()
         },
+        ..Default::default()
     }
 }
 
@@ -77,19 +71,11 @@ fn example() -> v1::GetStatusResponse {
         membership_change: "atm6 learns".into(),
         assessment: Some(assessment(Level::Warning, Kind::AtmUnreachable)),
         revision: 7,
-        agent: None,
-        tie_breaker: None,
-        alone: false,
-        heard_active: String::new(),
-        limits: Vec::new(),
         shares: vec![v1::AtmShare::default()],
         addresses: vec![v1::AddressStatus {
             leader_owned: true,
             ..Default::default()
         }],
-        forwarders_unchanged_ms: 0,
-        parts: Vec::new(),
-        pending_confirmation: None,
         answered_by: "atm2".into(),
         active: Some("atm1".into()),
         epoch: 7,
@@ -108,9 +94,6 @@ fn example() -> v1::GetStatusResponse {
             v1::VirtualHostStatus {
                 name: "mail".into(),
                 addresses: vec!["10.0.0.100".into(), "fd00::100".into()],
-                floating: vec![],
-                part: String::new(),
-                owner: String::new(),
                 services: vec![v1::VirtualServiceStatus {
                     name: "smtp".into(),
                     protocol: "tcp".into(),
@@ -118,20 +101,16 @@ fn example() -> v1::GetStatusResponse {
                     ports: "25,587".into(),
                     connections: 12,
                     scheduler: "wrr".into(),
-                    auto_mode: String::new(),
                     replication: "quorum".into(),
                     fallback: "idle".into(),
                     on_down: "reset".into(),
                     per_packet: true,
                     idle_connections: 3,
-                    traffic: None,
                     vip: "10.0.0.100".into(),
                     servers_up: 1,
                     servers_accepting: 1,
                     servers_configured: 1,
                     only_server: "serv1".into(),
-                    single_writer: false,
-                    offered_as: String::new(),
                     members: vec![v1::Member {
                         server: "serv1".into(),
                         up: true,
@@ -141,20 +120,17 @@ fn example() -> v1::GetStatusResponse {
                         ..Default::default()
                     }],
                     homes: Some(v1::HomesStatus {
-                        moving: false,
                         orphans: true,
-                        unconfirmed_ms: 0,
-                        leaving: Vec::new(),
+                        ..Default::default()
                     }),
+                    ..Default::default()
                 }],
+                ..Default::default()
             },
             v1::VirtualHostStatus {
                 name: "empty".into(),
                 addresses: vec!["10.0.0.101".into()],
-                floating: vec![],
-                part: String::new(),
-                owner: String::new(),
-                services: vec![],
+                ..Default::default()
             },
         ],
         servers: vec![
@@ -177,7 +153,6 @@ fn example() -> v1::GetStatusResponse {
                         name: "imap".into(),
                         healthy: false,
                         weight: 1,
-                        connections: 0,
                         mode: "draining".into(),
                         weight_configured: 1,
                         down: Some(v1::CheckFailure {
@@ -259,6 +234,7 @@ fn example() -> v1::GetStatusResponse {
             by: "atm2".into(),
             at_unix_ms: 1_699_999_999_000,
         }],
+        ..Default::default()
     }
 }
 
@@ -494,43 +470,26 @@ fn the_json_of_a_cluster_without_an_active_atm_has_nulls() {
 
 #[test]
 fn shows_stale_failed_and_outdated_agents() {
-    let server = |name: &str, report: v1::ServerReport| v1::ServerStatus {
-        name: name.into(),
-        report: Some(v1::ServerReport {
+    let server = |name: &str, config_version, change: fn(&mut v1::ServerReport)| {
+        let mut report = v1::ServerReport {
             age_ms: 100,
-            ..report
-        }),
-        ..v1::ServerStatus::default()
-    };
-    let version = |config_version| v1::ServerReport {
-        config_version,
-        ..v1::ServerReport::default()
+            config_version,
+            ..Default::default()
+        };
+        change(&mut report);
+        v1::ServerStatus {
+            name: name.into(),
+            report: Some(report),
+            ..Default::default()
+        }
     };
     let double = double(v1::GetStatusResponse {
         config_version: 5,
         servers: vec![
-            server(
-                "gone",
-                v1::ServerReport {
-                    stale: true,
-                    ..version(5)
-                },
-            ),
-            server(
-                "stuck",
-                v1::ServerReport {
-                    error: "no room".into(),
-                    ..version(4)
-                },
-            ),
-            server("late", version(4)),
-            server(
-                "fresh",
-                v1::ServerReport {
-                    from_file: true,
-                    ..version(0)
-                },
-            ),
+            server("gone", 5, |report| report.stale = true),
+            server("stuck", 4, |report| report.error = "no room".into()),
+            server("late", 4, |_| {}),
+            server("fresh", 0, |report| report.from_file = true),
         ],
         ..v1::GetStatusResponse::default()
     });
@@ -548,9 +507,7 @@ fresh  0s        file        -            -  other-version
         "{}",
         outcome.stdout
     );
-    let json = atmctl_against(&double, &["--output", "json", "status"])
-        .done()
-        .json();
+    let json = json_from(&double, &["status"]);
     assert_eq!(json["servers"][1]["report"]["error"], json!("no room"));
     assert_eq!(json["servers"][3]["report"]["from_file"], json!(true));
 }
