@@ -30,34 +30,25 @@ pub(crate) fn faulty_time(page: &Page, clock: Clock, real: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use Clock::{Boottime, Monotonic};
 
     #[test]
     fn a_rate_and_a_lead_begin_where_they_are_said_to() {
         let page: Page = [const { AtomicU64::new(0) }; PAGE / 8];
-        assert_eq!(faulty_time(&page, Clock::Boottime, 77), 77);
+        assert_eq!(faulty_time(&page, Boottime, 77), 77);
         let set = |word, value: i64| {
-            let index = index(1, Clock::Boottime, word);
+            let index = index(1, Boottime, word);
             page[index].store(value.cast_unsigned(), Ordering::Relaxed);
         };
         set(word::SINCE, 1_000_000_000);
         set(word::AHEAD, 5_000);
         set(word::RATE, -50_000);
-        assert_eq!(
-            faulty_time(&page, Clock::Boottime, 77),
-            77,
-            "not in force yet"
-        );
+        assert_eq!(faulty_time(&page, Boottime, 77), 77, "not in force yet");
         page[IN_FORCE].store(1, Ordering::Relaxed);
-        assert_eq!(
-            faulty_time(&page, Clock::Boottime, 1_000_000_000),
-            1_000_005_000
-        );
-        assert_eq!(
-            faulty_time(&page, Clock::Boottime, 3_000_000_000),
-            2_900_005_000
-        );
-        assert_eq!(faulty_time(&page, Clock::Monotonic, 9), 9, "another clock");
+        assert_eq!(faulty_time(&page, Boottime, 1_000_000_000), 1_000_005_000);
+        assert_eq!(faulty_time(&page, Boottime, 3_000_000_000), 2_900_005_000);
+        assert_eq!(faulty_time(&page, Monotonic, 9), 9, "another clock");
         set(word::AHEAD, -2_000_000_000);
-        assert_eq!(faulty_time(&page, Clock::Boottime, 1_000_000_000), 0);
+        assert_eq!(faulty_time(&page, Boottime, 1_000_000_000), 0);
     }
 }

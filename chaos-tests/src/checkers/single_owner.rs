@@ -155,6 +155,7 @@ mod tests {
     use super::*;
     use crate::checkers::testing::{History, VIP, judged, lease, period};
     use crate::history::Observation;
+    use Outcome::{Holds, Invalid, NothingToCheck, Violated};
 
     fn observation(missed: u64) -> Op {
         Op::Observation(Observation {
@@ -171,13 +172,10 @@ mod tests {
             .fact(9, observation(0))
             .fact(9, period("a", 0, 5))
             .fact(9, period("b", 5, 9));
-        assert_eq!(
-            judged(Checker::SingleOwner, &observed),
-            (Outcome::Holds, vec![])
-        );
+        assert_eq!(judged(Checker::SingleOwner, &observed), (Holds, vec![]));
         assert_eq!(
             judged(Checker::SingleOwner, &History::default()).0,
-            Outcome::NothingToCheck
+            NothingToCheck
         );
     }
 
@@ -206,7 +204,7 @@ mod tests {
         ]);
         for history in [observed, with_holes, apart, inside] {
             let (outcome, found) = judged(Checker::SingleOwner, &history);
-            assert_eq!((outcome, found.len()), (Outcome::Violated, 1), "{found:?}");
+            assert_eq!((outcome, found.len()), (Violated, 1), "{found:?}");
         }
     }
 
@@ -232,21 +230,13 @@ mod tests {
             ])
         };
         for (what, history, outcome) in [
-            ("no leases are known", wire.clone(), Outcome::Violated),
-            (
-                "one after the other",
-                failover(79 * MS, 60 * MS),
-                Outcome::Holds,
-            ),
-            (
-                "b had not ended",
-                failover(79 * MS, 79 * MS + 1),
-                Outcome::Violated,
-            ),
+            ("no leases are known", wire.clone(), Violated),
+            ("one after the other", failover(79 * MS, 60 * MS), Holds),
+            ("b had not ended", failover(79 * MS, 79 * MS + 1), Violated),
             (
                 "a sent before its lease",
                 failover(82 * MS, 60 * MS),
-                Outcome::Violated,
+                Violated,
             ),
             (
                 "a never stopped",
@@ -254,7 +244,7 @@ mod tests {
                     (0, lease("a", 1, 0, 200 * MS)),
                     (9 * MS, lease("b", 2, 9 * MS, 60 * MS)),
                 ]),
-                Outcome::Violated,
+                Violated,
             ),
         ] {
             let (found, findings) = judged(Checker::SingleOwner, &history);
@@ -267,7 +257,7 @@ mod tests {
         let history = History::default().fact(9, observation(4));
         assert!(matches!(
             judged(Checker::SingleOwner, &history).0,
-            Outcome::Invalid(_)
+            Invalid(_)
         ));
     }
 }

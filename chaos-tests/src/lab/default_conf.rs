@@ -86,26 +86,8 @@ fn set_services(config: &mut Config) {
         service.agent = Agent::Connect;
     }
     config.services.push(Service {
-        name: "lines".to_owned(),
-        protocol: Protocol::Tcp,
-        ports: LINES_PORT.into(),
         agent: Agent::Connect,
-        check_port: None,
-        sticky: false,
-        scheduler: Default::default(),
-        replication: Default::default(),
-        persist: None,
-        mask: None,
-        fallback: None,
-        on_down: Default::default(),
-        max_per_client: None,
-        allow: Vec::new(),
-        passive_checks: true,
-        slow_start: None,
-        silent: false,
-        tls: Default::default(),
-        per_packet: false,
-        agent_options: Default::default(),
+        ..Service::new("lines", Protocol::Tcp, LINES_PORT.into())
     });
 }
 

@@ -177,6 +177,7 @@ fn flow(header: &Ipv4Packet<'_>, payload: &[u8]) -> Option<Flow> {
 mod tests {
     use super::*;
     use crate::observer::probe::{arp_request, gratuitous_arp};
+    use Kind::{ArpReply, ArpRequest, Direct, GratuitousArp, Relayed, Sourced, Tunnelled};
 
     const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
     const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 80);
@@ -216,6 +217,10 @@ mod tests {
         [&to[..], &A, &kind.to_be_bytes(), payload].concat()
     }
 
+    fn to_server(ipv4: &[u8]) -> Vec<u8> {
+        ethernet(SERVER, 0x0800, ipv4)
+    }
+
     fn kind(frame: &[u8]) -> Option<Kind> {
         classify(frame, 1, &scope()).map(|e| e.kind)
     }
@@ -233,19 +238,15 @@ mod tests {
             (
                 "gratuitous, request form",
                 gratuitous_arp(A, VIP, false),
-                Some(Kind::GratuitousArp),
+                Some(GratuitousArp),
             ),
             (
                 "gratuitous, reply form",
                 gratuitous_arp(A, VIP, true),
-                Some(Kind::GratuitousArp),
+                Some(GratuitousArp),
             ),
-            ("answer", reply, Some(Kind::ArpReply)),
-            (
-                "question in the VIP's name",
-                request,
-                Some(Kind::ArpRequest),
-            ),
+            ("answer", reply, Some(ArpReply)),
+            ("question in the VIP's name", request, Some(ArpRequest)),
             ("question about the VIP", arp_request(A, CLIENT, VIP), None),
             (
                 "gratuitous for another address",
@@ -254,53 +255,45 @@ mod tests {
             ),
             (
                 "tunnelled",
-                ethernet(SERVER, 0x0800, &ip(4, other, &inner)),
-                Some(Kind::Tunnelled),
+                to_server(&ip(4, other, &inner)),
+                Some(Tunnelled),
             ),
             (
                 "tunnelled for another address",
-                ethernet(SERVER, 0x0800, &ip(4, other, &ip(6, other, &ports))),
+                to_server(&ip(4, other, &ip(6, other, &ports))),
                 None,
             ),
-            (
-                "direct",
-                ethernet(SERVER, 0x0800, &inner),
-                Some(Kind::Direct),
-            ),
+            ("direct", to_server(&inner), Some(Direct)),
             (
                 "relayed to another ATM",
                 ethernet(B, 0x0800, &inner),
-                Some(Kind::Relayed),
+                Some(Relayed),
             ),
             (
                 "an ATM's own question by tunnel",
-                ethernet(SERVER, 0x0800, &ip(4, other, &ip_from(ATM, 6, VIP, &ports))),
-                Some(Kind::Relayed),
+                to_server(&ip(4, other, &ip_from(ATM, 6, VIP, &ports))),
+                Some(Relayed),
             ),
             (
                 "an ATM's own question",
-                ethernet(SERVER, 0x0800, &ip_from(ATM, 6, VIP, &ports)),
-                Some(Kind::Relayed),
+                to_server(&ip_from(ATM, 6, VIP, &ports)),
+                Some(Relayed),
             ),
-            (
-                "other IP",
-                ethernet(SERVER, 0x0800, &ip(6, other, &ports)),
-                None,
-            ),
+            ("other IP", to_server(&ip(6, other, &ports)), None),
             ("IPv6", ethernet(SERVER, 0x86dd, &inner), None),
             (
                 "from a floating address",
-                ethernet(SERVER, 0x0800, &ip_from(FLOATING, 50, CLIENT, &[])),
-                Some(Kind::Sourced),
+                to_server(&ip_from(FLOATING, 50, CLIENT, &[])),
+                Some(Sourced),
             ),
             (
                 "from a floating IPv6 address",
                 ethernet(SERVER, 0x86dd, &ipv6_from(FLOATING)),
-                Some(Kind::Sourced),
+                Some(Sourced),
             ),
             (
                 "the reply of an ATM that is also a server",
-                ethernet(SERVER, 0x0800, &ip_from(VIP, 6, CLIENT, &ports)),
+                to_server(&ip_from(VIP, 6, CLIENT, &ports)),
                 None,
             ),
         ] {
@@ -311,7 +304,7 @@ mod tests {
     #[test]
     fn the_flow_is_the_inner_one() {
         let inner = ip(6, VIP, &[0x9c, 0x40, 0, 25]);
-        let frame = ethernet(SERVER, 0x0800, &ip(4, Ipv4Addr::new(10, 1, 0, 11), &inner));
+        let frame = to_server(&ip(4, Ipv4Addr::new(10, 1, 0, 11), &inner));
         let event = classify(&frame, 7, &scope()).unwrap();
         let flow = Flow {
             protocol: 6,
@@ -325,7 +318,7 @@ mod tests {
                 at: 7,
                 source: A,
                 vip: VIP,
-                kind: Kind::Tunnelled,
+                kind: Tunnelled,
                 flow: Some(flow)
             }
         );
@@ -334,10 +327,7 @@ mod tests {
     #[test]
     fn no_prefix_of_a_frame_panics() {
         let inner = ip(6, VIP, &[0x9c, 0x40, 0, 25]);
-        let frames = [
-            ethernet(SERVER, 0x0800, &ip(4, VIP, &inner)),
-            gratuitous_arp(A, VIP, true),
-        ];
+        let frames = [to_server(&ip(4, VIP, &inner)), gratuitous_arp(A, VIP, true)];
         for frame in frames {
             for length in 0..frame.len() {
                 let _ = classify(&frame[..length], 1, &scope());

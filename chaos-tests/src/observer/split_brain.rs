@@ -274,11 +274,14 @@ mod tests {
     #[test]
     fn split_brains_are_found() {
         use Evidence::{Alternated, Sent};
+        let tunnelled = |at| (at, Sent(Kind::Tunnelled));
+        let sourced = |at| (at, Sent(Kind::Sourced));
+        let alternated = |at, after_ms: u64| (at, Alternated(after_ms * MS));
         for (name, text, expected) in [
             (
                 "forwards after it lost the VIP",
                 "A0! A5> B10! A11>",
-                vec![(11, Sent(Kind::Tunnelled))],
+                vec![tunnelled(11)],
             ),
             (
                 "answers after it lost the VIP",
@@ -288,52 +291,52 @@ mod tests {
             (
                 "forwards before it claims",
                 "A0! A5> B10> B11!",
-                vec![(10, Sent(Kind::Tunnelled))],
+                vec![tunnelled(10)],
             ),
             (
                 "the kernel of a stopped ATM goes on",
                 "A0! A5< B1000! A1001< B1002< A1003<",
-                vec![(1001, Sent(Kind::Sourced)), (1003, Sent(Kind::Sourced))],
+                vec![sourced(1001), sourced(1003)],
             ),
             (
                 "the kernel sends while the holder does",
                 "A0! B5< A6< B7!",
-                vec![(5, Sent(Kind::Sourced))],
+                vec![sourced(5)],
             ),
             (
                 "the kernel sends long before the announcement",
                 "A0! B5< B2000!",
-                vec![(5, Sent(Kind::Sourced))],
+                vec![sourced(5)],
             ),
             (
                 "a holder never announced",
                 "A0> B1> A2>",
-                vec![(1, Sent(Kind::Tunnelled))],
+                vec![tunnelled(1)],
             ),
             (
                 "announce by turns",
                 "A0! B50! A120!",
-                vec![(120, Alternated(70 * MS))],
+                vec![alternated(120, 70)],
             ),
             (
                 "a resumed burst",
                 "A0! A20! B50! B70! A100! A101>",
-                vec![(100, Alternated(50 * MS))],
+                vec![alternated(100, 50)],
             ),
             (
                 "a stopped ATM resumes during the burst of its successor",
                 "A0! A5> B1000! B1020! A1077! B1100!",
-                vec![(1100, Alternated(23 * MS))],
+                vec![alternated(1100, 23)],
             ),
             (
                 "round in three",
                 "A0! B10! C20! A30!",
-                vec![(30, Alternated(20 * MS))],
+                vec![alternated(30, 20)],
             ),
             (
                 "both to the end",
                 "A0! A5> B1000! A1001> B1002> A1003>",
-                vec![(1001, Sent(Kind::Tunnelled)), (1003, Sent(Kind::Tunnelled))],
+                vec![tunnelled(1001), tunnelled(1003)],
             ),
         ] {
             assert_eq!(judged(text), expected, "{name}");

@@ -54,18 +54,17 @@ impl History {
                 .collect(),
             ..asked.clone()
         };
-        self.event(
-            at,
-            3000 + at,
-            Invoke,
-            Op::ConnectionListing(Box::new(asked)),
-        )
-        .event(
-            at + 5,
-            3000 + at,
-            Ok,
-            Op::ConnectionListing(Box::new(listing)),
-        )
+        let [asked, listing] = [asked, listing].map(|it| Op::ConnectionListing(Box::new(it)));
+        self.event(at, 3000 + at, Invoke, asked)
+            .event(at + 5, 3000 + at, Ok, listing)
+    }
+
+    fn kill(self, at: u64, server: &str) -> Self {
+        let start = FaultStart {
+            target: server.to_owned(),
+            ..FaultStart::default()
+        };
+        self.fact(at, Op::FaultStart(Box::new(start)))
     }
 
     fn flow(self, at: u64, port: u16, server: &str, change: impl Fn(&mut Flow)) -> Self {
@@ -86,54 +85,52 @@ impl History {
     }
 }
 
+/// Returns a history in which two connections have opened.
+fn base() -> History {
+    History::default().open(10, 20, 1).open(11, 21, 2)
+}
+
+/// A table with both connections of [`base`].
+const WHOLE: &[(u16, &str)] = &[(1, "s1"), (2, "s2")];
+
 fn judge(history: &History) -> (Outcome, Vec<String>) {
     judged(Checker::Connections, history)
 }
 
 #[test]
 fn connections_that_stay_are_accepted() {
-    let base = History::default().open(10, 20, 1).open(11, 21, 2);
     for history in [
-        base.clone()
-            .list(30, "a", 5, true, &[(1, "s1"), (2, "s2")])
+        base()
+            .list(30, "a", 5, true, WHOLE)
             .flow(99, 1, "s1", |_| ()),
         // A lagging ATM has only one of the connections.
-        base.clone()
-            .list(30, "a", 5, true, &[(1, "s1"), (2, "s2")])
+        base()
+            .list(30, "a", 5, true, WHOLE)
             .list(40, "b", 4, false, &[(1, "s1")]),
         // Without a barrier, an empty table may just be lagging.
-        base.clone().list(30, "a", 5, false, &[]),
+        base().list(30, "a", 5, false, &[]),
         // A listing that overlaps the open or the close may omit the connection.
-        base.clone().list(18, "a", 5, true, &[]),
-        base.clone()
-            .close(33, 1)
-            .list(30, "a", 5, true, &[(2, "s2")]),
+        base().list(18, "a", 5, true, &[]),
+        base().close(33, 1).list(30, "a", 5, true, &[(2, "s2")]),
         // Closed, but the close is not applied yet.
-        base.clone()
-            .close(33, 1)
-            .list(40, "a", 5, true, &[(1, "s1"), (2, "s2")]),
+        base().close(33, 1).list(40, "a", 5, true, WHOLE),
         // The port is reused with another server, while a lagging ATM still lists the old
         // connection.
-        base.clone()
+        base()
             .close(33, 1)
             .open(40, 45, 1)
             .list(50, "a", 9, true, &[(1, "s3"), (2, "s2")])
-            .list(60, "b", 6, false, &[(1, "s1"), (2, "s2")])
+            .list(60, "b", 6, false, WHOLE)
             .flow(70, 1, "s3", |_| ()),
         // An open with an unknown outcome need not appear in any table.
-        base.clone()
+        base()
             .event(22, 9, Invoke, Op::open())
             .event(23, 9, Info, Op::open())
             .list(30, "a", 5, true, &[(1, "s1"), (2, "s2"), (3, "s1")]),
         // The connection's server was killed.
-        base.fact(
-            50,
-            Op::FaultStart(Box::new(FaultStart {
-                target: "s1".to_owned(),
-                ..FaultStart::default()
-            })),
-        )
-        .flow(99, 1, "s1", |flow| flow.alive = false),
+        base()
+            .kill(50, "s1")
+            .flow(99, 1, "s1", |flow| flow.alive = false),
     ] {
         assert_eq!(judge(&history), (Outcome::Holds, vec![]));
     }
@@ -142,52 +139,48 @@ fn connections_that_stay_are_accepted() {
 
 #[test]
 fn lost_and_moved_connections_are_found() {
-    let base = History::default().open(10, 20, 1).open(11, 21, 2);
-    let whole: &[_] = &[(1, "s1"), (2, "s2")];
     for (history, word) in [
         (
-            base.clone().list(30, "a", 5, true, &[(1, "s1")]),
+            base().list(30, "a", 5, true, &[(1, "s1")]),
             "10.1.0.9:2, acknowledged at 0.000000 s, is not in the table of a",
         ),
         // `b` lacks a connection that `a` lists, although it has applied as many entries.
         (
-            base.clone()
-                .list(30, "a", 5, false, whole)
+            base()
+                .list(30, "a", 5, false, WHOLE)
                 .list(40, "b", 6, false, &[(2, "s2")]),
             "is not in the table of b at index 6",
         ),
         // The same ATM lists the connection and later loses it.
         (
-            base.clone()
-                .list(30, "a", 5, true, whole)
+            base()
+                .list(30, "a", 5, true, WHOLE)
                 .list(40, "a", 7, false, &[(2, "s2")]),
             "is not in the table of a at index 7",
         ),
         (
-            base.clone()
+            base()
                 .list(30, "a", 5, false, &[(1, "s9"), (2, "s2")])
                 .flow(50, 1, "s1", |_| ()),
             "belongs to s1; the table of a at index 5 says s9",
         ),
         (
-            base.clone()
-                .flow(40, 1, "s1", |_| ())
-                .flow(50, 1, "s2", |_| ()),
+            base().flow(40, 1, "s1", |_| ()).flow(50, 1, "s2", |_| ()),
             "it belongs to s1, and s2 answers",
         ),
         (
-            base.clone().flow(50, 1, "s1", |flow| {
+            base().flow(50, 1, "s1", |flow| {
                 flow.alive = false;
                 flow.ended = Some("reset".to_owned());
             }),
             "it broke: reset",
         ),
         (
-            base.clone().flow(50, 1, "s1", |flow| flow.lost = 3),
+            base().flow(50, 1, "s1", |flow| flow.lost = 3),
             "3 lines lost",
         ),
         (
-            base.clone().list(30, "a", 5, false, whole).list(
+            base().list(30, "a", 5, false, WHOLE).list(
                 30,
                 "b",
                 5,
@@ -198,14 +191,9 @@ fn lost_and_moved_connections_are_found() {
         ),
         // Another server was killed.
         (
-            base.fact(
-                30,
-                Op::FaultStart(Box::new(FaultStart {
-                    target: "s2".to_owned(),
-                    ..FaultStart::default()
-                })),
-            )
-            .flow(50, 1, "s1", |flow| flow.alive = false),
+            base()
+                .kill(30, "s2")
+                .flow(50, 1, "s1", |flow| flow.alive = false),
             "it broke",
         ),
     ] {

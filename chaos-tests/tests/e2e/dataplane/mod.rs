@@ -14,21 +14,20 @@ mod trace;
 mod traffic;
 mod vlan;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use chaos_tests::cluster::eventually;
-use conf::{ForwardingMethod, Protocol, Replication, Scheduler};
+use conf::{ForwardingMethod, Protocol, Replication};
 use dataplane::{
     Count, EngineConfig, EngineExit, EngineSnapshot, Handle, LeaseCell, OffloadMode, PortKind,
     SyncEvent, boottime,
 };
-use dataplane_core::{ForwardingTable, Limits, NextHop, RealServer, VirtualService};
+use dataplane_core::testing::{real_server, virtual_service};
+use dataplane_core::{ForwardingTable, Limits, VirtualService};
 use model::connections::ConnectionChange;
-use model::connections::sticky::StickyRules;
-use model::ids::{Epoch, ServerId, VirtualServiceId};
+use model::ids::Epoch;
 
 use crate::bare_lab::{BareLab, SERVER, VIP, block_on};
 
@@ -155,57 +154,17 @@ fn config(interface: &str, port: PortKind, offload: OffloadMode) -> EngineConfig
 }
 
 fn table(method: ForwardingMethod) -> ForwardingTable {
-    let (service, server) = (VirtualServiceId(1), ServerId(1));
     ForwardingTable {
         applied_index: 1,
-        next_hop: NextHop::default(),
-        sticky: StickyRules::default(),
-        vip_ifaces: vec![],
-        atms: vec![],
-        snat_servers: vec![],
         vips: vec![VIP.into()],
-        routed: vec![],
-        silent_vips: vec![],
-        floating: Default::default(),
-        gateways: vec![],
-        blocked: vec![],
         services: vec![VirtualService {
-            id: service,
-            vip: VIP.into(),
-            protocol: Protocol::Tcp,
-            ports: PORT.into(),
-            former_ports: Default::default(),
-            former_allow: Vec::new(),
-            server_port: None,
-            outbound: false,
-            per_packet: false,
-            homes: Default::default(),
-            scheduler: Scheduler::Wrr,
             replication: Replication::Quorum,
-            silent: false,
-            share: vec![(server, 1)].into(),
-            reset: vec![].into(),
-            max_per_client: None,
-            allow: Vec::new(),
-            passive_checks: false,
-            slow_start: None,
-            offering: vec![server].into(),
-            serving: vec![server].into(),
+            ..virtual_service(1, VIP, Protocol::Tcp, PORT, &[(1, 1)])
         }],
-        servers: vec![RealServer {
-            id: server,
-            address: SERVER.into(),
-            next_hop: Some(IpAddr::from(SERVER).into()),
-            here: false,
-            method,
-            source: None,
-            port: None,
-        }],
+        servers: vec![real_server(1, SERVER, method)],
         connections_max: 10_000,
         connection_timeout: Duration::from_secs(30),
-        longest_silence: None,
-        awaiting_firewall: Default::default(),
         send_arp_delay: Duration::from_secs(20),
-        roles: Default::default(),
+        ..Default::default()
     }
 }

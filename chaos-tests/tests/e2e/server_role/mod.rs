@@ -178,42 +178,35 @@ fn what_start_refuses_it_leaves_untouched() {
     let before = lab.snapshot();
     let refusal = |plan: Plan| lab.on_server(async || start(plan).await.unwrap_err());
     let with_vips = |vips| Plan { vips, ..plan(&lab) };
-    let cases = [
-        (
-            Plan {
-                interface: "eth7".to_owned(),
-                ..plan(&lab)
-            },
-            "no interface named eth7",
-            69,
-        ),
-        (
-            with_vips(vec![VIP, SERVER]),
-            "10.1.0.11 is an address of this host's interface eth0",
-            78,
-        ),
-        (
-            with_vips(vec![VIP6, SERVER6]),
-            "fd00:10:1::11 is an address of this host's interface eth0",
-            78,
-        ),
-        (
-            with_vips(vec!["fe80::100".parse().unwrap()]),
-            "fe80::100 cannot be a VIP",
-            78,
-        ),
-        (
-            with_vips(vec![IpAddr::V4(Ipv4Addr::BROADCAST)]),
-            "255.255.255.255 cannot be a VIP",
-            78,
-        ),
-        (with_vips(vec![VIP; 8193]), "8193 VIPs", 78),
-    ];
-    for (plan, words, code) in cases {
+    let check = |plan, words: &str, code| {
         let error = refusal(plan);
         assert!(error.to_string().contains(words), "{error}");
         assert_eq!(error.exit_code(), code, "{error}");
         lab.assert_unchanged(&before, words);
+    };
+    let mut unknown = plan(&lab);
+    unknown.interface = "eth7".to_owned();
+    check(unknown, "no interface named eth7", 69);
+    for (vips, words) in [
+        (
+            vec![VIP, SERVER],
+            "10.1.0.11 is an address of this host's interface eth0",
+        ),
+        (
+            vec![VIP6, SERVER6],
+            "fd00:10:1::11 is an address of this host's interface eth0",
+        ),
+        (
+            vec!["fe80::100".parse().unwrap()],
+            "fe80::100 cannot be a VIP",
+        ),
+        (
+            vec![IpAddr::V4(Ipv4Addr::BROADCAST)],
+            "255.255.255.255 cannot be a VIP",
+        ),
+        (vec![VIP; 8193], "8193 VIPs"),
+    ] {
+        check(with_vips(vips), words, 78);
     }
     lab.server("nft add table inet atm_server");
     let error = refusal(plan(&lab));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use chaos_tests::cluster::SETTLE_MAX;
 use chaos_tests::lab::skipped;
 use dataplane_core::testing::{Packet, Packet6};
-use node::real_server::role::{Decapsulation, Method, Plan, ServerRole};
+use node::real_server::role::{Decapsulation, Method, Plan, ServerRole, TunnelCounters};
 use pnet::packet::ip::IpNextHeaderProtocols;
 use pnet::packet::ipv4::MutableIpv4Packet;
 use pnet::packet::ipv6::MutableIpv6Packet;
@@ -329,18 +329,9 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 sender.send_as(0, &[0x60; 40]);
                 sender.send_as(1, &[0x45; 40]);
             });
-            let counted = |role: &ServerRole| {
-                let counters = role.counters();
-                (
-                    counters.inner_destination,
-                    counters.inner_truncated,
-                    counters.inner_version,
-                )
-            };
-            until(
-                || counted(&role) == (2, 2, 2),
-                || format!("{server}: {:?}", role.counters()),
-            );
+            until_counted(&role, server, |it| {
+                [it.inner_destination, it.inner_truncated, it.inner_version] == [2; 3]
+            });
             assert_eq!(role.counters().delivered, 0);
 
             // Packets for VIP2 and VIP6 are accepted only after an update adds those VIPs.
@@ -352,10 +343,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 });
             };
             to_new_vips();
-            until(
-                || role.counters().inner_destination == 4,
-                || format!("{server}: {:?}", role.counters()),
-            );
+            until_counted(&role, server, |counters| counters.inner_destination == 4);
             role.update(Plan {
                 vips: vec![VIP, VIP2, VIP6, EXISTING_VIP],
                 ..plan_to(&lab, server)
@@ -363,10 +351,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             .await
             .unwrap();
             to_new_vips();
-            until(
-                || role.counters().delivered == 2,
-                || format!("{server}: {:?}", role.counters()),
-            );
+            until_counted(&role, server, |counters| counters.delivered == 2);
 
             // Mark congestion on packets whose inner header does not support ECN.
             lab.on("client", || {
@@ -381,10 +366,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 sender.send(&packet(CLIENT, VIP2));
                 sender.send(&packet(CLIENT6, VIP6));
             });
-            until(
-                || role.counters().outer_congestion == 2,
-                || format!("{server}: {:?}", role.counters()),
-            );
+            until_counted(&role, server, |counters| counters.outer_congestion == 2);
             assert_eq!(role.counters().delivered, 2);
             role.stop().await.unwrap();
 
@@ -402,11 +384,10 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
                 assert!(connect(VIP6, Duration::from_millis(300)).is_err());
                 encapsulator
             });
-            let state = || format!("{server}: {:?}", role.counters());
-            until(|| role.counters().outer_source > 1, state);
+            until_counted(&role, server, |it| it.outer_source > 1);
             // A SYN that is still queued would be delivered after the update.
             let seen = encapsulator.stop().unwrap();
-            until(|| role.counters().outer_source == seen.tunnelled, state);
+            until_counted(&role, server, |it| it.outer_source == seen.tunnelled);
             assert_eq!(role.counters().delivered, 0);
 
             // A new configuration can change the list of ATMs.
@@ -421,10 +402,7 @@ fn packets_that_do_not_belong_are_counted_by_name_and_not_delivered() {
             lab.on("client", || {
                 TunnelSender::to(server).send(&packet(client(VIP), VIP));
             });
-            until(
-                || role.counters().delivered == 1,
-                || format!("{server}: {:?}", role.counters()),
-            );
+            until_counted(&role, server, |counters| counters.delivered == 1);
             role.stop().await.unwrap();
         });
     }
@@ -474,4 +452,9 @@ fn connect(vip: IpAddr, patience: Duration) -> std::io::Result<TcpStream> {
 pub(super) fn until(holds: impl Fn() -> bool, state: impl Fn() -> String) {
     let check = || holds().then_some(()).ok_or_else(&state);
     retry("a condition", check);
+}
+
+fn until_counted(role: &ServerRole, server: IpAddr, holds: impl Fn(TunnelCounters) -> bool) {
+    let state = || format!("{server}: {:?}", role.counters());
+    until(|| holds(role.counters()), state);
 }
