@@ -32,7 +32,7 @@ impl Host {
         if let Err(reason) = ip(&["netns", "add", &host.name], "") {
             // Write directly to stderr, which the test harness does not capture, so that the skip
             // is visible.
-            let skipped = format!("skipped {test}: no network namespaces here: {reason}\n");
+            let skipped = format!("skipped: {test}: no network namespaces here: {reason}\n");
             io::stderr().write_all(skipped.as_bytes()).unwrap();
             return None;
         }
