@@ -127,7 +127,7 @@ fn only_the_known_checks_fail_while_a_fault_stays() {
 
 #[test]
 fn an_atm_whose_netlink_hangs_gives_up_its_floating_address() {
-    succeed("matrix --shape pair --stays hung-netlink");
+    succeed("matrix --shape pair --shape two-owners --stays hung-netlink");
 }
 
 /// Runs the first `seeds` seeds of a shape, injecting faults for `ms` milliseconds. Every seed must

@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The deadline for one pass. `nft` needs well under a second for the largest configuration, but a
 /// busy host must not look faulty.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
+pub(super) const DEADLINE: Duration = Duration::from_secs(5);
 
 /// The longest pause between two passes.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -73,7 +73,7 @@ impl<T: Clone + Default + Send + Sync + 'static> Reconciler<T> {
             while goals.changed().await.is_ok() {
                 let (goal, begun) = (goals.borrow_and_update().clone(), Instant::now());
                 let pass = apply(Arc::clone(&goal.value));
-                run_pass(pass, release_overdue(goals.clone(), &reports)).await;
+                run_pass(pass, DEADLINE, release_overdue(goals.clone(), &reports)).await;
                 let is_late = begun.elapsed() >= DEADLINE && goals.has_changed().unwrap_or(false);
                 reports.send_modify(|progress| {
                     (progress.reached, progress.is_late) = (goal.clone(), is_late);
@@ -116,13 +116,17 @@ impl<T: Clone + Default + Send + Sync + 'static> Reconciler<T> {
     }
 }
 
-/// Runs `pass` to its end. If that takes longer than [`DEADLINE`], `overdue` runs beside the rest.
-pub(crate) async fn run_pass<T>(pass: impl Future<Output = T>, overdue: impl Future) -> T {
+/// Runs `pass` to its end. If that takes longer than `deadline`, `overdue` runs beside the rest.
+pub(crate) async fn run_pass<T>(
+    pass: impl Future<Output = T>,
+    deadline: Duration,
+    overdue: impl Future,
+) -> T {
     let mut pass = pin!(pass);
     tokio::select! {
         biased;
         reached = &mut pass => reached,
-        _ = sleep(DEADLINE).then(|()| overdue) => pass.await,
+        _ = sleep(deadline).then(|()| overdue) => pass.await,
     }
 }
 

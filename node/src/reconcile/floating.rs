@@ -21,11 +21,14 @@ use crate::cluster::readiness::Need;
 use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::firewall::Coverage;
-use crate::forwarding::reconciler::{DEADLINE, run_pass};
+use crate::forwarding::reconciler::run_pass;
 use crate::reconcile::conflicts::Conflicts;
 
 /// The polling interval for inputs that have no change notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A pass that takes longer is a fault. The addresses then still have part of their 6 s lifetime.
+const DEADLINE: Duration = Duration::from_secs(2);
 
 /// An ATM that failed while active stays unfit this long, because it cannot retry as a backup.
 /// Otherwise two ATMs with the same problem would keep swapping the active role.
@@ -90,7 +93,7 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: C
                 dataplane.floating().withdraw().await
             }
         };
-        let report = run_pass(pass, report_overdue(&node)).await;
+        let report = run_pass(pass, DEADLINE, report_overdue(&node)).await;
         publish(&node, &dataplane, report, &inputs, &mut unfit);
         loop {
             let is_due = tokio::select! {
