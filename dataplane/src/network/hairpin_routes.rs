@@ -14,7 +14,7 @@ use std::net::IpAddr;
 
 use model::server::{ROUTING_MARK, ServicePorts};
 use parking_lot::Mutex;
-use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
     RouteVia,
@@ -327,7 +327,7 @@ fn update_table(
     }
     for new in wanted.difference(&found) {
         let message = RouteNetlinkMessage::NewRoute(new.message(table));
-        apply(message, NLM_F_CREATE | NLM_F_EXCL)?;
+        apply(message, NLM_F_CREATE | NLM_F_REPLACE)?;
         written.changes += 1;
     }
     written.tables.insert(table, wanted.clone());

@@ -91,6 +91,12 @@ fn a_server_reaches_its_vip_over_the_network_after_a_link_flap() {
         lab.on("serv1", || install(HairpinRoutes::Network));
         assert!(routes_via(&lab, "serv1", device), "{state}");
     }
+    // Another program's route must not block ours.
+    lab.run(
+        "serv1",
+        &format!("ip route replace {VIP} dev lo table 7411"),
+    );
+    lab.on("serv1", || install(HairpinRoutes::Network));
     let route = lab.run("serv1", "ip route show table 7411");
     let expected = format!("{VIP} dev eth0 proto static scope link src {SERVER}");
     assert_eq!(route.trim(), expected);
