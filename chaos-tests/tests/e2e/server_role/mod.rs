@@ -113,6 +113,19 @@ fn start_sets_everything_up_and_stop_puts_the_host_back() {
             "{table}"
         );
 
+        // A journal that could not be written is written by the next attempt.
+        let journal = lab.state_dir().join("server-role.json");
+        let fewer = || Plan {
+            vips: vec![EXISTING_VIP, EXISTING_VIP6],
+            ..plan(&lab)
+        };
+        std::fs::remove_file(&journal).unwrap();
+        std::fs::create_dir(&journal).unwrap();
+        role.update(fewer()).await.unwrap_err();
+        std::fs::remove_dir(&journal).unwrap();
+        role.update(fewer()).await.unwrap();
+        assert!(journal.is_file());
+
         let busy = clean_up(&plan(&lab).state_dir).await.unwrap_err();
         assert!(matches!(busy, ServerRoleError::Busy(_)), "{busy}");
         role.stop().await.unwrap();

@@ -293,8 +293,10 @@ impl ServerRole {
         }
         host.filter_arp(&self.tables.arp, &self.plan.vips).await;
         if !removed.is_empty() {
-            self.journal.addresses.retain(|it| wanted.contains(it));
-            self.journal_file.store(&self.journal).await?;
+            let mut journal = self.journal.clone();
+            journal.addresses.retain(|it| wanted.contains(it));
+            self.journal_file.store(&journal).await?;
+            self.journal = journal;
         }
         self.update_hairpin_routes().await;
         info!(?added, ?removed, "VIPs of the server role changed");
