@@ -13,7 +13,7 @@ use model::state::State;
 use super::Cluster;
 use crate::checker::{Checker, FENCING, FLOATING_ADDRESS, LEASES, NO_GAP};
 use crate::configuration::vip;
-use crate::fault::Severity;
+use crate::fault::{Fault, Severity};
 use crate::shape::Shape;
 
 /// The time within which a running ATM must withdraw its route after its lease ends.
@@ -181,8 +181,12 @@ impl Addresses {
             .role()
             .is_some_and(|role| role.has_stopped);
         let may_lack = holds && (is_exiting || !cluster.is_free_of(Severity::Gray, FOLLOWING_MS));
+        // While netlink hangs, only the end of its lifetime removes an address. The check for
+        // a single owner still fails if another ATM serves it while this kernel uses it.
+        let may_keep = !holds && cluster.faults.has(Fault::HungNetlink { atm });
+        let is_excused = !cluster.is_running(atm) || may_lack || may_keep;
         let kernel = &cluster.atms[atm].machine.kernel;
-        if kernel.has_address(address, now) == holds || !cluster.is_running(atm) || may_lack {
+        if kernel.has_address(address, now) == holds || is_excused {
             self.atms[atm].followed_at[host] = cluster.now_ms;
         } else if cluster.now_ms > self.atms[atm].followed_at[host] + FOLLOWING_MS {
             let state = if holds {
