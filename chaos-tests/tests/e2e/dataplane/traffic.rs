@@ -271,10 +271,14 @@ pub(super) fn serve_uploads(lab: &BareLab) {
     let listener = lab.on("serv1", || TcpListener::bind((VIP, PORT)).unwrap());
     thread::spawn(move || {
         for stream in listener.incoming().take(2) {
-            let (mut stream, mut bytes) = (stream.unwrap(), Vec::new());
-            let length = stream.read_to_end(&mut bytes).unwrap();
+            let (mut stream, mut length) = (stream.unwrap(), [0; 8]);
+            stream.read_exact(&mut length).unwrap();
+            let length = usize::from_be_bytes(length);
+            let mut bytes = vec![0; length];
+            stream.read_exact(&mut bytes).unwrap();
             let reply = if bytes == pattern(length) { length } else { 0 };
             stream.write_all(&reply.to_be_bytes()).unwrap();
+            assert_eq!(stream.read_to_end(&mut bytes).unwrap(), 0);
         }
     });
 }
@@ -284,10 +288,13 @@ pub(super) fn upload(length: usize) -> io::Result<usize> {
     let mut stream = TcpStream::connect_timeout(&(VIP, PORT).into(), LIMIT)?;
     stream.set_read_timeout(Some(LIMIT))?;
     stream.set_write_timeout(Some(LIMIT))?;
-    stream.write_all(&pattern(length))?;
-    stream.shutdown(Shutdown::Write)?;
+    stream.write_all(&[&length.to_be_bytes()[..], &pattern(length)].concat())?;
     let mut reply = [0; 8];
     stream.read_exact(&mut reply)?;
+    // Close only after the reply. A FIN ends the offload, so later retransmissions would take the
+    // slow path.
+    stream.shutdown(Shutdown::Write)?;
+    stream.read_to_end(&mut Vec::new())?;
     Ok(usize::from_be_bytes(reply))
 }
 
