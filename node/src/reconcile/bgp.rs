@@ -65,8 +65,8 @@ pub(crate) struct Speaker {
     settings: BgpSettings,
     wakers: Wakers,
     addresses: Addresses,
-    /// The balanced VIPs that have a healthy server.
-    with_server: BTreeSet<IpAddr>,
+    /// The balanced VIPs that need a route.
+    routable: BTreeSet<IpAddr>,
     /// The routes currently announced to the routing daemon.
     announced: BTreeSet<IpAddr>,
     /// The time until which traffic may still arrive for withdrawn routes.
@@ -145,7 +145,7 @@ impl Speaker {
             host,
             settings,
             addresses: Addresses::default(),
-            with_server: BTreeSet::new(),
+            routable: BTreeSet::new(),
             announced: BTreeSet::new(),
             drained_at: Instant::BOOT,
             failure: String::new(),
@@ -257,10 +257,10 @@ impl Speaker {
     }
 
     fn read_state(&mut self) {
-        (self.addresses, self.with_server) = self.node.read(|state| {
+        (self.addresses, self.routable) = self.node.read(|state| {
             let addresses = Addresses::from_state(state);
-            let with_server = addresses.with_server(state);
-            (addresses, with_server)
+            let routable = addresses.routable(state);
+            (addresses, routable)
         });
     }
 
@@ -273,7 +273,7 @@ impl Speaker {
         } else if serving.drops_all {
             return (BTreeSet::new(), "a tracked check fails");
         }
-        let mut wanted = &self.with_server | &self.addresses.sources;
+        let mut wanted = &self.routable | &self.addresses.sources;
         wanted.retain(|vip| self.wakers.firewall.has_vip(*vip));
         let kernel = self.wakers.floating.borrow();
         let floating = self.addresses.floating.iter();

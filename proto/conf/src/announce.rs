@@ -12,11 +12,18 @@ pub enum Announce {
     Arp,
     /// A BGP host route, advertised through the routing daemon on the ATM's host.
     Bgp,
+    /// Like [`Bgp`](Self::Bgp), but the route of a balanced VIP is withdrawn while it has no
+    /// healthy server, so that the routers send its clients to another site.
+    Anycast,
 }
 
 impl Announce {
     /// All values of `announce=`, with their keywords in the configuration file.
-    pub const NAMES: [(&'static str, Self); 2] = [("arp", Self::Arp), ("bgp", Self::Bgp)];
+    pub const NAMES: [(&'static str, Self); 3] = [
+        ("arp", Self::Arp),
+        ("bgp", Self::Bgp),
+        ("anycast", Self::Anycast),
+    ];
 
     /// Returns the keyword used in the configuration file.
     #[must_use]
@@ -24,21 +31,28 @@ impl Announce {
         match self {
             Self::Arp => "arp",
             Self::Bgp => "bgp",
+            Self::Anycast => "anycast",
         }
+    }
+
+    /// Returns true if the address is announced by BGP.
+    #[must_use]
+    pub const fn uses_bgp(self) -> bool {
+        matches!(self, Self::Bgp | Self::Anycast)
     }
 }
 
 impl Config {
-    /// Returns true if some VIP or part has `announce=bgp`.
+    /// Returns true if some VIP or part is announced by BGP.
     #[must_use]
     pub fn uses_bgp(&self) -> bool {
-        if self.parts.iter().any(|part| part.announce == Announce::Bgp) {
+        if self.parts.iter().any(|part| part.announce.uses_bgp()) {
             return true;
         }
         self.virtual_hosts.iter().any(|host| {
             let mut vips = host.addresses.iter();
-            vips.any(|vip| host.announce_of(*vip) == Announce::Bgp)
-                || (host.addresses.is_empty() && host.announce == Announce::Bgp)
+            vips.any(|vip| host.announce_of(*vip).uses_bgp())
+                || (host.addresses.is_empty() && host.announce.uses_bgp())
         })
     }
 }

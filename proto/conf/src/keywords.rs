@@ -185,7 +185,7 @@ impl Directive {
             Self::NumServers => "NumServers <n>",
             Self::NumServices => "NumServices <n>",
             Self::ConnectionTimeout => "ConnectionTimeout <duration>",
-            Self::Address => "Address <ip>[/<length>] [dev <interface>] [announce=arp|bgp]",
+            Self::Address => "Address <ip>[/<length>] [dev <interface>] [announce=arp|bgp|anycast]",
             Self::Route => {
                 "Route <network>|default [via <ip>] [dev <interface>] [<word> <value> ...]"
             }

@@ -199,7 +199,8 @@ fn announcements(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
                 .map_or(host.announce, |it| host.announce_of(it));
             let (first, at) = *seen.entry(*vip).or_insert((announce, *subject));
             if first != announce {
-                let message = format!("{vip} has both `announce=arp` and `announce=bgp`");
+                let (one, other) = (first.as_str(), announce.as_str());
+                let message = format!("{vip} has both `announce={one}` and `announce={other}`");
                 report(
                     Finding::error(Code::AddressConflict, *subject, message)
                         .related(at, "first given here")

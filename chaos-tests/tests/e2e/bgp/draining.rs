@@ -16,7 +16,7 @@ const CHECK: &str = r#"#!/bin/sh
 exec test ! -e "$0-fail-$(ip -brief address | sed -n 's|.* 10\.1\.\([123]\)\.1/.*|\1|p')"
 "#;
 
-fn replace(cluster: &Cluster, from: &str, to: &str) {
+pub(super) fn replace(cluster: &Cluster, from: &str, to: &str) {
     assert_success(cluster.edit("atm1", |text| text.replace(from, to)).unwrap());
 }
 

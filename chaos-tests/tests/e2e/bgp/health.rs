@@ -1,8 +1,9 @@
-//! A VIP has a route if and only if it has a healthy server.
+//! Only an anycast VIP loses its route with its last healthy server.
 
 use chaos_tests::cluster::{Cluster, patient_configuration};
 use chaos_tests::lab::{LINES_PORT, RoutingDaemon::Bird};
 
+use super::draining::replace;
 use super::{
     Traffic, birdc, start_with, wait_for_no_routes, wait_for_routes_to_active, wait_until_complete,
 };
@@ -12,23 +13,19 @@ use crate::common::{exec, retry, wait_for_check};
 /// ready. kube-vip#1145: the route stayed when the last server was down.
 #[test]
 #[ignore = "slow: make test-full"]
-fn the_routes_go_with_the_last_healthy_server_and_return_with_the_first() {
+fn anycast_routes_go_with_the_last_healthy_server_and_return_with_the_first() {
     let Some(cluster) = start_with(Bird, &patient_configuration(3, 2).unwrap()) else {
         return;
     };
     let active = wait_until_complete(&cluster);
+    replace(&cluster, "announce=bgp", "announce=anycast");
     let before = count_withdrawals(&cluster, &active);
     for server in ["serv1", "serv2"] {
         set_service(&cluster, server, false);
         wait_for_check(&cluster, &active, "a server down", |code, output| {
             code == 1 && output.contains(server)
         });
-        // The server is checked once per VIP, and the first failure triggers the warning. Wait for
-        // all checks to fail.
-        for vip in cluster.lab().virtual_addresses() {
-            let down = format!(r#"server="{server}" service="lines" vip={vip} healthy=false"#);
-            cluster.wait_for_log(&active, &down).unwrap();
-        }
+        wait_until_down(&cluster, &active, server);
         Traffic::start(&cluster).finish();
         set_service(&cluster, server, true);
         wait_until_complete(&cluster);
@@ -46,13 +43,42 @@ fn the_routes_go_with_the_last_healthy_server_and_return_with_the_first() {
     Traffic::start(&cluster).finish();
 }
 
-/// Opens or closes the port of `lines` on `server`.
+/// antrea#8347, exabgp#993: the servers stopped accepting but still served their open connections,
+/// and the withdrawal of the route broke those.
+#[test]
+#[ignore = "slow: make test-full"]
+fn open_connections_survive_when_all_servers_fail_their_checks() {
+    let Some(cluster) = start_with(Bird, &patient_configuration(3, 2).unwrap()) else {
+        return;
+    };
+    let active = wait_until_complete(&cluster);
+    let before = count_withdrawals(&cluster, &active);
+    let traffic = Traffic::start(&cluster);
+    traffic.wait_until_it_flows();
+    for server in ["serv1", "serv2"] {
+        set_service(&cluster, server, false);
+        wait_until_down(&cluster, &active, server);
+    }
+    wait_for_check(&cluster, &active, "critical", |code, _| code == 2);
+    traffic.finish();
+    assert_eq!(count_withdrawals(&cluster, &active), before);
+}
+
+/// Waits until `server` has failed its checks at all VIPs.
+fn wait_until_down(cluster: &Cluster, active: &str, server: &str) {
+    for vip in cluster.lab().virtual_addresses() {
+        let down = format!(r#"server="{server}" service="lines" vip={vip} healthy=false"#);
+        cluster.wait_for_log(active, &down).unwrap();
+    }
+}
+
+/// Makes `server` accept or refuse new connections to `lines`.
 fn set_service(cluster: &Cluster, server: &str, is_open: bool) {
     let command = match is_open {
         true => "delete table inet closed".to_owned(),
         false => format!(
             "table inet closed {{ chain input {{ type filter hook input priority 0; \
-             tcp dport {LINES_PORT} reject with tcp reset; }}; }}"
+             tcp dport {LINES_PORT} tcp flags == syn reject with tcp reset; }}; }}"
         ),
     };
     exec(cluster, server, &["nft", &command]);

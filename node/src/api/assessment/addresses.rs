@@ -43,7 +43,7 @@ impl Problems {
                 self.add(Kind::NoHolder, "", address, text);
             }
             self.check_tracked(it, &fit);
-            // A VIP without a server is deliberately not announced.
+            // An anycast VIP without a server is deliberately not announced.
             if it.shared && (with_server.contains(address) || !it.announced_by.is_empty()) {
                 self.check_announcers(it, &fit);
             }

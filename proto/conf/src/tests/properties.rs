@@ -266,7 +266,7 @@ prop_compose! {
                 notify: Vec::new(),
                 tracks: Vec::new(),
                 announce: if floats { crate::Announce::Bgp } else { crate::Announce::Arp },
-                announce_overrides: device.map(|address| (*address, crate::Announce::Bgp)).into_iter().collect(),
+                announce_overrides: device.map(|address| (*address, crate::Announce::Anycast)).into_iter().collect(),
                 devices: device.map(|address| (*address, "eth1.7".to_owned())).into_iter().collect(),
                 addresses,
                 atm_pool: "ATMs".to_owned(),

@@ -21,8 +21,10 @@ pub use session::{Session, SessionConfig, SessionError, SessionState};
 /// The addresses that are announced by BGP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Addresses {
-    /// The VIPs that are not floating. Each is announced only while it has a healthy server.
+    /// The VIPs that are not floating.
     pub balanced: BTreeSet<IpAddr>,
+    /// The subset of `balanced` that is announced only while it has a healthy server.
+    anycast: BTreeSet<IpAddr>,
     pub floating: BTreeSet<IpAddr>,
     /// The full-NAT source addresses of the servers behind these VIPs.
     pub sources: BTreeSet<IpAddr>,
@@ -39,8 +41,12 @@ impl Addresses {
         for (vip, (announce, is_floating)) in configured_vips(state) {
             match (announce, is_floating) {
                 (Announce::Arp, _) => {}
-                (Announce::Bgp, true) => found.floating.extend([vip]),
+                (Announce::Bgp | Announce::Anycast, true) => found.floating.extend([vip]),
                 (Announce::Bgp, false) => found.balanced.extend([vip]),
+                (Announce::Anycast, false) => {
+                    found.balanced.insert(vip);
+                    found.anycast.insert(vip);
+                }
             }
         }
         if found.is_empty() || state.servers().values().all(|it| it.source.is_none()) {
@@ -90,18 +96,21 @@ impl Addresses {
         vips.chain(&self.sources).copied()
     }
 
-    /// Returns the balanced VIPs that have a healthy server. A server counts only if it is in
-    /// rotation or may still have connections.
+    /// Returns the balanced VIPs that need a route. An anycast VIP needs one only while it has a
+    /// healthy server that is in rotation or may still have connections. Any other VIP keeps its
+    /// route, because a server that fails its checks may still serve its open connections (P8).
     #[must_use]
-    pub fn with_server(&self, state: &State) -> BTreeSet<IpAddr> {
+    pub fn routable(&self, state: &State) -> BTreeSet<IpAddr> {
         let services = state
             .availability()
             .rotations()
-            .take_while(|_| !self.balanced.is_empty());
+            .take_while(|_| !self.anycast.is_empty());
         let served = services.filter(|(id, service, rotation)| {
-            self.balanced.contains(&service.vip) && needs_route(state, *id, service, rotation)
+            self.anycast.contains(&service.vip) && needs_route(state, *id, service, rotation)
         });
-        served.map(|(_, service, _)| service.vip).collect()
+        let mut routable = &self.balanced - &self.anycast;
+        routable.extend(served.map(|(_, service, _)| service.vip));
+        routable
     }
 }
 

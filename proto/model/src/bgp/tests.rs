@@ -234,34 +234,38 @@ fn addresses_are_sorted_by_kind_and_a_source_follows_its_vip() {
          AddServerPool A\nEndVirtualHost\n\
         VirtualHost 10.1.0.8\n AddServerPool B\nEndVirtualHost\n\
         VirtualHost 198.51.100.8 announce=bgp\n AddServerPool Empty\nEndVirtualHost\n\
+        VirtualHost 198.51.100.6 announce=anycast\n AddServerPool Empty\nEndVirtualHost\n\
         VirtualHost 198.51.100.9 announce=bgp\nEndVirtualHost\n";
     let mut state = State::default();
     let control = Control::apply_text(text, BTreeMap::new(), None, "10.1.0.1").unwrap();
     let applied = state.apply(Command::Control(control));
     assert!(matches!(applied, Response::Applied(_)), "{applied:?}");
     let found = Addresses::from_state(&state);
-    assert_eq!(found.balanced, set(&["198.51.100.7", "198.51.100.8"]));
+    let balanced = ["198.51.100.6", "198.51.100.7", "198.51.100.8"];
+    assert_eq!(found.balanced, set(&balanced));
     assert_eq!(found.floating, set(&["198.51.100.9"]));
     assert_eq!(found.sources, set(&["10.3.0.1"]));
-    assert_eq!(found.with_server(&state), set(&["198.51.100.7"]));
+    assert_eq!(found.routable(&state), set(&balanced[1..]));
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
 }
 
 #[test]
-fn a_route_needs_a_server_that_takes_connections_has_some_or_opens_some() {
+fn an_anycast_route_needs_a_server_that_takes_connections_has_some_or_opens_some() {
     let text = "\
         Services\n Service web tcp:80 none scheduler=wrr\nEndServices\n\
         Servers\n Server a 10.2.0.1 tunnel\nEndServers\n\
         ServerPool A\n AddServer a web/1\nEndServerPool\n\
         AtmPool\n AddAtm 10.1.0.1\nEndAtmPool\n\
-        VirtualHost 198.51.100.7 announce=bgp\n AddServerPool A\nEndVirtualHost\n";
+        VirtualHost 198.51.100.7 announce=anycast\n AddServerPool A\nEndVirtualHost\n";
     let outbound = format!("{text}NAT\n Gateway 10.2.0.9\n Outbound a from 198.51.100.7\nEndNAT\n");
     let unreplicated = text.replace("scheduler=wrr", "replication=none");
-    let has_route = |state: &State| !Addresses::from_state(state).with_server(state).is_empty();
+    let has_route = |state: &State| !Addresses::from_state(state).routable(state).is_empty();
     for (text, has_connection, is_kept) in [
         (text, false, false),
         (text, true, true),
         (&outbound[..], false, true),
         (&unreplicated[..], false, true),
+        (&text.replace("anycast", "bgp"), false, true),
     ] {
         let mut state = State::default();
         let control = Control::apply_text(text, BTreeMap::new(), None, "10.1.0.1").unwrap();

@@ -534,6 +534,15 @@ impl Stored for AtmPool {
     }
 }
 
+/// Decodes the two stored flags of `announce=`.
+pub(super) const fn announce(by_bgp: bool, is_anycast: bool) -> Announce {
+    match (by_bgp, is_anycast) {
+        (false, _) => Announce::Arp,
+        (true, false) => Announce::Bgp,
+        (true, true) => Announce::Anycast,
+    }
+}
+
 impl Stored for VirtualHost {
     type Form = store::VirtualHost;
 
@@ -570,10 +579,12 @@ impl Stored for VirtualHost {
         let overrides = announce_overrides.iter();
         let overrides = overrides.map(|(address, announce)| store::AnnounceOverride {
             address: to_bytes(*address),
-            by_bgp: *announce == Announce::Bgp,
+            by_bgp: announce.uses_bgp(),
+            is_anycast: *announce == Announce::Anycast,
         });
         store::VirtualHost {
-            announces_by_bgp: *announce == Announce::Bgp,
+            announces_by_bgp: announce.uses_bgp(),
+            is_anycast: *announce == Announce::Anycast,
             announce_overrides: overrides.collect(),
             is_active_on_all: *active == Active::All,
             prefer: prefer.clone(),
@@ -594,12 +605,11 @@ impl Stored for VirtualHost {
 
     fn from_form(form: store::VirtualHost) -> Result<Self, MalformedRecord> {
         let addresses = form.addresses.iter().map(|bytes| address(bytes));
-        let announce = |by_bgp: bool| if by_bgp { Announce::Bgp } else { Announce::Arp };
         Ok(Self {
             host: required(form.host, "host")?,
-            announce: announce(form.announces_by_bgp),
+            announce: announce(form.announces_by_bgp, form.is_anycast),
             announce_overrides: (form.announce_overrides.iter())
-                .map(|it| Ok((address(&it.address)?, announce(it.by_bgp))))
+                .map(|it| Ok((address(&it.address)?, announce(it.by_bgp, it.is_anycast))))
                 .collect::<Result<_, MalformedRecord>>()?,
             silent: form.silent,
             active: if form.is_active_on_all {

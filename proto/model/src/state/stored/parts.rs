@@ -34,7 +34,8 @@ impl Stored for Part {
         });
         store::Part {
             name: self.name.clone(),
-            announces_by_bgp: self.announce == Announce::Bgp,
+            announces_by_bgp: self.announce.uses_bgp(),
+            is_anycast: self.announce == Announce::Anycast,
             is_active_on_all: self.active == Active::All,
             addresses: ranges.collect(),
             server_networks: networks.collect(),
@@ -61,11 +62,7 @@ impl Stored for Part {
         });
         Ok(Self {
             name: form.name,
-            announce: if form.announces_by_bgp {
-                Announce::Bgp
-            } else {
-                Announce::Arp
-            },
+            announce: super::config::announce(form.announces_by_bgp, form.is_anycast),
             active: if form.is_active_on_all {
                 Active::All
             } else {
