@@ -78,7 +78,11 @@ impl Pipeline {
             // one.
             FragmentKind::Later
                 if !self.routing.table.has_snat_servers()
-                    && self.routing.is_spoofed(packet.source(), frame) =>
+                    && self.routing.is_spoofed_client(
+                        packet.source(),
+                        packet.destination(),
+                        frame,
+                    ) =>
             {
                 Err(DropReason::Martian)
             }

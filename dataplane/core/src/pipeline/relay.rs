@@ -70,7 +70,7 @@ impl Relay {
         // Filter before relaying: a dropped frame must not use up the limit, and the active ATM
         // cannot tell on which interface a relayed frame first arrived.
         routing.check_sender(&packet)?;
-        if routing.is_spoofed(packet.source(), frame) {
+        if routing.is_spoofed_client(packet.source(), packet.destination(), frame) {
             return Err(DropReason::Martian);
         }
         self.relay_packet(ifaces, frame, &mut packet, fenced, now, out)

@@ -49,7 +49,9 @@ impl Pipeline {
     ) -> Result<Verdict, DropReason> {
         let flow = self.packet_flow(packet, segment)?;
         // The remote host of an outbound connection may route its replies through any interface.
-        if self.routing.is_spoofed(packet.source(), frame) && !self.routing.table.is_outbound(flow)
+        let (client, vip) = (packet.source(), packet.destination());
+        if self.routing.is_spoofed_client(client, vip, frame)
+            && !self.routing.table.is_outbound(flow)
         {
             return Err(DropReason::Martian);
         }

@@ -339,6 +339,16 @@ impl Routing {
         hop.is_some_and(|hop| hop.iface != frame.iface && hop.address == source)
     }
 
+    /// Like [`is_spoofed`](Self::is_spoofed), for a client's packet to `vip`. Routers may send the
+    /// packets for a BGP address through any uplink, whatever network the client is on.
+    pub(crate) fn is_spoofed_client(&self, source: IpAddr, vip: IpAddr, frame: FrameInfo) -> bool {
+        let is_broadcast = || {
+            let mut ifaces = self.ifaces.iter();
+            ifaces.any(|(_, nic)| nic.interface.is_broadcast(source))
+        };
+        self.is_spoofed(source, frame) && (!self.table.is_routed(vip) || is_broadcast())
+    }
+
     /// Returns whether `to` is a gateway address that belongs to an interface other than `iface`.
     /// The ATM must not reply from that address on `iface`.
     pub(crate) fn is_foreign_gateway(&self, to: IpAddr, iface: IfaceId) -> bool {

@@ -477,7 +477,12 @@ impl ServiceTable {
     /// is announced by BGP.
     pub(crate) fn iface_of(&self, vip: IpAddr) -> Option<IfaceId> {
         let iface = self.usual_ingress(vip);
-        iface.filter(|_| self.routed.binary_search(&vip).is_err())
+        iface.filter(|_| !self.is_routed(vip))
+    }
+
+    /// Returns whether an address is announced by BGP.
+    pub(crate) fn is_routed(&self, address: IpAddr) -> bool {
+        self.routed.binary_search(&address).is_ok()
     }
 
     /// Returns the interface on which a VIP's packets are expected. A VIP that is announced by BGP

@@ -205,6 +205,18 @@ fn stale_arp_frames_are_relayed_on_their_own_interface() {
     assert_eq!(stale, Verdict::Drop(DropReason::Stale));
 }
 
+/// cilium#23403: with two uplinks, ECMP sent a neighbour's connections through the other one.
+#[test]
+fn a_bgp_address_accepts_a_neighbour_on_any_interface() {
+    let mut rig = active();
+    let mut table = two_networks();
+    (table.applied_index, table.routed) = (2, vec![VIP.into()]);
+    rig.install(table);
+    let syn = |last| Packet::tcp((Ipv4Addr::new(172, 16, 0, last), 9), (VIP, NAT), SYN, b"");
+    assert_eq!(rig.packet(&syn(13)), Verdict::Transmit);
+    assert_eq!(rig.packet(&syn(255)), Verdict::Drop(DropReason::Martian));
+}
+
 #[test]
 fn a_connection_from_the_private_network_cannot_be_reached_from_outside() {
     let mut rig = active();
