@@ -301,13 +301,20 @@ fn exchange(
     Ok(response.payload)
 }
 
-/// Returns whether the kernel delivers packets for an IPv6 address to this host. The kernel
-/// installs the local route a few milliseconds after it acknowledges a new address.
-pub fn is_local(address: Ipv6Addr) -> bool {
-    let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128);
+/// Returns whether the kernel delivers packets for an address to this host. For IPv6, it installs
+/// the local route a few milliseconds after it acknowledges a new address.
+pub fn is_local(address: IpAddr) -> bool {
+    let route = match address {
+        IpAddr::V4(v4) => RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(v4, 32)
+            .build(),
+        IpAddr::V6(v6) => RouteMessageBuilder::<Ipv6Addr>::new()
+            .destination_prefix(v6, 128)
+            .build(),
+    };
     // The kernel responds with an error if there is no route at all.
     matches!(
-        exchange(RouteNetlinkMessage::GetRoute(route.build()), 0),
+        exchange(RouteNetlinkMessage::GetRoute(route), 0),
         Ok(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)))
             if route.header.kind == RouteType::Local
     )

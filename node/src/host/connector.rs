@@ -44,12 +44,9 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
         .authority()
         .ok_or_else(|| io::Error::other("an endpoint has a host"))?;
     let to: SocketAddr = to.as_str().parse().map_err(io::Error::other)?;
-    // Ignore an IPv6 source address that is not local: the configuration may list a new address
-    // before it is assigned to this host.
-    let from = from.filter(|from| match from {
-        IpAddr::V4(_) => true,
-        IpAddr::V6(v6) => network::is_local(*v6),
-    });
+    // Ignore a source address that is not local. The configuration may list a new address before it
+    // is assigned to this host, or one that a NAT router translates.
+    let from = from.filter(|from| network::is_local(*from));
     let Some(keys) = keyring.now() else {
         return Ok(Box::new(connect_privileged(from, to).await?));
     };

@@ -12,8 +12,8 @@ use conf::ForwardingMethod;
 use serde_json::Value;
 
 use crate::common::{
-    active_and_backup, assert_survived, atmctl_json, ensure, exec, flowing_lines, require_lab,
-    retry, wait_for_flow, wait_for_status,
+    active_and_backup, assert_survived, atmctl_json, ensure, exec, exec_line, flowing_lines,
+    require_lab, retry, wait_for_flow, wait_for_status,
 };
 
 const SOON: Duration = Duration::from_millis(500);
@@ -79,6 +79,25 @@ fn an_atm_that_cannot_reach_clients_switches_over() {
         status.atms.iter().all(|atm| atm.fault.is_empty())
     });
     assert_survived(&cluster, lines);
+}
+
+/// keepalived's `virtual_routes` often make the VIP the source address for a whole network.
+#[test]
+fn an_atm_calls_its_peers_from_its_own_address_whatever_the_routes_prefer() {
+    require_lab!();
+    let cluster = Cluster::start_patient().unwrap();
+    let (_, backup) = active_and_backup(&cluster);
+    exec_line(&cluster, &backup, "ip address add 10.1.0.77/32 dev eth0");
+    exec_line(
+        &cluster,
+        &backup,
+        "ip route add 10.1.0.0/29 dev eth0 src 10.1.0.77",
+    );
+    cluster.lab().restart(&backup, "atmd").unwrap();
+    wait_for_status(&cluster, "an active ATM", &[&backup], |it| {
+        it.active.is_some()
+    });
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
 }
 
 /// After a switchover, `atmctl` reports connections and scheduling decisions correctly.

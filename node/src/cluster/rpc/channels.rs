@@ -140,16 +140,16 @@ impl Channels {
     /// Creates a channel to another ATM's Peer port. It connects on first use and reconnects after
     /// a failure.
     pub(crate) fn to_peer(&self, address: &str) -> Result<Channel, tonic::transport::Error> {
-        self.to(address, self.source6(address), CONNECT_TIMEOUT, KEEPALIVE)
+        self.to(address, self.source(address), CONNECT_TIMEOUT, KEEPALIVE)
     }
 
-    /// Returns this ATM's configured address as the source address, if both it and `to` are IPv6.
-    /// The other ATMs identify this ATM by that address, but the kernel may prefer an
-    /// autoconfigured or temporary one (RFC 6724 §5).
-    fn source6(&self, to: &str) -> Option<IpAddr> {
+    /// Returns this ATM's configured address as the source address, if it has the IP version of
+    /// `to`. The other ATMs identify this ATM by that address, but the kernel may prefer the `src`
+    /// of a route, or a temporary IPv6 address (RFC 6724 §5).
+    fn source(&self, to: &str) -> Option<IpAddr> {
         let own: SocketAddr = self.find(self.own.as_ref()?, "").parse().ok()?;
         let to: SocketAddr = to.parse().ok()?;
-        (own.is_ipv6() && to.is_ipv6()).then_some(own.ip())
+        (own.is_ipv6() == to.is_ipv6()).then_some(own.ip())
     }
 
     /// Creates a channel from a server agent to an ATM's Peer port.

@@ -52,7 +52,7 @@ impl HostNetwork {
         network::add_vip(self.loopback.index, vip).map_err(failed())?;
         for _ in 0..1000 {
             match vip {
-                IpAddr::V6(vip) if !network::is_local(vip) => {
+                IpAddr::V6(_) if !network::is_local(vip) => {
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
                 IpAddr::V4(_) | IpAddr::V6(_) => return Ok(()),
