@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
+use proto::peer::v1::HelloResponse;
 use tokio::time::MissedTickBehavior;
 
 use super::silence::SilenceCheck;
@@ -22,15 +24,50 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// sometimes remove addresses briefly.
 const CHECKS_WITHOUT_ADDRESS: u32 = 6;
 
+/// The number of consecutive self-checks for which the other ATMs may fail to reach this one. After
+/// a start or a partition, their next query and then ours can each take a second.
+const CHECKS_UNREACHED: u32 = 5;
+
 /// Checks this ATM until the task is aborted.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut without_address, mut silence) = (0, SilenceCheck::default());
+    let mut unreached = 0;
     loop {
         tick.tick().await;
+        check_peer_port(&node, &mut unreached);
         update_readiness(&node, &dataplane, &mut without_address, &mut silence).await;
     }
+}
+
+/// Sets a fault if this ATM's calls work, but those to it do not. It would keep the leader lease
+/// although it gets no node lease renewals, no reports of servers and no relayed commands.
+fn check_peer_port(node: &Node, unreached: &mut u32) {
+    let metrics = node.raft.server_metrics();
+    let voters = Vec::from_iter(metrics.borrow_watched().membership_config.voter_ids());
+    let peers = node.local.peer_table.statuses();
+    *unreached = match is_cut_off(node.id.0, &voters, &peers) {
+        true => unreached.saturating_add(1),
+        false => 0,
+    };
+    let fault = (*unreached > CHECKS_UNREACHED).then(|| {
+        let port = node.peer_port;
+        format!("the other ATMs cannot call it: allow TCP port {port} in its firewall")
+    });
+    node.local.readiness.set_fault(Need::PeerPort, fault);
+}
+
+/// Returns true if a majority of the `voters` can each reach a majority, but not the ATM `me`.
+fn is_cut_off(me: u64, voters: &[u64], peers: &[Arc<HelloResponse>]) -> bool {
+    let is_majority = |count: usize| count > voters.len() / 2;
+    let accuses = |peer: &HelloResponse| {
+        let reached = peer.reached.iter().filter(|it| voters.contains(it));
+        voters.contains(&peer.node)
+            && !peer.reached.contains(&me)
+            && is_majority(1 + reached.count())
+    };
+    is_majority(peers.iter().filter(|it| accuses(it)).count())
 }
 
 async fn update_readiness(
@@ -80,4 +117,46 @@ async fn update_readiness(
     readiness.advise("bgp-on-link", on_link.into_iter().collect());
     let off_link = crate::forwarding::off_link::notice(node, dataplane).await;
     readiness.notice("arp-off-link", off_link.into_iter().collect());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_connected_majority_proves_that_the_peer_port_is_closed() {
+        let peer = |node, reached: &[u64]| {
+            let reached = reached.to_vec();
+            Arc::new(HelloResponse {
+                node,
+                reached,
+                ..HelloResponse::default()
+            })
+        };
+        for (case, voters, peers, expected) in [
+            ("closed", 3, vec![peer(2, &[3]), peer(3, &[2])], true),
+            (
+                "one bad path",
+                3,
+                vec![peer(2, &[3]), peer(3, &[1, 2])],
+                false,
+            ),
+            (
+                "they reach nobody",
+                3,
+                vec![peer(2, &[]), peer(3, &[])],
+                false,
+            ),
+            ("one is down", 3, vec![peer(2, &[])], false),
+            (
+                "a pair and a learner",
+                2,
+                vec![peer(2, &[3]), peer(3, &[2])],
+                false,
+            ),
+        ] {
+            let voters = Vec::from_iter(1..=voters);
+            assert_eq!(is_cut_off(1, &voters, &peers), expected, "{case}");
+        }
+    }
 }

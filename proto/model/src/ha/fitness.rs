@@ -54,6 +54,8 @@ pub enum Need {
     Link,
     /// The packet port is open.
     Port,
+    /// A majority of the ATMs can call this one. Servers and operators use the same port.
+    PeerPort,
     /// The kernel accepts the floating addresses, routes and rules.
     Floating,
     /// The disk completes its writes in time.

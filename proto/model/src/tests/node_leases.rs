@@ -9,7 +9,7 @@ use crate::command::{Command, Control, Refusal, Response};
 use crate::ha::lease::{Lease, lease_wait};
 use crate::ha::node_leases::LeaseChange;
 use crate::ha::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal};
-use crate::ha::node_leases::supervisor::{Cause, LAG_MAX, Supervisor};
+use crate::ha::node_leases::supervisor::{Cause, LAG_MAX, SELF_SUSPICION_MAX, Supervisor};
 use crate::ha::ownership::AddressRole;
 use crate::ids::{Epoch, NodeId};
 use crate::state::fork::Fork;
@@ -256,6 +256,24 @@ fn a_lagging_atm_is_revoked_but_none_for_the_supervisors_own_pause() {
         .find(|at| cause(ms(*at), true).is_some());
     assert_eq!(first.map(ms), Some(ms(5000) + LAG_MAX));
     assert_eq!(cause(ms(8050), true), Some(Cause::Lagging));
+}
+
+#[test]
+fn a_supervisor_that_hears_no_quorum_suspects_itself_for_a_while() {
+    let (state, detection) = (three_leases(), 2 * LENGTH);
+    let lease = state.leases().node_lease(LEASES[1]).unwrap();
+    for (renewing, delay) in [(&[1, 3][..], Duration::ZERO), (&[1], SELF_SUSPICION_MAX)] {
+        let mut supervisor = Supervisor::new(NodeId(1), detection, ms(0));
+        supervisor.set_voters(&vec![[1, 2, 3].map(NodeId).into()], ms(0));
+        let revoked = (0..20_000).step_by(50).map(ms).find(|now| {
+            for node in renewing {
+                supervisor.renewal_received(renewal(&state, *node), *now);
+            }
+            supervisor.observe(&state, 0, *now);
+            supervisor.cause(&state, lease, *now).is_some()
+        });
+        assert_eq!(revoked, Some(ms(0) + detection + delay));
+    }
 }
 
 const NONE: AddressRole = AddressRole::None;

@@ -20,6 +20,10 @@ use crate::state::State;
 /// connections wait for that ATM in the meantime.
 pub const LAG_MAX: Duration = Duration::from_secs(3);
 
+/// The longest time for which the active ATM revokes no lease because it suspects itself. Its
+/// self-check needs about 6 s to confirm that the others cannot reach it, and it then steps down.
+pub const SELF_SUSPICION_MAX: Duration = Duration::from_secs(10);
+
 /// The reason why a lease is revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Cause {
@@ -177,10 +181,11 @@ impl Supervisor {
         if lease.node == self.me {
             return None;
         }
-        let report = self.report(lease);
-        let heard = report.map_or(self.awake_since, |it| it.at.max(self.awake_since));
-        let due = report.and_then(|report| report.due);
-        if now >= heard + self.detection.max(lease_wait(lease.length)) {
+        if self.suspects_itself(state, now) {
+            return None;
+        }
+        let due = self.report(lease).and_then(|report| report.due);
+        if self.silence(lease, now) >= self.detection.max(lease_wait(lease.length)) {
             Some(Cause::Silent)
         } else if due.is_some_and(|(.., since)| now >= since.max(self.awake_since) + LAG_MAX) {
             Some(Cause::Lagging)
@@ -191,6 +196,25 @@ impl Supervisor {
                 .any(|(_, it)| it.is_ecmp || it.moving.is_some() || it.owner == Some(lease.epoch));
             (!state.needs_node_leases() && !has_role).then_some(Cause::Unneeded)
         }
+    }
+
+    /// Returns true if the renewals of a quorum have recently stopped. Only an ATM whose heartbeats
+    /// a quorum acknowledges revokes leases, so the fault is then probably its own. The others can
+    /// renew their leases without it.
+    fn suspects_itself(&self, state: &State, now: Instant) -> bool {
+        let recently = self.detection / 2..self.detection + SELF_SUSPICION_MAX;
+        let silent = state.node_leases().filter(|lease| {
+            !lease.is_revoked
+                && lease.node != self.me
+                && recently.contains(&self.silence(lease, now))
+        });
+        is_quorum(&self.voters, &Vec::from_iter(silent.map(|it| it.node)))
+    }
+
+    /// Returns for how long this process has been running without a renewal of `lease`.
+    fn silence(&self, lease: &NodeLease, now: Instant) -> Duration {
+        let heard = self.report(lease).map_or(Instant::BOOT, |it| it.at);
+        now.saturating_since(heard.max(self.awake_since))
     }
 
     /// Returns the change that releases addresses removed from the cluster. This is slower than
