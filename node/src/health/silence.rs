@@ -1,11 +1,13 @@
 //! Diagnoses an interface on which other ATMs do not reply to ARP (ADR-0020).
 //!
-//! Only running ATMs are considered. If other hosts reply, the fault is elsewhere and this ATM only
-//! warns. If no host replies, the interface is down.
+//! Only running ATMs are considered: those that answer a Hello, or whose beacons arrive on any
+//! interface. If other hosts reply, the fault is elsewhere and this ATM only warns. If no host
+//! replies, the interface is down.
 
 use std::collections::BTreeSet;
 
 use dataplane_core::Silence;
+use model::ha::tie_breaker::BEACON_VALIDITY;
 use model::ids::NodeId;
 
 use crate::cluster::Node;
@@ -32,7 +34,9 @@ impl SilenceCheck {
         node: &Node,
         dataplane: &Dataplane,
     ) -> (Option<String>, BTreeSet<String>) {
-        let (mut fault, mut warnings) = (None, BTreeSet::new());
+        let mut warnings = BTreeSet::new();
+        // The Peer port may be on the silent interface, so a missing Hello proves nothing.
+        let mut running = beacon_senders(node, dataplane);
         let reached = node.local.peer_table.reached();
         let is_suspect = |(_, silence): &(&str, Silence)| {
             reached.iter().any(|atm| is_silent(node, silence, *atm))
@@ -41,20 +45,13 @@ impl SilenceCheck {
             // Query the peers again, because the peer table may still list an ATM that has just
             // failed.
             let responses = node.query_peers().await;
-            let running = responses
-                .iter()
-                .filter_map(|(_, reply)| reply.as_ref().ok());
-            for atm in running {
+            for atm in responses.iter().filter_map(|(_, it)| it.as_ref().ok()) {
+                running.push(atm.node);
                 for (interface, silence) in dataplane.silences() {
-                    if !is_silent(node, &silence, atm.node) {
-                        continue;
-                    }
-                    if silence.is_total {
-                        fault = Some(format!(
-                            "{interface} receives nothing from its neighbours, although other \
-                             ATMs are running: check its switch port and VLAN"
-                        ));
-                    } else if atm.fault.is_empty() {
+                    if is_silent(node, &silence, atm.node)
+                        && !silence.is_total
+                        && atm.fault.is_empty()
+                    {
                         warnings.insert(format!(
                             "{} gets no reply from {} on {interface}: check the switch ports and \
                              VLANs of both",
@@ -64,6 +61,16 @@ impl SilenceCheck {
                 }
             }
         }
+        let is_down = |(_, silence): &(&str, Silence)| {
+            silence.is_total && running.iter().any(|atm| is_silent(node, silence, *atm))
+        };
+        let fault = dataplane.silences().into_iter().rfind(is_down);
+        let fault = fault.map(|(interface, _)| {
+            format!(
+                "{interface} receives nothing from its neighbours, although other ATMs are \
+                 running: check its switch port and VLAN"
+            )
+        });
         self.warned = self.warned.saturating_add(1);
         if warnings.is_empty() {
             self.warned = 0;
@@ -87,6 +94,16 @@ impl SilenceCheck {
         }
         self.fault.clone()
     }
+}
+
+/// Returns the node IDs of the ATMs whose beacons have arrived recently.
+fn beacon_senders(node: &Node, dataplane: &Dataplane) -> Vec<u64> {
+    let (heard, now) = (dataplane.engine().heard(), node.clock.now());
+    let beacons = &heard.borrow().beacons;
+    let recent = beacons
+        .iter()
+        .filter(|(_, (_, at))| now < *at + BEACON_VALIDITY);
+    recent.map(|(id, _)| id.0).collect()
 }
 
 /// Returns whether the member with the node ID `atm` is among the silent ATMs.
