@@ -25,8 +25,11 @@
 //! | 4 | the length of its leases, in milliseconds |
 //! | 1 | its role |
 //! | 1 | 1 if it is ready to serve, and otherwise 0 |
+//! | 8 | a timestamp, which has a meaning only for the sender |
+//! | 8 | the timestamp of the other ATM's beacon that this one acknowledges, or 0 |
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::num::NonZeroU64;
 
 use crate::MacAddr;
 use crate::arp::{self, Arp, Operation};
@@ -111,6 +114,8 @@ pub struct MemberBeacon {
     pub lease_ms: u32,
     pub role: u8,
     pub is_ready: bool,
+    pub timestamp: u64,
+    pub acknowledges: Option<NonZeroU64>,
 }
 
 impl MemberBeacon {
@@ -121,7 +126,8 @@ impl MemberBeacon {
         let (node, rest) = rest.split_first_chunk()?;
         let (epoch, rest) = rest.split_first_chunk()?;
         let (lease_ms, rest) = rest.split_first_chunk()?;
-        let [role, is_ready] = *rest.first_chunk::<2>()?;
+        let (&[role, is_ready], rest) = rest.split_first_chunk()?;
+        let (timestamp, rest) = rest.split_first_chunk()?;
         Some(Self {
             rank: Rank(*rank),
             node: u64::from_be_bytes(*node),
@@ -129,6 +135,8 @@ impl MemberBeacon {
             lease_ms: u32::from_be_bytes(*lease_ms),
             role,
             is_ready: is_ready != 0,
+            timestamp: u64::from_be_bytes(*timestamp),
+            acknowledges: NonZeroU64::new(u64::from_be_bytes(*rest.first_chunk()?)),
         })
     }
 
@@ -148,6 +156,8 @@ impl MemberBeacon {
         frame.extend(self.epoch.to_be_bytes());
         frame.extend(self.lease_ms.to_be_bytes());
         frame.extend([self.role, u8::from(self.is_ready)]);
+        frame.extend(self.timestamp.to_be_bytes());
+        frame.extend(self.acknowledges.map_or(0, NonZeroU64::get).to_be_bytes());
         frame
     }
 }

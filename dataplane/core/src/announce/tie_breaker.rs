@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use dataplane_wire::beacon::{MemberBeacon, NOBODY, Rank};
@@ -101,6 +102,10 @@ impl TieBreaker {
             lease_ms: u32::try_from(lease_ms).unwrap_or(u32::MAX),
             role: role.map_or(0, |(number, _)| number),
             is_ready: beacon.is_ready,
+            timestamp: beacon.sent.as_nanos(),
+            acknowledges: beacon
+                .acknowledges
+                .and_then(|it| NonZeroU64::new(it.as_nanos())),
         };
         for (iface, nic) in ifaces.iter() {
             let target = match hop.address {
@@ -143,6 +148,8 @@ impl TieBreaker {
             epoch: Epoch(found.epoch),
             lease: Duration::from_millis(found.lease_ms.into()),
             is_ready: found.is_ready,
+            sent: Instant::from_nanos(found.timestamp),
+            acknowledges: found.acknowledges.map(|it| Instant::from_nanos(it.get())),
         };
         let beacons = &mut self.heard.beacons;
         beacons.insert(beacon.node, (beacon, now));

@@ -5,7 +5,7 @@
 //! acts on the result. It holds the lock on the [`LeaseRules`] throughout.
 //!
 //! Invariant: a lease begins only after a full lease wait during which the tie-breaker replied and
-//! no other ATM reported serving. A reply never extends an expired lease.
+//! no other ATM reported serving. Neither a reply nor an acknowledgement extends an expired lease.
 
 mod hearing;
 mod requests;
@@ -66,6 +66,11 @@ pub struct Beacon {
     pub lease: Duration,
     /// True if the sender may become active, has no fault, and gets replies from its tie-breaker.
     pub is_ready: bool,
+    /// The send time on the sender's clock. Other ATMs only echo it.
+    pub sent: Instant,
+    /// The `sent` of the latest renewal that the sender has heard, if it cannot take over itself
+    /// (rule 13).
+    pub acknowledges: Option<Instant>,
 }
 
 /// A beacon to broadcast, followed by a request to the tie-breaker.
@@ -181,6 +186,10 @@ pub struct TieBreakerRules {
     candidate_heard_at: Option<Instant>,
     /// The last standby that could take over, and the time of its beacon.
     ready_peer: Option<(NodeId, Instant)>,
+    /// The `sent` of the latest renewal from another ATM, and the time at which it was heard.
+    peer_renewal: Option<(Instant, Instant)>,
+    /// The send time of the first renewal of the current lease.
+    renewing_since: Option<Instant>,
     /// The lease length in the latest beacon.
     peer_lease: Duration,
     /// True if a host has answered for a VIP since the last request.
@@ -216,6 +225,8 @@ impl TieBreakerRules {
             better_heard: Instant::BOOT,
             candidate_heard_at: None,
             ready_peer: None,
+            peer_renewal: None,
+            renewing_since: None,
             peer_lease: Duration::ZERO,
             is_vip_taken: false,
             contested: None,
@@ -255,7 +266,10 @@ impl TieBreakerRules {
             }
             Role::Serves | Role::Leads
                 if planted::is(Bug::RenewalsIgnored) && lease.held(now).is_none() => {}
-            Role::Serves => lease.renewal_heard(from, beacon.epoch, self.peer_lease, now),
+            Role::Serves => {
+                lease.renewal_heard(from, beacon.epoch, self.peer_lease, now);
+                self.peer_renewal = Some((beacon.sent, now));
+            }
             Role::Leads => {
                 self.leader_heard = now;
                 self.give_way(lease, from, YieldReason::Majority, now);
@@ -263,6 +277,22 @@ impl TieBreakerRules {
         }
         if beacon.is_ready && matches!(beacon.role, Role::Standby | Role::Wants) {
             self.ready_peer = Some((from, now));
+        }
+        // In a larger cluster, one ATM cannot speak for the others.
+        if let Some(sent) = beacon.acknowledges.filter(|_| !self.seen.can_be_outvoted)
+            && let Some(first) = self.renewing_since
+            && (first..=self.requests.last_sent()).contains(&sent)
+        {
+            self.renew(lease, sent, now);
+        }
+    }
+
+    /// Extends the lease after an answer to the renewal that was sent at `sent` (rules 1 and 2).
+    fn renew(&self, lease: &mut LeaseRules, sent: Instant, now: Instant) {
+        if let Some(held) = lease.standalone_lease()
+            && (now < held.until || planted::is(Bug::RenewalAfterLapse))
+        {
+            lease.renewed(held.epoch, sent, self.lease);
         }
     }
 
@@ -277,10 +307,9 @@ impl TieBreakerRules {
         let Some((sent, role)) = self.requests.reply_received(arrived) else {
             return;
         };
-        if let Some(held) = lease.standalone_lease() {
-            let is_valid = now < held.until || planted::is(Bug::RenewalAfterLapse);
-            if role == Role::Serves && is_valid {
-                lease.renewed(held.epoch, sent, self.lease);
+        if lease.standalone_lease().is_some() {
+            if role == Role::Serves {
+                self.renew(lease, sent, now);
             }
         } else if let Takeover::Probing { epoch, clear } = self.takeover
             && !self.is_vip_taken
@@ -324,6 +353,8 @@ impl TieBreakerRules {
         self.follow_lease(lease, now);
         self.resolve_contest(lease, now);
         let request = self.next_request(lease, now);
+        let first = self.renewing_since.or(request.map(|_| now));
+        self.renewing_since = first.filter(|_| lease.standalone_lease().is_some());
         if request.is_some() && planted::is(Bug::NoTieBreaker) {
             self.reply_received(lease, now, now);
         }
@@ -470,10 +501,25 @@ impl TieBreakerRules {
                 epoch,
                 lease: self.lease,
                 is_ready: self.is_ready(),
+                sent: now,
+                acknowledges: self.acknowledgement(lease, now),
             },
             probes_vips: self.is_probing(),
             announces_vips: is_contested && lease.held(now).is_some(),
         })
+    }
+
+    /// Returns the renewal to acknowledge (rule 13). An ATM that could take over acknowledges none,
+    /// so that it replaces an active ATM that has lost the tie-breaker.
+    fn acknowledgement(&self, lease: &LeaseRules, now: Instant) -> Option<Instant> {
+        let could_serve = (self.may_serve() && self.answers()) || lease.held(now).is_some();
+        self.recent_renewal(now).filter(|_| !could_serve)
+    }
+
+    /// Returns the `sent` of another ATM's latest renewal, unless a lease has passed since.
+    fn recent_renewal(&self, now: Instant) -> Option<Instant> {
+        let (sent, heard) = self.peer_renewal?;
+        (now < heard + self.lease).then_some(sent)
     }
 
     fn role(&self, lease: &LeaseRules, now: Instant) -> (Role, Epoch) {
@@ -510,6 +556,8 @@ impl TieBreakerRules {
             || self.is_listening(lease, now)
             || (leads && is_challenged)
             || self.requests.is_in_doubt()
+            // This ATM must notice the loss of the tie-breaker before the other's lease ends.
+            || self.recent_renewal(now).is_some()
         {
             self.interval()
         } else {

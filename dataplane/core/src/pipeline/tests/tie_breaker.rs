@@ -19,6 +19,8 @@ const BEACON: Beacon = Beacon {
     epoch: Epoch(7),
     lease: Duration::from_millis(900),
     is_ready: true,
+    sent: Instant::from_nanos(11),
+    acknowledges: Some(Instant::from_nanos(13)),
 };
 
 fn member(mut rig: Rig, rank: u8, mac: MacAddr) -> Rig {

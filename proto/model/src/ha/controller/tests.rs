@@ -147,6 +147,8 @@ fn without_a_tie_breaker_only_the_beacons_of_learners_count() {
             epoch: Epoch(7),
             lease: LEASE,
             is_ready: true,
+            sent: Instant::BOOT,
+            acknowledges: None,
         };
         let mut rig = Rig::new();
         assert_eq!(rig.run("++l", Some(Event::Beacon(beacon))), Ok(1));

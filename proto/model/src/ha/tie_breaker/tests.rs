@@ -8,6 +8,8 @@ use crate::ha::lease::{Lease, StandaloneReport};
 
 const HEARTBEAT: Duration = Duration::from_millis(100);
 const LEASE: Duration = Duration::from_millis(270);
+/// The lease that the default of five lost heartbeats gives.
+const DEFAULT_LEASE: Duration = Duration::from_millis(450);
 const A: usize = 0;
 const B: usize = 1;
 
@@ -38,11 +40,11 @@ fn id(at: usize) -> NodeId {
 }
 
 impl Atm {
-    fn start(at: usize, voters: &[usize], now: Instant) -> Self {
+    fn start(at: usize, voters: &[usize], length: Duration, now: Instant) -> Self {
         let voters: BTreeSet<NodeId> = voters.iter().copied().map(id).collect();
         Self {
             lease: LeaseRules::new(id(at), vec![voters], now),
-            rules: TieBreakerRules::new(id(at), HEARTBEAT, LEASE, now),
+            rules: TieBreakerRules::new(id(at), HEARTBEAT, length, now),
             seen: Observation {
                 tie_breaker: Some(IpAddr::from([10, 0, 0, 254])),
                 has_peer: true,
@@ -62,9 +64,13 @@ impl Atm {
 
 impl Pair {
     fn cold(voters: &[usize]) -> Self {
+        Self::cold_with(voters, LEASE)
+    }
+
+    fn cold_with(voters: &[usize], length: Duration) -> Self {
         let now = Instant::BOOT + Duration::from_secs(100);
         Self {
-            atms: [A, B].map(|at| Atm::start(at, voters, now)),
+            atms: [A, B].map(|at| Atm::start(at, voters, length, now)),
             now,
             is_connected: false,
             is_vip_taken: false,
@@ -74,9 +80,13 @@ impl Pair {
 
     /// Returns a pair in which A is active in epoch 1.
     fn active(voters: &[usize]) -> Self {
-        let mut pair = Self::cold(voters);
+        Self::active_with(voters, LEASE)
+    }
+
+    fn active_with(voters: &[usize], length: Duration) -> Self {
+        let mut pair = Self::cold_with(voters, length);
         pair.atms[A].lease.elected(1, pair.now);
-        pair.atms[A].lease.ownership_begun(1, Epoch(1), LEASE);
+        pair.atms[A].lease.ownership_begun(1, Epoch(1), length);
         pair.is_connected = true;
         pair.run(1500);
         assert_eq!(pair.epochs(), [Some(1), None]);
@@ -253,7 +263,59 @@ fn a_flapping_link_is_never_a_split_brain() {
 }
 
 #[test]
-fn nobody_serves_alone_without_the_tie_breaker() {
+fn a_pair_that_loses_raft_and_the_tie_breaker_at_once_agrees_by_beacons() {
+    for (is_eligible, delay) in [(true, 0), (true, 33), (true, 99), (false, 0)] {
+        let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
+        pair.atms[B].seen.is_eligible = is_eligible;
+        pair.run(delay);
+        pair.is_connected = false;
+        pair.atms
+            .iter_mut()
+            .for_each(|it| it.reaches_tie_breaker = false);
+        pair.keeps(5000, [Some(1), None]);
+
+        // Acknowledgements that still arrive are about old renewals.
+        pair.atms[B].hears_beacons = false;
+        pair.atms[B].reaches_tie_breaker = true;
+        pair.run(450);
+        assert_eq!(pair.epochs(), [None, None]);
+    }
+}
+
+#[test]
+fn a_pair_without_raft_outlasts_a_later_loss_of_the_tie_breaker() {
+    for blocked_ms in (500..1500).step_by(170) {
+        let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
+        pair.is_connected = false;
+        pair.run(blocked_ms);
+        pair.atms
+            .iter_mut()
+            .for_each(|it| it.reaches_tie_breaker = false);
+        pair.keeps(2000, [Some(1), None]);
+    }
+}
+
+#[test]
+fn an_atm_that_reaches_the_tie_breaker_replaces_one_that_does_not() {
+    let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
+    (pair.is_connected, pair.atms[A].reaches_tie_breaker) = (false, false);
+    pair.run(1200);
+    pair.keeps(3000, [None, Some(3)]);
+}
+
+#[test]
+fn an_acknowledgement_renews_nothing_in_a_larger_cluster() {
+    let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
+    pair.is_connected = false;
+    for atm in &mut pair.atms {
+        (atm.reaches_tie_breaker, atm.seen.can_be_outvoted) = (false, true);
+    }
+    pair.run(450);
+    pair.keeps(3000, [None, None]);
+}
+
+#[test]
+fn without_the_tie_breaker_nobody_serves_beside_a_silent_peer() {
     let mut pair = Pair::active(&[A, B]);
     for atm in &mut pair.atms {
         atm.reaches_tie_breaker = false;
@@ -261,6 +323,7 @@ fn nobody_serves_alone_without_the_tie_breaker() {
     pair.keeps(3000, [Some(1), None]);
     assert!(!pair.atms[A].rules.answers() && !pair.atms[B].rules.answers());
     pair.is_connected = false;
+    pair.atms.iter_mut().for_each(|it| it.hears_beacons = false);
     pair.run(270);
     pair.keeps(3000, [None, None]);
     pair.atms[B].reaches_tie_breaker = true;
@@ -399,7 +462,7 @@ fn a_sole_voter_and_its_learner_never_both_serve() {
     pair.keeps(2000, [Some(1), None]);
     assert!(!pair.atms[A].seen.is_forked);
     pair.cut(A, true);
-    pair.atms[B] = Atm::start(B, &[A], pair.now);
+    pair.atms[B] = Atm::start(B, &[A], LEASE, pair.now);
     pair.atms[B].hears_beacons = false;
     pair.run(3000);
     pair.cut(A, false);
@@ -418,7 +481,7 @@ fn a_sole_voter_does_without_a_tie_breaker_that_it_knows_to_be_dead() {
 #[test]
 fn a_majority_waits_for_a_lone_lease_to_expire() {
     let start = Instant::BOOT + Duration::from_secs(100);
-    let mut atm = Atm::start(A, &[0, 1, 2], start);
+    let mut atm = Atm::start(A, &[0, 1, 2], LEASE, start);
     atm.lease.elected(1, start);
     atm.lease.ownership_begun(1, Epoch(9), LEASE);
     atm.lease.renewal_heard(id(2), Epoch(5), LEASE, start);
@@ -444,6 +507,8 @@ fn a_lone_atm_yields_to_a_majority() {
         epoch: Epoch(0),
         lease: LEASE,
         is_ready: true,
+        sent: Instant::BOOT,
+        acknowledges: None,
     });
     pair.keeps(200, [None, None]);
 }
@@ -458,6 +523,8 @@ fn a_forged_beacon_does_not_end_the_lease_of_a_quorum() {
             epoch: Epoch(u64::MAX),
             lease: Duration::from_secs(1_000_000),
             is_ready: true,
+            sent: Instant::BOOT,
+            acknowledges: None,
         });
         pair.keeps(1000, [Some(1), None]);
     }

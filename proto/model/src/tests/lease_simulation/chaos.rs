@@ -53,6 +53,10 @@ pub(crate) enum Fault {
     /// An ATM loses contact with both the other ATM and the tie-breaker.
     Unplug,
     TieBreakerDies,
+    /// The tie-breaker answers only the other ATM.
+    Unanswered,
+    /// An ATM can receive, but not send.
+    Mute,
 }
 
 impl World {
@@ -149,7 +153,9 @@ impl World {
             // Skip these faults: P1 does not cover a sole voter whose tie-breaker appears dead
             // (ADR-0031, rule 11).
             Fault::TieBreakerDies | Fault::EngineHangs if self.group == Group::ChangingPair => {}
-            Fault::TieBreakerDies => self.net.tie_breaker_dead_until = until,
+            Fault::TieBreakerDies => self.net.unanswered_until.fill(until),
+            Fault::Unanswered => self.net.unanswered_until[me] = until,
+            Fault::Mute => self.net.muted_until[me] = until,
             Fault::EngineHangs => host.engine_hangs_until = until,
             Fault::ApplyHangs => host.apply_hangs_until = until,
             Fault::Pause => host.paused_until = until.max(host.paused_until),

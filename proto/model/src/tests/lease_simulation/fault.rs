@@ -72,4 +72,6 @@ pub(crate) enum Planted {
     NoStandaloneReport,
     /// A restarted ATM has forgotten the epochs that it began alone.
     ForgetsSavedEpoch,
+    /// A beacon acknowledges a renewal that its sender has not heard.
+    AcknowledgesUnheard,
 }

@@ -41,6 +41,7 @@ const SLOW: &[Fault] = &[Crash, Stop, ApplyHangs, EngineHangs, Jitter];
 const MOVES: &[Fault] = &[Configure, Configure, Configure, Configure, Unfit];
 const GRANTS: &[Fault] = &[Unheard, GrantorRestarts, AbandonVoters];
 const ETHERNET: &[Fault] = &[Unplug, Unplug, TieBreakerDies];
+const PARTIAL: &[Fault] = &[TieBreakerDies, TieBreakerDies, Unanswered, Mute, Unplug];
 const HARMLESS: &[Fault] = &[Crash, Stop, Switchover, ChangeVoters, Configure];
 
 const PLAIN: &[&[Fault]] = &[ROLES, RISKY, HOSTS, LINKS];
@@ -78,6 +79,9 @@ promises! {
         plain(&[Changing, Changing, One], Rapid, PLAIN), ["voter changes"];
     single_owner_in_pairs: 200, 3_000, plain(PAIRS, Moderate, PAIRED),
         ["takeovers", "merges", "switchovers", "voter changes"];
+    single_owner_in_pairs_that_agree_by_beacons: 60, 3_000,
+        plain(&[Pair], Moderate, &[ROLES, HOSTS, LINKS, SLOW, PARTIAL, PARTIAL]),
+        ["takeovers", "merges"];
     every_address_has_one_holder: 40, 2_000,
         placed(&[One, Three, Three, Five, Changing, Changing], Moderate, PLACED),
         ["moves", "closes", "ends", "voter changes"];
@@ -139,6 +143,7 @@ detected! {
     without_beacons: IgnoresBeacons, Pair, [CutLinks];
     without_the_lone_report: NoStandaloneReport, Pair, [Unplug, Pause, Election];
     without_the_saved_epoch: ForgetsSavedEpoch, Pair, [Crash, Unplug, Drift];
+    with_an_unheard_renewal_acknowledged: AcknowledgesUnheard, Pair, [Mute];
 }
 
 #[test]

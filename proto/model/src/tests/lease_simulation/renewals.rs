@@ -72,11 +72,16 @@ impl World {
     /// reaches every ATM on the link, and a reply takes less than half a heartbeat interval.
     pub(crate) fn broadcast(&mut self, me: usize, request: Request) {
         let (host, peer) = (&self.hosts[me], 1 - me);
-        if self.now < self.net.unplugged_until[me].max(host.engine_hangs_until) {
+        if self.now < self.net.silent_until(me).max(host.engine_hangs_until) {
             return;
         }
+        let mut beacon = request.beacon;
+        if self.planted == Planted::AcknowledgesUnheard {
+            let earlier = self.now.saturating_sub(20 * MS);
+            beacon.acknowledges = Some(self.hosts[peer].clock.read(earlier));
+        }
         if self.planted != Planted::IgnoresBeacons {
-            self.receive_frame(peer, Event::Beacon(request.beacon));
+            self.receive_frame(peer, Event::Beacon(beacon));
         }
         let host = &self.hosts[peer];
         let hangs_until = host.paused_until.max(host.engine_hangs_until);
@@ -84,12 +89,12 @@ impl World {
         let is_owner = |role: &_| matches!(role, AddressRole::Owner { .. });
         if request.probes_vips
             && self.net.answers_probes
-            && self.now >= hangs_until.max(self.net.unplugged_until[peer])
+            && self.now >= hangs_until.max(self.net.silent_until(peer))
             && atms.roles(peer).iter().any(is_owner)
         {
             self.receive_frame(me, Event::VipClaimed);
         }
-        if self.now >= self.net.tie_breaker_dead_until {
+        if self.now >= self.net.unanswered_until[me] {
             let at = self.after_delay(&[MS, MS, 5 * MS, 14 * MS]);
             self.schedule(at, None, move |world| {
                 let arrived = world.hosts[me].clock.read(at);

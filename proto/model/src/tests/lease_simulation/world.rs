@@ -254,7 +254,10 @@ pub(crate) struct Network {
     /// No message gets through the Peer port before `cut_until[from][to]`.
     pub(crate) cut_until: [[TrueTime; PROCESSES_MAX]; PROCESSES_MAX],
     pub(crate) unplugged_until: [TrueTime; PROCESSES_MAX],
-    pub(crate) tie_breaker_dead_until: TrueTime,
+    /// An ATM's frames are lost before this time, but it still receives.
+    pub(crate) muted_until: [TrueTime; PROCESSES_MAX],
+    /// The tie-breaker does not answer an ATM before this time.
+    pub(crate) unanswered_until: [TrueTime; PROCESSES_MAX],
     /// False if no ATM answers a probe for its VIPs, as with `announce=bgp`.
     pub(crate) answers_probes: bool,
 }
@@ -269,8 +272,13 @@ impl Network {
     }
 
     pub(crate) fn is_connected(&self, from: usize, to: usize, now: TrueTime) -> bool {
-        let unplugged = self.unplugged_until[from].max(self.unplugged_until[to]);
+        let unplugged = self.silent_until(from).max(self.unplugged_until[to]);
         from == to || now >= self.cut_until[from][to].max(unplugged)
+    }
+
+    /// Returns the time before which no frame leaves the ATM `me`.
+    pub(crate) fn silent_until(&self, me: usize) -> TrueTime {
+        self.unplugged_until[me].max(self.muted_until[me])
     }
 
     pub(crate) fn cut(&mut self, one: usize, other: usize, until: TrueTime) {
