@@ -179,6 +179,10 @@ pub struct TieBreakerRules {
     takeover: Takeover,
     /// The earliest time from which the lease wait may be measured.
     listening_since: Instant,
+    /// The last time at which a request of the lease wait was found unanswered.
+    missed_at: Instant,
+    /// The time of the first reply in the current lease wait, and the number of replies since.
+    replies: (Instant, u32),
     /// The times of the last beacons from a leader and from a higher-ranked takeover candidate.
     leader_heard: Instant,
     better_heard: Instant,
@@ -221,6 +225,8 @@ impl TieBreakerRules {
             requests: Requests::default(),
             takeover: Takeover::None,
             listening_since: now + START_GRACE + lease,
+            missed_at: Instant::BOOT,
+            replies: (Instant::BOOT, 0),
             leader_heard: Instant::BOOT,
             better_heard: Instant::BOOT,
             candidate_heard_at: None,
@@ -306,6 +312,11 @@ impl TieBreakerRules {
     pub fn reply_received(&mut self, lease: &mut LeaseRules, arrived: Instant, now: Instant) {
         let Some((sent, role)) = self.requests.reply_received(arrived) else {
             return;
+        };
+        let (first, count) = self.replies;
+        self.replies = match first >= self.quiet_since(lease, now) {
+            true => (first, count.saturating_add(1)),
+            false => (now, 1),
         };
         if lease.standalone_lease().is_some() {
             if role == Role::Serves {
@@ -444,9 +455,8 @@ impl TieBreakerRules {
 
     fn next_task(&mut self, lease: &LeaseRules, now: Instant) -> Option<Task> {
         let seen = self.seen;
-        let may_take_over = self.is_listening(lease, now)
-            && self.requests.was_answered()
-            && self.quiet_until(lease, now) <= now;
+        let may_take_over =
+            self.is_listening(lease, now) && self.answers() && self.quiet_until(lease, now) <= now;
         if !may_take_over {
             self.takeover = Takeover::None;
         }
@@ -474,16 +484,22 @@ impl TieBreakerRules {
         if self.request_due(lease, now)? > now {
             return None;
         }
-        // The lease wait excludes any time in which this ATM may have missed beacons (rule 4).
-        let heard = self.last_heard(lease, now);
-        let awake_until = self.requests.last_sent().max(heard) + self.silence() + self.interval();
-        if now > awake_until || self.requests.is_open_since(heard) {
-            self.listening_since = self.listening_since.max(now);
-            self.takeover = Takeover::None;
-        }
         let contact = lease.member_contact();
         let is_in_touch = contact.is_some_and(|at| now < at + self.silence());
         self.requests.count_miss(contact);
+        // The lease wait excludes any time in which this ATM may have missed beacons (rule 4).
+        let heard = self.last_heard(lease, now);
+        let awake_until = self.requests.last_sent().max(heard) + self.silence() + self.interval();
+        let has_missed = self.requests.is_open_since(heard);
+        if has_missed {
+            self.missed_at = now;
+        }
+        if now > awake_until || (has_missed && !self.answers()) {
+            self.listening_since = self.listening_since.max(now);
+        }
+        if self.quiet_until(lease, now) > now {
+            self.takeover = Takeover::None;
+        }
         if std::mem::take(&mut self.is_vip_taken)
             && let Takeover::Probing { clear, .. } = &mut self.takeover
         {
@@ -535,9 +551,7 @@ impl TieBreakerRules {
             _ if leads && lease.standalone_member(self.wait(), now).is_none() => {
                 (Role::Leads, begun)
             }
-            _ if self.is_listening(lease, now) && self.requests.was_answered() => {
-                (Role::Wants, begun)
-            }
+            _ if self.is_listening(lease, now) && self.answers() => (Role::Wants, begun),
             _ => (Role::Standby, begun),
         }
     }
@@ -550,7 +564,9 @@ impl TieBreakerRules {
         let is_challenged = self.candidate_heard_at.is_some_and(is_recent)
             || lease.renewals().any(|(_, it)| is_recent(it.at));
         let leads = lease.held(now).is_some() || lease.has_majority(self.lease, now);
-        let interval = if self.is_probing() && !self.is_vip_taken && !self.requests.is_open() {
+        // A tie-breaker that has left requests unanswered may limit their rate.
+        let may_hurry = !self.requests.is_open() && self.missed_at <= self.quiet_since(lease, now);
+        let interval = if self.is_probing() && !self.is_vip_taken && may_hurry {
             PROBE_INTERVAL.min(self.interval())
         } else if lease.standalone_lease().is_some()
             || self.is_listening(lease, now)
@@ -585,10 +601,20 @@ impl TieBreakerRules {
             && self.last_heard(lease, now) + self.silence() <= now
     }
 
-    /// Returns the end of the lease wait.
+    /// Returns the end of the lease wait. A lost reply restarts the wait, unless the tie-breaker has
+    /// answered twice as many requests as a wait contains (rule 4).
     fn quiet_until(&self, lease: &LeaseRules, now: Instant) -> Instant {
+        let (since, (first, count)) = (self.quiet_since(lease, now), self.replies);
+        if first >= since && self.interval().saturating_mul(count) >= 2 * self.wait() {
+            return since + self.wait();
+        }
+        since.max(self.missed_at) + self.wait()
+    }
+
+    /// Returns the time since which this ATM has listened, and heard no reason to wait.
+    fn quiet_since(&self, lease: &LeaseRules, now: Instant) -> Instant {
         let since = self.listening_since.max(self.better_heard);
-        since.max(self.last_heard(lease, now)) + self.wait()
+        since.max(self.last_heard(lease, now))
     }
 
     /// Returns the last time at which any lease may have been renewed.
@@ -609,7 +635,7 @@ impl TieBreakerRules {
     }
 
     const fn is_ready(&self) -> bool {
-        self.may_serve() && !self.seen.has_fault && self.requests.was_answered()
+        self.may_serve() && !self.seen.has_fault && self.answers()
     }
 
     fn wait(&self) -> Duration {

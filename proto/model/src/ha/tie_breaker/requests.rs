@@ -94,11 +94,6 @@ impl Requests {
         self.is_open() && (self.misses < MISSES_MAX || (is_in_touch && !self.is_dead()))
     }
 
-    /// Returns true if the last completed request was answered rather than timed out.
-    pub(super) const fn was_answered(&self) -> bool {
-        self.has_replied && self.misses == 0
-    }
-
     pub(super) const fn answers(&self) -> bool {
         self.has_replied && self.misses < MISSES_MAX
     }

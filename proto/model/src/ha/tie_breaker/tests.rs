@@ -19,6 +19,8 @@ struct Atm {
     seen: Observation,
     is_running: bool,
     reaches_tie_breaker: bool,
+    /// The tie-breaker answers one request in this time, and the time of its last reply.
+    rate_limit: (Duration, Instant),
     hears_beacons: bool,
     /// The arrival time of a reply that has not been read.
     reply: Option<Instant>,
@@ -54,6 +56,7 @@ impl Atm {
             },
             is_running: true,
             reaches_tie_breaker: true,
+            rate_limit: (Duration::ZERO, now),
             hears_beacons: true,
             reply: None,
             beacons: Vec::new(),
@@ -166,7 +169,9 @@ impl Pair {
             atm.rules.prepared(Some(epoch), now);
         }
         let request = step.request?;
-        atm.reply = atm.reaches_tie_breaker.then_some(now);
+        let (interval, last) = atm.rate_limit;
+        atm.reply = (atm.reaches_tie_breaker && now >= last + interval).then_some(now);
+        atm.rate_limit = (interval, atm.reply.unwrap_or(last));
         if request.probes_vips && self.is_vip_taken {
             atm.rules.vip_claimed();
         }
@@ -202,6 +207,32 @@ fn the_backup_takes_over_one_lease_wait_after_a_crash() {
     assert_eq!(pair.epochs(), [None, None]);
     pair.run(50);
     pair.keeps(5000, [None, Some(3)]);
+}
+
+#[test]
+fn lost_replies_only_delay_a_takeover() {
+    for (interval_ms, epoch) in [(100, Some(3)), (200, None)] {
+        let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
+        pair.atms[B].rate_limit.0 = Duration::from_millis(interval_ms);
+        pair.pause(A);
+        pair.run(450);
+        // Twenty replies are needed, which is twice as many as without a loss.
+        pair.keeps(1400, [None, None]);
+        pair.run(1000);
+        pair.keeps(5000, [None, epoch]);
+    }
+}
+
+#[test]
+fn replies_from_before_an_outage_do_not_shorten_the_wait() {
+    let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
+    pair.atms[B].rate_limit.0 = Duration::from_millis(100);
+    pair.pause(A);
+    pair.run(1900);
+    pair.atms[B].reaches_tie_breaker = false;
+    pair.run(300);
+    pair.atms[B].reaches_tie_breaker = true;
+    pair.keeps(1800, [None, None]);
 }
 
 #[test]
