@@ -9,7 +9,7 @@
 //! - An ATM that goes alone exceeds each epoch that it had, applied, or could hear while it ran.
 //! - A fault of the backup never interrupts the active ATM of a pair.
 //! - A voter that runs and reaches the tie-breaker is enough for service, unless another host
-//!   answers for the VIP. Then no ATM goes alone.
+//!   answers for the cluster's only address. Then no ATM goes alone.
 //!
 //! The last two do not hold under [gray](Severity::Gray) faults. The liveness mode judges those.
 
@@ -21,6 +21,7 @@ use super::{Atm, Cluster, World};
 use crate::checker::{Checker, Held, NO_GAP, TAKEOVER};
 use crate::configuration::{self, HEARTBEAT_MS};
 use crate::fault::{Fault, LinkFault, Severity};
+use crate::shape::Method;
 
 /// The time after a fault ends during which the affected ATM may still lose its lease.
 const AFTERMATH_MS: u64 = 1500;
@@ -218,7 +219,8 @@ impl World<'_> {
             self.promises.follow_epochs(&self.cluster, held);
             self.follow_connections(held);
             let (cluster, checker) = (&self.cluster, &mut self.checker);
-            match cluster.faults.has(Fault::ForeignOwner) {
+            let has_one_address = matches!(&cluster.shape.hosts[..], [it] if !it.uses(Method::Nat));
+            match cluster.faults.has(Fault::ForeignOwner) && has_one_address {
                 true => self.promises.check_abstention(cluster, checker, held),
                 false => self.promises.check_takeover(cluster, checker, held),
             }

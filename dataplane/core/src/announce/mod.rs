@@ -176,6 +176,11 @@ impl Announcer {
         let Some((sender, target)) = arp::addresses(packet) else {
             return Ok(Verdict::Host);
         };
+        if let Claimant::Atm(_) = cx.ifaces.get(iface).atms.owner(link.source)
+            && Arp::parse(packet).is_ok_and(|arp| arp.operation == Operation::Request)
+        {
+            self.tie_breaker.record_request(link.source, now);
+        }
         // VIPs that are announced on another interface are ignored here.
         let claims = cx.table.is_vip_on(iface, sender.into());
         let asks = cx.table.is_vip_on(iface, target.into());
@@ -379,7 +384,9 @@ impl Announcer {
     ) -> Result<Verdict, DropReason> {
         self.watch_claim(cx, vip, by, now);
         self.rivals.record_claim(vip, by.mac, now);
-        self.tie_breaker.record_claim(vip, by.mac, now);
+        let claimant = cx.ifaces.get(by.iface).atms.owner(by.mac);
+        self.tie_breaker
+            .record_claim((vip, cx.table.vips.len()), (by.mac, claimant), now);
         // This may be the owner's announcement, which the kernel should learn.
         if !cx.holds(vip, now) {
             return Ok(Verdict::Host);

@@ -17,15 +17,26 @@ use model::ids::{Epoch, NodeId};
 use crate::frame::FrameInfo;
 use crate::neighbour::ifaces::Ifaces;
 use crate::table::services::ServiceTable;
-use crate::{Counters, Hop, MacAddr, Sink, gate};
+use crate::{Claimant, Counters, Hop, MacAddr, Sink, gate};
 
 /// The maximum number of ATMs whose beacons are kept. A cluster has at most seven, so only forged
 /// beacons reach the limit.
 const ATMS_MAX: usize = 16;
 
+/// The maximum number of MAC addresses of other ATMs whose requests are tracked.
+const MACS_MAX: usize = 256;
+
 /// The maximum number of VIPs per probe. The other ATM has either all probed VIPs or none, so a
 /// sample is enough. Successive probes rotate through the VIPs.
 const PROBED_MAX: usize = 16;
+
+/// The time after an ATM's last ARP request for which a reply from its MAC address counts as a
+/// claim. A running ATM sends a request every second, and the floating addresses of a stopped one
+/// expire after two more. A later reply comes from the cache of a switch with ARP suppression.
+const REQUEST_VALIDITY: Duration = Duration::from_secs(4);
+
+/// The time for which a foreign host's claim counts. It spans several probes.
+const CLAIM_VALIDITY: Duration = Duration::from_secs(1);
 
 /// The roles, indexed by their number in a beacon.
 const ROLES: [Role; 4] = [Role::Standby, Role::Wants, Role::Serves, Role::Leads];
@@ -35,7 +46,8 @@ const ROLES: [Role; 4] = [Role::Standby, Role::Wants, Role::Serves, Role::Leads]
 pub struct LinkReplies {
     /// The time at which a reply of the tie-breaker reached this host.
     pub reply: Option<Instant>,
-    /// The latest claim by another host: the VIP, the host's MAC address, and the time it was read.
+    /// The latest claim that forbids a takeover: the VIP, the host's MAC address, and the time it
+    /// was read.
     pub claim: Option<(IpAddr, MacAddr, Instant)>,
     /// The beacon of each ATM in this cluster, and the time at which it was read.
     pub beacons: BTreeMap<NodeId, (Beacon, Instant)>,
@@ -49,6 +61,10 @@ pub(crate) struct TieBreaker {
     hop: Option<Hop>,
     /// The position of the next VIP to probe for.
     next_vip: usize,
+    /// The time of the last ARP request from each MAC address of another ATM.
+    requests: BTreeMap<MacAddr, Instant>,
+    /// The time of the last claim of each VIP by a foreign host, for at most [`PROBED_MAX`] VIPs.
+    disputed: BTreeMap<IpAddr, Instant>,
     heard: LinkReplies,
     has_news: bool,
 }
@@ -161,10 +177,43 @@ impl TieBreaker {
         self.has_news = true;
     }
 
-    /// Records that the host at `mac` claims `vip`.
-    pub(crate) const fn record_claim(&mut self, vip: IpAddr, mac: MacAddr, now: Instant) {
-        self.heard.claim = Some((vip, mac, now));
-        self.has_news |= self.hop.is_some();
+    /// Records an ARP request from another ATM's MAC address.
+    pub(crate) fn record_request(&mut self, mac: MacAddr, now: Instant) {
+        self.requests.retain(|_, at| now < *at + REQUEST_VALIDITY);
+        // Forged requests can give an ATM any number of MAC addresses.
+        if self.requests.len() >= MACS_MAX {
+            self.requests.pop_first();
+        }
+        self.requests.insert(mac, now);
+    }
+
+    /// Records that the host at `mac` claims `vip`, one of this cluster's `vips` addresses. The
+    /// claim forbids a takeover if it comes from a running ATM, or if foreign hosts have all
+    /// addresses (rule 5).
+    pub(crate) fn record_claim(
+        &mut self,
+        (vip, vips): (IpAddr, usize),
+        (mac, claimant): (MacAddr, Claimant),
+        now: Instant,
+    ) {
+        let is_veto = match claimant {
+            Claimant::Atm(_) => self
+                .requests
+                .get(&mac)
+                .is_some_and(|at| now < *at + REQUEST_VALIDITY),
+            Claimant::Foreign | Claimant::Unknown => {
+                self.disputed.retain(|_, at| now < *at + CLAIM_VALIDITY);
+                self.disputed.insert(vip, now);
+                if self.disputed.len() > PROBED_MAX {
+                    self.disputed.pop_first();
+                }
+                self.disputed.len() >= vips.min(PROBED_MAX)
+            }
+        };
+        if is_veto {
+            self.heard.claim = Some((vip, mac, now));
+            self.has_news |= self.hop.is_some();
+        }
     }
 
     pub(crate) fn take_heard(&mut self) -> Option<&LinkReplies> {

@@ -10,6 +10,8 @@ use crate::testing::neighbour;
 use crate::{LinkReplies, Rank};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 254);
+const PEER: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
+const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
 const GATEWAY6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 const OWN6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 10);
 
@@ -119,6 +121,47 @@ fn the_active_atm_answers_a_probe_and_reports_no_conflict() {
     assert_eq!(active.forwarder.conflicts(), []);
     let heard = hear(&mut backup, &active.out.frames[0]).unwrap();
     assert_eq!(heard.claim, Some((VIP.into(), ATM, backup.now)));
+}
+
+/// Returns a backup that probes for `vips`, and has just had a request from the other ATM.
+fn probing(vips: &[Ipv4Addr]) -> Rig {
+    let mut rig = member(Rig::backup(), 1, ATM);
+    let mut table = table();
+    table.applied_index = 2;
+    table.vips = vips.iter().copied().map(IpAddr::V4).collect();
+    rig.install(table);
+    rig.set_other_atms(one_other_atm(PEER, true));
+    let _counted = rig.raw(&is_at(PEER, OTHER_ATM));
+    let _counted = rig.raw(&who_has(GATEWAY, OTHER_ATM, PEER));
+    ask(&mut rig, GATEWAY.into(), true);
+    rig
+}
+
+fn is_vetoed(rig: &mut Rig, vip: Ipv4Addr, mac: MacAddr) -> bool {
+    hear(rig, &is_at(vip, mac)).is_some_and(|heard| heard.claim == Some((vip.into(), mac, rig.now)))
+}
+
+#[test]
+fn a_reply_for_an_atm_counts_only_while_that_atm_sends_requests() {
+    let mut rig = probing(&[VIP, SECOND_VIP]);
+    rig.now = rig.now + 3 * SECOND;
+    assert!(is_vetoed(&mut rig, VIP, OTHER_ATM));
+    rig.now = rig.now + SECOND;
+    assert!(!is_vetoed(&mut rig, VIP, OTHER_ATM));
+    // A switch may cut the beacon off a request.
+    let _counted = rig.raw(&who_has(GATEWAY, OTHER_ATM, PEER));
+    assert!(is_vetoed(&mut rig, VIP, OTHER_ATM));
+}
+
+#[test]
+fn a_foreign_host_prevents_a_takeover_only_if_it_has_every_address() {
+    assert!(is_vetoed(&mut probing(&[VIP]), VIP, ROUTER));
+    let mut rig = probing(&[VIP, SECOND_VIP]);
+    assert!(!is_vetoed(&mut rig, VIP, ROUTER));
+    assert!(!is_vetoed(&mut rig, VIP, ROUTER));
+    assert!(is_vetoed(&mut rig, SECOND_VIP, ROUTER));
+    rig.now = rig.now + SECOND;
+    assert!(!is_vetoed(&mut rig, VIP, ROUTER));
 }
 
 #[test]
