@@ -262,7 +262,7 @@ impl Driver {
         let active = beacons.find(|(beacon, _)| matches!(beacon.role, Role::Serves | Role::Leads));
         let status = survey.is_configured.then(|| TieBreakerStatus {
             address: survey.hop.map(|hop| hop.address),
-            answers: rules.answers(),
+            answers: rules.answers() && heard.substitute.is_none(),
             heard_active: active.map(|(beacon, _)| beacon.node),
         });
         *self.node.local.tie_breaker.lock() = status;

@@ -236,7 +236,7 @@ slow_tests! {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn an_atm_serves_alone_only_while_the_tie_breaker_answers() {
+fn a_takeover_needs_the_tie_breaker_and_a_lone_atm_only_a_neighbour() {
     let Some(mut rig) = Rig::start(2) else {
         return;
     };
@@ -251,12 +251,18 @@ fn an_atm_serves_alone_only_while_the_tie_breaker_answers() {
     rig.assert_serves();
     rig.assert_floats_on(&backup);
 
+    let epoch = rig.wait_until_active(&backup).epoch;
     rig.cluster.lab().inject(Fault::CUT, GATEWAY_NAME).unwrap();
-    thread::sleep(WATCH / 2);
-    let first = rig.observer.count();
-    thread::sleep(WATCH / 2);
-    assert_eq!(rig.sent_by(&backup, first), []);
+    thread::sleep(WATCH);
+    rig.assert_serves();
+    assert_eq!(rig.wait_until_active(&backup).epoch, epoch);
 
+    // With its own link down, no neighbour answers either.
+    rig.cluster.lab().inject(Fault::CUT, &backup).unwrap();
+    let is_fenced = |status: &Status| status.active.is_none();
+    wait_for_status(&rig.cluster, "the end of the lease", &[&backup], is_fenced);
+
+    rig.cluster.lab().heal_link(&backup).unwrap();
     rig.cluster.lab().heal_link(GATEWAY_NAME).unwrap();
     rig.assert_serves();
     rig.cluster.lab().inject(Fault::RESTART, &active).unwrap();

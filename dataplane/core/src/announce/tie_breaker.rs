@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dataplane_wire::beacon::{MemberBeacon, NOBODY, Rank};
 use model::Instant;
-use model::ha::tie_breaker::{Beacon, Role};
+use model::ha::tie_breaker::{Beacon, Request, Role};
 use model::ids::{Epoch, NodeId};
 
 use crate::frame::FrameInfo;
@@ -38,6 +38,9 @@ const REQUEST_VALIDITY: Duration = Duration::from_secs(4);
 /// The time for which a foreign host's claim counts. It spans several probes.
 const CLAIM_VALIDITY: Duration = Duration::from_secs(1);
 
+/// While a substitute answers, one request in this many still goes to the tie-breaker.
+const RETRY_EVERY: u32 = 10;
+
 /// The roles, indexed by their number in a beacon.
 const ROLES: [Role; 4] = [Role::Standby, Role::Wants, Role::Serves, Role::Leads];
 
@@ -46,6 +49,8 @@ const ROLES: [Role; 4] = [Role::Standby, Role::Wants, Role::Serves, Role::Leads]
 pub struct LinkReplies {
     /// The time at which a reply of the tie-breaker reached this host.
     pub reply: Option<Instant>,
+    /// The neighbour that sent this reply in place of the tie-breaker, if any.
+    pub substitute: Option<IpAddr>,
     /// The latest claim that forbids a takeover: the VIP, the host's MAC address, and the time it
     /// was read.
     pub claim: Option<(IpAddr, MacAddr, Instant)>,
@@ -57,8 +62,14 @@ pub struct LinkReplies {
 pub(crate) struct TieBreaker {
     /// `None` until this ATM belongs to a cluster.
     rank: Option<Rank>,
-    /// The most recently queried host.
+    /// The tie-breaker of the last request.
     hop: Option<Hop>,
+    /// The neighbour that is asked while the tie-breaker is silent (rule 14).
+    substitute: Option<Hop>,
+    /// The host that the last request asked, until it replies.
+    awaited: Option<Hop>,
+    /// The number of requests since the last one for the tie-breaker.
+    substituted: u32,
     /// The position of the next VIP to probe for.
     next_vip: usize,
     /// The time of the last ARP request from each MAC address of another ATM.
@@ -98,17 +109,49 @@ impl TieBreaker {
         self.next_vip = (self.next_vip + count) % total.max(1);
     }
 
-    /// Broadcasts `beacon` on every interface, and queries the tie-breaker at `hop`.
+    /// Chooses the host to ask: the tie-breaker at `hop` while it replies, and otherwise, if that
+    /// is allowed, each known neighbour in turn until one replies.
+    fn choose(&mut self, ifaces: &Ifaces, hop: Hop, accepts_substitute: bool) -> Hop {
+        let has_missed = self.awaited.is_some();
+        let was_retry = self.awaited == Some(hop) && self.substitute.is_some();
+        if !accepts_substitute {
+            self.substitute = None;
+        } else if has_missed && !was_retry {
+            let mut known = Vec::new();
+            for (iface, nic) in ifaces.iter() {
+                for neighbour in nic.probe.neighbours().map(|address| Hop { iface, address }) {
+                    if neighbour != hop && !known.contains(&neighbour) {
+                        known.push(neighbour);
+                    }
+                }
+            }
+            // After the last neighbour, it is the tie-breaker's turn again.
+            let last = known.iter().position(|it| Some(*it) == self.substitute);
+            self.substitute = known.get(last.map_or(0, |at| at + 1)).copied();
+        }
+        let substitute = self
+            .substitute
+            .filter(|_| self.substituted + 1 < RETRY_EVERY);
+        self.substituted = substitute.map_or(0, |_| self.substituted + 1);
+        self.hop = Some(hop);
+        *self.awaited.insert(substitute.unwrap_or(hop))
+    }
+
+    /// Broadcasts the beacon on every interface, and queries the tie-breaker at `hop` or its
+    /// substitute.
     pub(crate) fn ask<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
         hop: Hop,
-        beacon: Beacon,
+        request: Request,
         out: &mut S,
         counters: &mut Counters,
     ) {
         let Some(rank) = self.rank else { return };
-        self.hop = Some(hop);
+        let (hop, beacon) = (
+            self.choose(ifaces, hop, request.accepts_substitute),
+            request.beacon,
+        );
         let role = (0..).zip(ROLES).find(|(_, role)| *role == beacon.role);
         let lease_ms = beacon.lease.as_micros().div_ceil(1000);
         let beacon = MemberBeacon {
@@ -147,7 +190,13 @@ impl TieBreaker {
         now: Instant,
     ) {
         let iface = frame.iface;
-        if self.hop == Some(Hop { iface, address }) && frame.link.destination == ifaces.mac(iface) {
+        let from = Some(Hop { iface, address });
+        if [self.hop, self.substitute].contains(&from)
+            && frame.link.destination == ifaces.mac(iface)
+        {
+            self.awaited = None;
+            self.substitute = self.substitute.filter(|_| from != self.hop);
+            self.heard.substitute = self.substitute.map(|it| it.address);
             self.heard.reply = Some(now.saturating_sub(frame.waited));
             self.has_news = true;
         }

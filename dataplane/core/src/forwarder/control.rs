@@ -386,7 +386,7 @@ impl Forwarder {
             if request.probes_vips {
                 tie_breaker.probe(ifaces, table, out, cx.counters);
             }
-            tie_breaker.ask(ifaces, hop, request.beacon, out, cx.counters);
+            tie_breaker.ask(ifaces, hop, request, out, cx.counters);
         }
     }
 

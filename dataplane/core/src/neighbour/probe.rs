@@ -110,6 +110,16 @@ impl LinkProbe {
         }
     }
 
+    /// Returns the known hosts on this link: the other ATMs, the requesters, and the next hops that
+    /// were probed last. An address may occur twice.
+    pub(crate) fn neighbours(&self) -> impl Iterator<Item = IpAddr> + Clone {
+        self.atms
+            .keys()
+            .chain(&self.requesters)
+            .chain(&self.others)
+            .copied()
+    }
+
     /// Returns the silent neighbours, or `None` if every ATM replies.
     pub(crate) fn silence(&self, iface: IfaceId) -> Option<Silence> {
         // The round that has just begun does not count.

@@ -81,6 +81,8 @@ pub struct Request {
     pub probes_vips: bool,
     /// True to announce the VIPs again, because another ATM has served them.
     pub announces_vips: bool,
+    /// True if any neighbour may be asked in place of a silent tie-breaker (rule 14).
+    pub accepts_substitute: bool,
 }
 
 /// The local conditions that the caller passes to each [`TieBreakerRules::step`].
@@ -194,6 +196,10 @@ pub struct TieBreakerRules {
     peer_renewal: Option<(Instant, Instant)>,
     /// The send time of the first renewal of the current lease.
     renewing_since: Option<Instant>,
+    /// The time of the last beacon from another ATM, or else of the start.
+    peer_heard: Instant,
+    /// The send time of the latest renewal that got a reply.
+    last_renewed: Instant,
     /// The lease length in the latest beacon.
     peer_lease: Duration,
     /// True if a host has answered for a VIP since the last request.
@@ -233,6 +239,8 @@ impl TieBreakerRules {
             ready_peer: None,
             peer_renewal: None,
             renewing_since: None,
+            peer_heard: now,
+            last_renewed: Instant::BOOT,
             peer_lease: Duration::ZERO,
             is_vip_taken: false,
             contested: None,
@@ -256,6 +264,7 @@ impl TieBreakerRules {
         if from == self.me {
             return;
         }
+        self.peer_heard = now;
         self.peer_lease = beacon.lease.min(self.lease * LEASE_FACTOR_MAX);
         lease.epoch_heard(beacon.epoch, now);
         self.ready_peer = self.ready_peer.filter(|(id, _)| *id != from);
@@ -320,6 +329,7 @@ impl TieBreakerRules {
         };
         if lease.standalone_lease().is_some() {
             if role == Role::Serves {
+                self.last_renewed = sent;
                 self.renew(lease, sent, now);
             }
         } else if let Takeover::Probing { epoch, clear } = self.takeover
@@ -522,7 +532,19 @@ impl TieBreakerRules {
             },
             probes_vips: self.is_probing(),
             announces_vips: is_contested && lease.held(now).is_some(),
+            accepts_substitute: self.is_long_alone(lease),
         })
+    }
+
+    /// Returns true if this ATM of a pair has renewed its lease long after the last sign of the
+    /// other. One fault then cannot have taken both that ATM and the tie-breaker (rule 14).
+    fn is_long_alone(&self, lease: &LeaseRules) -> bool {
+        let heard = self
+            .peer_heard
+            .max(lease.member_contact().unwrap_or_default());
+        lease.standalone_lease().is_some()
+            && !(self.seen.can_be_outvoted || self.seen.is_deaf)
+            && self.last_renewed >= heard + BEACON_VALIDITY
     }
 
     /// Returns the renewal to acknowledge (rule 13). An ATM that could take over acknowledges none,
@@ -601,8 +623,8 @@ impl TieBreakerRules {
             && self.last_heard(lease, now) + self.silence() <= now
     }
 
-    /// Returns the end of the lease wait. A lost reply restarts the wait, unless the tie-breaker has
-    /// answered twice as many requests as a wait contains (rule 4).
+    /// Returns the end of the lease wait. A lost reply restarts the wait, unless the tie-breaker
+    /// has answered twice as many requests as a wait contains (rule 4).
     fn quiet_until(&self, lease: &LeaseRules, now: Instant) -> Instant {
         let (since, (first, count)) = (self.quiet_since(lease, now), self.replies);
         if first >= since && self.interval().saturating_mul(count) >= 2 * self.wait() {

@@ -36,7 +36,12 @@ fn ask(rig: &mut Rig, tie_breaker: IpAddr, probes_vips: bool) -> Vec<Vec<u8>> {
         beacon: BEACON,
         probes_vips,
         announces_vips: false,
+        accepts_substitute: false,
     };
+    send(rig, tie_breaker, request)
+}
+
+fn send(rig: &mut Rig, tie_breaker: IpAddr, request: Request) -> Vec<Vec<u8>> {
     rig.forwarder
         .ask_tie_breaker(tie_breaker.into(), request, rig.now, &mut rig.out);
     std::mem::take(&mut rig.out.frames)
@@ -162,6 +167,45 @@ fn a_foreign_host_prevents_a_takeover_only_if_it_has_every_address() {
     assert!(is_vetoed(&mut rig, SECOND_VIP, ROUTER));
     rig.now = rig.now + SECOND;
     assert!(!is_vetoed(&mut rig, VIP, ROUTER));
+}
+
+#[test]
+fn neighbours_are_asked_in_turn_only_while_the_tie_breaker_is_silent() {
+    const LOCAL: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 1, 0, 201), Ipv4Addr::new(10, 1, 0, 202)];
+    let mut rig = member(Rig::backup(), 1, ATM);
+    for client in LOCAL {
+        let _counted = rig.raw(&who_has(VIP, ROUTER, client));
+    }
+    rig.out.frames.clear();
+    // Returns the last byte of each target, and the substitute that has replied.
+    let mut run = |count, accepts_substitute, replying: &[Ipv4Addr]| {
+        let request = Request {
+            beacon: BEACON,
+            probes_vips: false,
+            announces_vips: false,
+            accepts_substitute,
+        };
+        let (mut asked, mut substitute) = (Vec::new(), None);
+        for _ in 0..count {
+            let target =
+                arp_of(&send(&mut rig, GATEWAY.into(), request)[0]).get_target_proto_addr();
+            asked.push(target.octets()[3]);
+            if replying.contains(&target) {
+                substitute = hear(&mut rig, &is_at(target, ROUTER)).unwrap().substitute;
+            }
+        }
+        (asked, substitute)
+    };
+    let all = [GATEWAY, LOCAL[0], LOCAL[1]];
+    assert_eq!(run(2, true, &all), (vec![254, 254], None));
+    assert_eq!(run(3, false, &LOCAL), (vec![254, 254, 254], None));
+    assert_eq!(run(3, true, &[]), (vec![202, 201, 254], None));
+    let asked = [&[202][..], &[201; 8], &[254, 201]].concat();
+    assert_eq!(run(11, true, &LOCAL[..1]), (asked, Some(LOCAL[0].into())));
+    assert_eq!(
+        run(10, true, &all),
+        ([&[201; 8][..], &[254, 254]].concat(), None)
+    );
 }
 
 #[test]

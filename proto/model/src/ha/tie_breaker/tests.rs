@@ -21,6 +21,8 @@ struct Atm {
     reaches_tie_breaker: bool,
     /// The tie-breaker answers one request in this time, and the time of its last reply.
     rate_limit: (Duration, Instant),
+    /// True if another host on the link would answer in place of the tie-breaker.
+    has_neighbour: bool,
     hears_beacons: bool,
     /// The arrival time of a reply that has not been read.
     reply: Option<Instant>,
@@ -57,6 +59,7 @@ impl Atm {
             is_running: true,
             reaches_tie_breaker: true,
             rate_limit: (Duration::ZERO, now),
+            has_neighbour: false,
             hears_beacons: true,
             reply: None,
             beacons: Vec::new(),
@@ -170,7 +173,8 @@ impl Pair {
         }
         let request = step.request?;
         let (interval, last) = atm.rate_limit;
-        atm.reply = (atm.reaches_tie_breaker && now >= last + interval).then_some(now);
+        let is_heard = atm.reaches_tie_breaker || (atm.has_neighbour && request.accepts_substitute);
+        atm.reply = (is_heard && now >= last + interval).then_some(now);
         atm.rate_limit = (interval, atm.reply.unwrap_or(last));
         if request.probes_vips && self.is_vip_taken {
             atm.rules.vip_claimed();
@@ -360,6 +364,24 @@ fn without_the_tie_breaker_nobody_serves_beside_a_silent_peer() {
     pair.atms[B].reaches_tie_breaker = true;
     pair.run(500);
     assert_eq!(pair.epochs(), [None, Some(3)]);
+}
+
+#[test]
+fn only_an_atm_that_has_long_been_alone_outlasts_its_tie_breaker() {
+    for (alone_ms, epoch) in [(0, None), (2000, None), (3000, Some(1))] {
+        let mut pair = Pair::active(&[A, B]);
+        pair.atms[A].has_neighbour = true;
+        pair.pause(B);
+        pair.run(alone_ms);
+        pair.atms[A].reaches_tie_breaker = false;
+        pair.run(270);
+        pair.keeps(5000, [epoch, None]);
+
+        // The other ATM returns, and reaches the tie-breaker.
+        (pair.atms[B].is_running, pair.atms[B].beacons) = (true, Vec::new());
+        pair.run(1500);
+        assert_eq!(pair.epochs(), [None, Some(3)]);
+    }
 }
 
 #[test]
