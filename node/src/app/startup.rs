@@ -375,7 +375,11 @@ impl Startup {
         let (start, cell) = (self.local.start.mark.clone(), Arc::clone(&self.shared.cell));
         let lease = LeaseKeeper::new(id, start, timing, cell, host.clock());
         state_machine.read(|state| self.shared.dataplane.attach_leases(&lease, state));
-        let standalone_epoch = identity::standalone_epoch(&self.shared.settings.data_dir);
+        let directory = &self.shared.settings.data_dir;
+        if let Err(error) = identity::reserve_standalone_epoch(directory) {
+            warn!(%error, "cannot reserve disk space for a takeover");
+        }
+        let standalone_epoch = identity::standalone_epoch(directory);
         let standalone_epoch = standalone_epoch.unwrap_or_else(|error| {
             warn!(%error, "cannot read the last epoch that this ATM began alone");
             Epoch(0)

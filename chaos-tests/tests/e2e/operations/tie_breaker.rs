@@ -7,7 +7,7 @@ use std::time::Duration;
 use chaos_tests::cluster::{
     Cluster, SETTLE_MAX, Status, only_lines, steady_configuration, wait_until,
 };
-use chaos_tests::injectors::Injectors;
+use chaos_tests::injectors::{DiskKind, Injectors};
 use chaos_tests::lab::{Lab, ready, with_tie_breaker};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target};
 use chaos_tests::observer::Observer;
@@ -17,12 +17,16 @@ use crate::common::{
 };
 
 fn start(atms: usize) -> Option<Cluster> {
+    start_with(atms, &Injectors::for_disk_faults())
+}
+
+fn start_with(atms: usize, injectors: &Injectors) -> Option<Cluster> {
     if !ready() {
         return None;
     }
     let text = with_tie_breaker(&steady_configuration(atms, 3).unwrap()).unwrap();
     let builder = Lab::builder().gateway().conf(only_lines(&text).unwrap());
-    Some(start_injectable(builder, &Injectors::for_disk_faults()))
+    Some(start_injectable(builder, injectors))
 }
 
 fn wait_until_alone(cluster: &Cluster, host: &str) -> Status {
@@ -97,6 +101,25 @@ fn a_pair_serves_new_connections_while_either_disk_hangs() {
         wait_until_merged(&cluster);
         assert_survived(&cluster, lines);
     }
+}
+
+#[test]
+fn a_backup_with_a_full_disk_takes_over() {
+    let injectors = Injectors {
+        disk: DiskKind::Memory { mib: 80 },
+        ..Injectors::default()
+    };
+    let Some(cluster) = start_with(2, &injectors) else {
+        return;
+    };
+    let (active, before) = cluster.active().unwrap();
+    let backup = cluster.others(&active).remove(0);
+    let nemesis = Nemesis::new(&cluster);
+    let full = Fault::Disk(DiskFault::Full { left_kib: 0 });
+    let (_, _undo) = nemesis.inject(Target::Host(backup.clone()), full).unwrap();
+    cluster.lab().inject(Fault::KILL, &active).unwrap();
+    assert!(wait_until_alone(&cluster, &backup).epoch > before.epoch);
+    assert_serves(&cluster);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -450,9 +450,31 @@ pub(crate) fn standalone_epoch(directory: &Path) -> io::Result<Epoch> {
         .ok_or_else(|| io::Error::other("wrong checksum"))
 }
 
+/// Creates the file for [`standalone_epoch`] unless it exists, so that saving an epoch later needs
+/// no free disk space.
+pub(crate) fn reserve_standalone_epoch(directory: &Path) -> io::Result<()> {
+    if directory.join(LONE_EPOCH).try_exists()? {
+        return Ok(());
+    }
+    save_standalone_epoch(directory, Epoch(0))
+}
+
 /// Saves an epoch for [`standalone_epoch`]. It is on the disk when this returns.
+///
+/// On a full disk, the file is overwritten in place. Its length is constant and less than a sector,
+/// so that is atomic too. A copy-on-write file system may still refuse it.
 pub(crate) fn save_standalone_epoch(directory: &Path, epoch: Epoch) -> io::Result<()> {
-    save(directory, LONE_EPOCH, format!("{epoch}\n"))
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    let text = format!("{:020}\n", epoch.0);
+    match save(directory, LONE_EPOCH, &text) {
+        Err(full) if matches!(full.kind(), StorageFull | QuotaExceeded) => {
+            let opened = File::options().write(true).open(directory.join(LONE_EPOCH));
+            let mut file = opened.map_err(|_| full)?;
+            file.write_all(&with_checksum(text.as_bytes()))?;
+            file.sync_data()
+        }
+        saved => saved,
+    }
 }
 
 /// The file that lists the node IDs of the members whose beacons this ATM does not receive
