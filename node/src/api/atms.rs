@@ -1,9 +1,11 @@
 //! Handles requests about ATMs: switchover, enable, disable and forget.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use model::command::{Control, Response as Outcome};
 use model::health::EventKind;
+use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
 use proto::admin::v1;
@@ -11,11 +13,14 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Status};
 
 use super::commit::{author, check_revision, commit, refusal_status, require_group};
-use super::relay::CHANGE_TIMEOUT;
+use super::relay::{CHANGE_TIMEOUT, no_majority};
 use super::{convert, errors};
 use crate::cluster::Node;
 use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
 use crate::ha::moves;
+
+/// The interval at which a request checks whether this ATM has taken over.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) async fn failover(
     node: &Node,
@@ -147,6 +152,44 @@ pub(super) async fn forget_atm(
     let kind = EventKind::AtmForgotten;
     node.record_event(kind, text);
     Ok(v1::ForgetAtmResponse { name, incarnation })
+}
+
+/// Lets this ATM take over by the tie-breaker, if `request` enables it and no quorum could commit
+/// that. The request is then applied to the fork, like any change while alone (ADR-0031).
+pub(super) async fn take_over_to_enable(
+    node: &Node,
+    request: &v1::SetAtmStateRequest,
+) -> Result<(), Status> {
+    let name = &node.local.name;
+    let bar = node.read(|state| state.ineligibility(name));
+    let enables_itself = request.enabled && atm_name(node, &request.name) == *name;
+    let is_disabled = matches!(bar, Some(Ineligibility::Disabled(_)));
+    if !(enables_itself && is_disabled && node.tie_breaker().is_some()) {
+        return Ok(());
+    }
+    let responses = node.query_peers().await;
+    let silent = responses.iter().filter(|(_, response)| response.is_err());
+    let Some(why) = no_majority(node, silent.map(|(other, _)| other.name.as_str())) else {
+        return Ok(());
+    };
+    // A request that will be refused must cause no takeover.
+    author(node, &request.comment)?;
+    if request.expected_revision != 0 {
+        let checked = node.read(|state| state.check_revision(request.expected_revision));
+        checked.map_err(|refusal| refusal_status(Outcome::Refused(refusal)))?;
+    }
+    let take_over = async {
+        let _enabling = node.local.enabling.lock().await;
+        while !node.serves_alone() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let taken = tokio::time::timeout(CHANGE_TIMEOUT, take_over).await;
+    taken.map_err(|_| {
+        Status::failed_precondition(format!(
+            "{name} stays disabled: it cannot take over alone (see `atmctl status`), and {why}"
+        ))
+    })
 }
 
 pub(super) async fn set_atm_state(

@@ -334,7 +334,12 @@ impl admin_service_server::AdminService for AdminService {
             |mut client: Client, request| async move { client.set_atm_state(request).await };
         let audit = Audit::begin(&request);
         let here = |message| atms::set_atm_state(&api.node, &api.switchovers, message);
-        audit.end(relay::at_leader(&api.node, request, there, here).await)
+        audit.end(
+            match atms::take_over_to_enable(&api.node, request.get_ref()).await {
+                Ok(()) => relay::at_leader(&api.node, request, there, here).await,
+                Err(status) => Err(status),
+            },
+        )
     }
 
     async fn set_server_state(

@@ -122,12 +122,11 @@ impl Members {
 
     /// Records in the readiness state whether this ATM is allowed to become active.
     fn update_permission(&self) {
-        let (bar, wanted) = self.node.read_group(|state| {
-            let bar = state
-                .ineligibility(&self.node.local.name)
-                .map(|bar| bar.to_string());
-            (bar, peer_addrs(state, self.node.peer_port))
-        });
+        let node = &self.node;
+        // Read the fork, if any, because an operator may have enabled this ATM there.
+        let bar = node.read(|state| state.ineligibility(&node.local.name));
+        let bar = bar.map(|bar| bar.to_string());
+        let wanted = node.read_group(|state| peer_addrs(state, node.peer_port));
         let members = self.node.state_machine.members();
         let peer_addr = members.get(&self.node.id.0).map(Atm::peer_addr);
         let has_place =

@@ -174,6 +174,7 @@ impl Driver {
                     fitness: &fitness,
                     is_registered,
                     is_stopping: local.stops.is_own(),
+                    is_enabling: local.enabling.try_lock().is_err(),
                     is_disk_stalled,
                     link: (!node.is_portless).then(|| survey.link()),
                 };

@@ -11,7 +11,7 @@ use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
 
 use crate::common::{
-    active_and_backup, assert_survived, ensure, require_lab, retry, wait_for_status,
+    active_and_backup, assert_success, assert_survived, ensure, require_lab, retry, wait_for_status,
 };
 
 struct Pair {
@@ -129,6 +129,32 @@ fn a_lone_atm_takes_drains_but_no_configuration_and_its_peer_learns_everything()
     for lines in [before, meanwhile] {
         assert_survived(cluster, lines);
     }
+}
+
+#[test]
+fn a_disabled_survivor_takes_over_when_it_is_enabled_on_its_own_host() {
+    let Some(pair) = Pair::start() else { return };
+    let (cluster, name) = (&pair.cluster, pair.cluster.name_of(&pair.backup).unwrap());
+    assert_eq!(pair.atmctl(&["atm", "disable", &name]).0, 0);
+    let is_disabled = |status: &Status| status.atms.iter().any(|it| !it.disabled_by.is_empty());
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    let lines = cluster.lines(6).unwrap();
+    pair.inject(Fault::KILL, &pair.active);
+    pair.wait_for("an outage", &pair.backup, |it| {
+        it.active.is_none() && is_disabled(it)
+    });
+
+    assert_success(
+        cluster
+            .atmctl(&pair.backup, &["atm", "enable", &name])
+            .unwrap(),
+    );
+    assert!(cluster.status(&pair.backup).unwrap().alone);
+    pair.inject(Fault::RESTART, &pair.active);
+    wait_for_level(cluster, &pair.active, Level::Ok);
+    assert!(!is_disabled(&cluster.status(&pair.active).unwrap()));
+    assert_eq!(cluster.active().unwrap().0, pair.backup);
+    assert_survived(cluster, lines);
 }
 
 /// Redpanda forgets the maintenance mode of a node that stops:

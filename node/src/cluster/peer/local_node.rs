@@ -70,6 +70,8 @@ pub(crate) struct LocalNode {
     /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
     pub(crate) tie_breaker: Mutex<Option<TieBreakerStatus>>,
     pub(crate) stops: PlannedStops,
+    /// Locked while an operator asks this ATM to enable itself without a quorum.
+    pub(crate) enabling: tokio::sync::Mutex<()>,
     /// The member addresses that other ATMs have reported.
     pub(crate) peer_hint: Arc<PeerHint>,
     /// Pending join requests by ATM name, each with its data directory ID, the time of the last
@@ -165,6 +167,7 @@ impl LocalNode {
             survey: Survey::default(),
             peer_table: PeerTable::default(),
             tie_breaker: Mutex::default(),
+            enabling: tokio::sync::Mutex::default(),
             stops: PlannedStops::default(),
             peer_hint: Arc::default(),
             waiting: Mutex::default(),

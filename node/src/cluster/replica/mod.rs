@@ -13,7 +13,7 @@ use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
 use model::ids::Epoch;
 use model::planted::{self, Bug};
-use model::state::fork::{Fork, administered_by};
+use model::state::fork::{Fork, sets_admin_state};
 use model::state::merge::Merger;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
@@ -204,7 +204,7 @@ async fn apply_to_fork(
     deadline: Instant,
 ) -> Result<Option<(Response, u64)>, Elapsed> {
     let applied = timeout_at(deadline, machine.apply_to_fork(command.clone())).await?;
-    if applied.is_some() && administered_by(command).is_some() {
+    if applied.is_some() && sets_admin_state(command) {
         // Ignore a timeout: the change takes effect even if the disk hangs.
         let _late = tokio::time::timeout(SAVE_TIMEOUT, machine.save_fork()).await;
     }

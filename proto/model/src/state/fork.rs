@@ -23,6 +23,8 @@ pub struct Fork {
     first_blocks: BTreeMap<Prefix, Block>,
     /// The names of the servers whose admin state an operator has set since the fork.
     administered: BTreeSet<String>,
+    /// The names of the ATMs that an operator has enabled since the fork.
+    enabled_atms: BTreeSet<String>,
 }
 
 impl Fork {
@@ -36,6 +38,7 @@ impl Fork {
             first_event: state.events().last(),
             first_blocks: state.access.blocks.clone(),
             administered: BTreeSet::new(),
+            enabled_atms: BTreeSet::new(),
             state,
         }
     }
@@ -76,7 +79,11 @@ impl Fork {
         {
             return Response::Noted(false);
         }
-        let server = administered_by(&command).map(str::to_owned);
+        let (server, atm) = match unconditional(&command) {
+            Some(Control::SetAdminState { key, .. }) => (Some(key.server.clone()), None),
+            Some(Control::SetAtmState { name, .. }) => (None, Some(name.clone())),
+            Some(_) | None => (None, None),
+        };
         let command = self.without_idle_settles(command);
         let response = self.state.apply(command);
         if !matches!(response, Response::Connections { .. }) {
@@ -85,6 +92,8 @@ impl Fork {
         // Record even a repeated drain, because the cluster may not have the original command.
         if matches!(response, Response::Changed(_)) {
             self.administered.extend(server);
+        } else if matches!(response, Response::Noted(_)) {
+            self.enabled_atms.extend(atm);
         }
         response
     }
@@ -107,10 +116,12 @@ impl Fork {
     /// Encodes the admin states that were set since the fork, for [`restore`](Self::restore).
     pub fn saved(&self) -> Vec<u8> {
         let events = self.new_events();
-        let events = events.filter(|event| event.kind == EventKind::AdminStateSet);
+        let events = events
+            .filter(|it| matches!(it.kind, EventKind::AdminStateSet | EventKind::AtmStateSet));
         let saved = Merge {
             administered: self.administered.clone(),
             overrides: self.new_overrides(),
+            enabled_atms: self.enabled_atms.clone(),
             events: events.cloned().collect(),
             last_event: self.first_event,
             ..Merge::default()
@@ -130,15 +141,20 @@ impl Fork {
         let Merge {
             administered,
             overrides,
+            enabled_atms,
             events,
             ..
         } = *saved;
         let (health, catalog) = (&mut self.state.health, &self.state.catalog);
         health.replace_overrides(catalog, &administered, overrides);
         health.events.merge(events, 0);
+        self.state
+            .roster
+            .disabled_atms
+            .retain(|name, _| !enabled_atms.contains(name));
         self.state.reconcile();
         self.keep_orphans();
-        self.administered = administered;
+        (self.administered, self.enabled_atms) = (administered, enabled_atms);
         true
     }
 
@@ -162,6 +178,10 @@ impl Fork {
         &self.administered
     }
 
+    pub(crate) const fn enabled_atms(&self) -> &BTreeSet<String> {
+        &self.enabled_atms
+    }
+
     pub(crate) fn new_overrides(&self) -> BTreeMap<OverrideKey, Override> {
         let mut overrides = self.state.overrides().clone();
         overrides.retain(|key, _| self.administered.contains(&key.server));
@@ -177,8 +197,17 @@ impl Fork {
     }
 }
 
-/// Returns the server's name if `command` sets an admin state.
-pub fn administered_by(command: &Command) -> Option<&str> {
+/// Returns true if `command` sets the admin state of a server or an ATM, and so changes
+/// [`Fork::saved`].
+pub fn sets_admin_state(command: &Command) -> bool {
+    matches!(
+        unconditional(command),
+        Some(Control::SetAdminState { .. } | Control::SetAtmState { .. })
+    )
+}
+
+/// Returns the control in `command`, without its expected revision.
+fn unconditional(command: &Command) -> Option<&Control> {
     let Command::Control(outer) = command else {
         return None;
     };
@@ -186,11 +215,7 @@ pub fn administered_by(command: &Command) -> Option<&str> {
     while let Control::AtRevision(_, inner) = control {
         control = inner;
     }
-    if let Control::SetAdminState { key, .. } = control {
-        Some(&key.server)
-    } else {
-        None
-    }
+    Some(control)
 }
 
 fn is_local(control: &Control) -> bool {
@@ -201,12 +226,13 @@ fn is_local(control: &Control) -> bool {
         | Control::EndConfirmedCommit { .. }
         | Control::ChangePart(_)
         | Control::Register { .. }
-        | Control::SetAtmState { .. }
         | Control::AddToken { .. }
         | Control::RevokeToken { .. }
         | Control::Move { .. }
         | Control::HomesInstalled { .. }
         | Control::Merge(_) => false,
+        // Disabling an ATM needs another that takes over.
+        Control::SetAtmState { enabled, .. } => *enabled,
         // Allow only `End`, which an ATM serving alone uses to close its fork's node leases
         // (ADR-0036).
         Control::Lease { change, .. } => matches!(change, LeaseChange::End { .. }),

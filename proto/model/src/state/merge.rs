@@ -51,6 +51,8 @@ pub struct Merge {
     /// The names of the servers whose admin states `overrides` replaces.
     pub(crate) administered: BTreeSet<String>,
     pub(crate) overrides: BTreeMap<OverrideKey, Override>,
+    /// The names of the ATMs that an operator has enabled in the fork.
+    pub(crate) enabled_atms: BTreeSet<String>,
     pub(crate) unblocked: Vec<Prefix>,
     pub(crate) blocks: BTreeMap<Prefix, Block>,
     pub(crate) events: Vec<ClusterEvent>,
@@ -122,6 +124,7 @@ impl Merger {
             next_run: state.health.next_run,
             administered: fork.administered().clone(),
             overrides: fork.new_overrides(),
+            enabled_atms: fork.enabled_atms().clone(),
             unblocked: unblocked
                 .filter(|clients| !state.blocks().contains_key(clients))
                 .collect(),
@@ -389,6 +392,9 @@ impl State {
         let availability = health.availability(catalog);
         self.homes
             .merge_homes(availability, merge.homes, merge.homes_version);
+        self.roster
+            .disabled_atms
+            .retain(|name, _| !merge.enabled_atms.contains(name));
         for clients in &merge.unblocked {
             self.access.blocks.remove(clients);
         }

@@ -81,6 +81,9 @@ pub struct Observation<'a> {
     /// True once this process is registered in the replicated state.
     pub is_registered: bool,
     pub is_stopping: bool,
+    /// True while an operator asks this ATM to enable itself without a quorum. It may then take
+    /// over although it is disabled.
+    pub is_enabling: bool,
     /// True if flushing the Raft log is taking too long.
     pub is_disk_stalled: bool,
     /// `None` on a witness, which has no packet port.

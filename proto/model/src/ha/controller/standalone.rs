@@ -11,6 +11,7 @@ use crate::command::{Control, Response};
 use crate::ha::failover::Timeline;
 use crate::ha::tie_breaker::{self, Beacon, Change, Observation, TieBreakerRules, next_epoch};
 use crate::ids::Epoch;
+use crate::state::{Ineligibility, State};
 
 /// The state is forked if entries are pending and none is applied for this long. In a two-ATM
 /// cluster, this happens if either disk hangs.
@@ -69,8 +70,7 @@ impl Standalone {
             self.progress = (seen.applied, now);
         }
         // Until this process has registered, only a fork shows whether this ATM is still disabled.
-        let is_barred = (seen.is_registered || cx.is_forked())
-            && cx.state().ineligibility(&cx.settings.name).is_some();
+        let is_barred = (seen.is_registered || cx.is_forked()) && is_barred(cx, cx.state());
         let last = cx.state().leader_epoch();
         let observation = Observation {
             tie_breaker: link.tie_breaker,
@@ -150,11 +150,20 @@ impl Standalone {
     }
 }
 
+/// Returns true if `state` forbids this ATM to take over, and no operator is enabling it.
+fn is_barred(cx: &Context<'_>, state: &State) -> bool {
+    match state.ineligibility(&cx.settings.name) {
+        Some(Ineligibility::Witness) => true,
+        Some(Ineligibility::Disabled(_)) => !cx.seen.is_enabling,
+        None => false,
+    }
+}
+
 /// Returns the epoch for a takeover, or `None` if the fork shows that this ATM must not serve.
 fn choose_epoch(cx: &Context<'_>) -> Option<Epoch> {
     let (fork, members, name) = (cx.seen.fork?, cx.seen.members, &cx.settings.name);
     let position = members.iter().position(|it| it.id == cx.settings.me)?;
     let used = fork.last_epoch().max(cx.leases.leader.used_epoch());
-    let is_eligible = cx.pool.atms.contains(name) && fork.ineligibility(name).is_none();
+    let is_eligible = cx.pool.atms.contains(name) && !is_barred(cx, fork);
     is_eligible.then(|| next_epoch(used, position as u64, members.len() as u64))
 }

@@ -79,6 +79,7 @@ impl Rig {
                 fitness: members[0].fitness.as_ref().unwrap(),
                 is_registered: true,
                 is_stopping: false,
+                is_enabling: false,
                 is_disk_stalled: false,
                 link: Some(Link::default()),
             };

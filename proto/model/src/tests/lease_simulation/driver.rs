@@ -76,6 +76,7 @@ impl World {
             fitness: process.members[me].fitness.as_ref().unwrap(),
             is_registered: process.is_registered,
             is_stopping: process.is_stopping,
+            is_enabling: false,
             is_disk_stalled: true_now < host.disk_hangs_until,
             link: Some(Link {
                 is_configured: is_pair,

@@ -229,6 +229,36 @@ fn saved_orders_are_restored_only_until_the_group_moves_on() {
 }
 
 #[test]
+fn an_atm_that_is_enabled_in_a_fork_stays_so_after_a_restart_and_the_merge() {
+    const ATM: &str = "10.0.0.2";
+    let set = |enabled| {
+        Command::Control(Control::SetAtmState {
+            name: ATM.into(),
+            enabled,
+            by: "root".into(),
+            at_ms: 1,
+        })
+    };
+    let mut group = configured();
+    let pair = FILE.replace(
+        " NumConnections",
+        &format!(" AddAtm {ATM}\n NumConnections"),
+    );
+    group.apply(Command::Control(
+        Control::apply_text(&pair, BTreeMap::new(), None, "root").unwrap(),
+    ));
+    assert_eq!(group.apply(set(false)), Response::Noted(true));
+    let mut fork = Fork::new(group.clone());
+    assert_eq!(fork.apply(set(true), &group), Response::Noted(true));
+
+    let mut restarted = Fork::new(group.clone());
+    assert!(restarted.restore(&fork.saved()));
+    assert_eq!(restarted.state(), fork.state());
+    merge(&mut restarted, &mut group, &[]);
+    assert_eq!(group.ineligibility(ATM), None);
+}
+
+#[test]
 fn a_fork_follows_its_owner_into_the_next_epoch_of_the_group() {
     let mut group = configured();
     let mut fork = Fork::new(group.clone());
