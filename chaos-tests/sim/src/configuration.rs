@@ -304,7 +304,8 @@ impl Pool {
         text.push_str("EndVirtualHost\n");
     }
 
-    /// Returns the ATM that a virtual host prefers in the version with `value`.
+    /// Returns the ATM to name in a virtual host's `prefer=`. If preferences rotate, it changes
+    /// with every fourth `value`.
     fn preferred(&self, host: usize, value: u64) -> IpAddr {
         let round = if self.rotates { value / 4 } else { 0 };
         let is_meant = |atm: &usize| ![self.out, self.shape.witness()].contains(&Some(*atm));

@@ -108,7 +108,7 @@ impl Group {
         Ok(Self { hierarchy, dir })
     }
 
-    /// Limits the group to `thousandths` of one CPU, at least 10.
+    /// Limits the group to `thousandths` of one CPU. Values below 10 are raised to 10.
     pub fn limit_cpu(&self, thousandths: u32) -> Result<(), InjectorError> {
         let quota = PERIOD_US * u64::from(thousandths.max(10)) / 1000;
         match &self.hierarchy {

@@ -78,7 +78,7 @@ pub enum Bug {
     GrantAfterRevoke,
     /// An address gets a new owner before the previous owner has released it.
     MoveWithoutBarrier,
-    /// A version of the homes counts as known before every ATM has reported it.
+    /// A version of the homes counts as installed everywhere before every ATM has reported it.
     KnownAtOnce,
     /// A first packet is sent to its home without a record, although the next server set gives the
     /// connection a different home.

@@ -19,13 +19,13 @@ const LONGEST_MS: [u64; 2] = [4000, 700];
 const CHURN_LEAD_MS: u64 = 500;
 
 impl Schedule {
-    /// Generates faults that start in `times_ms`. It draws these features:
+    /// Generates faults that start in `times_ms`. A run can pin each of these features:
     ///
-    /// - `faults`: the kinds, with plus signs
+    /// - `faults`: the kinds of fault, separated by `+`
     /// - `pace`: whether faults overlap, or come one at a time
-    /// - `churn`: whether servers and clients come and go around each fault
-    /// - `onset`: whether the first half of the run has only that churn. A crash leaves orphans,
-    ///   and then the homes do not change for the longest silence.
+    /// - `churn`: whether servers and clients are added and removed around each fault
+    /// - `onset`: whether faults start only in the second half of the run. This lets server changes
+    ///   take effect first, because a crash freezes the homes until its orphans have timed out.
     pub(crate) fn draw(
         draws: &mut Draws<'_>,
         shape: &Shape,

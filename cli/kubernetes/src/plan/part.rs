@@ -14,7 +14,7 @@ pub(crate) struct Part {
     pub(super) name: String,
     version: u64,
     pub(super) ranges: Vec<RangeInclusive<IpAddr>>,
-    /// The networks of servers, and whether each allows NAT.
+    /// The networks from which this part may take servers, each with whether it allows NAT.
     pub(super) networks: Vec<(IpNet, bool)>,
     /// Set if all ATMs forward at once, which rules out NAT and sticky clients.
     pub(super) is_all_active: bool,

@@ -80,12 +80,12 @@ impl Candidate<'_> {
     pub(super) fn outranks(&self, other: &Self, group: &AddressGroup, is_serving: bool) -> bool {
         // Ignore partial faults that both ATMs have. For example, dead servers must not keep a
         // floating address on a failed host.
-        let is_ecmp = |need: Need| need.is_partial() && self.lacks(need) && other.lacks(need);
+        let is_shared = |need: Need| need.is_partial() && self.lacks(need) && other.lacks(need);
         let theirs = match is_serving {
-            true => other.presumed(group, is_ecmp),
-            false => other.proven(group, is_ecmp),
+            true => other.presumed(group, is_shared),
+            false => other.proven(group, is_shared),
         };
-        self.proven(group, is_ecmp) > theirs
+        self.proven(group, is_shared) > theirs
     }
 
     /// Returns true if this ATM should announce the ECMP `group`: it is not leaving, and none of

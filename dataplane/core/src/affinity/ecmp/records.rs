@@ -157,7 +157,8 @@ impl Ecmp {
     }
 
     /// Makes a new request for a pending connection, or abandons the connection. Refuses the client
-    /// if `has_no_record` is set and no record can be created.
+    /// if no server is available, or if the connection needs an existing record and `has_no_record`
+    /// says that there is none.
     fn decide_again(
         &mut self,
         cx: &mut Context<'_>,

@@ -290,8 +290,8 @@ impl Supervisor {
         })
     }
 
-    /// Returns a `HomesInstalled` command for the latest version of the homes that every ATM with an open
-    /// lease has reported, unless that version is already recorded.
+    /// Returns a `HomesInstalled` command for the latest version of the homes that every ATM with
+    /// an open lease has reported, unless that version is already recorded.
     fn known(&self, state: &State, epoch: Epoch) -> Option<Control> {
         state.leases().ownerships().find(|(_, it)| it.is_ecmp)?;
         let last = state.homes.last_version;
