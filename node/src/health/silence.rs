@@ -4,7 +4,7 @@
 //! interface. If other hosts reply, the fault is elsewhere and this ATM only warns. If no host
 //! replies, the interface is down.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dataplane_core::Silence;
 use model::ha::tie_breaker::BEACON_VALIDITY;
@@ -17,6 +17,10 @@ use crate::forwarding::dataplane::Dataplane;
 /// withdrawn. It spans more than one round of probes.
 const CHECKS: u32 = 3;
 
+/// The number of consecutive self-checks in which an ATM must be running before its silence counts.
+/// After a partition heals, the dataplane reports the old silence for up to two rounds of probes.
+const RUNNING_CHECKS: u32 = 6;
+
 /// The state of one ATM's interfaces across self-checks.
 #[derive(Debug, Default)]
 pub(super) struct SilenceCheck {
@@ -25,6 +29,8 @@ pub(super) struct SilenceCheck {
     contradicted: u32,
     /// The number of consecutive self-checks that produced a warning.
     warned: u32,
+    /// The number of consecutive self-checks in which each other ATM was running, by node ID.
+    running: BTreeMap<u64, u32>,
 }
 
 impl SilenceCheck {
@@ -60,9 +66,14 @@ impl SilenceCheck {
                     }
                 }
             }
+        } else {
+            running.extend(reached);
         }
+        let checks = |atm| self.running.get(&atm).map_or(1, |it| it.saturating_add(1));
+        self.running = running.into_iter().map(|atm| (atm, checks(atm))).collect();
         let is_down = |(_, silence): &(&str, Silence)| {
-            silence.is_total && running.iter().any(|atm| is_silent(node, silence, *atm))
+            let mut steady = self.running.iter().filter(|(_, it)| **it >= RUNNING_CHECKS);
+            silence.is_total && steady.any(|(atm, _)| is_silent(node, silence, *atm))
         };
         let fault = dataplane.silences().into_iter().rfind(is_down);
         let fault = fault.map(|(interface, _)| {

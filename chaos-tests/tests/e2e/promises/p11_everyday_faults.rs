@@ -1,6 +1,7 @@
 //! Routine faults cause no outage: a lost link, a restarting network manager, an edited file.
 
 use std::fs;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
@@ -79,6 +80,24 @@ fn an_atm_that_cannot_reach_clients_switches_over() {
         status.atms.iter().all(|atm| atm.fault.is_empty())
     });
     assert_survived(&cluster, lines);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_atm_does_not_blame_its_interface_for_a_partition_that_has_healed() {
+    require_lab!();
+    let cluster = Cluster::start().unwrap();
+    let (_, backup) = active_and_backup(&cluster);
+    // The result depends on when the link heals within a round of probes.
+    for cut_ms in [8000, 9300, 10_600] {
+        cluster.lab().inject(Fault::CUT, &backup).unwrap();
+        thread::sleep(Duration::from_millis(cut_ms));
+        cluster.lab().heal_link(&backup).unwrap();
+        thread::sleep(Duration::from_secs(4));
+        cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    }
+    let log = cluster.log(&backup).unwrap();
+    assert!(!log.contains("receives nothing"), "{log}");
 }
 
 /// keepalived's `virtual_routes` often make the VIP the source address for a whole network.
@@ -317,7 +336,7 @@ fn the_log_stands_still_while_an_atm_hears_nothing(cluster: &Cluster) {
     });
     let index = || cluster.status(&active).unwrap().applied_index;
     let before = index();
-    std::thread::sleep(WHILE);
+    thread::sleep(WHILE);
     // The ATM asks to be registered four times a second, which must not grow the log.
     let written = index() - before;
     assert!(written < 8, "{written} entries in {WHILE:?}");
