@@ -245,13 +245,16 @@ impl Leadership {
         self.failover.complete(result, cx.now);
     }
 
-    /// Ends a switchover when a later epoch has begun, or at its deadline.
+    /// Ends a switchover when a later epoch has begun, at its deadline, or when this ATM has been
+    /// elected again because the successor's election failed.
     fn look_for_successor(&mut self, cx: &mut Context<'_>) {
         let Some(Awaited::Successor(epoch, deadline)) = self.awaited else {
             return;
         };
-        let later = cx.state().leader_epoch().filter(|it| it.epoch > epoch);
-        if later.is_some() || cx.now >= deadline {
+        let latest = cx.state().leader_epoch();
+        let is_reelected = cx.seen.leading > latest.map(|it| it.term);
+        let later = latest.filter(|it| it.epoch > epoch);
+        if later.is_some() || is_reelected || cx.now >= deadline {
             let later = later.map(|it| (it.epoch, it.name.clone()));
             self.failover
                 .complete(ActionResult::Successor(later), cx.now);

@@ -20,6 +20,7 @@ struct Rig {
     controller: Controller,
     leases: Leases,
     state: State,
+    term: Term,
     now: Instant,
 }
 
@@ -43,6 +44,7 @@ impl Rig {
             controller,
             leases,
             state,
+            term: 1,
             now,
         }
     }
@@ -65,7 +67,7 @@ impl Rig {
         for _ in 0..200 {
             self.now = self.now + TICK;
             for (id, _) in (1..).zip(atms.chars()).filter(|(_, atm)| *atm != 'd') {
-                let round = self.leases.leader.start_round(1, self.now);
+                let round = self.leases.leader.start_round(self.term, self.now);
                 self.leases.leader.round_acknowledged(round, NodeId(id));
                 self.leases.round_synced(NodeId(id), self.now);
             }
@@ -74,7 +76,7 @@ impl Rig {
                 applied: 0,
                 fork: None,
                 last_index: 0,
-                leading: Some(1),
+                leading: Some(self.term),
                 members: &members,
                 fitness: members[0].fitness.as_ref().unwrap(),
                 is_registered: true,
@@ -127,6 +129,18 @@ fn a_requested_switchover_goes_to_the_fittest_atm_or_changes_nothing() {
         assert_eq!(rig.run(atms, Some(request)), expected, "{atms}");
         assert_eq!(rig.controller.active().is_some(), expected.is_err());
     }
+}
+
+#[test]
+fn an_atm_that_is_elected_again_during_a_switchover_serves_again() {
+    let mut rig = Rig::new();
+    assert_eq!(rig.run("+++", None), Ok(1));
+    let (to, why) = (None, String::new());
+    let request = Event::Switchover(SwitchoverRequest { to, why });
+    assert_eq!(rig.run("+++", Some(request)), Ok(2));
+    rig.term = 3;
+    let transferred = Event::Done(Task::Leadership, Ok(Outcome::Done));
+    assert_eq!(rig.run("+d+", Some(transferred)), Ok(1));
 }
 
 #[test]
