@@ -10,14 +10,14 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use model::ha::fitness::Need;
+use model::ha::fitness::{Fitness, Need};
 use proto::peer::v1;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tonic::Status;
 
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::HelloPurpose;
+use crate::cluster::peer::local_node::{HelloPurpose, address_from, address_to};
 use crate::cluster::peer::peers::{HelloResults, PeerClient};
 
 /// The interval between two queries of a peer that reports no change.
@@ -30,7 +30,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const REACHED_FOR: Duration = Duration::from_millis(2500);
 
 /// Maps each `Need` to its protobuf value.
-const NEEDS: [(Need, v1::fault::Need); 13] = [
+const NEEDS: [(Need, v1::fault::Need); 16] = [
     (Need::Permission, v1::fault::Need::Permission),
     (Need::Ipv4, v1::fault::Need::Ipv4),
     (Need::Link, v1::fault::Need::Link),
@@ -44,6 +44,9 @@ const NEEDS: [(Need, v1::fault::Need); 13] = [
     (Need::Running, v1::fault::Need::Running),
     (Need::Checked, v1::fault::Need::Checked),
     (Need::Bgp, v1::fault::Need::Bgp),
+    (Need::LowLoss, v1::fault::Need::LowLoss),
+    (Need::AllServers, v1::fault::Need::AllServers),
+    (Need::FastDisk, v1::fault::Need::FastDisk),
 ];
 
 /// The replies of the other members of this cluster, by name.
@@ -177,22 +180,38 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
-/// Converts this ATM's faults for a Hello response.
-pub(crate) fn faults_to(mut faults: BTreeMap<Need, String>) -> Vec<v1::Fault> {
-    let convert = |(need, code): (Need, v1::fault::Need)| {
-        let (why, need) = (faults.remove(&need)?, code.into());
-        Some(v1::Fault { need, why })
-    };
-    NEEDS.into_iter().filter_map(convert).collect()
+/// Writes this ATM's fitness into a Hello response, except for the tracked checks.
+pub(crate) fn write_fitness(mut fitness: Fitness, reply: &mut v1::HelloResponse) {
+    for (need, code) in NEEDS.map(|(need, code)| (need, code.into())) {
+        let why = fitness.faults.remove(&need);
+        reply
+            .faults
+            .extend(why.map(|why| v1::Fault { need: code, why }));
+        reply
+            .doubts
+            .extend(fitness.unproven.contains(&need).then_some(code));
+    }
+    reply.impaired_addresses = fitness.impaired.iter().map(address_to).collect();
 }
 
-/// Converts the faults in a Hello response. An unknown `Need` counts as a failed tracked check.
-pub(crate) fn faults_from(faults: &[v1::Fault]) -> BTreeMap<Need, String> {
-    let convert = |fault: &v1::Fault| {
-        let known = NEEDS.iter().find(|(_, code)| *code == fault.need());
-        (known.map_or(Need::Tracked, |it| it.0), fault.why.clone())
+/// Reads the fitness in a Hello response, except for the tracked checks. An unknown `Need` counts
+/// as a tracked check.
+pub(crate) fn read_fitness(reply: &v1::HelloResponse) -> Fitness {
+    let need = |code: i32| {
+        let known = NEEDS.iter().find(|(_, known)| i32::from(*known) == code);
+        known.map_or(Need::Tracked, |it| it.0)
     };
-    faults.iter().map(convert).collect()
+    let faults = reply.faults.iter();
+    Fitness {
+        faults: faults.map(|it| (need(it.need), it.why.clone())).collect(),
+        unproven: reply.doubts.iter().copied().map(need).collect(),
+        impaired: reply
+            .impaired_addresses
+            .iter()
+            .filter_map(address_from)
+            .collect(),
+        ..Fitness::default()
+    }
 }
 
 #[cfg(test)]

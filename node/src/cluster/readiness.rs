@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use model::ha::fitness::Fitness;
 pub(crate) use model::ha::fitness::Need;
 use model::planted::{self, Bug};
 use parking_lot::{Mutex, MutexGuard};
@@ -29,6 +30,16 @@ pub(crate) struct Warning {
     pub(crate) text: String,
 }
 
+/// The result of measuring one of [`Need::DEGRADATIONS`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Quality {
+    Good,
+    /// The first results are bad. The ATM keeps its addresses, but gets none from a degraded ATM.
+    Doubtful,
+    /// Holds the warning for operators.
+    Degraded(String),
+}
+
 /// The unmet requirements and notices of this ATM. All subsystems report to one instance.
 #[derive(Debug, Default)]
 pub(crate) struct Readiness(Mutex<ReadinessState>);
@@ -36,6 +47,10 @@ pub(crate) struct Readiness(Mutex<ReadinessState>);
 #[derive(Debug, Default)]
 struct ReadinessState {
     faults: BTreeMap<Need, String>,
+    /// The latest measurements. A missing one is [`Quality::Good`].
+    qualities: BTreeMap<Need, Quality>,
+    /// The VIPs to which the quality of [`Need::AllServers`] applies.
+    impaired: BTreeSet<IpAddr>,
     tracked: watch::Sender<Vec<TrackedCheck>>,
     changes: watch::Sender<()>,
     /// Notices for operators, keyed by topic.
@@ -59,9 +74,43 @@ impl Readiness {
         found.map(|(need, why)| (*need, why.clone()))
     }
 
-    /// Returns all unmet requirements, each with its reason.
-    pub(crate) fn faults(&self) -> BTreeMap<Need, String> {
-        self.lock().faults.clone()
+    /// Returns the faults and the measurements, without the tracked checks.
+    pub(crate) fn fitness(&self) -> Fitness {
+        let state = self.lock();
+        let mut fitness = Fitness {
+            faults: state.faults.clone(),
+            impaired: state.impaired.clone(),
+            ..Fitness::default()
+        };
+        for (need, quality) in &state.qualities {
+            match quality {
+                Quality::Good => {}
+                Quality::Doubtful => fitness.unproven.extend([*need]),
+                Quality::Degraded(why) => fitness.faults.extend([(*need, why.clone())]),
+            }
+        }
+        fitness
+    }
+
+    /// Records a measurement. A degradation is a warning on `topic` and not a
+    /// [`fault`](Self::fault), because the ATM still serves.
+    pub(crate) fn set_quality(&self, need: Need, topic: &str, quality: Quality) {
+        let warning = match &quality {
+            Quality::Good | Quality::Doubtful => None,
+            Quality::Degraded(why) => Some(why.clone()),
+        };
+        self.notice(topic, warning.into_iter().collect());
+        let mut state = self.lock();
+        if *state.qualities.get(&need).unwrap_or(&Quality::Good) != quality {
+            state.qualities.insert(need, quality);
+            state.changes.send_replace(());
+        }
+    }
+
+    /// Sets the VIPs of the servers that only this ATM fails to reach. Call this before
+    /// [`Self::set_quality`].
+    pub(crate) fn set_impaired(&self, vips: BTreeSet<IpAddr>) {
+        self.lock().impaired = vips;
     }
 
     /// Subscribes to the changes of this ATM's fitness.
@@ -255,6 +304,25 @@ mod tests {
         assert_eq!(readiness.vote_fault(), None);
         readiness.set_fault(Need::Disk, Some("it hangs".to_owned()));
         assert_eq!(readiness.vote_fault().as_deref(), Some("it hangs"));
+    }
+
+    #[test]
+    fn a_degradation_is_a_warning_and_no_fault() {
+        let readiness = Readiness::default();
+        for (quality, doubts, warnings) in [
+            (Quality::Doubtful, 1, 0),
+            (Quality::Degraded("it is slow".to_owned()), 0, 1),
+            (Quality::Good, 0, 0),
+        ] {
+            readiness.set_quality(Need::FastDisk, "disk", quality);
+            let fitness = readiness.fitness();
+            assert_eq!(
+                (fitness.unproven.len(), fitness.faults.len()),
+                (doubts, warnings)
+            );
+            assert_eq!(readiness.warnings("atm1").len(), warnings);
+            assert_eq!(readiness.fault(), None);
+        }
     }
 
     #[test]

@@ -3,7 +3,6 @@
 //!
 //! Invariant: the controller makes all decisions, and its loop never blocks on an action.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -27,7 +26,7 @@ use tracing::{debug, warn};
 use super::link::Survey;
 use super::reports::Reporter;
 use crate::cluster::Node;
-use crate::cluster::peer_table::faults_from;
+use crate::cluster::peer_table::read_fitness;
 use crate::cluster::raft::plausible::Known;
 use crate::cluster::raft::{StoredMembership, voters};
 use crate::cluster_file::ClusterFile;
@@ -189,8 +188,8 @@ impl Driver {
         let (checks, bgp) = (local.readiness.tracked(), local.bgp());
         // Require each peer to pass this ATM's tracked checks too, because the peer may not have
         // the latest configuration yet.
-        let describe = |faults, theirs: &[v1::TrackedCheck], session: Option<&v1::BgpSession>| {
-            let mut fitness = fitness_from(faults, theirs);
+        let describe = |fitness, theirs: &[v1::TrackedCheck], session: Option<&v1::BgpSession>| {
+            let mut fitness = with_checks(fitness, theirs);
             let mut of_pool = checks.iter().chain(theirs).filter(|it| it.is_of_pool());
             if !of_pool.all(|it| fitness.check(&it.name).passes) {
                 fitness.unproven.insert(Need::Tracked);
@@ -200,12 +199,12 @@ impl Driver {
             }
             fitness
         };
-        let own = describe(local.readiness.faults(), &checks, bgp.as_ref());
+        let own = describe(local.readiness.fitness(), &checks, bgp.as_ref());
         let (statuses, suspected) = (local.peer_table.statuses(), self.health.suspected());
         let members = membership.nodes().map(|(id, atm)| {
             let (status, id) = (statuses.iter().find(|it| it.node == *id), NodeId(*id));
             let fitness = status.map(|it| {
-                let mut fitness = describe(faults_from(&it.faults), &it.tracked, it.bgp.as_ref());
+                let mut fitness = describe(read_fitness(it), &it.tracked, it.bgp.as_ref());
                 // Count an ATM as unproven if it seems unable to reach the servers. It may not have
                 // noticed the fault itself yet.
                 fitness
@@ -254,7 +253,7 @@ pub(super) fn matched(metrics: &Known, member: u64) -> Option<u64> {
     )
 }
 
-fn fitness_from(faults: BTreeMap<Need, String>, checks: &[v1::TrackedCheck]) -> Fitness {
+fn with_checks(fitness: Fitness, checks: &[v1::TrackedCheck]) -> Fitness {
     let convert = |check: &v1::TrackedCheck| Check {
         passes: check.passes(),
         is_down: check.is_down(),
@@ -263,9 +262,8 @@ fn fitness_from(faults: BTreeMap<Need, String>, checks: &[v1::TrackedCheck]) -> 
     };
     let checks = checks.iter().map(|it| (it.name.clone(), convert(it)));
     Fitness {
-        faults,
         checks: checks.collect(),
-        ..Fitness::default()
+        ..fitness
     }
 }
 

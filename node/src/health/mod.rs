@@ -6,6 +6,7 @@
 //! replicated, as are the script runs that they trigger.
 
 mod check;
+mod dissent;
 mod error;
 pub(crate) mod passive;
 mod ping;
@@ -27,7 +28,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
 use model::health::judge::{CheckReport, Judge, Majority, REPORT_INTERVAL};
 use model::health::role_votes::RoleVotes;
-use model::health::{CheckPlan, CheckTarget, EventKind, HOST, HealthVerdict, ScriptStep};
+use model::health::{CheckPlan, CheckTarget, EventKind, HealthVerdict, ScriptStep};
 use model::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
@@ -41,6 +42,7 @@ use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
+use dissent::Dissent;
 use error::Reason;
 use prober::Prober;
 use reports::{PeerReport, from_wire};
@@ -157,6 +159,7 @@ struct HealthTask {
     isolated_since: Option<tokio::time::Instant>,
     /// True if no server has responded for a long time, or servers respond only to other ATMs.
     is_isolated: bool,
+    dissent: Dissent,
     /// The generation of the configuration that the checks follow.
     generation: Option<u64>,
     /// The inputs of the checks, and the generation in which they last changed.
@@ -205,6 +208,7 @@ pub(crate) async fn run(
         fresh_for: BTreeMap::new(),
         isolated_since: None,
         is_isolated: false,
+        dissent: Dissent::default(),
         generation: None,
         plan: None,
         version: None,
@@ -365,6 +369,8 @@ impl HealthTask {
         let is_isolated = self.prober.sees_all_down() && self.is_isolated;
         let why = is_isolated.then(|| "no server answers it".to_owned());
         self.node.local.readiness.set_fault(Need::Servers, why);
+        self.dissent
+            .publish(&self.node, &self.prober, &self.fresh_for);
         let mut reasons = BTreeMap::<&Reason, Vec<&CheckTarget>>::new();
         for (target, reason) in self.prober.unable() {
             reasons.entry(reason).or_default().push(target);
@@ -377,12 +383,7 @@ impl HealthTask {
         });
         let notices = self.node.read(|state| {
             let notice = |(reason, targets): (&Reason, Vec<&CheckTarget>)| {
-                let first = targets.first()?;
-                let server = &state.servers().get(&first.server)?.name;
-                let what = match first.service.as_str() {
-                    HOST => server.clone(),
-                    service => format!("{service} on {server}"),
-                };
+                let what = dissent::describe(state, targets.first()?);
                 let more = match targets.len() - 1 {
                     0 => String::new(),
                     more => format!(" and {more} more"),

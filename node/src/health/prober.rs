@@ -214,6 +214,13 @@ impl Prober {
         statuses.peek().is_some() && !statuses.any(|is_up| is_up)
     }
 
+    /// Returns the targets that are down for this ATM, each with the cause of its latest failure.
+    pub(super) fn failures(&self) -> impl Iterator<Item = (&CheckTarget, Option<&Reason>)> {
+        let found = self.found.iter();
+        let down = found.filter(|(_, it)| it.was_started() && it.streak.up() == Some(false));
+        down.map(|(target, it)| (target, it.reason.as_ref()))
+    }
+
     /// Returns the error, if any, that forces this ATM to check servers at their own addresses
     /// instead of at a VIP.
     pub(super) fn probe_path_error(&self) -> Option<String> {

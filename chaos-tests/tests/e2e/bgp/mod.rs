@@ -1,6 +1,7 @@
 //! `announce=bgp` in the routed lab: every host has a network of its own, and the ATMs run the
 //! packaged configurations of BIRD or FRR. The routes are read from the router's kernel.
 
+mod degraded;
 mod draining;
 mod ecmp;
 mod failover;

@@ -111,27 +111,32 @@ pub(crate) enum HelloPurpose {
     Rejoin(u64),
 }
 
+pub(crate) fn address_to(address: &IpAddr) -> Bytes {
+    match address {
+        IpAddr::V4(v4) => Bytes::copy_from_slice(&v4.octets()),
+        IpAddr::V6(v6) => Bytes::copy_from_slice(&v6.octets()),
+    }
+}
+
+/// Returns `None` unless there are 4 or 16 bytes.
+pub(crate) fn address_from(bytes: &Bytes) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from))
+        .ok()
+}
+
 fn iface_to(iface: &IfaceEntry) -> v1::Interface {
-    let addresses = iface.addresses.iter().map(|address| match address {
-        IpAddr::V4(v4) => v4.octets().to_vec(),
-        IpAddr::V6(v6) => v6.octets().to_vec(),
-    });
     v1::Interface {
         interface: iface.interface.clone(),
-        addresses: addresses.map(Bytes::from).collect(),
+        addresses: iface.addresses.iter().map(address_to).collect(),
     }
 }
 
 /// Converts an interface from protobuf, skipping addresses of invalid length.
 fn iface_from(iface: v1::Interface) -> IfaceEntry {
-    let addresses = iface.addresses.iter().filter_map(|bytes| {
-        let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
-        v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from))
-            .ok()
-    });
     IfaceEntry {
         interface: iface.interface,
-        addresses: addresses.collect(),
+        addresses: iface.addresses.iter().filter_map(address_from).collect(),
     }
 }
 
@@ -527,13 +532,15 @@ impl HelloHandler for LocalNode {
                 fault: self.readiness.fault().unwrap_or_default(),
                 vote_fault: self.vote_fault().unwrap_or_default(),
                 reached: self.peer_table.reached(),
-                faults: peer_table::faults_to(self.readiness.faults()),
                 is_stopping: self.stops.is_own(),
                 hears_tie_breaker,
                 warnings: notices.iter().flat_map(|_| self.warnings()).collect(),
                 notices: notices.unwrap_or_default(),
                 ..Default::default()
             };
+            if is_authorized {
+                peer_table::write_fitness(self.readiness.fitness(), &mut reply);
+            }
             let Some(part) = self.participation.get() else {
                 // A start count above 1 means that this directory belongs to a member, so a new
                 // cluster must not include it. The same holds for a damaged directory.

@@ -1,6 +1,9 @@
 //! An ATM's self-assessment of whether it can serve clients.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::address_groups::AddressGroup;
 
 /// The fitness of one ATM. A requirement or check can be undecided just after startup, or when it
 /// starts failing. The ATM then keeps its addresses but gets no new ones.
@@ -12,6 +15,8 @@ pub struct Fitness {
     pub unproven: BTreeSet<Need>,
     /// The tracked checks, by name.
     pub checks: BTreeMap<String, Check>,
+    /// The VIPs for which [`Need::AllServers`] is unmet or unconfirmed.
+    pub impaired: BTreeSet<IpAddr>,
 }
 
 /// The state of one `Track` line on one ATM.
@@ -35,6 +40,19 @@ impl Fitness {
     /// Returns the faults for which the ATM should give up its addresses.
     pub(super) fn failures(&self) -> impl Iterator<Item = (&Need, &String)> {
         self.faults.iter().filter(|(need, _)| need.is_failure())
+    }
+
+    /// Returns true if a fault prevents the ATM from serving, rather than only degrading it.
+    pub(super) fn is_broken(&self) -> bool {
+        self.faults.keys().any(|need| !need.is_degradation())
+    }
+
+    /// Returns false if it does not matter to `group` whether this ATM meets `need`. A group without
+    /// addresses stands for all of them.
+    pub(super) fn affects(&self, need: Need, group: &AddressGroup) -> bool {
+        need != Need::AllServers
+            || group.addresses.is_empty()
+            || !group.addresses.is_disjoint(&self.impaired)
     }
 
     /// Returns the state of a check, which is undecided if the ATM is not running it yet.
@@ -72,9 +90,24 @@ pub enum Need {
     Checked,
     /// The routing daemon accepts the routes.
     Bgp,
+    /// The interfaces lose few frames.
+    LowLoss,
+    /// Every server that the cluster considers up passes this ATM's checks.
+    AllServers,
+    /// The disk syncs quickly.
+    FastDisk,
 }
 
 impl Need {
+    /// The requirements without which an ATM serves badly, but still serves. The most serious comes
+    /// first.
+    pub const DEGRADATIONS: [Self; 3] = [Self::LowLoss, Self::AllServers, Self::FastDisk];
+
+    /// Returns true for the requirements in [`Self::DEGRADATIONS`].
+    pub fn is_degradation(self) -> bool {
+        Self::DEGRADATIONS.contains(&self)
+    }
+
     /// Returns true if not meeting this requirement is a failure. Other unmet requirements only
     /// prevent the ATM from becoming active.
     pub const fn is_failure(self) -> bool {

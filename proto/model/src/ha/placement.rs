@@ -14,6 +14,10 @@ use crate::ids::NodeId;
 /// ATM checks itself every 500 ms.
 const RECOVERY_GRACE: Duration = Duration::from_millis(600);
 
+/// Replaces [`RECOVERY_GRACE`] for an owner that is only degraded. Loss and latency are measured
+/// over several seconds, so the ATMs notice a recovery at different times.
+const DEGRADED_GRACE: Duration = Duration::from_secs(15);
+
 /// The reason for a move.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Reason {
@@ -23,6 +27,8 @@ pub(super) enum Reason {
     Leaving,
     #[error("the holder cannot serve clients: {0}")]
     Failed(String),
+    #[error("the holder is degraded: {0}")]
+    Degraded(String),
     #[error("the tracked check `{0}` fails on the holder")]
     CheckFails(String),
     #[error("it is preferred")]
@@ -41,7 +47,8 @@ struct Record {
     preemption: Preemption,
     /// True while the owner has a fault and no reachable ATM is fitter.
     is_stuck: bool,
-    grace_until: Instant,
+    /// The time at which another ATM became fitter than a stuck owner.
+    outranked_at: Option<Instant>,
 }
 
 impl Placement {
@@ -72,14 +79,22 @@ impl Placement {
         let was_stuck = std::mem::replace(&mut record.is_stuck, is_stuck);
         if let Some(better) = better {
             if was_stuck {
-                record.grace_until = now + RECOVERY_GRACE;
+                record.outranked_at = Some(now);
             }
-            return (owner.is_leaving || now >= record.grace_until).then_some((*better, defect?));
+            let grace = match defect {
+                Some(Reason::Leaving) => Duration::ZERO,
+                Some(Reason::Degraded(_)) => DEGRADED_GRACE,
+                _ => RECOVERY_GRACE,
+            };
+            let is_due = record.outranked_at.is_none_or(|at| now >= at + grace);
+            return is_due.then_some((*better, defect?));
         }
         // Without `Preempt`, only ATMs listed in `prefer=` may take addresses from a healthy owner.
         let mut preferred = preemption::preferred(&pool.for_group(group), owner.name).to_vec();
         preferred.retain(|name| pool.preempt.is_some() || group.prefer.contains(name));
-        let fit = ranked.iter().filter(|it| it.is_fit_for(group));
+        let is_as_fit =
+            |it: &&Candidate<'_>| it.is_fit_for(group) && !owner.outranks(it, group, false);
+        let fit = ranked.iter().filter(is_as_fit);
         let fit: Vec<String> = fit.map(|it| it.name.to_owned()).collect();
         let delay = pool.preempt.unwrap_or_default();
         let to = record.preemption.observe(&preferred, &fit, delay, now)?;
@@ -129,11 +144,12 @@ fn find_defect(owner: &Candidate<'_>, group: &AddressGroup) -> Option<Reason> {
     }
     let fitness = owner.fitness?;
     let check = group.tracks.iter().find(|it| fitness.check(it).is_down);
-    let failure = fitness
-        .failures()
-        .next()
-        .map(|(_, why)| Reason::Failed(why.clone()));
-    failure.or(check.cloned().map(Reason::CheckFails))
+    let mut failures = fitness.failures();
+    match failures.find(|(need, _)| fitness.affects(**need, group)) {
+        Some((need, why)) if !need.is_degradation() => Some(Reason::Failed(why.clone())),
+        Some((_, why)) if check.is_none() => Some(Reason::Degraded(why.clone())),
+        _ => check.cloned().map(Reason::CheckFails),
+    }
 }
 
 #[cfg(test)]
@@ -156,12 +172,20 @@ mod tests {
 
     /// Describes the ATMs `a`, `b` and `c`: `+` is fit, `c` fails the check, `n` has no verdict
     /// yet, `f` has a fault, `s` reaches no server, `F` is both `f` and `s`, `l` is leaving, `?` is
-    /// silent and `-` has no lease.
+    /// silent and `-` has no lease. `x` loses frames and `y` may do so, `d` has a slow disk, `D` is
+    /// both `f` and `d`, and `m` misses a server of the VIP 10.0.0.100.
     fn atms(states: &str) -> Vec<Candidate<'static>> {
         let all = (1..).zip(["a", "b", "c"]).zip(states.chars());
         let all = all.filter(|(_, state)| *state != '-');
         let atms = all.map(|((id, name), state)| {
-            let faults = [("fF", Need::Tracked), ("sF", Need::Servers)].into_iter();
+            let faults = [
+                ("fFD", Need::Tracked),
+                ("sF", Need::Servers),
+                ("x", Need::LowLoss),
+                ("m", Need::AllServers),
+                ("dD", Need::FastDisk),
+            ];
+            let faults = faults.into_iter();
             let faults = faults.filter(|(states, _)| states.contains(state));
             let check = Check {
                 passes: !"cn".contains(state),
@@ -171,6 +195,10 @@ mod tests {
             let fitness = Box::leak(Box::<Fitness>::default());
             fitness.faults = faults.map(|(_, need)| (need, String::new())).collect();
             fitness.checks.insert("t".to_owned(), check);
+            fitness
+                .unproven
+                .extend((state == 'y').then_some(Need::LowLoss));
+            fitness.impaired.insert([10, 0, 0, 100].into());
             Candidate {
                 id: NodeId(id),
                 name,
@@ -225,6 +253,16 @@ mod tests {
             ("b", "b", "sss", "b"),
             ("b", "b", "FFs", "c"),
             ("b", "b", "sfs", "b"),
+            ("b", "b", "+x+", "a"),
+            ("b", "b", "xxx", "b"),
+            ("b", "b", "yxy", "b"),
+            ("b", "b", "+y+", "b"),
+            ("b", "b", "mxd", "c"),
+            ("b", "b", "xfx", "a"),
+            ("b", "b", "fx?", "b"),
+            ("b", "b", "fDf", "b"),
+            ("b", "a", "+d+", "a"),
+            ("b", "a", "ddd", "b"),
         ] {
             let mut rig = Rig(Placement::default(), group(prefer), None);
             assert_eq!(
@@ -257,6 +295,25 @@ mod tests {
         assert_eq!(rig.step("a", "f+f", 6), "b");
         assert_eq!(rig.step("b", "?f?", 7), "b");
         assert_eq!(rig.step("b", "+f?", 7), "a");
+    }
+
+    #[test]
+    fn a_degraded_owner_has_longer_to_recover_unless_it_fails() {
+        for (states, second, next) in [("x+x", 19, "a"), ("x+x", 20, "b"), ("f+x", 6, "b")] {
+            let mut rig = Rig(Placement::default(), group(""), None);
+            assert_eq!(rig.step("a", "xxx", 0), "a");
+            assert_eq!(rig.step("a", "x+x", 5), "a");
+            assert_eq!(rig.step("a", states, second), next, "{states} at {second}");
+        }
+    }
+
+    #[test]
+    fn a_missing_server_moves_only_the_addresses_that_use_it() {
+        for (vip, next) in [(100, "b"), (101, "a")] {
+            let mut rig = Rig(Placement::default(), group(""), None);
+            rig.1.addresses.insert([10, 0, 0, vip].into());
+            assert_eq!(rig.step("a", "m++", 0), next);
+        }
     }
 
     #[test]

@@ -42,8 +42,8 @@ impl PoolOrder {
 }
 
 /// Sorts the candidates for `group`, best first. The criteria, in order, are: not leaving, able to
-/// serve some addresses, free of faults, and passing the group's checks. The configured order
-/// breaks ties.
+/// serve some addresses, free of faults, passing the group's checks, and least degraded. The
+/// configured order breaks ties.
 pub(super) fn rank<'a>(
     group: &AddressGroup,
     candidates: &[Candidate<'a>],
@@ -53,25 +53,26 @@ pub(super) fn rank<'a>(
     // The next leader must catch up first, so the ATM with the longest log takes over fastest.
     let goes_by_log = group.is_default() && pool.preempt.is_none();
     ranked.sort_by_key(|it| {
-        let [stays, is_fit, passes] = it.proven(group, |_| false);
-        let [_, serves_some, _] = it.proven(group, Need::is_partial);
+        let ([stays, is_fit, passes], quality) = it.proven(group, |_| false);
+        let ([_, serves_some, _], _) = it.proven(group, Need::is_partial);
         let fitness = [stays, serves_some, is_fit, passes, it.fitness.is_some()];
         let position = order.iter().position(|name| name == it.name);
         (
-            Reverse((fitness, it.matched.filter(|_| goes_by_log))),
+            Reverse((fitness, quality, it.matched.filter(|_| goes_by_log))),
             position.unwrap_or(usize::MAX),
         )
     });
     ranked
 }
 
-/// Whether an ATM is not leaving, has no fault, and passes a group's checks. Greater is better.
-type Score = [bool; 3];
+/// Whether an ATM is not leaving, has no fault, and passes a group's checks, followed by whether it
+/// meets each of [`Need::DEGRADATIONS`]. Greater is better.
+type Score = ([bool; 3], [bool; Need::DEGRADATIONS.len()]);
 
 impl Candidate<'_> {
-    /// Returns true if this ATM is known to be able to serve `group`.
+    /// Returns true if this ATM is known to be able to serve `group`, even if degraded.
     pub(super) fn is_fit_for(&self, group: &AddressGroup) -> bool {
-        self.proven(group, |_| false) == [true; 3]
+        self.proven(group, |_| false).0 == [true; 3]
     }
 
     /// Returns true if this ATM is known to be fitter for `group` than `other`. If `is_serving`,
@@ -101,16 +102,38 @@ impl Candidate<'_> {
 
     /// Returns the pessimistic score, which counts unknown results as failures.
     fn proven(&self, group: &AddressGroup, is_ignored: impl Fn(Need) -> bool) -> Score {
-        let is_fit = self.fitness.is_some_and(|it| it.lacks().all(is_ignored));
+        let unmet = self.fitness.into_iter().flat_map(Fitness::lacks);
+        let (is_fit, quality) = self.judge(group, unmet, is_ignored);
+        let is_fit = is_fit && self.fitness.is_some();
         let passes = |name: &String| self.fitness.is_some_and(|it| it.check(name).passes);
-        [!self.is_leaving, is_fit, group.tracks.iter().all(passes)]
+        let fitness = [!self.is_leaving, is_fit, group.tracks.iter().all(passes)];
+        (fitness, quality.map(|is_met| is_met && is_fit))
     }
 
     /// Returns the optimistic score, which counts unknown results as successes.
     fn presumed(&self, group: &AddressGroup, is_ignored: impl Fn(Need) -> bool) -> Score {
-        let mut failures = self.fitness.into_iter().flat_map(Fitness::failures);
-        let is_fit = failures.all(|(need, _)| is_ignored(*need));
+        let failures = self.fitness.into_iter().flat_map(Fitness::failures);
+        let (is_fit, quality) = self.judge(group, failures.map(|(need, _)| *need), is_ignored);
         let is_down = |name: &String| self.fitness.is_some_and(|it| it.check(name).is_down);
-        [!self.is_leaving, is_fit, !group.tracks.iter().any(is_down)]
+        let fitness = [!self.is_leaving, is_fit, !group.tracks.iter().any(is_down)];
+        (fitness, quality)
+    }
+
+    /// Returns whether the ATM can serve `group` despite the `unmet` requirements, and which of
+    /// [`Need::DEGRADATIONS`] it meets.
+    fn judge(
+        &self,
+        group: &AddressGroup,
+        unmet: impl Iterator<Item = Need>,
+        is_ignored: impl Fn(Need) -> bool,
+    ) -> (bool, [bool; Need::DEGRADATIONS.len()]) {
+        let affects = |need: &Need| self.fitness.is_some_and(|it| it.affects(*need, group));
+        let unmet = Vec::from_iter(unmet.filter(affects));
+        (
+            unmet
+                .iter()
+                .all(|it| it.is_degradation() || is_ignored(*it)),
+            Need::DEGRADATIONS.map(|need| !unmet.contains(&need)),
+        )
     }
 }

@@ -1,6 +1,6 @@
 //! Derives the check targets and their parameters from the current configuration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,6 +113,16 @@ impl PartialEq for CheckPlan {
 }
 
 impl Catalog {
+    /// Returns the VIPs whose clients depend on a check target.
+    pub fn vips_of(&self, target: &CheckTarget) -> BTreeSet<IpAddr> {
+        let groups = self.offers.groups_of(target.server);
+        let groups = groups.filter(|it| target.service == HOST || target.service == it.name);
+        match target.vip {
+            Some(vip) => BTreeSet::from([vip]),
+            None => groups.flat_map(|it| &it.vips).copied().collect(),
+        }
+    }
+
     /// Returns the inputs of [`targets`](Self::targets).
     #[must_use]
     pub fn check_plan(&self) -> CheckPlan {

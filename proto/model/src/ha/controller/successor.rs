@@ -160,7 +160,7 @@ impl Successors {
         let (to, why) = self
             .placement
             .choose(&group, me, &candidates, &cx.pool, cx.now)?;
-        if let Reason::Failed(why) = why {
+        if let Reason::Failed(why) | Reason::Degraded(why) = why {
             return (!planted::is(Bug::FaultKeepsRole)).then_some((to, Cause::Fault, why));
         }
         let why = "it preempts, as it comes earlier in AtmPool";
@@ -292,8 +292,11 @@ impl StepDown {
                 )
             },
         );
-        let is_fitter =
-            |it: &Candidate<'_>| it.is_fit_for(&group) || it.outranks(&own, &group, false);
+        // Two ATMs that are equally degraded must not pass the leadership back and forth.
+        let is_broken = must_go || cx.seen.fitness.is_broken();
+        let is_fitter = |it: &Candidate<'_>| {
+            (is_broken && it.is_fit_for(&group)) || it.outranks(&own, &group, false)
+        };
         let is_early = now < attempt.since + STEP_DOWN_TIMEOUT;
         let awaits_fitter = is_early && ranked.iter().any(is_fitter);
         // Check reachability: the top-ranked ATM may be the one whose failure caused the election.

@@ -50,8 +50,14 @@ impl Rig {
     }
 
     /// Runs for two seconds, or until a transfer or a refusal. In `atms`, `+` is fit, `f` is
-    /// faulty, `l` is a learner, and `d` is dead but listed as fit in the peer table.
+    /// faulty, `x` is degraded, `l` is a learner, and `d` is dead but listed as fit in the peer
+    /// table.
     fn run(&mut self, atms: &str, event: Option<Event>) -> Result<u64, SwitchoverError> {
+        let fault = |atm| match atm {
+            'f' => Some((Need::Link, String::new())),
+            'x' => Some((Need::LowLoss, String::new())),
+            _ => None,
+        };
         let members = (1..).zip(atms.chars()).map(|(id, atm)| Member {
             id: NodeId(id),
             name: name(id),
@@ -59,7 +65,7 @@ impl Rig {
             is_stopping: false,
             matched: Some(0),
             fitness: Some(Fitness {
-                faults: BTreeMap::from_iter((atm == 'f').then(|| (Need::Link, String::new()))),
+                faults: BTreeMap::from_iter(fault(atm)),
                 ..Fitness::default()
             }),
         });
@@ -145,7 +151,16 @@ fn an_atm_that_is_elected_again_during_a_switchover_serves_again() {
 
 #[test]
 fn a_new_leader_and_an_active_atm_with_a_fault_choose_the_same_successor() {
-    for (atms, expected) in [("+ff", 1), ("ff+", 3), ("fd+", 3), ("fdf", 1), ("flf", 1)] {
+    for (atms, expected) in [
+        ("+ff", 1),
+        ("ff+", 3),
+        ("fd+", 3),
+        ("fdf", 1),
+        ("flf", 1),
+        ("xx+", 3),
+        ("xxx", 1),
+        ("ffx", 3),
+    ] {
         assert_eq!(Rig::new().run(atms, None), Ok(expected), "new: {atms}");
         let mut rig = Rig::new();
         assert_eq!(rig.run("+++", None), Ok(1));
