@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use dataplane_core::{
     AwaitingFirewall, Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame,
-    Hop, IfaceId, Interface, LinkReplies, Load, MacAddr, OtherAtms, Outlier, Rank, Replacement,
-    Rival,
+    Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms, Outlier, Rank,
+    Replacement, Rival,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -172,6 +172,8 @@ pub(crate) struct OpenPort {
     pub(crate) received: u64,
     /// The time of the last probe, and the number of frames that the kernel had dropped by then.
     pub(crate) probed: (Instant, u64),
+    /// The loss that was last published in the statistics.
+    pub(crate) loss: Loss,
     pub(crate) opener: Opener,
 }
 
@@ -362,6 +364,10 @@ impl Engine {
     /// switch has hung or a port is in the wrong VLAN.
     fn probe_links(&mut self, now: Instant) {
         for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
+            let loss = self.forwarder.loss(iface);
+            if std::mem::replace(&mut port.loss, loss) != loss {
+                self.stats.set_loss(iface, loss);
+            }
             let (at, dropped_before) = port.probed;
             if now < at + PROBE_INTERVAL || !port.has_neighbours() {
                 continue;
@@ -371,7 +377,7 @@ impl Engine {
             let has_dropped = dropped != dropped_before;
             let silence = self
                 .forwarder
-                .probe_link(iface, has_dropped, &mut self.tx_queue);
+                .probe_link(iface, has_dropped, now, &mut self.tx_queue);
             self.stats.set_silence(iface, silence);
         }
     }

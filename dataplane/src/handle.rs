@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use dataplane_core::{
     AwaitingFirewall, DatagramKey, Forwarder, ForwardingTable, HashSeed, Hop, IfaceId, Interface,
-    Limits, LinkReplies, OtherAtms, Progress, Rank, Replacement,
+    Limits, LinkReplies, Loss, OtherAtms, Progress, Rank, Replacement,
 };
 use model::Instant;
 use model::connections::{ConnectionChange, ConnectionKey};
@@ -329,6 +329,7 @@ fn assemble(
             frames: 0,
             received: 0,
             probed: (Instant::BOOT, 0),
+            loss: Loss::Low,
             opener: Opener::new(wanted, config.port, interface),
         });
     }

@@ -1,8 +1,9 @@
 //! The engine's statistics, which any thread can read without a request to the engine.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dataplane_core::{IfaceId, Silence};
+use dataplane_core::{IfaceId, Loss, Silence};
 use model::Instant;
 use model::ids::Epoch;
 use parking_lot::Mutex;
@@ -17,6 +18,8 @@ pub struct Stats {
     /// The unresponsive ATMs, with at most one entry per interface. The engine takes this lock once
     /// a second per interface.
     silences: Mutex<Vec<Silence>>,
+    /// The frame loss of each interface. The engine takes this lock only when the loss changes.
+    losses: Mutex<BTreeMap<IfaceId, Loss>>,
     counts: [AtomicU64; Count::ALL.len()],
 }
 
@@ -120,6 +123,17 @@ impl Stats {
     pub fn silences(&self) -> Vec<Silence> {
         let silences = self.silences.lock();
         silences.clone()
+    }
+
+    /// Returns the interface with the highest frame loss, or `None` if none has been measured.
+    pub fn worst_loss(&self) -> Option<(IfaceId, Loss)> {
+        let losses = self.losses.lock();
+        let losses = losses.iter().map(|(iface, loss)| (*iface, *loss));
+        losses.max_by_key(|(_, loss)| *loss)
+    }
+
+    pub(crate) fn set_loss(&self, iface: IfaceId, loss: Loss) {
+        self.losses.lock().insert(iface, loss);
     }
 
     pub(crate) fn set_silence(&self, iface: IfaceId, silence: Option<Silence>) {

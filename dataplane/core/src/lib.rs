@@ -53,6 +53,7 @@ pub use model::ha::lease::Lease;
 pub use nat::five_tuple::{FiveTuple, readdress};
 pub use neighbour::atms::{Claimant, OtherAtms, Owners};
 pub use neighbour::ifaces::{Hop, IfaceId};
+pub use neighbour::loss::Loss;
 pub use neighbour::probe::Silence;
 pub use offload::ClusterAddresses;
 pub use offload::fast_path::{FastPath, FlowEntry, FlowKey};

@@ -11,8 +11,8 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use dataplane::{FirewallSpec, Gone, Handle, IfaceCounters, NatServer, ProbePath};
 use dataplane_core::{
-    AwaitingFirewall, ForwardingTable, Hop, IfaceId, Interface, NextHop, OtherAtms, Replacement,
-    Silence,
+    AwaitingFirewall, ForwardingTable, Hop, IfaceId, Interface, Loss, NextHop, OtherAtms,
+    Replacement, Silence,
 };
 use futures_util::future::BoxFuture;
 use model::connections::ConnectionChange;
@@ -291,6 +291,12 @@ impl Dataplane {
         };
         let silences = self.handle.stats().silences().into_iter();
         silences.filter_map(named).collect()
+    }
+
+    /// Returns the name of the interface that loses the most frames, and its loss.
+    pub(crate) fn worst_loss(&self) -> Option<(&str, Loss)> {
+        let (IfaceId(iface), loss) = self.handle.stats().worst_loss()?;
+        Some((self.interfaces.get(usize::from(iface))?, loss))
     }
 
     /// Returns a source address that the engine uses but that is no longer assigned to this host.

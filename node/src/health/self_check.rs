@@ -6,13 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use dataplane_core::Loss;
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1::HelloResponse;
 use tokio::time::MissedTickBehavior;
 
 use super::silence::SilenceCheck;
 use crate::cluster::Node;
-use crate::cluster::readiness::Need;
+use crate::cluster::readiness::{Need, Quality};
 use crate::cluster::survey::{DISK_HANGS, WRITE_MAX};
 use crate::forwarding::dataplane::Dataplane;
 
@@ -36,9 +37,24 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
     let mut unreached = 0;
     loop {
         tick.tick().await;
+        check_loss(&node, &dataplane);
         check_peer_port(&node, &mut unreached);
         update_readiness(&node, &dataplane, &mut without_address, &mut silence).await;
     }
+}
+
+fn check_loss(node: &Node, dataplane: &Dataplane) {
+    let quality = match dataplane.worst_loss() {
+        None | Some((_, Loss::Low)) => Quality::Good,
+        Some((_, Loss::Suspected)) => Quality::Doubtful,
+        Some((interface, Loss::High)) => Quality::Degraded(format!(
+            "{interface} of {} loses many frames: check its cable and switch port",
+            node.local.name
+        )),
+    };
+    node.local
+        .readiness
+        .set_quality(Need::LowLoss, "loss", quality);
 }
 
 /// Sets a fault if this ATM's calls work, but those to it do not. It would keep the leader lease

@@ -9,11 +9,12 @@ use chaos_tests::cluster::{
 };
 use chaos_tests::injectors::{DiskKind, Injectors};
 use chaos_tests::lab::{Lab, ready, with_tie_breaker};
-use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, Target};
+use chaos_tests::nemesis::{DiskFault, Fault, HostFault, Nemesis, Target};
 use chaos_tests::observer::Observer;
 
 use crate::common::{
-    assert_success, assert_survived, flowing_lines, start_injectable, wait_for_status,
+    assert_success, assert_survived, flowing_lines, start_injectable, wait_for_check,
+    wait_for_status,
 };
 
 fn start(atms: usize) -> Option<Cluster> {
@@ -85,6 +86,25 @@ fn atms_that_serve_alone_in_turn_never_use_an_epoch_twice() {
     cluster.switchover(&b).unwrap();
     assert_survived(&cluster, lines);
     observer.stop().assert_single_owner();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_role_leaves_a_lossy_link_and_stays_away() {
+    let Some(cluster) = start(2) else { return };
+    let (lossy, _) = cluster.active().unwrap();
+    let backup = cluster.others(&lossy).remove(0);
+    let name = Some(cluster.name_of(&backup).unwrap());
+    let nemesis = Nemesis::new(&cluster);
+    let fault = Fault::Host(HostFault::Lossy);
+    let (_, mut undo) = nemesis.inject(Target::Host(lossy), fault).unwrap();
+    wait_for_status(&cluster, "a takeover", &[&backup], |it| it.active == name);
+    wait_for_check(&cluster, &backup, "a warning", |code, text| {
+        code == 1 && text.contains("loses many frames")
+    });
+    undo.run(&nemesis).unwrap();
+    wait_for_check(&cluster, &backup, "OK", |code, _| code == 0);
+    assert_eq!(wait_until_merged(&cluster).active, name);
 }
 
 #[test]

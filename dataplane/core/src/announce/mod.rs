@@ -191,8 +191,12 @@ impl Announcer {
             {
                 self.learn(cx, sender.into(), by(arp.sender_mac), now);
                 if arp.operation == Operation::Reply {
-                    cx.ifaces
-                        .record_reply(sender.into(), by(arp.sender_mac), link.destination);
+                    cx.ifaces.record_reply(
+                        sender.into(),
+                        by(arp.sender_mac),
+                        link.destination,
+                        now,
+                    );
                     self.tie_breaker
                         .record_reply(cx.ifaces, sender.into(), frame, now);
                 } else {
@@ -317,7 +321,7 @@ impl Announcer {
         if !asks {
             let mac = link.source;
             cx.ifaces
-                .record_reply(speaker.into(), L2Peer { mac, iface }, link.destination);
+                .record_reply(speaker.into(), L2Peer { mac, iface }, link.destination, now);
             self.tie_breaker
                 .record_reply(cx.ifaces, speaker.into(), frame, now);
         } else if concerns_vip {

@@ -141,9 +141,10 @@ impl TieBreaker {
     /// substitute.
     pub(crate) fn ask<S: Sink>(
         &mut self,
-        ifaces: &Ifaces,
+        ifaces: &mut Ifaces,
         hop: Hop,
         request: Request,
+        now: Instant,
         out: &mut S,
         counters: &mut Counters,
     ) {
@@ -152,6 +153,8 @@ impl TieBreaker {
             self.choose(ifaces, hop, request.accepts_substitute),
             request.beacon,
         );
+        let loss = &mut ifaces.get_mut(hop.iface).loss;
+        loss.record_request(hop.address, now);
         let role = (0..).zip(ROLES).find(|(_, role)| *role == beacon.role);
         let lease_ms = beacon.lease.as_micros().div_ceil(1000);
         let beacon = MemberBeacon {

@@ -17,8 +17,8 @@ use crate::gate::{LeaseChange, Resolving};
 use crate::offload::invalidation::invalidate_changed;
 use crate::pipeline::Pipeline;
 use crate::{
-    Conflict, DropReason, FlowLabels, ForwardingTable, Hop, IfaceId, Lease, LinkReplies, MacAddr,
-    OtherAtms, Rank, Rival, Silence, Sink,
+    Conflict, DropReason, FlowLabels, ForwardingTable, Hop, IfaceId, Lease, LinkReplies, Loss,
+    MacAddr, OtherAtms, Rank, Rival, Silence, Sink,
 };
 
 impl Forwarder {
@@ -242,8 +242,13 @@ impl Forwarder {
         let Pipeline { gate, routing, .. } = &self.pipeline;
         let (affinity, flows) = (&self.pipeline.affinity, &self.pipeline.flows);
         let nics = routing.ifaces.iter().map(|(_, nic)| nic);
-        let solicitations =
-            nics.flat_map(|nic| [nic.neighbours.poll_timeout(), nic.atms.poll_timeout()]);
+        let solicitations = nics.flat_map(|nic| {
+            [
+                nic.neighbours.poll_timeout(),
+                nic.atms.poll_timeout(),
+                nic.loss.poll_timeout(),
+            ]
+        });
         let solicitation = solicitations.flatten().min();
         let solicitation = solicitation.filter(|_| routing.may_solicit());
         let parts = flows.fragments.poll_timeout();
@@ -274,6 +279,9 @@ impl Forwarder {
                 nic.neighbours
                     .solicit(iface, interface, is_offloaded, now, out, counters);
                 nic.atms.solicit(iface, interface, now, out, counters);
+                for (address, mac) in nic.loss.step(now) {
+                    crate::gate::solicit(iface, interface, address, mac, out, counters);
+                }
             }
         }
         self.pipeline.apply_neighbour_changes(now, out);
@@ -316,6 +324,7 @@ impl Forwarder {
         &mut self,
         iface: IfaceId,
         has_dropped: bool,
+        now: Instant,
         out: &mut impl Sink,
     ) -> Option<Silence> {
         /// One reply is enough, so only a few servers are probed.
@@ -336,12 +345,25 @@ impl Forwarder {
         let nic = cx.routing.ifaces.get_mut(iface);
         if has_dropped {
             nic.probe.reset();
+            nic.loss.stop(now);
         }
-        let next_hops = next_hops.map(|hop| hop.address);
-        for (address, mac) in nic.probe.begin_round(nic.atms.addresses(), next_hops) {
+        let (atms, next_hops) = (
+            nic.atms.addresses(),
+            Vec::from_iter(next_hops.map(|hop| hop.address)),
+        );
+        let hosts = atms.iter().chain(&next_hops).copied();
+        nic.loss.set_hosts(hosts.chain(nic.probe.neighbours()));
+        for (address, mac) in nic.probe.begin_round(atms, next_hops.into_iter()) {
+            nic.loss.record_request(address, now);
             crate::gate::solicit(iface, &nic.interface, address, mac, out, cx.counters);
         }
         nic.probe.silence(iface)
+    }
+
+    /// Returns the frame loss on an interface. The probes of [`Self::probe_link`] start a
+    /// measurement, and [`Self::handle_timeout`] updates the result.
+    pub fn loss(&self, iface: IfaceId) -> Loss {
+        self.pipeline.routing.ifaces.get(iface).loss.loss()
     }
 
     /// Returns up to 64 other hosts that claim a VIP, oldest first.
@@ -381,12 +403,12 @@ impl Forwarder {
             self.announcer.vips_changed(now);
         }
         if cx.routing.may_solicit() {
-            let (ifaces, table) = (&cx.routing.ifaces, &cx.routing.table);
+            let (ifaces, table) = (&mut cx.routing.ifaces, &cx.routing.table);
             let tie_breaker = &mut self.announcer.tie_breaker;
             if request.probes_vips {
                 tie_breaker.probe(ifaces, table, out, cx.counters);
             }
-            tie_breaker.ask(ifaces, hop, request, out, cx.counters);
+            tie_breaker.ask(ifaces, hop, request, now, out, cx.counters);
         }
     }
 

@@ -2,8 +2,11 @@
 
 use std::net::IpAddr;
 
+use model::Instant;
+
 use crate::neighbour::Neighbours;
 use crate::neighbour::atms::AtmNeighbours;
+use crate::neighbour::loss::LossMeter;
 use crate::neighbour::probe::LinkProbe;
 use crate::{Interface, MacAddr};
 
@@ -56,6 +59,7 @@ pub(crate) struct Nic {
     pub(crate) neighbours: Neighbours,
     pub(crate) atms: AtmNeighbours,
     pub(crate) probe: LinkProbe,
+    pub(crate) loss: LossMeter,
 }
 
 /// All interfaces of an ATM. There is always at least one.
@@ -72,6 +76,7 @@ impl Nic {
             neighbours: Neighbours::default(),
             atms: AtmNeighbours::default(),
             probe: LinkProbe::default(),
+            loss: LossMeter::default(),
         }
     }
 
@@ -151,12 +156,19 @@ impl Ifaces {
 
     /// Records an ARP reply or a neighbour advertisement from `address`. Ignores it unless the
     /// frame's destination `to` is the interface's own MAC address.
-    pub(crate) fn record_reply(&mut self, address: IpAddr, from: L2Peer, to: MacAddr) {
+    pub(crate) fn record_reply(
+        &mut self,
+        address: IpAddr,
+        from: L2Peer,
+        to: MacAddr,
+        now: Instant,
+    ) {
         if to != self.mac(from.iface) {
             return;
         }
-        let probe = &mut self.get_mut(from.iface).probe;
-        probe.record_reply(address, from.mac);
+        let nic = self.get_mut(from.iface);
+        nic.probe.record_reply(address, from.mac);
+        nic.loss.record_reply(address, from.mac, now);
     }
 
     /// Returns the interface to which `address` is assigned.

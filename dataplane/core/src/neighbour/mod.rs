@@ -8,6 +8,7 @@
 
 pub(crate) mod atms;
 pub(crate) mod ifaces;
+pub(crate) mod loss;
 pub(crate) mod probe;
 
 use std::collections::BTreeMap;

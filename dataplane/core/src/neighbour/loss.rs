@@ -1,0 +1,250 @@
+//! Measures the frame loss on an interface, from the replies to ARP requests and neighbour
+//! solicitations (ADR-0020).
+//!
+//! A lost reply does not tell whose link lost it, so two neighbours are compared. The loss is
+//! attributed to this interface only if both show it. Extra requests are sent only during a
+//! measurement, which starts when a neighbour replies after a miss.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use model::Instant;
+
+use crate::MacAddr;
+
+/// The interval between two requests to one neighbour during a measurement.
+const INTERVAL: Duration = Duration::from_millis(300);
+
+/// A request that follows an unanswered one this closely does not show that the first was lost.
+const REPLY_TIME: Duration = Duration::from_millis(50);
+
+/// The pause after a measurement. It limits the requests that another host's bad link causes.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// The number of latest results that are kept for each neighbour.
+const WINDOW: u32 = u16::BITS;
+
+/// A neighbour is judged this early if it has answered all of its first requests, or none.
+const FIRST_SAMPLES: u32 = 6;
+
+/// A neighbour is lossy with this many misses in its window. At a loss of 4 % per round trip, that
+/// happens in one window of 3,000.
+const MISSES_MIN: u32 = 5;
+
+/// The misses must also fall into this many separate runs, because a single run is an outage.
+const RUNS_MIN: u32 = 2;
+
+/// The result of measuring the loss on an interface.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Loss {
+    /// No loss is known.
+    #[default]
+    Low,
+    /// Two neighbours have missed a request, and the measurement continues.
+    Suspected,
+    /// Two neighbours have missed about a third of the requests or more.
+    High,
+}
+
+/// The loss measurement of one interface.
+#[derive(Debug, Default)]
+pub(crate) struct LossMeter {
+    /// The known neighbours. The first two that are not silent are compared.
+    hosts: Vec<Host>,
+    /// The time of the next step, while a measurement runs.
+    due: Option<Instant>,
+    paused_until: Instant,
+    loss: Loss,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Host {
+    address: IpAddr,
+    mac: Option<MacAddr>,
+    asked_at: Instant,
+    is_awaited: bool,
+    /// A bit for each result, which is set for a miss. The lowest bit is the latest result.
+    misses: u16,
+    /// The number of results in `misses`.
+    samples: u32,
+}
+
+impl Host {
+    const fn new(address: IpAddr) -> Self {
+        Self {
+            address,
+            mac: None,
+            asked_at: Instant::BOOT,
+            is_awaited: false,
+            misses: 0,
+            samples: 0,
+        }
+    }
+
+    fn record(&mut self, is_miss: bool) {
+        self.misses = self.misses << 1 | u16::from(is_miss);
+        self.samples = WINDOW.min(self.samples + 1);
+    }
+
+    const fn is_silent(&self) -> bool {
+        self.samples >= FIRST_SAMPLES && self.misses.count_ones() == self.samples
+    }
+
+    const fn is_lossless(&self) -> bool {
+        self.samples >= FIRST_SAMPLES && self.misses == 0
+    }
+
+    const fn loss(&self) -> Loss {
+        let ended_runs = (self.misses >> 1 & !self.misses).count_ones();
+        match self.misses.count_ones() {
+            0 => Loss::Low,
+            MISSES_MIN.. if ended_runs >= RUNS_MIN => Loss::High,
+            _ => Loss::Suspected,
+        }
+    }
+}
+
+impl LossMeter {
+    pub(crate) const fn loss(&self) -> Loss {
+        self.loss
+    }
+
+    pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// Sets the neighbours that may be compared, the preferred ones first.
+    pub(crate) fn set_hosts(&mut self, addresses: impl Iterator<Item = IpAddr>) {
+        let before = std::mem::take(&mut self.hosts);
+        for address in addresses {
+            if self.find(address).is_none() {
+                let known = before.iter().find(|it| it.address == address);
+                self.hosts
+                    .push(known.copied().unwrap_or(Host::new(address)));
+            }
+        }
+    }
+
+    /// Records a request that was sent for another purpose, so that its reply is no surprise.
+    pub(crate) fn record_request(&mut self, address: IpAddr, now: Instant) {
+        let Some(host) = self.find(address) else {
+            return;
+        };
+        if host.is_awaited && now >= host.asked_at + REPLY_TIME {
+            host.record(true);
+        }
+        (host.asked_at, host.is_awaited) = (now, true);
+    }
+
+    /// Records a reply. The first one after a miss starts a measurement.
+    pub(crate) fn record_reply(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
+        let Some(host) = self.find(address).filter(|it| it.is_awaited) else {
+            return;
+        };
+        let has_missed = host.misses & 1 == 1;
+        (host.mac, host.is_awaited) = (Some(mac), false);
+        host.record(false);
+        if has_missed && self.due.is_none() && now >= self.paused_until {
+            self.due = Some(now);
+            for host in &mut self.hosts {
+                *host = Host::new(host.address);
+            }
+        }
+    }
+
+    /// Ends the measurement without a result.
+    pub(crate) fn stop(&mut self, now: Instant) {
+        if self.due.take().is_some() {
+            (self.loss, self.paused_until) = (Loss::Low, now + PAUSE);
+        }
+    }
+
+    /// Advances the measurement. Returns the neighbours to ask now, each with its MAC address if
+    /// the request can be unicast.
+    pub(crate) fn step(&mut self, now: Instant) -> Vec<(IpAddr, Option<MacAddr>)> {
+        if self.due.is_none_or(|due| now < due) {
+            return Vec::new();
+        }
+        let answering = self.hosts.iter().filter(|it| !it.is_silent());
+        let compared = Vec::from_iter(answering.take(2).copied());
+        if compared.len() < 2 || compared.iter().any(Host::is_lossless) {
+            self.stop(now);
+            return Vec::new();
+        }
+        // High loss stays in effect until a neighbour has answered a whole window.
+        if self.loss != Loss::High {
+            self.loss = compared.iter().map(Host::loss).min().unwrap_or_default();
+        }
+        self.due = Some(now + INTERVAL);
+        let due = compared.iter().filter(|it| now >= it.asked_at + INTERVAL);
+        let asked = Vec::from_iter(due.map(|it| (it.address, it.mac)));
+        for (address, _) in &asked {
+            self.record_request(*address, now);
+        }
+        asked
+    }
+
+    fn find(&mut self, address: IpAddr) -> Option<&mut Host> {
+        self.hosts.iter_mut().find(|it| it.address == address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Probes the first of `hosts` every 900 ms for a minute. Each host answers its requests by
+    /// repeating a pattern, in which `x` is a miss. Returns the worst result, the last result, and
+    /// the number of extra requests.
+    fn run(hosts: &[&str]) -> (Loss, Loss, usize) {
+        let (mut meter, mut worst, mut extra) = (LossMeter::default(), Loss::Low, 0);
+        let address = |host: u8| IpAddr::from([10, 0, 0, host]);
+        let patterns = hosts.iter().map(|it| it.chars().cycle());
+        let mut patterns = Vec::from_iter((0..).map(address).zip(patterns));
+        meter.set_hosts(patterns.iter().map(|(address, _)| *address));
+        for tick in 1..=600 {
+            let now = Instant::BOOT + Duration::from_millis(100) * tick;
+            let mut asked = Vec::from_iter(meter.step(now).into_iter().map(|it| it.0));
+            extra += asked.len();
+            if tick % 9 == 0 {
+                meter.record_request(address(0), now);
+                asked.push(address(0));
+            }
+            for (address, pattern) in patterns.iter_mut().filter(|it| asked.contains(&it.0)) {
+                if pattern.next() != Some('x') {
+                    meter.record_reply(*address, MacAddr([2, 0, 0, 0, 0, 1]), now);
+                }
+            }
+            worst = worst.max(meter.loss());
+        }
+        (worst, meter.loss(), extra)
+    }
+
+    #[test]
+    fn loss_is_this_interfaces_only_if_two_neighbours_show_it() {
+        let outage = format!("x.{}{}", "x".repeat(8), ".".repeat(200));
+        for (hosts, worst) in [
+            (&["x.", ".xx."][..], Loss::High),
+            (&["x.", "x", "x."], Loss::High),
+            (&["x.", "."], Loss::Low),
+            (&["x."], Loss::Low),
+            (&["x....", "x...."], Loss::Suspected),
+            (&[&outage, &outage], Loss::Suspected),
+        ] {
+            assert_eq!(run(hosts).0, worst, "{hosts:?}");
+        }
+    }
+
+    #[test]
+    fn high_loss_ends_after_a_window_of_replies() {
+        let repaired = format!("{}{}", "x.".repeat(20), ".".repeat(200));
+        let (worst, last, _) = run(&[&repaired, &repaired]);
+        assert_eq!((worst, last), (Loss::High, Loss::Low));
+    }
+
+    #[test]
+    fn a_working_or_dead_neighbour_causes_no_requests_and_a_lossy_one_few() {
+        assert_eq!((run(&[".", "."]).2, run(&["x", "."]).2), (0, 0));
+        assert!(run(&["x.", "."]).2 < 120);
+    }
+}
