@@ -12,5 +12,6 @@ pub(crate) mod readiness;
 pub(crate) mod replica;
 pub(crate) mod rpc;
 pub(crate) mod survey;
+pub(crate) mod sync_latency;
 
 pub(crate) use node::{FloatingReached, Node, ProposeError, TieBreakerStatus};

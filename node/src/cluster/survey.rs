@@ -1,14 +1,16 @@
 //! Probes the disk and samples the applied index (ADR-0027). An idle backup does not use its disk,
-//! but needs it for an election. The results never cause a failover.
+//! but needs it for an election.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Node;
+use crate::cluster::peer_table::read_fitness;
+use crate::cluster::readiness::Need;
 use crate::host::Host;
 
 /// The pause between two samples of the applied index.
@@ -16,6 +18,10 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause between two probes of the disk. Each costs one sync.
 const DISK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Replaces [`DISK_INTERVAL`] while the disk of any ATM may be slow. The ATMs then learn at about
+/// the same time that a shared storage system is slow.
+const SLOW_DISK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The disk is considered hung if a write takes longer than this. The other ATMs can keep
 /// committing in the meantime.
@@ -66,10 +72,21 @@ async fn sample_index(node: &Node) {
     }
 }
 
+fn may_any_disk_be_slow(node: &Node) -> bool {
+    let peers = node.local.peer_table.statuses();
+    let mut peers = peers.iter().map(|it| read_fitness(it));
+    peers.any(|it| !it.meets(Need::FastDisk)) || node.store.latency().has_backlog()
+}
+
 async fn probe_disk(node: &Node, host: &dyn Host, data_dir: &Path) {
     let report = |fault| node.local.survey.results().disk_fault = fault;
     loop {
-        sleep(DISK_INTERVAL).await;
+        let due = Instant::now() + DISK_INTERVAL;
+        sleep(SLOW_DISK_INTERVAL).await;
+        while Instant::now() < due && !may_any_disk_be_slow(node) {
+            sleep(SLOW_DISK_INTERVAL).await;
+        }
+        let begun = Instant::now();
         let mut probe = host.probe_disk(data_dir);
         let outcome = match timeout(WRITE_MAX, &mut probe).await {
             Ok(outcome) => outcome,
@@ -79,6 +96,10 @@ async fn probe_disk(node: &Node, host: &dyn Host, data_dir: &Path) {
                 probe.await
             }
         };
+        let is_log_busy = !node.store.busy_for().is_zero();
+        node.store
+            .latency()
+            .record_probe(begun.elapsed(), is_log_busy);
         let error = outcome.err();
         report(error.map(|error| format!("it cannot write to its data_dir: {error}")));
     }

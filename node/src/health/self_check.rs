@@ -15,6 +15,7 @@ use super::silence::SilenceCheck;
 use crate::cluster::Node;
 use crate::cluster::readiness::{Need, Quality};
 use crate::cluster::survey::{DISK_HANGS, WRITE_MAX};
+use crate::cluster::sync_latency::SLOW;
 use crate::forwarding::dataplane::Dataplane;
 
 /// The interval between self-checks, short enough to detect a lost link about as quickly as a dead
@@ -38,9 +39,31 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
     loop {
         tick.tick().await;
         check_loss(&node, &dataplane);
+        check_disk(&node);
         check_peer_port(&node, &mut unreached);
         update_readiness(&node, &dataplane, &mut without_address, &mut silence).await;
     }
+}
+
+fn check_disk(node: &Node) {
+    let (pending, latency) = (node.store.busy_for(), *node.store.latency());
+    let readiness = &node.local.readiness;
+    readiness.set_fault(
+        Need::Disk,
+        (pending > WRITE_MAX).then(|| DISK_HANGS.to_owned()),
+    );
+    let quality = if latency.is_slow(pending) {
+        Quality::Degraded(format!(
+            "the disk of {} is slow: its syncs take over {} ms",
+            node.local.name,
+            SLOW.as_millis()
+        ))
+    } else if latency.has_backlog() || pending >= SLOW {
+        Quality::Doubtful
+    } else {
+        Quality::Good
+    };
+    readiness.set_quality(Need::FastDisk, "disk", quality);
 }
 
 fn check_loss(node: &Node, dataplane: &Dataplane) {
@@ -109,8 +132,6 @@ async fn update_readiness(
         format!("{by} needs IPv4 on {name}: give it an IPv4 address, and restart atmd")
     });
     readiness.set_fault(Need::Ipv4, ipv4);
-    let hangs = node.store.busy_for() > WRITE_MAX;
-    readiness.set_fault(Need::Disk, hangs.then(|| DISK_HANGS.to_owned()));
     let firewall = dataplane.firewall();
     readiness.set_fault(Need::Firewall, firewall.fault());
     let late = firewall.is_late().then(|| {

@@ -109,6 +109,48 @@ fn the_role_leaves_a_lossy_link_and_stays_away() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn a_backup_has_no_vote_while_its_disk_is_slow() {
+    let Some(cluster) = start(2) else { return };
+    let (active, _) = cluster.active().unwrap();
+    let backup = cluster.others(&active).remove(0);
+    let nemesis = Nemesis::new(&cluster);
+    let (ms, jitter_ms) = (1500, 0);
+    let fault = Fault::Disk(DiskFault::SlowSync { ms, jitter_ms });
+    let (_, mut undo) = nemesis.inject(Target::Host(backup.clone()), fault).unwrap();
+    wait_for_status(&cluster, "one voter", &[&active], |status| {
+        !status.alone && status.membership_change.contains("disk is slow")
+    });
+    let lines = flowing_lines(&cluster, 6);
+    undo.run(&nemesis).unwrap();
+    wait_for_check(&cluster, &active, "OK", |code, _| code == 0);
+    cluster.switchover(&backup).unwrap();
+    assert_survived(&cluster, lines);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_slow_backup_that_took_over_gives_the_role_back_to_the_only_voter() {
+    let Some(cluster) = start(2) else { return };
+    let (active, before) = cluster.active().unwrap();
+    let backup = cluster.others(&active).remove(0);
+    let (ms, jitter_ms) = (400, 0);
+    let fault = Fault::Disk(DiskFault::SlowSync { ms, jitter_ms });
+    let nemesis = Nemesis::new(&cluster);
+    let (_, mut undo) = nemesis.inject(Target::Host(backup.clone()), fault).unwrap();
+    let has_one_voter = |status: &Status| {
+        let is_settled = !status.alone && status.active == before.active;
+        is_settled && status.membership_change.contains("disk is slow")
+    };
+    wait_for_status(&cluster, "one voter", &[&active], has_one_voter);
+    cluster.lab().inject(Fault::KILL, &active).unwrap();
+    wait_until_alone(&cluster, &backup);
+    cluster.lab().inject(Fault::RESTART, &active).unwrap();
+    wait_for_status(&cluster, "one voter again", &[&backup], has_one_voter);
+    undo.run(&nemesis).unwrap();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn a_pair_serves_new_connections_while_either_disk_hangs() {
     let Some(cluster) = start(2) else { return };
     let nemesis = Nemesis::new(&cluster);

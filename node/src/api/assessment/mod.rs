@@ -164,11 +164,12 @@ impl Problems {
             && let Some(atm) = [first, second].into_iter().find(|atm| atm.without_vote)
         {
             let name = &atm.name;
-            let remedy = match atm.reachable {
-                true => "wait until it has caught up",
-                false => "start its atmd",
+            let text = match atm.reachable {
+                true => format!("{name} has no vote yet, and may lack the latest changes"),
+                false => format!(
+                    "{name} has no vote, and cannot take over from {active}: start its atmd"
+                ),
             };
-            let text = format!("{name} has no vote, and cannot take over from {active}: {remedy}");
             self.add(Kind::OneVoter, name, "", text);
         } else if !has_arbiter || candidates.count() < 2 {
             let text = "the loss of one ATM can be an outage: the cluster needs three ATMs, or two \

@@ -30,6 +30,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::codec::{self, MalformedMessage};
 use super::{Entry, LogId, TypeConfig, Vote, joint_voters};
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::sync_latency::SyncLatency;
 use crate::host::realtime::LOG_WRITER;
 use crate::host::{Change, Host, LogContents, LogDisk};
 
@@ -74,6 +75,7 @@ struct LogShared {
     clock: Arc<dyn Clock>,
     /// The start time of the current write in nanoseconds since boot, or 0 if the writer is idle.
     busy_since: AtomicU64,
+    latency: Mutex<SyncLatency>,
     /// The number of bytes appended since `snapshot_due` last returned true.
     appended: AtomicU64,
     /// The lease keeper, which must learn of new voters before any other component.
@@ -167,6 +169,7 @@ impl LogStore {
             memory: Mutex::new(memory),
             clock: host.clock(),
             busy_since: AtomicU64::new(0),
+            latency: Mutex::default(),
             appended: AtomicU64::new(0),
             lease: OnceLock::new(),
         });
@@ -194,6 +197,11 @@ impl LogStore {
                 .now()
                 .saturating_since(model::Instant::from_nanos(since)),
         }
+    }
+
+    /// Returns the record of this disk's latest syncs.
+    pub(crate) fn latency(&self) -> MutexGuard<'_, SyncLatency> {
+        self.shared.latency.lock()
     }
 
     /// Returns the number of writes that are waiting for the disk.
@@ -486,7 +494,9 @@ impl Writer {
     }
 
     fn end(&self) {
-        self.shared.busy_since.store(0, Ordering::Release);
+        let since = model::Instant::from_nanos(self.shared.busy_since.swap(0, Ordering::AcqRel));
+        let took = self.shared.clock.now().saturating_since(since);
+        self.shared.latency.lock().record(took);
     }
 
     /// Runs a job, batching consecutive appends. The caller must deliver the result.

@@ -42,6 +42,11 @@ impl Fitness {
         self.faults.iter().filter(|(need, _)| need.is_failure())
     }
 
+    /// Returns false if `need` is unmet or unconfirmed.
+    pub fn meets(&self, need: Need) -> bool {
+        self.lacks().all(|it| it != need)
+    }
+
     /// Returns true if a fault prevents the ATM from serving, rather than only degrading it.
     pub(super) fn is_broken(&self) -> bool {
         self.faults.keys().any(|need| !need.is_degradation())

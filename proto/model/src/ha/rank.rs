@@ -96,8 +96,7 @@ impl Candidate<'_> {
     }
 
     fn lacks(&self, need: Need) -> bool {
-        self.fitness
-            .is_some_and(|it| it.lacks().any(|it| it == need))
+        self.fitness.is_some_and(|it| !it.meets(need))
     }
 
     /// Returns the pessimistic score, which counts unknown results as failures.

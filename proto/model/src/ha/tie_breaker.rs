@@ -102,6 +102,8 @@ pub struct Observation {
     pub is_eligible: bool,
     /// Whether this ATM has detected a fault that prevents it from serving clients.
     pub has_fault: bool,
+    /// Whether this ATM will get no vote, and so cannot merge its fork, because its disk is slow.
+    pub is_held_back: bool,
     /// Whether the state is forked.
     pub is_forked: bool,
     /// Whether entries have been waiting too long for their commit.
@@ -450,7 +452,8 @@ impl TieBreakerRules {
             && now < at + BEACON_VALIDITY
             && self.seen.has_fault
             // Prefer an orderly switchover if the other ATM is reachable.
-            && lease.member_contact().unwrap_or_default() + self.wait() <= now
+            && (self.seen.is_held_back
+                || lease.member_contact().unwrap_or_default() + self.wait() <= now)
         {
             self.give_way(lease, id, YieldReason::Fault, now);
         }

@@ -9,6 +9,7 @@ use super::{Action, Context, Outcome, Report, Settings, Task};
 use crate::Instant;
 use crate::command::{Control, Response};
 use crate::ha::failover::Timeline;
+use crate::ha::fitness::Need;
 use crate::ha::tie_breaker::{self, Beacon, Change, Observation, TieBreakerRules, next_epoch};
 use crate::ids::Epoch;
 use crate::state::{Ineligibility, State};
@@ -80,6 +81,8 @@ impl Standalone {
             has_link: link.has_carrier,
             is_eligible: !seen.is_stopping && !is_barred,
             has_fault: !seen.fitness.faults.is_empty(),
+            is_held_back: seen.fitness.faults.contains_key(&Need::FastDisk)
+                && cx.member(cx.settings.me).is_some_and(|it| !it.is_voter),
             is_forked: cx.is_forked(),
             is_stalled: now >= self.progress.1 + STALL_TIMEOUT,
             is_busy: self.awaited.is_some() || now < self.retry_at,
