@@ -30,11 +30,12 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const REACHED_FOR: Duration = Duration::from_millis(2500);
 
 /// Maps each `Need` to its protobuf value.
-const NEEDS: [(Need, v1::fault::Need); 16] = [
+const NEEDS: [(Need, v1::fault::Need); 17] = [
     (Need::Permission, v1::fault::Need::Permission),
     (Need::Ipv4, v1::fault::Need::Ipv4),
     (Need::Link, v1::fault::Need::Link),
     (Need::Port, v1::fault::Need::Port),
+    (Need::Engine, v1::fault::Need::Engine),
     (Need::PeerPort, v1::fault::Need::PeerPort),
     (Need::Floating, v1::fault::Need::Floating),
     (Need::Disk, v1::fault::Need::Disk),

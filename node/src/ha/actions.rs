@@ -7,6 +7,7 @@ use std::time::Duration;
 use model::Instant;
 use model::command::{Command, Control, Response};
 use model::ha::controller::{Action, Outcome};
+use model::ha::lease::lease_wait;
 use model::ids::ConfigNumber;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::timeout;
@@ -21,11 +22,18 @@ use crate::host;
 /// The timeout for one commit. The controller decides again afterwards.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The shortest time for which a switchover waits until the engine has stopped forwarding.
+const STOP_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
 type Failure = Box<dyn Error + Send + Sync>;
 
 impl Driver {
     pub(super) async fn perform(&self, action: Action) -> Result<Outcome, Failure> {
         let (node, name) = (&self.node, self.node.local.name.as_str());
+        // After a lease wait, an engine that has not confirmed its stop is fenced, as in a
+        // failover.
+        let stop_timeout = lease_wait(node.timing.lease).max(STOP_TIMEOUT_MIN);
+        let engine = self.dataplane.engine();
         match action {
             Action::ProposeConfig => {
                 let file = self.file.clone();
@@ -53,11 +61,10 @@ impl Driver {
                 timeout(COMMIT_TIMEOUT, node.raft.write_blank()).await??;
             }
             Action::Barrier => self.dataplane.barrier().await?,
-            Action::Flush => self.dataplane.engine().barrier().await?,
+            Action::Flush => timeout(stop_timeout, engine.barrier()).await??,
             Action::Relinquish => {
-                return Ok(Outcome::Recorded(
-                    self.dataplane.engine().relinquish().await?,
-                ));
+                let recorded = timeout(stop_timeout, engine.relinquish()).await??;
+                return Ok(Outcome::Recorded(recorded));
             }
             Action::CatchUp(member, deadline) => self.await_log(member.0, deadline).await?,
             Action::Transfer(member) => {

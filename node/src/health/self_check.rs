@@ -3,13 +3,14 @@
 //! The lease only proves that the other ATMs can reach the active one. Its link to the clients and
 //! servers may still be down.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::Loss;
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1::HelloResponse;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{MissedTickBehavior, sleep, timeout};
 
 use super::silence::SilenceCheck;
 use crate::cluster::Node;
@@ -30,18 +31,49 @@ const CHECKS_WITHOUT_ADDRESS: u32 = 6;
 /// a start or a partition, their next query and then ours can each take a second.
 const CHECKS_UNREACHED: u32 = 5;
 
+/// The number of consecutive self-checks for which the packet engine may fail to respond.
+const CHECKS_STALLED: u32 = 5;
+
 /// Checks this ATM until the task is aborted.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
+    // The other checks may wait for a lock that is held until the engine responds.
+    tokio::join!(
+        check_engine(&node, &dataplane),
+        check_host(&node, &dataplane)
+    );
+}
+
+/// Sets a fault while the packet engine does not respond. Raft would keep renewing its lease.
+async fn check_engine(node: &Node, dataplane: &Dataplane) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let mut response = pin!(dataplane.engine().barrier());
+        // Count timeouts instead of the time, so that a pause of the whole process is no fault.
+        for missed in 1_u32.. {
+            if timeout(CHECK_INTERVAL, &mut response).await.is_ok() {
+                break;
+            } else if missed == CHECKS_STALLED {
+                let why = "its packet engine does not respond: check its CPU, or restart atmd";
+                node.local
+                    .readiness
+                    .set_fault(Need::Engine, Some(why.to_owned()));
+            }
+        }
+        node.local.readiness.set_fault(Need::Engine, None);
+    }
+}
+
+async fn check_host(node: &Node, dataplane: &Dataplane) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut without_address, mut silence) = (0, SilenceCheck::default());
     let mut unreached = 0;
     loop {
         tick.tick().await;
-        check_loss(&node, &dataplane);
-        check_disk(&node);
-        check_peer_port(&node, &mut unreached);
-        update_readiness(&node, &dataplane, &mut without_address, &mut silence).await;
+        check_loss(node, dataplane);
+        check_disk(node);
+        check_peer_port(node, &mut unreached);
+        update_readiness(node, dataplane, &mut without_address, &mut silence).await;
     }
 }
 

@@ -7,7 +7,8 @@
 //!
 //! Invariant: the lease begins only after (1) `BeginEpoch` is committed in this ATM's term, (2) the
 //! dataplane has applied everything up to that entry, and (3) all older leases have expired. In a
-//! switchover, the engine confirms that it has stopped forwarding before `EndEpoch` is proposed.
+//! switchover, `EndEpoch` is proposed only after the engine has confirmed that it has stopped
+//! forwarding, or its lease has expired.
 
 mod claim;
 mod switchover;

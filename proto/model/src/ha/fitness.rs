@@ -52,8 +52,8 @@ impl Fitness {
         self.faults.keys().any(|need| !need.is_degradation())
     }
 
-    /// Returns false if it does not matter to `group` whether this ATM meets `need`. A group without
-    /// addresses stands for all of them.
+    /// Returns false if it does not matter to `group` whether this ATM meets `need`. A group
+    /// without addresses stands for all of them.
     pub(super) fn affects(&self, need: Need, group: &AddressGroup) -> bool {
         need != Need::AllServers
             || group.addresses.is_empty()
@@ -77,6 +77,8 @@ pub enum Need {
     Link,
     /// The packet port is open.
     Port,
+    /// The packet engine responds.
+    Engine,
     /// A majority of the ATMs can call this one. Servers and operators use the same port.
     PeerPort,
     /// The kernel accepts the floating addresses, routes and rules.

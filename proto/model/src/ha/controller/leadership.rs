@@ -176,7 +176,8 @@ impl Leadership {
             }
             Awaited::Barrier => ActionResult::BarrierPassed(is_ok),
             Awaited::Stop => {
-                // An error means that the engine has stopped, so any service may have orphans.
+                // After an error, the engine has ended or is fenced, and any service may have
+                // orphans.
                 if let Ok(Outcome::Recorded(services)) = result {
                     self.recorded = services;
                 }

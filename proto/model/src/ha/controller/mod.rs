@@ -167,9 +167,11 @@ pub enum Action {
     TestCommit,
     /// Wait until the engine has all applied entries and the initial firewall rules are installed.
     Barrier,
-    /// Wait until the engine has seen the current lease.
+    /// Wait until the engine has seen the current lease. May fail only after a lease wait, or if the
+    /// engine has ended.
     Flush,
-    /// Wait until the engine has stopped forwarding. Returns [`Outcome::Recorded`].
+    /// Wait until the engine has stopped forwarding. Returns [`Outcome::Recorded`]. May fail as
+    /// `Flush` does.
     Relinquish,
     /// Wait until this member has the whole log. Fails at the deadline.
     CatchUp(NodeId, Instant),
