@@ -38,6 +38,8 @@ protocol device { scan time 1; }
 protocol bfd { interface \"*\" { interval 100 ms; multiplier 3; }; }
 protocol kernel { merge paths; ipv4 { export where source = RTS_BGP; }; }
 protocol kernel { merge paths; ipv6 { export where source = RTS_BGP; }; }
+protocol static { ipv4; route 0.0.0.0/0 unreachable; }
+protocol static { ipv6; route ::/0 unreachable; }
 template bgp atm { local as 65001; passive; bfd on; error wait time 1, 2; }
 ";
 
@@ -122,7 +124,7 @@ pub(super) fn start(lab: &Lab, daemon: RoutingDaemon) -> Result<(), LabError> {
             let _ = writeln!(
                 text,
                 "protocol bgp {}_{family} from atm {{ neighbor {address} as 65000; \
-                 {family} {{ import all; export none; }}; }}",
+                 {family} {{ import all; export where net.len = 0; }}; }}",
                 atm.name
             );
         }

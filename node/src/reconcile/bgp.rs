@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use super::uplink::{Uplink, UplinkState};
 use crate::cluster::readiness::Need;
 use crate::cluster::replica::StateWatch;
 use crate::cluster::{FloatingReached, Node};
@@ -77,6 +78,8 @@ pub(crate) struct Speaker {
     refusal: Option<Refusal>,
     /// The start of the current uninterrupted period of announcing routes.
     announced_since: Option<Instant>,
+    /// The default routes of IPv4 and IPv6.
+    uplinks: [Uplink; 2],
 }
 
 /// Records that the routing daemon ended a session because of our routes. A backup sends no routes,
@@ -152,6 +155,7 @@ impl Speaker {
             last_error: None,
             refusal: None,
             announced_since: None,
+            uplinks: Default::default(),
         }
     }
 
@@ -188,7 +192,7 @@ impl Speaker {
 
     /// Runs one session. Returns `Ok` once it is no longer needed.
     async fn connect_and_serve(&mut self) -> Result<(), Failure> {
-        self.publish("connecting", self.failure.clone());
+        self.publish_down("connecting");
         let (from, to) = (self.settings.local_address, self.settings.peer);
         let mut stream = BufReader::new(in_time(self.host.connect_bgp(from, to)).await?);
         let mut session = Session::new(self.settings.session(), self.node.clock.now());
@@ -349,13 +353,13 @@ impl Speaker {
             }
             (Failure::Io(_), None) => {}
         }
-        self.publish("idle", self.failure.clone());
+        self.publish_down("idle");
     }
 
     fn publish_session(&mut self, session: &Session) {
         match session.state() {
-            SessionState::OpenSent => self.publish("open-sent", self.failure.clone()),
-            SessionState::OpenConfirm => self.publish("open-confirm", self.failure.clone()),
+            SessionState::OpenSent => self.publish_down("open-sent"),
+            SessionState::OpenConfirm => self.publish_down("open-confirm"),
             SessionState::Established => {
                 let peer = self.settings.peer;
                 let known = self.node.local.bgp();
@@ -379,14 +383,54 @@ impl Speaker {
                         unfit_for.as_secs()
                     )
                 });
-                let error = error.or(refusal);
-                self.publish(proto::BGP_ESTABLISHED, error.unwrap_or_default());
+                let defaults = session.default_routes();
+                let error = error.or(refusal).or(self.check_uplinks(defaults));
+                self.publish(proto::BGP_ESTABLISHED, error.unwrap_or_default(), defaults);
             }
         }
     }
 
+    /// Compares this ATM's default routes of IPv4 and IPv6 with those of the other ATMs. Returns
+    /// this ATM's fault, if it has one.
+    fn check_uplinks(&mut self, own: [bool; 2]) -> Option<String> {
+        let (local, now) = (&self.node.local, self.node.clock.now());
+        let (statuses, mut fault, mut warning) = (local.peer_table.statuses(), None, None);
+        for (at, (version, uplink)) in [4, 6].into_iter().zip(&mut self.uplinks).enumerate() {
+            let mut sessions = statuses.iter().filter_map(|it| it.bgp.as_ref());
+            let has_other = sessions.any(|it| [it.has_default_ipv4, it.has_default_ipv6][at]);
+            match uplink.observe(own[at], has_other, now) {
+                _ if self
+                    .addresses
+                    .all()
+                    .all(|it| it.is_ipv4() != (version == 4)) => {}
+                UplinkState::Usable => {}
+                UplinkState::Lost => {
+                    fault = Some(format!(
+                        "its routing daemon has no IPv{version} default route from the routers, \
+                         unlike another ATM's: check its BGP sessions with them"
+                    ));
+                }
+                UplinkState::LostByAll => {
+                    warning = Some(format!(
+                        "{} has lost its IPv{version} default route from the routers, like all \
+                         ATMs: check its BGP sessions with them or, if that is intended, restart \
+                         atmd",
+                        local.name
+                    ));
+                }
+            }
+        }
+        local.note("uplink", warning);
+        fault
+    }
+
+    fn publish_down(&self, state: &str) {
+        self.publish(state, self.failure.clone(), [false; 2]);
+    }
+
     /// Publishes the session in `status`. A non-empty `error` marks this ATM as unable to serve.
-    fn publish(&self, state: &str, error: String) {
+    fn publish(&self, state: &str, error: String, default_routes: [bool; 2]) {
+        let [has_default_ipv4, has_default_ipv6] = default_routes;
         let local = &self.node.local;
         let fault = (!error.is_empty()).then(|| error.clone());
         local.readiness.set_fault(Need::Bgp, fault);
@@ -395,11 +439,14 @@ impl Speaker {
             peer: self.settings.peer.to_string(),
             routes: prefixes(self.announced.iter()),
             error,
+            has_default_ipv4,
+            has_default_ipv6,
         }));
     }
 
     /// Clears the session state when no address uses BGP.
     fn clear(&mut self) {
+        self.node.local.note("uplink", None);
         (self.failure, self.last_error, self.refusal) = (String::new(), None, None);
         self.node.local.readiness.set_fault(Need::Bgp, None);
         self.node.local.set_bgp(None);

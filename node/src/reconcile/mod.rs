@@ -6,3 +6,4 @@ pub(crate) mod conflicts;
 pub(crate) mod floating;
 pub(crate) mod notify;
 pub(crate) mod rivals;
+mod uplink;

@@ -7,8 +7,9 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::sync::watch;
 
-use super::lock;
+use super::{Conditions, lock};
 
 /// The types of messages (RFC 4271 §4.1).
 const OPEN: u8 = 1;
@@ -21,18 +22,25 @@ const HEADER_BYTES: usize = 19;
 const IDENTIFIER_AT: usize = HEADER_BYTES + 5;
 
 /// Starts a session and returns the ATM's end. `routes` tracks the announced IPv4 host routes.
-pub(super) fn connect(routes: Arc<Mutex<BTreeSet<Ipv4Addr>>>) -> DuplexStream {
+pub(super) fn connect(
+    routes: Arc<Mutex<BTreeSet<Ipv4Addr>>>,
+    conditions: watch::Receiver<Conditions>,
+) -> DuplexStream {
     let (ours, theirs) = tokio::io::duplex(4096);
     tokio::spawn(async move {
-        let _closed = serve(ours, &routes).await;
+        let _closed = serve(ours, &routes, &conditions).await;
         lock(&routes).clear();
     });
     theirs
 }
 
 /// Accepts the ATM's BGP parameters by echoing them with a different identifier, then answers each
-/// KEEPALIVE with a KEEPALIVE.
-async fn serve(mut stream: DuplexStream, routes: &Mutex<BTreeSet<Ipv4Addr>>) -> io::Result<()> {
+/// KEEPALIVE with a KEEPALIVE, and with an UPDATE that has the state of the router's default route.
+async fn serve(
+    mut stream: DuplexStream,
+    routes: &Mutex<BTreeSet<Ipv4Addr>>,
+    conditions: &watch::Receiver<Conditions>,
+) -> io::Result<()> {
     loop {
         let mut message = vec![0; HEADER_BYTES];
         stream.read_exact(&mut message).await?;
@@ -43,7 +51,12 @@ async fn serve(mut stream: DuplexStream, routes: &Mutex<BTreeSet<Ipv4Addr>>) -> 
                 message[IDENTIFIER_AT] ^= 1;
                 stream.write_all(&message).await?;
             }
-            KEEPALIVE => stream.write_all(&message).await?,
+            KEEPALIVE => {
+                let mut update = message.clone();
+                update[16..].copy_from_slice(&[0, 24, UPDATE]);
+                update.extend([0, u8::from(conditions.borrow().lacks_uplink), 0, 0, 0]);
+                stream.write_all(&[message, update].concat()).await?;
+            }
             UPDATE => {
                 let (withdrawn, rest) = split_field(&message[HEADER_BYTES..]);
                 let (_attributes, announced) = split_field(rest);

@@ -61,6 +61,8 @@ pub(crate) struct Conditions {
     pub(crate) unpingable: Vec<IpAddr>,
     /// Whether attempts to connect to other ATMs go unanswered.
     pub(crate) cannot_connect: bool,
+    /// Whether the routing daemon's session with the router is down.
+    pub(crate) lacks_uplink: bool,
     pub(crate) firewall_delay_ms: u64,
     pub(crate) checks_fail: bool,
     pub(crate) programs_hang: bool,
@@ -256,7 +258,10 @@ impl Host for Machine {
         _: IpAddr,
         _: SocketAddr,
     ) -> BoxFuture<'static, io::Result<Box<dyn BgpStream>>> {
-        let stream: Box<dyn BgpStream> = Box::new(bgp::connect(Arc::clone(&self.routes)));
+        let stream: Box<dyn BgpStream> = Box::new(bgp::connect(
+            Arc::clone(&self.routes),
+            self.conditions.subscribe(),
+        ));
         Box::pin(std::future::ready(Ok(stream)))
     }
 

@@ -160,6 +160,7 @@ impl InjectedFaults {
             unpingable: unpingable
                 .map(|it| configuration::server(it).into())
                 .collect(),
+            lacks_uplink: self.has(Fault::NoUplink { atm }),
             cannot_connect: self.has(Fault::NoNewConnections),
             firewall_delay_ms: self.largest(|fault| {
                 let Fault::SlowFirewall { atm: own, delay_ms } = fault else {

@@ -1,9 +1,9 @@
 //! The routes leave an ATM that runs, but cannot deliver the clients' packets (P11).
 
-use chaos_tests::lab::RoutingDaemon::Bird;
+use chaos_tests::lab::RoutingDaemon::{self, Bird, Frr};
 
-use super::{start, wait_for_routes_to_active, wait_until_complete};
-use crate::common::{exec_line, wait_for_check, wait_for_status};
+use super::{birdc, start, wait_for_routes_to_active, wait_until_complete};
+use crate::common::{exec_line, slow_tests, wait_for_check, wait_for_status};
 
 #[test]
 #[ignore = "slow: make test-full"]
@@ -29,4 +29,28 @@ fn the_routes_leave_an_atm_that_misses_one_server() {
         &format!("ip route del blackhole {server}"),
     );
     assert_eq!(wait_until_complete(&cluster), successor);
+}
+
+/// MetalLB kept announcing from a node whose session was down:
+/// <https://github.com/metallb/metallb/issues/148>
+fn the_routes_leave_an_atm_without_an_uplink(daemon: RoutingDaemon, family: &str) {
+    let Some(cluster) = start(daemon) else { return };
+    let (active, before) = cluster.active().unwrap();
+    birdc(&cluster, "router", &format!("disable {active}_{family}"));
+    wait_for_status(&cluster, "another active ATM", &[&active], |status| {
+        status.active.is_some() && status.active != before.active
+    });
+    let successor = wait_for_routes_to_active(&cluster);
+    wait_for_check(&cluster, &active, "a warning", |code, text| {
+        code == 1 && text.contains("default route from the routers")
+    });
+    birdc(&cluster, "router", &format!("enable {active}_{family}"));
+    assert_eq!(wait_until_complete(&cluster), successor);
+}
+
+slow_tests! {
+    bird_reports_a_lost_ipv4_uplink: the_routes_leave_an_atm_without_an_uplink(Bird, "ipv4");
+    bird_reports_a_lost_ipv6_uplink: the_routes_leave_an_atm_without_an_uplink(Bird, "ipv6");
+    frr_reports_a_lost_ipv4_uplink: the_routes_leave_an_atm_without_an_uplink(Frr, "ipv4");
+    frr_reports_a_lost_ipv6_uplink: the_routes_leave_an_atm_without_an_uplink(Frr, "ipv6");
 }

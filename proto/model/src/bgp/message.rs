@@ -51,8 +51,9 @@ const ROUTES_PER_UPDATE_MAX: usize = 200;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Message {
     Open(Open),
-    /// An UPDATE message. Its routes are not decoded.
-    Update,
+    /// An UPDATE message. For IPv4 and IPv6, holds true if it announces the default route, and
+    /// false if it withdraws it. Other routes are not decoded.
+    Update([Option<bool>; 2]),
     Notification(Notification),
     Keepalive,
 }
@@ -142,13 +143,49 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Notificat
     };
     let message = match (kind, body) {
         (OPEN, _) => Message::Open(decode_open(body)?),
-        (UPDATE, [_, _, _, _, ..]) => Message::Update,
+        (UPDATE, [_, _, _, _, ..]) => Message::Update(decode_update(body).unwrap_or_default()),
         (NOTIFICATION, [code, subcode, ..]) => Message::Notification(Notification(*code, *subcode)),
         (KEEPALIVE, []) => Message::Keepalive,
         (UPDATE | NOTIFICATION | KEEPALIVE, _) => return Err(Notification::BAD_LENGTH),
         _ => return Err(Notification::BAD_TYPE),
     };
     Ok(Some((message, length)))
+}
+
+/// Finds the default routes in an UPDATE message (RFC 4271 §4.3, RFC 4760 §3 and §4). Returns
+/// `None` if it is malformed. That does not end the session, because no received route is used.
+fn decode_update(body: &[u8]) -> Option<[Option<bool>; 2]> {
+    let (withdrawn, rest) = split_value(body, 2).ok()?;
+    let (mut attributes, announced) = split_value(rest, 2).ok()?;
+    let (mut withdrawn6, mut announced6) = (&[][..], &[][..]);
+    while let [flags, kind, rest @ ..] = attributes {
+        let width = if flags & EXTENDED_LENGTH == 0 { 1 } else { 2 };
+        let (value, next) = split_value(rest, width).ok()?;
+        match value.strip_prefix(&MP_IPV6) {
+            Some(routes) if *kind == MP_UNREACH_NLRI[1] => withdrawn6 = routes,
+            // A reserved byte follows the next hop.
+            Some(rest) if *kind == MP_REACH_NLRI[1] => {
+                announced6 = split_value(rest, 1).ok()?.1.get(1..)?;
+            }
+            Some(_) | None => {}
+        }
+        attributes = next;
+    }
+    let change = |(withdrawn, announced)| match has_default_route(announced) {
+        true => Some(true),
+        false => has_default_route(withdrawn).then_some(false),
+    };
+    Some([(withdrawn, announced), (withdrawn6, announced6)].map(change))
+}
+
+/// Returns true if a list of prefixes contains one of length zero.
+fn has_default_route(mut prefixes: &[u8]) -> bool {
+    while let [bits @ 1..=255, rest @ ..] = prefixes {
+        prefixes = rest
+            .get(usize::from(bits.div_ceil(8))..)
+            .unwrap_or_default();
+    }
+    !prefixes.is_empty()
 }
 
 fn decode_open(body: &[u8]) -> Result<Open, Notification> {

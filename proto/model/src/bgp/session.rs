@@ -67,7 +67,7 @@ impl SessionError {
     }
 }
 
-/// A session that announces host routes and learns none.
+/// A session that announces host routes, and notes only whether the peer sends default routes.
 ///
 /// The caller sends [`take_output`](Self::take_output) after each call, even after an error, and
 /// closes the connection after an error.
@@ -81,6 +81,8 @@ pub struct Session {
     last_received: Instant,
     last_keepalive: Instant,
     routes: BTreeSet<IpAddr>,
+    /// Whether the peer has sent a default route for IPv4, and for IPv6.
+    default_routes: [bool; 2],
     input: Vec<u8>,
     output: Vec<u8>,
 }
@@ -99,6 +101,7 @@ impl Session {
             last_received: now,
             last_keepalive: now,
             routes: BTreeSet::new(),
+            default_routes: [false; 2],
             input: Vec::new(),
             output,
         }
@@ -113,6 +116,13 @@ impl Session {
     #[must_use]
     pub const fn routes(&self) -> &BTreeSet<IpAddr> {
         &self.routes
+    }
+
+    /// Returns whether the peer has a default route for IPv4, and for IPv6. The routing daemon
+    /// passes these on from the routers, which shows that its sessions with them are up.
+    #[must_use]
+    pub const fn default_routes(&self) -> [bool; 2] {
+        self.default_routes
     }
 
     /// Returns true if the peer has agreed to routes in the IP version of `address`.
@@ -194,7 +204,12 @@ impl Session {
             (SessionState::OpenConfirm, Message::Keepalive) => {
                 self.state = SessionState::Established;
             }
-            (SessionState::Established, Message::Keepalive | Message::Update) => {}
+            (SessionState::Established, Message::Keepalive) => {}
+            (SessionState::Established, Message::Update(changes)) => {
+                for (has_route, change) in self.default_routes.iter_mut().zip(changes) {
+                    *has_route = change.unwrap_or(*has_route);
+                }
+            }
             _ => return Err(SessionError::Malformed(Notification::UNEXPECTED_MESSAGE)),
         }
         Ok(())

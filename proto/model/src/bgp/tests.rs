@@ -64,6 +64,31 @@ fn the_open_message_offers_both_ip_versions_and_no_graceful_restart() {
 }
 
 #[test]
+fn the_session_follows_the_default_routes_and_no_others() {
+    let mut session = established(CONFIG, PEER_OPEN);
+    let hop6 = "10 20010db8000000000000000000000001";
+    for (update, expected) in [
+        ("0000 0004 40010100 18 0a0000".to_owned(), [false, false]),
+        ("0000 0004 40010100 18 0a0000 00".to_owned(), [true, false]),
+        (
+            format!("0000 001b 900e0017 000201 {hop6} 00 0820"),
+            [true, false],
+        ),
+        (
+            format!("0000 0019 800e16 000201 {hop6} 00 00"),
+            [true, true],
+        ),
+        ("0002 0800 0000".to_owned(), [true, true]),
+        ("0001 00 00ff".to_owned(), [true, true]),
+        ("0001 00 0000".to_owned(), [false, true]),
+        ("0000 0007 800f04 000201 00".to_owned(), [false, false]),
+    ] {
+        session.receive(&frame(2, &hex(&update)), at(1)).unwrap();
+        assert_eq!(session.default_routes(), expected, "{update}");
+    }
+}
+
+#[test]
 fn updates_have_the_bytes_of_the_rfcs() {
     let (vip6, hop6) = (
         "80 20010db8000700000000000000000007",
