@@ -276,6 +276,20 @@ fn a_promotion_waits_for_the_demotion_of_its_virtual_host_only() {
 
 /// Injects `fault` into each of the two owners in turn. The surviving owner must take over the
 /// addresses, and give them back after recovery.
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_crash_of_a_pairs_active_atm_does_not_demote_the_survivor() {
+    let Some(mut rig) = Rig::start(2) else { return };
+    rig.cluster.switchover("atm1").unwrap();
+    rig.expect_ok(true);
+    rig.expect_call("atm2 api MASTER ends");
+    rig.set("calls", true);
+    rig.cluster.lab().inject(Fault::KILL, "atm1").unwrap();
+    rig.expect_call("atm2 web MASTER ends");
+    rig.expect("atm2", "atm2");
+    assert!(!rig.calls().contains("atm2 api"), "{}", rig.calls());
+}
+
 fn the_survivor_takes_over(atms: usize, fault: &Fault) {
     let Some(mut rig) = Rig::start(atms) else {
         return;

@@ -19,6 +19,10 @@ use crate::cluster::Node;
 /// demotion.
 const ADDRESSES_MAX: Duration = Duration::from_secs(2);
 
+/// The time that a takeover without a quorum may need beyond the detection time. It includes a
+/// sync.
+const TAKEOVER_MARGIN: Duration = Duration::from_secs(2);
+
 /// The name of a virtual host, or `None` for the top-level `Notify` lines.
 pub(super) type ScopeName = Option<String>;
 
@@ -36,6 +40,8 @@ pub(super) struct Scope {
     pub(super) own_epoch: Epoch,
     /// The time at which a role change began to wait for the floating addresses.
     addresses_awaited: Option<Instant>,
+    /// The time at which a promoted ATM lost its lease.
+    lapsed_at: Option<Instant>,
     /// The epoch for which this ATM waits, or has waited, for the other ATMs' demotions.
     awaited_epoch: Option<Epoch>,
     demotions: Option<AbortHandle>,
@@ -62,6 +68,7 @@ impl Scope {
             is_promoted: false,
             own_epoch: Epoch(0),
             addresses_awaited: None,
+            lapsed_at: None,
             awaited_epoch: None,
             demotions: None,
         }
@@ -90,6 +97,16 @@ impl Scope {
         } = self.standing(node);
         self.own_epoch = self.own_epoch.max(epoch.unwrap_or_default());
         let is_change = epoch.is_some() != self.is_master();
+        let has_lapsed = is_change && epoch.is_none();
+        self.lapsed_at = has_lapsed.then(|| self.lapsed_at.unwrap_or_else(Instant::now));
+        // The survivor of a pair is about to get its own addresses back, so it needs no demotion.
+        let takeover_max = node.timing.detection + TAKEOVER_MARGIN;
+        if self.lapsed_at.is_some_and(|at| at.elapsed() < takeover_max)
+            && node.serving().is_survivor
+            && !(is_stopping || fault.is_some() || node.fault().is_some())
+        {
+            return;
+        }
         if is_change || epoch.is_none() {
             self.await_demotions(node, epoch, waits);
         }

@@ -34,6 +34,9 @@ pub struct Serving {
     pub drops_all: bool,
     /// The addresses whose own check with `on-fail=drop` is down.
     pub dropped: BTreeSet<IpAddr>,
+    /// True while this ATM is the survivor of a pair with node leases. It lacks a lease for a
+    /// moment, but no other ATM takes its addresses.
+    pub is_survivor: bool,
     /// The address groups. Empty if all addresses belong to the leader.
     pub groups: Arc<[AddressGroup]>,
     /// The status of the addresses of `groups`, and of those that are being released.
@@ -188,6 +191,7 @@ impl Serving {
                 Some(_) if drops_all => Status::Dropped,
                 Some(lease) => Status::Owner(token(lease)),
             },
+            is_survivor: false,
             drops_all,
             dropped,
             attracted,

@@ -260,6 +260,13 @@ impl TieBreakerRules {
         matches!(self.takeover, Takeover::Probing { .. })
     }
 
+    /// Returns true if this ATM serves by the tie-breaker, or nothing but the lease wait and the
+    /// probes keeps it from doing so.
+    pub fn is_taking_over(&self, lease: &LeaseRules, now: Instant) -> bool {
+        lease.standalone_lease().is_some()
+            || (self.is_listening(lease, now) && self.answers() && !self.is_vip_taken)
+    }
+
     /// Records a beacon from another ATM in this cluster.
     pub fn beacon_received(&mut self, lease: &mut LeaseRules, beacon: Beacon, now: Instant) {
         let from = beacon.node;

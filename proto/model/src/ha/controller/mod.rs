@@ -167,8 +167,8 @@ pub enum Action {
     TestCommit,
     /// Wait until the engine has all applied entries and the initial firewall rules are installed.
     Barrier,
-    /// Wait until the engine has seen the current lease. May fail only after a lease wait, or if the
-    /// engine has ended.
+    /// Wait until the engine has seen the current lease. May fail only after a lease wait, or if
+    /// the engine has ended.
     Flush,
     /// Wait until the engine has stopped forwarding. Returns [`Outcome::Recorded`]. May fail as
     /// `Flush` does.
@@ -313,7 +313,10 @@ impl Controller {
         for lease in lease.into_iter().chain(cx.leases.leader_lease()) {
             cx.wake_at(lease.until);
         }
-        let serving = self.serving.next(&mut cx, lease.map(|lease| lease.epoch));
+        let mut serving = self.serving.next(&mut cx, lease.map(|lease| lease.epoch));
+        serving.is_survivor = seen.members.len() == 2
+            && !cx.groups.is_empty()
+            && self.standalone.rules.is_taking_over(&cx.leases.leader, now);
         if serving != *self.serving {
             self.serving = Arc::new(serving);
         }
