@@ -80,8 +80,8 @@ pub(crate) struct FloatingReached {
 /// The results of this ATM's latest requests to its tie-breaker (ADR-0031).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TieBreakerStatus {
-    /// `None` if the tie-breaker is not on a directly connected network, is an ATM or a VIP, or is
-    /// set to the default gateway and the host has none.
+    /// `None` if the tie-breaker is not on the network of an interface or a floating address, is an
+    /// ATM or a VIP, or is set to the default gateway and the host has none.
     pub(crate) address: Option<IpAddr>,
     pub(crate) answers: bool,
     /// The other ATM whose recent beacon says that it is active.

@@ -15,6 +15,7 @@ use dataplane_core::{
     Replacement, Silence,
 };
 use futures_util::future::BoxFuture;
+use model::Prefix;
 use model::connections::ConnectionChange;
 use model::ids::Epoch;
 use model::state::{IfaceEntry, State};
@@ -65,6 +66,20 @@ struct TableInputs {
     unknown_interfaces: BTreeSet<String>,
     /// The other ATMs on each interface, as last sent to the engine.
     other_atms: BTreeMap<IfaceId, OtherAtms>,
+}
+
+impl TableInputs {
+    /// Returns the hop to a host on the network of a floating address. Only the owner of that
+    /// address has a route to the network.
+    fn beside_floating_address(&self, address: IpAddr) -> Option<Hop> {
+        let mut floating = model::ha::floating::addresses(&self.last.as_ref()?.state).into_iter();
+        let near = floating.find(|it| Prefix::new(it.address, it.prefix_len).contains(address))?;
+        let (_, iface) = *self
+            .announced
+            .iter()
+            .find(|(vip, _)| *vip == near.address)?;
+        Some(Hop { iface, address })
+    }
 }
 
 /// The parts of the replicated state that the table and the firewall need.
@@ -233,15 +248,20 @@ impl Dataplane {
     }
 
     /// Returns the host at `address`, or the default gateway if `address` is unspecified. Returns
-    /// `None` unless that host is on the network of an interface and
+    /// `None` unless that host is on the network of an interface or a floating address, and
     /// [independent](Self::is_independent).
     pub(crate) async fn independent_neighbour(&self, address: IpAddr) -> Option<Hop> {
-        let hop = match &self.inputs.lock().await.view {
+        let inputs = self.inputs.lock().await;
+        let hop = match &inputs.view {
             // Skip the route lookup: every interface has a route to link-local addresses.
             _ if matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()) => address.into(),
-            Some(view) => view.routes.next_hop(address)?,
+            Some(view) => match view.routes.next_hop(address) {
+                Some(hop) if hop.address == address || address.is_unspecified() => hop,
+                Some(_) | None => inputs.beside_floating_address(address)?,
+            },
             None => Hop::from(address),
         };
+        drop(inputs);
         let is_wanted = (hop.address == address) != address.is_unspecified();
         (is_wanted && self.is_independent(hop.address).await).then_some(hop)
     }

@@ -5,13 +5,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, only_lines, pair_configuration};
-use chaos_tests::lab::{Lab, heavy_load_lock, ready};
+use chaos_tests::lab::{Lab, heavy_load_lock, read_configuration, ready};
 use chaos_tests::nemesis::{Fault, Nemesis, Target};
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
 
 use crate::common::{
-    active_and_backup, assert_success, assert_survived, ensure, require_lab, retry, wait_for_status,
+    active_and_backup, assert_success, assert_survived, ensure, exec_line, require_lab, retry,
+    wait_for_status,
 };
 
 struct Pair {
@@ -86,6 +87,32 @@ fn has_problem(status: &Status, kind: Kind) -> bool {
 
 fn mode<'a>(status: &'a Status, server: &str) -> &'a str {
     &status.server(server).unwrap().services[0].mode
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_backup_needs_no_route_to_a_tie_breaker_beside_a_floating_address() {
+    let Some(pair) = Pair::start() else { return };
+    exec_line(
+        &pair.cluster,
+        "gateway",
+        "ip address add 203.0.113.1/24 dev eth0",
+    );
+    let mut config = read_configuration("generated", &pair.text).unwrap();
+    config.atm_pool.tie_breaker = conf::TieBreaker::Address([203, 0, 113, 1].into());
+    let uplink = "VirtualHost uplink\n Address 203.0.113.9/24 dev eth0\nEndVirtualHost\n";
+    pair.cluster
+        .put_in_force(&(conf::print(&config) + uplink))
+        .unwrap();
+    pair.wait_for("the new tie-breaker", &pair.backup, |status| {
+        status
+            .tie_breaker
+            .as_ref()
+            .is_some_and(|it| it.address == "203.0.113.1")
+    });
+    wait_for_level(&pair.cluster, &pair.active, Level::Ok);
+    pair.inject(Fault::KILL, &pair.active);
+    pair.wait_for("alone", &pair.backup, |status| status.alone);
 }
 
 /// With IPVS, a director never learns the connections that were opened while it was down:
