@@ -154,6 +154,15 @@ impl Network {
         own
     }
 
+    /// Returns true if the link with this name has `address`.
+    pub fn has_address(&self, name: &str, address: Ipv4Addr) -> bool {
+        let mut addresses = self
+            .link(name)
+            .into_iter()
+            .flat_map(|it| self.addresses_of(it.index));
+        addresses.any(|found| found.address == address)
+    }
+
     /// Chooses a link's IPv6 source addresses. `preferred` is used if the link has it. Otherwise
     /// the choice is deterministic: permanent addresses rank above those with a lifetime, then
     /// global above unique local addresses, then lower above higher ones. Temporary and deprecated

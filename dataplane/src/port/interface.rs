@@ -64,7 +64,7 @@ pub fn check_interface(name: &str) -> Result<Interface, InterfaceError> {
 }
 
 /// Finds an interface in the calling thread's network namespace. Without `address`, its first IPv4
-/// address is used, if it has one.
+/// address is used, if it has one. An interface without any may borrow `address` from `lo`.
 pub(crate) fn find(
     name: &str,
     address: Option<Ipv4Addr>,
@@ -88,10 +88,13 @@ pub(crate) fn find(
         Some((v4, found.prefix_len))
     });
     let ours6 = network.addresses6(&link, None);
-    if addresses.clone().next().is_none() && ours6.address.is_none() {
+    let is_unnumbered = addresses.clone().next().is_none();
+    let borrowed = address.filter(|it| is_unnumbered && network.has_address("lo", *it));
+    if is_unnumbered && borrowed.is_none() && ours6.address.is_none() {
         return Err(InterfaceError::NoAddress(name.to_owned()));
     }
     let ours4 = addresses.find(|(have, _)| address.is_none_or(|address| *have == address));
+    let ours4 = ours4.or(borrowed.map(|address| (address, 32)));
     if let (Some(address), None) = (address, ours4) {
         let name = name.to_owned();
         return Err(InterfaceError::NoSuchAddress { name, address });

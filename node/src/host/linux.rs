@@ -184,7 +184,7 @@ impl Host for Linux {
         // Ignore an address that is not on the interface, since the ATMs may use a separate network
         // for peer traffic.
         for IfaceConfig { interface, address } in &mut config.ifaces {
-            *address = address.filter(|address| super::has_address(interface, *address));
+            *address = address.filter(|address| super::can_send_from(interface, *address));
         }
         dataplane::start(config, lease)
     }

@@ -351,16 +351,16 @@ pub(crate) fn name() -> String {
     system.nodename().to_string_lossy().to_lowercase()
 }
 
-/// Returns true if the interface has this address, and false if it does not or the lookup fails.
-fn has_address(interface: &str, address: Ipv4Addr) -> bool {
+/// Returns true if the interface has this address, or has no IPv4 address and can borrow this one
+/// from `lo`. Returns false if the lookup fails.
+fn can_send_from(interface: &str, address: Ipv4Addr) -> bool {
     let Ok(network) = Network::read() else {
         return false;
     };
-    let link = network.link(interface);
-    link.is_some_and(|link| {
-        let mut there = network.addresses_of(link.index);
-        there.any(|found| found.address == address)
-    })
+    let link = network.link(interface).into_iter();
+    let mut there = link.flat_map(|link| network.addresses_of(link.index));
+    let is_unnumbered = there.all(|found| found.address.is_ipv6());
+    network.has_address(if is_unnumbered { "lo" } else { interface }, address)
 }
 
 /// An Ethernet interface that is up.

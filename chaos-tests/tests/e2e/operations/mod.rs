@@ -20,3 +20,4 @@ mod server_agents;
 mod tie_breaker;
 mod tracking;
 mod traffic;
+mod unnumbered;
