@@ -491,6 +491,9 @@ pub(crate) enum AtmCommand {
     Forget {
         /// The ATM's name in its AddAtm line; stop the ATM first
         name: String,
+        /// On the ATM of a pair that serves alone: remove the other ATM without its vote
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         comment: Comment,
     },

@@ -15,7 +15,7 @@ const QUIET: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(global: &Global, command: &AtmCommand) -> Result<(), CliError> {
-    let (name, comment) = match command {
+    let (name, force, comment) = match command {
         AtmCommand::List => return status::list_atms(global).await,
         AtmCommand::Disable {
             name,
@@ -32,11 +32,16 @@ pub(super) async fn run(global: &Global, command: &AtmCommand) -> Result<(), Cli
         AtmCommand::Enable { name, comment } => {
             return set_state(global, name, true, comment).await.map(drop);
         }
-        AtmCommand::Forget { name, comment } => (name, comment),
+        AtmCommand::Forget {
+            name,
+            force,
+            comment,
+        } => (name, *force, comment),
     };
     let reply = client::change(global, async |mut admin| {
         let request = v1::ForgetAtmRequest {
             expected_revision: 0,
+            force,
             name: name.clone(),
             comment: comment.text(),
         };

@@ -27,6 +27,7 @@ fn prints_a_summary() {
     assert_eq!(
         double.calls(),
         [Call::Forget(v1::ForgetAtmRequest {
+            force: false,
             expected_revision: 0,
             name,
             comment: String::new(),

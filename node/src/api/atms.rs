@@ -11,11 +11,13 @@ use openraft::raft::Precondition;
 use proto::admin::v1;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Status};
+use tracing::warn;
 
 use super::commit::{author, check_revision, commit, refusal_status, require_group};
 use super::relay::{CHANGE_TIMEOUT, no_majority};
 use super::{convert, errors};
 use crate::cluster::Node;
+use crate::cluster::raft::force_sole_member;
 use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
 use crate::ha::moves;
 
@@ -107,9 +109,13 @@ pub(super) async fn forget_atm(
 ) -> Result<v1::ForgetAtmResponse, Status> {
     let by = author(node, &request.comment)?;
     let name = atm_name(node, &request.name);
-    require_group(node)?;
-    check_revision(node, request.expected_revision).await?;
-    let (member, voters, at) = {
+    let is_alone = node.serves_alone();
+    if is_alone {
+        check_local_revision(node, request.expected_revision)?;
+    } else {
+        check_revision(node, request.expected_revision).await?;
+    }
+    let (member, voters, is_pair, at) = {
         let metrics = node.raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = &metrics.membership_config;
@@ -117,10 +123,18 @@ pub(super) async fn forget_atm(
         let named = nodes.find(|(_, atm)| atm.name == name);
         let member = named.map(|(id, atm)| (*id, atm.incarnation.clone()));
         let voters: BTreeSet<u64> = members.voter_ids().collect();
-        (member, voters, *members.log_id())
+        (
+            member,
+            voters,
+            members.nodes().count() == 2,
+            *members.log_id(),
+        )
     };
     let Some((member, incarnation)) = member else {
-        return Err(no_such_atm(node, &name));
+        return Err(match node.peers.named(&name) {
+            Some(_) => Status::not_found(format!("{name} is not a member, and may already join")),
+            None => no_such_atm(node, &name),
+        });
     };
     // An ATM that responds still has its data directory, so it must keep its vote.
     let other = node.peers.named(&name);
@@ -135,7 +149,11 @@ pub(super) async fn forget_atm(
     }
     // Demote the member to a non-voter, so that an ATM with a new data directory may replace it.
     let left: BTreeSet<u64> = voters.iter().copied().filter(|id| *id != member).collect();
-    if left != voters {
+    if is_alone && !is_pair {
+        require_group(node)?;
+    } else if is_alone {
+        force_out(node, (member, &name), request.force).await?;
+    } else if left != voters {
         let precondition = Precondition::LastMembershipLogId {
             last_membership_log_id: at,
         };
@@ -152,6 +170,42 @@ pub(super) async fn forget_atm(
     let kind = EventKind::AtmForgotten;
     node.record_event(kind, text);
     Ok(v1::ForgetAtmResponse { name, incarnation })
+}
+
+/// Removes the other ATM of a pair while this one serves alone, and waits until the fork is merged.
+async fn force_out(node: &Node, (member, name): (u64, &str), force: bool) -> Result<(), Status> {
+    if node.tie_breaker().is_some_and(|it| it.hears_peer) {
+        return Err(Status::failed_precondition(format!(
+            "{name} was running a moment ago, because its beacons arrive: open the Peer port, or \
+             stop it and try again"
+        )));
+    } else if !force {
+        return Err(Status::failed_precondition(format!(
+            "this ATM serves alone, and has no majority without {name}: if that ATM is gone for \
+             good, and not just cut off, run `atmctl atm forget {name} --force`"
+        )));
+    }
+    warn!(atm = name, "removing the other ATM without a quorum");
+    let remove = async {
+        let forced = force_sole_member(&node.raft, &node.store, member).await;
+        forced.map_err(errors::try_again)?;
+        while node.serves_alone() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    let removed = tokio::time::timeout(CHANGE_TIMEOUT, remove).await;
+    let late = "the removal is still under way; see `atmctl status`";
+    removed.map_err(|_| Status::deadline_exceeded(late))?
+}
+
+/// Checks a request's `expected_revision` without a quorum. Zero skips the check.
+fn check_local_revision(node: &Node, expected: u64) -> Result<(), Status> {
+    if expected == 0 {
+        return Ok(());
+    }
+    let checked = node.read(|state| state.check_revision(expected));
+    checked.map_err(|refusal| refusal_status(Outcome::Refused(refusal)))
 }
 
 /// Lets this ATM take over by the tie-breaker, if `request` enables it and no quorum could commit
@@ -174,10 +228,7 @@ pub(super) async fn take_over_to_enable(
     };
     // A request that will be refused must cause no takeover.
     author(node, &request.comment)?;
-    if request.expected_revision != 0 {
-        let checked = node.read(|state| state.check_revision(request.expected_revision));
-        checked.map_err(|refusal| refusal_status(Outcome::Refused(refusal)))?;
-    }
+    check_local_revision(node, request.expected_revision)?;
     let take_over = async {
         let _enabling = node.local.enabling.lock().await;
         while !node.serves_alone() {

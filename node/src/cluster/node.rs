@@ -86,6 +86,8 @@ pub(crate) struct TieBreakerStatus {
     pub(crate) answers: bool,
     /// The other ATM whose recent beacon says that it is active.
     pub(crate) heard_active: Option<NodeId>,
+    /// True if any other ATM's beacon has arrived recently.
+    pub(crate) hears_peer: bool,
 }
 
 /// The reason why a proposed command was not committed.
@@ -103,8 +105,8 @@ pub(crate) enum ProposeError {
     /// This ATM serves alone, and the command needs a quorum. Nothing was changed.
     #[error(
         "this ATM serves alone, so it accepts no change of the configuration or of the ATMs; start \
-         the other ATMs, or repair the network between them (if their disks are lost, `atmd \
-         --recover` makes a new group)"
+         the other ATMs, or repair the network between them (if they are gone for good, run \
+         `atmctl atm forget NAME --force` in a pair, and otherwise `atmd --recover`)"
     )]
     Alone,
 }

@@ -259,11 +259,15 @@ impl Driver {
         let now = self.node.clock.now();
         let is_recent = |at: Instant| now < at + BEACON_VALIDITY;
         let mut beacons = heard.beacons.values().filter(|(_, at)| is_recent(*at));
+        let hears_peer = beacons
+            .clone()
+            .any(|(beacon, _)| beacon.node != self.node.id);
         let active = beacons.find(|(beacon, _)| matches!(beacon.role, Role::Serves | Role::Leads));
         let status = survey.is_configured.then(|| TieBreakerStatus {
             address: survey.hop.map(|hop| hop.address),
             answers: rules.answers() && heard.substitute.is_none(),
             heard_active: active.map(|(beacon, _)| beacon.node),
+            hears_peer,
         });
         *self.node.local.tie_breaker.lock() = status;
         let deaf = survey.is_deaf.then(|| {

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, only_lines, pair_configuration};
 use chaos_tests::lab::{Lab, heavy_load_lock, read_configuration, ready};
-use chaos_tests::nemesis::{Fault, Nemesis, Target};
+use chaos_tests::nemesis::{Fault, HostFault, Nemesis, Target};
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
 
 use crate::common::{
-    active_and_backup, assert_success, assert_survived, ensure, exec_line, require_lab, retry,
-    wait_for_status,
+    active_and_backup, assert_success, assert_survived, ensure, exec_line, flowing_lines,
+    require_lab, retry, slow_tests, wait_for_status,
 };
 
 struct Pair {
@@ -113,6 +113,96 @@ fn a_backup_needs_no_route_to_a_tie_breaker_beside_a_floating_address() {
     wait_for_level(&pair.cluster, &pair.active, Level::Ok);
     pair.inject(Fault::KILL, &pair.active);
     pair.wait_for("alone", &pair.backup, |status| status.alone);
+}
+
+/// `was_sole_voter` first stops the survivor as planned, so that the lost ATM has the only vote.
+fn the_survivor_forgets_the_other_atm(was_sole_voter: bool) {
+    let Some(pair) = Pair::start() else { return };
+    let (cluster, survivor) = (&pair.cluster, pair.backup.as_str());
+    let name = cluster.name_of(&pair.active).unwrap();
+    let forget = |force: &[&str]| {
+        let arguments = [&["atm", "forget", &name], force].concat();
+        cluster.atmctl(survivor, &arguments).unwrap()
+    };
+    assert_eq!(forget(&["--force"]).code, Some(1), "it is running");
+    if was_sole_voter {
+        pair.inject(Fault::TERMINATE, survivor);
+        pair.wait_for("one voter", &pair.active, |it| {
+            has_problem(it, Kind::OneVoter)
+        });
+    }
+    pair.inject(Fault::KILL, &pair.active);
+    if was_sole_voter {
+        pair.inject(Fault::RESTART, survivor);
+    }
+    pair.wait_for("alone", survivor, |status| status.alone);
+    let lines = flowing_lines(cluster, 6);
+    retry("the advice to use force", || {
+        let said = forget(&[]).stderr;
+        ensure(said.contains("--force"), said)
+    });
+    assert_success(forget(&["--force"]));
+    let changed = format!("{}# changed\n", pair.text);
+    assert_success(cluster.apply(survivor, &changed, &[]).unwrap());
+
+    // The old machine returns with its data directory.
+    pair.inject(Fault::RESTART, &pair.active);
+    wait_for_level(cluster, survivor, Level::Ok);
+    cluster.switchover(&pair.active).unwrap();
+    assert_eq!(cluster.status(&pair.active).unwrap().config_version, 2);
+    assert_survived(cluster, lines);
+}
+
+slow_tests! {
+    a_lone_atm_forgets_a_crashed_one: the_survivor_forgets_the_other_atm(false);
+    a_lone_atm_without_a_vote_forgets_a_crashed_one: the_survivor_forgets_the_other_atm(true);
+}
+
+/// The forgotten ATM was only cut off, and may have forgotten the other one, too.
+fn a_pair_reunites_after_a_forced_removal(is_mutual: bool) {
+    let Some(pair) = Pair::start() else { return };
+    let (cluster, active) = (&pair.cluster, Target::Host(pair.active.clone()));
+    let nemesis = Nemesis::new(cluster);
+    let (_, mut undo) = nemesis.inject(active, Fault::CUT_PEERS).unwrap();
+    let sides = [(&pair.backup, &pair.active), (&pair.active, &pair.backup)];
+    for (host, other) in &sides[..=usize::from(is_mutual)] {
+        let name = cluster.name_of(other).unwrap();
+        retry("the removal", || {
+            let output = cluster
+                .atmctl(host, &["atm", "forget", &name, "--force"])
+                .unwrap();
+            ensure(output.code == Some(0), output.stderr)
+        });
+    }
+    undo.run(&nemesis).unwrap();
+    for (host, _) in sides {
+        pair.wait_for("one cluster", host, |status| {
+            status.atms.len() == 2 && status.all_caught_up() && status.membership_change.is_empty()
+        });
+    }
+}
+
+slow_tests! {
+    a_forgotten_leader_rejoins: a_pair_reunites_after_a_forced_removal(false);
+    two_atms_that_forgot_each_other_reunite: a_pair_reunites_after_a_forced_removal(true);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_atm_whose_beacons_arrive_cannot_be_forgotten() {
+    let Some(pair) = Pair::start() else { return };
+    let (nemesis, backup) = (
+        Nemesis::new(&pair.cluster),
+        Target::Host(pair.backup.clone()),
+    );
+    let blocked = Fault::Host(HostFault::PeerPortBlocked);
+    let (_, mut undo) = nemesis.inject(backup, blocked).unwrap();
+    pair.wait_until_alone();
+    let name = pair.cluster.name_of(&pair.backup).unwrap();
+    let (code, said) = pair.atmctl(&["atm", "forget", &name, "--force"]);
+    assert!(code == 1 && said.contains("beacons arrive"), "{said}");
+    undo.run(&nemesis).unwrap();
+    pair.switch_to_backup();
 }
 
 /// With IPVS, a director never learns the connections that were opened while it was down:

@@ -155,9 +155,13 @@ impl Problems {
         let has_arbiter = voters(status).count() >= VOTERS_MIN || status.tie_breaker.is_some();
         let active = status.active.as_deref().unwrap_or_default();
         if status.alone {
+            let or = match status.atms.len() {
+                2 => ", or run `atmctl atm forget NAME --force` if one is gone for good",
+                _ => "",
+            };
             let text = format!(
                 "{active} serves alone, and accepts no change of the configuration: bring the \
-                 other ATMs back"
+                 other ATMs back{or}"
             );
             self.add(Kind::Alone, active, "", text);
         } else if let [first, second] = &status.atms[..]

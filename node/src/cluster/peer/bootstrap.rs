@@ -22,7 +22,7 @@ use tracing::info;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::identity::{DataDir, DataDirError, Member};
 use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
-use crate::cluster::peer::peers::{PeerClient, Peers};
+use crate::cluster::peer::peers::{HelloResults, PeerClient, Peers};
 use crate::cluster::raft::{Atm, LogStore, Raft};
 
 /// The delay between two rounds of Hello requests.
@@ -96,6 +96,22 @@ pub(crate) trait Founding {
     fn new_group_id(&self) -> Vec<u8>;
 }
 
+/// Returns a notice for each configured ATM that is a member of another cluster.
+fn find_other_groups(member: &Member, replies: HelloResults) -> BTreeSet<String> {
+    let others = replies.into_iter().filter(|(_, reply)| {
+        let reply = reply.as_ref();
+        reply.is_ok_and(|reply| reply.node != 0 && reply.group != member.group())
+    });
+    let notices = others.map(|(other, _)| {
+        format!(
+            "{} is a member of another group: decide which group stays, then stop the ATMs of the \
+             other, move their data directories away and start them again",
+            other.name
+        )
+    });
+    notices.collect()
+}
+
 /// Creates the ID of a cluster founded at `unix_ms`. Older clusters sort first, which breaks the
 /// tie when two clusters serve the same VIP.
 pub(crate) fn new_group_id(unix_ms: u64, random: u64) -> Vec<u8> {
@@ -165,12 +181,12 @@ impl LocalNode {
         }
         check_level(other, reply)?;
         match reply.member_status() {
-            MemberStatus::Removed => Err(BootstrapError::Left),
+            MemberStatus::Removed if self.is_removed(member, reply) => Err(BootstrapError::Left),
             MemberStatus::StaleData => Err(BootstrapError::OldCopy {
                 peer,
                 name: self.name.clone(),
             }),
-            MemberStatus::Unspecified => Ok(()),
+            MemberStatus::Removed | MemberStatus::Unspecified => Ok(()),
         }
     }
 
@@ -332,7 +348,14 @@ impl LocalNode {
             if surveyed.elapsed() >= SILENCE {
                 let mut notices = BTreeSet::new();
                 if raft.is_leader() {
-                    notices = self.find_other_groups(member, peers).await;
+                    // The request also confirms to a moved ATM that the cluster expects it at its
+                    // new address. A leader that was cut off may have been removed by force.
+                    let replies = peers.hello(self, HelloPurpose::Query).await;
+                    let mut known = replies.iter().filter_map(|(_, it)| it.as_ref().ok());
+                    if known.any(|reply| self.is_removed(member, reply)) {
+                        return BootstrapError::Left;
+                    }
+                    notices = find_other_groups(member, replies);
                 } else if !is_registered {
                     self.ask_unknown_atms(member, peers, unknown).await;
                 }
@@ -366,22 +389,12 @@ impl LocalNode {
         }
     }
 
-    /// Returns a notice for each configured ATM that is a member of another cluster. The request
-    /// also confirms to a moved ATM that the cluster expects it at its new address.
-    async fn find_other_groups(&self, member: &Member, peers: &Peers) -> BTreeSet<String> {
-        let replies = peers.hello(self, HelloPurpose::Query).await.into_iter();
-        let others = replies.filter(|(_, reply)| {
-            let reply = reply.as_ref();
-            reply.is_ok_and(|reply| reply.node != 0 && reply.group != member.group())
-        });
-        let notices = others.map(|(other, _)| {
-            format!(
-                "{} is a member of another group: decide which group stays, then stop the ATMs of \
-                 the other, move their data directories away and start them again",
-                other.name
-            )
-        });
-        notices.collect()
+    /// Returns true if `reply` says that this member has been removed. If each ATM of a pair has
+    /// removed the other by force, the one with the lower node ID stays.
+    fn is_removed(&self, member: &Member, reply: &v1::HelloResponse) -> bool {
+        reply.group == member.group()
+            && reply.member_status() == MemberStatus::Removed
+            && !(member.node < reply.node && self.has_removed(reply.node))
     }
 
     /// Fetches the current membership from ATMs that this member does not know. All its peers may

@@ -346,6 +346,12 @@ impl LocalNode {
         })
     }
 
+    /// Returns true if `node` is a former member according to this ATM's state.
+    pub(super) fn has_removed(&self, node: u64) -> bool {
+        let part = self.participation.get();
+        part.is_some_and(|part| part.state_machine.has_left(node))
+    }
+
     /// Commits this ATM's registration for the current run. This succeeds only on the leader.
     pub(crate) async fn register(&self) {
         if let Some(part) = self.participation.get() {

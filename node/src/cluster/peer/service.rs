@@ -243,6 +243,7 @@ impl peer_service_server::PeerService for PeerService {
                 && sender.replace(vote.node) != Some(vote.node)
             {
                 group.check_sender(&from, vote.node)?;
+                group.is_member(vote.node)?;
             }
             let age = Duration::from_nanos(message.age_ns);
             let request = codec::append_from(message).map_err(Implausible::from);
@@ -354,6 +355,7 @@ impl peer_service_server::PeerService for PeerService {
         let consensus = self.consensus(&first.group, first.target)?;
         let vote = codec::vote_from(first.vote).map_err(|why| malformed(&from, why))?;
         consensus.check_sender(&from, vote.leader_id().voted_for)?;
+        consensus.is_member(vote.leader_id().voted_for)?;
         let meta = first.meta.take().ok_or(MalformedMessage::Missing("meta"));
         let meta = meta.and_then(codec::meta_from);
         let meta = meta.map_err(|why| malformed(&from, why))?;

@@ -13,11 +13,14 @@ pub(super) mod snapshot_file;
 mod suspicion;
 mod unanswered;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use model::command::Response;
 use model::ha::members::PeerAddr;
 use model::ids::NodeId;
+use openraft::async_runtime::WatchReceiver;
+use openraft::entry::RaftEntry;
 use openraft_rt::deterministic_rng::DeterministicRng;
 
 use crate::cluster::replica::{SnapshotImage, StateMachine};
@@ -65,6 +68,37 @@ pub(crate) async fn reset_election_timer(raft: &Raft, leader: Vote) {
         leader_commit: None,
     };
     let _rejected = raft.append_entries(append).await;
+}
+
+/// Makes this ATM the only member, without the vote of the member `lost`, and starts an election.
+///
+/// openraft has no API for this, so the entry is appended as if `lost` had won the next term and
+/// committed it. The caller must ensure that `lost` does not run (ADR-0031).
+pub(crate) async fn force_sole_member(
+    raft: &Raft,
+    log: &LogStore,
+    lost: u64,
+) -> Result<(), String> {
+    let known = raft.metrics().borrow_watched().clone();
+    let own = known.membership_config.get_node(&known.id).cloned();
+    let own = own.ok_or("this ATM is not a member")?;
+    let membership = Membership::new(vec![[known.id].into()], BTreeMap::from([(known.id, own)]));
+    let membership = membership.map_err(|error| error.to_string())?;
+    let (term, last) = (known.current_term + 1, log.last_id().or(known.purged));
+    let index = last.map_or(0, |last| last.index() + 1);
+    let id = codec::log_id_from(proto::peer::v1::LogId { term, index });
+    let append = openraft::raft::AppendEntriesRequest {
+        vote: Vote::new_committed(term, lost),
+        prev_log_id: last,
+        entries: vec![Entry::new_membership(id, membership)],
+        leader_commit: Some(id),
+    };
+    let response = raft.append_entries(append).await;
+    if !response.map_err(|error| error.to_string())?.is_success() {
+        return Err("an election has interfered".to_owned());
+    }
+    let elected = raft.trigger().elect(false).await;
+    elected.map_err(|error| error.to_string())
 }
 
 /// The Raft handle, shared by the whole process.
