@@ -725,8 +725,9 @@ impl Opener {
         iface: IfaceId,
         offload: &KernelOffload,
     ) -> Result<(Interface, Receiver, port::Sender), Reopen> {
+        let had_address = self.expected.addresses().next().is_some();
         let found: ResolvedInterface =
-            port::find(&self.name, self.address).map_err(|_missing| Reopen::Later)?;
+            port::find(&self.name, self.address, had_address).map_err(|_missing| Reopen::Later)?;
         if let Some(what) = difference(&self.expected, &found.interface) {
             return Err(Reopen::Never(what));
         }

@@ -143,7 +143,8 @@ pub fn start(
     let mut found = Vec::new();
     let mut ifaces = Vec::new();
     for IfaceConfig { interface, address } in &config.ifaces {
-        let there = port::find(interface, *address)?;
+        // The further interfaces may carry only floating addresses.
+        let there = port::find(interface, *address, found.is_empty())?;
         let port = port::open(config.port, &there)
             .map_err(|source| InterfaceError::io(interface, source))?;
         ifaces.push((there.interface.clone(), port));

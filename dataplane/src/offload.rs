@@ -389,7 +389,7 @@ pub(crate) mod tests {
 
         let mut outbox = Outbox::new(60);
         assert_eq!(outbox.push(&[2; 60], &[]), Push::Stored);
-        let found = port::find("other", None).unwrap();
+        let found = port::find("other", None, true).unwrap();
         for kind in [PortKind::Ring, PortKind::Pnet] {
             let (_receiver, mut sender) = port::open(kind, &found).unwrap();
             sender.set_mark(TX_MARK).unwrap();

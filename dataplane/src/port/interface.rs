@@ -59,15 +59,24 @@ pub(crate) struct ResolvedInterface {
 }
 
 /// Checks that an engine could use the interface `name`, and returns it. This needs no privileges.
-pub fn check_interface(name: &str) -> Result<Interface, InterfaceError> {
-    find(name, None).map(|found| found.interface)
+/// The first interface of an engine must have an address, unless it can borrow `address`.
+pub fn check_interface(
+    name: &str,
+    address: Option<Ipv4Addr>,
+    is_first: bool,
+) -> Result<Interface, InterfaceError> {
+    let borrowing = address.and_then(|it| find(name, Some(it), is_first).ok());
+    let found = borrowing.map_or_else(|| find(name, None, is_first), Ok)?;
+    Ok(found.interface)
 }
 
 /// Finds an interface in the calling thread's network namespace. Without `address`, its first IPv4
-/// address is used, if it has one. An interface without any may borrow `address` from `lo`.
+/// address is used, if it has one. An interface without any may borrow `address` from `lo`. With
+/// `needs_address`, it is an error if the interface has no address of either IP version.
 pub(crate) fn find(
     name: &str,
     address: Option<Ipv4Addr>,
+    needs_address: bool,
 ) -> Result<ResolvedInterface, InterfaceError> {
     let network = Network::read().map_err(|source| InterfaceError::io(name, source))?;
     let Some(link) = network.link(name).cloned() else {
@@ -90,7 +99,7 @@ pub(crate) fn find(
     let ours6 = network.addresses6(&link, None);
     let is_unnumbered = addresses.clone().next().is_none();
     let borrowed = address.filter(|it| is_unnumbered && network.has_address("lo", *it));
-    if is_unnumbered && borrowed.is_none() && ours6.address.is_none() {
+    if is_unnumbered && borrowed.is_none() && ours6.address.is_none() && needs_address {
         return Err(InterfaceError::NoAddress(name.to_owned()));
     }
     let ours4 = addresses.find(|(have, _)| address.is_none_or(|address| *have == address));

@@ -249,7 +249,7 @@ fn own_address6(file: &ClusterFile, name: &str) -> Option<Ipv6Addr> {
 
 /// Returns this ATM's address from `AtmPool` if it is a local IPv4 address. With `None`, the engine
 /// uses the interface's own address.
-fn own_address(file: &ClusterFile, name: &str, local: &[IpAddr]) -> Option<Ipv4Addr> {
+pub(super) fn own_address(file: &ClusterFile, name: &str, local: &[IpAddr]) -> Option<Ipv4Addr> {
     file.atms()
         .into_iter()
         .find(|(atm, _)| atm == name)

@@ -1,6 +1,7 @@
 //! The options of `atmd` that do not start the daemon: `--check`, `--found` and `--reload`.
 
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ impl App {
         let settings = &interfaces::complete(settings, host, &[&file], &part)?;
         let mut roles = Vec::new();
         if let Some(name) = &part.atm {
-            check_atm(settings, &file, name).await?;
+            check_atm(settings, &file, name, &host.addresses()).await?;
             roles.push(format!("ATM {name}"));
         }
         if let Some(name) = &part.server {
@@ -124,7 +125,12 @@ impl App {
     }
 }
 
-async fn check_atm(settings: &Settings, file: &ClusterFile, name: &str) -> Result<(), ExitReason> {
+async fn check_atm(
+    settings: &Settings,
+    file: &ClusterFile,
+    name: &str,
+    own: &[IpAddr],
+) -> Result<(), ExitReason> {
     atm_role::atm_keyring(settings, name, file).await?;
     identity::check_owner(&settings.data_dir, name)?;
     let address = atm_role::peer_listen(settings, file, name)?;
@@ -138,8 +144,10 @@ async fn check_atm(settings: &Settings, file: &ClusterFile, name: &str) -> Resul
         return Ok(());
     }
     let mut found = Vec::new();
+    let address = atm_role::own_address(file, name, own);
     for interface in &settings.interfaces {
-        found.push(dataplane::check_interface(interface).map_err(dataplane::StartError::from)?);
+        let checked = dataplane::check_interface(interface, address, found.is_empty());
+        found.push(checked.map_err(dataplane::StartError::from)?);
     }
     atm_role::check_ipv4(file, &found)?;
     let programs = file.config.programs().into_iter().map(str::to_owned);

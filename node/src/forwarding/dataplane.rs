@@ -614,22 +614,23 @@ struct Sizes {
     servers: usize,
 }
 
-/// Finds an IPv4 VIP or server on an interface that has only IPv6. Returns the interface, and the
-/// VIP or server.
+/// Finds an IPv4 VIP or server on an interface that has no IPv4 address. Returns the interface, and
+/// the VIP or server. A floating address may be the only one of its interface.
 fn find_without_ipv4(table: &ForwardingTable, ifaces: &[Interface]) -> Option<(IfaceId, IpAddr)> {
     // A VIP that is announced by BGP may arrive on any interface.
     let has_ipv4 = ifaces.iter().any(|iface| iface.address.is_some());
     let vips = table.vip_ifaces.iter().map(|(vip, iface)| (*iface, *vip));
     let routed = BTreeSet::from_iter(&table.routed);
     let vips = vips.filter(|(_, vip)| !(has_ipv4 && routed.contains(vip)));
+    let own = |IfaceId(iface)| ifaces.get(usize::from(iface))?.addresses().next();
+    // The interfaces of a witness have no address at all.
+    own(IfaceId::FIRST)?;
+    let is_balanced = |vip| table.services.iter().any(|it| it.vip == vip);
+    let vips = vips.filter(|(iface, vip)| own(*iface).is_some() || is_balanced(*vip));
     let servers = table.servers.iter();
     let servers = servers.filter_map(|server| Some((server.next_hop?.iface, server.address)));
-    vips.chain(servers).find(|(IfaceId(iface), address)| {
-        // The interfaces of a witness have no address at all.
-        let own = ifaces.get(usize::from(*iface));
-        let own = own.and_then(|own| own.addresses().next());
-        address.is_ipv4() && own.is_some_and(|own| own.is_ipv6())
-    })
+    vips.chain(servers)
+        .find(|(iface, address)| address.is_ipv4() && own(*iface).is_none_or(|own| own.is_ipv6()))
 }
 
 impl Applied for Dataplane {
