@@ -128,7 +128,8 @@ impl HairpinRoutes {
         // Ignore other links' addresses to speed up source address selection, because a server has
         // every VIP on `lo`.
         network.addresses.retain(|it| indexes.contains(&it.link));
-        let routes = routes(&indexes, false).or_else(|_too_many| routes(&indexes, true))?;
+        let routes = routes(&indexes, None)
+            .or_else(|_too_many| routes(&indexes, Some(&Default::default())))?;
         let route = |towards: Self, vip: &IpAddr| {
             let next_hop = routes.next_hop(*vip)?;
             let link = links.get(usize::from(next_hop.iface.0))?;

@@ -11,6 +11,7 @@ mod message;
 mod mixed_rules;
 mod table;
 
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -46,7 +47,7 @@ pub use change::{
 };
 pub use hairpin_routes::{HairpinRoutes, WrittenRoutes, has_policies};
 pub use table::RouteTable;
-use table::{ROUTES_MAX, RouteAction, TableFull};
+use table::{ROUTES_MAX, TableFull};
 
 /// The receive buffer size: twice the kernel's largest datagram (`max_recvmsg_len` in
 /// net/netlink/af_netlink.c).
@@ -203,22 +204,21 @@ impl Network {
 }
 
 /// Reads the IPv4 and IPv6 routes for the links with these indexes. A full table takes about 100
-/// ms. If `few` is set, only connected networks and default routes are kept, which is the fallback
-/// for hosts with too many routes.
+/// ms. With `only_to`, it keeps only the connected networks, the default routes and the routes to
+/// those addresses. That is the fallback for hosts with too many routes.
 ///
-/// Fails if there are more than 65,536 prefixes.
-pub fn routes(ifaces: &[u32], few: bool) -> io::Result<RouteTable> {
+/// Fails with [`io::ErrorKind::QuotaExceeded`] if there are more than 65,536 prefixes.
+pub fn routes(ifaces: &[u32], only_to: Option<&BTreeSet<IpAddr>>) -> io::Result<RouteTable> {
     dump(routes_in(MAIN_TABLE), |routes: &mut RouteTable, message| {
         let RouteNetlinkMessage::NewRoute(message) = message else {
             return Ok(());
         };
         let route = message::route(&message, ifaces);
-        match route.filter(|route| {
-            !few || route.prefix_len == 0 || matches!(route.action, RouteAction::OnLink(_))
-        }) {
+        match route.filter(|route| only_to.is_none_or(|it| route.is_needed_for(it))) {
             None => Ok(()),
             Some(route) => routes.add(route).map_err(|TableFull| {
-                io::Error::other(format!("the interfaces have more than {ROUTES_MAX} routes"))
+                let what = format!("the interfaces have more than {ROUTES_MAX} routes");
+                io::Error::new(io::ErrorKind::QuotaExceeded, what)
             }),
         }
     })
@@ -607,7 +607,7 @@ mod tests {
         let lo = network.link("lo").unwrap();
         assert_eq!((lo.mac, network.link("no-such-if")), (None, None));
         assert!(!network.own().iter().any(IpAddr::is_loopback));
-        let routes = routes(&[lo.index], false).unwrap();
+        let routes = routes(&[lo.index], None).unwrap();
         assert_eq!(routes.next_hop("203.0.113.1".parse().unwrap()), None);
         default_routers(false).unwrap();
     }

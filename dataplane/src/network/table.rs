@@ -8,7 +8,7 @@ use dataplane_core::{Hop, IfaceId};
 use model::Prefix;
 
 /// The maximum number of prefixes in the table. A full table takes 6 MB of memory and 100 ms to
-/// read. A host with more prefixes is carrying Internet routes, which do not lead to servers.
+/// read. Of a larger table, only the routes to the servers and the ATMs are kept.
 pub(super) const ROUTES_MAX: usize = 65_536;
 
 /// The action for packets that match a route.
@@ -30,6 +30,17 @@ pub(super) struct Route {
     /// The route with the lowest metric wins.
     pub(super) metric: u32,
     pub(super) action: RouteAction,
+}
+
+impl Route {
+    /// Returns true for a connected network, a default route, or a route to one of `addresses`.
+    pub(super) fn is_needed_for(&self, addresses: &BTreeSet<IpAddr>) -> bool {
+        let network = Prefix::new(self.prefix, self.prefix_len);
+        let first = addresses.range(network.address()..).next();
+        self.prefix_len == 0
+            || matches!(self.action, RouteAction::OnLink(_))
+            || first.is_some_and(|it| network.contains(*it))
+    }
 }
 
 /// IPv4 and IPv6 routes, looked up by longest prefix.

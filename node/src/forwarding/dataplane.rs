@@ -20,7 +20,7 @@ use model::connections::ConnectionChange;
 use model::ids::Epoch;
 use model::state::{IfaceEntry, State};
 use proto::admin::v1;
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -39,6 +39,8 @@ pub(crate) struct Dataplane {
     floating: Box<dyn HostFloating>,
     firewall: Firewall,
     routes: parking_lot::Mutex<Option<Box<dyn Routes>>>,
+    /// The addresses of the servers and the ATMs in the last table.
+    destinations: watch::Sender<BTreeSet<IpAddr>>,
     /// Set before Raft starts.
     node_leases: OnceLock<LeaseKeeper>,
 }
@@ -139,6 +141,7 @@ impl Dataplane {
             interfaces,
             inputs: Mutex::new(inputs),
             routes: parking_lot::Mutex::default(),
+            destinations: watch::Sender::default(),
             node_leases: OnceLock::new(),
         }
     }
@@ -356,6 +359,7 @@ impl Dataplane {
                 return;
             }
         };
+        routes.follow_destinations(self.destinations.subscribe());
         if let Some(view) = routes.read_view() {
             self.set_view(view).await;
         }
@@ -494,6 +498,11 @@ impl Dataplane {
         });
         let named = self.named_ifaces(&last.state, &mut inputs.unknown_interfaces);
         table.vip_ifaces.extend(named);
+        let servers = table.servers.iter().map(|it| it.address);
+        let destinations = BTreeSet::from_iter(servers.chain(table.atms.iter().copied()));
+        if *self.destinations.borrow() != destinations {
+            self.destinations.send_replace(destinations);
+        }
         table.atms.extend(&own);
         table.longest_silence = self.host.longest_silence();
         let ifaces: BTreeMap<IpAddr, IfaceId> = table.vip_ifaces.iter().copied().collect();

@@ -29,7 +29,7 @@ mod static_network;
 pub(crate) mod user;
 pub(crate) mod witness;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -48,7 +48,7 @@ use model::server::ServicePorts;
 use model::state::IfaceEntry;
 use rustix::process::{Resource, Rlimit};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tonic::transport::server::Router;
 use tonic::transport::{Channel, Endpoint};
 
@@ -235,6 +235,9 @@ pub trait Routes: Send {
     /// Reads the current state, which may block briefly. On failure, logs the error and returns
     /// `None`.
     fn read_view(&mut self) -> Option<View>;
+
+    /// Passes the addresses whose routes must be kept if the kernel has too many to copy them all.
+    fn follow_destinations(&mut self, _destinations: watch::Receiver<BTreeSet<IpAddr>>) {}
 
     /// Waits for a change and returns the new state, which may equal the previous one.
     fn next(&mut self) -> BoxFuture<'_, View>;

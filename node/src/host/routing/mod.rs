@@ -6,8 +6,10 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use dataplane::network::{LinkState, Network, RouteTable, has_policies, routes};
 use futures_util::future::BoxFuture;
 use rtnetlink::MulticastGroup;
 use tokio::net::UnixDatagram;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -97,6 +100,10 @@ pub(crate) struct RouteMonitor {
 struct Scope {
     interfaces: Vec<String>,
     preferred6: Option<Ipv6Addr>,
+    /// The servers and the ATMs.
+    destinations: watch::Receiver<BTreeSet<IpAddr>>,
+    /// Set while the kernel has too many routes, so that only those to `destinations` are kept.
+    is_filtered: Arc<AtomicBool>,
 }
 
 impl RouteMonitor {
@@ -108,6 +115,8 @@ impl RouteMonitor {
             scope: Scope {
                 interfaces: interfaces.to_vec(),
                 preferred6,
+                destinations: watch::channel(BTreeSet::new()).1,
+                is_filtered: Arc::default(),
             },
             changes: subscribe(None, groups.into_iter().sum())?,
             pause: SETTLE,
@@ -142,13 +151,14 @@ impl RouteMonitor {
 }
 
 impl Routes for RouteMonitor {
-    /// Reads the network state. If the full read fails, for example because there are too many
-    /// routes, reads only the connected and default routes.
     fn read_view(&mut self) -> Option<View> {
         let begun = Instant::now();
-        let view = self.scope.read_view(false);
+        let view = self.scope.read_view();
         self.record_result(view, begun)
-            .or_else(|| self.scope.read_view(true).ok())
+    }
+
+    fn follow_destinations(&mut self, destinations: watch::Receiver<BTreeSet<IpAddr>>) {
+        self.scope.destinations = destinations;
     }
 
     fn next(&mut self) -> BoxFuture<'_, View> {
@@ -157,14 +167,18 @@ impl Routes for RouteMonitor {
                 if self.failing {
                     tokio::time::sleep(RETRY).await;
                 } else {
-                    // Ignore socket errors, since an unnecessary read is harmless.
-                    let _ready = self.changes.readable().await;
+                    let is_filtered = self.scope.is_filtered.load(Ordering::Relaxed);
+                    tokio::select! {
+                        // Ignore socket errors, since an unnecessary read is harmless.
+                        _ready = self.changes.readable() => {}
+                        Ok(()) = self.scope.destinations.changed(), if is_filtered => {}
+                    }
                     tokio::time::sleep(self.pause).await;
                 }
                 // Discard before reading, so that any later change triggers another read.
                 self.discard_reports();
                 let (scope, begun) = (self.scope.clone(), Instant::now());
-                let view = tokio::task::spawn_blocking(move || scope.read_view(false)).await;
+                let view = tokio::task::spawn_blocking(move || scope.read_view()).await;
                 // The task is cancelled only during runtime shutdown.
                 let view = view.unwrap_or_else(|error| Err(error.into()));
                 if let Some(view) = self.record_result(view, begun) {
@@ -176,8 +190,22 @@ impl Routes for RouteMonitor {
 }
 
 impl Scope {
-    /// Reads the network state. If `few` is true, reads only connected and default routes.
-    fn read_view(&self, few: bool) -> io::Result<View> {
+    fn read_routes(&self, links: &[u32]) -> io::Result<RouteTable> {
+        let all = routes(links, None);
+        let is_full = all
+            .as_ref()
+            .is_err_and(|it| it.kind() == io::ErrorKind::QuotaExceeded);
+        let was_full = self.is_filtered.swap(is_full, Ordering::Relaxed);
+        if !is_full {
+            return all;
+        } else if !was_full {
+            warn!("too many routes to copy: clients are reached by the default route");
+        }
+        let destinations = self.destinations.borrow().clone();
+        routes(links, Some(&destinations))
+    }
+
+    fn read_view(&self) -> io::Result<View> {
         let network = Network::read()?;
         let iface = |name: &String| match network.link(name) {
             Some(link) => IfaceView {
@@ -210,7 +238,7 @@ impl Scope {
         let links: Vec<u32> = ifaces.iter().map(|iface| iface.index).collect();
         Ok(View {
             ifaces,
-            routes: Arc::new(routes(&links, few)?),
+            routes: Arc::new(self.read_routes(&links)?),
             own: network.own(),
         })
     }

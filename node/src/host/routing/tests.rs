@@ -241,6 +241,31 @@ fn lost_messages_lose_no_route() {
     });
 }
 
+#[test]
+#[ignore = "slow: make test-full"]
+fn among_too_many_routes_those_to_the_servers_are_followed() {
+    in_namespace(async |host| {
+        let mut monitor = RouteMonitor::open(&["e0".to_owned()], None).unwrap();
+        let (destinations, followed) = watch::channel(BTreeSet::new());
+        monitor.follow_destinations(followed);
+        let route = |number: u32| {
+            let to = std::net::Ipv4Addr::from_bits(0x0b00_0000 + (number << 8));
+            format!("route add {to}/24 via 10.9.0.253\n")
+        };
+        host.ip(&String::from_iter((0..70_000).map(route)));
+        host.ip("route add default via 10.9.0.254\n");
+        until(&mut monitor, "the new gateway", |view| {
+            next_hop(view, "11.0.5.1").as_deref() == Some("10.9.0.254")
+        })
+        .await;
+        destinations.send_replace([[11, 0, 5, 1].into()].into());
+        until(&mut monitor, "the route to a new server", |view| {
+            next_hop(view, "11.0.5.1").as_deref() == Some("10.9.0.253")
+        })
+        .await;
+    });
+}
+
 /// When an interface disappears, the last view stays in use until the interface reappears with a
 /// new index.
 #[test]
