@@ -151,6 +151,25 @@ fn a_slow_backup_that_took_over_gives_the_role_back_to_the_only_voter() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn an_active_atm_with_a_slow_disk_serves_alone_in_the_same_epoch() {
+    let Some(cluster) = start(2) else { return };
+    let (active, before) = cluster.active().unwrap();
+    let (ms, jitter_ms) = (600, 0);
+    let fault = Fault::Disk(DiskFault::SlowSync { ms, jitter_ms });
+    let nemesis = Nemesis::new(&cluster);
+    let (_, mut undo) = nemesis.inject(Target::Host(active.clone()), fault).unwrap();
+    wait_for_check(&cluster, &active, "a warning", |_, text| {
+        text.contains("is slow") && text.contains("serves alone")
+    });
+    let lines = flowing_lines(&cluster, 6);
+    undo.run(&nemesis).unwrap();
+    let after = wait_until_merged(&cluster);
+    assert_eq!((after.active, after.epoch), (before.active, before.epoch));
+    assert_survived(&cluster, lines);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn a_pair_serves_new_connections_while_either_disk_hangs() {
     let Some(cluster) = start(2) else { return };
     let nemesis = Nemesis::new(&cluster);

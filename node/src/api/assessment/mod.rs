@@ -155,13 +155,16 @@ impl Problems {
         let has_arbiter = voters(status).count() >= VOTERS_MIN || status.tie_breaker.is_some();
         let active = status.active.as_deref().unwrap_or_default();
         if status.alone {
-            let or = match status.atms.len() {
-                2 => ", or run `atmctl atm forget NAME --force` if one is gone for good",
-                _ => "",
+            let remedy = match status.atms.len() {
+                _ if status.atms.iter().all(|atm| atm.reachable) => "check the disks of the ATMs",
+                2 => {
+                    "bring the other ATM back or, if it is gone for good, run `atmctl atm forget \
+                      NAME --force`"
+                }
+                _ => "bring the other ATMs back",
             };
             let text = format!(
-                "{active} serves alone, and accepts no change of the configuration: bring the \
-                 other ATMs back{or}"
+                "{active} serves alone, and accepts no change of the configuration: {remedy}"
             );
             self.add(Kind::Alone, active, "", text);
         } else if let [first, second] = &status.atms[..]

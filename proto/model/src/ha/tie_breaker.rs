@@ -106,7 +106,7 @@ pub struct Observation {
     pub is_held_back: bool,
     /// Whether the state is forked.
     pub is_forked: bool,
-    /// Whether entries have been waiting too long for their commit.
+    /// Whether entries have been waiting too long for their commit, or would have to.
     pub is_stalled: bool,
     /// Whether an earlier [`Task`] is still running.
     pub is_busy: bool,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::{Action, Member, Observation, Report, Settings, Step, Task};
 use crate::Instant;
 use crate::ha::address_groups::AddressGroup;
+use crate::ha::fitness::Need;
 use crate::ha::leases::Leases;
 use crate::ha::rank::{Candidate, PoolOrder};
 use crate::ids::{Epoch, NodeId};
@@ -86,6 +87,26 @@ impl<'a> Context<'a> {
             .leader
             .standalone_member(self.settings.lease, self.now);
         member.filter(|_| self.leader_epoch().is_none())
+    }
+
+    /// Returns true if this ATM of a pair should serve from a fork, because its only fault is a
+    /// slow disk. A switchover would fail, since the successor's election has to wait for that
+    /// disk.
+    pub(super) fn bypasses_disk(&self) -> bool {
+        let is_quick = |it: &Member| {
+            it.fitness
+                .as_ref()
+                .is_some_and(|it| it.meets(Need::FastDisk))
+        };
+        self.is_pair()
+            && !self.seen.is_stopping
+            && self.seen.fitness.faults.keys().eq([&Need::FastDisk])
+            && self.seen.members.iter().any(is_quick)
+    }
+
+    /// Returns true if the cluster has two members and a usable tie-breaker.
+    pub(super) fn is_pair(&self) -> bool {
+        self.seen.members.len() == 2 && self.seen.link.is_some_and(|it| it.tie_breaker.is_some())
     }
 
     pub(super) fn member(&self, id: NodeId) -> Option<&'a Member> {

@@ -69,7 +69,7 @@ impl Leadership {
             let may_lead = self.may_lead(cx) && !(is_backup && self.step_down.is_under_way());
             let seen = Observation {
                 leading: cx.seen.leading.filter(|_| may_lead),
-                disk_stalled: cx.seen.is_disk_stalled && !cx.is_forked(),
+                disk_stalled: cx.seen.is_disk_stalled && !cx.is_forked() && !cx.is_pair(),
                 configured: cx.seen.replicated.current().is_some(),
                 latest: cx
                     .seen
@@ -269,6 +269,7 @@ impl Leadership {
         if let Some(epoch) = self.failover.active()
             && cx.leader_epoch() == Some(epoch)
             && cx.now >= self.merge_at
+            && !cx.bypasses_disk()
             && plan_merge(cx, epoch).is_some()
             && cx.has_quorum()
         {

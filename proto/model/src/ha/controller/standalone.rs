@@ -84,7 +84,7 @@ impl Standalone {
             is_held_back: seen.fitness.faults.contains_key(&Need::FastDisk)
                 && cx.member(cx.settings.me).is_some_and(|it| !it.is_voter),
             is_forked: cx.is_forked(),
-            is_stalled: now >= self.progress.1 + STALL_TIMEOUT,
+            is_stalled: now >= self.progress.1 + STALL_TIMEOUT || cx.bypasses_disk(),
             is_busy: self.awaited.is_some() || now < self.retry_at,
             longest_lease: last.map_or(Duration::ZERO, |it| it.lease.max(it.longest_older_lease)),
         };

@@ -139,7 +139,7 @@ impl Successors {
         is_active: bool,
     ) -> Option<(Candidate<'a>, Cause, String)> {
         let may_switch = is_active && cx.leader_epoch().is_some() && !cx.is_forked();
-        if !may_switch || cx.now < self.paused_until {
+        if !may_switch || cx.bypasses_disk() || cx.now < self.paused_until {
             self.placement.restart_delays();
             return None;
         }
@@ -266,7 +266,8 @@ impl StepDown {
             .map(|_| "that ATM serves alone".to_owned())
             .or(bar);
         let must_go = bar.is_some();
-        let why = bar.or_else(|| cx.seen.fitness.faults.values().next().cloned())?;
+        let fault = cx.seen.fitness.faults.values().next();
+        let why = bar.or_else(|| fault.filter(|_| !cx.bypasses_disk()).cloned())?;
         let mut attempt = earlier.filter(|it| it.term == term).unwrap_or(Attempt {
             term,
             since: now,
