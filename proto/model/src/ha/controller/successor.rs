@@ -20,6 +20,10 @@ use crate::planted::{self, Bug};
 /// between two ATMs with bad links.
 const PAUSE: Duration = Duration::from_secs(5);
 
+/// Replaces [`PAUSE`] after an attempt that failed before forwarding stopped. Over a lossy link, a
+/// switchover may need several.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
 /// Timeout for a new leader's successor to catch up, and again for the leadership transfer. It is
 /// short because no ATM serves in the meantime.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -126,6 +130,9 @@ impl Successors {
                     .record_preemption("", cx.settings.me, done.to.clone(), cx.now);
             }
             (Some(Cause::Preemption), Err(_)) => self.preempts_at = cx.now + PAUSE,
+            (Some(Cause::Fault), Err(SwitchoverError::NoQuorum | SwitchoverError::Behind(..))) => {
+                self.paused_until = cx.now + RETRY_DELAY;
+            }
             (Some(Cause::Fault), _) => self.paused_until = cx.now + PAUSE,
             (Some(Cause::StalledDisk) | None, _) => {}
         }

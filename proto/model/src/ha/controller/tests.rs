@@ -15,12 +15,14 @@ fn name(id: u64) -> String {
     format!("10.0.0.{id}")
 }
 
-/// The first of three ATMs, which has won an election. All of its actions succeed.
+/// The first of three ATMs, which has won an election. Its actions succeed by default.
 struct Rig {
     controller: Controller,
     leases: Leases,
     state: State,
     term: Term,
+    /// The number of test commits that will still fail.
+    lost_commits: u32,
     now: Instant,
 }
 
@@ -45,6 +47,7 @@ impl Rig {
             leases,
             state,
             term: 1,
+            lost_commits: 0,
             now,
         }
     }
@@ -99,7 +102,11 @@ impl Rig {
             }
             for (task, action) in step.actions {
                 let mut outcome = Outcome::Done;
-                if let Action::Transfer(to) = action {
+                if action == Action::TestCommit && self.lost_commits > 0 {
+                    self.lost_commits -= 1;
+                    events.push(Event::Done(task, Err(String::new())));
+                    continue;
+                } else if let Action::Transfer(to) = action {
                     return Ok(to.0);
                 } else if let Action::Propose(control) = action {
                     outcome = Outcome::Response(self.state.apply(Command::Control(control)));
@@ -147,6 +154,14 @@ fn an_atm_that_is_elected_again_during_a_switchover_serves_again() {
     rig.term = 3;
     let transferred = Event::Done(Task::Leadership, Ok(Outcome::Done));
     assert_eq!(rig.run("+d+", Some(transferred)), Ok(1));
+}
+
+#[test]
+fn a_lossy_atm_soon_repeats_a_switchover_that_changed_nothing() {
+    let mut rig = Rig::new();
+    assert_eq!(rig.run("+++", None), Ok(1));
+    rig.lost_commits = 2;
+    assert_eq!(rig.run("x++", None), Ok(2));
 }
 
 #[test]
