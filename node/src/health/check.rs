@@ -60,6 +60,8 @@ struct ProbePathState {
     /// The VIPs that cannot currently be checked, each with the reason. The `bool` in the key is
     /// true if the server is on this host.
     lacking: BTreeMap<(IpAddr, bool), String>,
+    /// The VIPs in `lacking` at which no remote server replies, although the path is open.
+    silent: BTreeSet<IpAddr>,
     /// The time of the last reply from a VIP, per [`kind`] of path.
     worked: BTreeMap<(&'static str, bool), Instant>,
 }
@@ -229,6 +231,7 @@ impl Checks {
         // A reply from a local server does not cross the network, so it proves nothing about the
         // path to other servers.
         if !self.is_local(spec) {
+            path.silent.remove(&vip);
             path.worked.insert(kind(spec, vip), Instant::now());
         }
     }
@@ -257,11 +260,13 @@ impl Checks {
         let peers = path.worked.get(&kind(spec, vip));
         if has_path && peers.is_some_and(|at| *at > since) {
             path.lacking.remove(&(vip, self.is_local(spec)));
+            path.silent.remove(&vip);
             return Err(not_at_vip(spec, vip, why));
         }
         if has_path {
             let why = format!("no server answers at {vip} by {method}: {why}");
             path.lacking.insert((vip, self.is_local(spec)), why);
+            path.silent.extend((!self.is_local(spec)).then_some(vip));
             // Recreate the probe path, in case another program has reconfigured the TUN device.
             if path.opened.is_some_and(|at| at.elapsed() >= RECREATE_AFTER) {
                 path.open = None;
@@ -274,6 +279,12 @@ impl Checks {
     pub(super) fn keep(&self, vips: &BTreeSet<IpAddr>) {
         let mut path = self.path.lock();
         path.lacking.retain(|(vip, _), _| vips.contains(vip));
+        path.silent.retain(|vip| vips.contains(vip));
+    }
+
+    /// Returns the VIPs at which no server replies, although some do at their own addresses.
+    pub(super) fn silent_vips(&self) -> BTreeSet<IpAddr> {
+        self.path.lock().silent.clone()
     }
 
     /// Returns the probe address that reaches `vip` on the server in `spec`, or `None` if the probe

@@ -1,7 +1,8 @@
 //! Finds the servers that fail only this ATM's checks, for example behind a filter between two
 //! racks. The cluster keeps them in rotation, so the clients that this ATM sends there are lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use model::health::judge::REPORT_INTERVAL;
@@ -12,13 +13,26 @@ use tokio::time::Instant;
 use super::prober::Prober;
 use crate::cluster::Node;
 use crate::cluster::peer::bootstrap::SILENCE;
+use crate::cluster::peer_table::read_fitness;
 use crate::cluster::readiness::{Need, Quality};
 
-/// The time since which each target has been down for this ATM, but up for the cluster.
+/// The interval between comparisons while this ATM's results differ from the others'.
+pub(super) const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The differences between this ATM's results and those of the others.
 #[derive(Debug, Default)]
-pub(super) struct Dissent(BTreeMap<CheckTarget, Instant>);
+pub(super) struct Dissent {
+    /// The time since which each target has been down for this ATM, but up for the cluster.
+    targets: BTreeMap<CheckTarget, Instant>,
+    /// The time since which the servers have replied at each VIP only to other ATMs.
+    vips: BTreeMap<IpAddr, Instant>,
+}
 
 impl Dissent {
+    pub(super) fn is_empty(&self) -> bool {
+        self.targets.is_empty() && self.vips.is_empty()
+    }
+
     /// Compares this ATM's results with the verdicts, and publishes [`Need::AllServers`].
     /// `fresh_for` has the time for which each target's result stays fresh.
     pub(super) fn publish(
@@ -31,16 +45,14 @@ impl Dissent {
         let has_leader =
             node.has_leader_lease() || node.lease.silence().is_some_and(|it| it < SILENCE);
         let is_compared = has_leader && !prober.sees_all_down();
-        let (before, now) = (std::mem::take(&mut self.0), Instant::now());
-        let (warning, vips) = node.read(|state| {
+        let (before, now) = (std::mem::take(&mut self.targets), Instant::now());
+        let (warning, mut vips): (_, BTreeSet<IpAddr>) = node.read(|state| {
             let mut warning = None;
             let failures = prober.failures().filter(|_| is_compared);
             for (target, reason) in failures.filter(|(it, _)| !state.health().is_down(it)) {
                 let since = before.get(target).copied().unwrap_or(now);
-                self.0.insert(target.clone(), since);
-                // The other ATMs see a real failure within one check, and report it at once.
-                let patience = fresh_for.get(target).map_or(Duration::ZERO, |it| *it / 2);
-                if warning.is_none() && now >= since + patience.max(REPORT_INTERVAL) {
+                self.targets.insert(target.clone(), since);
+                if warning.is_none() && now >= since + patience(fresh_for.get(target)) {
                     let reason = reason.map_or(String::new(), |it| format!(" ({it})"));
                     warning = Some(format!(
                         "{} fails the checks of {}{reason}, but not those of the other ATMs: look \
@@ -50,18 +62,56 @@ impl Dissent {
                     ));
                 }
             }
-            let vips = self.0.keys().flat_map(|it| state.catalog().vips_of(it));
+            let vips = self
+                .targets
+                .keys()
+                .flat_map(|it| state.catalog().vips_of(it));
             (warning, vips.collect())
         });
-        let quality = match warning {
+        let silent = prober.silent_vips();
+        let silence = self.compare_vips(node, &silent, patience(fresh_for.values().max()));
+        vips.extend(silent);
+        let quality = match warning.or(silence) {
             Some(why) => Quality::Degraded(why),
-            None if self.0.is_empty() => Quality::Good,
+            None if vips.is_empty() => Quality::Good,
             None => Quality::Doubtful,
         };
         let readiness = &node.local.readiness;
         readiness.set_impaired(vips);
         readiness.set_quality(Need::AllServers, "servers", quality);
     }
+
+    /// Returns a warning if one of the `silent` VIPs has worked for another ATM for `patience`. The
+    /// checks pass in that case, because they fall back to the servers' own addresses.
+    fn compare_vips(
+        &mut self,
+        node: &Node,
+        silent: &BTreeSet<IpAddr>,
+        patience: Duration,
+    ) -> Option<String> {
+        let (statuses, now) = (node.local.peer_table.statuses(), Instant::now());
+        let serving = statuses.iter().filter(|it| it.fault.is_empty());
+        let peers = Vec::from_iter(serving.map(|it| read_fitness(it).impaired));
+        let own = silent
+            .iter()
+            .filter(|vip| peers.iter().any(|it| !it.contains(vip)));
+        let since = |vip: &IpAddr| (*vip, self.vips.get(vip).copied().unwrap_or(now));
+        self.vips = own.map(since).collect();
+        let (vip, _) = self
+            .vips
+            .iter()
+            .find(|(_, since)| now >= **since + patience)?;
+        Some(format!(
+            "the servers reply at {vip} to other ATMs, but not to {}: check that its tunnel \
+             packets and its checks pass the firewalls",
+            node.local.name
+        ))
+    }
+}
+
+/// Returns the time within which the other ATMs see a real failure and report it: about one check.
+fn patience(fresh_for: Option<&Duration>) -> Duration {
+    REPORT_INTERVAL.max(fresh_for.copied().unwrap_or_default() / 2)
 }
 
 /// Names a check target for operators.

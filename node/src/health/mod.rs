@@ -228,6 +228,8 @@ pub(crate) async fn run(
     };
     let mut tick = tokio::time::interval(REPORT_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut compare = tokio::time::interval(dissent::COMPARE_INTERVAL);
+    compare.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let (generation, events) = {
             let state_watch = state_watches.borrow_and_update();
@@ -252,6 +254,9 @@ pub(crate) async fn run(
                             task.report.request();
                             task.judgement.request();
                             task.scripts_are_due = true;
+                        }
+                        _ = compare.tick(), if !task.dissent.is_empty() => {
+                            task.dissent.publish(&node, &task.prober, &task.fresh_for);
                         }
                         result = task.prober.next() => {
                             if task.prober.note(result) {

@@ -1,6 +1,7 @@
 //! Runs one periodic check task per target, and keeps the latest results.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -219,6 +220,11 @@ impl Prober {
         let found = self.found.iter();
         let down = found.filter(|(_, it)| it.was_started() && it.streak.up() == Some(false));
         down.map(|(target, it)| (target, it.reason.as_ref()))
+    }
+
+    /// Returns the VIPs at which no server replies, although some do at their own addresses.
+    pub(super) fn silent_vips(&self) -> BTreeSet<IpAddr> {
+        self.checks.silent_vips()
     }
 
     /// Returns the error, if any, that forces this ATM to check servers at their own addresses
