@@ -286,6 +286,9 @@ impl LocalNode {
                     }
                 }
             }
+            if missing.is_empty() && data.joins_only() {
+                missing.push("no ATM has a group".to_owned());
+            }
             let missing = missing.join("; ");
             let is_news = missing != logged || logged_at.is_none_or(|at| at.elapsed() > PROGRESS);
             if is_news && !missing.is_empty() {
