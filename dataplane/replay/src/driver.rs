@@ -27,7 +27,7 @@ use crate::vlan;
 /// The forwarding table is installed this long before the first frame, so that the ATM can resolve
 /// all next hops. The ATM resolves 6,400 next hops per second, and a table has at most 65,535.
 const TABLE_BEFORE: Duration = Duration::from_secs(15);
-/// The ATM becomes active this long before the first frame. Its announcements take half a second.
+/// The ATM becomes active this long before the first frame. One VIP is announced within that time.
 const ACTIVE_BEFORE: Duration = Duration::from_secs(1);
 /// The maximum number of timers that fire at their exact times between two frames. This covers
 /// seven minutes at the shortest `SendArpDelay`. In a longer gap, the remaining timers fire just

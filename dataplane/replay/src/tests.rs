@@ -123,9 +123,9 @@ fn a_gap_of_a_century_ends() {
     let century = 100 * 365 * 86_400 * 1_000_000_000;
     let (verdicts, sent) = run(&capture(&[(0, &[0; 60]), (century, &[0; 60])]));
     assert_eq!(verdicts, BTreeMap::from([("host", 2)]));
-    // Two announcements are sent every 100 ms up to the timer limit, and two more at the end of the
-    // gap.
-    assert_eq!(sent[0].0, 100_000_000);
+    // Announcements are sent as fast as the ARP budget allows up to the timer limit, and two more
+    // at the end of the gap.
+    assert!(sent[0].0 <= 110_000_000);
     let at_end = sent.iter().filter(|(time, _)| *time == century).count();
     assert_eq!((at_end, sent.len() > 1000), (2, true), "{}", sent.len());
     assert!(sent.is_sorted_by_key(|(time, _)| *time));

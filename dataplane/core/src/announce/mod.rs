@@ -241,6 +241,7 @@ impl Announcer {
         if !cx.table.may_claim(target.into()) || self.rivals.is_yielded(target.into()) {
             return Err(DropReason::NotActive);
         }
+        cx.ifaces.get(iface).budget.spend(now);
         speaker::reply_to_arp(cx.ifaces.ours(iface), &arp, &mut permit);
         Ok(Verdict::Replied)
     }
@@ -265,7 +266,17 @@ impl Announcer {
                 && self.rivals.record_beacon(vip, sender, now)
                 && let Ok(mut permit) = cx.gate.permit(now, out)
             {
-                speaker::announce_vip(cx.ifaces, cx.table, vip, &mut permit, cx.counters);
+                for form in speaker::FORMS {
+                    let claim = (vip, form);
+                    speaker::announce_vip(
+                        cx.ifaces,
+                        cx.table,
+                        claim,
+                        now,
+                        &mut permit,
+                        cx.counters,
+                    );
+                }
             }
         }
     }

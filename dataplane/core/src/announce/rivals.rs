@@ -13,6 +13,7 @@ use dataplane_wire::beacon::{self, Rank};
 use model::Instant;
 
 use crate::gate::TxPermit;
+use crate::neighbour::budget::PATIENCE;
 use crate::neighbour::ifaces::Ifaces;
 use crate::table::services::ServiceTable;
 use crate::{MacAddr, Sink};
@@ -65,6 +66,8 @@ pub(crate) struct Rivals {
     /// neither sends nor reads beacons.
     rank: Option<Rank>,
     beacon_due: Instant,
+    /// The time until which the due beacon may wait for the ARP budget.
+    beacon_deadline: Instant,
     /// True while this ATM claims no VIP at all, because of `on-fail=drop`.
     pub(super) is_withheld: bool,
     /// The individual VIPs that this ATM does not claim because of `on-fail=drop`.
@@ -80,9 +83,9 @@ impl Rivals {
         self.rank = Some(rank);
     }
 
-    /// Schedules a beacon to be sent immediately.
-    pub(crate) const fn begin(&mut self, now: Instant) {
-        self.beacon_due = now;
+    /// Schedules the next beacon for `due`.
+    pub(crate) fn begin(&mut self, due: Instant) {
+        (self.beacon_due, self.beacon_deadline) = (due, due + PATIENCE);
     }
 
     /// Returns when the next beacon is due, regardless of the lease.
@@ -107,7 +110,11 @@ impl Rivals {
         let Some(rank) = self.rank.filter(|_| self.beacon_due <= now) else {
             return;
         };
-        self.beacon_due = now + BEACON_INTERVAL;
+        if let Some(later) = ifaces.arp_delay(1, self.beacon_deadline, now) {
+            self.beacon_due = later;
+            return;
+        }
+        self.begin(now + BEACON_INTERVAL);
         for (iface, nic) in ifaces.iter() {
             let Some(own) = nic.interface.addresses().next() else {
                 continue;
@@ -120,6 +127,7 @@ impl Rivals {
             let vips: Vec<IpAddr> = vips.filter(|vip| table.is_vip_on(iface, *vip)).collect();
             for vips in vips.chunks(beacon::VIPS_MAX) {
                 let frame = beacon::frame(nic.interface.mac, own, rank, vips);
+                nic.budget.spend(now);
                 permit.transmit(iface, &frame, &[]);
             }
         }

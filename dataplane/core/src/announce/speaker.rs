@@ -15,18 +15,25 @@ use model::planted::{self, Bug};
 use super::rivals::Rivals;
 use crate::counters::{Counters, Event};
 use crate::gate::TxPermit;
+use crate::neighbour::budget::PATIENCE;
 use crate::neighbour::ifaces::{Ifaces, L2Peer};
 use crate::table::services::ServiceTable;
 use crate::{MacAddr, Sink};
 
-/// The delays of the VIP announcements after a failover. The first is immediate, the second goes
-/// out while the switch is still learning, and the last two guard against packet loss.
+/// The pauses before the VIP announcements after a failover. The first is immediate, the second
+/// goes out while the switch is still learning, and the last two guard against packet loss.
 const BURST: [Duration; 4] = [
     Duration::ZERO,
     Duration::from_millis(20),
-    Duration::from_millis(100),
-    Duration::from_millis(500),
+    Duration::from_millis(80),
+    Duration::from_millis(400),
 ];
+/// The two steps of an announcement: a gratuitous ARP request (RFC 5227 §2.3), and then a reply,
+/// because some stacks accept only replies.
+pub(crate) const FORMS: [Operation; 2] = [Operation::Request, Operation::Reply];
+/// The announcements of more VIPs than this do not wait for the ARP budget, which they exceed in
+/// any case.
+const PACED_MAX: usize = 8;
 /// The lower bound for `SendArpDelay`. Announcing more often only adds load.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The number of VIPs announced per call. The rest follow after the next batch of frames.
@@ -36,21 +43,32 @@ const BATCH: usize = 64;
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of queued single-VIP announcements. Beyond it, all VIPs are announced.
-const SINGLES_MAX: usize = BURST.len() * conf::VIRTUAL_ADDRESSES_MAX;
+const SINGLES_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
 
-/// The schedule of announcements.
+/// The next step in the burst of a newly added VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Single {
+    due: Instant,
+    step: usize,
+    vip: IpAddr,
+    /// The time until which the step may wait for the ARP budget.
+    deadline: Instant,
+}
+
+/// The schedule of announcements. Only the first step of a burst or a defence is urgent.
 #[derive(Debug, Default)]
 pub(crate) struct Speaker {
     /// When the next announcement is due. `None` until this ATM first becomes active.
     due: Option<Instant>,
-    started: Instant,
-    /// The number of completed announcements since the burst began.
+    /// The time until which the due step may wait for the ARP budget.
+    deadline: Instant,
+    /// The number of completed steps since the burst began.
     step: usize,
-    /// The number of VIPs already covered by the current announcement.
+    /// The number of VIPs already covered by the current step.
     done: usize,
     defended: Option<Instant>,
     /// The pending announcements of newly added VIPs, ordered by due time.
-    singles: BTreeSet<(Instant, IpAddr)>,
+    singles: BTreeSet<Single>,
     /// The end of the last lease under which an announcement could not be sent.
     postponed: Instant,
 }
@@ -60,7 +78,6 @@ impl Speaker {
     pub(crate) fn begin(&mut self, now: Instant) {
         *self = Self {
             due: Some(now),
-            started: now,
             ..Self::default()
         };
     }
@@ -79,10 +96,12 @@ impl Speaker {
         if self.due.is_none() {
             return;
         }
-        let bursts = vips
-            .iter()
-            .flat_map(|vip| BURST.map(|after| (now + after, *vip)));
-        self.singles.extend(bursts);
+        self.singles.extend(vips.iter().map(|&vip| Single {
+            due: now,
+            step: 0,
+            vip,
+            deadline: now,
+        }));
         if self.singles.len() > SINGLES_MAX {
             self.begin(now);
         }
@@ -92,7 +111,7 @@ impl Speaker {
     pub(crate) fn single_due(&self) -> Option<Instant> {
         self.singles
             .first()
-            .map(|(due, _)| self.postponed.max(*due))
+            .map(|single| self.postponed.max(single.due))
     }
 
     /// Returns whether the first announcement of a burst is still to be sent.
@@ -106,7 +125,7 @@ impl Speaker {
             .defended
             .is_none_or(|last| now >= last + DEFEND_INTERVAL)
         {
-            self.defended = Some(now);
+            (self.defended, self.deadline) = (Some(now), now);
             self.due = self.due.map(|due| due.min(now));
         }
     }
@@ -132,48 +151,74 @@ impl Speaker {
         permit: &mut TxPermit<'_, S>,
         counters: &mut Counters,
     ) {
-        for _ in 0..BATCH {
-            if self.single_due().is_some_and(|due| due <= now)
-                && let Some((_, vip)) = self.singles.pop_first()
-            {
-                if !rivals.is_yielded(vip) {
-                    announce_vip(ifaces, table, vip, permit, counters);
-                }
-            } else {
-                break;
-            }
-        }
-        if self.due.is_none_or(|due| due > now) {
-            return;
-        }
-        let vips = &table.vips;
-        for &vip in vips.iter().skip(self.done).take(BATCH) {
+        let delay = |frames, deadline| {
+            let later = ifaces.arp_delay(frames, deadline, now);
+            later.filter(|_| table.vips.len() <= PACED_MAX)
+        };
+        let mut send = |vip, step: usize| {
             if !rivals.is_yielded(vip) {
-                announce_vip(ifaces, table, vip, permit, counters);
+                let claim = (vip, FORMS[step % FORMS.len()]);
+                announce_vip(ifaces, table, claim, now, permit, counters);
             }
+        };
+        for _ in 0..FORMS.len() * BATCH {
+            let is_due = self.single_due().is_some_and(|due| due <= now);
+            let Some(single) = is_due.then(|| self.singles.pop_first()).flatten() else {
+                break;
+            };
+            if let Some(due) = delay(1, single.deadline) {
+                self.singles.insert(Single { due, ..single });
+                continue;
+            }
+            send(single.vip, single.step);
+            let step = single.step + 1;
+            let next = pause_before(step).map(|pause| Single {
+                due: now + pause,
+                deadline: now + pause + PATIENCE,
+                step,
+                ..single
+            });
+            self.singles.extend(next);
         }
-        self.done += BATCH;
-        if self.done < vips.len() {
-            return;
+        for _ in FORMS {
+            if self.due.is_none_or(|due| due > now) {
+                return;
+            }
+            if let Some(later) = delay(table.vips.len(), self.deadline) {
+                self.due = Some(later);
+                return;
+            }
+            for &vip in table.vips.iter().skip(self.done).take(BATCH) {
+                send(vip, self.step);
+            }
+            self.done += BATCH;
+            if self.done < table.vips.len() {
+                return;
+            }
+            (self.done, self.step) = (0, self.step.saturating_add(1));
+            let due = now + pause_before(self.step).unwrap_or(table.arp_interval.max(INTERVAL_MIN));
+            (self.due, self.deadline) = (Some(due), due + PATIENCE);
         }
-        self.done = 0;
-        self.step = self.step.saturating_add(1);
-        self.due = Some(match BURST.get(self.step) {
-            Some(&after) => self.started + after,
-            None => now + table.arp_interval.max(INTERVAL_MIN),
-        });
     }
 }
 
-/// Announces one VIP on its interface, unless it is another ATM's.
+/// Returns the pause before a step, or `None` if the step begins an announcement after the burst.
+fn pause_before(step: usize) -> Option<Duration> {
+    match step % FORMS.len() {
+        0 => BURST.get(step / FORMS.len()).copied(),
+        _ => Some(Duration::ZERO),
+    }
+}
+
+/// Announces one VIP on its interface in one of the [`FORMS`], unless it is another ATM's.
 ///
-/// IPv4 gets a gratuitous ARP request (RFC 5227 §2.3) and a reply, because some stacks accept
-/// only replies. IPv6 gets an unsolicited advertisement with the override flag (RFC 4861
-/// §7.2.6).
+/// IPv6 gets an unsolicited advertisement with the override flag (RFC 4861 §7.2.6) in place of the
+/// request, and nothing in place of the reply.
 pub(crate) fn announce_vip<S: Sink>(
     ifaces: &Ifaces,
     table: &ServiceTable,
-    vip: IpAddr,
+    (vip, operation): (IpAddr, Operation),
+    now: Instant,
     permit: &mut TxPermit<'_, S>,
     counters: &mut Counters,
 ) {
@@ -184,29 +229,29 @@ pub(crate) fn announce_vip<S: Sink>(
         return;
     }
     let mac = ifaces.mac(iface);
-    match vip {
-        IpAddr::V4(vip) => {
-            for (operation, target_mac) in [
-                (Operation::Request, MacAddr::ZERO),
-                (Operation::Reply, MacAddr::BROADCAST),
-            ] {
-                let claim = Arp {
-                    operation,
-                    sender_mac: mac,
-                    sender: vip,
-                    target_mac,
-                    target: vip,
-                };
-                permit.transmit(iface, &claim.frame(MacAddr::BROADCAST), &[]);
-                counters.count_event(Event::GratuitousArp);
-            }
+    match (vip, operation) {
+        (IpAddr::V4(vip), _) => {
+            let claim = Arp {
+                operation,
+                sender_mac: mac,
+                sender: vip,
+                target_mac: match operation {
+                    Operation::Request => MacAddr::ZERO,
+                    Operation::Reply => MacAddr::BROADCAST,
+                },
+                target: vip,
+            };
+            ifaces.get(iface).budget.spend(now);
+            permit.transmit(iface, &claim.frame(MacAddr::BROADCAST), &[]);
+            counters.count_event(Event::GratuitousArp);
         }
-        IpAddr::V6(vip) => {
+        (IpAddr::V6(vip), Operation::Request) => {
             let router = table.may_be_router(vip.into());
             let advertisement = nd::advertisement(mac, vip, router, None);
             permit.transmit(iface, &advertisement, &[]);
             counters.count_event(Event::UnsolicitedAdvertisement);
         }
+        (IpAddr::V6(_), Operation::Reply) => {}
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dataplane_wire::beacon::{MemberBeacon, NOBODY, Rank};
 use model::Instant;
-use model::ha::tie_breaker::{Beacon, Request, Role};
+use model::ha::tie_breaker::{Beacon, PROBES, Request, Role};
 use model::ids::{Epoch, NodeId};
 
 use crate::frame::FrameInfo;
@@ -85,12 +85,14 @@ impl TieBreaker {
         self.rank = Some(rank);
     }
 
-    /// Probes for the owners of the VIPs. The requests come from this ATM's own address, so that
-    /// the active ATM does not mistake them for an address conflict.
+    /// Probes for the owners of some VIPs, so that [`PROBES`] calls cover all of them. The requests
+    /// come from this ATM's own address, so that the active ATM does not mistake them for an
+    /// address conflict.
     pub(crate) fn probe<S: Sink>(
         &mut self,
         ifaces: &Ifaces,
         table: &ServiceTable,
+        now: Instant,
         out: &mut S,
         counters: &mut Counters,
     ) {
@@ -101,10 +103,11 @@ impl TieBreaker {
         let has_theirs = vips.clone().any(|(vip, _)| !table.serves(vip));
         let vips = vips.filter(|(vip, _)| !(has_theirs && table.serves(*vip)));
         let total = vips.clone().count();
-        let count = total.min(PROBED_MAX);
+        let count = total.div_ceil(PROBES.into()).min(PROBED_MAX);
         for (vip, iface) in vips.cycle().skip(self.next_vip).take(count) {
-            let interface = &ifaces.get(iface).interface;
-            gate::solicit(iface, interface, vip, None, out, counters);
+            let nic = ifaces.get(iface);
+            nic.budget.spend(now);
+            gate::solicit(iface, &nic.interface, vip, None, out, counters);
         }
         self.next_vip = (self.next_vip + count) % total.max(1);
     }
@@ -174,6 +177,7 @@ impl TieBreaker {
                 IpAddr::V4(address) if iface == hop.iface => address,
                 IpAddr::V4(_) | IpAddr::V6(_) => NOBODY,
             };
+            nic.budget.spend(now);
             gate::broadcast(iface, &nic.interface, &beacon, target, out, counters);
         }
         if hop.address.is_ipv6() {

@@ -276,10 +276,12 @@ impl Forwarder {
                 let (interface, counters) = (&nic.interface, &mut *cx.counters);
                 let fast_path = &cx.flows.connections.fast_path;
                 let is_offloaded = |client| fast_path.on_link(client).next().is_some();
+                let link = (iface, interface, &nic.budget);
                 nic.neighbours
-                    .solicit(iface, interface, is_offloaded, now, out, counters);
-                nic.atms.solicit(iface, interface, now, out, counters);
+                    .solicit(link, is_offloaded, now, out, counters);
+                nic.atms.solicit(link, now, out, counters);
                 for (address, mac) in nic.loss.step(now) {
+                    nic.budget.spend(now);
                     crate::gate::solicit(iface, interface, address, mac, out, counters);
                 }
             }
@@ -355,6 +357,7 @@ impl Forwarder {
         nic.loss.set_hosts(hosts.chain(nic.probe.neighbours()));
         for (address, mac) in nic.probe.begin_round(atms, next_hops.into_iter()) {
             nic.loss.record_request(address, now);
+            nic.budget.spend(now);
             crate::gate::solicit(iface, &nic.interface, address, mac, out, cx.counters);
         }
         nic.probe.silence(iface)
@@ -406,7 +409,7 @@ impl Forwarder {
             let (ifaces, table) = (&mut cx.routing.ifaces, &cx.routing.table);
             let tie_breaker = &mut self.announcer.tie_breaker;
             if request.probes_vips {
-                tie_breaker.probe(ifaces, table, out, cx.counters);
+                tie_breaker.probe(ifaces, table, now, out, cx.counters);
             }
             tie_breaker.ask(ifaces, hop, request, now, out, cx.counters);
         }

@@ -12,6 +12,7 @@ use model::state::State;
 
 use crate::counters::Counters;
 use crate::neighbour::Neighbours;
+use crate::neighbour::budget::ArpBudget;
 use crate::{IfaceId, Interface, MacAddr, Sink};
 
 /// The other members of the `AtmPool`, as seen from one interface.
@@ -202,14 +203,12 @@ impl AtmNeighbours {
     /// Sends any requests for the ATMs' MAC addresses that are due.
     pub(crate) fn solicit<S: Sink>(
         &mut self,
-        iface: IfaceId,
-        interface: &Interface,
+        link: (IfaceId, &Interface, &ArpBudget),
         now: Instant,
         out: &mut S,
         counters: &mut Counters,
     ) {
-        self.neighbours
-            .solicit(iface, interface, |_| false, now, out, counters);
+        self.neighbours.solicit(link, |_| false, now, out, counters);
     }
 
     fn position(&self, address: IpAddr) -> Option<usize> {
@@ -269,8 +268,7 @@ mod tests {
                 crate::testing::Recorder::default(),
             );
             atms.solicit(
-                IfaceId::FIRST,
-                &interface,
+                (IfaceId::FIRST, &interface, &ArpBudget::default()),
                 now,
                 &mut out,
                 &mut Counters::default(),

@@ -6,6 +6,7 @@ use model::Instant;
 
 use crate::neighbour::Neighbours;
 use crate::neighbour::atms::AtmNeighbours;
+use crate::neighbour::budget::ArpBudget;
 use crate::neighbour::loss::LossMeter;
 use crate::neighbour::probe::LinkProbe;
 use crate::{Interface, MacAddr};
@@ -60,6 +61,7 @@ pub(crate) struct Nic {
     pub(crate) atms: AtmNeighbours,
     pub(crate) probe: LinkProbe,
     pub(crate) loss: LossMeter,
+    pub(crate) budget: ArpBudget,
 }
 
 /// All interfaces of an ATM. There is always at least one.
@@ -77,6 +79,7 @@ impl Nic {
             atms: AtmNeighbours::default(),
             probe: LinkProbe::default(),
             loss: LossMeter::default(),
+            budget: ArpBudget::default(),
         }
     }
 
@@ -143,6 +146,17 @@ impl Ifaces {
             mac: self.mac(iface),
             iface,
         }
+    }
+
+    /// Applies [`ArpBudget::delay`] to all interfaces, and returns the longest delay.
+    pub(crate) fn arp_delay(
+        &self,
+        frames: usize,
+        deadline: Instant,
+        now: Instant,
+    ) -> Option<Instant> {
+        let delay = |(_, nic): (_, &Nic)| nic.budget.delay(frames, deadline, now);
+        self.iter().filter_map(delay).max()
     }
 
     pub(crate) fn mtu_max(&self) -> u16 {

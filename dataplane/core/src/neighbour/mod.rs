@@ -7,6 +7,7 @@
 //! Invariant: only ARP and neighbour discovery supply MAC addresses. No IP packet does.
 
 pub(crate) mod atms;
+pub(crate) mod budget;
 pub(crate) mod ifaces;
 pub(crate) mod loss;
 pub(crate) mod probe;
@@ -19,6 +20,7 @@ use model::Instant;
 
 use crate::counters::{Counters, Event};
 use crate::hashing::ConfigMap;
+use crate::neighbour::budget::ArpBudget;
 use crate::{DropReason, IfaceId, Interface, MacAddr, Sink, gate};
 
 /// The time between requests for an unresolved address. Replies on a LAN take microseconds, but a
@@ -29,6 +31,9 @@ const RETRY_WANTED: Duration = Duration::from_millis(100);
 /// The age at which an entry is verified with a unicast request (RFC 1122 §2.3.2.1). Common network
 /// stacks consider an entry stale after twice this time.
 const REFRESH: Duration = Duration::from_secs(30);
+/// The longest time for which such a request waits for the ARP budget. That spreads the requests
+/// for about a hundred servers.
+const REFRESH_PATIENCE: Duration = Duration::from_secs(15);
 /// The retry interval for verifying a known MAC address after a different one has claimed the same
 /// IP address. It is short (300 ms for all three tries), because traffic may be lost during
 /// verification.
@@ -96,6 +101,8 @@ struct NeighbourEntry {
     /// The number of requests since the last reply.
     unanswered: u8,
     asked: Instant,
+    /// The time at which `mac` was last seen.
+    confirmed: Instant,
     due: Instant,
     /// The frames that wait for the MAC address (RFC 1122 §2.3.2.2, RFC 4861 §7.2.2).
     queue: Vec<Vec<u8>>,
@@ -109,6 +116,7 @@ impl NeighbourEntry {
             claimed: None,
             unanswered: 0,
             asked: Instant::BOOT,
+            confirmed: Instant::BOOT,
             due: now,
             queue: Vec::new(),
         }
@@ -129,6 +137,7 @@ impl NeighbourEntry {
         self.mac = Some(mac);
         self.claimed = None;
         self.unanswered = 0;
+        self.confirmed = now;
         self.due = now + REFRESH;
         for mut frame in std::mem::take(&mut self.queue) {
             if let Some(destination) = frame.first_chunk_mut() {
@@ -345,8 +354,7 @@ impl Neighbours {
     /// as in use.
     pub(crate) fn solicit<S: Sink>(
         &mut self,
-        iface: IfaceId,
-        interface: &Interface,
+        (iface, interface, budget): (IfaceId, &Interface, &ArpBudget),
         is_offloaded: impl Fn(IpAddr) -> bool,
         now: Instant,
         out: &mut S,
@@ -361,6 +369,16 @@ impl Neighbours {
         let clients = self.clients.values_mut().map(|(entry, _)| (entry, false));
         let entries = permanent.chain(pending).chain(clients);
         for (entry, is_pending) in entries.filter(|(entry, _)| entry.due <= now).take(BATCH) {
+            let is_refresh = entry.mac.is_some() && entry.claimed.is_none();
+            let deadline = entry.confirmed + REFRESH + REFRESH_PATIENCE;
+            if is_refresh
+                && entry.unanswered == 0
+                && let Some(later) = budget.delay(1, deadline, now)
+            {
+                entry.due = later;
+                continue;
+            }
+            budget.spend(now);
             gate::solicit(iface, interface, entry.address, entry.mac, out, counters);
             entry.unanswered = entry.unanswered.saturating_add(1);
             entry.asked = now;

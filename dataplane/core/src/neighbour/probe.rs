@@ -29,8 +29,10 @@ pub struct Silence {
 #[derive(Debug, Default)]
 pub(crate) struct LinkProbe {
     atms: BTreeMap<IpAddr, ProbedAtm>,
-    /// The hosts other than ATMs that were probed in this round.
+    /// The hosts other than ATMs whose replies count.
     others: Vec<IpAddr>,
+    /// The last of `others` that replied.
+    responder: Option<IpAddr>,
     /// The routers and clients that most recently requested a VIP's MAC address, newest first.
     requesters: VecDeque<IpAddr>,
     /// The number of rounds that have begun since the last reply from any host.
@@ -46,8 +48,9 @@ struct ProbedAtm {
 
 impl LinkProbe {
     /// Begins a round. Returns the addresses to probe, each with its MAC address if the request can
-    /// be unicast. `next_hops` and the requesters are probed only if no ATM replied in the last
-    /// round, to determine whether the fault is on this ATM or on the others.
+    /// be unicast. `next_hops` and the requesters are probed only if nobody replied in the last
+    /// round, to determine whether the fault is on this ATM or on the others. The last one that
+    /// replied is first asked alone.
     pub(crate) fn begin_round(
         &mut self,
         atms: &[IpAddr],
@@ -55,14 +58,18 @@ impl LinkProbe {
     ) -> Vec<(IpAddr, Option<MacAddr>)> {
         self.atms.retain(|address, _| atms.contains(address));
         self.others.clear();
-        if !self.atms.is_empty() && self.atms.values().all(|atm| atm.rounds > 0) {
-            let others = next_hops.chain(self.requesters.iter().copied());
-            self.others.extend(others.filter(|it| !atms.contains(it)));
-            self.others.sort_unstable();
-            self.others.dedup();
+        let others = next_hops.chain(self.requesters.iter().copied());
+        self.others.extend(others.filter(|it| !atms.contains(it)));
+        self.others.sort_unstable();
+        self.others.dedup();
+        let mut asked = Vec::new();
+        if !self.atms.is_empty() && self.rounds > 0 {
+            let responder = self.responder.take().filter(|it| self.others.contains(it));
+            let others = self.others.iter();
+            let others = others.filter(|it| responder.is_none_or(|only| only == **it));
+            asked.extend(others.map(|other| (*other, None)));
         }
         self.rounds = self.rounds.saturating_add(1);
-        let mut asked: Vec<_> = self.others.iter().map(|other| (*other, None)).collect();
         for address in atms {
             let atm = self.atms.entry(*address).or_default();
             asked.push((*address, atm.mac.filter(|_| atm.rounds == 0)));
@@ -95,7 +102,7 @@ impl LinkProbe {
             }
             (atm.mac, atm.rounds, self.rounds) = (Some(mac), 0, 0);
         } else if self.others.contains(&address) {
-            self.rounds = 0;
+            (self.responder, self.rounds) = (Some(address), 0);
         }
     }
 
@@ -110,8 +117,8 @@ impl LinkProbe {
         }
     }
 
-    /// Returns the known hosts on this link: the other ATMs, the requesters, and the next hops that
-    /// were probed last. An address may occur twice.
+    /// Returns the known hosts on this link: the other ATMs, the requesters, and the next hops. An
+    /// address may occur twice.
     pub(crate) fn neighbours(&self) -> impl Iterator<Item = IpAddr> + Clone {
         self.atms
             .keys()
@@ -186,6 +193,19 @@ mod tests {
         run(&mut probe, &ATMS);
         let asked = probe.begin_round(&ATMS.map(address), [address(ROUTER)].into_iter());
         assert_eq!(asked, ATMS.map(|atm| (address(atm), Some(mac(atm)))));
+    }
+
+    #[test]
+    fn beside_dead_atms_one_neighbour_is_asked_in_every_other_round() {
+        let mut probe = LinkProbe::default();
+        let mut round = || {
+            let asked = probe.begin_round(&[address(2)], (10..18).map(address));
+            for (other, _) in asked.iter().filter(|it| it.0 != address(2)) {
+                probe.record_reply(*other, mac(10));
+            }
+            asked.len() - 1
+        };
+        assert_eq!([(); 6].map(|()| round()), [0, 8, 0, 1, 0, 1]);
     }
 
     #[test]

@@ -287,6 +287,7 @@ impl Routing {
             && self.may_solicit()
             && self.solicit_limit.take(sender.into(), now)
         {
+            nic.budget.spend(now);
             gate::solicit(iface, &nic.interface, source, Some(mac), out, counters);
         }
     }

@@ -33,7 +33,7 @@ pub const BEACON_VALIDITY: Duration = Duration::from_millis(2500);
 const START_GRACE: Duration = Duration::from_secs(1);
 
 /// The number of probes for the VIPs that must go unanswered (RFC 5227 §1.1, `PROBE_NUM`).
-const PROBES: u8 = 3;
+pub const PROBES: u8 = 3;
 
 /// The interval between probes. Hosts on the link reply much faster, and each probe delays
 /// failover.
@@ -509,7 +509,8 @@ impl TieBreakerRules {
         self.requests.count_miss(contact);
         // The lease wait excludes any time in which this ATM may have missed beacons (rule 4).
         let heard = self.last_heard(lease, now);
-        let awake_until = self.requests.last_sent().max(heard) + self.silence() + self.interval();
+        let awake_until =
+            self.requests.last_sent().max(heard) + self.silence() + self.slow_interval();
         let has_missed = self.requests.is_open_since(heard);
         if has_missed {
             self.missed_at = now;
@@ -540,7 +541,7 @@ impl TieBreakerRules {
                 sent: now,
                 acknowledges: self.acknowledgement(lease, now),
             },
-            probes_vips: self.is_probing(),
+            probes_vips: self.is_probing() && role != Role::Serves,
             announces_vips: is_contested && lease.held(now).is_some(),
             accepts_substitute: self.is_long_alone(lease),
         })
@@ -549,12 +550,15 @@ impl TieBreakerRules {
     /// Returns true if this ATM of a pair has renewed its lease long after the last sign of the
     /// other. One fault then cannot have taken both that ATM and the tie-breaker (rule 14).
     fn is_long_alone(&self, lease: &LeaseRules) -> bool {
-        let heard = self
-            .peer_heard
-            .max(lease.member_contact().unwrap_or_default());
         lease.standalone_lease().is_some()
             && !(self.seen.can_be_outvoted || self.seen.is_deaf)
-            && self.last_renewed >= heard + BEACON_VALIDITY
+            && self.last_renewed >= self.last_sign_of_peer(lease) + BEACON_VALIDITY
+    }
+
+    /// Returns the time of the last beacon or Raft message of any other ATM.
+    fn last_sign_of_peer(&self, lease: &LeaseRules) -> Instant {
+        let contact = lease.member_contact().unwrap_or_default();
+        self.peer_heard.max(contact)
     }
 
     /// Returns the renewal to acknowledge (rule 13). An ATM that could take over acknowledges none,
@@ -598,16 +602,21 @@ impl TieBreakerRules {
         let leads = lease.held(now).is_some() || lease.has_majority(self.lease, now);
         // A tie-breaker that has left requests unanswered may limit their rate.
         let may_hurry = !self.requests.is_open() && self.missed_at <= self.quiet_since(lease, now);
+        let renews = lease.standalone_lease().is_some();
+        let is_needed = renews || self.is_listening(lease, now);
         let interval = if self.is_probing() && !self.is_vip_taken && may_hurry {
             PROBE_INTERVAL.min(self.interval())
-        } else if lease.standalone_lease().is_some()
-            || self.is_listening(lease, now)
+        } else if (is_needed && !self.requests.is_lossless())
+            // Another ATM that runs must get many chances to hear a renewal.
+            || (renews && is_recent(self.last_sign_of_peer(lease)))
             || (leads && is_challenged)
             || self.requests.is_in_doubt()
             // This ATM must notice the loss of the tie-breaker before the other's lease ends.
             || self.recent_renewal(now).is_some()
         {
             self.interval()
+        } else if is_needed {
+            self.slow_interval()
         } else {
             IDLE_INTERVAL
         };
@@ -680,8 +689,14 @@ impl TieBreakerRules {
         self.heartbeat * 110 / 100
     }
 
-    /// Returns the request interval to use while a lease depends on the tie-breaker.
+    /// Returns the request interval while a lease or a takeover depends on the tie-breaker.
     fn interval(&self) -> Duration {
         self.heartbeat / 2
+    }
+
+    /// Returns the interval that replaces [`Self::interval`] while no reply is lost and no other
+    /// ATM is heard. It keeps a takeover within the ARP rate limit of a switch.
+    fn slow_interval(&self) -> Duration {
+        (self.lease / 3).min(IDLE_INTERVAL).max(self.interval())
     }
 }

@@ -102,12 +102,15 @@ fn a_failover_is_announced_in_a_burst_and_then_regularly() {
             .into_iter()
             .filter(|frame| arp_of(frame).get_sender_proto_addr() == VIP)
             .collect();
-        if !claims.is_empty() {
-            assert_eq!(claims, [request.clone(), reply.clone()]);
+        for claim in claims {
+            assert_eq!(&claim, [&request, &reply][times.len() % 2]);
             times.push(rig.now.saturating_since(start).as_millis());
         }
     }
-    assert_eq!(times, [20, 100, 500, 20_500, 40_500]);
+    // The fourth to the sixth frame wait for the ARP budget.
+    let (burst, regular) = times.split_at(6);
+    assert_eq!(burst, [20, 110, 220, 330, 730, 730]);
+    assert_eq!(regular, [20_730, 20_730, 40_730, 40_730]);
     assert_eq!(rig.counters().event(Event::GratuitousArp), 12);
 }
 
@@ -173,7 +176,7 @@ fn a_new_vip_is_announced_by_the_active_one() {
     rig.install(table);
     rig.sleep(Duration::ZERO);
     assert_eq!(rig.sent().len(), 2, "the old VIP is not announced");
-    rig.sleep(Duration::from_millis(600));
+    rig.sleep(SECOND);
     assert_eq!(rig.sent().len(), 6, "the rest of the burst");
 }
 

@@ -232,6 +232,7 @@ impl Rig {
         let mut rig = Self::with(table(), 10, 100);
         rig.tick();
         rig.resolve_neighbours();
+        rig.refill_arp_budget();
         rig.out.frames.clear();
         rig
     }
@@ -267,7 +268,15 @@ impl Rig {
         self.lease(1, at(3_600_000));
         for ms in [20, 100, 500] {
             self.now = at(ms);
+            self.refill_arp_budget();
             self.tick();
+        }
+        self.refill_arp_budget();
+    }
+
+    fn refill_arp_budget(&mut self) {
+        for (_, nic) in self.forwarder.pipeline.routing.ifaces.iter_mut() {
+            nic.budget = Default::default();
         }
     }
 

@@ -224,3 +224,42 @@ fn routed_vips_take_no_place_in_a_probe() {
         "{targets:?}"
     );
 }
+
+#[test]
+fn the_takeover_of_three_addresses_stays_within_the_arp_budget() {
+    let vips = [VIP, SECOND_VIP, Ipv4Addr::new(10, 1, 0, 102)];
+    let mut rig = probing(&vips);
+    let (mut times, mut announcements) = (Vec::new(), 0);
+    for ms in 1..9000 {
+        rig.now = rig.now + Duration::from_millis(1);
+        // The schedule of `TieBreakerRules`, with default settings and a crash at 2,005 ms.
+        let mut frames = match ms {
+            2225 | 2525 | 2825 => ask(&mut rig, GATEWAY.into(), false),
+            3000 | 3010 | 3020 => ask(&mut rig, GATEWAY.into(), true),
+            3030.. if ms % 300 == 30 => ask(&mut rig, GATEWAY.into(), false),
+            _ => Vec::new(),
+        };
+        if ms == 3031 {
+            rig.lease(1, at(60_000));
+            assert_eq!(rig.out.frames.len(), vips.len(), "at once");
+        }
+        rig.tick();
+        frames.extend(rig.sent());
+        for packet in frames.iter().map(|frame| arp_of(frame)) {
+            announcements += usize::from(vips.contains(&packet.get_sender_proto_addr()));
+            let target = packet.get_target_proto_addr();
+            // The servers do not reply in this test, and are asked again and again.
+            if [GATEWAY, ATM_ADDRESS].contains(&target) || vips.contains(&target) {
+                times.push(ms);
+            }
+        }
+    }
+    let within = |from: &i32| {
+        times
+            .iter()
+            .filter(|it| (*from..from + 1000).contains(it))
+            .count()
+    };
+    assert!(times.iter().map(within).max() <= Some(13), "{times:?}");
+    assert!(announcements >= 3 * vips.len(), "{announcements}");
+}

@@ -15,6 +15,9 @@ const MISSES_MAX: u8 = 3;
 /// reachable before and after each one. That rules out a fault in this ATM's link.
 const MISSES_IN_TOUCH_MAX: u8 = 2;
 
+/// The link counts as lossy until this many requests in a row have been answered.
+const REPLIES_AFTER_MISS: u8 = 8;
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
     /// The send time of the last request, and whether another member was reachable then.
@@ -25,6 +28,8 @@ pub(super) struct Requests {
     has_replied: bool,
     misses: u8,
     misses_in_touch: u8,
+    /// The number of replies that are still needed before the link counts as lossless.
+    replies_owed: u8,
 }
 
 impl Requests {
@@ -35,6 +40,7 @@ impl Requests {
             && self.is_open()
         {
             self.misses = self.misses.saturating_add(1);
+            self.replies_owed = REPLIES_AFTER_MISS;
             if was_in_touch && contact > Some(sent) {
                 self.misses_in_touch = self.misses_in_touch.saturating_add(1);
             }
@@ -55,6 +61,7 @@ impl Requests {
     pub(super) fn reply_received(&mut self, arrived: Instant) -> Option<(Instant, Role)> {
         let request = self.open.take_if(|(sent, _)| *sent <= arrived)?;
         (self.has_replied, self.misses, self.misses_in_touch) = (true, 0, 0);
+        self.replies_owed = self.replies_owed.saturating_sub(1);
         Some(request)
     }
 
@@ -92,6 +99,11 @@ impl Requests {
     pub(super) const fn is_in_doubt(&self) -> bool {
         let is_in_touch = matches!(self.last, Some((_, true)));
         self.is_open() && (self.misses < MISSES_MAX || (is_in_touch && !self.is_dead()))
+    }
+
+    /// Returns true if no request is open, and none of the latest ones went unanswered.
+    pub(super) const fn is_lossless(&self) -> bool {
+        !self.is_open() && self.replies_owed == 0
     }
 
     pub(super) const fn answers(&self) -> bool {

@@ -28,6 +28,8 @@ struct Atm {
     reply: Option<Instant>,
     beacons: Vec<Beacon>,
     changes: Vec<Change>,
+    /// The send time of each request and each probe.
+    frames: Vec<Instant>,
 }
 
 struct Pair {
@@ -64,6 +66,7 @@ impl Atm {
             reply: None,
             beacons: Vec::new(),
             changes: Vec::new(),
+            frames: Vec::new(),
         }
     }
 }
@@ -129,6 +132,19 @@ impl Pair {
         }
     }
 
+    /// Runs for two seconds, and returns the most frames that an ATM sends in five heartbeats,
+    /// which is a second by default.
+    fn peak_frames(&mut self, at: usize) -> usize {
+        self.atms[at].frames.clear();
+        self.run(2000);
+        let frames = &self.atms[at].frames;
+        let within = |from: &Instant| {
+            let window = *from..*from + 5 * HEARTBEAT;
+            frames.iter().filter(|it| window.contains(it)).count()
+        };
+        frames.iter().map(within).max().unwrap()
+    }
+
     fn tick(&mut self) {
         self.now = self.now + Duration::from_millis(1);
         let now = self.now;
@@ -172,6 +188,8 @@ impl Pair {
             atm.rules.prepared(Some(epoch), now);
         }
         let request = step.request?;
+        let frames = 1 + usize::from(request.probes_vips);
+        atm.frames.extend(std::iter::repeat_n(now, frames));
         let (interval, last) = atm.rate_limit;
         let is_heard = atm.reaches_tie_breaker || (atm.has_neighbour && request.accepts_substitute);
         atm.reply = (is_heard && now >= last + interval).then_some(now);
@@ -214,8 +232,24 @@ fn the_backup_takes_over_one_lease_wait_after_a_crash() {
 }
 
 #[test]
+fn requests_are_frequent_only_after_a_lost_reply_or_while_the_other_atm_is_heard() {
+    let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
+    pair.pause(A);
+    assert!(pair.peak_frames(B) <= 10, "during the takeover");
+    assert_eq!((pair.peak_frames(B), pair.epochs()), (4, [None, Some(3)]));
+    pair.atms[B].rate_limit.0 = 2 * HEARTBEAT;
+    assert_eq!(pair.peak_frames(B), 10);
+    pair.atms[B].rate_limit.0 = Duration::ZERO;
+    pair.run(500);
+    assert_eq!(pair.peak_frames(B), 4);
+    pair.atms[A].is_running = true;
+    assert_eq!((pair.peak_frames(B), pair.epochs()), (10, [None, Some(3)]));
+}
+
+#[test]
 fn lost_replies_only_delay_a_takeover() {
-    for (interval_ms, epoch) in [(100, Some(3)), (200, None)] {
+    // The first attempt, in epoch 3, ends when the replies to its probes are lost.
+    for (interval_ms, epoch) in [(100, Some(5)), (200, None)] {
         let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
         pair.atms[B].rate_limit.0 = Duration::from_millis(interval_ms);
         pair.pause(A);
