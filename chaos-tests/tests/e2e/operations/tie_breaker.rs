@@ -13,9 +13,14 @@ use chaos_tests::nemesis::{DiskFault, Fault, HostFault, Nemesis, Target};
 use chaos_tests::observer::Observer;
 
 use crate::common::{
-    assert_success, assert_survived, flowing_lines, start_injectable, wait_for_check,
-    wait_for_status,
+    assert_success, assert_survived, ensure, flowing_lines, retry, start_injectable,
+    wait_for_check, wait_for_status,
 };
+
+fn configuration(atms: usize) -> String {
+    let text = with_tie_breaker(&steady_configuration(atms, 3).unwrap()).unwrap();
+    only_lines(&text).unwrap()
+}
 
 fn start(atms: usize) -> Option<Cluster> {
     start_with(atms, &Injectors::for_disk_faults())
@@ -25,8 +30,7 @@ fn start_with(atms: usize, injectors: &Injectors) -> Option<Cluster> {
     if !ready() {
         return None;
     }
-    let text = with_tie_breaker(&steady_configuration(atms, 3).unwrap()).unwrap();
-    let builder = Lab::builder().gateway().conf(only_lines(&text).unwrap());
+    let builder = Lab::builder().gateway().conf(configuration(atms));
     Some(start_injectable(builder, injectors))
 }
 
@@ -200,6 +204,39 @@ fn a_backup_with_a_full_disk_takes_over() {
     let (_, _undo) = nemesis.inject(Target::Host(backup.clone()), full).unwrap();
     cluster.lab().inject(Fault::KILL, &active).unwrap();
     assert!(wait_until_alone(&cluster, &backup).epoch > before.epoch);
+    assert_serves(&cluster);
+}
+
+#[test]
+fn a_pair_with_full_disks_starts_and_switches_over() {
+    let injectors = Injectors {
+        disk: DiskKind::Memory { mib: 80 },
+        ..Injectors::default()
+    };
+    let Some(cluster) = start_with(2, &injectors) else {
+        return;
+    };
+    let nemesis = Nemesis::new(&cluster);
+    let full = Fault::Disk(DiskFault::Full { left_kib: 0 });
+    let (atms, _undo) = nemesis.inject(Target::AllAtms, full).unwrap();
+    for fault in [Fault::KILL, Fault::RESTART] {
+        for atm in &atms {
+            cluster.lab().inject(fault.clone(), atm).unwrap();
+        }
+    }
+    // These versions need more than the last page of the log.
+    for round in 0..3 {
+        let active = wait_until_merged(&cluster).active;
+        let comments = format!("# {round:060}\n").repeat(80);
+        cluster
+            .put_in_force(&(comments + &configuration(2)))
+            .unwrap();
+        retry("the switchover", || {
+            let output = cluster.atmctl(&atms[0], &["failover"]).unwrap();
+            ensure(output.code == Some(0), output.stderr)
+        });
+        wait_for_status(&cluster, "a move", &atms, |it| it.active != active);
+    }
     assert_serves(&cluster);
 }
 

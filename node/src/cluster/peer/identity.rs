@@ -460,21 +460,8 @@ pub(crate) fn reserve_standalone_epoch(directory: &Path) -> io::Result<()> {
 }
 
 /// Saves an epoch for [`standalone_epoch`]. It is on the disk when this returns.
-///
-/// On a full disk, the file is overwritten in place. Its length is constant and less than a sector,
-/// so that is atomic too. A copy-on-write file system may still refuse it.
 pub(crate) fn save_standalone_epoch(directory: &Path, epoch: Epoch) -> io::Result<()> {
-    use io::ErrorKind::{QuotaExceeded, StorageFull};
-    let text = format!("{:020}\n", epoch.0);
-    match save(directory, LONE_EPOCH, &text) {
-        Err(full) if matches!(full.kind(), StorageFull | QuotaExceeded) => {
-            let opened = File::options().write(true).open(directory.join(LONE_EPOCH));
-            let mut file = opened.map_err(|_| full)?;
-            file.write_all(&with_checksum(text.as_bytes()))?;
-            file.sync_data()
-        }
-        saved => saved,
-    }
+    save(directory, LONE_EPOCH, format!("{:020}\n", epoch.0))
 }
 
 /// The file that lists the node IDs of the members whose beacons this ATM does not receive
@@ -495,9 +482,25 @@ pub(crate) fn save_unheard(directory: &Path, members: &BTreeSet<NodeId>) -> io::
 }
 
 /// Replaces the file `name` atomically and durably, with a checksum.
+///
+/// On a full disk, a file is overwritten in place if it keeps its length and fits in a sector,
+/// which is atomic too. A copy-on-write file system may still refuse that.
 fn save(directory: &Path, name: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
-    let bytes = with_checksum(content.as_ref());
-    atomic_file::write(&directory.join(name), 0o644, &bytes)
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    const SECTOR_BYTES: usize = 512;
+    let (path, bytes) = (directory.join(name), with_checksum(content.as_ref()));
+    let fits = |old: fs::Metadata| old.len() == bytes.len() as u64 && bytes.len() <= SECTOR_BYTES;
+    match atomic_file::write(&path, 0o644, &bytes) {
+        Err(full)
+            if matches!(full.kind(), StorageFull | QuotaExceeded)
+                && path.metadata().is_ok_and(fits) =>
+        {
+            let mut file = File::options().write(true).open(path)?;
+            file.write_all(&bytes)?;
+            file.sync_data()
+        }
+        saved => saved,
+    }
 }
 
 /// Creates the directory if necessary, and locks it.
@@ -553,7 +556,10 @@ fn verified(bytes: &[u8]) -> Option<&[u8]> {
 
 fn store(directory: &Path, identity: &StoredIdentity) -> Result<(), DataDirError> {
     let text = toml::to_string(identity).map_err(io::Error::other);
-    let saved = text.and_then(|text| save(directory, "identity.toml", text));
+    // Pad the start count to twenty digits, so that a start needs no free disk space.
+    let padding = " ".repeat(20 - identity.starts.to_string().len());
+    let saved =
+        text.and_then(|text| save(directory, "identity.toml", format!("{text}{padding}\n")));
     saved.map_err(|source| DataDirError::Io {
         path: directory.join("identity.toml"),
         source,

@@ -23,6 +23,9 @@ use segment::Segment;
 /// than once a second in a very busy cluster.
 pub(super) const SEGMENT_BYTES: u64 = 8 << 20;
 
+/// Limits the attempts to start a segment, because a failed allocation is slow.
+const ATTEMPTS_PER_SEGMENT: u64 = 128;
+
 /// The temporary file name of a new segment, used until it is complete and synced.
 const UNFINISHED: &str = "next.new";
 
@@ -32,6 +35,8 @@ pub(super) struct Journal {
     directory: File,
     segment_bytes: u64,
     last: Segment,
+    /// The size of the last segment at which the next one is started.
+    next_at: u64,
     summary: Summary,
     /// The first failed write. The state of the file is unknown afterwards, so all later commits
     /// fail too.
@@ -65,6 +70,8 @@ impl Journal {
             })?,
             None if may_create => {
                 let file = File::create(path.join(UNFINISHED))?;
+                // A small disk may still have room for the first records.
+                let _full = segment::reserve(&file, segment_bytes);
                 // Write one initial record, so that the loss of all records is detectable even from
                 // the segment's first mark.
                 let segment = Segment::create(file, 0, 0, &[Change::Truncate(0)], segment_bytes)?;
@@ -85,6 +92,7 @@ impl Journal {
             directory,
             segment_bytes,
             last,
+            next_at: segment_bytes,
             summary,
             failure: None,
         };
@@ -92,11 +100,17 @@ impl Journal {
     }
 
     fn write(&mut self, changes: Vec<Change>, sync: bool) -> io::Result<()> {
-        // If no file descriptor is free, keep appending to the last segment.
-        if self.last.end() >= self.segment_bytes
-            && let Ok(file) = File::create(self.path.join(UNFINISHED))
-        {
-            return self.begin_segment(file, changes);
+        if self.last.end() >= self.next_at {
+            let path = self.path.join(UNFINISHED);
+            if let Ok(file) = File::create(&path)
+                && segment::reserve(&file, self.segment_bytes).is_ok()
+            {
+                self.next_at = self.segment_bytes;
+                return self.begin_segment(file, changes);
+            }
+            // Without a file descriptor or disk space, keep appending to the last segment.
+            let _absent = fs::remove_file(path);
+            self.next_at = self.last.end() + self.segment_bytes / ATTEMPTS_PER_SEGMENT;
         }
         for change in &changes {
             self.summary.note(self.last.number(), change);

@@ -10,6 +10,9 @@ use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use rustix::fs::{FallocateFlags, SeekFrom as Whence, fallocate, seek};
+use rustix::io::Errno;
+
 use super::damaged;
 use crate::host::log_disk::Change;
 
@@ -136,14 +139,16 @@ impl Segment {
     /// durable. The file is extended to at least `bytes`.
     pub(super) fn resume(&mut self, bytes: u64) -> io::Result<()> {
         // Write the unsynced records again. After a failed sync, Linux keeps their pages in the
-        // cache but considers them clean.
+        // cache but considers them clean. A torn write is overwritten with zeros, because
+        // truncating the file would give its reserved space away.
         let mut unsynced = Vec::new();
         (&self.file).seek(SeekFrom::Start(self.mark.synced))?;
         let mut tail = (&self.file).take(self.end - self.mark.synced);
         tail.read_to_end(&mut unsynced)?;
+        let torn = usize::try_from(self.data_end()? - self.end).map_err(io::Error::other)?;
+        unsynced.resize(unsynced.len() + torn, 0);
         self.file.write_all_at(&unsynced, self.mark.synced)?;
-        self.file.set_len(self.end)?;
-        self.file.set_len(self.end.max(bytes))?;
+        self.file.set_len(self.file.metadata()?.len().max(bytes))?;
         self.file.sync_data()?;
         self.write_mark()
     }
@@ -196,6 +201,18 @@ impl Segment {
 
     pub(super) const fn is_sealed(&self) -> bool {
         self.mark.is_sealed
+    }
+
+    /// Returns the offset after which the file has only holes, or else the end of the records.
+    fn data_end(&self) -> io::Result<u64> {
+        let mut end = self.end;
+        loop {
+            match seek(&self.file, Whence::Data(end)) {
+                Ok(data) => end = seek(&self.file, Whence::Hole(data))?,
+                Err(Errno::NXIO) => return Ok(end),
+                Err(error) => return Err(error.into()),
+            }
+        }
     }
 
     fn write_mark(&mut self) -> io::Result<()> {
@@ -255,6 +272,16 @@ impl Record {
             is_sealed: self.kind == SEALED_MARK,
             first,
         })
+    }
+}
+
+/// Allocates disk space for a segment of `bytes`, and a quarter more. That reserve takes the
+/// records while the disk has no room for the next segment. Fails only if the disk is full, because
+/// some file systems cannot allocate in advance.
+pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes + bytes / 4) {
+        Err(full @ (Errno::NOSPC | Errno::DQUOT)) => Err(full.into()),
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 
