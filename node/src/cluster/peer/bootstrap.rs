@@ -267,6 +267,9 @@ impl LocalNode {
             };
             if !is_ready || data.joins_only() {
                 complete = None;
+                self.set_founding(false);
+            } else if self.is_founding() {
+                return Ok(self.found(atms, &founders, &host.new_group_id()));
             } else {
                 let since = complete.get_or_insert_with(tokio::time::Instant::now);
                 let before_me = atms.iter().take_while(|atm| atm.name != self.name);
@@ -274,7 +277,12 @@ impl LocalNode {
                 let rank = u32::try_from(before_me.count()).unwrap_or(u32::MAX);
                 if since.elapsed() >= STAND_IN * rank {
                     match host.find_vip_owner().await {
-                        None => return Ok(self.found(atms, &founders, &host.new_group_id())),
+                        // Declare the intention, and ask again. Of two ATMs that do so at the same
+                        // time, at least one sees the other's, however slow either is.
+                        None => {
+                            self.set_founding(true);
+                            continue;
+                        }
                         // The VIP may belong to an older cluster whose ATMs are not in the
                         // configuration file.
                         Some(who) => {

@@ -81,6 +81,8 @@ pub(crate) struct LocalNode {
     unapplied_file: Mutex<Bytes>,
     /// True once another ATM has reached this one at its expected address.
     is_reached: AtomicBool,
+    /// True once this ATM is about to found a cluster. No other ATM may then found one.
+    is_founding: AtomicBool,
     /// True while this cluster yields a VIP to another cluster.
     is_yielding: AtomicBool,
     /// The virtual hosts for which this ATM is promoted and has not finished its demotion. `None`
@@ -178,6 +180,7 @@ impl LocalNode {
             waiting: Mutex::default(),
             unapplied_file: Mutex::default(),
             is_reached: AtomicBool::new(false),
+            is_founding: AtomicBool::new(false),
             is_yielding: AtomicBool::new(false),
             promoted: Mutex::default(),
             bgp: Mutex::default(),
@@ -221,6 +224,14 @@ impl LocalNode {
     /// Returns true once another ATM has reached this one at its expected address.
     pub(crate) fn is_reached(&self) -> bool {
         self.is_reached.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_founding(&self) -> bool {
+        self.is_founding.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn set_founding(&self, is_founding: bool) {
+        self.is_founding.store(is_founding, Ordering::SeqCst);
     }
 
     /// Records whether this cluster yields a VIP to another cluster.
@@ -552,6 +563,8 @@ impl HelloHandler for LocalNode {
                 // cluster must not include it. The same holds for a damaged directory.
                 if self.start.number > 1 || self.was_damaged() {
                     reply.join_refusal = "it is returning to its group".to_owned();
+                } else if self.is_founding() {
+                    reply.join_refusal = "it is about to found the group".to_owned();
                 }
                 return Ok(reply);
             };

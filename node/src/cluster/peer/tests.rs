@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::stream;
 use model::command::{Command, Control};
+use model::ha::members::PeerAddr;
 use model::health::EventKind;
 use model::ids::NodeId;
 use model::state::State;
@@ -26,7 +27,10 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::peer::bootstrap::{Founding, GroupEntry};
+use crate::cluster::peer::identity::DataDir;
 use crate::cluster::peer::local_node::{LocalNode, Start};
+use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{Atm, LogStore, PeerNetwork, Raft, Vote, seeded};
 use crate::cluster::replica::{NoopApplied, StateMachine};
@@ -61,6 +65,42 @@ async fn invalid_messages_are_refused_and_change_nothing() {
         }
         group.commit("after").await;
     }
+}
+
+/// Neither ATM starts Raft here, as if that took longer than the second waits for the first.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_atm_stands_in_for_a_slow_founder() {
+    struct FreeVips;
+    impl Founding for FreeVips {
+        async fn find_vip_owner(&self) -> Option<String> {
+            None
+        }
+
+        fn new_group_id(&self) -> Vec<u8> {
+            GROUP.to_vec()
+        }
+    }
+    let (mut atms, mut running) = (Vec::new(), Vec::new());
+    for name in ["a", "b"].map(str::to_owned) {
+        let (local, listener) = (
+            local_node(&name),
+            TcpListener::bind("127.0.0.1:0").await.unwrap(),
+        );
+        let address = listener.local_addr().unwrap().to_string();
+        atms.push(PeerAddr { name, address });
+        running.push((serve(PeerService::new(local.clone()), listener), local));
+    }
+    let find_group = async |local: &LocalNode| {
+        let directory = tempfile::tempdir().unwrap();
+        let mut data = DataDir::open(directory.path(), &local.name, || 0).unwrap();
+        let peers = Peers::new(Channels::new(Arc::new(Linux), Keyring::default()));
+        peers.set(atms.iter().filter(|it| it.name != local.name).cloned());
+        local.find_group(&atms, &peers, &mut data, FreeVips).await
+    };
+    let first = find_group(&running[0].1).await;
+    assert!(matches!(first, Ok(GroupEntry::Founder(..))), "{first:?}");
+    let second = tokio::time::timeout(Duration::from_secs(3), find_group(&running[1].1)).await;
+    assert!(second.is_err(), "{second:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -648,12 +688,7 @@ impl Member {
         let config = Arc::new(timing.raft_config(host.log_limits()).validate().unwrap());
         let raft = Raft::new(id, config, network, store.clone(), state_machine.clone());
         let raft = seeded(id, raft).await.unwrap();
-        let start = Start {
-            number: 1,
-            mark: String::new(),
-        };
-        let local_node = LocalNode::new(atm.name.clone(), vec![], [0; 32], String::new(), start);
-        let service = PeerService::new(Arc::new(local_node));
+        let service = PeerService::new(local_node(&atm.name));
         let (suspicions, _) = mpsc::channel(1);
         let (reports, arrived) = mpsc::channel(100);
         let consensus = Consensus {
@@ -668,19 +703,6 @@ impl Member {
             reports,
         };
         service.start(consensus.clone());
-        let incoming = stream::unfold(listener, |listener| async {
-            let accepted = listener.accept().await;
-            let accepted = accepted.map(|(stream, from)| {
-                let caller = Caller::Host(from.ip());
-                RpcConnection::new(stream, caller, ())
-            });
-            Some((accepted, listener))
-        });
-        let server = channels::server().add_service(PeerServiceServer::new(service));
-        let serves = tokio::spawn(async move {
-            let _ended: Result<(), tonic::transport::Error> =
-                server.serve_with_incoming(incoming).await;
-        });
         // Use a plain endpoint, because the ATMs' channel would time out on a busy machine.
         let endpoint = Endpoint::from_shared(format!("http://{}", atm.address)).unwrap();
         Self {
@@ -690,7 +712,7 @@ impl Member {
             state_machine,
             client: channels::peer_client(endpoint.connect_lazy()),
             _reports: arrived,
-            _serves: AbortOnDropHandle::new(serves),
+            _serves: serve(service, listener),
             _directory: directory,
         }
     }
@@ -750,4 +772,35 @@ impl Member {
             }
         }
     }
+}
+
+fn local_node(name: &str) -> Arc<LocalNode> {
+    let start = Start {
+        number: 1,
+        mark: String::new(),
+    };
+    Arc::new(LocalNode::new(
+        name.to_owned(),
+        vec![],
+        [0; 32],
+        String::new(),
+        start,
+    ))
+}
+
+fn serve(service: PeerService, listener: TcpListener) -> AbortOnDropHandle<()> {
+    let incoming = stream::unfold(listener, |listener| async {
+        let accepted = listener.accept().await;
+        let accepted = accepted.map(|(stream, from)| {
+            let caller = Caller::Host(from.ip());
+            RpcConnection::new(stream, caller, ())
+        });
+        Some((accepted, listener))
+    });
+    let server = channels::server().add_service(PeerServiceServer::new(service));
+    let serves = tokio::spawn(async move {
+        let _ended: Result<(), tonic::transport::Error> =
+            server.serve_with_incoming(incoming).await;
+    });
+    AbortOnDropHandle::new(serves)
 }
