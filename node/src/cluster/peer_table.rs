@@ -84,6 +84,13 @@ impl PeerTable {
         reached.map(|it| it.reply.node).collect()
     }
 
+    /// Like [`Self::reached`], but returns the names.
+    pub(crate) fn reached_names(&self) -> Vec<String> {
+        let entries = self.entries.borrow();
+        let reached = entries.iter().filter(|(_, it)| it.is_reached());
+        reached.map(|(name, _)| name.clone()).collect()
+    }
+
     /// Subscribes to the results of the queries.
     pub(crate) fn changes(&self) -> watch::Receiver<BTreeMap<String, Entry>> {
         self.entries.subscribe()

@@ -6,6 +6,7 @@
 //! replicated, as are the script runs that they trigger.
 
 mod check;
+mod connections;
 mod dissent;
 mod error;
 pub(crate) mod passive;

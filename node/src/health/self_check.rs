@@ -5,6 +5,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dataplane_core::Loss;
@@ -12,6 +13,7 @@ use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1::HelloResponse;
 use tokio::time::{MissedTickBehavior, sleep, timeout};
 
+use super::connections;
 use super::silence::SilenceCheck;
 use crate::cluster::Node;
 use crate::cluster::readiness::{Need, Quality};
@@ -36,10 +38,12 @@ const CHECKS_STALLED: u32 = 5;
 
 /// Checks this ATM until the task is aborted.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
+    let refuses_connections = AtomicBool::new(false);
     // The other checks may wait for a lock that is held until the engine responds.
     tokio::join!(
         check_engine(&node, &dataplane),
-        check_host(&node, &dataplane)
+        connections::run(&node, &refuses_connections),
+        check_host(&node, &dataplane, &refuses_connections)
     );
 }
 
@@ -63,7 +67,7 @@ async fn check_engine(node: &Node, dataplane: &Dataplane) {
     }
 }
 
-async fn check_host(node: &Node, dataplane: &Dataplane) {
+async fn check_host(node: &Node, dataplane: &Dataplane, refuses_connections: &AtomicBool) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut without_address, mut silence) = (0, SilenceCheck::default());
@@ -72,7 +76,13 @@ async fn check_host(node: &Node, dataplane: &Dataplane) {
         tick.tick().await;
         check_loss(node, dataplane);
         check_disk(node);
-        check_peer_port(node, &mut unreached);
+        let refusal = refuses_connections.load(Ordering::Relaxed).then(|| {
+            "its kernel allows no new TCP connections: see whether its conntrack table is full, \
+             or atmd has no file descriptors left"
+                .to_owned()
+        });
+        let fault = refusal.or(check_peer_port(node, &mut unreached));
+        node.local.readiness.set_fault(Need::PeerPort, fault);
         update_readiness(node, dataplane, &mut without_address, &mut silence).await;
     }
 }
@@ -112,9 +122,9 @@ fn check_loss(node: &Node, dataplane: &Dataplane) {
         .set_quality(Need::LowLoss, "loss", quality);
 }
 
-/// Sets a fault if this ATM's calls work, but those to it do not. It would keep the leader lease
+/// Returns a fault if this ATM's calls work, but those to it do not. It would keep the leader lease
 /// although it gets no node lease renewals, no reports of servers and no relayed commands.
-fn check_peer_port(node: &Node, unreached: &mut u32) {
+fn check_peer_port(node: &Node, unreached: &mut u32) -> Option<String> {
     let metrics = node.raft.server_metrics();
     let voters = Vec::from_iter(metrics.borrow_watched().membership_config.voter_ids());
     let peers = node.local.peer_table.statuses();
@@ -122,11 +132,10 @@ fn check_peer_port(node: &Node, unreached: &mut u32) {
         true => unreached.saturating_add(1),
         false => 0,
     };
-    let fault = (*unreached > CHECKS_UNREACHED).then(|| {
+    (*unreached > CHECKS_UNREACHED).then(|| {
         let port = node.peer_port;
         format!("the other ATMs cannot call it: allow TCP port {port} in its firewall")
-    });
-    node.local.readiness.set_fault(Need::PeerPort, fault);
+    })
 }
 
 /// Returns true if a majority of the `voters` can each reach a majority, but not the ATM `me`.

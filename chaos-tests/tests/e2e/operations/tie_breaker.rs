@@ -9,7 +9,7 @@ use chaos_tests::cluster::{
 };
 use chaos_tests::injectors::{DiskKind, Injectors};
 use chaos_tests::lab::{Lab, ready, with_tie_breaker};
-use chaos_tests::nemesis::{DiskFault, Fault, HostFault, Nemesis, Target};
+use chaos_tests::nemesis::{DiskFault, Fault, GrayFault, HostFault, Nemesis, Target};
 use chaos_tests::observer::Observer;
 
 use crate::common::{
@@ -238,6 +238,23 @@ fn a_pair_with_full_disks_starts_and_switches_over() {
         wait_for_status(&cluster, "a move", &atms, |it| it.active != active);
     }
     assert_serves(&cluster);
+}
+
+#[test]
+fn an_atm_whose_kernel_allows_no_new_connections_switches_over() {
+    let Some(cluster) = start(2) else { return };
+    let (active, before) = cluster.active().unwrap();
+    let nemesis = Nemesis::new(&cluster);
+    let fault = Fault::Gray(GrayFault::NoNewConnections);
+    let (_, mut undo) = nemesis.inject(Target::Host(active.clone()), fault).unwrap();
+    cluster
+        .wait_for_log(&active, "allows no new TCP connections")
+        .unwrap();
+    wait_for_status(&cluster, "a switchover", &cluster.others(&active), |it| {
+        it.active.is_some() && it.active != before.active && !it.alone
+    });
+    undo.run(&nemesis).unwrap();
+    wait_until_merged(&cluster);
 }
 
 #[test]

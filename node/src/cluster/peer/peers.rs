@@ -128,8 +128,16 @@ impl Peers {
         (other.clone(), response)
     }
 
-    /// Sends `request` to an ATM that is not in the list, over a connection of its own.
-    pub(super) async fn ask_at(
+    /// Makes Raft use the open connections to the peers `names`, because new ones fail.
+    pub(crate) fn share_connections(&self, names: &[&str]) {
+        let peers = self.now();
+        let shared = peers.iter().filter(|it| names.contains(&it.name.as_str()));
+        let shared = shared.map(|it| (it.name.clone(), it.client.clone()));
+        self.channels.set_shared(shared.collect());
+    }
+
+    /// Sends `request` to an ATM over a new connection. The ATM need not be in the list.
+    pub(crate) async fn ask_at(
         &self,
         PeerAddr { name, address }: PeerAddr,
         request: v1::HelloRequest,

@@ -149,10 +149,12 @@ impl PeerConnection {
     /// Returns the current client, or creates one. After a failure it tries the peer's other
     /// address, because an ATM whose address is changing may be at either the old or the new one.
     fn client(&mut self) -> Result<PeerServiceClient<Channel>, RPCError<TypeConfig>> {
-        if let Some((_, client)) = &self.client {
+        let channels = &self.from.channels;
+        if let Some(shared) = channels.shared(&self.atm.name) {
+            return Ok(shared);
+        } else if let Some((_, client)) = &self.client {
             return Ok(client.clone());
         }
-        let channels = &self.from.channels;
         let tried = self.tried.take();
         let address = tried.and_then(|tried| channels.elsewhere(&self.atm.name, &tried));
         let address = address.unwrap_or_else(|| channels.reach(&self.atm.name, &self.atm.address));

@@ -45,6 +45,8 @@ pub(crate) struct Channels {
     host: Arc<dyn Host>,
     keyring: Keyring,
     atms: Arc<Mutex<BTreeMap<String, KnownAddresses>>>,
+    /// The open connection to each ATM that accepts no new ones, by name.
+    shared: Arc<Mutex<BTreeMap<String, PeerServiceClient<Channel>>>>,
     /// This host's name in `AtmPool`, if the channels belong to an ATM.
     own: Option<String>,
 }
@@ -66,6 +68,7 @@ impl Channels {
             host,
             keyring,
             atms,
+            shared: Arc::default(),
             own: None,
         }
     }
@@ -131,6 +134,16 @@ impl Channels {
         {
             addresses.answered = Some(address.to_owned());
         }
+    }
+
+    /// Replaces the connections that [`Self::shared`] returns.
+    pub(crate) fn set_shared(&self, clients: BTreeMap<String, PeerServiceClient<Channel>>) {
+        *self.shared.lock() = clients;
+    }
+
+    /// Returns the connection to use for the ATM `name` if new connections to it fail.
+    pub(crate) fn shared(&self, name: &str) -> Option<PeerServiceClient<Channel>> {
+        self.shared.lock().get(name).cloned()
     }
 
     fn atms(&self) -> MutexGuard<'_, BTreeMap<String, KnownAddresses>> {

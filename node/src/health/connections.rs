@@ -1,0 +1,89 @@
+//! Checks that new TCP connections to the other ATMs succeed (ADR-0027).
+//!
+//! A stateful firewall or a full conntrack table lets the open connections through, so Raft and
+//! the status queries notice nothing. An election and a restart need new connections, and so do the
+//! clients of a floating address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use model::ha::members::PeerAddr;
+use tokio::time::{Instant, sleep_until};
+
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::HelloPurpose;
+
+/// The interval between two attempts, and the interval after one has failed.
+const INTERVAL: Duration = Duration::from_secs(2);
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The number of failures in a row after which Raft shares the connection that is still open.
+const FAILURES_TO_SHARE: u32 = 2;
+
+/// The number of failures in a row that are reported. By then the other ATMs share their open
+/// connections too, which a switchover needs.
+const FAILURES_TO_REPORT: u32 = 5;
+
+/// Runs the check, and keeps `is_own_fault` true while this host accepts no connection even from
+/// itself. Never returns.
+pub(super) async fn run(node: &Node, is_own_fault: &AtomicBool) {
+    let mut failures = BTreeMap::<String, u32>::new();
+    let mut begun = Instant::now();
+    loop {
+        let is_new = |count: &u32| *count < FAILURES_TO_REPORT;
+        let pause = match failures.values().any(is_new) {
+            true => RETRY,
+            false => INTERVAL,
+        };
+        sleep_until(begun + pause).await;
+        begun = Instant::now();
+        // An ATM that does not reply at all is reported elsewhere.
+        let reached = node.local.peer_table.reached_names();
+        let attempted = reached.len();
+        let attempts = reached.into_iter().map(|name| async move {
+            let has_failed = !connects(node, &name).await;
+            has_failed.then_some(name)
+        });
+        let failed = join_all(attempts).await.into_iter().flatten();
+        let counted = failed.map(|name| {
+            let count = failures.get(&name).map_or(1, |it| it.saturating_add(1));
+            (name, count)
+        });
+        failures = counted.collect();
+        let is_connected = failures.len() < attempted;
+
+        // The open connection must still work, or else the ATM has just failed.
+        let statuses = node.local.peer_table.statuses();
+        let blocked = |least: u32| {
+            let names = statuses.iter().map(|it| it.name.as_str());
+            Vec::from_iter(names.filter(|name| failures.get(*name) >= Some(&least)))
+        };
+        node.peers.share_connections(&blocked(FAILURES_TO_SHARE));
+        let (own, blocked) = (&node.local.name, blocked(FAILURES_TO_REPORT));
+        let is_suspect = !blocked.is_empty() || is_own_fault.load(Ordering::Relaxed);
+        let is_own = is_suspect && !is_connected && !connects(node, own).await;
+        is_own_fault.store(is_own, Ordering::Relaxed);
+        let warnings = blocked.iter().filter(|_| !is_own).map(|other| {
+            format!(
+                "{own} cannot open new connections to {other}, although the open ones work: allow \
+                 TCP port {} in the firewalls, and see whether a conntrack table is full",
+                node.peer_port
+            )
+        });
+        node.local
+            .readiness
+            .notice("new-connections", BTreeSet::from_iter(warnings));
+    }
+}
+
+/// Returns true if the ATM `name` replies over a new connection.
+async fn connects(node: &Node, name: &str) -> bool {
+    let request = node.local.hello_request(HelloPurpose::Query);
+    let atm = PeerAddr {
+        name: name.to_owned(),
+        address: node.channels.reach(name, ""),
+    };
+    node.peers.ask_at(atm, request).await.is_some()
+}
