@@ -58,6 +58,7 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::NoTieBreaker | Bug::RenewalAfterLapse => Passing(PAIR, "faults=silent+silent+isolate"),
         Bug::RenewalsIgnored => Passing(PAIR, "faults=isolate-and-silence"),
         Bug::NoAddressProbe => Passing(PAIR, "hosts=1,faults=foreign-owner"),
+        Bug::RunningAtmIgnored => Passing(PAIR, "hosts=1,pace=serial,faults=short-arp"),
         Bug::NoYield => Passing(PAIR, "faults=split"),
         Bug::LoneVoterIgnored => Passing(PAIR, "pace=serial,faults=pause+silent"),
         Bug::EpochReused => Passing(PAIR, "faults=restart-alone"),

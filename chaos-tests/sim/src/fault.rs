@@ -68,6 +68,8 @@ pub(crate) enum Fault {
     LimitedArp { interval_ms: u64 },
     /// The switch replies to ARP requests for a VIP with the MAC address that last announced it.
     CachedArp,
+    /// The switch cuts ARP packets to their standard length, which removes the beacons.
+    ShortArp,
     /// A host that is not an ATM replies to ARP requests for the first VIP.
     ForeignOwner,
     /// The disks of some ATMs are slow, hang or fail.
@@ -178,6 +180,7 @@ impl Fault {
             | Self::NoUplink { .. }
             | Self::LimitedArp { .. }
             | Self::CachedArp
+            | Self::ShortArp
             | Self::Disk { .. }
             | Self::SlowFirewall { .. }
             | Self::FailingChecks { .. }

@@ -56,6 +56,8 @@ pub enum Bug {
     RenewalsIgnored,
     /// An ATM takes over alone although another host answers for a VIP.
     NoAddressProbe,
+    /// A running ATM's reply for a VIP is taken for that of a switch's ARP cache.
+    RunningAtmIgnored,
     /// Two ATMs that serve alone both continue after receiving each other's beacons.
     NoYield,
     /// A leader claims the VIPs although a voter reports serving alone.
@@ -134,7 +136,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 56] = [
+    pub const ALL: [Self; 57] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -155,6 +157,7 @@ impl Bug {
         Self::RenewalAfterLapse,
         Self::RenewalsIgnored,
         Self::NoAddressProbe,
+        Self::RunningAtmIgnored,
         Self::NoYield,
         Self::LoneVoterIgnored,
         Self::EpochReused,
@@ -217,6 +220,7 @@ impl Bug {
             Self::RenewalAfterLapse => "renewal-after-lapse",
             Self::RenewalsIgnored => "renewals-ignored",
             Self::NoAddressProbe => "no-address-probe",
+            Self::RunningAtmIgnored => "running-atm-ignored",
             Self::NoYield => "no-yield",
             Self::LoneVoterIgnored => "lone-voter-ignored",
             Self::EpochReused => "epoch-reused",

@@ -81,7 +81,10 @@ impl Schedule {
 
 /// Randomly selects the fault kinds for a run. A kind that is listed twice is twice as likely.
 fn draw_kinds(draws: &mut Draws<'_>, shape: &Shape) -> Result<Vec<Kind>, String> {
-    let all = Kind::value_variants().iter();
+    // `ShortArp` runs only on request, because P1 does not cover it together with a third fault.
+    let all = Kind::value_variants()
+        .iter()
+        .filter(|it| **it != Kind::ShortArp);
     let all: Vec<Kind> = all.copied().filter(|kind| kind.fits(shape)).collect();
     let count = 2 << draws.rng.random_range(0..4_u8);
     let mut kinds: Vec<Kind> = (0..count)

@@ -62,6 +62,8 @@ pub(crate) enum Kind {
     SlowGateway,
     LimitedArp,
     CachedArp,
+    /// The beacons and the Peer port fail at once, so that only the probe prevents a split brain.
+    ShortArp,
     ForeignOwner,
     SlowDisk,
     HungDisk,
@@ -134,7 +136,7 @@ impl Kind {
                 &[DeadGateway, SlowGateway, LimitedArp],
                 shape.has_tie_breaker,
             ),
-            (&[CachedArp, ForeignOwner], is_probed),
+            (&[CachedArp, ShortArp, ForeignOwner], is_probed),
             (&[NoTunnels], hosts().any(|it| it.uses(Method::Tunnel))),
             (&[NoUplink], hosts().any(|it| it.is_routed())),
             (&[FailingChecks, HungPrograms], has_checks),
@@ -233,6 +235,10 @@ impl Kind {
                 interval_ms: dice.amount(60..=200),
             },
             Self::CachedArp => Fault::CachedArp,
+            Self::ShortArp => {
+                let faults = [Fault::ShortArp, Fault::Isolate { atm }];
+                return faults.map(|fault| fault.lasting(for_ms)).into();
+            }
             Self::ForeignOwner => Fault::ForeignOwner,
             Self::SlowDisk => disk(DiskFault::Slow(dice.amount(20..=900))),
             Self::HungDisk if dice.stays || dice.rng.random() => disk(DiskFault::Hung),

@@ -21,6 +21,9 @@ use crate::shape::Method;
 /// The MAC address of the host that claims the VIP during [`Fault::ForeignOwner`].
 const FOREIGN_MAC: MacAddr = MacAddr([2, 0, 0, 0, 3, 2]);
 
+/// The length of an Ethernet header and an ARP packet for IPv4 (RFC 826).
+const ARP_FRAME_BYTES: usize = 42;
+
 #[derive(Default)]
 pub(super) struct Ethernet {
     /// The tie-breaker's replies in flight, as (arrival time, ATM, frame).
@@ -77,7 +80,11 @@ impl World<'_> {
     }
 
     /// Delivers a frame sent by `atm` to its receivers.
-    fn carry(&mut self, atm: usize, iface: usize, kind: FrameKind, frame: &[u8]) {
+    fn carry(&mut self, atm: usize, iface: usize, kind: FrameKind, mut frame: &[u8]) {
+        if self.cluster.faults.has(Fault::ShortArp) && frames::is_arp_for(frame, MacAddr::BROADCAST)
+        {
+            frame = &frame[..frame.len().min(ARP_FRAME_BYTES)];
+        }
         for other in (0..self.cluster.atms.len()).filter(|other| *other != atm) {
             let is_meant = kind == FrameKind::Relayed { atm: other }
                 || frames::is_arp_for(frame, configuration::atm_mac(other));

@@ -188,6 +188,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::RenewalAfterLapse
         | Bug::RenewalsIgnored
         | Bug::NoAddressProbe
+        | Bug::RunningAtmIgnored
         | Bug::NoYield
         | Bug::LoneVoterIgnored
         | Bug::EpochReused

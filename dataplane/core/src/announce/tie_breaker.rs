@@ -13,6 +13,7 @@ use dataplane_wire::beacon::{MemberBeacon, NOBODY, Rank};
 use model::Instant;
 use model::ha::tie_breaker::{Beacon, PROBES, Request, Role};
 use model::ids::{Epoch, NodeId};
+use model::planted::{self, Bug};
 
 use crate::frame::FrameInfo;
 use crate::neighbour::ifaces::Ifaces;
@@ -253,6 +254,7 @@ impl TieBreaker {
         now: Instant,
     ) {
         let is_veto = match claimant {
+            Claimant::Atm(_) if planted::is(Bug::RunningAtmIgnored) => false,
             Claimant::Atm(_) => self
                 .requests
                 .get(&mac)

@@ -52,6 +52,8 @@ pub(crate) enum Fault {
     AbandonVoters,
     /// An ATM loses contact with both the other ATM and the tie-breaker.
     Unplug,
+    /// Like `Unplug`, but some other host is on the ATM's side of the partition.
+    Partition,
     TieBreakerDies,
     /// The tie-breaker answers only the other ATM.
     Unanswered,
@@ -163,6 +165,10 @@ impl World {
             // A shorter outage could drop a beacon but not the tie-breaker's reply. ADR-0031
             // assumes that this cannot happen.
             Fault::Unplug => self.net.unplugged_until[me] = until.max(self.now + 30 * MS),
+            Fault::Partition => {
+                self.net.unplugged_until[me] = self.now + 300 * MS + (until - self.now);
+                self.net.has_neighbour_until[me] = self.net.unplugged_until[me];
+            }
             Fault::Drift => host.clock.drift(&mut self.rng, self.now),
             Fault::Jitter => self.jitter_until = until.max(self.jitter_until),
             Fault::Election => self.campaign_soon(me),

@@ -74,4 +74,8 @@ pub(crate) enum Planted {
     ForgetsSavedEpoch,
     /// A beacon acknowledges a renewal that its sender has not heard.
     AcknowledgesUnheard,
+    /// A backup counts the time in which the tie-breaker did not reply towards its wait.
+    IgnoresLostReplies,
+    /// Any neighbour counts as the tie-breaker, although the other ATM was just heard.
+    SubstitutesAtOnce,
 }

@@ -82,6 +82,8 @@ promises! {
     single_owner_in_pairs_that_agree_by_beacons: 60, 3_000,
         plain(&[Pair], Moderate, &[ROLES, HOSTS, LINKS, SLOW, PARTIAL, PARTIAL]),
         ["takeovers", "merges"];
+    single_owner_in_partitioned_pairs: 10, 500, plain(&[Pair], OneAtATime, &[&[Partition]]),
+        ["takeovers", "merges"];
     every_address_has_one_holder: 40, 2_000,
         placed(&[One, Three, Three, Five, Changing, Changing], Moderate, PLACED),
         ["moves", "closes", "ends", "voter changes"];
@@ -144,6 +146,12 @@ detected! {
     without_the_lone_report: NoStandaloneReport, Pair, [Unplug, Pause, Election];
     without_the_saved_epoch: ForgetsSavedEpoch, Pair, [Crash, Unplug, Drift];
     with_an_unheard_renewal_acknowledged: AcknowledgesUnheard, Pair, [Mute];
+    with_lost_replies_ignored: IgnoresLostReplies, Pair, [Unplug];
+}
+
+detected! {
+    plain, OneAtATime;
+    with_a_substitute_accepted_at_once: SubstitutesAtOnce, Pair, [Partition];
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::Instant;
 use crate::ha::controller::Event;
 use crate::ha::node_leases::rules::{Progress, Reply};
 use crate::ha::ownership::AddressRole;
-use crate::ha::tie_breaker::Request;
+use crate::ha::tie_breaker::{Request, Role};
 use crate::ids::Epoch;
 
 impl World {
@@ -73,6 +73,15 @@ impl World {
     pub(crate) fn broadcast(&mut self, me: usize, request: Request) {
         let (host, peer) = (&self.hosts[me], 1 - me);
         if self.now < self.net.silent_until(me).max(host.engine_hangs_until) {
+            let is_renewal = request.beacon.role == Role::Serves;
+            let substitutes = request.accepts_substitute
+                || (is_renewal && self.planted == Planted::SubstitutesAtOnce);
+            if (substitutes && self.now < self.net.has_neighbour_until[me])
+                || (!is_renewal && self.planted == Planted::IgnoresLostReplies)
+            {
+                let reply = Event::TieBreakerReply(host.clock.read(self.now + MS));
+                self.schedule(self.now + MS, None, move |it| it.read_frame(me, reply));
+            }
             return;
         }
         let mut beacon = request.beacon;
@@ -105,10 +114,14 @@ impl World {
 
     fn receive_frame(&mut self, me: usize, frame: Event) {
         if self.now >= self.net.unplugged_until[me] {
-            self.trace(me, &frame);
-            self.processes[me].frames.push(frame);
-            self.run_at(self.now, me, move |world| world.run_engine(me, 0));
+            self.read_frame(me, frame);
         }
+    }
+
+    fn read_frame(&mut self, me: usize, frame: Event) {
+        self.trace(me, &frame);
+        self.processes[me].frames.push(frame);
+        self.run_at(self.now, me, move |world| world.run_engine(me, 0));
     }
 
     fn reply_received(

@@ -254,6 +254,8 @@ pub(crate) struct Network {
     /// No message gets through the Peer port before `cut_until[from][to]`.
     pub(crate) cut_until: [[TrueTime; PROCESSES_MAX]; PROCESSES_MAX],
     pub(crate) unplugged_until: [TrueTime; PROCESSES_MAX],
+    /// An unplugged ATM still reaches a neighbour before this time.
+    pub(crate) has_neighbour_until: [TrueTime; PROCESSES_MAX],
     /// An ATM's frames are lost before this time, but it still receives.
     pub(crate) muted_until: [TrueTime; PROCESSES_MAX],
     /// The tie-breaker does not answer an ATM before this time.
