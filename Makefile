@@ -37,7 +37,7 @@ SEEDS ?= 100
   test-ansible test-capture test-clients test-console test-full test-guest test-import test-monitoring \
   test-notify test-offload-off test-package test-pnet test-setup test-slow tools \
   kubernetes-image lint-kubernetes test-kubernetes \
-  build-bench linters python rust test-bench test-scripts
+  build-bench linters python rust steady test-bench test-scripts
 
 # Takes PROGRAM:PACKAGE pairs. As root, installs the packages of the missing programs; otherwise,
 # names them.
@@ -96,7 +96,7 @@ test: tools bird dns ftp mail-packages python build
 ACCEPTANCE = test-import test-clients test-notify test-console test-monitoring test-package \
   test-setup test-ansible
 PARTS = test test-scripts test-bench test-capture instructions bugs test-offload-off test-pnet \
-  test-slow matrix test-guest $(ACCEPTANCE) test-kubernetes
+  test-slow matrix steady test-guest $(ACCEPTANCE) test-kubernetes
 # A variable such as ONLY would let a fraction of a part count as the whole.
 REFUSED = $(sort $(if $(ONLY),ONLY) $(foreach name,$(filter-out PARTS CARGO_%,$(.VARIABLES)), \
   $(if $(findstring command line,$(origin $(name))),$(name))))
@@ -340,6 +340,10 @@ chaos: tools bird build
 # interrupted run continues. MATRIX='--shape pair --fault lossy' runs less: see docs/FAILOVER.md.
 matrix: tools bird keepalived build
 	$(CHAOS) matrix --dir $(or $(CARGO_TARGET_DIR),target)/matrix $(MATRIX)
+
+# Checks that nothing moves in any shape beside busy CPUs and with 1 % loss. TIME=2m is shorter.
+steady: tools bird build
+	$(CHAOS) steady --dir $(or $(CARGO_TARGET_DIR),target)/steady $(if $(TIME),--time $(TIME))
 
 # Mutation tests: each planted bug must make a unit test or the simulator fail. Needs no lab.
 # BUGS='--bug no-lease-wait' simulates only that one.

@@ -17,6 +17,8 @@ mod privileges;
 mod replay;
 #[path = "chaos/run.rs"]
 mod run;
+#[path = "chaos/steady.rs"]
+mod steady;
 
 use std::process::ExitCode;
 
@@ -33,7 +35,7 @@ struct Arguments {
 const EXIT_CODES: &str = "\
 Exit codes:
    0  every promise was kept; for `bugs`: every bug was found; for `matrix`: ATM failed in
-      exactly the cells that are listed as known failures
+      exactly the cells that are listed as known failures; for `steady`: nothing moved
    1  not so, or nothing could be judged
    2  wrong usage, or a configuration that no lab can run
   69  this machine cannot build a lab";
@@ -44,6 +46,8 @@ enum Command {
     Run(run::Args),
     /// Test each lasting fault in each cluster shape, and compare availability with keepalived.
     Matrix(matrix::Args),
+    /// Check that no address moves while every CPU is busy and every link loses 1 % of the frames.
+    Steady(steady::Args),
     /// Repeat the faults of an earlier run.
     Replay(replay::Args),
     /// Check the results of an earlier run again.
@@ -56,6 +60,7 @@ fn main() -> ExitCode {
     match Arguments::parse().command {
         Command::Run(args) => run::main(&args),
         Command::Matrix(args) => matrix::main(&args),
+        Command::Steady(args) => steady::main(&args),
         Command::Replay(args) => replay::main(&args),
         Command::Check(args) => check::main(&args),
         Command::Bugs(args) => bugs::main(&args),

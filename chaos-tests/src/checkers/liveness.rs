@@ -101,12 +101,20 @@ pub(super) fn stable(history: &History) -> Verdict {
 
 /// Returns each address's owner changes and route changes between `from_ns` and `to_ns`. Owner
 /// changes are omitted for an address with a split brain.
-fn moves(history: &History, from_ns: u64, to_ns: u64) -> BTreeMap<String, Vec<(u64, String)>> {
+pub(crate) fn moves(
+    history: &History,
+    from_ns: u64,
+    to_ns: u64,
+) -> BTreeMap<String, Vec<(u64, String)>> {
     let mut moves: BTreeMap<String, Vec<(u64, String)>> = BTreeMap::new();
     let mut routes: BTreeMap<IpAddr, &[String]> = BTreeMap::new();
-    let mut split = BTreeSet::new();
+    let (mut split, mut seen) = (BTreeSet::new(), BTreeSet::new());
     for event in &history.events {
         let (subject, at, to) = if let Op::ActivePeriod(period) = &event.op {
+            // The first sight of an address is no move. A NAT gateway is seen only now and then.
+            if seen.insert(period.vip) {
+                continue;
+            }
             (period.vip.to_string(), period.first_ns, period.atm.clone())
         } else if let Op::Route { address, hops } = &event.op
             && !hops.is_empty()

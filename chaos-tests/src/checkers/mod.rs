@@ -18,6 +18,7 @@ pub(crate) mod testing;
 mod verdict;
 mod versions;
 
+pub(crate) use liveness::moves;
 pub use outages::{
     Distribution, Outage, STEADY_PROBES, Sample, answered_shares, failing_times, outages,
     outages_by_fault,

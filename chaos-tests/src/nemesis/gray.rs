@@ -36,6 +36,8 @@ pub enum GrayFault {
     /// The host's kernel can neither open nor accept a TCP connection, as with a full conntrack
     /// table. A firewall rule simulates this, because the conntrack limit is machine-wide.
     NoNewConnections,
+    /// Every switch port of the lab loses one frame in a hundred, in each direction.
+    SlightLoss,
     /// The network drops the host's IP-in-IP packets.
     TunnelsDropped,
     /// The switch answers ARP requests for the host's addresses from its cache, as EVPN fabrics do.
@@ -56,6 +58,7 @@ impl Inject for GrayFault {
             Self::PeerPortClosed => "peer-port-closed",
             Self::StatefulFirewall => "stateful-firewall",
             Self::NoNewConnections => "no-new-connections",
+            Self::SlightLoss => "slight-loss",
             Self::TunnelsDropped => "tunnels-dropped",
             Self::ArpCached => "arp-cached",
             Self::ArpLimited { .. } => "arp-limited",
@@ -90,6 +93,10 @@ impl Inject for GrayFault {
                 &format!("{SYN} drop"),
                 undo,
             ),
+            Self::SlightLoss => {
+                // A frame crosses two links between its sender and its receiver.
+                drop_in_switch(injection, &["numgen random mod 100 < 2".to_owned()], undo)
+            }
             Self::TunnelsDropped => drop_from_hosts(injection, "meta l4proto { 4, 41 }", undo),
             Self::ArpLimited { per_second } => {
                 // Exempt replies to the observer, which would use up the whole rate limit.

@@ -206,6 +206,13 @@ pub static FAULTS: [FaultKind; 27] = [
     .only_if(Shape::uses_arp),
 ];
 
+/// A condition that must move no address. It is not in the matrix, which counts any lasting loss of
+/// requests as an outage.
+pub static SLIGHT_LOSS: FaultKind =
+    kind("slight-loss", "every link loses 1 % of the frames", |_| {
+        Fault::Gray(GrayFault::SlightLoss)
+    });
+
 const fn kind(
     name: &'static str,
     about: &'static str,

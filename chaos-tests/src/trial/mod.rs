@@ -21,7 +21,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 pub use deployment::{Deployment, Product, Setup};
-pub use faults::{FAULTS, FaultKind, On, Row};
+pub use faults::{FAULTS, FaultKind, On, Row, SLIGHT_LOSS};
 pub use report::{Report, Survival};
 pub use shape::{Endpoint, Shape, ShapeError};
 

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Seen;
 use crate::checkers::{
-    Checker, Outage, Outcome, charged, client_stall_ns, fault_spans, outages, series,
+    Checker, Outage, Outcome, charged, client_stall_ns, fault_spans, moves, outages, series,
 };
 use crate::history::{History, Op};
 use crate::lines;
@@ -30,6 +30,8 @@ pub struct Report {
     pub heal_outage_ns: u64,
     /// The longest outage caused by a crash during the fault, or `None` if there was no such crash.
     pub crash_outage_ns: Option<u64>,
+    /// The number of times that an address or its route moved while the fault lasted.
+    pub moves: usize,
     /// The time from the first sign of a split brain to the last, or `None` if there was none.
     pub split_brain_ns: Option<u64>,
     pub split_brain_to_the_end: bool,
@@ -140,6 +142,10 @@ impl Report {
         let end = fault.to_ns.saturating_sub(END_NS);
         let lasts = |it: &Outage| it.fault == Some(fault.id) && it.from_ns < end && end < it.to_ns;
         self.fault_at_ns = fault.from_ns;
+        self.moves = moves(history, fault.from_ns, fault.to_ns)
+            .values()
+            .map(Vec::len)
+            .sum();
         self.outage_ns = worst(fault.id, (0, fault.to_ns));
         self.outage_to_the_end = outages.iter().any(|it| is_shown(&it.probe) && lasts(it));
         self.heal_outage_ns = worst(fault.id, (fault.to_ns, u64::MAX));

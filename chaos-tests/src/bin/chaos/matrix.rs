@@ -97,7 +97,8 @@ fn allows<T: PartialEq>(selection: &[T], item: &T) -> bool {
     selection.is_empty() || selection.contains(item)
 }
 
-fn built_in_shapes(names: &[String]) -> Result<Vec<Shape>, Box<dyn Error>> {
+/// Returns the shapes of the matrix that have these `names`, or all if there are no names.
+pub(crate) fn built_in_shapes(names: &[String]) -> Result<Vec<Shape>, Box<dyn Error>> {
     let chosen = SHAPES.iter().filter(|it| allows(names, &it.0.to_owned()));
     let shapes = chosen.map(|(name, text)| Shape::read(name, text));
     Ok(shapes.collect::<Result<_, _>>()?)
