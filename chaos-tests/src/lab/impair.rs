@@ -151,15 +151,20 @@ impl Lab {
 
     /// Makes the bridges drop frames that match any nft expression in `matches`, until
     /// [`Self::unimpair`] is called for `name`.
-    pub(crate) fn drop_frames(&self, name: &str, matches: &[String]) -> Result<(), LabError> {
+    pub(crate) fn drop_frames(
+        &self,
+        name: &str,
+        hook: &str,
+        matches: &[String],
+    ) -> Result<(), LabError> {
         check_name(name)?;
         if self.switch()?.is_some() {
             return Err(LabError::NeedsBridge);
         }
         let rules: String = matches.iter().map(|it| format!("  {it} drop\n")).collect();
         let table = format!(
-            "table bridge {TABLE}{name} {{\n chain forward {{\n  \
-             type filter hook forward priority 0; policy accept;\n{rules} }}\n}}\n"
+            "table bridge {TABLE}{name} {{\n chain {hook} {{\n  \
+             type filter hook {hook} priority 0; policy accept;\n{rules} }}\n}}\n"
         );
         network::nft(&self.record().switch(), &table)
     }

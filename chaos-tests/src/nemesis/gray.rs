@@ -77,7 +77,7 @@ impl Inject for GrayFault {
                     let port = lab.switch_port(host, interface)?;
                     matches.extend([format!("iifname {port}"), format!("oifname {port}")]);
                 }
-                drop_in_switch(injection, &matches, undo)
+                drop_in_switch(injection, "forward", &matches, undo)
             }
             Self::PortDown { interface } => hosts.iter().try_for_each(|host| {
                 let (name, interface) = (host.clone(), format!("eth{interface}"));
@@ -95,7 +95,12 @@ impl Inject for GrayFault {
             ),
             Self::SlightLoss => {
                 // A frame crosses two links between its sender and its receiver.
-                drop_in_switch(injection, &["numgen random mod 100 < 2".to_owned()], undo)
+                drop_in_switch(
+                    injection,
+                    "forward",
+                    &["numgen random mod 100 < 2".to_owned()],
+                    undo,
+                )
             }
             Self::TunnelsDropped => drop_from_hosts(injection, "meta l4proto { 4, 41 }", undo),
             Self::ArpLimited { per_second } => {
@@ -135,11 +140,13 @@ fn drop_from_hosts(
         let ports = injection.nemesis.lab().switch_ports(host)?;
         matches.extend(ports.iter().map(|port| format!("iifname {port} {frames}")));
     }
-    drop_in_switch(injection, &matches, undo)
+    // A rate limit must count a broadcast once, and not once for each port that it is flooded to.
+    drop_in_switch(injection, "prerouting", &matches, undo)
 }
 
 fn drop_in_switch(
     injection: &Injection<'_>,
+    hook: &str,
     matches: &[String],
     undo: &mut Undo,
 ) -> Result<(), ClusterError> {
@@ -148,7 +155,7 @@ fn drop_in_switch(
     Ok(injection
         .nemesis
         .lab()
-        .drop_frames(injection.name, matches)?)
+        .drop_frames(injection.name, hook, matches)?)
 }
 
 /// Makes each target's firewall drop VRRP, and any packets to its Peer port that match `segments`.
