@@ -355,6 +355,13 @@ pub enum SettingsError {
         /// The parser's error, with line and column.
         source: toml::de::Error,
     },
+    /// The file is the cluster's configuration instead of this host's settings.
+    #[error(
+        "{} is a clusterserver.conf: `--config` takes atmd.toml, whose `cluster_config` names \
+         this file",
+        .0.display()
+    )]
+    ClusterFile(PathBuf),
     /// A value is out of range or conflicts with another.
     #[error("{}: {what}", path.display())]
     Value {
@@ -379,9 +386,12 @@ impl Settings {
 
     /// Parses and validates the `text` of the settings file at `path`.
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, SettingsError> {
-        let mut settings: Self = toml::from_str(text).map_err(|source| SettingsError::Parse {
-            path: path.to_owned(),
-            source,
+        let mut settings: Self = toml::from_str(text).map_err(|source| {
+            let path = path.to_owned();
+            match text.lines().any(|line| line.trim() == "EndAtmPool") {
+                true => SettingsError::ClusterFile(path),
+                false => SettingsError::Parse { path, source },
+            }
         })?;
         settings.check().map_err(|what| SettingsError::Value {
             path: path.to_owned(),
@@ -454,6 +464,7 @@ mod tests {
             ("interfaces = [\"eth0\", \"eth0\"]", "twice"),
             ("interfaces = [\"eth0\", \"\"]", "1 to 15"),
             ("interfaces = 3", "a list"),
+            ("AtmPool\n AddAtm a\nEndAtmPool", "takes atmd.toml"),
             ("interface = \"eth0\"\ninterfaces = [\"eth1\"]", "duplicate"),
             ("peer_listen = \"0.0.0.0:0\"", "port 0"),
             ("[bgp]\npeer = \"10.0.0.254:179\"", "loopback"),
