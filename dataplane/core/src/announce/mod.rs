@@ -201,8 +201,9 @@ impl Announcer {
                         .record_reply(cx.ifaces, sender.into(), frame, now);
                 } else {
                     self.tie_breaker.record_beacon(packet, now);
-                    let probe = &mut cx.ifaces.get_mut(iface).probe;
-                    probe.record_request(sender.into(), arp.sender_mac);
+                    let nic = cx.ifaces.get_mut(iface);
+                    nic.probe.record_request(sender.into(), arp.sender_mac);
+                    nic.loss.record_activity(sender.into(), now);
                 }
                 if link.destination == cx.ifaces.mac(iface) {
                     add_client(cx, sender.into(), by(arp.sender_mac), now);

@@ -3,7 +3,7 @@
 //!
 //! A lost reply does not tell whose link lost it, so two neighbours are compared. The loss is
 //! attributed to this interface only if both show it. Extra requests are sent only during a
-//! measurement, which starts when a neighbour replies after a miss.
+//! measurement, which starts when a neighbour is heard after a miss.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -144,7 +144,22 @@ impl LossMeter {
         let has_missed = host.misses & 1 == 1;
         (host.mac, host.is_awaited) = (Some(mac), false);
         host.record(false);
-        if has_missed && self.due.is_none() && now >= self.paused_until {
+        if has_missed {
+            self.start(now);
+        }
+    }
+
+    /// Records an ARP request from `address`. It starts a measurement if that host owes a reply,
+    /// because the host is then not simply down.
+    pub(crate) fn record_activity(&mut self, address: IpAddr, now: Instant) {
+        let owes_reply = |it: &mut Host| it.is_awaited && now >= it.asked_at + INTERVAL;
+        if self.find(address).is_some_and(owes_reply) {
+            self.start(now);
+        }
+    }
+
+    fn start(&mut self, now: Instant) {
+        if self.due.is_none() && now >= self.paused_until {
             self.due = Some(now);
             for host in &mut self.hosts {
                 *host = Host::new(host.address);
@@ -232,6 +247,17 @@ mod tests {
             (&[&outage, &outage], Loss::Suspected),
         ] {
             assert_eq!(run(hosts).0, worst, "{hosts:?}");
+        }
+    }
+
+    #[test]
+    fn a_request_from_a_neighbour_that_owes_a_reply_starts_a_measurement() {
+        let (mut meter, host) = (LossMeter::default(), IpAddr::from([10, 0, 0, 1]));
+        meter.set_hosts([host].into_iter());
+        meter.record_request(host, Instant::BOOT);
+        for (after, starts) in [(REPLY_TIME, false), (INTERVAL, true)] {
+            meter.record_activity(host, Instant::BOOT + after);
+            assert_eq!(meter.poll_timeout().is_some(), starts);
         }
     }
 
