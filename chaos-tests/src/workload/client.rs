@@ -110,6 +110,9 @@ impl Atm {
         let request = self.request(v1::GetConfigRequest { version: 0, local });
         let mut client = self.client.clone();
         let reply = self.within(client.get_config(request)).await?;
+        if reply.unconfirmed && !local {
+            return Err(NoAnswer::Refused("the ATM serves alone".to_owned()));
+        }
         Ok(Version {
             number: reply.version,
             source: reply.source,

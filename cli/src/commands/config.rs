@@ -332,6 +332,11 @@ async fn show(
                 printable(&shown.applied_by),
                 list(&shown.versions),
             ));
+            if shown.unconfirmed && !local {
+                output::log(format_args!(
+                    "the active ATM serves alone, so the other ATMs may have another version"
+                ));
+            }
             for part in &shown.parts {
                 let owned = super::parts::describe(part);
                 output::log(format_args!("{}", printable(&owned)));

@@ -272,6 +272,7 @@ fn showing_as_json() {
             "hosts": [{"name": "mail.example", "address": "10.0.0.11"}],
             "source": GOOD,
             "history": [],
+            "unconfirmed": false,
             "parts": [],
         })
     );

@@ -67,15 +67,16 @@ pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Sta
 
 /// Waits until the leader has applied everything that was acknowledged before the call. A quorum
 /// confirms that there is no newer leader (ReadIndex; Raft dissertation, section 6.4). An ATM that
-/// serves alone skips this, because it has applied its whole log and has no quorum.
-pub(super) async fn await_linearizable(node: &Node) -> Result<(), Status> {
+/// serves alone skips this, because it has applied its whole log and has no quorum. Returns whether
+/// a quorum has confirmed.
+pub(super) async fn await_linearizable(node: &Node) -> Result<bool, Status> {
     if node.serves_alone() {
-        return Ok(());
+        return Ok(false);
     }
     node.check_writable().map_err(errors::try_again)?;
     let confirmed = node.raft.ensure_linearizable(ReadPolicy::ReadIndex);
     match tokio::time::timeout(READ_TIMEOUT, confirmed).await {
-        Ok(Ok(_)) => Ok(()),
+        Ok(Ok(_)) => Ok(true),
         Ok(Err(_)) => Err(errors::try_again(
             "no majority of the ATMs confirms this one as their leader; with `local` it says what it has applied",
         )),

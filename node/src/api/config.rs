@@ -291,8 +291,10 @@ async fn missing_programs(node: &Node, config: &Config) -> Vec<v1::Warning> {
 pub(super) fn show_config(
     node: &Node,
     request: &v1::GetConfigRequest,
+    is_confirmed: bool,
 ) -> Result<v1::GetConfigResponse, Status> {
     let (state, _) = node.state_machine.state();
+    let unconfirmed = !is_confirmed || node.serves_alone();
     let number = if request.version == 0 {
         state.config_number()
     } else {
@@ -317,6 +319,7 @@ pub(super) fn show_config(
         applied_by: version.by.clone(),
         hosts: hosts.collect(),
         versions,
+        unconfirmed,
         history: state.versions().iter().map(applied).collect(),
         parts: match number == state.config_number() {
             true => parts::summaries(&state),

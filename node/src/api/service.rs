@@ -141,12 +141,13 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::GetConfigResponse>, Status> {
         let api = self.api()?;
         if request.get_ref().local || planted::is(Bug::StaleRead) {
-            return config::show_config(&api.node, &request.into_inner()).map(Response::new);
+            return config::show_config(&api.node, request.get_ref(), !request.get_ref().local)
+                .map(Response::new);
         }
         let there = |mut client: Client, request| async move { client.get_config(request).await };
         relay::at_leader(&api.node, request, there, |message| async move {
-            commit::await_linearizable(&api.node).await?;
-            config::show_config(&api.node, &message)
+            let is_confirmed = commit::await_linearizable(&api.node).await?;
+            config::show_config(&api.node, &message, is_confirmed)
         })
         .await
     }
