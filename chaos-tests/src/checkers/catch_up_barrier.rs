@@ -256,6 +256,7 @@ mod tests {
                 atm: "a".to_owned(),
                 index: 30,
                 seen_by: "b".to_owned(),
+                alone: false,
             },
             lease("a", 3, 2120),
             fact(ownership(4, "b", 3000)),

@@ -1,7 +1,7 @@
 //! Checks that each epoch has one owner and one log index, and that epochs increase with the log
 //! index and over time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::leases::leases;
 use super::verdict::{Checker, Findings, Verdict, seconds};
@@ -18,14 +18,17 @@ struct Known<'a> {
 pub(super) fn check(events: &[Event]) -> Verdict {
     let mut findings = Findings::default();
     let mut known: BTreeMap<u64, Known<'_>> = BTreeMap::new();
+    let mut begun_alone = BTreeSet::new();
     for event in events {
         let (epoch, atm, index, source) = if let Op::Epoch {
             epoch,
             atm,
             index,
             seen_by,
+            alone,
         } = &event.op
         {
+            begun_alone.extend(alone.then_some(*epoch));
             (*epoch, atm, *index, seen_by)
         } else if let Op::Ownership(ownership) = &event.op {
             (
@@ -54,11 +57,12 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             );
         }
     }
-    let held = held_from(events);
+    let held = held_from(events, &begun_alone);
     if known.is_empty() && held.is_empty() {
         return Verdict::nothing(Checker::Epochs);
     }
-    for ((epoch, this), (later, that)) in known.iter().zip(known.iter().skip(1)) {
+    let logged = known.iter().filter(|(it, _)| !begun_alone.contains(*it));
+    for ((epoch, this), (later, that)) in logged.clone().zip(logged.skip(1)) {
         if this.index >= that.index {
             findings.add(
                 format!(
@@ -110,8 +114,12 @@ pub(super) fn check(events: &[Event]) -> Verdict {
     findings.verdict(Checker::Epochs, summary)
 }
 
-/// Returns when each ATM reported becoming active in each epoch.
-fn held_from(events: &[Event]) -> BTreeMap<(u64, &str), u64> {
+/// Returns when each ATM reported becoming active in each epoch. An epoch in `begun_alone` counts
+/// only with a lease, because its ATM prepares it before it probes, and may then give up.
+fn held_from<'a>(
+    events: &'a [Event],
+    begun_alone: &BTreeSet<u64>,
+) -> BTreeMap<(u64, &'a str), u64> {
     let mut held: BTreeMap<(u64, &str), u64> = BTreeMap::new();
     let leases = leases(events)
         .filter(|lease| lease.from_ns < lease.end_ns())
@@ -127,6 +135,7 @@ fn held_from(events: &[Event]) -> BTreeMap<(u64, &str), u64> {
             None
         }
     });
+    let claims = claims.filter(|(epoch, ..)| !begun_alone.contains(epoch));
     for (epoch, atm, from) in leases.chain(claims) {
         let first = held.entry((epoch, atm)).or_insert(from);
         *first = from.min(*first);
@@ -160,6 +169,7 @@ mod tests {
             atm: atm.to_owned(),
             index,
             seen_by: seen_by.to_owned(),
+            alone: false,
         }
     }
 
@@ -194,6 +204,15 @@ mod tests {
             // This epoch began, but its ATM never acquired the lease.
             ownership(4, "b", 40, None),
             ownership(5, "a", 50, Some(700)),
+            // An epoch that began without a quorum has no entry of its own.
+            Op::Epoch {
+                epoch: 6,
+                atm: "b".to_owned(),
+                index: 50,
+                seen_by: "b".to_owned(),
+                alone: true,
+            },
+            ownership(6, "b", 50, Some(600)),
             lease(3, "a", 500),
             lease(3, "a", 550),
             lease(5, "a", 710),

@@ -73,6 +73,9 @@ pub enum Op {
         index: u64,
         /// The ATM that reported the epoch.
         seen_by: String,
+        /// Whether the ATM began the epoch without a quorum. The entry is then not in the log.
+        #[serde(default)]
+        alone: bool,
     },
     /// Fact: the start of an ownership, from the owning ATM's timeline.
     Ownership(Box<Ownership>),

@@ -65,6 +65,8 @@ struct Fields {
     applied_ns: u64,
     #[serde(default)]
     table_ns: u64,
+    #[serde(default)]
+    alone: bool,
 }
 
 impl Leases {
@@ -168,6 +170,7 @@ impl Leases {
                     atm: named.unwrap_or(&fields.atm).clone(),
                     index: fields.index,
                     seen_by: log.host.clone(),
+                    alone: fields.alone,
                 };
                 let at_ns = if self.comparable {
                     now_ns

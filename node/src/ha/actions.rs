@@ -80,7 +80,8 @@ impl Driver {
                 if let Some((response, index)) = node.state_machine.apply_to_fork(command).await {
                     if let Response::EpochBegun { epoch, .. } = response {
                         let (epoch, now_ns) = (epoch.0, node.clock.now().as_nanos());
-                        trace!(target: "lease", epoch, atm = name, index, now_ns, "begun");
+                        let alone = true;
+                        trace!(target: "lease", epoch, atm = name, index, now_ns, alone, "begun");
                     }
                     return Ok(Outcome::Response(response));
                 }
