@@ -330,11 +330,11 @@ test-guest: tools mail-packages build
 	  --include-ignored $(GUEST_TESTS) <$(RESULTS)/programs.json' $(RESULTS)
 
 # Injects random faults for ten minutes, then checks the history. TIME=8h SEED=4711 runs others.
-# ROUTED=1 lets all ATMs forward behind a router with ECMP. CONF=FILE tests that configuration, with
-# one lasting fault at a time.
+# ROUTED=1 lets all ATMs forward behind a router with ECMP, and ATMS=2 runs a pair. CONF=FILE tests
+# that configuration, with one lasting fault at a time.
 chaos: tools bird build
 	$(CHAOS) run --time $(or $(TIME),10m) $(if $(SEED),--seed $(SEED)) $(if $(ROUTED),--routed) \
-	  $(if $(CONF),--conf $(CONF))
+	  $(if $(ATMS),--atms $(ATMS)) $(if $(CONF),--conf $(CONF))
 
 # Lets each fault stay in each cluster shape, beside keepalived, and judges what clients get. An
 # interrupted run continues. MATRIX='--shape pair --fault lossy' runs less: see docs/FAILOVER.md.
