@@ -145,7 +145,11 @@ impl<'a> Disk<'a> {
             }
             Ok(())
         };
-        fill().map_err(InjectorError::io(format!("fill {}", data.display())))
+        match fill() {
+            // The file's own metadata, or the daemon, has taken the last blocks.
+            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
+            filled => filled.map_err(InjectorError::io(format!("fill {}", data.display()))),
+        }
     }
 
     /// Undoes [`Self::fill`]. Succeeds even if the disk was not filled.

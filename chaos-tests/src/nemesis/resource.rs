@@ -2,7 +2,7 @@
 
 use rand::prelude::*;
 use rand_pcg::Pcg64;
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::ClusterError;
@@ -124,9 +124,10 @@ fn starve(pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
 /// Sets the descriptor limit to 0. Open descriptors keep working.
 fn limit_descriptors(pid: u32, undo: &mut Undo) -> Result<(), ClusterError> {
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
+    // The daemon has inherited this hard limit. The kernel refuses to raise it to infinity.
     let none = Rlimit {
         current: Some(0),
-        maximum: None,
+        ..getrlimit(Resource::Nofile)
     };
     let before = prlimit(process, Resource::Nofile, none)
         .map_err(|errno| ClusterError::io("limit the descriptors")(errno.into()))?;
