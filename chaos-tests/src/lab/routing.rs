@@ -35,7 +35,7 @@ const BIRD_SOCKET: &str = "/run/atmd/bird.ctl";
 const ROUTER_CONF: &str = "\
 log stderr all;
 protocol device { scan time 1; }
-protocol bfd { interface \"*\" { interval 100 ms; multiplier 3; }; }
+protocol bfd { interface \"*\" { interval 100 ms; multiplier 5; }; }
 protocol kernel { merge paths; ipv4 { export where source = RTS_BGP; }; }
 protocol kernel { merge paths; ipv6 { export where source = RTS_BGP; }; }
 protocol static { ipv4; route 0.0.0.0/0 unreachable; }

@@ -156,7 +156,7 @@ fn measure_routes(daemon: RoutingDaemon, samples: &mut Samples) -> Result<()> {
     let nemesis = Nemesis::for_lab(lab);
     for (name, fault) in [
         ("kill -9", Fault::KILL),
-        ("a silent crash, with BFD at 3 x 100 ms", Fault::CUT),
+        ("a silent crash, with BFD at 5 x 100 ms", Fault::CUT),
         ("SIGSTOP", Fault::STOP),
     ] {
         balancers.restore()?;
