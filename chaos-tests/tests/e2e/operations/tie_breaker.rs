@@ -26,6 +26,14 @@ fn start(atms: usize) -> Option<Cluster> {
     start_with(atms, &Injectors::for_disk_faults())
 }
 
+fn start_on_small_disks() -> Option<Cluster> {
+    let injectors = Injectors {
+        disk: DiskKind::Memory { mib: 80 },
+        ..Injectors::default()
+    };
+    start_with(2, &injectors)
+}
+
 fn start_with(atms: usize, injectors: &Injectors) -> Option<Cluster> {
     if !ready() {
         return None;
@@ -190,11 +198,7 @@ fn a_pair_serves_new_connections_while_either_disk_hangs() {
 
 #[test]
 fn a_backup_with_a_full_disk_takes_over() {
-    let injectors = Injectors {
-        disk: DiskKind::Memory { mib: 80 },
-        ..Injectors::default()
-    };
-    let Some(cluster) = start_with(2, &injectors) else {
+    let Some(cluster) = start_on_small_disks() else {
         return;
     };
     let (active, before) = cluster.active().unwrap();
@@ -209,11 +213,7 @@ fn a_backup_with_a_full_disk_takes_over() {
 
 #[test]
 fn a_pair_with_full_disks_starts_and_switches_over() {
-    let injectors = Injectors {
-        disk: DiskKind::Memory { mib: 80 },
-        ..Injectors::default()
-    };
-    let Some(cluster) = start_with(2, &injectors) else {
+    let Some(cluster) = start_on_small_disks() else {
         return;
     };
     let nemesis = Nemesis::new(&cluster);
