@@ -110,7 +110,7 @@ impl Atm {
         let request = self.request(v1::GetConfigRequest { version: 0, local });
         let mut client = self.client.clone();
         let reply = self.within(client.get_config(request)).await?;
-        if reply.unconfirmed && !local {
+        if reply.may_be_stale && !local {
             return Err(NoAnswer::Refused("the ATM serves alone".to_owned()));
         }
         Ok(Version {

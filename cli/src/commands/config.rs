@@ -332,7 +332,7 @@ async fn show(
                 printable(&shown.applied_by),
                 list(&shown.versions),
             ));
-            if shown.unconfirmed && !local {
+            if shown.may_be_stale && !local {
                 output::log(format_args!(
                     "the active ATM serves alone, so the other ATMs may have another version"
                 ));

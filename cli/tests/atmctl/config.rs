@@ -272,7 +272,7 @@ fn showing_as_json() {
             "hosts": [{"name": "mail.example", "address": "10.0.0.11"}],
             "source": GOOD,
             "history": [],
-            "unconfirmed": false,
+            "may_be_stale": false,
             "parts": [],
         })
     );

@@ -294,7 +294,7 @@ pub(super) fn show_config(
     is_confirmed: bool,
 ) -> Result<v1::GetConfigResponse, Status> {
     let (state, _) = node.state_machine.state();
-    let unconfirmed = !is_confirmed || node.serves_alone();
+    let may_be_stale = !is_confirmed || node.serves_alone();
     let number = if request.version == 0 {
         state.config_number()
     } else {
@@ -319,7 +319,7 @@ pub(super) fn show_config(
         applied_by: version.by.clone(),
         hosts: hosts.collect(),
         versions,
-        unconfirmed,
+        may_be_stale,
         history: state.versions().iter().map(applied).collect(),
         parts: match number == state.config_number() {
             true => parts::summaries(&state),
