@@ -10,7 +10,7 @@ use chaos_tests::lab::{ATMD, Lab, ready, write_program};
 use chaos_tests::nemesis::Fault;
 use proto::admin::v1::assessment::Level;
 
-use crate::common::{ensure, exec_line, retry, wait_for_status};
+use crate::common::{ensure, exec_line, retry, wait_for_check, wait_for_status};
 
 const ADDRESS: &str = "10.1.0.100";
 
@@ -337,6 +337,26 @@ fn the_promotion_waits_for_the_demotion_after_a_failed_check() {
     rig.expect_call(&format!(
         "{host} promote begins with the address in epoch {epoch}\n"
     ));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_cluster_is_not_ok_until_the_holder_is_promoted() {
+    let Some(rig) = Rig::start() else { return };
+    rig.promote_first("");
+    rig.set("hold-BACKUP-atm1", true);
+    rig.set("hold-MASTER-atm2", true);
+    rig.0.switchover("atm2").unwrap();
+    for (hold, why) in [
+        ("hold-BACKUP-atm1", "not promoted yet: it waits for"),
+        ("hold-MASTER-atm2", "not promoted yet: its Notify programs"),
+    ] {
+        wait_for_check(&rig.0, "atm3", why, |code, line| {
+            code == 1 && line.contains(why)
+        });
+        rig.set(hold, false);
+    }
+    wait_for_check(&rig.0, "atm3", "OK", |code, _| code == 0);
 }
 
 /// keepalived exits without waiting for `notify_stop`:

@@ -245,7 +245,11 @@ impl Notifier {
         local.set_promoted(promoted.map(|scope| scope.name.clone()).collect());
         let notice = |path| format!("the Notify program {path} fails on {name}: see the log there");
         let failed = self.scopes.values().flat_map(|it| it.queues.failed());
-        let notices = failed.map(notice).collect();
+        let late = self
+            .scopes
+            .values()
+            .filter_map(|it| it.late_promotion(name));
+        let notices = failed.map(notice).chain(late).collect();
         local.readiness.notice("notify", notices);
         let time = match self.is_stopping {
             true => self.stop_limit(),

@@ -23,6 +23,9 @@ const ADDRESSES_MAX: Duration = Duration::from_secs(2);
 /// sync.
 const TAKEOVER_MARGIN: Duration = Duration::from_secs(2);
 
+/// The time after which a promotion that has not finished is a warning.
+const PROMOTION_MAX: Duration = Duration::from_secs(5);
+
 /// The name of a virtual host, or `None` for the top-level `Notify` lines.
 pub(super) type ScopeName = Option<String>;
 
@@ -40,6 +43,8 @@ pub(super) struct Scope {
     pub(super) own_epoch: Epoch,
     /// The time at which a role change began to wait for the floating addresses.
     addresses_awaited: Option<Instant>,
+    /// The time since which this ATM serves without having finished its promotion.
+    unpromoted_since: Option<Instant>,
     /// The time at which a promoted ATM lost its lease.
     lapsed_at: Option<Instant>,
     /// The epoch for which this ATM waits, or has waited, for the other ATMs' demotions.
@@ -68,6 +73,7 @@ impl Scope {
             is_promoted: false,
             own_epoch: Epoch(0),
             addresses_awaited: None,
+            unpromoted_since: None,
             lapsed_at: None,
             awaited_epoch: None,
             demotions: None,
@@ -80,6 +86,23 @@ impl Scope {
 
     pub(super) const fn awaits_addresses(&self) -> bool {
         self.addresses_awaited.is_some()
+    }
+
+    /// Returns a warning if the ATM `atm` has served for a while, and is not promoted yet.
+    pub(super) fn late_promotion(&self, atm: &str) -> Option<String> {
+        self.unpromoted_since
+            .filter(|since| since.elapsed() >= PROMOTION_MAX)?;
+        let role = match &self.name {
+            Some(host) => format!("holds {host}"),
+            None => "is active".to_owned(),
+        };
+        let why = match self.is_master() {
+            true => "its Notify programs are still running",
+            false => "it waits for the Notify programs of another ATM",
+        };
+        Some(format!(
+            "{atm} {role}, but is not promoted yet: {why}; see its log"
+        ))
     }
 
     /// Updates `role`, unless the change must be delayed. Any task that waits for other ATMs'
@@ -97,6 +120,11 @@ impl Scope {
         } = self.standing(node);
         self.own_epoch = self.own_epoch.max(epoch.unwrap_or_default());
         let is_change = epoch.is_some() != self.is_master();
+        let is_unpromoted = epoch.is_some()
+            && self.queues.has_lines()
+            && (is_change || self.queues.is_changing_role());
+        self.unpromoted_since =
+            is_unpromoted.then(|| self.unpromoted_since.unwrap_or_else(Instant::now));
         let has_lapsed = is_change && epoch.is_none();
         self.lapsed_at = has_lapsed.then(|| self.lapsed_at.unwrap_or_else(Instant::now));
         // The survivor of a pair is about to get its own addresses back, so it needs no demotion.
