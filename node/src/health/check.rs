@@ -60,8 +60,9 @@ struct ProbePathState {
     /// The VIPs that cannot currently be checked, each with the reason. The `bool` in the key is
     /// true if the server is on this host.
     lacking: BTreeMap<(IpAddr, bool), String>,
-    /// The VIPs in `lacking` at which no remote server replies, although the path is open.
-    silent: BTreeSet<IpAddr>,
+    /// The VIPs in `lacking` at which no remote server replies, although the path is open. Each
+    /// entry has an expiry time, because its servers may stop or be removed.
+    silent: BTreeMap<IpAddr, Instant>,
     /// The time of the last reply from a VIP, per [`kind`] of path.
     worked: BTreeMap<(&'static str, bool), Instant>,
 }
@@ -266,7 +267,9 @@ impl Checks {
         if has_path {
             let why = format!("no server answers at {vip} by {method}: {why}");
             path.lacking.insert((vip, self.is_local(spec)), why);
-            path.silent.extend((!self.is_local(spec)).then_some(vip));
+            let until = Instant::now() + spec.fresh_for();
+            path.silent
+                .extend((!self.is_local(spec)).then_some((vip, until)));
             // Recreate the probe path, in case another program has reconfigured the TUN device.
             if path.opened.is_some_and(|at| at.elapsed() >= RECREATE_AFTER) {
                 path.open = None;
@@ -279,12 +282,14 @@ impl Checks {
     pub(super) fn keep(&self, vips: &BTreeSet<IpAddr>) {
         let mut path = self.path.lock();
         path.lacking.retain(|(vip, _), _| vips.contains(vip));
-        path.silent.retain(|vip| vips.contains(vip));
+        path.silent.retain(|vip, _| vips.contains(vip));
     }
 
     /// Returns the VIPs at which no server replies, although some do at their own addresses.
     pub(super) fn silent_vips(&self) -> BTreeSet<IpAddr> {
-        self.path.lock().silent.clone()
+        let (silent, now) = (&mut self.path.lock().silent, Instant::now());
+        silent.retain(|_, until| now < *until);
+        silent.keys().copied().collect()
     }
 
     /// Returns the probe address that reaches `vip` on the server in `spec`, or `None` if the probe
@@ -296,6 +301,10 @@ impl Checks {
             Ok(at) => Some(at),
             Err(why) => {
                 path.lacking.insert((vip, self.is_local(spec)), why);
+                // A VIP stays silent while the path is recreated.
+                if let Some(until) = path.silent.get_mut(&vip) {
+                    *until = Instant::now() + spec.fresh_for();
+                }
                 None
             }
         }

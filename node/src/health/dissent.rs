@@ -24,13 +24,15 @@ pub(super) const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Dissent {
     /// The time since which each target has been down for this ATM, but up for the cluster.
     targets: BTreeMap<CheckTarget, Instant>,
+    /// The time since which there has been a VIP at which no server replies to this ATM.
+    silent_since: Option<Instant>,
     /// The time since which the servers have replied at each VIP only to other ATMs.
     vips: BTreeMap<IpAddr, Instant>,
 }
 
 impl Dissent {
     pub(super) fn is_empty(&self) -> bool {
-        self.targets.is_empty() && self.vips.is_empty()
+        self.targets.is_empty() && self.silent_since.is_none()
     }
 
     /// Compares this ATM's results with the verdicts, and publishes [`Need::AllServers`].
@@ -69,7 +71,17 @@ impl Dissent {
             (warning, vips.collect())
         });
         let silent = prober.silent_vips();
-        let silence = self.compare_vips(node, &silent, patience(fresh_for.values().max()));
+        let patience = patience(fresh_for.values().max());
+        let silence = self.compare_vips(node, &silent, patience);
+        self.silent_since = silent.first().map(|_| self.silent_since.unwrap_or(now));
+        let is_lasting = self
+            .silent_since
+            .is_some_and(|since| now >= since + patience);
+        let unexplained = silent.first().filter(|_| is_lasting && silence.is_none());
+        let unexplained = unexplained.map(|vip| describe_silence(&node.local.name, *vip));
+        node.local
+            .readiness
+            .notice("silent-vip", unexplained.into_iter().collect());
         vips.extend(silent);
         let quality = match warning.or(silence) {
             Some(why) => Quality::Degraded(why),
@@ -107,6 +119,16 @@ impl Dissent {
             node.local.name
         ))
     }
+}
+
+/// Returns the warning for a VIP at which no server replies to the ATM `atm`. The servers stay in
+/// rotation, but nothing shows that clients are served.
+fn describe_silence(atm: &str, vip: IpAddr) -> String {
+    format!(
+        "the servers reply to {atm} at their own addresses, but none does at {vip}: each needs the \
+         VIP and must accept its packets (IP protocols 4 and 41 for a tunnel), and {atm} must \
+         accept packets on atmchk0"
+    )
 }
 
 /// Returns the time within which the other ATMs see a real failure and report it: about one check.

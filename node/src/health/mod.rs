@@ -382,7 +382,10 @@ impl HealthTask {
             reasons.entry(reason).or_default().push(target);
         }
         let name = &self.node.local.name;
-        let probe_path_error = self.prober.probe_path_error().map(|why| {
+        // A silent VIP has a warning of its own.
+        let is_silent = !self.prober.silent_vips().is_empty();
+        let probe_path_error = self.prober.probe_path_error().filter(|_| !is_silent);
+        let probe_path_error = probe_path_error.map(|why| {
             format!(
                 "{name} checks services at the servers' own addresses, not at virtual ones: {why}"
             )

@@ -2,6 +2,7 @@
 //! be an outage.
 
 use std::thread;
+use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, only_lines, patient_configuration};
 use chaos_tests::injectors::Injectors;
@@ -10,7 +11,7 @@ use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, NetworkFault, Target};
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
 
-use crate::common::{ensure, retry, start_injectable};
+use crate::common::{ensure, exec, require_lab, retry, start_injectable, wait_for_check};
 
 /// Starts two ATMs, the witness atm3 and two servers, and waits until they report OK.
 fn start() -> Option<Cluster> {
@@ -102,6 +103,31 @@ fn a_cluster_without_a_successor_or_with_separated_backups_is_not_whole() {
     expect(&cluster, Level::Warning, &[Kind::AtmCutOff]);
     assert!(!is_whole(&cluster));
     undo.run(&nemesis).unwrap();
+    expect(&cluster, Level::Ok, &[]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn servers_that_drop_all_tunnel_packets_stay_in_rotation_but_are_a_warning() {
+    require_lab!();
+    let text = only_lines(&patient_configuration(3, 2).unwrap()).unwrap();
+    let mut config = read_configuration("generated", &text).unwrap();
+    let (pool, quick) = (&mut config.server_pools[0], Duration::from_secs(2));
+    (pool.check_port_frequency, pool.check_port_timeout) = (quick, quick);
+    (pool.check_server_frequency, pool.check_server_timeout) = (quick, quick);
+    let cluster = Cluster::start_with(Lab::builder().conf(conf::print(&config))).unwrap();
+    expect(&cluster, Level::Ok, &[]);
+    let on_servers = |command| {
+        for server in ["serv1", "serv2"] {
+            exec(&cluster, server, &["nft", command]);
+        }
+    };
+    on_servers(
+        "table ip fw { chain in { type filter hook input priority 0; ip protocol 4 drop; }; }",
+    );
+    let is_reported = |code, line: &str| code == 1 && line.contains("but none does at 10.1.0.100");
+    wait_for_check(&cluster, "atm1", "the silent VIP", is_reported);
+    on_servers("delete table ip fw");
     expect(&cluster, Level::Ok, &[]);
 }
 
