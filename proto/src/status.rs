@@ -4,8 +4,8 @@ use crate::admin::v1::assessment::Level;
 use crate::admin::v1::atm_status::Role;
 use crate::admin::v1::problem::Kind;
 use crate::admin::v1::{
-    AddressStatus, Assessment, AtmStatus, FailoverTimeline, GetStatusResponse, ServerServiceStatus,
-    ServerStatus,
+    AddressStatus, Assessment, AtmStatus, FailoverTimeline, GetStatusResponse, Problem,
+    ServerServiceStatus, ServerStatus,
 };
 
 impl GetStatusResponse {
@@ -27,6 +27,12 @@ impl GetStatusResponse {
     /// Returns the addresses that are assigned by placement instead of following the active ATM.
     pub fn placed_addresses(&self) -> impl Iterator<Item = &AddressStatus> {
         self.addresses.iter().filter(|it| !it.leader_owned)
+    }
+
+    /// Returns the problems of all parts, which the cluster's assessment leaves out.
+    pub fn problems_of_parts(&self) -> impl Iterator<Item = &Problem> {
+        let assessments = self.parts.iter().flat_map(|part| &part.assessment);
+        assessments.flat_map(|it| &it.problems)
     }
 
     /// Returns whether every ATM is reachable and has applied the whole log.

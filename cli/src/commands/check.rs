@@ -12,6 +12,7 @@ use super::status;
 use crate::args::{Format, Global, WaitCondition};
 use crate::error::CliError;
 use crate::output::{self, printable};
+use crate::table::Tone;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -46,8 +47,12 @@ pub(super) async fn wait(
         {
             status::require_atm(status)?;
         }
+        let of_parts = status
+            .iter()
+            .filter(|_| condition == WaitCondition::Serving);
+        let of_parts = Vec::from_iter(of_parts.flat_map(|it| it.problems_of_parts()).cloned());
         let assessment = assess(status);
-        let mut problems = assessment.problems.iter();
+        let mut problems = assessment.problems.iter().chain(&of_parts);
         let why = match problems.find(|problem| prevents(problem, condition)) {
             _ if assessment.level() == Level::Unspecified => assessment.summary,
             // Prefer the summary, because it also names the ATMs that are needed to restore a
@@ -67,6 +72,15 @@ pub(super) async fn wait(
 pub(super) fn assessment(status: &GetStatusResponse) -> Assessment {
     let missing = || unknown("the response has no assessment: upgrade atmd".to_owned());
     status.assessment.clone().unwrap_or_else(missing)
+}
+
+/// Returns the colour in which a verdict is shown.
+pub(super) const fn tone(level: Level) -> Tone {
+    match level {
+        Level::Ok => Tone::Good,
+        Level::Warning | Level::Unspecified => Tone::Warning,
+        Level::Critical => Tone::Bad,
+    }
 }
 
 fn assess(status: Result<GetStatusResponse, CliError>) -> Assessment {

@@ -12,7 +12,7 @@ use crate::args::{Comment, Format, Global};
 use crate::client;
 use crate::error::CliError;
 use crate::output::{self, or_dash, printable, some_of};
-use crate::table::{Column, Table};
+use crate::table::{Cell, Column, Table};
 
 /// The most that is read of a saved part. The JSON of a full one takes about 20 MB.
 const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -132,9 +132,10 @@ async fn list(global: &Global) -> Result<(), CliError> {
 }
 
 /// Lists the parts, for `part list` and `status`.
-pub(super) fn table(parts: &[v1::PartSummary]) -> Table<7> {
+pub(super) fn table(parts: &[v1::PartSummary]) -> Table<8> {
     let mut table = Table::new([
         Column::Left("PART"),
+        Column::Left("STATUS"),
         Column::Left("ADDRESSES"),
         Column::Left("SERVICES"),
         Column::Left("SERVERS"),
@@ -142,10 +143,19 @@ pub(super) fn table(parts: &[v1::PartSummary]) -> Table<7> {
         Column::Left("CHANGED"),
         Column::Left("BY"),
     ]);
+    if parts.iter().all(|part| part.assessment.is_none()) {
+        table.hide(&["STATUS"]);
+    }
     for part in parts {
+        let level = part
+            .assessment
+            .as_ref()
+            .map(v1::Assessment::level)
+            .unwrap_or_default();
         let changed = (part.version > 0).then(|| format_time(part.changed_at_unix_ms));
         table.push([
             (&part.name).into(),
+            Cell::new(level.word(), super::check::tone(level)),
             ranges(part).into(),
             format!("{}/{}", part.services, part.services_max).into(),
             format!("{}/{}", part.servers, part.servers_max).into(),

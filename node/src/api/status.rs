@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use proto::admin::v1;
 
 use super::addresses::{self, Waits};
-use super::assessment::assess;
+use super::assessment::{assess, assess_part};
 use super::cluster_view::ClusterView;
 use super::confirmed_commit::unconfirmed;
 use super::limits::LimitUsage;
@@ -154,6 +154,10 @@ impl StatusSources {
         usage::add_auto_modes(&mut status, state, &total.hashing);
         addresses::describe(&mut status, state, &self.waits);
         status.assessment = Some(assess(&status, &warnings));
+        let parts = status.parts.iter().map(|it| assess_part(&status, &it.name));
+        for (part, assessment) in Vec::from_iter(parts).into_iter().enumerate() {
+            status.parts[part].assessment = assessment;
+        }
         (status, view.state, loads)
     }
 

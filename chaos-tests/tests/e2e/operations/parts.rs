@@ -183,6 +183,27 @@ fn a_key_is_confined_to_its_part_and_a_version_cannot_take_the_part_away() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn a_service_without_a_server_is_critical_only_for_its_part() {
+    let Some(site) = Site::start(3) else { return };
+    let mut change = shop("10.1.0.0/24");
+    change["put_virtual_hosts"][0]["services"][1]["server_port"] = json!(9);
+    site.expect(&curl(1, "ChangePart", &change), r#""unchanged""#);
+    site.expect("atmctl part list | grep ^web", "CRITICAL");
+    let status = site.expect("atmctl status", "OK: any one ATM may fail, but a part");
+    assert!(
+        status.contains("no server of web/shop/http is up"),
+        "{status}"
+    );
+    site.expect("atmctl wait serving --for 1s", "timed out");
+    site.cluster.switchover("atm1").unwrap();
+    site.expect(
+        "curl -s 127.0.0.1:9410/metrics",
+        "atm_part_status{part=\"web\"} 2",
+    );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn narrower_ranges_keep_open_connections_and_admit_no_new_one() {
     let Some(site) = Site::start(3) else { return };
     let cluster = &site.cluster;

@@ -43,10 +43,14 @@ pub(super) fn render(status: &v1::GetStatusResponse, all: bool, color: bool) -> 
         Level::Critical => "some clients are not served",
         Level::Unspecified => assessment.summary.as_str(),
     };
+    let verdict = match (assessment.level(), status.problems_of_parts().next()) {
+        (Level::Ok, Some(_)) => "any one ATM may fail, but a part has problems of its own",
+        _ => verdict,
+    };
     let mut text = headline(assessment.level(), verdict, color);
     let servers = status.servers.iter();
     let servers: BTreeMap<&str, _> = servers.map(|it| (it.name.as_str(), it)).collect();
-    let problems = assessment.problems.iter();
+    let problems = assessment.problems.iter().chain(status.problems_of_parts());
     let entries = problems.map(|it| entry(it, servers.get(it.host.as_str()).copied()));
     let known: BTreeSet<&String> = assessment.problems.iter().map(|it| &it.text).collect();
     let notices = status.notices.iter().filter(|it| !known.contains(it));
@@ -73,12 +77,7 @@ pub(super) fn render(status: &v1::GetStatusResponse, all: bool, color: bool) -> 
 }
 
 pub(super) fn headline(level: Level, verdict: &str, color: bool) -> String {
-    let tone = match level {
-        Level::Ok => Tone::Good,
-        Level::Warning | Level::Unspecified => Tone::Warning,
-        Level::Critical => Tone::Bad,
-    };
-    Cell::new(format!("{}: {verdict}", level.word()), tone).paint(color) + "\n"
+    Cell::new(format!("{}: {verdict}", level.word()), check::tone(level)).paint(color) + "\n"
 }
 
 pub(super) fn item(text: &str, level: Level, color: bool) -> String {

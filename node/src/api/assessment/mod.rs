@@ -2,7 +2,7 @@
 //! the alerts show the result of [`assess`], and have no rules of their own.
 //!
 //! Invariant: this module does no IO and reads no clock. It visits each ATM, server and service a
-//! fixed number of times.
+//! fixed number of times for each verdict.
 
 mod addresses;
 #[cfg(test)]
@@ -15,7 +15,10 @@ use model::planted::{self, Bug};
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::problem::Kind;
-use proto::admin::v1::{Assessment, AtmStatus, GetStatusResponse, Problem, VirtualServiceStatus};
+use proto::admin::v1::{
+    Assessment, AtmStatus, GetStatusResponse, Problem, ServerServiceStatus, ServerStatus,
+    VirtualServiceStatus,
+};
 
 use super::convert::SECOND_PRIMARY;
 use crate::cluster::readiness::Warning;
@@ -26,7 +29,11 @@ const VOTERS_MIN: usize = 3;
 /// The maximum number of problems of each kind in the summary, which must fit a pager message.
 const SPELLED_OUT_MAX: usize = 2;
 
+/// The part of the objects that the operator's file defines.
+const NO_PART: &str = "";
+
 /// Assesses the cluster from its `status`. `warnings` are the notices that need operator action.
+/// The services of parts are left to [`assess_part`].
 pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assessment {
     let mut problems = Problems::default();
     problems.check_atms(status);
@@ -35,8 +42,9 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
         problems.check_redundancy(status);
         problems.check_node_leases(status);
         problems.check_addresses(status);
-        problems.check_services(status);
-        problems.check_servers(status);
+        problems.check_services(status, NO_PART);
+        problems.check_servers(status, NO_PART);
+        problems.check_server_hosts(status);
     } else if !status.heard_active.is_empty() {
         let (own, active) = (&status.answered_by, &status.heard_active);
         let text = format!(
@@ -57,19 +65,24 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
             problems.add(Kind::Notice, host, topic, text.clone());
         }
     }
-    let mut problems: Vec<Problem> = problems.0.into_values().collect();
-    problems.retain(|problem| {
-        let is_unreachable = problem.kind() == Kind::AtmUnreachable;
-        !(planted::is(Bug::StatusAlwaysOk)
-            || is_unreachable && planted::is(Bug::UnreachableIgnored))
-    });
-    problems.sort_by_key(|problem| std::cmp::Reverse(problem.level()));
-    let worst = problems.iter().map(Problem::level).max();
-    Assessment {
-        level: worst.unwrap_or(Level::Ok).into(),
-        summary: summary(status, &problems),
-        problems,
-    }
+    problems.conclude(status.active.as_ref().map(|name| {
+        let (atms, servers) = (status.atms.len(), status.servers.len());
+        format!("{name} is active ({atms} ATMs, {servers} servers)")
+    }))
+}
+
+/// Assesses the services of one part. A tenant can make them fail at will, so they must not page
+/// the cluster's operator. Returns `None` if no ATM is active.
+pub(super) fn assess_part(status: &GetStatusResponse, part: &str) -> Option<Assessment> {
+    status.active.as_ref()?;
+    let mut problems = Problems::default();
+    problems.check_services(status, part);
+    problems.check_servers(status, part);
+    let all_well = problems
+        .0
+        .is_empty()
+        .then(|| "every service has a server".to_owned());
+    Some(problems.conclude(all_well))
 }
 
 /// The problems by kind, host and subject. Within a level, the most urgent `Kind` sorts first.
@@ -77,6 +90,23 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
 struct Problems(BTreeMap<(Kind, String, String), Problem>);
 
 impl Problems {
+    /// Returns the verdict on these problems. Its summary ends with `context`.
+    fn conclude(self, context: Option<String>) -> Assessment {
+        let mut problems: Vec<Problem> = self.0.into_values().collect();
+        problems.retain(|problem| {
+            let is_unreachable = problem.kind() == Kind::AtmUnreachable;
+            !(planted::is(Bug::StatusAlwaysOk)
+                || is_unreachable && planted::is(Bug::UnreachableIgnored))
+        });
+        problems.sort_by_key(|problem| std::cmp::Reverse(problem.level()));
+        let worst = problems.iter().map(Problem::level).max();
+        Assessment {
+            level: worst.unwrap_or(Level::Ok).into(),
+            summary: summary(&problems, context),
+            problems,
+        }
+    }
+
     /// Checks that every member can vote and receive replicated changes.
     fn check_atms(&mut self, status: &GetStatusResponse) {
         let uses_bgp = status.atms.iter().any(|atm| atm.bgp.is_some());
@@ -201,10 +231,12 @@ impl Problems {
         }
     }
 
-    /// Checks that every service has a server now, and would have one after the loss of a host.
-    fn check_services(&mut self, status: &GetStatusResponse) {
+    /// Checks that every service of `part` has a server now, and would have one after the loss of a
+    /// host.
+    fn check_services(&mut self, status: &GetStatusResponse, part: &str) {
         let on_atms = servers_on_atms(status);
-        for service in status.virtual_hosts.iter().flat_map(|host| &host.services) {
+        let hosts = status.virtual_hosts.iter().filter(|host| host.part == part);
+        for service in hosts.flat_map(|host| &host.services) {
             let VirtualServiceStatus {
                 name,
                 vip,
@@ -237,12 +269,11 @@ impl Problems {
         }
     }
 
-    /// Checks the servers that are in rotation. The others are expected to be down for maintenance.
-    fn check_servers(&mut self, status: &GetStatusResponse) {
-        for server in &status.servers {
+    /// Checks the services on the servers of `part`.
+    fn check_servers(&mut self, status: &GetStatusResponse, part: &str) {
+        for server in status.servers.iter().filter(|server| server.part == part) {
             let host = &server.name;
-            let in_rotation = || server.services.iter().filter(|it| it.mode == "enabled");
-            for offer in in_rotation() {
+            for offer in in_rotation(server) {
                 let (kind, state) = match (offer.healthy, &offer.down) {
                     (false, _) => (Kind::ServerDown, "is down"),
                     (true, Some(_)) => (Kind::ServerDown, "is down at some VIPs"),
@@ -257,8 +288,20 @@ impl Problems {
                 let text = format!("{} on {host} {state}", offer.name);
                 self.add(kind, host, &offer.name, text);
             }
+        }
+    }
+
+    /// Checks the hosts of all servers. They are the operator's, even if a part uses them.
+    fn check_server_hosts(&mut self, status: &GetStatusResponse) {
+        for server in &status.servers {
+            let host = &server.name;
+            // `check_servers` has reported the operator's own servers, once for each service.
+            let is_down = server.part != NO_PART && server.down.is_some();
+            if is_down && in_rotation(server).next().is_some() {
+                self.add(Kind::ServerDown, host, "", format!("{host} is down"));
+            }
             let is_silent = server.report.as_ref().is_some_and(|report| report.stale);
-            if is_silent && in_rotation().any(|offer| offer.healthy) {
+            if is_silent && in_rotation(server).any(|offer| offer.healthy) {
                 let text = format!("the atmd of server {host} is silent and would miss a change");
                 self.add(Kind::ServerSilent, host, "", text);
             }
@@ -315,6 +358,11 @@ fn voters(status: &GetStatusResponse) -> impl Iterator<Item = &AtmStatus> {
     status.atms.iter().filter(|atm| atm.role() != Role::Joining)
 }
 
+/// Returns the enabled services of a server. The others may be down for maintenance.
+fn in_rotation(server: &ServerStatus) -> impl Iterator<Item = &ServerServiceStatus> {
+    server.services.iter().filter(|it| it.mode == "enabled")
+}
+
 fn lacks_bgp_session(atm: &AtmStatus) -> bool {
     let may_serve = atm.role() != Role::Witness && atm.disabled_by.is_empty();
     may_serve && atm.bgp.as_ref().is_none_or(|session| !session.is_usable())
@@ -342,8 +390,8 @@ fn servers_on_atms(status: &GetStatusResponse) -> BTreeSet<&String> {
     servers.map(|server| &server.name).collect()
 }
 
-/// Describes the problems and the active ATM in one line.
-fn summary(status: &GetStatusResponse, problems: &[Problem]) -> String {
+/// Describes the problems in one line, followed by `context`.
+fn summary(problems: &[Problem], context: Option<String>) -> String {
     let mut parts = Vec::new();
     for same in problems.chunk_by(|a, b| a.kind == b.kind) {
         let texts = same.iter().take(SPELLED_OUT_MAX);
@@ -352,9 +400,6 @@ fn summary(status: &GetStatusResponse, problems: &[Problem]) -> String {
             parts.push(format!("{} more like that", same.len() - SPELLED_OUT_MAX));
         }
     }
-    parts.extend(status.active.as_ref().map(|name| {
-        let (atms, servers) = (status.atms.len(), status.servers.len());
-        format!("{name} is active ({atms} ATMs, {servers} servers)")
-    }));
+    parts.extend(context);
     parts.join("; ")
 }

@@ -34,11 +34,11 @@ fn sound() -> GetStatusResponse {
     }
 }
 
-fn server(number: u32) -> v1::ServerStatus {
-    v1::ServerStatus {
+fn server(number: u32) -> ServerStatus {
+    ServerStatus {
         name: format!("serv{number}"),
         address: format!("10.0.1.{number}"),
-        services: vec![v1::ServerServiceStatus {
+        services: vec![ServerServiceStatus {
             name: "web".into(),
             healthy: true,
             mode: "enabled".into(),
@@ -117,6 +117,26 @@ fn a_standby_is_no_problem_but_two_primaries_or_none_are() {
         web(status).servers_accepting = 0;
     });
     assert!(summary.starts_with("no primary of web"), "{summary}");
+}
+
+#[test]
+fn the_services_of_a_part_have_their_own_verdict_but_its_hosts_are_the_operators() {
+    let without_pods = |status: &mut GetStatusResponse| {
+        status.virtual_hosts[0].part = "k8s".into();
+        (web(status).servers_up, web(status).servers_accepting) = (0, 0);
+        for server in &mut status.servers {
+            (server.part, server.services[0].healthy) = ("k8s".into(), false);
+        }
+    };
+    expect(Level::Ok, &[], |status| {
+        without_pods(status);
+        let level = |part| assess_part(status, part).unwrap().level();
+        assert_eq!((level("k8s"), level("mail")), (Level::Critical, Level::Ok));
+    });
+    expect(Level::Warning, &[Kind::ServerDown], |status| {
+        without_pods(status);
+        status.servers[0].down = Some(v1::CheckFailure::default());
+    });
 }
 
 #[test]
@@ -322,7 +342,7 @@ fn the_last_server_is_a_warning_unless_the_configuration_has_no_other() {
 /// Maintenance is not a failure: <https://github.com/prometheus/haproxy_exporter/issues/93>
 #[test]
 fn a_server_has_problems_only_while_it_is_in_rotation() {
-    type Fault = fn(&mut v1::ServerStatus);
+    type Fault = fn(&mut ServerStatus);
     let faults: [(Kind, Fault); 4] = [
         (Kind::ServerDown, |it| it.services[0].healthy = false),
         (Kind::ServerDown, |it| {

@@ -158,6 +158,12 @@ impl Scrape {
                 self.add("atm_tracked_check_up", labels, !check.is_down());
             }
         }
+        for part in &status.parts {
+            if let Some(assessment) = &part.assessment {
+                let labels: Labels<'_> = &[("part", &part.name)];
+                self.add("atm_part_status", labels, assessment.level().code());
+            }
+        }
         for limit in &status.limits {
             let labels: Labels<'_> = &[("limit", &limit.name), ("setting", &limit.setting)];
             self.add("atm_limit_used", labels, limit.used);

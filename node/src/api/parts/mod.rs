@@ -123,6 +123,7 @@ fn summary(state: &State, block: &conf::Part, part: &PartState) -> v1::PartSumma
         services_max: block.num_services,
         servers: count(part.server_count()),
         servers_max: block.num_servers,
+        assessment: None,
     }
 }
 

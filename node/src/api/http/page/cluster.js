@@ -30,7 +30,7 @@ const IDLE = { rate: 0, bytesIn: 0, bytesOut: 0 };
 const addRates = (a, b) =>
   ({ rate: a.rate + b.rate, bytesIn: a.bytesIn + b.bytesIn, bytesOut: a.bytesOut + b.bytesOut });
 
-function derive({ virtual_hosts, servers, assessment, addresses }, paths) {
+function derive({ virtual_hosts, servers, assessment, parts, addresses }, paths) {
   const rates = new Map();
   const ratesOf = (service, vip, server) => rates.get(`${service} ${vip} ${server}`) ?? IDLE;
   for (const { vip: endpoint, service, server, ...path } of paths) {
@@ -44,7 +44,9 @@ function derive({ virtual_hosts, servers, assessment, addresses }, paths) {
     for (const key of sums) rates.set(key.join(" "), addRates(ratesOf(...key), own));
   }
   // The most urgent problem of a subject comes first, and so must be inserted last.
-  const problems = new Map(assessment.problems.map((p) => [p.subject, p]).reverse());
+  const verdicts = [assessment, ...parts.map((part) => part.assessment)];
+  const found = verdicts.flatMap((verdict) => verdict?.problems ?? []);
+  const problems = new Map(found.map((p) => [p.subject, p]).reverse());
   const places = new Map(addresses.map((place) => [place.address, place]));
   const vips = virtual_hosts.flatMap((host) => host.addresses.map((address) => {
     const place = places.get(address);
