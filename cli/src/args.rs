@@ -16,6 +16,7 @@ use dataplane_replay::OwnAddress;
 use model::{BadPrefix, Prefix};
 use trust::Role;
 
+use crate::commands::drill::DrillArgs;
 use crate::commands::parts::PartCommand;
 use crate::commands::setup::{InitArgs, JoinArgs, TokenCommand};
 use crate::endpoint::Endpoint;
@@ -34,7 +35,7 @@ pub(crate) struct Cli {
 const EXIT_CODES: &str = "\
 Exit codes, except of `status --check`:
    0  done
-   1  the cluster refused, or the configuration is invalid
+   1  the cluster refused, the configuration is invalid, or a drill failed
    2  wrong usage, or a file cannot be read
   69  no ATM could be reached, or none could answer
   74  the result could not be written";
@@ -132,6 +133,8 @@ pub(crate) enum CliCommand {
         #[command(flatten)]
         comment: Comment,
     },
+    /// Test the failover: silence each ATM in turn as in a crash, and measure what clients get
+    Drill(DrillArgs),
     /// List, disable, enable or forget ATMs
     #[command(subcommand)]
     Atm(AtmCommand),

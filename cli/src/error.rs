@@ -53,6 +53,9 @@ pub(crate) enum CliError {
     /// `config edit` ended without a new version.
     #[error("nothing was applied: {0}")]
     NotApplied(String),
+    /// `drill` found a fault, or could not test anything.
+    #[error("{0}")]
+    Drill(String),
     /// `atmctl wait` or `server drain --wait` timed out.
     #[error("timed out after {}: {why}", humantime::format_duration(*.time))]
     NotYet {
@@ -87,6 +90,7 @@ impl CliError {
         match self {
             Self::Refused(_)
             | Self::Setup(_)
+            | Self::Drill(_)
             | Self::Invalid { .. }
             | Self::NotApplied(_)
             | Self::NotYet { .. } => 1,

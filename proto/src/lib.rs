@@ -6,11 +6,21 @@
 mod json;
 mod status;
 
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
 /// The `state` of a BGP session that can carry routes.
 pub const BGP_ESTABLISHED: &str = "established";
 
 /// Maximum value of `GetStatusRequest.members_max`. This many members take about 6 MB.
 pub const MEMBERS_MAX: u32 = 200_000;
+
+/// The bounds of `StartDrillRequest.silence_ms`. A shorter silence would not show that the takeover
+/// has succeeded.
+pub const DRILL_SILENCE: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_mins(2);
+
+/// The `ErrorInfo.reason` of a switchover to an ATM that may not be active, or would not stay so.
+pub const NOT_ELIGIBLE: &str = "NOT_ELIGIBLE";
 
 /// The values of `Connection.state` in the public API.
 pub const CONNECTION_STATES: [&str; 9] = [

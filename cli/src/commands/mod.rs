@@ -10,6 +10,7 @@ mod connections;
 mod console;
 mod counters;
 mod digest;
+pub(crate) mod drill;
 mod events;
 mod explain;
 mod failover;
@@ -52,6 +53,7 @@ pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
             };
             failover::run(global, &request).await
         }
+        CliCommand::Drill(arguments) => drill::run(global, arguments).await,
         CliCommand::Atm(command) => atm::run(global, command).await,
         CliCommand::Server(command) => server::run(global, command).await,
         CliCommand::Client(command) => clients::run(global, command).await,

@@ -247,6 +247,7 @@ impl AdminService for Service {
 
     unused! {
         reload_config(ReloadConfigRequest) -> ReloadConfigResponse: "only atmd calls this";
+        start_drill(StartDrillRequest) -> StartDrillResponse: "a lab tests this";
         get_part(GetPartRequest) -> GetPartResponse: "a lab tests this";
         change_part(ChangePartRequest) -> ChangePartResponse: "a lab tests this";
         confirm_config(ConfirmConfigRequest) -> ConfirmConfigResponse: "a lab tests this";

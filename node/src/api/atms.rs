@@ -10,7 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
 use proto::admin::v1;
 use tokio::sync::{mpsc, oneshot};
-use tonic::{Code, Status};
+use tonic::Status;
 use tracing::warn;
 
 use super::commit::{author, check_revision, commit, refusal_status, require_group};
@@ -85,21 +85,24 @@ pub(super) async fn failover(
             epoch: done.epoch.0,
             elapsed_ms: u64::try_from(done.elapsed.as_millis()).unwrap_or(u64::MAX),
         }),
-        Err(error) => Err(Status::new(
-            match error {
-                SwitchoverError::Unknown(..) => Code::NotFound,
-                SwitchoverError::NotActive
-                | SwitchoverError::AlreadyActive(_)
-                | SwitchoverError::Unreachable(_)
-                | SwitchoverError::Behind(..)
-                | SwitchoverError::NoQuorum
-                | SwitchoverError::WouldReturn(..)
-                | SwitchoverError::Ineligible(..)
-                | SwitchoverError::NoSuccessor => Code::FailedPrecondition,
-                SwitchoverError::Lost(_) | SwitchoverError::NotCommitted(_) => Code::Aborted,
-            },
-            error.to_string(),
-        )),
+        Err(error) => Err(switchover_status(&error)),
+    }
+}
+
+fn switchover_status(error: &SwitchoverError) -> Status {
+    let why = error.to_string();
+    match error {
+        SwitchoverError::Unknown(..) => Status::not_found(why),
+        SwitchoverError::WouldReturn(..) | SwitchoverError::Ineligible(..) => {
+            errors::not_eligible(why)
+        }
+        SwitchoverError::NotActive
+        | SwitchoverError::AlreadyActive(_)
+        | SwitchoverError::Unreachable(_)
+        | SwitchoverError::Behind(..)
+        | SwitchoverError::NoQuorum
+        | SwitchoverError::NoSuccessor => Status::failed_precondition(why),
+        SwitchoverError::Lost(_) | SwitchoverError::NotCommitted(_) => Status::aborted(why),
     }
 }
 

@@ -23,6 +23,12 @@ pub(super) fn try_again(why: impl Into<String>) -> Status {
     Status::with_error_details(Code::Unavailable, why, details)
 }
 
+/// Builds the error for a switchover that the operator's own settings rule out.
+pub(super) fn not_eligible(why: String) -> Status {
+    let details = ErrorDetails::with_error_info(proto::NOT_ELIGIBLE, "atm.admin.v1", []);
+    Status::with_error_details(Code::FailedPrecondition, why, details)
+}
+
 /// Builds an `InvalidArgument` error for one field of the request.
 pub(super) fn invalid_field(field: &str, why: &str) -> Status {
     let details = ErrorDetails::with_bad_request_violation(field, why);

@@ -15,6 +15,7 @@ mod events;
 mod confirmed_commit;
 mod convert;
 mod counters;
+mod drill;
 mod errors;
 mod explain;
 mod fan_out;
@@ -65,6 +66,7 @@ pub(crate) use usage::Forwarders;
 pub(crate) struct Api {
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
+    host: Arc<dyn Host>,
     status: StatusSources,
     traffic: Arc<TrafficHistory>,
     event_followers: EventFollowers,
@@ -74,21 +76,29 @@ pub(crate) struct Api {
     admin_state_turn: Mutex<()>,
     /// Serializes host admissions, so that their configuration changes do not conflict.
     admission_turn: Mutex<()>,
+    /// Held from the checks of a drill until its end.
+    drill_turn: Arc<Mutex<()>>,
     pub(crate) replicator: Arc<ReplicatorCounters>,
     pub(crate) notified: Arc<NotifyCounters>,
 }
 
 impl Api {
-    pub(crate) fn new(status: StatusSources, switchovers: mpsc::Sender<SwitchoverRequest>) -> Self {
+    pub(crate) fn new(
+        status: StatusSources,
+        host: Arc<dyn Host>,
+        switchovers: mpsc::Sender<SwitchoverRequest>,
+    ) -> Self {
         Self {
             node: Arc::clone(&status.node),
             dataplane: Arc::clone(&status.dataplane),
             traffic: Arc::new(TrafficHistory::new(Arc::clone(&status.node))),
+            host,
             status,
             event_followers: EventFollowers::new(),
             switchovers,
             admin_state_turn: Mutex::default(),
             admission_turn: Mutex::default(),
+            drill_turn: Arc::default(),
             replicator: Arc::default(),
             notified: Arc::default(),
         }
@@ -96,14 +106,14 @@ impl Api {
 
     /// Starts the tasks that monitor limits and address moves, record traffic and BGP events,
     /// revert unconfirmed commits, and sync revocations.
-    pub(crate) fn spawn(&self, tasks: &mut JoinSet<()>, host: Arc<dyn Host>, data_dir: PathBuf) {
+    pub(crate) fn spawn(&self, tasks: &mut JoinSet<()>, data_dir: PathBuf) {
         let (node, dataplane) = (|| Arc::clone(&self.node), || Arc::clone(&self.dataplane));
         let usage = self.status.limits.clone();
         tasks.spawn(limits::watch_limits(
             node(),
             dataplane(),
             usage,
-            host,
+            Arc::clone(&self.host),
             data_dir,
         ));
         tasks.spawn(Arc::clone(&self.traffic).record(Arc::clone(&self.status.forwarders)));

@@ -15,8 +15,8 @@ use super::lists::Pages;
 use super::relay::{self, Client, Leadership, READ_TIMEOUT};
 use super::trace::Decisions;
 use super::{
-    Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, errors,
-    events, explain, keys, lists, parts, report, shared_lists, tokens, trace,
+    Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, drill,
+    errors, events, explain, keys, lists, parts, report, shared_lists, tokens, trace,
 };
 use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
@@ -132,6 +132,17 @@ impl admin_service_server::AdminService for AdminService {
         let there = |mut client: Client, request| async move { client.failover(request).await };
         let audit = Audit::begin(&request);
         let here = |message| atms::failover(&api.node, &api.switchovers, message);
+        audit.end(relay::at_leader(&api.node, request, there, here).await)
+    }
+
+    async fn start_drill(
+        &self,
+        request: Request<v1::StartDrillRequest>,
+    ) -> Result<Response<v1::StartDrillResponse>, Status> {
+        let api = self.api()?;
+        let there = |mut client: Client, request| async move { client.start_drill(request).await };
+        let audit = Audit::begin(&request);
+        let here = |message| drill::start(api, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 

@@ -491,8 +491,8 @@ impl Startup {
             forwarders: Arc::new(api::Forwarders::new(node(), dataplane())),
             waits: Arc::default(),
         };
-        let api = Api::new(status, switchovers);
-        api.spawn(tasks, host(), shared.settings.data_dir.clone());
+        let api = Api::new(status, host(), switchovers);
+        api.spawn(tasks, shared.settings.data_dir.clone());
 
         tasks.spawn(
             LeaderMonitor {

@@ -60,6 +60,10 @@ impl Host for Linux {
         RandomState::new().hash_one(())
     }
 
+    fn pause(&self, time: Duration) -> io::Result<()> {
+        super::pause::pause(time)
+    }
+
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         let done = tokio::task::spawn_blocking(work);
         Box::pin(async move {

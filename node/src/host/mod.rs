@@ -19,6 +19,7 @@ mod linux;
 pub(crate) mod listener;
 pub(crate) mod lock;
 mod log_disk;
+mod pause;
 mod processes;
 mod programs;
 mod rate_limit;
@@ -203,6 +204,11 @@ pub trait Host: Send + Sync {
     /// [`ForwardingTable::longest_silence`]: dataplane_core::ForwardingTable::longest_silence
     fn longest_silence(&self) -> Option<Duration> {
         None
+    }
+
+    /// Stops all threads of this process, and returns when `time` has passed.
+    fn pause(&self, _time: Duration) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Finds the MAC address that answers for an IP address on an interface. See

@@ -79,10 +79,12 @@ pub enum EventKind {
     BgpUp,
     /// The addresses of virtual hosts with `prefer=` or `Track` are moving to another ATM.
     AddressesMoved,
+    /// An administrator's drill is about to stop the active ATM for a time.
+    Drill,
 }
 
 impl EventKind {
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 37] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -119,6 +121,7 @@ impl EventKind {
         Self::BgpUp,
         Self::AddressesMoved,
         Self::LeaseRevoked,
+        Self::Drill,
     ];
 
     /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
@@ -161,6 +164,7 @@ impl EventKind {
             Self::BgpDown => "bgp-down",
             Self::BgpUp => "bgp-up",
             Self::AddressesMoved => "addresses-moved",
+            Self::Drill => "drill",
         }
     }
 }

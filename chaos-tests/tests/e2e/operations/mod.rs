@@ -2,6 +2,7 @@
 
 mod alone;
 mod commands;
+mod drill;
 mod failover_time;
 mod failure_detection;
 mod hashing;

@@ -257,7 +257,8 @@ fn commands() -> Vec<(&'static str, Command)> {
         clients-unblocked config-applied handed-over atm-forgotten atm-joined atm-left \
         atm-ordered key-revoked clients-forgotten config-confirmed config-reverted \
         role-changed writer-changed track-down track-up route-announced route-withdrawn \
-        token-created token-revoked token-used bgp-down bgp-up addresses-moved lease-revoked";
+        token-created token-revoked token-used bgp-down bgp-up addresses-moved lease-revoked \
+        drill";
     let mut texts = texts.split(' ');
     let mut note = |kind| Control::Note {
         at_ms: 5_000,

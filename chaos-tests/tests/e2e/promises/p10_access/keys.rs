@@ -449,7 +449,7 @@ fn calls() -> Vec<(String, &'static [Role])> {
                 (_, "ApplyConfig" | "ConfirmConfig" | "ForgetAtm" | "GetReport" | "RevokeKey") => {
                     &PEOPLE[2..]
                 }
-                (_, "ReloadConfig") => &PEOPLE[2..],
+                (_, "ReloadConfig" | "StartDrill") => &PEOPLE[2..],
                 (_, "AdmitHost" | "CreateToken" | "ListTokens" | "RevokeToken") => &PEOPLE[2..],
                 (_, "GetPart" | "OpenConsole") => {
                     &[Role::Part, Role::Viewer, Role::Operator, Role::Admin]

@@ -52,6 +52,7 @@ const CALLS: [(&str, Role, &[&str]); 9] = [
             "ReloadConfig",
             "RevokeKey",
             "RevokeToken",
+            "StartDrill",
         ],
     ),
     (
