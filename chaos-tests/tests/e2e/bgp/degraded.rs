@@ -1,6 +1,7 @@
 //! The routes leave an ATM that runs, but cannot deliver the clients' packets (P11).
 
 use chaos_tests::lab::RoutingDaemon::{self, Bird, Frr};
+use chaos_tests::nemesis::{Fault, HostFault, Nemesis, Target};
 
 use super::{birdc, start, wait_for_routes_to_active, wait_until_complete};
 use crate::common::{exec_line, slow_tests, wait_for_check, wait_for_status};
@@ -29,6 +30,24 @@ fn the_routes_leave_an_atm_that_misses_one_server() {
         &format!("ip route del blackhole {server}"),
     );
     assert_eq!(wait_until_complete(&cluster), successor);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_routes_leave_an_atm_whose_link_to_its_router_is_lossy() {
+    let Some(cluster) = start(Bird) else { return };
+    let (lossy, before) = cluster.active().unwrap();
+    let (nemesis, fault) = (Nemesis::new(&cluster), Fault::Host(HostFault::Lossy));
+    let (_, mut undo) = nemesis.inject(Target::Host(lossy.clone()), fault).unwrap();
+    cluster.wait_for_log(&lossy, "loses many frames").unwrap();
+    wait_for_status(
+        &cluster,
+        "another active ATM",
+        &cluster.others(&lossy),
+        |status| status.active.is_some() && status.active != before.active,
+    );
+    undo.run(&nemesis).unwrap();
+    assert_ne!(wait_until_complete(&cluster), lossy);
 }
 
 /// MetalLB kept announcing from a node whose session was down:

@@ -316,9 +316,9 @@ impl Forwarder {
     }
 
     /// Requests the MAC addresses of the other ATMs on an interface. If no ATM replies, also
-    /// queries the routers and some servers and clients. Call this about once a second. Set
-    /// `has_dropped` if frames have been lost since the last call, because replies may have been
-    /// lost too.
+    /// queries the routers and some servers and clients. If there is no other ATM, queries the
+    /// default router. Call this about once a second. Set `has_dropped` if frames have been lost
+    /// since the last call, because replies may have been lost too.
     ///
     /// Returns the neighbours that have not replied to the last two calls, but only if they include
     /// an ATM.
@@ -345,6 +345,10 @@ impl Forwarder {
         let next_hops = routers.into_iter().flatten().filter(is_here);
         let next_hops = next_hops.chain(servers.filter(is_here).take(SERVERS_MAX));
         let nic = cx.routing.ifaces.get_mut(iface);
+        let router = routers.into_iter().flatten().find(is_here);
+        let router = router
+            .filter(|_| nic.atms.is_empty())
+            .map(|hop| hop.address);
         if has_dropped {
             nic.probe.reset();
             nic.loss.stop(now);
@@ -355,7 +359,9 @@ impl Forwarder {
         );
         let hosts = atms.iter().chain(&next_hops).copied();
         nic.loss.set_hosts(hosts.chain(nic.probe.neighbours()));
-        for (address, mac) in nic.probe.begin_round(atms, next_hops.into_iter()) {
+        let mut asked = nic.probe.begin_round(atms, next_hops.into_iter());
+        asked.extend(nic.loss.watch_router(router, now));
+        for (address, mac) in asked {
             nic.loss.record_request(address, now);
             nic.budget.spend(now);
             crate::gate::solicit(iface, &nic.interface, address, mac, out, cx.counters);

@@ -191,6 +191,13 @@ impl AtmNeighbours {
         (self.owner(from) == Claimant::Foreign).then_some(mac)
     }
 
+    /// Returns true if the replicated state shows no other ATM on this network.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.config
+            .as_ref()
+            .is_some_and(|config| config.here.is_empty())
+    }
+
     /// Returns the addresses of the other ATMs on this network.
     pub(crate) fn addresses(&self) -> &[IpAddr] {
         self.config.as_ref().map_or(&[], |config| &config.here)

@@ -4,6 +4,9 @@
 //! A lost reply does not tell whose link lost it, so two neighbours are compared. The loss is
 //! attributed to this interface only if both show it. Extra requests are sent only during a
 //! measurement, which starts when a neighbour is heard after a miss.
+//!
+//! On a routed link without other ATMs, the router may be the only neighbour. Loss at either end of
+//! that link hurts this ATM's clients, so the router alone is measured there.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -40,9 +43,9 @@ pub enum Loss {
     /// No loss is known.
     #[default]
     Low,
-    /// Two neighbours have missed a request, and the measurement continues.
+    /// The compared neighbours have missed a request, and the measurement continues.
     Suspected,
-    /// Two neighbours have missed about a third of the requests or more.
+    /// The compared neighbours have missed about a third of the requests or more.
     High,
 }
 
@@ -51,6 +54,8 @@ pub enum Loss {
 pub(crate) struct LossMeter {
     /// The known neighbours. The first two that are not silent are compared.
     hosts: Vec<Host>,
+    /// The default router, if no other ATM is on this link.
+    router: Option<IpAddr>,
     /// The time of the next step, while a measurement runs.
     due: Option<Instant>,
     paused_until: Instant,
@@ -125,6 +130,24 @@ impl LossMeter {
         }
     }
 
+    /// Sets the default router of a link without other ATMs. Call this about once a second, after
+    /// [`Self::set_hosts`]. Returns the request to send, because no other probe would show a miss.
+    pub(crate) fn watch_router(
+        &mut self,
+        router: Option<IpAddr>,
+        now: Instant,
+    ) -> Option<(IpAddr, Option<MacAddr>)> {
+        self.router = router;
+        let host = *self.find(router?)?;
+        // A router that has not replied since the last measurement is down, and not lossy.
+        if host.is_awaited && host.mac.is_some() {
+            self.start(now);
+        }
+        // A router that does not reply may have a new MAC address.
+        let mac = host.mac.filter(|_| !host.is_awaited);
+        self.due.is_none().then_some((host.address, mac))
+    }
+
     /// Records a request that was sent for another purpose, so that its reply is no surprise.
     pub(crate) fn record_request(&mut self, address: IpAddr, now: Instant) {
         let Some(host) = self.find(address) else {
@@ -181,8 +204,12 @@ impl LossMeter {
             return Vec::new();
         }
         let answering = self.hosts.iter().filter(|it| !it.is_silent());
-        let compared = Vec::from_iter(answering.take(2).copied());
-        if compared.len() < 2 || compared.iter().any(Host::is_lossless) {
+        let router = answering.clone().find(|it| Some(it.address) == self.router);
+        let (needed, compared) = match router {
+            Some(router) => (1, vec![*router]),
+            None => (2, answering.take(2).copied().collect()),
+        };
+        if compared.len() < needed || compared.iter().any(Host::is_lossless) {
             self.stop(now);
             return Vec::new();
         }
@@ -247,6 +274,27 @@ mod tests {
             (&[&outage, &outage], Loss::Suspected),
         ] {
             assert_eq!(run(hosts).0, worst, "{hosts:?}");
+        }
+    }
+
+    #[test]
+    fn the_router_alone_shows_the_loss_on_a_link_without_other_atms() {
+        for (pattern, expected) in [("x.", Loss::High), (".", Loss::Low), ("x", Loss::Low)] {
+            let (mut meter, router) = (LossMeter::default(), IpAddr::from([10, 0, 0, 254]));
+            let (mut replies, mut worst) = (pattern.chars().cycle(), Loss::Low);
+            meter.set_hosts([router].into_iter());
+            for tick in 1..=100 {
+                let now = Instant::BOOT + Duration::from_millis(100) * tick;
+                let routine = tick % 10 == 0 && meter.watch_router(Some(router), now).is_some();
+                if routine {
+                    meter.record_request(router, now);
+                }
+                if (routine || !meter.step(now).is_empty()) && replies.next() != Some('x') {
+                    meter.record_reply(router, MacAddr([2, 0, 0, 0, 0, 1]), now);
+                }
+                worst = worst.max(meter.loss());
+            }
+            assert_eq!(worst, expected, "{pattern}");
         }
     }
 
