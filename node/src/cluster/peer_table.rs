@@ -11,6 +11,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use model::ha::fitness::{Fitness, Need};
+use parking_lot::Mutex;
 use proto::peer::v1;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -28,6 +29,10 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// A peer counts as reachable for this long after a reply, which tolerates one lost reply.
 const REACHED_FOR: Duration = Duration::from_millis(2500);
+
+/// The time for which a reply stays in use while this ATM's own link loses frames. TCP backs off on
+/// such a link, so replies can be many seconds apart.
+const KEPT_UNDER_LOSS: Duration = Duration::from_secs(30);
 
 /// Maps each `Need` to its protobuf value.
 const NEEDS: [(Need, v1::fault::Need); 17] = [
@@ -55,12 +60,16 @@ const NEEDS: [(Need, v1::fault::Need); 17] = [
 pub(crate) struct PeerTable {
     entries: watch::Sender<BTreeMap<String, Entry>>,
     is_due: Notify,
+    /// The time since which this ATM's own link has shown signs of loss.
+    lossy_since: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Entry {
     reply: Arc<v1::HelloResponse>,
     at: Instant,
+    /// The time at which the query for `reply` was sent.
+    asked: Instant,
     /// The time at which the latest recorded query was sent.
     sent: Instant,
     /// True if a query has failed since this reply.
@@ -70,11 +79,33 @@ pub(crate) struct Entry {
 impl PeerTable {
     /// Returns the status of each member that has replied to the latest query.
     pub(crate) fn statuses(&self) -> Vec<Arc<v1::HelloResponse>> {
+        self.select(Entry::is_current)
+    }
+
+    /// Like [`Self::statuses`], but a failed query does not count while this ATM's own link is
+    /// lossy. The ATM could otherwise never tell that another is fitter.
+    ///
+    /// A reply is kept only if it shows no loss, and is from after this ATM's first sign of loss.
+    /// Two lossy ATMs therefore never both give way to the other's old status.
+    pub(crate) fn last_known(&self) -> Vec<Arc<v1::HelloResponse>> {
+        let lossy_since = *self.lossy_since.lock();
+        self.select(|entry| {
+            let is_kept = lossy_since.is_some_and(|since| entry.asked >= since);
+            let is_kept = is_kept && read_fitness(&entry.reply).meets(Need::LowLoss);
+            entry.is_current() || (is_kept && entry.at.elapsed() < KEPT_UNDER_LOSS)
+        })
+    }
+
+    /// Records whether this ATM's own link shows signs of loss.
+    pub(crate) fn set_lossy(&self, is_lossy: bool) {
+        let mut since = self.lossy_since.lock();
+        *since = is_lossy.then(|| since.unwrap_or_else(Instant::now));
+    }
+
+    fn select(&self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Arc<v1::HelloResponse>> {
         let entries = self.entries.borrow();
-        let live = entries
-            .values()
-            .filter(|it| it.is_reached() && !it.is_silent);
-        live.map(|it| Arc::clone(&it.reply)).collect()
+        let wanted = entries.values().filter(|entry| is_wanted(entry));
+        wanted.map(|entry| Arc::clone(&entry.reply)).collect()
     }
 
     /// Returns the node IDs of the members that have replied within [`REACHED_FOR`].
@@ -104,13 +135,14 @@ impl PeerTable {
     /// Records the result of a query, unless that of a later query has overtaken it.
     fn record(&self, name: &str, sent: Instant, reply: Option<v1::HelloResponse>) {
         self.entries.send_modify(|entries| {
-            entries.retain(|_, entry| entry.is_reached());
+            entries.retain(|_, entry| entry.at.elapsed() < KEPT_UNDER_LOSS);
             match (entries.get_mut(name), reply) {
                 (Some(entry), _) if entry.sent > sent => {}
                 (_, Some(reply)) => {
                     let entry = Entry {
                         reply: Arc::new(reply),
                         at: Instant::now(),
+                        asked: sent,
                         sent,
                         is_silent: false,
                     };
@@ -151,6 +183,10 @@ impl Node {
 }
 
 impl Entry {
+    fn is_current(&self) -> bool {
+        self.is_reached() && !self.is_silent
+    }
+
     fn is_reached(&self) -> bool {
         self.at.elapsed() < REACHED_FOR
     }
@@ -232,6 +268,32 @@ mod tests {
         table.record("atm2", sent + PAUSE_MIN, Some(Default::default()));
         table.record("atm2", sent, None);
         assert_eq!(table.statuses().len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lossy_atm_keeps_the_replies_from_after_the_first_sign_of_loss() {
+        let table = PeerTable::default();
+        table.record("before", Instant::now(), Some(Default::default()));
+        sleep(QUERY_INTERVAL).await;
+        table.set_lossy(true);
+        table.record("after", Instant::now(), Some(Default::default()));
+        let doubts = vec![v1::fault::Need::LowLoss.into()];
+        table.record(
+            "lossy",
+            Instant::now(),
+            Some(v1::HelloResponse {
+                doubts,
+                ..Default::default()
+            }),
+        );
+        for (wait, known) in [(REACHED_FOR, 1), (KEPT_UNDER_LOSS, 0)] {
+            sleep(wait).await;
+            table.record("after", Instant::now(), None);
+            assert_eq!(
+                (table.statuses().len(), table.last_known().len()),
+                (0, known)
+            );
+        }
     }
 
     #[tokio::test(start_paused = true)]

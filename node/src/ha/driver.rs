@@ -200,7 +200,7 @@ impl Driver {
             fitness
         };
         let own = describe(local.readiness.fitness(), &checks, bgp.as_ref());
-        let (statuses, suspected) = (local.peer_table.statuses(), self.health.suspected());
+        let (statuses, suspected) = (local.peer_table.last_known(), self.health.suspected());
         let members = membership.nodes().map(|(id, atm)| {
             let (status, id) = (statuses.iter().find(|it| it.node == *id), NodeId(*id));
             let fitness = status.map(|it| {

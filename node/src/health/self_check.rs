@@ -117,6 +117,7 @@ fn check_loss(node: &Node, dataplane: &Dataplane) {
             node.local.name
         )),
     };
+    node.local.peer_table.set_lossy(quality != Quality::Good);
     node.local
         .readiness
         .set_quality(Need::LowLoss, "loss", quality);

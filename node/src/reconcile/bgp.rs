@@ -394,7 +394,7 @@ impl Speaker {
     /// this ATM's fault, if it has one.
     fn check_uplinks(&mut self, own: [bool; 2]) -> Option<String> {
         let (local, now) = (&self.node.local, self.node.clock.now());
-        let (statuses, mut fault, mut warning) = (local.peer_table.statuses(), None, None);
+        let (statuses, mut fault, mut warning) = (local.peer_table.last_known(), None, None);
         for (at, (version, uplink)) in [4, 6].into_iter().zip(&mut self.uplinks).enumerate() {
             let mut sessions = statuses.iter().filter_map(|it| it.bgp.as_ref());
             let has_other = sessions.any(|it| [it.has_default_ipv4, it.has_default_ipv6][at]);
