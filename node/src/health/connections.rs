@@ -14,6 +14,8 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
+use crate::cluster::peer_table::read_fitness;
+use crate::cluster::readiness::Need;
 
 /// The interval between two attempts, and the interval after one has failed.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -61,7 +63,14 @@ pub(super) async fn run(node: &Node, is_own_fault: &AtomicBool) {
             Vec::from_iter(names.filter(|name| failures.get(*name) >= Some(&least)))
         };
         node.peers.share_connections(&blocked(FAILURES_TO_SHARE));
-        let (own, blocked) = (&node.local.name, blocked(FAILURES_TO_REPORT));
+        let (own, mut blocked) = (&node.local.name, blocked(FAILURES_TO_REPORT));
+        // A lossy link fails many attempts too, and has a warning of its own.
+        let lossy = statuses
+            .iter()
+            .filter(|it| !read_fitness(it).meets(Need::LowLoss));
+        let lossy = Vec::from_iter(lossy.map(|it| it.name.as_str()));
+        let is_lossless = node.local.readiness.fitness().meets(Need::LowLoss);
+        blocked.retain(|name| is_lossless && !lossy.contains(name));
         let is_suspect = !blocked.is_empty() || is_own_fault.load(Ordering::Relaxed);
         let is_own = is_suspect && !is_connected && !connects(node, own).await;
         is_own_fault.store(is_own, Ordering::Relaxed);

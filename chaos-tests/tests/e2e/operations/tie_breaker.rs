@@ -13,8 +13,8 @@ use chaos_tests::nemesis::{DiskFault, Fault, GrayFault, HostFault, Nemesis, Targ
 use chaos_tests::observer::Observer;
 
 use crate::common::{
-    assert_success, assert_survived, ensure, flowing_lines, retry, start_injectable,
-    wait_for_check, wait_for_status,
+    assert_success, assert_survived, ensure, flowing_lines, has_notice, retry, start_injectable,
+    wait_for_check, wait_for_notice, wait_for_status,
 };
 
 fn configuration(atms: usize) -> String {
@@ -255,6 +255,27 @@ fn an_atm_whose_kernel_allows_no_new_connections_switches_over() {
     });
     undo.run(&nemesis).unwrap();
     wait_until_merged(&cluster);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_stateful_firewall_is_the_only_thing_that_status_reports() {
+    let Some(cluster) = start(2) else { return };
+    let (active, _) = cluster.active().unwrap();
+    let (nemesis, fault) = (
+        Nemesis::new(&cluster),
+        Fault::Gray(GrayFault::StatefulFirewall),
+    );
+    let (_, mut undo) = nemesis
+        .inject(Target::Host(cluster.others(&active).remove(0)), fault)
+        .unwrap();
+    let status = wait_for_notice(&cluster, &[&active], "cannot open new connections");
+    assert!(
+        !has_notice(&status, "is not an ATM"),
+        "{:?}",
+        status.notices
+    );
+    undo.run(&nemesis).unwrap();
 }
 
 #[test]

@@ -284,7 +284,15 @@ impl Access {
                 if self.is_allowed(*address, needed, is_relayed) {
                     return Ok(None);
                 }
-                self.refuse(*address, self.refusal_reason(*address, needed))
+                let why = self.refusal_reason(*address, needed);
+                // This ATM calls itself to test whether its kernel allows new connections.
+                match path.ends_with("/Hello")
+                    && !self.keyring.requires_tls()
+                    && self.is_atm(*address, "")
+                {
+                    true => why,
+                    false => self.refuse(*address, why),
+                }
             }
         };
         // Hello and Follow stay reachable, so that a removed host can learn of its removal.
