@@ -109,7 +109,7 @@ class Contents(unittest.TestCase):
                      "--package", build_package("rpm")).stdout.splitlines()
         rpm = {line for line in listed if not line.startswith("d")}
         deb = {f"{stat.filemode(file.lstat().st_mode)} /{file.relative_to(FILES)}"
-               for file in FILES.glob("usr/**/*") if not file.is_dir()}
+               for top in ("etc", "usr") for file in FILES.glob(f"{top}/**/*") if not file.is_dir()}
         self.assertEqual(sorted(line.split(" /usr/share/")[-1] for line in rpm ^ deb), [
             "doc/atm/changelog.Debian.gz", "doc/atm/copyright", "licenses/atm/LICENSE",
             "lintian/overrides/atm", "zsh/site-functions/_atmctl", "zsh/vendor-completions/_atmctl",

@@ -11,6 +11,29 @@ import unittest
 from lab import Lab, read_blocks, read_tagged_blocks, wait_for
 from machines import FILE, Machine, at_once, fetch
 
+BEHIND_FIREWALLS = """
+Services
+  Service web tcp:80 http
+EndServices
+Servers
+  Server serv1 10.1.0.11 tunnel
+  Server serv2 10.1.0.12 tunnel
+EndServers
+ServerPool Farm
+  AddServer serv1 web/1
+  AddServer serv2 web/1
+EndServerPool
+AtmPool ATMs
+  AddAtm 10.1.0.1
+  AddAtm 10.1.0.2
+EndAtmPool
+VirtualHost 10.1.0.100
+  AddServerPool Farm
+EndVirtualHost
+VirtualHost 10.1.0.80/24
+EndVirtualHost
+"""
+
 
 class Operator:
     """Works on one host at a time, and counts the effort."""
@@ -135,6 +158,76 @@ class Setup(unittest.TestCase):
         other.cut_power()
         self.expect_role(active, "active")
         self.expect_answers("10.1.0.80", "serv1", "serv2")
+
+    def start_behind_firewalls(self, prepare):
+        """Sets up a pair with a tunnel farm and a floating address. The first ATM and server run
+        ufw, and the others firewalld. Returns the hosts, and the warnings of `init` and `join`."""
+        hosts = self.boot("atm1", "atm2", "serv1", "serv2")
+        self.start_web_servers("serv1", "serv2")
+        for host in hosts[:2]:
+            self.lab.start(host.name, "python3", "-m", "http.server", "443", "-d",
+                           self.lab.scratch / host.name.replace("atm", "www-serv"),
+                           stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        install = "apt-get install --no-install-recommends ./atm_*.deb"
+        at_once(hosts[0::2], f"{install} ufw; ufw --force enable")
+        at_once(hosts[1::2], f"{install} dbus netbase firewalld; systemctl start dbus firewalld")
+        for host in hosts[1::2]:
+            wait_for("firewalld", lambda: host.sh("firewall-cmd --state"))
+        prepare(*hosts)
+        hosts[0].path(FILE).write_text(BEHIND_FIREWALLS)
+        warnings, joins = [], ["atmctl init"]
+        for host, join in zip(hosts, [0, 1, 2, 2]):
+            command = f"{joins[join]} >output 2>&1"
+            host.sh(f"({command}; echo $? >code) </dev/null >/dev/null 2>&1 &")
+            wait_for(f"the key of {host.name}", host.path("/etc/clusterserver/cluster.key").exists)
+            wait_for("the start", lambda: host.sh("systemctl is-active atmd"))
+            for remedy in re.findall("warning: .* run `(.*)`", host.sh("cat output")):
+                warnings.append(host.name)
+                host.sh(remedy)
+            self.assertEqual(wait_for("the end", lambda: host.sh("cat code")), "0")
+            joins += re.findall("atmctl join .*", host.sh("cat output"))
+        return hosts, warnings
+
+    def expect_failovers(self, atms):
+        """Crashes each ATM in turn. The floating address shows which one is active."""
+        for _ in atms:
+            atms[0].sh("atmctl wait ok --for 2m")
+            active = self.find_active(atms)
+            other = next(atm for atm in atms if atm is not active)
+            active.sh("systemctl kill --signal STOP atmd")
+            self.expect_answers("10.1.0.80:443", other.name.replace("atm", "serv"))
+            self.expect_answers("10.1.0.100", "serv1", "serv2")
+            active.sh("systemctl kill --signal CONT atmd")
+            wait_for("the return", lambda: self.find_active([active, other]) is other,
+                     ignoring=[StopIteration])
+
+    def test_the_firewall_page_works_with_ufw_firewalld_and_nftables(self):
+        def follow_page(*hosts):
+            for heading, pair in ("ufw", hosts[0::2]), ("firewalld", hosts[1::2]):
+                for host, commands in zip(pair, read_blocks("how-to/firewall.md", heading)):
+                    host.sh(commands)
+
+        hosts, warnings = self.start_behind_firewalls(follow_page)
+        self.assertEqual(warnings, [])
+        self.expect_failovers(hosts[:2])
+
+        at_once(hosts[0::2], "ufw disable")
+        at_once(hosts[1::2], "systemctl stop firewalld")
+        for tags, rules in read_tagged_blocks("how-to/firewall.md"):
+            for host in (it for it in hosts if "nft" in tags and it.name in tags["host"]):
+                host.path(tags["file"]).write_text(rules)
+                host.sh(f"nft -f {tags['file']}")
+        self.expect_failovers(hosts[:2])
+
+    def test_init_and_join_say_what_is_blocked_and_their_advice_works(self):
+        def open_services(_atm1, _atm2, serv1, serv2):
+            serv1.sh("ufw allow 80/tcp")
+            serv2.sh("firewall-cmd --permanent --add-service=http; firewall-cmd --reload")
+
+        hosts, warnings = self.start_behind_firewalls(open_services)
+        self.assertEqual(warnings, [host.name for host in hosts])
+        hosts[0].sh("atmctl wait ok --for 2m")
+        self.expect_answers("10.1.0.100", "serv1", "serv2")
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ pub(crate) enum Endpoint {
 }
 
 /// The port on which ATMs accept remote calls by default.
-const PEER_PORT: u16 = 7410;
+pub(crate) const PEER_PORT: u16 = 7410;
 
 impl Endpoint {
     /// Returns the URI that `tonic` expects for this endpoint.

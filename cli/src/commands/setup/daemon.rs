@@ -130,7 +130,7 @@ fn systemctl(arguments: &[&str]) -> Result<String, String> {
 }
 
 /// Returns a program's standard output if it succeeds, and otherwise all its output.
-fn run(command: &mut Command) -> Result<String, String> {
+pub(super) fn run(command: &mut Command) -> Result<String, String> {
     let name = command.get_program().display().to_string();
     let output = command.stdin(Stdio::null()).output();
     let output = output.map_err(|error| format!("cannot run {name}: {error}"))?;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
@@ -20,6 +20,7 @@ use toml::{Table, Value};
 
 use super::daemon::Daemon;
 use super::{HostArgs, progress};
+use crate::endpoint::PEER_PORT;
 use crate::error::CliError;
 
 const DIRECTORY: &str = "/etc/clusterserver";
@@ -30,13 +31,14 @@ const LOCK: &str = "/run/atmctl-setup.lock";
 /// The file in the data directory that records whether the ATM is a member or may bootstrap.
 const IDENTITY: &str = "identity.toml";
 
-/// The paths in atmd.toml, with the defaults of `atmd`.
+/// The paths and the Peer port in atmd.toml, with the defaults of `atmd`.
 #[derive(Deserialize)]
 #[serde(default)]
 pub(super) struct Paths {
     pub(super) cluster_config: PathBuf,
     pub(super) key: PathBuf,
     pub(super) admin_socket: PathBuf,
+    pub(super) peer_listen: SocketAddr,
     data_dir: PathBuf,
     key_state_dir: Option<PathBuf>,
 }
@@ -47,6 +49,7 @@ impl Default for Paths {
             cluster_config: Path::new(DIRECTORY).join("clusterserver.conf"),
             key: Path::new(DIRECTORY).join("cluster.key"),
             admin_socket: "/run/atmd/admin.sock".into(),
+            peer_listen: (Ipv6Addr::UNSPECIFIED, PEER_PORT).into(),
             data_dir: "/var/lib/atmd".into(),
             key_state_dir: None,
         }

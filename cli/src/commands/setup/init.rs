@@ -10,7 +10,7 @@ use trust::Authority;
 
 use super::host::{self, Host};
 use super::token::{self, NewToken};
-use super::{InitArgs, POLL_INTERVAL, WAIT_MAX, daemon, progress};
+use super::{InitArgs, POLL_INTERVAL, WAIT_MAX, daemon, firewall, progress};
 use crate::args::{Format, Global};
 use crate::commands::status;
 use crate::endpoint::Endpoint;
@@ -79,6 +79,7 @@ async fn found(
         "Created the certificate authority in {}",
         host.paths.key.display()
     ));
+    firewall::check_atm(host.paths.peer_listen.port());
     host.start()?;
     let time = local.timeout_or(WAIT_MAX);
     let deadline = Instant::now() + time;

@@ -9,6 +9,7 @@ use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
+use conf::ForwardingMethod;
 use hyper_util::rt::TokioIo;
 use proto::join::v1::join_service_client::JoinServiceClient;
 use proto::join::v1::{JoinRequest, JoinResponse};
@@ -20,7 +21,7 @@ use tonic::transport::{self, Uri};
 use trust::Token;
 
 use super::host::{self, Host};
-use super::{JoinArgs, POLL_INTERVAL, WAIT_MAX, daemon, progress};
+use super::{JoinArgs, POLL_INTERVAL, WAIT_MAX, daemon, firewall, progress};
 use crate::args::{Format, Global};
 use crate::client::root_cause;
 use crate::endpoint::Endpoint;
@@ -126,6 +127,15 @@ async fn join(
         "Saved the key in {}",
         host.paths.key.display()
     ));
+    let config = conf::check("", &admitted.source).config;
+    let mut servers = config.iter().flat_map(|config| &config.servers);
+    if !is_server {
+        firewall::check_atm(host.paths.peer_listen.port());
+    }
+    if servers.any(|it| it.name == *name && it.method == ForwardingMethod::Tunnel) {
+        let atms = offer.atms.iter().filter_map(|atm| atm.parse().ok());
+        firewall::check_tunnel(atms.map(|atm: SocketAddr| atm.ip()));
+    }
     host.start()?;
 
     let time = cluster.patience;
@@ -148,7 +158,6 @@ async fn join(
         }
         sleep(2 * POLL_INTERVAL).await;
     }
-    let config = conf::check("", &admitted.source).config;
     let pools = config.iter().flat_map(|config| &config.server_pools);
     if is_server
         && !pools

@@ -1,6 +1,7 @@
 //! `atmctl init`, `atmctl join` and `atmctl token` (ADR-0038).
 
 mod daemon;
+mod firewall;
 mod host;
 mod init;
 mod join;
