@@ -33,7 +33,7 @@ const PROGRAMS_MAX: usize = 32;
 /// The delay before retrying a probe path that could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_secs(10);
 
-/// The minimum age at which a probe path is recreated if no server replies through it.
+/// The time for which no server must have replied through a probe path before it is recreated.
 const RECREATE_AFTER: Duration = Duration::from_secs(60);
 
 /// The resources that all checks of this ATM share.
@@ -271,7 +271,11 @@ impl Checks {
             path.silent
                 .extend((!self.is_local(spec)).then_some((vip, until)));
             // Recreate the probe path, in case another program has reconfigured the TUN device.
-            if path.opened.is_some_and(|at| at.elapsed() >= RECREATE_AFTER) {
+            // That interrupts all checks at VIPs, so a single lost check is no reason.
+            if path
+                .opened
+                .is_some_and(|at| at.max(since).elapsed() >= RECREATE_AFTER)
+            {
                 path.open = None;
             }
         }

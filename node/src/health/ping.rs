@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use surge_ping::{Client, Config, ICMP, IcmpPacket, PingIdentifier, PingSequence, SurgeError};
 use tracing::warn;
 
@@ -13,6 +14,10 @@ use crate::host::Pings;
 
 /// The echo request payload, about as long as the one that ping(8) sends.
 const PAYLOAD: &[u8] = b"cluster router health check; an answer is all it asks";
+
+/// The number of echo requests that are spread over the timeout while no reply arrives. At a loss
+/// of 1 % on each link, a single request would fail one check in 25.
+const REQUESTS_MAX: u32 = 4;
 
 /// Sends pings. Clones share the sockets and the sequence numbers.
 #[derive(Clone, Default)]
@@ -32,10 +37,11 @@ impl Pinger {
         let Some(client) = self.socket(address) else {
             return Err(CheckError::Local(Reason::PingNotPermitted));
         };
-        let mut answer = self.request(client, address, timeout).await?;
+        let ask = || repeat(timeout, || self.request(client, address, timeout));
+        let mut answer = ask().await?;
         // A redirect masks the echo reply. Routers rate-limit redirects, so retry once.
         if matches!(icmp_type(&answer), IcmpType::Redirect) {
-            answer = self.request(client, address, timeout).await?;
+            answer = ask().await?;
         }
         let (kind, code) = match &answer {
             _ if matches!(icmp_type(&answer), IcmpType::EchoReply) => return Ok(()),
@@ -89,6 +95,18 @@ impl Pinger {
     }
 }
 
+/// Starts `attempt` up to [`REQUESTS_MAX`] times within `timeout`, and returns the first result.
+async fn repeat<F: Future>(timeout: Duration, attempt: impl Fn() -> F) -> F::Output {
+    let attempts = (0..REQUESTS_MAX).map(|number| {
+        let (delay, attempt) = (timeout * number / REQUESTS_MAX, attempt());
+        Box::pin(async move {
+            tokio::time::sleep(delay).await;
+            attempt.await
+        })
+    });
+    select_all(attempts).await.0
+}
+
 enum IcmpType {
     EchoReply,
     Redirect,
@@ -115,6 +133,20 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lost_request_is_repeated_within_the_timeout() {
+        let timeout = Duration::from_secs(2);
+        for (lost, expected) in [(0, (true, 1)), (3, (true, 4)), (4, (false, 4))] {
+            let sent = std::cell::Cell::new(0);
+            let request = || async {
+                let is_lost = sent.replace(sent.get() + 1) < lost;
+                tokio::time::sleep(timeout * u32::from(is_lost)).await;
+                !is_lost
+            };
+            assert_eq!((repeat(timeout, request).await, sent.get()), expected);
+        }
+    }
 
     #[tokio::test]
     async fn concurrent_pings_of_one_address_do_not_collide() {
