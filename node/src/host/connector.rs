@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 
 use dataplane::network;
 use hyper_util::rt::TokioIo;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -110,8 +111,16 @@ async fn connect_from(from: Option<IpAddr>, port: u16, to: SocketAddr) -> io::Re
         socket.bind(SocketAddr::new(from.unwrap_or(any), port))?;
     }
     let stream = socket.connect(to).await?;
-    stream.set_nodelay(true)?;
+    tune(&stream)?;
     Ok(stream)
+}
+
+/// Prepares a connection for small messages on which a lease depends.
+pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    // With the usual backoff from 200 ms, three losses of one segment outlast the default lease.
+    // Without backoff, that takes five. See Documentation/networking/tcp-thin.rst in Linux.
+    SockRef::from(stream).set_tcp_thin_linear_timeouts(true)
 }
 
 /// Returns true if the peer closed or reset the connection without a TLS alert.

@@ -214,9 +214,8 @@ impl PeerListener {
             ));
             return;
         };
-        // Disable Nagle's algorithm, which delays small messages. This fails only on a broken
-        // connection.
-        let _broken = stream.set_nodelay(true);
+        // This fails only on a broken connection.
+        let _broken = super::connector::tune(&stream);
         let keyring = self.keyring.clone();
         let (slot, probation) = (Arc::new(slot), CancellationToken::new());
         let deadline = Instant::now() + PROBATION;
