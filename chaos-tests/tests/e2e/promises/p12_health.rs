@@ -20,7 +20,7 @@ use proto::admin::v1::Event;
 
 use crate::common::{
     active_and_backup, assert_success, assert_unbroken, ensure, exec, has_notice, retry,
-    wait_for_flow, wait_for_status,
+    retry_atmctl, wait_for_flow, wait_for_status,
 };
 
 /// Interval between two health checks.
@@ -349,7 +349,9 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     };
     eventually("the other block expires", SETTLE_MAX, expired).unwrap();
     let began = Instant::now();
-    scene.atmctl(&["client", "block", "10.1.0.200", "--for", "2s"]);
+    // Only two ATMs are left, so a stall of either on a busy machine costs the quorum.
+    let block = ["client", "block", "10.1.0.200", "--for", "2s"];
+    retry_atmctl(&scene.cluster, &active, &block);
     wait_for_flow(&scene.cluster, &lasting);
     assert!(began.elapsed() >= TIME, "{:?}", began.elapsed());
     let kinds: Vec<String> = scene.events().into_iter().map(|event| event.kind).collect();
