@@ -351,7 +351,7 @@ impl Forwarder {
             .map(|hop| hop.address);
         if has_dropped {
             nic.probe.reset();
-            nic.loss.stop(now);
+            nic.loss.abort(now);
         }
         let (atms, next_hops) = (
             nic.atms.addresses(),

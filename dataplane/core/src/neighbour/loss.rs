@@ -86,9 +86,16 @@ impl Host {
         }
     }
 
-    fn record(&mut self, is_miss: bool) {
+    /// Records a result. Returns true if it refutes that the host is silent or lossless.
+    fn record(&mut self, is_miss: bool) -> bool {
+        let is_refuted = if is_miss {
+            self.is_lossless()
+        } else {
+            self.is_silent()
+        };
         self.misses = self.misses << 1 | u16::from(is_miss);
         self.samples = WINDOW.min(self.samples + 1);
+        is_refuted
     }
 
     const fn is_silent(&self) -> bool {
@@ -153,10 +160,11 @@ impl LossMeter {
         let Some(host) = self.find(address) else {
             return;
         };
-        if host.is_awaited && now >= host.asked_at + REPLY_TIME {
-            host.record(true);
-        }
+        let is_miss = host.is_awaited && now >= host.asked_at + REPLY_TIME;
         (host.asked_at, host.is_awaited) = (now, true);
+        if is_miss && host.record(true) {
+            self.resume(now);
+        }
     }
 
     /// Records a reply. The first one after a miss starts a measurement.
@@ -166,7 +174,9 @@ impl LossMeter {
         };
         let has_missed = host.misses & 1 == 1;
         (host.mac, host.is_awaited) = (Some(mac), false);
-        host.record(false);
+        if host.record(false) {
+            self.resume(now);
+        }
         if has_missed {
             self.start(now);
         }
@@ -184,16 +194,34 @@ impl LossMeter {
     fn start(&mut self, now: Instant) {
         if self.due.is_none() && now >= self.paused_until {
             self.due = Some(now);
-            for host in &mut self.hosts {
-                *host = Host::new(host.address);
-            }
+            self.discard_results();
         }
     }
 
-    /// Ends the measurement without a result.
-    pub(crate) fn stop(&mut self, now: Instant) {
-        if self.due.take().is_some() {
-            (self.loss, self.paused_until) = (Loss::Low, now + PAUSE);
+    /// Continues a measurement that has just ended. On a lossy link, one measurement in ten ends
+    /// early because a neighbour happens to answer all of its first requests, or none.
+    fn resume(&mut self, now: Instant) {
+        if now < self.paused_until {
+            self.due.get_or_insert(now);
+        }
+    }
+
+    /// Ends the measurement and discards its results. Used when this ATM may have dropped the
+    /// replies itself.
+    pub(crate) fn abort(&mut self, now: Instant) {
+        if self.due.is_some() {
+            self.stop(now);
+            self.discard_results();
+        }
+    }
+
+    fn stop(&mut self, now: Instant) {
+        (self.loss, self.due, self.paused_until) = (Loss::Low, None, now + PAUSE);
+    }
+
+    fn discard_results(&mut self) {
+        for host in &mut self.hosts {
+            *host = Host::new(host.address);
         }
     }
 
@@ -307,6 +335,44 @@ mod tests {
             meter.record_activity(host, Instant::BOOT + after);
             assert_eq!(meter.poll_timeout().is_some(), starts);
         }
+    }
+
+    /// Two other ATMs are probed every 500 ms. Returns the time until the loss counts as high, if
+    /// a third of the frames is lost in each direction.
+    fn time_to_notice(seed: u64) -> Duration {
+        let (mut meter, mut state) = (LossMeter::default(), seed);
+        let atms = [1, 2].map(|host| IpAddr::from([10, 0, 0, host]));
+        meter.set_hosts(atms.into_iter());
+        let mut elapsed = Duration::ZERO;
+        while meter.loss() != Loss::High {
+            elapsed += Duration::from_millis(100);
+            let now = Instant::BOOT + elapsed;
+            let mut asked = Vec::from_iter(meter.step(now).into_iter().map(|it| it.0));
+            for atm in atms
+                .into_iter()
+                .filter(|_| elapsed.as_millis().is_multiple_of(500))
+            {
+                meter.record_request(atm, now);
+                asked.push(atm);
+            }
+            for atm in asked {
+                // Knuth's MMIX generator.
+                state = state
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1_442_695_040_888_963_407);
+                if (state >> 32) % 9 < 4 {
+                    meter.record_reply(atm, MacAddr([2, 0, 0, 0, 0, 1]), now);
+                }
+            }
+        }
+        elapsed
+    }
+
+    #[test]
+    fn a_chance_run_of_replies_or_misses_does_not_hide_the_loss() {
+        let mut times = Vec::from_iter((0..1000).map(time_to_notice));
+        times.sort_unstable();
+        assert!(times[990] < Duration::from_secs(10), "{:?}", times[990]);
     }
 
     #[test]
