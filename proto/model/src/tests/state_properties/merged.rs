@@ -93,10 +93,11 @@ proptest! {
         }
         work_alone(&mut fork, &alone);
         prop_assert!(Merger::new(fork.state(), &group).keeps_ids());
+        let len = |fork: &Fork| fork.state().connections().len().max(fork.state().sticky().len());
+        let before = len(&fork);
         let refused = merge(&mut fork, &mut group, &meanwhile);
         // Lowering the limit can leave the table over capacity, so connections cannot be reopened.
-        let len = fork.state().connections().len().max(fork.state().sticky().len());
-        prop_assume!(len <= group.catalog().connections_max());
+        prop_assume!(before.max(len(&fork)) <= group.catalog().connections_max());
         prop_assert_eq!(refused, 0);
         let own = fork.state();
         prop_assert_eq!(group.connections(), own.connections());
