@@ -12,6 +12,21 @@ fn configuration() -> String {
     only_lines(&pair_configuration(2).unwrap()).unwrap()
 }
 
+/// Adds the interface `wan` to the settings of `host`.
+fn use_uplink(lab: &Lab, host: &str) {
+    let file = host_file(lab, host, "atmd.toml");
+    let settings = fs::read_to_string(&file).unwrap();
+    let others = settings
+        .lines()
+        .filter(|line| !line.starts_with("interface"));
+    let lines = Vec::from_iter(
+        [r#"interfaces = ["eth0", "wan"]"#]
+            .into_iter()
+            .chain(others),
+    );
+    fs::write(file, lines.join("\n")).unwrap();
+}
+
 /// Starts a pair, runs `change` on the backup while its daemon is
 /// stopped, and then lets it take over.
 fn restart_backup(change: impl FnOnce(&Cluster, &str)) -> Option<(Cluster, String)> {
@@ -58,17 +73,7 @@ fn a_floating_address_may_be_the_only_one_of_its_interface() {
             "ip link add wan up type veth peer name provider",
         );
         exec_line(cluster, host, "ip link set provider up");
-        let file = host_file(cluster.lab(), host, "atmd.toml");
-        let settings = fs::read_to_string(&file).unwrap();
-        let others = settings
-            .lines()
-            .filter(|line| !line.starts_with("interface"));
-        let lines = Vec::from_iter(
-            [r#"interfaces = ["eth0", "wan"]"#]
-                .into_iter()
-                .chain(others),
-        );
-        fs::write(file, lines.join("\n")).unwrap();
+        use_uplink(cluster.lab(), host);
     });
     let Some((cluster, host)) = restarted else {
         return;
@@ -83,4 +88,39 @@ fn a_floating_address_may_be_the_only_one_of_its_interface() {
     let status = cluster.status(&host).unwrap();
     let own = status.atm(&cluster.name_of(&host).unwrap()).unwrap();
     assert_eq!(own.fault, "");
+}
+
+/// The backup cannot resolve the holder's MAC address there, and must not take it for another host.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_pair_whose_uplinks_have_no_addresses_is_ok() {
+    if !ready() {
+        return;
+    }
+    let text = "AtmPool ATMs\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\nEndAtmPool\n\
+                VirtualHost 10.1.0.100/24\nEndVirtualHost\n";
+    let uplink = "VirtualHost uplink\n Address 203.0.113.9/24 dev wan\nEndVirtualHost\n";
+    let add_uplinks = |lab: &Lab| {
+        let other = lab.host("atm2")?;
+        let add = format!(
+            "ip link add wan type veth peer name wan netns {}",
+            other.namespace()
+        );
+        lab.host("atm1")?.capture_stdout(add.split(' '))?;
+        for atm in ["atm1", "atm2"] {
+            lab.host(atm)?
+                .capture_stdout("ip link set wan up".split(' '))?;
+            use_uplink(lab, atm);
+        }
+        Ok(())
+    };
+    let builder = Lab::builder().gateway().conf(text.to_owned());
+    let cluster = Cluster::start_prepared(builder, add_uplinks).unwrap();
+    cluster.put_in_force(&format!("{text}{uplink}")).unwrap();
+    let (active, _) = cluster.active().unwrap();
+    let backup = cluster.others(&active).remove(0);
+    wait_for_check(&cluster, &active, "OK", |code, _| code == 0);
+    cluster.switchover(&backup).unwrap();
+    wait_for_check(&cluster, &backup, "OK", |code, _| code == 0);
+    assert_eq!(cluster.counter(&active, "foreign-claim").unwrap(), 0);
 }

@@ -95,7 +95,8 @@ impl OtherAtms {
                 if is_active {
                     others.active = Some(address);
                 }
-            } else if ifaces.is_empty() {
+            } else if ifaces.is_empty() || ifaces.iter().any(|it| it.addresses.is_empty()) {
+                // An interface without an address may be on any network.
                 others.elsewhere |= !atm.witness || is_active;
             }
         }
