@@ -77,9 +77,8 @@ async fn check_host(node: &Node, dataplane: &Dataplane, refuses_connections: &At
         check_loss(node, dataplane);
         check_disk(node);
         let refusal = refuses_connections.load(Ordering::Relaxed).then(|| {
-            "its kernel allows no new TCP connections: see whether its conntrack table is full, \
-             or atmd has no file descriptors left"
-                .to_owned()
+            format!("it accepts no new TCP connections, even from itself: allow port {} in its firewall, \
+             and see whether its conntrack table is full or atmd has no file descriptors left", node.peer_port)
         });
         let fault = refusal.or(check_peer_port(node, &mut unreached));
         node.local.readiness.set_fault(Need::PeerPort, fault);

@@ -248,7 +248,7 @@ fn an_atm_whose_kernel_allows_no_new_connections_switches_over() {
     let fault = Fault::Gray(GrayFault::NoNewConnections);
     let (_, mut undo) = nemesis.inject(Target::Host(active.clone()), fault).unwrap();
     cluster
-        .wait_for_log(&active, "allows no new TCP connections")
+        .wait_for_log(&active, "accepts no new TCP connections")
         .unwrap();
     wait_for_status(&cluster, "a switchover", &cluster.others(&active), |it| {
         it.active.is_some() && it.active != before.active && !it.alone
