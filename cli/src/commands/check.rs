@@ -16,6 +16,9 @@ use crate::table::Tone;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// After this time, `wait` prints each new reason why it still waits.
+const QUIET_FOR: Duration = Duration::from_secs(2);
+
 /// The JSON form of an assessment.
 #[derive(Debug, Serialize)]
 struct Checked<'a> {
@@ -38,7 +41,8 @@ pub(super) async fn wait(
     condition: WaitCondition,
     time: Duration,
 ) -> Result<(), CliError> {
-    let end = Instant::now() + time;
+    let (begun, mut shown) = (Instant::now(), String::new());
+    let end = begun + time;
     loop {
         let status = status::fetch_any(global).await;
         // A server's own assessment says nothing about the roles of the ATMs.
@@ -63,6 +67,10 @@ pub(super) async fn wait(
         };
         if Instant::now() + POLL_INTERVAL > end {
             return Err(CliError::NotYet { time, why });
+        }
+        if begun.elapsed() >= QUIET_FOR && why != shown && global.output == Format::Table {
+            output::log(format_args!("waiting: {}", printable(&why)));
+            shown = why;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
