@@ -220,7 +220,6 @@ class Faults(Scene):
         self.lab.stop_echo("serv2")
         self.expect(self.warning("server-down", "serv1", "echo"),
                     *(f"AtmCritical kind=no-server subject=echo@{vip}" for vip in VIPS),
-                    "AtmClientsRefused verdict=no-server",
                     meanwhile=lambda: self.assertRaises(OSError, self.lab.connect))
 
     def test_the_active_atm_keeps_changing(self):
@@ -293,6 +292,19 @@ class Limits(Scene):
                            " problem."}}]}])
         self.lab.apply(CONF)
         self.expect()
+
+    def test_a_full_table(self):
+        self.lab.apply(CONF.replace("250000", "100"))
+        for _ in range(100):
+            self.lab.connect()
+
+        def send_syn():
+            connection = self.lab.open_socket("client")
+            connection.setblocking(False)
+            connection.connect_ex((VIP, 7))
+
+        self.expect(self.warning("notice", self.lab.active(), "limits"),
+                    "AtmClientsRefused verdict=table-full", meanwhile=send_syn)
 
     def test_sticky_clients(self):
         self.lab.apply(CONF.replace("250000", "100"))

@@ -51,11 +51,12 @@ groups:
             Clients of {{ $labels.job }} are not served: {{ $labels.kind }} {{ $labels.subject }}
           runbook: Run `atmctl status`. how-to/monitor.md has the remedy for each kind of problem.
 
-      # `for` exceeds the range, so a single spike does not fire the alert.
+      # `for` exceeds the range, so a single spike does not fire the alert. AtmCritical covers the
+      # verdict no-server, which a part's tenant could otherwise use to page the operator.
       - alert: AtmClientsRefused
         expr: >
           group by (job, verdict) (
-            rate(atm_frames_total{verdict=~"no-server|table-full|nat-ports-exhausted"}[1m]) > 0 or
+            rate(atm_frames_total{verdict=~"table-full|nat-ports-exhausted"}[1m]) > 0 or
             rate(atm_frames_total{verdict=~"pending-full|replicator-full"}[1m]) > 0 or
             (ALERTS{alertname="AtmClientsRefused", alertstate="firing"}
             unless on (job) atm_active == 1)
@@ -64,7 +65,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: New connections are refused with the verdict {{ $labels.verdict }}.
-          runbook: Find the service with `atmctl counters`. Enable a server, or raise the limit.
+          runbook: Find the service with `atmctl counters`. Then raise the limit.
 
       # The last expression keeps the problems of an ATM that has become unreachable.
       - alert: AtmWarning
