@@ -36,7 +36,7 @@ AtmPool ATMs
   NumConnections 250000
   ConnectionTimeout 15m
 EndAtmPool
-VirtualHost www
+VirtualHost www verify=possible
   Address {VIP}
   Address 10.1.0.101
   AddAtmPool ATMs

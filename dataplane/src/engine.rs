@@ -107,6 +107,8 @@ pub struct EngineSnapshot {
     pub rivals: Vec<Rival>,
     /// The servers with which clients fail to complete handshakes.
     pub outliers: Vec<Outlier>,
+    /// The latest handshakes and probes of each service that has had any.
+    pub activity: BTreeMap<VirtualServiceId, dataplane_core::Activity>,
 }
 
 /// The frame counters of one interface.
@@ -633,6 +635,7 @@ impl Engine {
                 conflicts: self.forwarder.conflicts().to_vec(),
                 rivals: self.forwarder.rivals(),
                 outliers: self.forwarder.outliers(self.clock.now()),
+                activity: self.forwarder.activity(),
             });
         }
     }

@@ -31,6 +31,7 @@ pub fn who_has(interface: &str, address: IpAddr, wait: Duration) -> io::Result<O
     let own = MacAddr(link.mac.unwrap_or_default().octets());
     let config = Config {
         read_timeout: Some(READ_TIMEOUT),
+        promiscuous: false,
         ..Config::default()
     };
     let Channel::Ethernet(mut sender, mut receiver) = datalink::channel(link, config)? else {
@@ -39,7 +40,10 @@ pub fn who_has(interface: &str, address: IpAddr, wait: Duration) -> io::Result<O
     let mut ips = link.ips.iter().map(|network| network.ip());
     let request = match address {
         IpAddr::V4(v4) => {
-            let from = ips.find_map(|ip| match ip {
+            // Like the kernel, borrow the address of another interface if this one has none.
+            let others = links.iter().filter(|it| !it.is_loopback());
+            let others = others.flat_map(|it| &it.ips).map(|network| network.ip());
+            let from = ips.chain(others).find_map(|ip| match ip {
                 IpAddr::V4(from) => Some(from),
                 IpAddr::V6(_) => None,
             });

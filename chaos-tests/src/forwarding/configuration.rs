@@ -106,7 +106,7 @@ pub fn configuration(scenario: &Scenario) -> String {
         text,
         " HeartBeatDelay 200ms\n MaxLostHeartbeats 5\n ConnectionTimeout {timeout}\nEndAtmPool\n"
     );
-    text += "VirtualHost vip\n";
+    text += "VirtualHost vip verify=possible\n";
     let families = match scenario.vips {
         Vips::V4 => &[Family::V4][..],
         Vips::V6 => &[Family::V6],

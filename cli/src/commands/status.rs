@@ -2,6 +2,7 @@
 //! servers, and a series of tables.
 
 mod agent;
+mod evidence;
 mod problems;
 mod tree;
 mod watch;
@@ -149,6 +150,7 @@ fn sections(
         page.append(virtual_hosts(status));
     }
     if verbose || arguments.select.is_some() {
+        page.append(evidence::table(status));
         page.append(down(status));
         page.append(reports(status));
     }

@@ -7,6 +7,7 @@
 // logger writes to stderr.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
+mod activity;
 mod affinity;
 mod announce;
 mod conntrack;
@@ -35,6 +36,7 @@ mod verdict;
 #[cfg(test)]
 mod wire_tests;
 
+pub use activity::{Activity, PROBE_PORT, ProbeArrival};
 pub use announce::conflicts::Conflict;
 pub use announce::rivals::Rival;
 pub use announce::tie_breaker::LinkReplies;

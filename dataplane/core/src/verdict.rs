@@ -25,6 +25,8 @@ pub enum Verdict {
     Reset,
     /// This ATM is a backup, and passed the frame to the active ATM.
     Relayed,
+    /// The packet belongs to a probe that an ATM has sent to a VIP (ADR-0046).
+    Probe,
     /// The frame is not for the cluster, and is left to the host's kernel.
     Host,
     Drop(DropReason),
@@ -132,6 +134,7 @@ impl Verdict {
                 "too big for the path to the server, and the sender was told the MTU that fits"
             }
             Self::Relayed => "this ATM is a backup, and passed it to the active ATM",
+            Self::Probe => "part of an ATM's probe of the VIP, which has no connection entry",
             Self::Reset => "its server is down, and the client was told to reconnect",
             Self::TimeExceeded => "its TTL ran out here, and the sender was told",
             Self::Host => {
@@ -251,6 +254,7 @@ verdicts! {
     TimeExceeded "time-exceeded"
     Reset "reset"
     Relayed "relayed"
+    Probe "probe"
     Host "host";
     Truncated "malformed-truncated"
     Version "malformed-version"

@@ -245,6 +245,7 @@ impl Replay {
             | Verdict::TimeExceeded
             | Verdict::Reset
             | Verdict::Relayed
+            | Verdict::Probe
             | Verdict::Host
             | Verdict::Drop(_) => Outcome::Decided(verdict),
         };
@@ -357,6 +358,7 @@ impl Replay {
             | Verdict::TimeExceeded
             | Verdict::Reset
             | Verdict::Relayed
+            | Verdict::Probe
             | Verdict::Host
             | Verdict::Drop(_) => None,
         })

@@ -209,15 +209,13 @@ impl AgentArgs {
         Options {
             tls,
             server_name: self.server_name.clone(),
-            known_as: None,
             verify: self.verify,
             path: self.path.clone(),
             expect: self.expect.clone(),
-            send: None,
-            standby_text: None,
             expect_text: self.expect_body.clone().map(String::into_bytes),
             query: self.query.clone(),
             login: self.login.clone(),
+            ..Options::default()
         }
     }
 }

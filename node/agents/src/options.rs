@@ -39,6 +39,11 @@ pub struct Options {
     pub query: String,
     /// The credentials to log in with, if any.
     pub login: Option<Login>,
+    /// The source port of a check over UDP, which other sockets may share. 0 lets the kernel
+    /// choose.
+    pub source_port: u16,
+    /// The interface through which a check over UDP leaves. By default, the routes decide.
+    pub interface: Option<String>,
 }
 
 impl Default for Options {
@@ -57,6 +62,8 @@ impl Default for Options {
             // their upstream servers.
             query: "localhost".to_owned(),
             login: None,
+            source_port: 0,
+            interface: None,
         }
     }
 }

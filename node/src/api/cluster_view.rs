@@ -160,6 +160,10 @@ impl<'n> ClusterView<'n> {
             applied_index,
             lag: if reachable { lag } else { 0 },
             reachable,
+            // Only in a pair does a beacon tell which ATM has sent it.
+            is_heard: !reachable
+                && self.members.len() == 2
+                && node.tie_breaker().is_some_and(|own| own.hears_peer),
             node: id,
             address: node.channels.find(&atm.name, &atm.address),
             suspected: false,

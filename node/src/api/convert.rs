@@ -221,6 +221,7 @@ pub(super) fn virtual_hosts(
             address: it.address.to_string(),
             prefix_length: it.prefix_len.into(),
             holder: holder(it.address).unwrap_or_default(),
+            evidence: Vec::new(),
         };
         floating.entry(it.virtual_host).or_default().push(status);
     }
@@ -311,6 +312,7 @@ fn virtual_service(
         servers_configured: u32::try_from(configured).unwrap_or(u32::MAX),
         homes: homes(state, id),
         auto_mode: String::new(),
+        evidence: None,
         members: Vec::new(),
         offered_as: match state.catalog().offered_as(id) {
             shared if shared != entry.name => shared.to_owned(),

@@ -20,6 +20,7 @@ use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::ha::driver::Timeline;
 use crate::health::HealthView;
+use crate::health::evidence::Evidence;
 use crate::real_server::plans::Servers;
 use crate::reconcile::conflicts::Conflicts;
 
@@ -32,6 +33,7 @@ pub(crate) struct StatusSources {
     pub(crate) dataplane: Arc<Dataplane>,
     pub(crate) conflicts: Conflicts,
     pub(crate) health: HealthView,
+    pub(crate) evidence: Evidence,
     pub(crate) servers: Arc<Servers>,
     pub(crate) timeline: Arc<Mutex<Timeline>>,
     pub(crate) limits: LimitUsage,
@@ -153,6 +155,8 @@ impl StatusSources {
         usage::add_traffic(&mut status, state, &total.traffic);
         usage::add_auto_modes(&mut status, state, &total.hashing);
         addresses::describe(&mut status, state, &self.waits);
+        self.evidence
+            .describe(&mut status, state, self.node.clock.now());
         status.assessment = Some(assess(&status, &warnings));
         let parts = status.parts.iter().map(|it| assess_part(&status, &it.name));
         for (part, assessment) in Vec::from_iter(parts).into_iter().enumerate() {

@@ -45,6 +45,7 @@ use crate::cluster::{Node, members, peer_table, survey};
 use crate::cluster_file::{ClusterFile, peer_addrs_of};
 use crate::forwarding::replicator;
 use crate::ha::driver::{Driver, SwitchoverRequest};
+use crate::health::evidence::{self, Evidence};
 use crate::health::self_check;
 use crate::health::tracked::Tracker;
 use crate::health::{self, HealthView, REPORTS_MAX};
@@ -454,6 +455,7 @@ impl Startup {
         let (suspicions, received) = mpsc::channel(SUSPICIONS_MAX);
         let (reports, arrived) = mpsc::channel(REPORTS_MAX);
         let (health, timeline) = (HealthView::default(), Arc::default());
+        let evidence = Evidence::default();
 
         // Start the tracker first, so that no election prefers this ATM before its tracked checks
         // have run.
@@ -485,6 +487,7 @@ impl Startup {
             dataplane: dataplane(),
             conflicts: shared.conflicts.clone(),
             health: health.clone(),
+            evidence: evidence.clone(),
             servers: Arc::clone(&servers),
             timeline: Arc::clone(&timeline),
             limits: Default::default(),
@@ -507,6 +510,7 @@ impl Startup {
             dataplane(),
             servers,
             health.clone(),
+            evidence.clone(),
             arrived,
         ));
         let driver = Driver {
@@ -531,7 +535,8 @@ impl Startup {
         ));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
         let engine = shared.dataplane.engine().clone();
-        tasks.spawn(health::passive::run(node(), engine));
+        tasks.spawn(health::passive::run(node(), engine, evidence.clone()));
+        tasks.spawn(evidence::run(node(), dataplane(), host(), evidence));
         let data_dir = shared.settings.data_dir.clone();
         tasks.spawn(peer_table::run(node()));
         tasks.spawn(survey::run(node(), host(), data_dir));

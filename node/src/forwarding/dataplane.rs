@@ -224,6 +224,16 @@ impl Dataplane {
         all.filter(|(vip, _)| !routed.contains(vip)).collect()
     }
 
+    /// Returns the interface on which a VIP is announced or, with BGP, that of its route.
+    pub(crate) async fn interface_towards(&self, vip: IpAddr) -> Option<&str> {
+        let inputs = self.inputs.lock().await;
+        let iface = match inputs.routed.contains(&vip) {
+            true => inputs.view.as_ref()?.routes.next_hop(vip)?.iface,
+            false => inputs.announced.iter().find(|(it, _)| *it == vip)?.1,
+        };
+        Some(self.interfaces.get(usize::from(iface.0))?)
+    }
+
     /// Returns a balanced VIP that is announced by BGP even though it is on a directly connected
     /// network.
     pub(crate) async fn routed_on_link(&self) -> Option<IpAddr> {

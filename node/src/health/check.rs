@@ -468,6 +468,29 @@ fn login(check: &Check) -> Option<&str> {
     }
 }
 
+/// Returns the check of `service` at `port`, if it is built in and needs no login.
+pub(super) fn built_in(
+    config: &conf::Config,
+    service: &conf::Service,
+    port: u16,
+) -> Option<(agents::BuiltInAgent, Options)> {
+    let mut blocks = config.user_checks.iter();
+    let block = blocks.find(|it| matches!(&service.agent, Agent::User(name) if *name == it.name));
+    let check = Check::Agent {
+        agent: service.agent.clone(),
+        program: block.map(|it| it.check.clone()),
+        tls: service.tls,
+        options: service.agent_options.clone(),
+        protocol: service.protocol,
+        port,
+        service_port: port,
+    };
+    match runner(&check) {
+        Runner::Agent(agent, options) if login(&check).is_none() => Some((agent, options)),
+        Runner::Agent(..) | Runner::Program(_) => None,
+    }
+}
+
 /// Returns the built-in check that the agent's name or program path refers to. If there is none,
 /// returns the external program.
 fn runner(check: &Check) -> Runner<'_> {

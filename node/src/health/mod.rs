@@ -9,6 +9,7 @@ mod check;
 mod connections;
 mod dissent;
 mod error;
+pub(crate) mod evidence;
 pub(crate) mod passive;
 mod ping;
 mod prober;
@@ -45,6 +46,7 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
 use dissent::Dissent;
 use error::Reason;
+use evidence::Evidence;
 use prober::Prober;
 use reports::{PeerReport, from_wire};
 use scripts::{ActivePeriod, Next, Scripts};
@@ -152,6 +154,7 @@ struct HealthTask {
     node: Arc<Node>,
     servers: Arc<Servers>,
     view: HealthView,
+    evidence: Evidence,
     prober: Prober,
     scripts: Scripts,
     /// Every check target, with the time for which a result stays fresh.
@@ -194,6 +197,7 @@ pub(crate) async fn run(
     dataplane: Arc<Dataplane>,
     servers: Arc<Servers>,
     view: HealthView,
+    evidence: Evidence,
     mut arrived: mpsc::Receiver<v1::ReportHealthRequest>,
 ) {
     let mut state_watches = node.state_machine.watch();
@@ -226,6 +230,7 @@ pub(crate) async fn run(
         node: Arc::clone(&node),
         servers,
         view,
+        evidence: evidence.clone(),
     };
     let mut tick = tokio::time::interval(REPORT_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -248,32 +253,38 @@ pub(crate) async fn run(
         }
         task.act();
         tokio::select! {
-                        () = node.stop.cancelled() => return,
-                        changed = state_watches.changed() => if changed.is_err() { return },
-                        _ = tick.tick() => {
-                            task.publish_readiness();
-                            task.report.request();
-                            task.judgement.request();
-                            task.scripts_are_due = true;
-                        }
-                        _ = compare.tick(), if !task.dissent.is_empty() => {
-                            task.dissent.publish(&node, &task.prober, &task.fresh_for);
-                        }
-                        result = task.prober.next() => {
-                            if task.prober.note(result) {
-                                task.report.request();
-                            }
-                        }
-                        Some(arrived) = arrived.recv() => task.receive(from_wire(arrived)),
-                        () = task.scripts.ended() => {
-                            task.report.request();
-                            task.scripts_are_due = true;
-                        }
-                        Some((key, command, response)) = task.proposals.next(),
-                            if !task.proposals.is_empty() => task.finish_proposal(key, &command, response),
-                        () = task.report.ready(), if task.can_report() => {}
-                        () = task.judgement.ready(), if task.judging.is_some() => {}
-                        () = wait(&mut task.reporting) => task.reporting = None,
+            () = node.stop.cancelled() => return,
+            changed = state_watches.changed() => if changed.is_err() { return },
+            _ = tick.tick() => {
+                task.publish_readiness();
+                task.report.request();
+                task.judgement.request();
+                task.scripts_are_due = true;
+            }
+            _ = compare.tick(), if !task.dissent.is_empty() => {
+                task.dissent.publish(&node, &task.prober, &task.fresh_for);
+            }
+            result = task.prober.next() => {
+                if task.prober.note(result) {
+                    task.report.request();
+                }
+            }
+            Some(mut arrived) = arrived.recv() => {
+                let endpoints = std::mem::take(&mut arrived.endpoints);
+                let atm = node.name_of(NodeId(arrived.from));
+                evidence.receive(atm, endpoints, node.clock.now());
+                task.receive(from_wire(arrived));
+            }
+            () = evidence.news() => task.report.request(),
+            () = task.scripts.ended() => {
+                task.report.request();
+                task.scripts_are_due = true;
+            }
+            Some((key, command, response)) = task.proposals.next(),
+                if !task.proposals.is_empty() => task.finish_proposal(key, &command, response),
+            () = task.report.ready(), if task.can_report() => {}
+            () = task.judgement.ready(), if task.judging.is_some() => {}
+            () = wait(&mut task.reporting) => task.reporting = None,
         }
     }
 }
@@ -588,7 +599,8 @@ impl HealthTask {
         let version = ConfigNumber(self.generation.unwrap_or(0));
         let statuses = self.scripts.statuses();
         let reports = self.prober.reports(&self.servers.gone());
-        let report = reports::to_wire(address, version, reports, self.prober.roles(), statuses);
+        let mut report = reports::to_wire(address, version, reports, self.prober.roles(), statuses);
+        report.endpoints = self.evidence.report(&self.node);
         self.reporting = Some(Box::pin(async move {
             if let Err(status) = other.report(report, REPORT_TIMEOUT).await {
                 debug!(to = other.name, %status, "health report not delivered");

@@ -10,6 +10,7 @@ use dataplane::Handle;
 use dataplane_core::Outlier;
 use model::state::State;
 
+use super::evidence::Evidence;
 use crate::cluster::Node;
 
 /// The interval at which the notices are updated.
@@ -18,12 +19,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of outliers that are reported individually.
 const NOTICES_MAX: usize = 16;
 
-/// Keeps the notices up to date until shutdown, or until the engine stops.
-pub(crate) async fn run(node: Arc<Node>, engine: Handle) {
+/// Keeps the notices and the `evidence` up to date until shutdown, or until the engine stops.
+pub(crate) async fn run(node: Arc<Node>, engine: Handle, evidence: Evidence) {
     let reporting = async {
         while let Ok(snapshot) = engine.snapshot().await {
             let notices = node.read(|state| notices(state, &snapshot.outliers));
             node.local.readiness.notice("handshakes", notices);
+            evidence.set_activity(snapshot.activity);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         // The engine has stopped. Another task reports this, so just wait for shutdown.

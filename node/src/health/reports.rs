@@ -65,6 +65,7 @@ pub(super) fn to_wire(
         observations: observations.collect(),
         roles: roles.collect(),
         scripts: scripts.collect(),
+        endpoints: Vec::new(),
     }
 }
 
@@ -120,7 +121,7 @@ fn target(server: u32, service: String, vip: &str) -> Option<CheckTarget> {
     })
 }
 
-fn cut(mut text: String) -> String {
+pub(super) fn cut(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
     text.shrink_to_fit();
     text

@@ -60,6 +60,10 @@ impl Host for Linux {
         RandomState::new().hash_one(())
     }
 
+    fn can_probe(&self) -> bool {
+        true
+    }
+
     fn pause(&self, time: Duration) -> io::Result<()> {
         super::pause::pause(time)
     }

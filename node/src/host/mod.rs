@@ -12,15 +12,17 @@ pub(crate) mod filter;
 mod firewall;
 mod floating;
 pub(crate) mod hairpin_routes;
+pub(crate) mod half_open;
 pub(crate) mod helper;
 mod journal;
 mod keyring;
 mod linux;
 pub(crate) mod listener;
+pub(crate) mod listening;
 pub(crate) mod lock;
 mod log_disk;
 mod pause;
-mod processes;
+pub(crate) mod processes;
 mod programs;
 mod rate_limit;
 pub(crate) mod realtime;
@@ -184,6 +186,11 @@ pub trait Host: Send + Sync {
     /// Opens the path for health checks that are addressed to a VIP. See [`ProbePath::open`].
     fn probe_path(&self, _ifaces: &[IfaceEntry]) -> io::Result<ProbePath> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Returns true if this host's own sockets reach the cluster's VIPs, as its probes need.
+    fn can_probe(&self) -> bool {
+        false
     }
 
     /// Returns a replacement for ICMP echo requests, on a host without raw sockets.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -26,9 +26,29 @@ pub(crate) enum ProcessState {
 /// If the caller is confined to a network namespace, only processes in that namespace match.
 /// Otherwise processes in containers match too.
 pub(super) fn find(name: &str) -> io::Result<ProcessState> {
+    Ok(find_best(name)?.0)
+}
+
+/// Returns the ID of the control group, such as a systemd unit, in which a process called `name`
+/// runs. This blocks while it reads /proc.
+pub(crate) fn find_cgroup(name: &str) -> Option<u64> {
+    let (_, process) = find_best(name).ok()?;
+    let groups = fs::read_to_string(process?.join("cgroup")).ok()?;
+    let path = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    // The ID is the inode of the group's directory. The first path is that of systemd's hybrid
+    // mode.
+    let roots = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].into_iter();
+    let root = roots
+        .map(Path::new)
+        .find(|it| it.join("cgroup.controllers").exists())?;
+    Some(fs::metadata(root.join(path)).ok()?.ino())
+}
+
+/// Returns the state and the directory of the healthiest process called `name`.
+fn find_best(name: &str) -> io::Result<(ProcessState, Option<PathBuf>)> {
     let own = network_namespace(Path::new("/proc/self"));
     let is_confined = network_namespace(Path::new("/proc/1")) != own;
-    let mut best = ProcessState::Absent;
+    let mut best = (ProcessState::Absent, None);
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().parse::<u32>().is_err() {
@@ -53,9 +73,9 @@ pub(super) fn find(name: &str) -> io::Result<ProcessState> {
             (is_whole || is_command(&command(), name)) && !(is_confined && is_elsewhere())
         };
         if is_match {
-            best = best.max(state);
+            best = best.max((state, Some(process)));
         }
-        if best == ProcessState::Running {
+        if best.0 == ProcessState::Running {
             break;
         }
     }

@@ -81,10 +81,12 @@ pub enum EventKind {
     AddressesMoved,
     /// An administrator's drill is about to stop the active ATM for a time.
     Drill,
+    /// Addresses are served again after an outage.
+    Outage,
 }
 
 impl EventKind {
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 38] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -122,6 +124,7 @@ impl EventKind {
         Self::AddressesMoved,
         Self::LeaseRevoked,
         Self::Drill,
+        Self::Outage,
     ];
 
     /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
@@ -165,6 +168,7 @@ impl EventKind {
             Self::BgpUp => "bgp-up",
             Self::AddressesMoved => "addresses-moved",
             Self::Drill => "drill",
+            Self::Outage => "outage",
         }
     }
 }

@@ -351,10 +351,16 @@ pub(super) const TRACK_KINDS: &[(&str, &[&str])] = &[
     ("port", &["address="]),
     ("url", &["expect="]),
 ];
-pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] =
-    &["floating", "reject=", "announce=", "active=", "prefer="];
+pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] = &[
+    "floating",
+    "reject=",
+    "announce=",
+    "active=",
+    "prefer=",
+    "verify=",
+];
 pub(super) const ADDRESS_OPTIONS: &[&str] = &["announce="];
-pub(super) const PART_OPTIONS: &[&str] = &["announce=", "active=", "rise=", "fall="];
+pub(super) const PART_OPTIONS: &[&str] = &["announce=", "active=", "verify=", "rise=", "fall="];
 pub(super) const SERVER_NETWORK_OPTIONS: &[&str] = &["source=", "noping"];
 
 #[cfg(test)]

@@ -40,6 +40,7 @@ mod text;
 mod track;
 mod types;
 mod values;
+mod verify;
 
 pub use announce::Announce;
 pub use bounds::*;
@@ -65,3 +66,4 @@ pub use text::{quote_arguments, text_bytes};
 pub use track::{TieBreaker, Track, TrackedCheck, Url};
 pub use types::*;
 pub use values::{NAME_BYTES_MAX, PATH_BYTES_MAX};
+pub use verify::Verify;

@@ -9,6 +9,7 @@ use super::placement::Active;
 use super::prefix::Prefix;
 use super::types::{Config, ServerPool};
 use super::values;
+use super::verify::Verify;
 
 /// A `Part` block: the permissions of a program that manages virtual hosts and servers via the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub struct Part {
     pub announce: Announce,
     /// The `active=` option, which applies to all of the part's virtual hosts.
     pub active: Active,
+    /// The `verify=` option, which applies to all of the part's virtual hosts.
+    pub verify: Verify,
     /// The `Addresses` lines, in file order. No two ranges in a file overlap.
     pub addresses: Vec<AddressRange>,
     /// The `ServerNetwork` lines, in file order.
@@ -57,6 +60,7 @@ impl Part {
             name: name.to_owned(),
             announce: Announce::default(),
             active: Active::default(),
+            verify: Verify::default(),
             addresses: Vec::new(),
             server_networks: Vec::new(),
             num_services: NUM_SERVICES_DEFAULT,

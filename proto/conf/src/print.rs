@@ -16,6 +16,7 @@ use super::types::{
     ServerPool, Service, UserCheck, VirtualHost,
 };
 use super::values::print_duration;
+use super::verify::Verify;
 
 /// Returns the canonical text of `config`. If `config` came from [`check`](super::check), parsing
 /// the text yields an equal configuration.
@@ -84,10 +85,18 @@ fn write_config(text: &mut String, config: &Config) -> fmt::Result {
         .try_for_each(|part| write_part(text, part))
 }
 
+fn write_verify(text: &mut String, verify: Verify) -> fmt::Result {
+    match verify {
+        Verify::All => Ok(()),
+        Verify::Possible | Verify::None => write!(text, " verify={}", verify.as_str()),
+    }
+}
+
 fn write_part(text: &mut String, part: &Part) -> fmt::Result {
     let (announce, active) = (part.announce.as_str(), part.active.as_str());
     let name = &part.name;
     write!(text, "\nPart {name} announce={announce} active={active}")?;
+    write_verify(text, part.verify)?;
     write_thresholds(text, &part.checks)?;
     for range in &part.addresses {
         write!(text, "  Addresses {range}")?;
@@ -452,6 +461,7 @@ fn write_virtual_host(text: &mut String, host: &VirtualHost) -> fmt::Result {
     if !host.prefer.is_empty() {
         write!(text, " prefer={}", host.prefer.join(","))?;
     }
+    write_verify(text, host.verify)?;
     writeln!(text)?;
     for address in &host.addresses {
         write!(text, "  Address {}", prefixed(address))?;

@@ -17,6 +17,7 @@ use super::ports::Ports;
 use super::prefix::Prefix;
 use super::routes::{Route, Rule};
 use super::track::{TieBreaker, Track, TrackedCheck};
+use super::verify::Verify;
 
 /// A complete, validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -776,6 +777,8 @@ pub struct VirtualHost {
     pub active: Active,
     /// `prefer=`: the names of the ATMs that should own the VIPs, in order of preference.
     pub prefer: Vec<String>,
+    /// `verify=`: the services that need evidence that clients are served.
+    pub verify: Verify,
     /// The `Track` lines, in file order. An ATM must pass these checks to own the VIPs.
     pub tracks: Vec<Track>,
     /// The `Notify` lines, whose programs run when ownership of the VIPs changes.
@@ -811,6 +814,7 @@ impl VirtualHost {
             announce_overrides: BTreeMap::new(),
             active: Active::One,
             prefer: Vec::new(),
+            verify: Verify::All,
             tracks: Vec::new(),
             notify: Vec::new(),
             addresses: Vec::new(),

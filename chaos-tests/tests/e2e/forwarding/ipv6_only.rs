@@ -86,7 +86,7 @@ fn a_configuration_that_needs_ipv4_is_refused() {
     let text = configuration(&TUNNEL);
     let cluster = Cluster::start_with(Lab::builder().conf(&text)).unwrap();
     let lab = cluster.lab();
-    wait_until_ok(&cluster, "atm1", &[]);
+    retry_atmctl(&cluster, "atm1", &["wait", "whole"]);
     let with_vip = text.replace(" AddAtmPool", " Address 10.1.0.100\n AddAtmPool");
     let with_server = text.replace("fd00:10:1::11", "10.1.0.11");
     for (text, address) in [(&with_vip, "10.1.0.100"), (&with_server, "10.1.0.11")] {
@@ -158,7 +158,7 @@ fn the_default_peer_port_accepts_ipv4_despite_bindv6only() {
     };
     let builder = Lab::builder().conf(configuration(&scenario));
     let cluster = Cluster::start_prepared(builder, use_default).unwrap();
-    wait_until_ok(&cluster, "atm1", &[]);
+    retry_atmctl(&cluster, "atm1", &["wait", "whole"]);
 }
 
 fn serves_and_survives(rig: &Rig) {

@@ -39,6 +39,14 @@ pub(super) fn render(status: &v1::GetStatusResponse, all: bool, color: bool) -> 
     let assessment = check::assessment(status);
     let verdict = match assessment.level() {
         Level::Ok => "every service has a server, and any one ATM may fail",
+        Level::Warning
+            if assessment
+                .problems
+                .iter()
+                .any(|it| it.kind() == Kind::Unverified) =>
+        {
+            "nothing shows that all clients are served"
+        }
         Level::Warning => "clients are served, but something needs attention",
         Level::Critical => "some clients are not served",
         Level::Unspecified => assessment.summary.as_str(),

@@ -27,8 +27,8 @@ use crate::offload::fast_path::Direction;
 use crate::offload::home_maps::Offloader;
 use crate::pipeline::Pipeline;
 use crate::{
-    Counters, FlowKey, FlowLabels, Frame, HashSeed, IfaceId, Interface, Limits, MacAddr, Outlier,
-    Sink, Verdict, Volume,
+    Activity, Counters, FlowKey, FlowLabels, Frame, HashSeed, IfaceId, Interface, Limits, MacAddr,
+    Outlier, Sink, Verdict, Volume,
 };
 use floating::HostTraffic;
 
@@ -186,6 +186,13 @@ impl Forwarder {
                 && !service.homes.has_untracked(now)
         });
         recorded.map(|service| service.id).collect()
+    }
+
+    /// Returns the latest handshakes and probes of each service that has had any.
+    pub fn activity(&self) -> BTreeMap<VirtualServiceId, Activity> {
+        let services = self.pipeline.routing.table.services().iter();
+        let used = services.filter(|it| it.activity != Activity::default());
+        used.map(|it| (it.id, it.activity)).collect()
     }
 
     /// Returns the servers whose handshakes fail to complete. The list is empty on a backup.

@@ -14,6 +14,7 @@ mod handshakes;
 mod held;
 mod neighbours;
 mod outbound;
+mod probes;
 mod relay;
 mod reports;
 mod reverse;
@@ -42,6 +43,7 @@ use crate::transport::{Segment, protocol};
 use crate::{Counters, DropReason, Event, HashSeed, Interface, Limits, Sink, Verdict};
 use emitter::{Emitter, Piece};
 use flows::FlowTracker;
+use probes::Probes;
 use relay::Relay;
 use track::Context;
 
@@ -61,6 +63,7 @@ pub(crate) struct Pipeline {
     pub(crate) flows: FlowTracker,
     pub(crate) affinity: Affinity,
     icmp: IcmpResponder,
+    probes: Probes,
     pub(crate) relay: Relay,
     pub(crate) emitter: Emitter,
     pub(crate) labels: FlowLabels,
@@ -75,6 +78,7 @@ impl Pipeline {
             flows: FlowTracker::new(limits, seed),
             affinity: Affinity::new(),
             icmp: IcmpResponder::new(),
+            probes: Probes::new(),
             relay: Relay::new(),
             emitter: Emitter::default(),
             labels: FlowLabels::default(),

@@ -19,6 +19,9 @@ impl Pipeline {
         now: Instant,
         out: &mut impl Sink,
     ) {
+        if self.is_probe(flow) {
+            return self.record_probe(flow, Some(home), None, now);
+        }
         let (affinity, cx) = &mut self.split();
         let known = cx.flows.connections.find(flow);
         let known = known.filter(|id| !cx.remove_reused_home(*id, &segment));

@@ -102,6 +102,11 @@ impl Pipeline {
                 };
                 let mut found = self.flows.connections.find_reverse(&peer);
                 if found.is_none()
+                    && let Some(result) = self.handle_probe_reply(peer, frame, packet, now, out)
+                {
+                    return Some(result);
+                }
+                if found.is_none()
                     && segment.kind != SegmentKind::Syn
                     && let Some(unknown) = self.find_unknown_reply(peer, frame, now)
                 {

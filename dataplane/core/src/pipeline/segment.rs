@@ -55,6 +55,9 @@ impl Pipeline {
         {
             return Err(DropReason::Martian);
         }
+        if self.is_probe(flow) {
+            return Ok(self.handle_probe(flow, frame, packet, segment, now, permit));
+        }
         if self.routing.table.restricts_clients {
             self.check_allowed(flow, segment.kind == SegmentKind::Syn)?;
         }

@@ -35,7 +35,25 @@ impl Context<'_> {
         if (segment.opens || !entry.was_reset_since(waited, now))
             && !entry.misses_handshake(segment.kind, segment.sequence)
         {
+            if entry.is_half_open() {
+                self.record_activity(id, segment.kind, now);
+            }
             self.flows.connections.touch(id, segment.kind, now);
+        }
+    }
+
+    /// Records a client's segment on a half-open connection as evidence for its service.
+    fn record_activity(&mut self, id: u32, kind: SegmentKind, now: Instant) {
+        let entry = &self.flows.connections[id];
+        let Ok(service) = self.routing.table.service_mut_of(entry.flow.service()) else {
+            return;
+        };
+        match kind {
+            SegmentKind::Ack | SegmentKind::Data(_) | SegmentKind::Fin(_) => {
+                service.activity.record_handshake(now);
+            }
+            SegmentKind::Syn if !entry.is_busy(now) => service.activity.record_retransmission(now),
+            SegmentKind::Syn | SegmentKind::Reset => {}
         }
     }
 

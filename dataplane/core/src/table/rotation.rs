@@ -56,6 +56,15 @@ impl CompiledService {
         self.homes.picker().unwrap_or(&mut self.picker)
     }
 
+    /// Returns the server for the next probe. The servers that take new connections take turns.
+    pub(crate) fn next_probed(&self) -> Option<ServerId> {
+        let last = self.activity.probe.and_then(|it| it.server);
+        let taking = || self.weighted().filter(|server| self.takes(*server));
+        taking()
+            .find(|it| Some(*it) > last)
+            .or_else(|| taking().next())
+    }
+
     /// Picks a server that is neither suspect nor ejected, if there is one.
     pub(crate) fn pick_for_trial(
         &mut self,

@@ -11,6 +11,7 @@ use model::ids::{ServerId, VirtualServiceId};
 use model::server::ServicePorts;
 use model::{Instant, PerList, SharedList};
 
+use crate::activity::Activity;
 use crate::conntrack::Flow;
 use crate::hashing::{ConfigMap, ConfigSet};
 use crate::neighbour::ifaces::Ifaces;
@@ -115,6 +116,7 @@ pub(crate) struct CompiledService {
     pub(super) slow_start: SlowStart,
     pub(super) passive_checks: bool,
     pub(crate) outliers: Outliers,
+    pub(crate) activity: Activity,
 }
 
 /// A [`RealServer`] with the index of its next hop in the neighbour table.
@@ -230,6 +232,7 @@ impl ServiceTable {
                     passive_checks: service.passive_checks
                         && !matches!(table.role(service.vip), AddressRole::Ecmp { .. }),
                     outliers: Outliers::default(),
+                    activity: old.map(|old| old.activity).unwrap_or_default(),
                 };
                 compiled.resume(service, old, now)
             })

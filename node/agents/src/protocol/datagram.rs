@@ -1,12 +1,15 @@
 //! A request and its reply over UDP.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 
 use crate::agent::Target;
 use crate::failure::Cause;
+use crate::options::Options;
 
 /// The retransmission interval for requests. DNS resolvers also wait a second or more.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,19 +21,29 @@ const SENDS_MAX: u32 = 10;
 /// requests it (RFC 1035 §4.2.1, RFC 6891 §6.2.5). Longer datagrams are truncated.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
-/// Sends `request` until `judge` returns a result for one of the replies.
-pub(super) async fn exchange(
-    target: &Target,
-    request: &[u8],
-    mut judge: impl FnMut(&[u8]) -> Option<Result<(), Cause>>,
-) -> Result<(), Cause> {
+fn bind(target: &Target, options: &Options) -> io::Result<UdpSocket> {
     let any: IpAddr = match target.address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0))
-        .await
-        .map_err(Cause::Io)?;
+    let source = SocketAddr::new(any, options.source_port);
+    let socket = Socket::new(Domain::for_address(source), Type::DGRAM.nonblocking(), None)?;
+    socket.set_reuse_address(options.source_port != 0)?;
+    if let Some(interface) = &options.interface {
+        socket.bind_device(Some(interface.as_bytes()))?;
+    }
+    socket.bind(&source.into())?;
+    UdpSocket::from_std(socket.into())
+}
+
+/// Sends `request` until `judge` returns a result for one of the replies.
+pub(super) async fn exchange(
+    target: &Target,
+    options: &Options,
+    request: &[u8],
+    mut judge: impl FnMut(&[u8]) -> Option<Result<(), Cause>>,
+) -> Result<(), Cause> {
+    let socket = bind(target, options).map_err(Cause::Io)?;
     // A connected socket ignores other senders and reports a closed port immediately.
     socket
         .connect(target.socket_address())

@@ -73,7 +73,7 @@ pub(super) async fn over_udp(
             Some(Err(Cause::Response(cause)))
         }
     };
-    let outcome = datagram::exchange(target, &query.bytes, judge).await;
+    let outcome = datagram::exchange(target, options, &query.bytes, judge).await;
     outcome.map_err(|cause| QUERY.failed(cause))
 }
 

@@ -45,7 +45,7 @@ pub(super) async fn over_udp(
             outcome => outcome.map(drop),
         })
     };
-    let outcome = datagram::exchange(target, &request, judge).await;
+    let outcome = datagram::exchange(target, options, &request, judge).await;
     outcome.map_err(|cause| step.failed(cause))
 }
 

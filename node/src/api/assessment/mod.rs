@@ -5,6 +5,7 @@
 //! fixed number of times for each verdict.
 
 mod addresses;
+mod evidence;
 #[cfg(test)]
 mod tests;
 
@@ -45,6 +46,8 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
         problems.check_services(status, NO_PART);
         problems.check_servers(status, NO_PART);
         problems.check_server_hosts(status);
+        problems.check_evidence(status, NO_PART);
+        problems.check_paths_of_parts(status);
     } else if !status.heard_active.is_empty() {
         let (own, active) = (&status.answered_by, &status.heard_active);
         let text = format!(
@@ -78,6 +81,7 @@ pub(super) fn assess_part(status: &GetStatusResponse, part: &str) -> Option<Asse
     let mut problems = Problems::default();
     problems.check_services(status, part);
     problems.check_servers(status, part);
+    problems.check_evidence(status, part);
     let all_well = problems
         .0
         .is_empty()
@@ -114,7 +118,10 @@ impl Problems {
             let name = &atm.name;
             let mut add = |kind, subject, text| self.add(kind, name, subject, text);
             if !atm.reachable {
-                let text = format!("{name} cannot be reached");
+                let text = match atm.is_heard {
+                    true => format!("{name} runs, but cannot be reached: {}", open_port(atm)),
+                    false => format!("{name} cannot be reached"),
+                };
                 add(Kind::AtmUnreachable, "", text);
                 continue;
             }
@@ -203,6 +210,7 @@ impl Problems {
             let name = &atm.name;
             let text = match atm.reachable {
                 true => format!("{name} has no vote yet, and may lack the latest changes"),
+                false if atm.is_heard => format!("{name} has no vote: {}", open_port(atm)),
                 false => format!(
                     "{name} has no vote, and cannot take over from {active}: start its atmd"
                 ),
@@ -328,6 +336,7 @@ const fn level(kind: Kind) -> Level {
         | Kind::NoFitAtm
         | Kind::NoServer
         | Kind::VipConflict
+        | Kind::ClientsFail
         | Kind::NoHolder => Level::Critical,
         Kind::Unspecified
         | Kind::AtmUnreachable
@@ -350,8 +359,15 @@ const fn level(kind: Kind) -> Level {
         | Kind::NotAnnounced
         | Kind::LastHolder
         | Kind::Stuck
+        | Kind::Unverified
         | Kind::Notice => Level::Warning,
     }
+}
+
+/// Returns the remedy for an ATM that runs, but cannot be reached.
+fn open_port(atm: &AtmStatus) -> String {
+    let port = atm.address.rsplit(':').next().unwrap_or_default();
+    format!("allow TCP port {port} between the ATMs in their firewalls")
 }
 
 fn voters(status: &GetStatusResponse) -> impl Iterator<Item = &AtmStatus> {

@@ -506,3 +506,75 @@ fn a_move_or_a_barrier_is_stuck_after_ten_seconds() {
         web(status).homes.get_or_insert_default().unconfirmed_ms = 10_000;
     });
 }
+
+fn evidence(state: v1::evidence::State, change: impl FnOnce(&mut v1::Evidence)) -> v1::Evidence {
+    let mut evidence = v1::Evidence {
+        state: state.into(),
+        port: 80,
+        atm: "atm2".into(),
+        ..Default::default()
+    };
+    change(&mut evidence);
+    evidence
+}
+
+fn ends_at_server(evidence: &mut v1::Evidence) {
+    evidence.failure = "no reply".into();
+    (evidence.forwarder, evidence.server) = ("atm1".into(), "serv1".into());
+}
+
+#[test]
+fn ok_needs_evidence_for_every_service() {
+    use v1::evidence::State;
+    for (state, level) in [
+        (State::Handshake, Level::Ok),
+        (State::Probe, Level::Ok),
+        (State::Accepted, Level::Ok),
+        (State::Pending, Level::Warning),
+        (State::NoProbe, Level::Warning),
+        (State::ProbeFails, Level::Warning),
+        (State::ClientsFail, Level::Critical),
+    ] {
+        let mut status = sound();
+        web(&mut status).evidence = Some(evidence(state, |_| {}));
+        assert_eq!(assess(&status, &[]).level(), level, "{state:?}");
+    }
+}
+
+#[test]
+fn a_tenant_whose_service_drops_probes_does_not_concern_the_operator() {
+    use v1::evidence::State;
+    let mut status = sound();
+    status.virtual_hosts[0].part = "k8s".into();
+    web(&mut status).evidence = Some(evidence(State::ClientsFail, ends_at_server));
+    assert_eq!(
+        assess_part(&status, "k8s").unwrap().level(),
+        Level::Critical
+    );
+    // Nothing shows yet that the servers' hosts work.
+    assert_eq!(assess(&status, &[]).level(), Level::Warning);
+    let mut other = web(&mut status).clone();
+    (other.name, other.evidence) = ("shop".into(), Some(evidence(State::Probe, |_| {})));
+    status.virtual_hosts[0].services.push(other);
+    assert_eq!(assess(&status, &[]).level(), Level::Ok);
+    web(&mut status)
+        .evidence
+        .as_mut()
+        .unwrap()
+        .forwarder
+        .clear();
+    assert_eq!(assess(&status, &[]).level(), Level::Warning);
+}
+
+#[test]
+fn an_atm_that_is_heard_is_not_told_to_start() {
+    let mut status = sound();
+    status.atms.pop();
+    let backup = &mut status.atms[1];
+    (backup.reachable, backup.without_vote, backup.is_heard) = (false, true, true);
+    let summary = assess(&status, &[]).summary;
+    assert!(
+        summary.contains("allow TCP port 7410") && !summary.contains("start"),
+        "{summary}"
+    );
+}

@@ -238,11 +238,17 @@ impl Scrape {
         let left = api.node.forwarding_left();
         self.add_time("atm_node_lease_remaining_seconds", &[], left);
         for it in &status.addresses {
-            let serves = it
-                .address
-                .parse()
-                .is_ok_and(|at| api.node.serving().status(at).has_role());
-            self.add("atm_address_served", &[("address", &it.address)], serves);
+            let Ok(address) = it.address.parse() else {
+                continue;
+            };
+            let labels: Labels<'_> = &[("address", &it.address)];
+            self.add(
+                "atm_address_served",
+                labels,
+                api.node.serving().status(address).has_role(),
+            );
+            let outages = api.status.evidence.outage_total(address);
+            self.add_time("atm_address_outage_seconds_total", labels, outages);
         }
     }
 

@@ -13,6 +13,7 @@ use super::super::part::{AddressRange, Part, ServerNetwork};
 use super::super::placement::Active;
 use super::super::places::PartSpans;
 use super::super::values::{self, ValueError};
+use super::super::verify::Verify;
 use super::{Checker, NameKind};
 
 impl<'a> Checker<'a> {
@@ -24,6 +25,7 @@ impl<'a> Checker<'a> {
         let mut part = Part {
             announce: self.reader.choice("announce=", &options, &Announce::NAMES),
             active: self.reader.choice("active=", &options, &Active::NAMES),
+            verify: self.reader.choice("verify=", &options, &Verify::NAMES),
             checks: self.check_settings("", &singles, &options),
             ..Part::named(name.map_or("", |word| word.text))
         };

@@ -15,6 +15,7 @@ use super::super::placement::Active;
 use super::super::places::VirtualHostSpans;
 use super::super::types::{HostAddr, VirtualHost};
 use super::super::values::{self, ValueError};
+use super::super::verify::Verify;
 use super::{Checker, no_host};
 
 impl<'a> Checker<'a> {
@@ -32,6 +33,7 @@ impl<'a> Checker<'a> {
             silent: self.reader.silent(&options),
             announce: self.reader.choice("announce=", &options, &Announce::NAMES),
             active: self.reader.choice("active=", &options, &Active::NAMES),
+            verify: self.reader.choice("verify=", &options, &Verify::NAMES),
             prefer: self
                 .reader
                 .value(&options, "prefer=", atm_names)

@@ -263,6 +263,7 @@ prop_compose! {
                 silent: named,
                 active: crate::Active::One,
                 prefer: Vec::new(),
+                verify: crate::Verify::NAMES[h % 3].1,
                 notify: Vec::new(),
                 tracks: Vec::new(),
                 announce: if floats { crate::Announce::Bgp } else { crate::Announce::Arp },

@@ -258,7 +258,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         atm-ordered key-revoked clients-forgotten config-confirmed config-reverted \
         role-changed writer-changed track-down track-up route-announced route-withdrawn \
         token-created token-revoked token-used bgp-down bgp-up addresses-moved lease-revoked \
-        drill";
+        drill outage";
     let mut texts = texts.split(' ');
     let mut note = |kind| Control::Note {
         at_ms: 5_000,

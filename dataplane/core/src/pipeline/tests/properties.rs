@@ -343,6 +343,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 | Verdict::TimeExceeded
                 | Verdict::Reset
                 | Verdict::Relayed
+                | Verdict::Probe
                 | Verdict::Host => None,
             })
             .sum();

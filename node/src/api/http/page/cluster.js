@@ -1,6 +1,6 @@
 // Judges the parts of the cluster. A condition is a label, a colour and an optional reason.
 
-import { endpoint, formatRate, listSome, sum } from "./elements.js";
+import { endpoint, formatDuration, formatRate, listSome, sum } from "./elements.js";
 import { isStale, state } from "./session.js";
 
 export const LEVEL_TONES = { ok: "good", warning: "warn", critical: "bad", unknown: "plain" };
@@ -90,6 +90,16 @@ export function describePlace({ place, floating, atms }) {
   if (atms.length === 0 || (floating && !floating.holder)) return "";
   const where = `on ${listSome(atms)}${place.moving_to ? `, moving to ${place.moving_to}` : ""}`;
   return floating ? `floating, ${where}` : !place.leader_owned && where;
+}
+
+/** Says how it is known that clients are served, and how old the oldest such evidence is. */
+export function describeEvidence(all) {
+  const names = { handshake: "client", probe: "probe" };
+  if (all.length === 0 || isStale()) return "";
+  if (!all.every((evidence) => names[evidence?.state])) return "unverified";
+  const oldest = all.reduce((a, b) => (b.age_ms > a.age_ms ? b : a));
+  const age = formatDuration(Math.max(oldest.age_ms, 1000));
+  return `verified by a ${names[oldest.state]} ${age} ago`;
 }
 
 /** Returns false if the rates are too old to be shown. */

@@ -1,8 +1,8 @@
 // The overview: the assessment, the map of the traffic, the plots and the last failover.
 
 import {
-  LEVEL_TONES, addressesOf, cluster, condition, describePlace, hasRates, isProblem, judgeAtm,
-  leaseHolder, perSecond,
+  LEVEL_TONES, addressesOf, cluster, condition, describeEvidence, describePlace, hasRates,
+  isProblem, judgeAtm, leaseHolder, perSecond,
 } from "./cluster.js";
 import { askSwitchover, successors } from "./dialogs.js";
 import {
@@ -107,7 +107,9 @@ function renderMap() {
   };
   const vipNodes = group(vips, VIP_BOXES_MAX, "services", "VIP", (vip) => {
     const uses = listSome(vip.services.map(({ name }) => name));
-    const details = [vip.host !== vip.name && vip.host, uses, describePlace(vip)];
+    const evidence = [...vip.services.map((it) => it.evidence), ...vip.floating?.evidence ?? []];
+    const details =
+      [vip.host !== vip.name && vip.host, uses, describePlace(vip), describeEvidence(evidence)];
     return { ...vip, id: `vip-${vip.host}-${vip.name}`, details };
   });
   const atmNodes = atms.map((atm) => ({
@@ -245,7 +247,7 @@ function byteSeries() {
 const FORWARDED = ["transmit", "deliver", "relayed", "held-released"];
 const REPLIED = ["replied", "reset", "fragmentation-needed", "time-exceeded"];
 // These frames are also counted under another verdict, or belong to the host.
-const NOT_PLOTTED = ["offloaded", "bypassed", "held", "host"];
+const NOT_PLOTTED = ["offloaded", "bypassed", "held", "host", "probe"];
 
 /** Returns a series for served frames, and one for each of the commonest reasons for a drop. */
 function verdictSeries() {

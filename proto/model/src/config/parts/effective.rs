@@ -146,6 +146,7 @@ fn virtual_host(
         is_floating: false,
         announce: block.announce,
         active: block.active,
+        verify: block.verify,
         addresses: host.addresses.clone(),
         devices: devices.collect(),
         services: unchanged.unwrap_or_else(|| services.collect()),

@@ -543,6 +543,20 @@ pub(super) const fn announce(by_bgp: bool, is_anycast: bool) -> Announce {
     }
 }
 
+pub(super) fn verify_to_form(verify: conf::Verify) -> i32 {
+    i32::from(match verify {
+        conf::Verify::All => store::Verify::Unspecified,
+        conf::Verify::Possible => store::Verify::Possible,
+        conf::Verify::None => store::Verify::None,
+    })
+}
+
+pub(super) fn verify_from_form(form: i32) -> Result<conf::Verify, MalformedRecord> {
+    let mut all = conf::Verify::NAMES.into_iter().map(|(_, verify)| verify);
+    all.find(|it| verify_to_form(*it) == form)
+        .ok_or(MalformedRecord::Field("verify"))
+}
+
 impl Stored for VirtualHost {
     type Form = store::VirtualHost;
 
@@ -555,6 +569,7 @@ impl Stored for VirtualHost {
             announce_overrides,
             active,
             prefer,
+            verify,
             notify,
             tracks,
             addresses,
@@ -588,6 +603,7 @@ impl Stored for VirtualHost {
             announce_overrides: overrides.collect(),
             is_active_on_all: *active == Active::All,
             prefer: prefer.clone(),
+            verify: verify_to_form(*verify),
             notify: forms(notify),
             tracks: forms(tracks),
             is_floating: *is_floating,
@@ -618,6 +634,7 @@ impl Stored for VirtualHost {
                 Active::One
             },
             prefer: form.prefer,
+            verify: verify_from_form(form.verify)?,
             notify: from_forms(form.notify)?,
             tracks: from_forms(form.tracks)?,
             is_floating: form.is_floating,

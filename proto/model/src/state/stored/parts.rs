@@ -37,6 +37,7 @@ impl Stored for Part {
             announces_by_bgp: self.announce.uses_bgp(),
             is_anycast: self.announce == Announce::Anycast,
             is_active_on_all: self.active == Active::All,
+            verify: super::config::verify_to_form(self.verify),
             addresses: ranges.collect(),
             server_networks: networks.collect(),
             num_services: self.num_services,
@@ -68,6 +69,7 @@ impl Stored for Part {
             } else {
                 Active::One
             },
+            verify: super::config::verify_from_form(form.verify)?,
             addresses: ranges.collect::<Result<_, MalformedRecord>>()?,
             server_networks: networks.collect::<Result<_, MalformedRecord>>()?,
             num_services: form.num_services,

@@ -1,0 +1,63 @@
+//! Renders the evidence that clients are served.
+
+use proto::admin::v1;
+use proto::admin::v1::evidence::State;
+
+use super::format_age;
+use crate::table::{Cell, Column, Table, Tone};
+
+/// Returns a row for each service and each probed port of a floating address, problems first.
+pub(super) fn table(status: &v1::GetStatusResponse) -> Table<4> {
+    let mut rows = Vec::new();
+    for host in &status.virtual_hosts {
+        for service in &host.services {
+            let protocol = service.protocol.as_str();
+            rows.extend(
+                service
+                    .evidence
+                    .iter()
+                    .map(|it| (&service.vip, protocol, it)),
+            );
+        }
+        for floating in &host.floating {
+            rows.extend(
+                floating
+                    .evidence
+                    .iter()
+                    .map(|it| (&floating.address, "tcp", it)),
+            );
+        }
+    }
+    rows.sort_by_key(|(.., it)| matches!(it.state(), State::Handshake | State::Probe));
+    let mut table = Table::new([
+        Column::Left("ADDRESS"),
+        Column::Left("PORT"),
+        Column::Left("EVIDENCE"),
+        Column::Right("AGE"),
+    ]);
+    for (address, protocol, evidence) in rows {
+        let port = match evidence.port {
+            0 => "-".to_owned(),
+            port => format!("{protocol}:{port}"),
+        };
+        let age = match evidence.atm.as_str() {
+            "" => "-".to_owned(),
+            _ => format_age(evidence.age_ms),
+        };
+        table.push([address.into(), port.into(), describe(evidence), age.into()]);
+    }
+    table
+}
+
+fn describe(evidence: &v1::Evidence) -> Cell {
+    let atm = &evidence.atm;
+    match evidence.state() {
+        State::Handshake => Cell::new(format!("a client's handshake through {atm}"), Tone::Good),
+        State::Probe => Cell::new(format!("a probe from {atm}"), Tone::Good),
+        State::Accepted => Cell::new("none, which verify= accepts", Tone::Plain),
+        State::Unspecified | State::Pending => Cell::new("none yet", Tone::Warning),
+        State::NoProbe => Cell::new("none: no probe is possible", Tone::Warning),
+        State::ProbeFails => Cell::new(format!("the probes from {atm} fail"), Tone::Warning),
+        State::ClientsFail => Cell::new("no client completes a handshake", Tone::Bad),
+    }
+}

@@ -1,0 +1,113 @@
+//! Tests of the probes that other ATMs send, and of the record of handshakes.
+
+use super::nat::{FULL, SERVER, SERVER_MAC, SOURCE, nat_table, onward};
+use super::*;
+use crate::testing::RST;
+use crate::{Activity, Event, PROBE_PORT};
+
+const BACKUP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 11);
+
+/// Returns an active ATM whose service at port `QUORUM` has two servers and excludes the backup.
+fn rig() -> Rig {
+    let (mut rig, mut table) = (nat::rig(), nat_table());
+    table.applied_index += 1;
+    table.atms.push(BACKUP.into());
+    table.services[0] = VirtualService {
+        allow: vec!["192.0.2.0/24".parse().unwrap()],
+        ..virtual_service(1, VIP, Protocol::Tcp, QUORUM, &[(0, 1), (1, 1)])
+    };
+    rig.install(table);
+    rig.sent();
+    rig
+}
+
+fn probe(port: u16, flags: u8) -> Packet {
+    Packet::tcp((BACKUP, PROBE_PORT), (VIP, port), flags, b"")
+}
+
+fn activity(rig: &Rig, service: u16) -> Activity {
+    let all = rig.forwarder.activity();
+    all.get(&VirtualServiceId(service))
+        .copied()
+        .unwrap_or_default()
+}
+
+#[test]
+fn probes_visit_the_servers_in_turn_and_leave_no_connection() {
+    let mut rig = rig();
+    for server in [0, 1, 0] {
+        for (flags, frames) in [(SYN, 1), (ACK, 0), (RST, 1)] {
+            assert_eq!(rig.packet(&probe(QUORUM, flags)), Verdict::Probe);
+            let receivers = Vec::from_iter(rig.sent().iter().map(|frame| frame[..6].to_vec()));
+            assert_eq!(receivers, vec![SERVER_MACS[server].0.to_vec(); frames]);
+        }
+    }
+    assert_eq!(rig.forwarder.connections(), 0);
+    assert_eq!(rig.forwarder.counters().event(Event::ConnectionOpened), 0);
+    assert!(rig.forwarder.counters().traffic().is_empty());
+    assert_eq!(activity(&rig, 1).handshake_at, None);
+}
+
+#[test]
+fn only_an_atm_can_send_a_probe() {
+    let stranger = Packet::tcp((SERVERS[0], PROBE_PORT), (VIP, QUORUM), SYN, b"");
+    assert_eq!(rig().packet(&stranger), drop(DropReason::ClientNotAllowed));
+}
+
+#[test]
+fn a_nat_server_replies_to_a_probe_through_the_atm() {
+    for (port, source) in [(NAT, VIP), (FULL, SOURCE)] {
+        let mut rig = rig();
+        assert_eq!(rig.packet(&probe(port, SYN)), Verdict::Probe);
+        let request = Packet::tcp((source, PROBE_PORT), (SERVER, port), SYN, b"");
+        assert_eq!(rig.sent(), [onward(request, SERVER_MAC)]);
+        let reply = nat::from_server((source, PROBE_PORT), port, SYN | ACK, b"");
+        assert_eq!(rig.packet(&reply), Verdict::Probe);
+        let translated = Packet::tcp((VIP, port), (BACKUP, PROBE_PORT), SYN | ACK, b"");
+        assert_eq!(rig.sent(), [onward(translated, ROUTER)]);
+    }
+}
+
+#[test]
+fn two_probes_to_a_nat_server_get_different_ports() {
+    let mut rig = rig();
+    for port in [PROBE_PORT, PROBE_PORT - 1] {
+        assert_eq!(rig.packet(&probe(NAT, SYN)), Verdict::Probe);
+        let request = Packet::tcp((VIP, port), (SERVER, NAT), SYN, b"");
+        assert_eq!(rig.sent(), [onward(request, SERVER_MAC)]);
+    }
+}
+
+#[test]
+fn a_flood_of_forged_probes_is_limited() {
+    let mut rig = rig();
+    for _ in 0..1000 {
+        assert_eq!(rig.packet(&probe(QUORUM, SYN)), Verdict::Probe);
+    }
+    assert_eq!(rig.sent().len(), 100);
+}
+
+#[test]
+fn the_drop_of_a_probe_is_on_record() {
+    let mut rig = rig();
+    assert_eq!(rig.packet(&probe(EMPTY, SYN)), Verdict::Probe);
+    let arrival = activity(&rig, 6).probe.unwrap();
+    assert_eq!(arrival.dropped, Some(DropReason::NoServer));
+}
+
+#[test]
+fn clients_fail_if_they_retransmit_and_none_completes_a_handshake() {
+    let mut rig = rig();
+    let begun = rig.now;
+    for (seconds, is_failing) in [(0, false), (1, false), (3, false), (7, true)] {
+        rig.now = begun + SECOND * seconds;
+        assert_eq!(rig.packet(&tcp(9, DIRECT, SYN, b"")), Verdict::Transmit);
+        let since = activity(&rig, 4).failing_since(rig.now);
+        assert_eq!(since, is_failing.then_some(begun + SECOND));
+    }
+    assert_eq!(activity(&rig, 4).failing_since(rig.now + SECOND * 10), None);
+    let last = blind::numbered(tcp(9, DIRECT, ACK, b""), 4, 0x0102_0305);
+    assert_eq!(rig.packet(&last), Verdict::Transmit);
+    assert_eq!(activity(&rig, 4).handshake_at, Some(rig.now));
+    assert_eq!(activity(&rig, 4).failing_since(rig.now), None);
+}

@@ -1,0 +1,279 @@
+//! Collects the evidence that clients are served (P13, ADR-0046).
+//!
+//! Each ATM probes the addresses that it does not hold, and watches the handshakes at those that it
+//! does. Its health reports carry the results to the active ATM.
+//!
+//! Invariant: only the status and the record of outages use the evidence. It takes no server out of
+//! rotation, and moves no address.
+
+mod outages;
+mod plan;
+mod probe;
+mod schedule;
+mod task;
+mod verdict;
+mod wire;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conf::Verify;
+use dataplane_core::{Activity, Verdict};
+use model::Instant;
+use model::ids::VirtualServiceId;
+use model::state::State;
+use parking_lot::Mutex;
+use proto::admin::v1::{self, evidence};
+use proto::peer::v1::EndpointObservation;
+use tokio::sync::Notify;
+
+use crate::cluster::Node;
+use plan::Plan;
+use schedule::Schedule;
+pub(crate) use task::run;
+
+/// The time for which an ATM's report counts. The next one is due after 2 s.
+const REPORT_VALIDITY: Duration = Duration::from_secs(10);
+
+/// An address and port at which clients are served.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Endpoint {
+    address: IpAddr,
+    kind: Kind,
+    /// 0 for a floating address as a whole.
+    port: u16,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Tcp,
+    Udp,
+    /// A TCP port of a program on a floating address.
+    Floating,
+}
+
+/// One ATM's knowledge of an endpoint.
+#[derive(Clone, Debug, Default)]
+struct Observation {
+    /// The time of its latest probe that has passed.
+    passed: Option<Instant>,
+    failure: Option<Failure>,
+    /// The time of the latest handshake that a client has completed through it.
+    handshake: Option<Instant>,
+    /// See [`Activity::failing_since`].
+    clients_failing: Option<Instant>,
+    arrival: Option<Arrival>,
+}
+
+/// A series of failed probes.
+#[derive(Clone, Debug)]
+struct Failure {
+    since: Instant,
+    why: String,
+}
+
+/// The latest probe that has reached an ATM's dataplane.
+#[derive(Clone, Debug)]
+struct Arrival {
+    at: Instant,
+    server: String,
+    /// The name of the verdict if the probe was dropped, and otherwise empty.
+    dropped: String,
+}
+
+type Observations = BTreeMap<Endpoint, Observation>;
+
+/// A shared handle to this ATM's evidence, and to that which the others have reported.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Evidence {
+    /// Locked after the replicated state, if both are needed.
+    shared: Arc<Mutex<Shared>>,
+    /// Wakes the health report.
+    has_news: Arc<Notify>,
+    /// Wakes the record of outages.
+    changed: Arc<Notify>,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// False on a host that cannot probe, which then has no evidence and needs none.
+    is_enabled: bool,
+    plan: Arc<Plan>,
+    schedule: Schedule,
+    activity: BTreeMap<VirtualServiceId, Activity>,
+    /// The latest report of each other ATM, with the time of its arrival.
+    reports: BTreeMap<String, (Instant, Observations)>,
+    /// The time for which each address was not served, if this ATM was active at the end.
+    outages: BTreeMap<IpAddr, Duration>,
+}
+
+impl Evidence {
+    /// Takes the dataplane's latest record of handshakes and probes.
+    pub(super) fn set_activity(&self, activity: BTreeMap<VirtualServiceId, Activity>) {
+        self.shared.lock().activity = activity;
+    }
+
+    /// Waits until there is a result that the active ATM should learn of at once. Cancel-safe.
+    pub(super) async fn news(&self) {
+        self.has_news.notified().await;
+    }
+
+    /// Returns this ATM's observations, for its health report.
+    pub(super) fn report(&self, node: &Node) -> Vec<EndpointObservation> {
+        let now = node.clock.now();
+        let own = node.read(|state| self.shared.lock().own(state, now));
+        own.into_iter()
+            .map(|(at, seen)| wire::encode(at, seen, now))
+            .collect()
+    }
+
+    /// Replaces the observations of another ATM.
+    pub(super) fn receive(&self, atm: String, report: Vec<EndpointObservation>, now: Instant) {
+        let observations = report
+            .into_iter()
+            .filter_map(|it| wire::decode(it, now))
+            .collect();
+        let reports = &mut self.shared.lock().reports;
+        reports.retain(|_, (at, _)| now < *at + REPORT_VALIDITY);
+        reports.insert(atm, (now, observations));
+    }
+
+    /// Returns the total length of the outages of `address` that this process has recorded.
+    pub(crate) fn outage_total(&self, address: IpAddr) -> Duration {
+        self.shared
+            .lock()
+            .outages
+            .get(&address)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// Adds the evidence to the services and floating addresses in the active ATM's `status`.
+    pub(crate) fn describe(&self, status: &mut v1::GetStatusResponse, state: &State, now: Instant) {
+        // The task's plan may lag behind `state`, and would then lack a new service.
+        let plan = Plan::new(state);
+        let shared = self.shared.lock();
+        let Some(name) = status.active.as_deref().filter(|_| shared.is_enabled) else {
+            return;
+        };
+        let own = shared.own(state, now);
+        let view = shared.view((name, &own), now);
+        let mut of_services = BTreeMap::new();
+        for (id, planned) in plan.services.iter().filter(|(_, it)| it.has_server) {
+            let mut found = view.judge(planned.endpoint, planned.verify);
+            if planned.method.is_none() && found.state() == evidence::State::Pending {
+                found.set_state(match planned.verify {
+                    Verify::All => evidence::State::NoProbe,
+                    Verify::Possible | Verify::None => evidence::State::Accepted,
+                });
+            }
+            let entry = state.services().get(id);
+            of_services.extend(entry.map(|it| ((it.vip.to_string(), it.name.clone()), found)));
+        }
+        for host in &mut status.virtual_hosts {
+            for service in &mut host.services {
+                service.evidence = of_services.remove(&(service.vip.clone(), service.name.clone()));
+            }
+            for floating in &mut host.floating {
+                let planned = floating
+                    .address
+                    .parse()
+                    .ok()
+                    .and_then(|it| plan.floating.get_key_value(&it));
+                if let Some((address, planned)) = planned {
+                    let endpoints = view.floating_endpoints(*address).into_iter();
+                    floating.evidence =
+                        endpoints.map(|it| view.judge(it, planned.verify)).collect();
+                }
+            }
+        }
+    }
+}
+
+impl Shared {
+    /// Returns this ATM's own observations.
+    fn own(&self, state: &State, now: Instant) -> Observations {
+        let mut own: Observations = self.schedule.results(now).collect();
+        for (id, activity) in &self.activity {
+            let Some(planned) = self.plan.services.get(id) else {
+                continue;
+            };
+            let seen = own.entry(planned.endpoint).or_default();
+            seen.handshake = activity.handshake_at;
+            seen.clients_failing = activity.failing_since(now);
+            seen.arrival = activity.probe.map(|probe| {
+                let server = probe.server.and_then(|id| state.servers().get(&id));
+                Arrival {
+                    at: probe.at,
+                    server: server.map(|it| it.name.clone()).unwrap_or_default(),
+                    dropped: probe
+                        .dropped
+                        .map_or("", |it| Verdict::Drop(it).name())
+                        .to_owned(),
+                }
+            });
+        }
+        own
+    }
+
+    /// Combines this ATM's name and observations with the recent reports.
+    fn view<'a>(&'a self, own: (&'a str, &'a Observations), now: Instant) -> View<'a> {
+        let reports = self
+            .reports
+            .iter()
+            .filter(|(_, (at, _))| now < *at + REPORT_VALIDITY);
+        let reports = reports.map(|(atm, (_, observations))| (atm.as_str(), observations));
+        let atms = Vec::from_iter(reports.chain([own]));
+        let endpoints = atms.iter().map(|(_, it)| it.len()).max().unwrap_or(0);
+        View {
+            fresh_for: schedule::fresh_for(endpoints),
+            atms,
+            now,
+        }
+    }
+}
+
+/// The observations of all ATMs at one time.
+struct View<'a> {
+    atms: Vec<(&'a str, &'a Observations)>,
+    fresh_for: Duration,
+    now: Instant,
+}
+
+impl View<'_> {
+    fn observations(&self, endpoint: Endpoint) -> Vec<(&str, &Observation)> {
+        let atms = self.atms.iter();
+        atms.filter_map(|(atm, all)| Some((*atm, all.get(&endpoint)?)))
+            .collect()
+    }
+
+    fn judge(&self, endpoint: Endpoint, verify: Verify) -> v1::Evidence {
+        let mut found = verdict::judge(&self.observations(endpoint), self.fresh_for, self.now);
+        if verify == Verify::None && found.state() != evidence::State::Handshake {
+            found = v1::Evidence::default();
+            found.set_state(evidence::State::Accepted);
+        }
+        found.port = endpoint.port.into();
+        found
+    }
+
+    /// Returns the endpoints of a floating address that any ATM probes, or else the address itself.
+    fn floating_endpoints(&self, address: IpAddr) -> BTreeSet<Endpoint> {
+        let at = |port| Endpoint {
+            address,
+            kind: Kind::Floating,
+            port,
+        };
+        let probed = self
+            .atms
+            .iter()
+            .flat_map(|(_, all)| all.range(at(0)..=at(u16::MAX)));
+        let mut endpoints: BTreeSet<Endpoint> = probed.map(|(endpoint, _)| *endpoint).collect();
+        if endpoints.is_empty() {
+            endpoints.insert(at(0));
+        }
+        endpoints
+    }
+}

@@ -1,0 +1,109 @@
+//! Sends one probe, from this host's kernel as any client would.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use conf::Protocol;
+use dataplane_core::PROBE_PORT;
+use tokio::time::timeout;
+
+use super::plan::Method;
+use super::{Endpoint, Kind};
+use crate::forwarding::dataplane::Dataplane;
+use crate::health::check::agent_target;
+use crate::health::ping::Pinger;
+use crate::host::half_open::handshake;
+use crate::host::{self, Host};
+
+/// The timeout of one probe. It ends before the kernel would retransmit the SYN (RFC 6298 §2.1).
+const TIMEOUT: Duration = Duration::from_millis(900);
+
+/// The time to wait for a neighbour's reply. It is short enough for a single request.
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(250);
+
+const NO_REPLY: &str = "no reply";
+
+/// The way in which a probe leaves this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Egress {
+    /// By the kernel's routes.
+    Routed,
+    /// Through the address's interface. That works without a route to the address's network, and
+    /// bypasses this ATM's own dataplane for an ECMP address.
+    Bound,
+}
+
+#[derive(Clone)]
+pub(super) struct Sender {
+    pub(super) dataplane: Arc<Dataplane>,
+    pub(super) pinger: Pinger,
+    pub(super) host: Arc<dyn Host>,
+}
+
+impl Sender {
+    /// Probes `endpoint` once. The error is the cause of the failure, for operators.
+    pub(super) async fn probe(
+        &self,
+        endpoint: Endpoint,
+        method: &Method,
+        egress: Egress,
+    ) -> Result<(), String> {
+        let Endpoint {
+            address,
+            kind,
+            port,
+        } = endpoint;
+        let interface = match egress {
+            Egress::Routed => None,
+            Egress::Bound => {
+                let found = self.dataplane.interface_towards(address).await;
+                Some(found.ok_or("no route to the address")?)
+            }
+        };
+        let may_refuse = match method {
+            Method::Syn { may_refuse } => *may_refuse,
+            Method::Address => {
+                let replies = match interface {
+                    Some(interface) => self.resolves(address, interface.to_owned()).await,
+                    None => self.pinger.ping(address, TIMEOUT).await.is_ok(),
+                };
+                return replies.then_some(()).ok_or_else(|| NO_REPLY.to_owned());
+            }
+            Method::Check(agent, options) => {
+                let mut options = agents::Options::clone(options);
+                (options.source_port, options.interface) =
+                    (PROBE_PORT, interface.map(str::to_owned));
+                let target = agent_target(address, port, Protocol::Udp);
+                let result = agents::check_within(*agent, &target, &options, TIMEOUT).await;
+                return result.map_err(|failure| failure.to_string());
+            }
+        };
+        let from = if kind == Kind::Floating {
+            0
+        } else {
+            PROBE_PORT
+        };
+        match timeout(
+            TIMEOUT,
+            handshake(SocketAddr::new(address, port), from, interface),
+        )
+        .await
+        {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused && may_refuse => {
+                Ok(())
+            }
+            Ok(Err(error)) => Err(error.kind().to_string()),
+            Err(_) => Err(NO_REPLY.to_owned()),
+        }
+    }
+
+    /// Returns true if a host on `interface` replies to ARP or neighbour discovery for `address`.
+    async fn resolves(&self, address: IpAddr, interface: String) -> bool {
+        let asking = Arc::clone(&self.host);
+        let ask = move || asking.who_has(&interface, address, RESOLVE_TIMEOUT);
+        matches!(host::blocking(&*self.host, ask).await, Ok(Ok(Some(_))))
+    }
+}

@@ -1,0 +1,301 @@
+//! Decides when each endpoint is probed, and keeps the results. This module does no IO.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use model::Instant;
+use model::ids::Epoch;
+
+use super::probe::Egress;
+use super::{Endpoint, Failure, Observation};
+
+/// The interval between the probes of an endpoint that works, and of one that does not.
+const INTERVAL: Duration = Duration::from_secs(5);
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The number of failed probes in a row that are reported. At a loss of 1 % on each link, that
+/// happens to about one probe in 5,000.
+const FAILURES_MIN: u32 = 3;
+
+/// The shortest time between two probes. It stretches [`INTERVAL`] above 50 endpoints.
+const SPACING: Duration = Duration::from_millis(100);
+
+/// Replaces [`SPACING`] before an endpoint's first probe, for which the status waits.
+const FIRST_SPACING: Duration = Duration::from_millis(10);
+
+/// Returns the time for which evidence counts in a cluster with `endpoints` endpoints.
+pub(super) fn fresh_for(endpoints: usize) -> Duration {
+    let round = SPACING.saturating_mul(u32::try_from(endpoints).unwrap_or(u32::MAX));
+    round.max(INTERVAL).saturating_mul(3)
+}
+
+/// The ATM that serves an endpoint's address, as far as it matters for the probes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Holder {
+    /// This ATM or none, so there is nothing to probe.
+    NoOther,
+    Other(Epoch),
+    /// All ATMs, behind ECMP.
+    All,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    entries: BTreeMap<Endpoint, Entry>,
+    /// The endpoints that wait for their next probe, each with its due time.
+    queue: BTreeSet<(Instant, Endpoint)>,
+    /// Like `queue`, for the endpoints whose failures are not reported yet. These go first, because
+    /// `queue` is always overdue in a large cluster.
+    retries: BTreeSet<(Instant, Endpoint)>,
+    last_sent: Instant,
+}
+
+#[derive(Debug)]
+struct Entry {
+    holder: Holder,
+    egress: Egress,
+    passed: Option<Instant>,
+    /// The failures since `passed`, and their number.
+    failure: Option<(Failure, u32)>,
+    is_in_flight: bool,
+}
+
+/// A probe that is in flight.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Attempt {
+    pub(super) endpoint: Endpoint,
+    pub(super) egress: Egress,
+    holder: Holder,
+    sent: Instant,
+}
+
+impl Schedule {
+    /// Sets the endpoints. One that is new or has a new holder is probed at once. Its last success
+    /// still counts, so that a failover alone causes no warning.
+    pub(super) fn follow(&mut self, endpoints: &BTreeMap<Endpoint, Holder>, now: Instant) {
+        self.entries.retain(|it, _| endpoints.contains_key(it));
+        let is_unchanged =
+            |it: &Endpoint| self.entries.get(it).map(|it| &it.holder) == endpoints.get(it);
+        for queue in [&mut self.queue, &mut self.retries] {
+            queue.retain(|(_, it)| endpoints.contains_key(it) && is_unchanged(it));
+        }
+        for (&endpoint, &holder) in endpoints {
+            let before = self.entries.get(&endpoint);
+            if before.is_some_and(|it| it.holder == holder) {
+                continue;
+            }
+            let passed = before.and_then(|it| it.passed);
+            let entry = Entry {
+                holder,
+                egress: if holder == Holder::All {
+                    Egress::Bound
+                } else {
+                    Egress::Routed
+                },
+                passed,
+                failure: None,
+                is_in_flight: false,
+            };
+            self.entries.insert(endpoint, entry);
+            if holder != Holder::NoOther {
+                self.queue
+                    .insert((passed.map_or(Instant::BOOT, |_| now), endpoint));
+            }
+        }
+    }
+
+    /// Returns the time of the next probe, if there is one.
+    pub(super) fn due(&self) -> Option<Instant> {
+        let (due, _) = *self
+            .queue
+            .first()
+            .into_iter()
+            .chain(self.retries.first())
+            .min()?;
+        let spacing = if due == Instant::BOOT {
+            FIRST_SPACING
+        } else {
+            SPACING
+        };
+        Some(due.max(self.last_sent + spacing))
+    }
+
+    /// Returns the probe to send now, if one is due.
+    pub(super) fn take(&mut self, now: Instant) -> Option<Attempt> {
+        self.due().filter(|due| *due <= now)?;
+        let (_, endpoint) = match self.retries.first() {
+            Some((due, _)) if *due <= now => self.retries.pop_first(),
+            Some(_) | None => self.queue.pop_first(),
+        }?;
+        let entry = self.entries.get_mut(&endpoint)?;
+        (self.last_sent, entry.is_in_flight) = (now, true);
+        Some(Attempt {
+            endpoint,
+            egress: entry.egress,
+            holder: entry.holder,
+            sent: now,
+        })
+    }
+
+    /// Records the result of a probe. Returns true if the active ATM should learn of it at once.
+    pub(super) fn record(&mut self, attempt: Attempt, result: Result<(), String>) -> bool {
+        let entry = self.entries.get_mut(&attempt.endpoint);
+        let Some(entry) = entry.filter(|it| it.holder == attempt.holder && it.is_in_flight) else {
+            return false;
+        };
+        entry.is_in_flight = false;
+        let before = entry.failure.take();
+        let count = before.as_ref().map_or(0, |(_, count)| *count);
+        let Err(why) = result else {
+            self.queue
+                .insert((attempt.sent + INTERVAL, attempt.endpoint));
+            let last = entry.passed.replace(attempt.sent);
+            return last.is_none_or(|at| attempt.sent > at + 2 * INTERVAL) || count >= FAILURES_MIN;
+        };
+        let queue = if count < FAILURES_MIN - 1 {
+            &mut self.retries
+        } else {
+            &mut self.queue
+        };
+        queue.insert((attempt.sent + RETRY, attempt.endpoint));
+        let failure = match before {
+            // The alternative egress usually fails for the same cause, in other words.
+            Some((before, _)) if attempt.egress == Egress::Bound && entry.holder != Holder::All => {
+                before
+            }
+            Some((Failure { since, .. }, _)) => Failure { since, why },
+            None => Failure {
+                since: attempt.sent,
+                why,
+            },
+        };
+        entry.failure = Some((failure, count.saturating_add(1)));
+        entry.egress = match entry.egress {
+            Egress::Bound if entry.holder != Holder::All => Egress::Routed,
+            Egress::Routed | Egress::Bound => Egress::Bound,
+        };
+        count.saturating_add(1) == FAILURES_MIN
+    }
+
+    /// Returns the results. An endpoint that is no longer probed is included while its last success
+    /// is recent.
+    pub(super) fn results(&self, now: Instant) -> impl Iterator<Item = (Endpoint, Observation)> {
+        let kept_for = fresh_for(self.entries.len()).saturating_sub(INTERVAL);
+        let entries = self.entries.iter().filter(move |(_, it)| {
+            it.holder != Holder::NoOther || it.passed.is_some_and(|at| now < at + kept_for)
+        });
+        entries.map(|(endpoint, entry)| {
+            let failure = entry
+                .failure
+                .as_ref()
+                .filter(|(_, count)| *count >= FAILURES_MIN);
+            let observation = Observation {
+                passed: entry.passed,
+                failure: failure.map(|(failure, _)| failure.clone()),
+                ..Observation::default()
+            };
+            (*endpoint, observation)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Kind;
+    use super::*;
+
+    const OTHER: Holder = Holder::Other(Epoch(1));
+
+    fn at(ms: u64) -> Instant {
+        Instant::BOOT + Duration::from_millis(1_000_000 + ms)
+    }
+
+    fn endpoints(count: u16, holder: Holder) -> BTreeMap<Endpoint, Holder> {
+        let (address, kind) = ([10, 0, 0, 1].into(), Kind::Tcp);
+        (0..count)
+            .map(|port| {
+                (
+                    Endpoint {
+                        address,
+                        kind,
+                        port,
+                    },
+                    holder,
+                )
+            })
+            .collect()
+    }
+
+    /// Runs from `from` to `to`, in milliseconds. Returns the egress of each probe.
+    fn run(
+        schedule: &mut Schedule,
+        (from, to): (u64, u64),
+        passes: impl Fn(Egress) -> bool,
+    ) -> Vec<Egress> {
+        let mut sent = Vec::new();
+        for ms in (from..to).step_by(10) {
+            if let Some(attempt) = schedule.take(at(ms)) {
+                sent.push(attempt.egress);
+                schedule.record(
+                    attempt,
+                    passes(attempt.egress).then_some(()).ok_or_else(String::new),
+                );
+            }
+        }
+        sent
+    }
+
+    fn failing_since(schedule: &Schedule) -> Option<Instant> {
+        let (_, result) = schedule.results(at(0)).next()?;
+        Some(result.failure?.since)
+    }
+
+    #[test]
+    fn only_three_failures_in_a_row_count_and_a_new_holder_clears_them() {
+        let mut schedule = Schedule::default();
+        schedule.follow(&endpoints(1, OTHER), at(0));
+        assert_eq!(run(&mut schedule, (0, 10_000), |_| true).len(), 2);
+        run(&mut schedule, (10_000, 12_000), |_| false);
+        assert_eq!(failing_since(&schedule), None);
+        run(&mut schedule, (12_000, 13_000), |_| false);
+        assert_eq!(failing_since(&schedule), Some(at(10_000)));
+        schedule.follow(&endpoints(1, Holder::NoOther), at(13_000));
+        assert_eq!((failing_since(&schedule), schedule.due()), (None, None));
+    }
+
+    #[test]
+    fn the_egress_that_works_is_kept_and_ecmp_has_only_one() {
+        use Egress::{Bound, Routed};
+        for (holder, works, expected) in [
+            (OTHER, Bound, [Routed, Bound, Bound]),
+            (Holder::All, Routed, [Bound; 3]),
+        ] {
+            let mut schedule = Schedule::default();
+            schedule.follow(&endpoints(1, holder), at(0));
+            assert_eq!(
+                run(&mut schedule, (0, 7000), |it| it == works)[..3],
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn a_retry_does_not_wait_for_a_whole_round() {
+        let mut schedule = Schedule::default();
+        schedule.follow(&endpoints(1000, OTHER), at(0));
+        run(&mut schedule, (0, 20_000), |_| true);
+        let failed = schedule.take(at(21_000)).unwrap();
+        schedule.record(failed, Err(String::new()));
+        assert_eq!(schedule.take(at(22_000)).unwrap().endpoint, failed.endpoint);
+    }
+
+    #[test]
+    fn many_endpoints_are_probed_at_a_bounded_rate_and_stay_fresh() {
+        let mut schedule = Schedule::default();
+        schedule.follow(&endpoints(1000, OTHER), at(0));
+        assert_eq!(run(&mut schedule, (0, 10_000), |_| true).len(), 1000);
+        assert!(run(&mut schedule, (10_000, 400_000), |_| true).len() <= 3900);
+        let oldest = schedule.results(at(400_000)).map(|(_, it)| it.passed).min();
+        assert!(oldest.flatten().unwrap() + fresh_for(1000) > at(400_000));
+    }
+}

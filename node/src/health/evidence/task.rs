@@ -1,0 +1,198 @@
+//! The task that sends the probes and records the outages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::Instant;
+use model::ha::assignment::Owner;
+use model::state::State;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use super::outages::{self, Outages};
+use super::plan::{self, Method, Plan};
+use super::probe::Sender;
+use super::schedule::{Attempt, Holder};
+use super::{Endpoint, Evidence};
+use crate::cluster::Node;
+use crate::forwarding::dataplane::Dataplane;
+use crate::health::ping::Pinger;
+use crate::host::{self, Host};
+
+/// The interval at which the ports of the tracked programs are looked up.
+const PORTS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The pause after a pass, as a multiple of the time that it took, and its limit. It keeps the
+/// passes to a tenth of a CPU during a storm of changes.
+const PAUSE_FACTOR: u32 = 9;
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Probes and records outages until the task is aborted. A witness does neither.
+pub(crate) async fn run(
+    node: Arc<Node>,
+    dataplane: Arc<Dataplane>,
+    host: Arc<dyn Host>,
+    evidence: Evidence,
+) {
+    if node.is_portless {
+        return std::future::pending().await;
+    }
+    evidence.shared.lock().is_enabled = host.can_probe();
+    let sender = Sender {
+        dataplane,
+        pinger: Pinger::default(),
+        host: Arc::clone(&host),
+    };
+    let (methods, planned) = watch::channel(BTreeMap::new());
+    tokio::join!(
+        follow_state(&node, &*host, &evidence, methods),
+        send_probes(&node, &evidence, &sender, planned),
+        record_outages(&node, &evidence),
+    );
+}
+
+type Methods = BTreeMap<Endpoint, Method>;
+
+/// Keeps the plan and the schedule up to date.
+async fn follow_state(
+    node: &Node,
+    host: &dyn Host,
+    evidence: &Evidence,
+    methods: watch::Sender<Methods>,
+) {
+    let mut changes = node.state_machine.watch();
+    loop {
+        // A stale state may name addresses that now belong to somebody else.
+        while !node.has_caught_up() {
+            sleep(Duration::from_millis(100)).await;
+        }
+        changes.mark_unchanged();
+        let begun = node.clock.now();
+        let plan = Arc::new(node.read(Plan::new));
+        evidence.shared.lock().plan = Arc::clone(&plan);
+        if host.can_probe() {
+            let probed = plan.probed_services();
+            let mut all: Methods = probed.map(|(at, method)| (at, method.clone())).collect();
+            all.extend(
+                find_ports(host, &plan)
+                    .await
+                    .into_iter()
+                    .map(|at| match at.port {
+                        0 => (at, Method::Address),
+                        _ => (at, Method::Syn { may_refuse: false }),
+                    }),
+            );
+            let holders = node.read(|state| {
+                let endpoints = all.keys();
+                endpoints
+                    .map(|at| (*at, holder(node, state, at.address)))
+                    .collect()
+            });
+            evidence
+                .shared
+                .lock()
+                .schedule
+                .follow(&holders, node.clock.now());
+            methods.send_replace(all);
+        }
+        evidence.changed.notify_one();
+        rest(node, begun).await;
+        tokio::select! {
+            Ok(()) = changes.changed() => {}
+            () = sleep(PORTS_INTERVAL), if !plan.floating.is_empty() => {}
+            else => return,
+        }
+    }
+}
+
+/// Pauses after a pass that began at `begun`.
+async fn rest(node: &Node, begun: Instant) {
+    let took = node.clock.now().saturating_since(begun);
+    sleep(PAUSE_MAX.min(took * PAUSE_FACTOR)).await;
+}
+
+async fn find_ports(host: &dyn Host, plan: &Arc<Plan>) -> BTreeSet<Endpoint> {
+    if plan.floating.is_empty() {
+        return BTreeSet::new();
+    }
+    let plan = Arc::clone(plan);
+    let found = host::blocking(host, move || plan::find_ports(&plan.floating)).await;
+    found.unwrap_or_default()
+}
+
+fn holder(node: &Node, state: &State, address: IpAddr) -> Holder {
+    let (name, epoch) = match state.leases().owner(address) {
+        Owner::Nobody => return Holder::NoOther,
+        Owner::All { .. } => return Holder::All,
+        Owner::Leader => state.leader_epoch().map(|it| (&it.name, it.epoch)).unzip(),
+        Owner::Node(_) => state
+            .owner_of(address)
+            .map(|it| (&it.name, it.epoch))
+            .unzip(),
+    };
+    let other = epoch.filter(|_| name != Some(&node.local.name));
+    other.map_or(Holder::NoOther, Holder::Other)
+}
+
+async fn send_probes(
+    node: &Node,
+    evidence: &Evidence,
+    sender: &Sender,
+    mut methods: watch::Receiver<Methods>,
+) {
+    let mut probes = JoinSet::<(Attempt, Result<(), String>)>::new();
+    loop {
+        let now = node.clock.now();
+        let (attempt, due) = {
+            let schedule = &mut evidence.shared.lock().schedule;
+            (schedule.take(now), schedule.due())
+        };
+        if let Some(attempt) = attempt
+            && let Some(method) = methods.borrow().get(&attempt.endpoint).cloned()
+        {
+            let sender = sender.clone();
+            probes.spawn(async move {
+                (
+                    attempt,
+                    sender
+                        .probe(attempt.endpoint, &method, attempt.egress)
+                        .await,
+                )
+            });
+        }
+        tokio::select! {
+            changed = methods.changed() => if changed.is_err() { return },
+            () = sleep(due.unwrap_or(Instant::BOOT).saturating_since(now)), if due.is_some() => {}
+            Some(Ok((attempt, result))) = probes.join_next() => {
+                if evidence.shared.lock().schedule.record(attempt, result) {
+                    evidence.has_news.notify_one();
+                    evidence.changed.notify_one();
+                }
+            }
+        }
+    }
+}
+
+async fn record_outages(node: &Node, evidence: &Evidence) {
+    let (mut changes, mut servings) = (node.state_machine.watch(), node.serving.subscribe());
+    let (mut outages, mut tick) = (Outages::default(), interval(outages::INTERVAL));
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut failures = outages::Failures::default();
+    loop {
+        let may_differ = tokio::select! {
+            Ok(()) = changes.changed() => false,
+            Ok(()) = servings.changed() => false,
+            _ = tick.tick() => true,
+            () = evidence.changed.notified() => true,
+        };
+        let begun = node.clock.now();
+        if may_differ {
+            failures = outages::find_failures(node, evidence);
+        }
+        outages::update(node, evidence, &mut outages, &failures);
+        rest(node, begun).await;
+    }
+}

@@ -1,0 +1,67 @@
+//! Converts observations to and from their gRPC form, in which times are ages.
+
+use std::time::Duration;
+
+use model::Instant;
+use proto::peer::v1::EndpointObservation;
+use proto::peer::v1::endpoint_observation::Kind as WireKind;
+
+use super::{Arrival, Endpoint, Failure, Kind, Observation};
+use crate::cluster::peer::local_node::{address_from, address_to};
+use crate::health::reports::cut;
+
+pub(super) fn encode(endpoint: Endpoint, seen: Observation, now: Instant) -> EndpointObservation {
+    let age = |at: Instant| u64::try_from(now.saturating_since(at).as_millis()).unwrap_or(u64::MAX);
+    let kind = match endpoint.kind {
+        Kind::Tcp => WireKind::Tcp,
+        Kind::Udp => WireKind::Udp,
+        Kind::Floating => WireKind::Floating,
+    };
+    let (failing_ms, failure) = seen.failure.map(|it| (age(it.since), it.why)).unzip();
+    let arrival_ms = seen.arrival.as_ref().map(|it| age(it.at));
+    let (server, dropped) = seen
+        .arrival
+        .map(|it| (it.server, it.dropped))
+        .unwrap_or_default();
+    EndpointObservation {
+        address: address_to(&endpoint.address),
+        port: endpoint.port.into(),
+        kind: kind.into(),
+        passed_ms: seen.passed.map(age),
+        failing_ms,
+        failure: failure.unwrap_or_default(),
+        handshake_ms: seen.handshake.map(age),
+        clients_failing_ms: seen.clients_failing.map(age),
+        arrival_ms,
+        server,
+        dropped,
+    }
+}
+
+/// Returns `None` for an invalid address or port, and for an unknown kind.
+pub(super) fn decode(wire: EndpointObservation, now: Instant) -> Option<(Endpoint, Observation)> {
+    let time = |ms: Option<u64>| ms.map(|ms| now.saturating_sub(Duration::from_millis(ms)));
+    let endpoint = Endpoint {
+        address: address_from(&wire.address)?,
+        kind: match wire.kind() {
+            WireKind::Unspecified => return None,
+            WireKind::Tcp => Kind::Tcp,
+            WireKind::Udp => Kind::Udp,
+            WireKind::Floating => Kind::Floating,
+        },
+        port: wire.port.try_into().ok()?,
+    };
+    let (why, server, dropped) = (cut(wire.failure), cut(wire.server), cut(wire.dropped));
+    let observation = Observation {
+        passed: time(wire.passed_ms),
+        failure: time(wire.failing_ms).map(|since| Failure { since, why }),
+        handshake: time(wire.handshake_ms),
+        clients_failing: time(wire.clients_failing_ms),
+        arrival: time(wire.arrival_ms).map(|at| Arrival {
+            at,
+            server,
+            dropped,
+        }),
+    };
+    Some((endpoint, observation))
+}

@@ -1,0 +1,138 @@
+//! Lists the listening TCP sockets of this host, by sock_diag(7). That needs no privileges.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
+};
+
+// The constants and layouts are those of linux/netlink.h and linux/inet_diag.h.
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLM_F_REQUEST_DUMP: u16 = 0x301;
+const NLMSG_DONE: u16 = 3;
+const HEADER_LEN: usize = 16;
+const REQUEST_LEN: u8 = 72;
+const INET_DIAG_MSG_LEN: usize = 72;
+const INET_DIAG_SKV6ONLY: u16 = 11;
+const INET_DIAG_CGROUP_ID: u16 = 21;
+const IPPROTO_TCP: u8 = 6;
+const TCP_LISTEN: u32 = 10;
+
+/// The largest datagram that the kernel sends in a dump.
+const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
+
+/// A listening TCP socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Listening {
+    pub(crate) address: SocketAddr,
+    /// The ID of the control group in which it was created. `None` before Linux 5.8.
+    pub(crate) cgroup: Option<u64>,
+    is_v6_only: bool,
+    inode: u32,
+}
+
+impl Listening {
+    /// Returns true if the socket would accept connections to `vip`.
+    pub(crate) fn accepts(&self, vip: IpAddr) -> bool {
+        match self.address.ip() {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED) => vip.is_ipv4(),
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED) => vip.is_ipv6() || !self.is_v6_only,
+            bound @ (IpAddr::V4(_) | IpAddr::V6(_)) => bound.to_canonical() == vip,
+        }
+    }
+}
+
+/// Returns the listening sockets of all processes but this one. This blocks briefly.
+pub(crate) fn of_others() -> io::Result<Vec<Listening>> {
+    let mut all = dump(AddressFamily::INET)?;
+    // The kernel may have no IPv6.
+    all.extend(dump(AddressFamily::INET6).unwrap_or_default());
+    for entry in std::fs::read_dir("/proc/self/fd")? {
+        // A descriptor may be closed at any time.
+        let target = std::fs::read_link(entry?.path()).unwrap_or_default();
+        let inode = target
+            .to_str()
+            .and_then(|it| it.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok());
+        all.retain(|it| Some(it.inode) != inode);
+    }
+    Ok(all)
+}
+
+fn dump(family: AddressFamily) -> io::Result<Vec<Listening>> {
+    let (kind, flags) = (SocketType::RAW, SocketFlags::CLOEXEC);
+    let socket = socket_with(
+        AddressFamily::NETLINK,
+        kind,
+        flags,
+        Some(netlink::SOCK_DIAG),
+    )?;
+    let mut request = [0; REQUEST_LEN as usize];
+    request[..4].copy_from_slice(&u32::from(REQUEST_LEN).to_ne_bytes());
+    request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request[6..8].copy_from_slice(&NLM_F_REQUEST_DUMP.to_ne_bytes());
+    request[16..18].copy_from_slice(&[family.as_raw().to_le_bytes()[0], IPPROTO_TCP]);
+    request[20..24].copy_from_slice(&(1_u32 << TCP_LISTEN).to_ne_bytes());
+    send(&socket, &request, SendFlags::empty())?;
+    let (mut found, mut buffer) = (Vec::new(), vec![0; DATAGRAM_BYTES_MAX]);
+    loop {
+        let (length, _) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
+        let mut rest = &buffer[..length];
+        while let (Some(length), Some(kind)) = (bytes(rest, 0), bytes(rest, 4)) {
+            let length = u32::from_ne_bytes(length) as usize;
+            match (u16::from_ne_bytes(kind), rest.get(HEADER_LEN..length)) {
+                (NLMSG_DONE, _) => return Ok(found),
+                (SOCK_DIAG_BY_FAMILY, Some(message)) => found.extend(parse(family, message)),
+                _ => return Err(io::Error::other("the kernel does not list its TCP sockets")),
+            }
+            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+}
+
+/// Parses a `struct inet_diag_msg` and its attributes.
+fn parse(family: AddressFamily, message: &[u8]) -> Option<Listening> {
+    let address = match family {
+        AddressFamily::INET => IpAddr::from(bytes::<4>(message, 8)?),
+        _ => IpAddr::from(bytes::<16>(message, 8)?),
+    };
+    let mut found = Listening {
+        address: SocketAddr::new(address, u16::from_be_bytes(bytes(message, 4)?)),
+        cgroup: None,
+        is_v6_only: false,
+        inode: u32::from_ne_bytes(bytes(message, 68)?),
+    };
+    let mut rest = message.get(INET_DIAG_MSG_LEN..)?;
+    while let (Some(length), Some(kind)) = (bytes(rest, 0), bytes(rest, 2)) {
+        let length = usize::from(u16::from_ne_bytes(length));
+        let value = rest.get(4..length)?;
+        match u16::from_ne_bytes(kind) {
+            INET_DIAG_SKV6ONLY => found.is_v6_only = value != [0],
+            INET_DIAG_CGROUP_ID => found.cgroup = bytes(value, 0).map(u64::from_ne_bytes),
+            _ => {}
+        }
+        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    Some(found)
+}
+
+fn bytes<const N: usize>(all: &[u8], at: usize) -> Option<[u8; N]> {
+    all.get(at..)?.first_chunk().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_listener_is_found_with_its_address_unless_it_is_our_own() {
+        let listener = TcpListener::bind("127.0.0.7:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let find = |all: Vec<Listening>| all.into_iter().find(|it| it.address == address);
+        let found = find(dump(AddressFamily::INET).unwrap()).unwrap();
+        assert!(found.accepts(address.ip()) && !found.accepts(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(find(of_others().unwrap()), None);
+    }
+}
