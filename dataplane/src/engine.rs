@@ -377,6 +377,10 @@ impl Engine {
             let dropped = port.counters(0).missed.kernel_dropped;
             port.probed = (now, dropped);
             let has_dropped = dropped != dropped_before;
+            // This comes first, because the link's probes may use up the ARP budget.
+            if iface == IfaceId::FIRST {
+                self.forwarder.look_for_conflicts(now, &mut self.tx_queue);
+            }
             let silence = self
                 .forwarder
                 .probe_link(iface, has_dropped, now, &mut self.tx_queue);

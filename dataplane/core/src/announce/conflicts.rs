@@ -1,7 +1,9 @@
 //! Tracks address conflicts: other hosts that claim a VIP (RFC 5227 §2.4).
 //!
-//! Invariant: an entry expires [`QUIET`] after its last claim.
+//! Invariant: an entry expires [`QUIET`] after its last claim, or earlier if the host no longer
+//! replies for the VIP.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -16,6 +18,11 @@ const CONFLICTS_MAX: usize = 64;
 /// A conflict ends after this long without a claim. A host that uses an address broadcasts ARP
 /// requests from it about every 30 s.
 const QUIET: Duration = Duration::from_secs(60);
+
+/// A conflict ends early after this many requests for its VIP without a claim.
+const UNANSWERED_MAX: u8 = 6;
+/// The shortest time between two requests for a VIP that has no conflict.
+const ROUND: Duration = Duration::from_secs(15);
 
 /// A host that claims a VIP, or probes for it in order to take it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +42,13 @@ pub struct Conflict {
 #[derive(Debug, Default)]
 pub(crate) struct ConflictTable {
     all: Vec<Conflict>,
+    /// The number of requests since the last claim, for each VIP and MAC address in `all`.
+    unanswered: BTreeMap<(IpAddr, MacAddr), u8>,
+    /// The last VIP that was requested in this round, or `None` between rounds.
+    position: Option<IpAddr>,
+    next_round: Instant,
+    /// Set if the last request was for a VIP with a conflict.
+    was_disputed: bool,
 }
 
 impl ConflictTable {
@@ -46,6 +60,7 @@ impl ConflictTable {
         claimant: Claimant,
         now: Instant,
     ) -> bool {
+        self.unanswered.remove(&(vip, mac));
         let known = self
             .all
             .iter_mut()
@@ -76,6 +91,39 @@ impl ConflictTable {
     pub(crate) fn forget(&mut self, mac: MacAddr) {
         self.all
             .retain(|it| it.mac != mac || matches!(it.claimant, Claimant::Atm(_)));
+    }
+
+    /// Chooses the VIP to request next, in order to find a host that has it but never announces it.
+    /// Call this about once a second. VIPs with a conflict take every other turn, or all turns
+    /// between two rounds over `others`, the VIPs that this ATM does not serve.
+    pub(crate) fn next_request(
+        &mut self,
+        others: impl Iterator<Item = IpAddr>,
+        now: Instant,
+    ) -> Option<IpAddr> {
+        let count = |it: &Conflict| self.unanswered.get(&(it.vip, it.mac)).copied();
+        self.all.retain(|it| count(it) < Some(UNANSWERED_MAX));
+        let disputed = self.all.iter().min_by_key(|it| count(it)).map(|it| it.vip);
+        let is_known = |key: &(IpAddr, MacAddr)| self.all.iter().any(|it| (it.vip, it.mac) == *key);
+        self.unanswered.retain(|key, _| is_known(key));
+        if (self.position.is_some() || now >= self.next_round)
+            && (self.was_disputed || disputed.is_none())
+        {
+            if self.position.is_none() {
+                self.next_round = now + ROUND;
+            }
+            self.position = others.filter(|vip| Some(*vip) > self.position).min();
+            self.was_disputed = false;
+            return self.position;
+        }
+        self.was_disputed = true;
+        for conflict in self.all.iter().filter(|it| Some(it.vip) == disputed) {
+            *self
+                .unanswered
+                .entry((conflict.vip, conflict.mac))
+                .or_default() += 1;
+        }
+        disputed
     }
 
     pub(crate) fn all(&self) -> &[Conflict] {
@@ -152,5 +200,33 @@ mod tests {
         conflicts.forget(mac(1));
         let left: Vec<_> = conflicts.all().iter().map(|c| c.mac).collect();
         assert_eq!(left, [mac(2)]);
+    }
+
+    #[test]
+    fn every_vip_is_requested_once_in_a_round() {
+        let (mut table, vips) = (
+            ConflictTable::default(),
+            [2, 1].map(|it| IpAddr::from([10, 0, 0, it])),
+        );
+        let at = |second| Instant::BOOT + Duration::from_secs(second);
+        let asked = (0..20)
+            .filter_map(|second| Some((second, table.next_request(vips.into_iter(), at(second))?)));
+        let expected = [(0, vips[1]), (1, vips[0]), (15, vips[1]), (16, vips[0])];
+        assert_eq!(Vec::from_iter(asked), expected);
+    }
+
+    #[test]
+    fn a_conflict_lasts_while_the_other_host_replies_and_ends_soon_after() {
+        let (mut table, vip) = (ConflictTable::default(), IpAddr::from([10, 0, 0, 1]));
+        let (mac, gone_at) = (MacAddr([2, 0, 0, 0, 0, 9]), 100);
+        for second in 0..gone_at + 9 {
+            let now = Instant::BOOT + Duration::from_secs(second);
+            if table.next_request([vip].into_iter(), now).is_some() && second < gone_at {
+                table.record_claim(vip, mac, Claimant::Foreign, now);
+            }
+            table.expire(now);
+            assert!(second > gone_at || table.all().len() == 1, "at {second}");
+        }
+        assert_eq!(table.all(), []);
     }
 }

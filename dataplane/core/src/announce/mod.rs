@@ -22,7 +22,8 @@ use model::Instant;
 
 use crate::frame::{FrameInfo, is_stale};
 use crate::gate::Gate;
-use crate::neighbour::ifaces::{Ifaces, L2Peer};
+use crate::neighbour::budget::PATIENCE;
+use crate::neighbour::ifaces::{Ifaces, L2Peer, Nic};
 use crate::table::services::ServiceTable;
 use crate::{
     Claimant, Conflict, Counters, DropReason, Event, IfaceId, Lease, MacAddr, Sink, Verdict,
@@ -115,6 +116,30 @@ impl Announcer {
     /// Returns the current address conflicts, oldest first.
     pub(crate) fn conflicts(&self) -> &[Conflict] {
         self.conflicts.all()
+    }
+
+    /// Requests the MAC address of one VIP, so that a second host with that address replies. The
+    /// request is left out if the ARP budget is spent, unless there is a conflict.
+    pub(crate) fn look_for_conflicts<S: Sink>(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Instant,
+        out: &mut S,
+    ) {
+        let is_spent =
+            |(_, nic): (IfaceId, &Nic)| nic.budget.delay(1, now + PATIENCE, now).is_some();
+        if self.conflicts.all().is_empty() && cx.ifaces.iter().any(is_spent) {
+            return;
+        }
+        let vips = cx.table.vips.iter().copied();
+        let others = vips.filter(|vip| !cx.holds(*vip, now) && !cx.table.is_routed(*vip));
+        if let Some(vip) = self.conflicts.next_request(others, now)
+            && let Some(iface) = cx.table.iface_of(vip)
+        {
+            let nic = cx.ifaces.get(iface);
+            nic.budget.spend(now);
+            crate::gate::solicit(iface, &nic.interface, vip, None, out, cx.counters);
+        }
     }
 
     /// Returns the time of the next conflict expiry or announcement. Announcements that fall after

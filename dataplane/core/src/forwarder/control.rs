@@ -369,6 +369,27 @@ impl Forwarder {
         nic.probe.silence(iface)
     }
 
+    /// Requests the MAC address of one VIP, to find [conflicts](Self::conflicts) and to notice
+    /// their end. Call this about once a second.
+    pub fn look_for_conflicts(&mut self, now: Instant, out: &mut impl Sink) {
+        let Pipeline {
+            gate,
+            routing,
+            counters,
+            ..
+        } = &mut self.pipeline;
+        if routing.may_solicit() {
+            let (ifaces, table) = (&mut routing.ifaces, &routing.table);
+            let mut cx = crate::announce::Context {
+                ifaces,
+                table,
+                gate,
+                counters,
+            };
+            self.announcer.look_for_conflicts(&mut cx, now, out);
+        }
+    }
+
     /// Returns the frame loss on an interface. The probes of [`Self::probe_link`] start a
     /// measurement, and [`Self::handle_timeout`] updates the result.
     pub fn loss(&self, iface: IfaceId) -> Loss {
