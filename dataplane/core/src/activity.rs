@@ -25,7 +25,9 @@ pub struct Activity {
     pub handshake_at: Option<Instant>,
     /// The latest probe that has arrived from an ATM.
     pub probe: Option<ProbeArrival>,
-    retransmissions: Option<Retransmissions>,
+    /// The series of the clients behind routers, and of those on this ATM's networks. They are kept
+    /// apart, because only the former depend on the servers' default routes.
+    retransmissions: [Option<Retransmissions>; 2],
 }
 
 /// The outcome of a probe in this ATM's dataplane.
@@ -46,28 +48,34 @@ struct Retransmissions {
 }
 
 impl Activity {
-    /// Returns the time since which clients have retransmitted their SYNs, if none of them has
-    /// completed a handshake meanwhile.
+    /// Returns the time since which the clients behind routers, or those on this ATM's networks,
+    /// have retransmitted their SYNs, if none of them has completed a handshake meanwhile.
     pub fn failing_since(&self, now: Instant) -> Option<Instant> {
-        let series = self.current_series(now)?;
-        (series.count >= RETRANSMISSIONS_MIN).then_some(series.first)
+        let series = self.retransmissions.iter().flatten();
+        let failing = series.filter(|it| it.lasts(now) && it.count >= RETRANSMISSIONS_MIN);
+        failing.map(|it| it.first).min()
     }
 
-    pub(crate) const fn record_handshake(&mut self, now: Instant) {
-        (self.handshake_at, self.retransmissions) = (Some(now), None);
+    pub(crate) fn record_handshake(&mut self, is_near: bool, now: Instant) {
+        self.handshake_at = Some(now);
+        // A remote client proves the whole path, so a failing neighbour has a fault of its own.
+        let remote = self.retransmissions[0].filter(|_| is_near);
+        self.retransmissions = [remote, None];
     }
 
-    pub(crate) fn record_retransmission(&mut self, now: Instant) {
-        let before = self.current_series(now);
-        self.retransmissions = Some(Retransmissions {
+    pub(crate) fn record_retransmission(&mut self, is_near: bool, now: Instant) {
+        let series = &mut self.retransmissions[usize::from(is_near)];
+        let before = series.filter(|it| it.lasts(now));
+        *series = Some(Retransmissions {
             first: before.map_or(now, |it| it.first),
             last: now,
             count: before.map_or(1, |it| it.count.saturating_add(1)),
         });
     }
+}
 
-    fn current_series(&self, now: Instant) -> Option<Retransmissions> {
-        self.retransmissions
-            .filter(|it| now < it.last + RETRANSMISSION_PAUSE)
+impl Retransmissions {
+    fn lasts(&self, now: Instant) -> bool {
+        now < self.last + RETRANSMISSION_PAUSE
     }
 }

@@ -104,7 +104,7 @@ fn clients_that_get_no_replies_are_critical() {
     expect(
         &cluster,
         2,
-        "but none completes a handshake: check the servers' routes",
+        "but do not get through: check the servers' routes",
     );
     unfilter(&cluster, &servers);
     client.in_netns(|| connect(30)).unwrap().unwrap();

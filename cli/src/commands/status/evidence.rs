@@ -58,6 +58,6 @@ fn describe(evidence: &v1::Evidence) -> Cell {
         State::Unspecified | State::Pending => Cell::new("none yet", Tone::Warning),
         State::NoProbe => Cell::new("none: no probe is possible", Tone::Warning),
         State::ProbeFails => Cell::new(format!("the probes from {atm} fail"), Tone::Warning),
-        State::ClientsFail => Cell::new("no client completes a handshake", Tone::Bad),
+        State::ClientsFail => Cell::new("clients do not get through", Tone::Bad),
     }
 }

@@ -13,6 +13,7 @@ use super::flows::FlowTracker;
 use crate::conntrack::{Flow, SegmentKind, SyncState};
 use crate::gate::Gate;
 use crate::limiter::Limiter;
+use crate::neighbour::ifaces::Nic;
 use crate::routing::Routing;
 use crate::table::services::CompiledService;
 use crate::transport::Segment;
@@ -45,14 +46,18 @@ impl Context<'_> {
     /// Records a client's segment on a half-open connection as evidence for its service.
     fn record_activity(&mut self, id: u32, kind: SegmentKind, now: Instant) {
         let entry = &self.flows.connections[id];
+        let is_near = |(_, nic): (_, &Nic)| nic.interface.is_near(entry.flow.client());
+        let is_near = self.routing.ifaces.iter().any(is_near);
         let Ok(service) = self.routing.table.service_mut_of(entry.flow.service()) else {
             return;
         };
         match kind {
             SegmentKind::Ack | SegmentKind::Data(_) | SegmentKind::Fin(_) => {
-                service.activity.record_handshake(now);
+                service.activity.record_handshake(is_near, now);
             }
-            SegmentKind::Syn if !entry.is_busy(now) => service.activity.record_retransmission(now),
+            SegmentKind::Syn if !entry.is_busy(now) => {
+                service.activity.record_retransmission(is_near, now)
+            }
             SegmentKind::Syn | SegmentKind::Reset => {}
         }
     }

@@ -96,7 +96,7 @@ impl<'a> Context<'a> {
                         .to_owned(),
                     false => self.describe_end(service, evidence),
                 };
-                let text = format!("clients try {what}, but none completes a handshake: {why}");
+                let text = format!("clients try {what}, but do not get through: {why}");
                 return Some((Kind::ClientsFail, text));
             }
             _ if !self.has_prober => return None,
@@ -162,10 +162,10 @@ impl<'a> Context<'a> {
             "tunnel" => {
                 let tunnel = if vip.contains(':') { 41 } else { 4 };
                 format!(
-                    "allow IP protocol {tunnel} from {forwarder} there, and {protocol} port {port}"
+                    "allow IP protocol {tunnel} from {forwarder} there, and {protocol} port {port}; check its routes"
                 )
             }
-            _ => format!("allow {protocol} port {port} for {vip} there"),
+            _ => format!("allow {protocol} port {port} for {vip} there, and check its routes"),
         };
         format!("{forwarder} forwards them to {server}, but they end there ({failure}): {remedy}")
     }
@@ -184,7 +184,8 @@ impl<'a> Context<'a> {
             )),
             (State::ProbeFails, _) => Some(format!(
                 "{atm} does not reach TCP port {port} of {address} on {holder} ({failure}): the \
-                 firewall of {holder} must allow that port, and its program listen on that address"
+                 firewall of {holder} must allow that port, its program must listen on that \
+                 address, and its replies need a route"
             )),
             _ => None,
         }

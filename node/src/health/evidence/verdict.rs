@@ -29,7 +29,11 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
         .iter()
         .filter_map(|(atm, it)| Some((it.failure.as_ref()?, *atm)));
     let failures = failures.filter(|(it, _)| success.is_none_or(|(at, _)| at < it.since));
-    let clients = latest(|it| it.clients_failing).filter(|it| Some(*it) > handshake);
+    // An ATM has already weighed its own handshakes. A later one elsewhere follows a failover.
+    let clients = latest(|it| it.clients_failing).filter(|(since, failing)| {
+        seen.iter()
+            .all(|(atm, it)| atm == failing || it.handshake < Some(*since))
+    });
     let mut verdict = match (failures.min_by_key(|(it, _)| it.since), success) {
         (Some((failure, atm)), _) => {
             let arrivals = seen

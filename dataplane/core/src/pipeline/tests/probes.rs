@@ -106,6 +106,15 @@ fn clients_fail_if_they_retransmit_and_none_completes_a_handshake() {
         assert_eq!(since, is_failing.then_some(begun + SECOND));
     }
     assert_eq!(activity(&rig, 4).failing_since(rig.now + SECOND * 10), None);
+    let neighbour = |flags| Packet::tcp((SERVERS[0], 9), (VIP, DIRECT), flags, b"");
+    for packet in [
+        neighbour(SYN),
+        blind::numbered(neighbour(ACK), 4, 0x0102_0305),
+    ] {
+        assert_eq!(rig.packet(&packet), Verdict::Transmit);
+    }
+    assert_eq!(activity(&rig, 4).handshake_at, Some(rig.now));
+    assert!(activity(&rig, 4).failing_since(rig.now).is_some());
     let last = blind::numbered(tcp(9, DIRECT, ACK, b""), 4, 0x0102_0305);
     assert_eq!(rig.packet(&last), Verdict::Transmit);
     assert_eq!(activity(&rig, 4).handshake_at, Some(rig.now));
