@@ -222,6 +222,7 @@ pub(super) fn virtual_hosts(
             prefix_length: it.prefix_len.into(),
             holder: holder(it.address).unwrap_or_default(),
             evidence: Vec::new(),
+            closed_ports: Vec::new(),
         };
         floating.entry(it.virtual_host).or_default().push(status);
     }

@@ -131,12 +131,17 @@ fn a_firewall_before_a_tracked_port_is_found_unless_the_operator_accepts_it() {
             .any(|it| it.port == 8080 && !it.atm.is_empty());
         ensure(has_passed, format!("{evidence:?}"))
     });
-    filter(
+    let rule = "iifname != lo tcp dport 8080 drop";
+    let (active, _) = cluster.active().unwrap();
+    let backup = cluster.others(&active).remove(0);
+    filter(&cluster, &[&backup], "input", rule);
+    let name = cluster.name_of(&backup).unwrap();
+    expect(
         &cluster,
-        &atms,
-        "input",
-        "iifname != lo tcp dport 8080 drop",
+        1,
+        &format!("{name} could not serve 10.1.0.100: TCP port 8080"),
     );
+    filter(&cluster, &atms, "input", rule);
     expect(&cluster, 1, "does not reach TCP port 8080 of 10.1.0.100 on");
     apply(&cluster, &floating("verify=none", track));
     expect(&cluster, 0, "is active");

@@ -7,7 +7,8 @@ use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::evidence::State;
 use proto::admin::v1::problem::Kind;
 use proto::admin::v1::{
-    AddressStatus, Evidence, GetStatusResponse, ServerStatus, VirtualServiceStatus,
+    AddressStatus, AtmStatus, ClosedPort, Evidence, GetStatusResponse, ServerStatus,
+    VirtualServiceStatus,
 };
 
 use super::{NO_PART, Problems, voters};
@@ -28,6 +29,21 @@ impl Problems {
                 for evidence in &floating.evidence {
                     if let Some(text) = context.judge_floating(address, holder, evidence) {
                         self.add(Kind::Unverified, "", address, text);
+                    }
+                }
+                for ClosedPort { atm, port, failure } in &floating.closed_ports {
+                    let is_ready = |it: &AtmStatus| {
+                        it.reachable
+                            && it.role() != Role::Witness
+                            && it.disabled_by.is_empty()
+                            && it.fault.is_empty()
+                    };
+                    if atm != holder && status.atm(atm).is_some_and(is_ready) {
+                        let text = format!(
+                            "{atm} could not serve {address}: TCP port {port} is open on other ATMs, \
+                             but not there ({failure}); check its firewall and its program"
+                        );
+                        self.add(Kind::PortClosed, atm, address, text);
                     }
                 }
             }

@@ -360,6 +360,7 @@ const fn level(kind: Kind) -> Level {
         | Kind::LastHolder
         | Kind::Stuck
         | Kind::Unverified
+        | Kind::PortClosed
         | Kind::Notice => Level::Warning,
     }
 }

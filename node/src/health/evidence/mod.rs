@@ -52,6 +52,19 @@ enum Kind {
     Udp,
     /// A TCP port of a program on a floating address.
     Floating,
+    /// Such a port at an ATM's own address. It shows whether that ATM could serve it.
+    Atm,
+}
+
+impl Endpoint {
+    /// Returns the same port at an ATM's `own` address.
+    const fn on_atm(self, own: IpAddr) -> Self {
+        Self {
+            address: own,
+            kind: Kind::Atm,
+            port: self.port,
+        }
+    }
 }
 
 /// One ATM's knowledge of an endpoint.
@@ -183,9 +196,12 @@ impl Evidence {
                     .ok()
                     .and_then(|it| plan.floating.get_key_value(&it));
                 if let Some((address, planned)) = planned {
-                    let endpoints = view.floating_endpoints(*address).into_iter();
-                    floating.evidence =
-                        endpoints.map(|it| view.judge(it, planned.verify)).collect();
+                    for endpoint in view.floating_endpoints(*address) {
+                        floating.evidence.push(view.judge(endpoint, planned.verify));
+                        floating
+                            .closed_ports
+                            .extend(view.closed_ports(endpoint, &planned.atms));
+                    }
                 }
             }
         }
@@ -257,6 +273,26 @@ impl View<'_> {
         }
         found.port = endpoint.port.into();
         found
+    }
+
+    /// Returns the `atms` at whose own address the port of a floating `endpoint` is closed. That
+    /// counts only if it is open on another, because firewalls and programs may rightly accept it
+    /// at the floating address alone.
+    fn closed_ports(&self, endpoint: Endpoint, atms: &[(String, IpAddr)]) -> Vec<v1::ClosedPort> {
+        let judge = |own: &IpAddr| self.judge(endpoint.on_atm(*own), Verify::All);
+        let all = Vec::from_iter(atms.iter().map(|(atm, own)| (atm, judge(own))));
+        let is_open = all
+            .iter()
+            .any(|(_, it)| it.state() == evidence::State::Probe);
+        let closed = all
+            .into_iter()
+            .filter(|(_, it)| is_open && it.state() == evidence::State::ProbeFails);
+        let closed = closed.map(|(atm, it)| v1::ClosedPort {
+            atm: atm.clone(),
+            port: it.port,
+            failure: it.failure,
+        });
+        closed.collect()
     }
 
     /// Returns the endpoints of a floating address that any ATM probes, or else the address itself.

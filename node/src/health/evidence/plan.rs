@@ -51,6 +51,8 @@ pub(super) struct PlannedAddress {
     /// The checks of its virtual host and of `AtmPool`.
     checks: Vec<TrackedCheck>,
     balanced: conf::Ports,
+    /// Each ATM's name, and its own address that is closest to this one.
+    pub(super) atms: Vec<(String, IpAddr)>,
 }
 
 impl Plan {
@@ -84,6 +86,7 @@ impl Plan {
                 verify: host.verify,
                 checks: tracks.map(|track| track.check.clone()).collect(),
                 balanced: it.ports.tcp,
+                atms: find_neighbours(state, it.address),
             };
             Some((it.address, planned))
         });
@@ -99,6 +102,21 @@ impl Plan {
         let probed = services.filter(|it| it.has_server && it.verify != Verify::None);
         probed.filter_map(|it| Some((it.endpoint, it.method.as_ref()?)))
     }
+}
+
+/// Returns, for each ATM, the own address that shares the longest prefix with `vip`.
+fn find_neighbours(state: &State, vip: IpAddr) -> Vec<(String, IpAddr)> {
+    let distance = |own: &IpAddr| match (*own, vip) {
+        (IpAddr::V4(own), IpAddr::V4(vip)) => Some(u128::from(own.to_bits() ^ vip.to_bits())),
+        (IpAddr::V6(own), IpAddr::V6(vip)) => Some(own.to_bits() ^ vip.to_bits()),
+        _ => None,
+    };
+    let closest = state.members().values().filter_map(|member| {
+        let own = member.ifaces.iter().flat_map(|iface| &iface.addresses);
+        let (_, address) = own.filter_map(|it| Some((distance(it)?, *it))).min()?;
+        Some((member.name.clone(), address))
+    });
+    closest.collect()
 }
 
 fn plan_service(

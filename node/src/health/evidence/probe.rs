@@ -80,11 +80,7 @@ impl Sender {
                 return result.map_err(|failure| failure.to_string());
             }
         };
-        let from = if kind == Kind::Floating {
-            0
-        } else {
-            PROBE_PORT
-        };
+        let from = if kind == Kind::Tcp { PROBE_PORT } else { 0 };
         match timeout(
             TIMEOUT,
             handshake(SocketAddr::new(address, port), from, interface),

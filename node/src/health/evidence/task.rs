@@ -1,12 +1,12 @@
 //! The task that sends the probes and records the outages.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use model::Instant;
 use model::ha::assignment::Owner;
+use model::ids::Epoch;
 use model::state::State;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -16,7 +16,7 @@ use super::outages::{self, Outages};
 use super::plan::{self, Method, Plan};
 use super::probe::Sender;
 use super::schedule::{Attempt, Holder};
-use super::{Endpoint, Evidence};
+use super::{Endpoint, Evidence, Kind};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::health::ping::Pinger;
@@ -76,19 +76,24 @@ async fn follow_state(
         if host.can_probe() {
             let probed = plan.probed_services();
             let mut all: Methods = probed.map(|(at, method)| (at, method.clone())).collect();
-            all.extend(
-                find_ports(host, &plan)
-                    .await
+            for at in find_ports(host, &plan).await {
+                if at.port == 0 {
+                    all.insert(at, Method::Address);
+                    continue;
+                }
+                let atms = plan
+                    .floating
+                    .get(&at.address)
                     .into_iter()
-                    .map(|at| match at.port {
-                        0 => (at, Method::Address),
-                        _ => (at, Method::Syn { may_refuse: false }),
-                    }),
-            );
+                    .flat_map(|it| &it.atms);
+                let others = atms.filter(|(name, _)| *name != node.local.name);
+                let endpoints = others.map(|(_, own)| at.on_atm(*own)).chain([at]);
+                all.extend(endpoints.map(|it| (it, Method::Syn { may_refuse: false })));
+            }
             let holders = node.read(|state| {
                 let endpoints = all.keys();
                 endpoints
-                    .map(|at| (*at, holder(node, state, at.address)))
+                    .map(|at| (*at, holder(node, state, *at)))
                     .collect()
             });
             evidence
@@ -123,7 +128,10 @@ async fn find_ports(host: &dyn Host, plan: &Arc<Plan>) -> BTreeSet<Endpoint> {
     found.unwrap_or_default()
 }
 
-fn holder(node: &Node, state: &State, address: IpAddr) -> Holder {
+fn holder(node: &Node, state: &State, Endpoint { address, kind, .. }: Endpoint) -> Holder {
+    if kind == Kind::Atm {
+        return Holder::Other(Epoch(0));
+    }
     let (name, epoch) = match state.leases().owner(address) {
         Owner::Nobody => return Holder::NoOther,
         Owner::All { .. } => return Holder::All,

@@ -16,6 +16,7 @@ pub(super) fn encode(endpoint: Endpoint, seen: Observation, now: Instant) -> End
         Kind::Tcp => WireKind::Tcp,
         Kind::Udp => WireKind::Udp,
         Kind::Floating => WireKind::Floating,
+        Kind::Atm => WireKind::Atm,
     };
     let (failing_ms, failure) = seen.failure.map(|it| (age(it.since), it.why)).unzip();
     let arrival_ms = seen.arrival.as_ref().map(|it| age(it.at));
@@ -48,6 +49,7 @@ pub(super) fn decode(wire: EndpointObservation, now: Instant) -> Option<(Endpoin
             WireKind::Tcp => Kind::Tcp,
             WireKind::Udp => Kind::Udp,
             WireKind::Floating => Kind::Floating,
+            WireKind::Atm => Kind::Atm,
         },
         port: wire.port.try_into().ok()?,
     };
