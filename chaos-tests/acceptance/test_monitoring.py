@@ -360,7 +360,8 @@ class Output(Scene):
         self.lab.atmctl("atm1", "failover")
         # These lines have metrics of their own.
         lines = "TieBreaker 10.1.0.11\nTrack process atmd\nEndAtmPool"
-        self.lab.apply(CONF.replace("EndAtmPool", lines))
+        part = "Part k8s\nAddresses 10.1.0.200\nServerNetwork 10.1.0.16/28\nEndPart\n"
+        self.lab.apply(CONF.replace("EndAtmPool", lines) + part)
         # The drain makes a problem, so that `atm_problem` is exported.
         self.lab.atmctl("atm1", "server", "drain", "serv2")
         for _ in range(4):
