@@ -3,7 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, pair_configuration, steady_configuration};
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, only_lines, pair_configuration, steady_configuration,
+};
 use chaos_tests::lab::{LINES_PORT, Lab, Signal, ready};
 use chaos_tests::nemesis::Fault;
 use serde_json::{Value, json};
@@ -41,6 +43,8 @@ impl Site {
             2 => (pair_configuration(2).unwrap(), Lab::builder().gateway()),
             _ => (steady_configuration(atms, 2).unwrap(), Lab::builder()),
         };
+        // The mail services have no programs here, and would make the status CRITICAL.
+        let plain = only_lines(&plain).unwrap();
         let lab = lab.conf(format!("{plain}{PARTS}"));
         let cluster = Cluster::start_prepared(lab, |lab| lab.give_keys(&authority)).unwrap();
         let dir = cluster.lab().host("atm1").unwrap().dir();
