@@ -122,7 +122,10 @@ impl Observer {
             vips: vips.chain(record.gateway).collect(),
             floating: record.floating.iter().filter_map(as_ipv4).collect(),
             atms: atms().map(|host| host.mac).collect(),
-            addresses: atms().map(|host| host.address).collect(),
+            addresses: atms()
+                .flat_map(|host| host.place.others.iter().map(|(_, address)| *address))
+                .chain(atms().map(|host| host.address))
+                .collect(),
         };
         let namespace = record.host("client")?.namespace.clone();
         let marker = RawPort::open(&record.switch(), "p-obs")?;

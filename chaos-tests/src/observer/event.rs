@@ -69,7 +69,7 @@ pub struct Scope {
     pub floating: Vec<Ipv4Addr>,
     /// MAC addresses of the ATMs.
     pub atms: Vec<Mac>,
-    /// IPv4 addresses of the ATMs.
+    /// IPv4 addresses of the ATMs, on all of their networks.
     pub addresses: Vec<Ipv4Addr>,
 }
 
