@@ -172,7 +172,8 @@ fn answers_for(cluster: &Cluster, host: &str, address: IpAddr) -> bool {
     ));
     retry("the end of the resolution", || {
         match run(format!("ip neigh show {entry}")) {
-            shown if shown.contains("FAILED") => Ok(false),
+            // The kernel removes failed entries when all namespaces together have many.
+            shown if shown.contains("FAILED") || shown.is_empty() => Ok(false),
             shown if shown.contains("lladdr") => Ok(true),
             shown => Err(shown),
         }
