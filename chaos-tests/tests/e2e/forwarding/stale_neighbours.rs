@@ -102,7 +102,15 @@ fn a_vip_conflict_is_reported_by_every_atm_and_the_vip_is_defended() {
     let (active, _) = cluster.active().unwrap();
     // The active ATM's own announcements are not reported as conflicts.
     assert_eq!(conflicts(&cluster, &active), Vec::<Value>::new());
-    let announced = cluster.counter(&active, "gratuitous-arp").unwrap();
+    // An announcement may wait for the ARP budget, so the counter has to be polled.
+    let wait_for_announcements = |least: u64| {
+        retry(&format!("{least} gratuitous ARP packets"), || {
+            let sent = cluster.counter(&active, "gratuitous-arp").unwrap();
+            ensure(sent >= least, sent.to_string()).map(|()| sent)
+        })
+    };
+    // The burst after a failover consists of four announcements, each in two forms.
+    let announced = wait_for_announcements(8);
 
     let client = cluster.lab().host("client").unwrap();
     let port = RawPort::open(client.namespace(), "eth0").unwrap();
@@ -132,8 +140,6 @@ fn a_vip_conflict_is_reported_by_every_atm_and_the_vip_is_defended() {
             ensure(warned == 1, log)
         });
     }
-    // The active ATM defends the VIP at most once in ten seconds. Late failover announcements can
-    // only raise the count.
-    let defended = cluster.counter(&active, "gratuitous-arp").unwrap();
-    assert!(defended >= announced + 2, "{announced} and {defended}");
+    // Each of the two claims is contested. A periodic announcement would add only half of that.
+    wait_for_announcements(announced + 4);
 }

@@ -103,7 +103,7 @@ impl Announcer {
         self.speaker.add_vips(vips, now);
     }
 
-    /// Returns whether an announcement of a new VIP is due.
+    /// Returns whether an announcement of a new or disputed VIP is due.
     pub(crate) fn has_new_vips(&self, now: Instant) -> bool {
         self.speaker.single_due().is_some_and(|due| due <= now)
     }
@@ -244,7 +244,7 @@ impl Announcer {
             return Ok(Verdict::Host);
         }
         if claims {
-            return self.foreign_claim(cx, sender.into(), by(arp.sender_mac), now);
+            return self.foreign_claim(cx, sender.into(), by(arp.sender_mac), link, now);
         }
         if sender.is_unspecified() {
             // An ARP probe: another host is checking whether it can take the VIP (RFC 5227 §2.1.1).
@@ -344,7 +344,7 @@ impl Announcer {
             .find(|claimed| cx.table.is_vip_on(iface, *claimed))
         {
             let mac = neighbour.link.unwrap_or(link.source);
-            return self.foreign_claim(cx, vip, L2Peer { mac, iface }, now);
+            return self.foreign_claim(cx, vip, L2Peer { mac, iface }, link, now);
         }
         if let Some(mac) = neighbour.link {
             self.learn(cx, speaker.into(), L2Peer { mac, iface }, now);
@@ -421,6 +421,7 @@ impl Announcer {
         cx: &mut Context<'_>,
         vip: IpAddr,
         by: L2Peer,
+        link: Ethernet,
         now: Instant,
     ) -> Result<Verdict, DropReason> {
         self.watch_claim(cx, vip, by, now);
@@ -433,7 +434,7 @@ impl Announcer {
             return Ok(Verdict::Host);
         }
         if !self.rivals.is_yielded(vip) {
-            self.speaker.defend(now);
+            self.speaker.defend(vip, link.destination.is_group(), now);
         }
         Err(DropReason::ForeignClaim)
     }

@@ -3,7 +3,7 @@
 //!
 //! All of them need a [`TxPermit`], so nothing is sent without the lease.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
@@ -38,14 +38,19 @@ const PACED_MAX: usize = 8;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The number of VIPs announced per call. The rest follow after the next batch of frames.
 const BATCH: usize = 64;
-/// The minimum time between two defences of the VIPs (RFC 5227 §1.1). It prevents a broadcast storm
+/// The minimum time between two defences of a VIP (RFC 5227 §1.1). It prevents a broadcast storm
 /// between two hosts that claim the same address.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// Replaces [`DEFEND_INTERVAL`] after a broadcast claim.
+///
+/// TODO-rfc: RFC 5227 §2.4 (c) has no such exception. But a broadcast redirects every client at
+/// once, and they stay without service until the next announcement.
+const BROADCAST_DEFEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of queued single-VIP announcements. Beyond it, all VIPs are announced.
 const SINGLES_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
 
-/// The next step in the burst of a newly added VIP.
+/// The next step in the burst of a newly added VIP, or in a defence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Single {
     due: Instant,
@@ -66,8 +71,9 @@ pub(crate) struct Speaker {
     step: usize,
     /// The number of VIPs already covered by the current step.
     done: usize,
-    defended: Option<Instant>,
-    /// The pending announcements of newly added VIPs, ordered by due time.
+    /// The time of each VIP's latest defence, which may still be pending.
+    defended: BTreeMap<IpAddr, Instant>,
+    /// The pending announcements of single VIPs, ordered by due time.
     singles: BTreeSet<Single>,
     /// The end of the last lease under which an announcement could not be sent.
     postponed: Instant,
@@ -119,15 +125,25 @@ impl Speaker {
         self.due.is_some() && self.step == 0
     }
 
-    /// Defends the VIPs by announcing them immediately, at most once per [`DEFEND_INTERVAL`].
-    pub(crate) fn defend(&mut self, now: Instant) {
-        if self
-            .defended
-            .is_none_or(|last| now >= last + DEFEND_INTERVAL)
-        {
-            (self.defended, self.deadline) = (Some(now), now);
-            self.due = self.due.map(|due| due.min(now));
+    /// Announces `vip` once more, because another host has claimed it. The defence against a
+    /// broadcast is delayed if it would come too soon, and that against a unicast is left out.
+    pub(crate) fn defend(&mut self, vip: IpAddr, is_broadcast: bool, now: Instant) {
+        let due = match self.defended.get(&vip) {
+            None => now,
+            Some(&last) if is_broadcast && last <= now => now.max(last + BROADCAST_DEFEND_INTERVAL),
+            Some(&last) if last + DEFEND_INTERVAL <= now => now,
+            Some(_) => return,
+        };
+        if self.defended.len() >= SINGLES_MAX {
+            self.defended.retain(|_, at| now < *at + DEFEND_INTERVAL);
         }
+        self.defended.insert(vip, due);
+        self.singles.insert(Single {
+            due,
+            step: FORMS.len() * (BURST.len() - 1),
+            vip,
+            deadline: due,
+        });
     }
 
     /// Returns when the next announcement is due, regardless of the lease.

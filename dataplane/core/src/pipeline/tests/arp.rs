@@ -181,7 +181,7 @@ fn a_new_vip_is_announced_by_the_active_one() {
 }
 
 #[test]
-fn a_foreign_claim_is_counted_and_contested_at_most_every_ten_seconds() {
+fn a_broadcast_claim_is_counted_and_contested_within_a_second() {
     let mut rig = Rig::active();
     let claim = from_router(2, MacAddr::BROADCAST, VIP, VIP);
     for _ in 0..5 {
@@ -190,6 +190,10 @@ fn a_foreign_claim_is_counted_and_contested_at_most_every_ten_seconds() {
     }
     assert_eq!(rig.counters().event(Event::ForeignClaim), 5);
     assert_eq!(rig.sent().len(), 2, "one announcement in its two forms");
+    rig.sleep(SECOND);
+    assert_eq!(rig.sent().len(), 2, "one more for all the later claims");
+    rig.sleep(2 * SECOND);
+    assert_eq!(rig.sent().len(), 0);
     let mut backup = Rig::backup();
     assert_eq!(
         backup.raw(&claim),
@@ -197,6 +201,20 @@ fn a_foreign_claim_is_counted_and_contested_at_most_every_ten_seconds() {
         "the active one's announcement"
     );
     assert_eq!(backup.counters().event(Event::ForeignClaim), 0);
+}
+
+/// Such claims are the replies to this ATM's own requests for a disputed VIP.
+#[test]
+fn unicast_claims_are_contested_rarely_and_delay_no_other_defence() {
+    let mut rig = Rig::active();
+    for _ in 0..3 {
+        let _claim = rig.raw(&from_router(2, ATM, VIP, ASKER));
+        rig.sleep(SECOND);
+    }
+    assert_eq!(rig.sent().len(), 2);
+    let _claim = rig.raw(&from_router(1, MacAddr::BROADCAST, VIP, ASKER));
+    rig.sleep(Duration::from_millis(10));
+    assert_eq!(rig.sent().len(), 2);
 }
 
 #[test]
