@@ -905,6 +905,41 @@ mod tests {
         }
     }
 
+    /// Returns the commands that the strings of the Rust files in `directory` quote.
+    fn find_advice(directory: &std::path::Path) -> Vec<String> {
+        let mut found = Vec::new();
+        for path in directory.read_dir().unwrap().map(|it| it.unwrap().path()) {
+            if path.is_dir() {
+                found.extend(find_advice(&path));
+            } else if path.extension().is_some_and(|it| it == "rs") && !path.ends_with("args.rs") {
+                let text = std::fs::read_to_string(path).unwrap();
+                let code = text
+                    .lines()
+                    .map(str::trim)
+                    .filter(|it| !it.starts_with("//"));
+                let code = String::from_iter(code.map(|it| it.trim_end_matches('\\')));
+                let quoted = code.split("`atmctl ").skip(1);
+                found.extend(quoted.filter_map(|it| Some(it.split_once('`')?.0.to_owned())));
+            }
+        }
+        found
+    }
+
+    /// `promises::p13_advice` runs the commands that the status advises.
+    #[test]
+    fn messages_name_only_commands_and_options_that_exist() {
+        use clap::error::ErrorKind::{InvalidSubcommand, UnknownArgument};
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let sources = ["cli/src", "node/src", "proto/model/src"];
+        let mut all = sources.map(|it| find_advice(&root.join(it))).concat();
+        assert!(all.len() > 50, "{all:?}");
+        all.retain(|command| {
+            let parsed = Cli::try_parse_from(["atmctl"].into_iter().chain(command.split(' ')));
+            parsed.is_err_and(|it| matches!(it.kind(), InvalidSubcommand | UnknownArgument))
+        });
+        assert_eq!(all, Vec::<String>::new());
+    }
+
     #[test]
     fn the_manual_names_every_command_and_option() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/man/atmctl.md");

@@ -111,6 +111,24 @@ pub(crate) fn run_script(cluster: &Cluster, host: &str, script: &str) -> String 
     exec(cluster, host, &["sh", "-c", &script])
 }
 
+/// Runs on `host` each `atmctl` command that `message` quotes. Each must exit with its `codes`
+/// entry. Returns the last one's output.
+#[track_caller]
+pub(crate) fn follow_advice(
+    cluster: &Cluster,
+    host: &str,
+    message: &str,
+    codes: &[i32],
+) -> CommandOutput {
+    let quoted = message.split('`').skip(1).step_by(2);
+    let commands = quoted.filter_map(|it| it.strip_prefix("atmctl "));
+    let run = |command: &str| cluster.atmctl(host, &Vec::from_iter(command.split(' ')));
+    let mut outputs = Vec::from_iter(commands.map(|it| run(it).unwrap()));
+    let found = Vec::from_iter(outputs.iter().filter_map(|it| it.code));
+    assert_eq!(found, codes, "{message}: {outputs:#?}");
+    outputs.pop().unwrap()
+}
+
 #[track_caller]
 pub(crate) fn assert_success(output: CommandOutput) {
     assert_eq!(output.code, Some(0), "{output:?}");

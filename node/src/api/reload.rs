@@ -313,8 +313,8 @@ impl Reloader {
                  config diff {path}` shows how, and `atmctl config apply {path}` applies it"
             )),
             Err(FileError::Invalid(_)) => Some(format!(
-                "{path} on {name} has errors (`atmctl config check` shows them); version {number} \
-                 stays in force"
+                "{path} on {name} has errors (`atmctl config check {path}` shows them); version \
+                 {number} stays in force"
             )),
             Err(FileError::Unreadable(_)) => Some(format!(
                 "{path} on {name} cannot be read; version {number} stays in force"

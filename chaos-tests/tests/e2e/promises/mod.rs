@@ -28,5 +28,6 @@ mod p11_slow_firewall;
 mod p12_health;
 mod p12_passive_checks;
 mod p12_votes;
+mod p13_advice;
 mod p13_evidence;
 mod p13_ok_means_ok;

@@ -192,13 +192,14 @@ impl Problems {
         let has_arbiter = voters(status).count() >= VOTERS_MIN || status.tie_breaker.is_some();
         let active = status.active.as_deref().unwrap_or_default();
         if status.alone {
-            let remedy = match status.atms.len() {
-                _ if status.atms.iter().all(|atm| atm.reachable) => "check the disks of the ATMs",
-                2 => {
+            let remedy = match status.atms.iter().find(|atm| !atm.reachable) {
+                None => "check the disks of the ATMs".to_owned(),
+                Some(other) if other.is_heard => "let the ATMs reach each other".to_owned(),
+                Some(AtmStatus { name, .. }) if status.atms.len() == 2 => format!(
                     "bring the other ATM back or, if it is gone for good, run `atmctl atm forget \
-                      NAME --force`"
-                }
-                _ => "bring the other ATMs back",
+                     {name} --force`"
+                ),
+                Some(_) => "bring the other ATMs back".to_owned(),
             };
             let text = format!(
                 "{active} serves alone, and accepts no change of the configuration: {remedy}"
