@@ -1,5 +1,6 @@
 //! Records the signs that a virtual service does or does not serve its clients (ADR-0046).
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use model::Instant;
@@ -23,6 +24,8 @@ const RETRANSMISSION_PAUSE: Duration = Duration::from_secs(10);
 pub struct Activity {
     /// The time at which a client last completed a TCP handshake.
     pub handshake_at: Option<Instant>,
+    /// The latest client behind a router that has completed one.
+    pub remote_client: Option<IpAddr>,
     /// The latest probe that has arrived from an ATM.
     pub probe: Option<ProbeArrival>,
     /// The series of the clients behind routers, and of those on this ATM's networks. They are kept
@@ -56,8 +59,11 @@ impl Activity {
         failing.map(|it| it.first).min()
     }
 
-    pub(crate) fn record_handshake(&mut self, is_near: bool, now: Instant) {
+    pub(crate) fn record_handshake(&mut self, client: IpAddr, is_near: bool, now: Instant) {
         self.handshake_at = Some(now);
+        if !is_near {
+            self.remote_client = Some(client);
+        }
         // A remote client proves the whole path, so a failing neighbour has a fault of its own.
         let remote = self.retransmissions[0].filter(|_| is_near);
         self.retransmissions = [remote, None];

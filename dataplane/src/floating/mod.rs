@@ -3,6 +3,7 @@
 //! Invariant: an address is fenced before it is added, and stays fenced until it has been removed.
 
 mod fence;
+mod rehearsal;
 mod spec;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use crate::clock::boottime;
 use crate::network::floating::{FoundRoute, FoundRule, Placed, add_route, add_rule};
 use crate::network::{Address, Link, Network};
 use fence::{Fence, Sources};
+use rehearsal::Rehearsal;
 pub use spec::{FloatingAddress, FloatingReport, FloatingSpec};
 
 /// The lifetime of an address in seconds. A shorter one would need more renewals, and each renewal
@@ -59,6 +61,7 @@ pub struct FloatingKeeper {
     rules: Vec<Rule>,
     /// Set while the kernel is known to have none of our routes and rules.
     has_no_routing: bool,
+    rehearsal: Rehearsal,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -84,6 +87,7 @@ impl FloatingKeeper {
             routes: Vec::new(),
             rules: Vec::new(),
             has_no_routing: false,
+            rehearsal: Rehearsal::default(),
         }
     }
 
@@ -99,7 +103,7 @@ impl FloatingKeeper {
     pub fn put(&mut self, spec: &FloatingSpec) -> io::Result<FloatingReport> {
         let network = Network::read()?;
         let mut failures = Vec::new();
-        let (mut sources, mut held) = (Sources::default(), Vec::new());
+        let (mut sources, mut held, mut standby) = (Sources::default(), Vec::new(), Vec::new());
         self.links
             .retain(|address, _| spec.addresses.iter().any(|it| it.address == *address));
         for wanted in &spec.addresses {
@@ -123,13 +127,14 @@ impl FloatingKeeper {
             };
             sources.add(wanted, link.as_ref().ok().copied(), open);
             self.remember_link(&network, address, link.as_ref().ok().copied());
-            match link {
-                Ok(link) if wanted.is_held => held.push(Placed {
-                    link,
-                    address,
-                    prefix_len: wanted.prefix_len,
-                }),
-                Ok(_) => {}
+            let place = link.map(|link| Placed {
+                link,
+                address,
+                prefix_len: wanted.prefix_len,
+            });
+            match place {
+                Ok(place) if wanted.is_held => held.push(place),
+                Ok(place) => standby.push(place),
                 Err(why) => failures.push(why),
             }
         }
@@ -144,9 +149,14 @@ impl FloatingKeeper {
         // Many changes fail while a link is down. Omit those errors: the self-check reports the
         // link.
         let is_running = |name: &String| network.link(name).is_some_and(|link| link.running);
-        if held.is_empty() || self.interfaces.iter().all(is_running) {
+        let has_links = self.interfaces.iter().all(is_running);
+        if held.is_empty() || has_links {
             failures.append(&mut refused);
         }
+        let obstacles = match has_links && failures.is_empty() {
+            true => self.rehearsal.run(&network, standby, &spec.standby_routes),
+            false => Vec::new(),
+        };
         if self.added.keys().all(|added| held.contains(added)) {
             self.fence.retain(&sources, &links, &network)?;
         }
@@ -154,6 +164,7 @@ impl FloatingKeeper {
         let absent = all.filter(|address| !self.added.keys().any(|it| it.address == *address));
         Ok(FloatingReport {
             failures,
+            obstacles,
             absent: absent.collect(),
             unfenced,
         })
@@ -360,11 +371,7 @@ impl FloatingKeeper {
             }
         }
         for route in missing {
-            let added = match (&route.device, link(route)) {
-                (Some(_), None) => Err(io::Error::from_raw_os_error(libc::ENODEV)),
-                (_, link) => add_route(route, link),
-            };
-            match added {
+            match add_on_device(network, route) {
                 Ok(()) => info!(%route, "route added"),
                 Err(error) => failures.push(format!("it cannot add the route `{route}`: {error}")),
             }
@@ -388,6 +395,14 @@ impl FloatingKeeper {
         failures.extend(errors.map(|error| format!("it cannot remove a rule: {error}")));
         self.rules = rules.to_vec();
         Ok(())
+    }
+}
+
+/// Adds a route through its device, if it names one.
+fn add_on_device(network: &Network, route: &Route) -> io::Result<()> {
+    match route.device.as_ref().map(|name| network.link(name)) {
+        Some(None) => Err(io::Error::from_raw_os_error(libc::ENODEV)),
+        link => add_route(route, link.flatten().map(|it| it.index)),
     }
 }
 

@@ -14,6 +14,8 @@ pub struct FloatingSpec {
     pub routes: Vec<Route>,
     /// The policy rules of the virtual hosts that this ATM owns.
     pub rules: Vec<Rule>,
+    /// The routes of the other virtual hosts, which this ATM would add in a takeover.
+    pub standby_routes: Vec<Route>,
 }
 
 /// One floating address on one host.
@@ -37,6 +39,8 @@ pub struct FloatingAddress {
 pub struct FloatingReport {
     /// An error message for each address, route or rule that differs from the spec.
     pub failures: Vec<String>,
+    /// An error message for each address or route that the kernel would refuse in a takeover.
+    pub obstacles: Vec<String>,
     /// The spec's addresses that are absent from the kernel, whether or not that is intended.
     pub absent: Vec<IpAddr>,
     /// The reason why the kernel is not enforcing the lease, or `None` if it is.

@@ -79,6 +79,7 @@ fn held(lines: &str) -> FloatingSpec {
         addresses: addresses.collect(),
         routes: host.routes.clone(),
         rules: host.rules.clone(),
+        standby_routes: Vec::new(),
     }
 }
 
@@ -278,5 +279,40 @@ fn the_address_of_another_atm_is_fenced_under_a_valid_lease() {
                 [moved, 1 - moved]
             );
         }
+    });
+}
+
+#[test]
+fn a_rehearsal_finds_what_a_takeover_would_fail_at_and_leaves_nothing_behind() {
+    on_a_host(|| {
+        let active = held(
+            "Address 192.0.2.9/24\n Route default via 192.0.2.1 src 192.0.2.9\n\
+             Route 10.8.0.0/16 via 10.7.0.1\n Route fd08::/64 via fd00::2",
+        );
+        let mut standby = active.clone();
+        standby.standby_routes = std::mem::take(&mut standby.routes);
+        for address in &mut standby.addresses {
+            address.is_held = false;
+        }
+        let rehearse = |change: &str| {
+            shell(change);
+            let show = || shell("ip -o address; ip -4 route show table all");
+            let (before, (mut keeper, _)) = (show(), start());
+            assert_eq!(keeper.put(&standby).unwrap().obstacles, [""; 0]);
+            thread::sleep(Duration::from_secs(2));
+            let obstacles = keeper.put(&standby).unwrap().obstacles;
+            let left = shell("ip -6 route show table all proto 174");
+            assert_eq!(
+                (show().lines().count(), left),
+                (before.lines().count(), String::new())
+            );
+            (keeper, obstacles)
+        };
+        let (_, obstacles) = rehearse("ip route add 10.7.0.1 dev e0");
+        assert_eq!(obstacles, [""; 0]);
+        let (mut keeper, obstacles) =
+            rehearse("ip route del 10.7.0.1; echo 1 > /proc/sys/net/ipv6/conf/e0/disable_ipv6");
+        assert_eq!(obstacles.len(), 3, "{obstacles:?}");
+        assert_eq!(obstacles, keeper.put(&active).unwrap().failures);
     });
 }

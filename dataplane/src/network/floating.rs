@@ -81,9 +81,16 @@ pub(crate) struct FoundRoute(RouteMessage);
 
 impl FoundRoute {
     pub(crate) fn all() -> io::Result<Vec<Self>> {
-        dump(routes_in(0), |found: &mut Vec<_>, message| {
+        Self::in_table(0)
+    }
+
+    /// Returns those of one table, or of all tables if `table` is 0.
+    pub(crate) fn in_table(table: u32) -> io::Result<Vec<Self>> {
+        dump(routes_in(table), |found: &mut Vec<_>, message| {
+            // Linux before 4.20 ignores the table in the request.
             if let NewRoute(message) = message
                 && message.header.protocol == RouteProtocol::Other(PROTOCOL)
+                && (table == 0 || RouteAttributes::from_message(&message).table == table)
             {
                 found.push(Self(message));
             }

@@ -30,6 +30,9 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 /// The retry delay after a failure to save the list of members with missing beacons.
 const SAVE_RETRY: Duration = Duration::from_secs(10);
 
+/// The pause between two rehearsed writes of the epoch. Each costs two syncs.
+const EPOCH_INTERVAL: Duration = Duration::from_secs(15);
+
 /// The conditions that change slowly, or take a while to look up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Survey {
@@ -66,7 +69,8 @@ impl Driver {
         surveys.send_replace(self.survey(Survey::default(), &mut hearing).await);
         tokio::join!(
             self.keep_surveying(surveys, hearing, verdicts),
-            self.keep_saving(to_save)
+            self.keep_saving(to_save),
+            self.rehearse_epoch(surveys.subscribe()),
         );
     }
 
@@ -123,6 +127,30 @@ impl Driver {
                 tokio::time::sleep(SAVE_RETRY).await;
                 verdicts.mark_changed();
             }
+        }
+    }
+
+    /// Regularly writes the epoch as a takeover would, while there is a tie-breaker (ADR-0046).
+    async fn rehearse_epoch(&self, mut surveys: watch::Receiver<Survey>) {
+        let local = &self.node.local;
+        loop {
+            tokio::time::sleep(EPOCH_INTERVAL).await;
+            let mut error = None;
+            if surveys.borrow_and_update().is_configured {
+                let directory = self.data_dir.clone();
+                let save = move || identity::rehearse_standalone_epoch(&directory);
+                error = host::blocking(&*self.host, save).await.flatten().err();
+            }
+            let notice = error.map(|error| {
+                format!(
+                    "{} could not take over alone, because it cannot write the file `epoch` in \
+                     {} ({}): see to its permissions and its disk",
+                    local.name,
+                    self.data_dir.display(),
+                    error.kind()
+                )
+            });
+            local.note("epoch", notice);
         }
     }
 
@@ -283,6 +311,14 @@ impl Driver {
             )
         });
         self.node.local.note("beacons", deaf);
+        let limited = rules.has_failed_rehearsal().then(|| {
+            format!(
+                "{} could not take over alone, because the tie-breaker misses its requests at the \
+                 rate of a takeover: let the switch and that host pass 15 ARP packets a second",
+                self.node.local.name
+            )
+        });
+        self.node.local.note("tie-breaker-rate", limited);
         // Ignore VIP claims older than one lease period, because they come from the previously
         // active ATM.
         let is_current = |at: Instant| now < at + self.node.timing.lease;

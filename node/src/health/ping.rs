@@ -15,6 +15,10 @@ use crate::host::Pings;
 /// The echo request payload, about as long as the one that ping(8) sends.
 const PAYLOAD: &[u8] = b"cluster router health check; an answer is all it asks";
 
+/// The payloads of IPv4 and IPv6 packets of 1,500 bytes. If the sender's MTU is smaller, the first
+/// fragment has that size.
+const FULL_PAYLOADS: [&[u8]; 2] = [&[0; 1472], &[0; 1452]];
+
 /// The number of echo requests that are spread over the timeout while no reply arrives. At a loss
 /// of 1 % on each link, a single request would fail one check in 25.
 const REQUESTS_MAX: u32 = 4;
@@ -30,6 +34,25 @@ pub(super) struct Pinger {
 impl Pinger {
     /// Succeeds if `address` replies within `timeout`.
     pub(super) async fn ping(&self, address: IpAddr, timeout: Duration) -> Result<(), CheckError> {
+        self.ping_with(PAYLOAD, address, timeout).await
+    }
+
+    /// Like [`Self::ping`], with a packet of the usual MTU.
+    pub(super) async fn ping_full_sized(
+        &self,
+        address: IpAddr,
+        timeout: Duration,
+    ) -> Result<(), CheckError> {
+        let payload = FULL_PAYLOADS[usize::from(address.is_ipv6())];
+        self.ping_with(payload, address, timeout).await
+    }
+
+    async fn ping_with(
+        &self,
+        payload: &[u8],
+        address: IpAddr,
+        timeout: Duration,
+    ) -> Result<(), CheckError> {
         if let Some(replies) = &self.replacement {
             let silence = CheckError::Failed(Reason::PingTimeout(timeout));
             return replies(address).then_some(()).ok_or(silence);
@@ -37,7 +60,7 @@ impl Pinger {
         let Some(client) = self.socket(address) else {
             return Err(CheckError::Local(Reason::PingNotPermitted));
         };
-        let ask = || repeat(timeout, || self.request(client, address, timeout));
+        let ask = || repeat(timeout, || self.request(client, payload, address, timeout));
         let mut answer = ask().await?;
         // A redirect masks the echo reply. Routers rate-limit redirects, so retry once.
         if matches!(icmp_type(&answer), IcmpType::Redirect) {
@@ -57,6 +80,7 @@ impl Pinger {
     async fn request(
         &self,
         client: &Client,
+        payload: &[u8],
         address: IpAddr,
         timeout: Duration,
     ) -> Result<IcmpPacket, CheckError> {
@@ -67,7 +91,7 @@ impl Pinger {
         let identifier = PingIdentifier(u16::try_from(std::process::id() & 0xffff).unwrap_or(0));
         let mut pinger = client.pinger(address, identifier).await;
         pinger.timeout(timeout);
-        match pinger.ping(sequence, PAYLOAD).await {
+        match pinger.ping(sequence, payload).await {
             Ok((answer, _round_trip)) => Ok(answer),
             Err(SurgeError::Timeout { .. }) => {
                 Err(CheckError::Failed(Reason::PingTimeout(timeout)))

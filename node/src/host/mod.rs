@@ -18,7 +18,6 @@ mod journal;
 mod keyring;
 mod linux;
 pub(crate) mod listener;
-pub(crate) mod listening;
 pub(crate) mod lock;
 mod log_disk;
 mod pause;
@@ -29,6 +28,7 @@ pub(crate) mod realtime;
 pub(crate) mod routing;
 mod socket;
 mod static_network;
+pub(crate) mod tcp_sockets;
 pub(crate) mod user;
 pub(crate) mod witness;
 

@@ -225,15 +225,13 @@ fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> Floating
         .confirmed_commit()
         .filter(|_| inputs.is_routing_reverted);
     let routing = reverted.map_or(config, |it| it.config_before());
-    let hosts = routing
-        .virtual_hosts
-        .iter()
-        .filter(|it| it.is_floating)
-        .filter(is_whole);
+    let hosts = routing.virtual_hosts.iter().filter(|it| it.is_floating);
+    let (own, others): (Vec<_>, Vec<_>) = hosts.partition(is_whole);
     FloatingSpec {
         addresses,
-        routes: hosts.clone().flat_map(|it| it.routes.clone()).collect(),
-        rules: hosts.flat_map(|it| it.rules.clone()).collect(),
+        routes: own.iter().flat_map(|it| it.routes.clone()).collect(),
+        rules: own.iter().flat_map(|it| it.rules.clone()).collect(),
+        standby_routes: others.iter().flat_map(|it| it.routes.clone()).collect(),
     }
 }
 
@@ -251,6 +249,9 @@ fn publish(
         Need::Floating,
         unfit.update(failure, &inputs.serving, node.clock.now()),
     );
+    let obstacle = report.obstacles.first();
+    let obstacle = obstacle.map(|why| format!("{name} could not take over, because {why}"));
+    node.local.note("floating-rehearsal", obstacle);
     let unfenced = report.unfenced.map(|why| {
         format!(
             "if atmd on {name} hangs or is killed, its floating addresses answer for up to 3 s \

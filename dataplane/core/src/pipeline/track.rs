@@ -53,7 +53,9 @@ impl Context<'_> {
         };
         match kind {
             SegmentKind::Ack | SegmentKind::Data(_) | SegmentKind::Fin(_) => {
-                service.activity.record_handshake(is_near, now);
+                service
+                    .activity
+                    .record_handshake(entry.flow.client(), is_near, now);
             }
             SegmentKind::Syn if !entry.is_busy(now) => {
                 service.activity.record_retransmission(is_near, now)

@@ -69,6 +69,8 @@ pub(crate) struct LocalNode {
     pub(crate) peer_table: PeerTable,
     /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
     pub(crate) tie_breaker: Mutex<Option<TieBreakerStatus>>,
+    /// A sample of the clients that this ATM has served.
+    pub(crate) recent_clients: Mutex<Vec<v1::RecentClient>>,
     pub(crate) stops: PlannedStops,
     /// Locked while an operator asks this ATM to enable itself without a quorum.
     pub(crate) enabling: tokio::sync::Mutex<()>,
@@ -174,6 +176,7 @@ impl LocalNode {
             survey: Survey::default(),
             peer_table: PeerTable::default(),
             tie_breaker: Mutex::default(),
+            recent_clients: Mutex::default(),
             enabling: tokio::sync::Mutex::default(),
             stops: PlannedStops::default(),
             peer_hint: Arc::default(),
@@ -557,6 +560,7 @@ impl HelloHandler for LocalNode {
             };
             if is_authorized {
                 peer_table::write_fitness(self.readiness.fitness(), &mut reply);
+                reply.recent_clients.clone_from(&self.recent_clients.lock());
             }
             let Some(part) = self.participation.get() else {
                 // A start count above 1 means that this directory belongs to a member, so a new

@@ -6,6 +6,8 @@
 //! Invariant: only the status and the record of outages use the evidence. It takes no server out of
 //! rotation, and moves no address.
 
+mod clients;
+mod mtu;
 mod outages;
 mod plan;
 mod probe;
@@ -126,6 +128,10 @@ impl Evidence {
     /// Takes the dataplane's latest record of handshakes and probes.
     pub(super) fn set_activity(&self, activity: BTreeMap<VirtualServiceId, Activity>) {
         self.shared.lock().activity = activity;
+    }
+
+    fn plan(&self) -> Arc<Plan> {
+        Arc::clone(&self.shared.lock().plan)
     }
 
     /// Waits until there is a result that the active ATM should learn of at once. Cancel-safe.

@@ -10,8 +10,8 @@ use model::state::{ServiceEntry, State};
 
 use super::{Endpoint, Kind};
 use crate::health::check;
-use crate::host::listening::{self, Listening};
 use crate::host::processes;
+use crate::host::tcp_sockets::{self, TcpSocket};
 
 /// The maximum number of ports that are probed on one floating address.
 const PORTS_MAX: usize = 8;
@@ -94,6 +94,23 @@ impl Plan {
             services: services.collect(),
             floating: floating.collect(),
         }
+    }
+
+    /// Returns true if `vip` is configured, and needs evidence.
+    pub(super) fn verifies(&self, vip: IpAddr) -> bool {
+        self.verified().any(|it| it == vip)
+    }
+
+    pub(super) fn verifies_any(&self) -> bool {
+        self.verified().next().is_some()
+    }
+
+    fn verified(&self) -> impl Iterator<Item = IpAddr> {
+        let services = self.services.values();
+        let services = services.map(|it| (it.endpoint.address, it.verify));
+        let floating = self.floating.iter().map(|(vip, it)| (*vip, it.verify));
+        let all = services.chain(floating);
+        all.filter_map(|(vip, verify)| (verify != Verify::None).then_some(vip))
     }
 
     /// Returns the services that are probed.
@@ -179,8 +196,9 @@ pub(super) fn find_ports(addresses: &BTreeMap<IpAddr, PlannedAddress>) -> BTreeS
                 TrackedCheck::Program { .. } => {}
             }
         }
-        let mut select = |is_wanted: &dyn Fn(&Listening) -> bool| {
-            let all = sockets.get_or_insert_with(|| listening::of_others().unwrap_or_default());
+        let mut select = |is_wanted: &dyn Fn(&TcpSocket) -> bool| {
+            let all = sockets
+                .get_or_insert_with(|| tcp_sockets::listeners_of_others().unwrap_or_default());
             let wanted = all.iter().filter(|it| it.accepts(address) && is_wanted(it));
             let ports = wanted.map(|it| it.address.port());
             BTreeSet::from_iter(ports.filter(|port| !planned.balanced.contains(*port)))

@@ -16,7 +16,7 @@ use super::outages::{self, Outages};
 use super::plan::{self, Method, Plan};
 use super::probe::Sender;
 use super::schedule::{Attempt, Holder};
-use super::{Endpoint, Evidence, Kind};
+use super::{Endpoint, Evidence, Kind, clients, mtu};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::health::ping::Pinger;
@@ -47,7 +47,16 @@ pub(crate) async fn run(
         host: Arc::clone(&host),
     };
     let (methods, planned) = watch::channel(BTreeMap::new());
+    let check_paths = async {
+        if host.can_probe() {
+            tokio::join!(
+                clients::run(&node, &sender.dataplane, &*host, &evidence),
+                mtu::run(&node, &sender.dataplane, &sender.pinger, &evidence),
+            );
+        }
+    };
     tokio::join!(
+        check_paths,
         follow_state(&node, &*host, &evidence, methods),
         send_probes(&node, &evidence, &sender, planned),
         record_outages(&node, &evidence),

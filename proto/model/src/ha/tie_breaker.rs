@@ -8,6 +8,7 @@
 //! no other ATM reported serving. Neither a reply nor an acknowledgement extends an expired lease.
 
 mod hearing;
+mod rehearsal;
 mod requests;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use crate::ha::lease::{LeaseRules, lease_wait};
 use crate::ids::{Epoch, NodeId};
 use crate::planted::{self, Bug};
 pub use hearing::Hearing;
+use rehearsal::Rehearsal;
 use requests::Requests;
 
 /// The interval between tie-breaker requests while no lease or takeover depends on them.
@@ -181,6 +183,7 @@ pub struct TieBreakerRules {
     seen: Observation,
     requests: Requests,
     takeover: Takeover,
+    rehearsal: Rehearsal,
     /// The earliest time from which the lease wait may be measured.
     listening_since: Instant,
     /// The last time at which a request of the lease wait was found unanswered.
@@ -232,6 +235,7 @@ impl TieBreakerRules {
             seen: Observation::default(),
             requests: Requests::default(),
             takeover: Takeover::None,
+            rehearsal: Rehearsal::new(now),
             listening_since: now + START_GRACE + lease,
             missed_at: Instant::BOOT,
             replies: (Instant::BOOT, 0),
@@ -253,6 +257,11 @@ impl TieBreakerRules {
     /// Returns true if the tie-breaker has replied to one of the last few requests.
     pub const fn answers(&self) -> bool {
         self.requests.answers()
+    }
+
+    /// Returns true if the tie-breaker does not keep up with the requests of a takeover.
+    pub const fn has_failed_rehearsal(&self) -> bool {
+        self.rehearsal.has_failed()
     }
 
     /// Returns true while a takeover is waiting only for the VIPs to be free.
@@ -382,6 +391,10 @@ impl TieBreakerRules {
         lease.lease(now);
         self.follow_lease(lease, now);
         self.resolve_contest(lease, now);
+        let is_backup = self.may_serve() && lease.held(now).is_none();
+        let is_idle = seen.tie_breaker.is_some() && !self.is_listening(lease, now);
+        self.rehearsal
+            .step(is_backup && is_idle, self.answers(), now);
         let request = self.next_request(lease, now);
         let first = self.renewing_since.or(request.map(|_| now));
         self.renewing_since = first.filter(|_| lease.standalone_lease().is_some());
@@ -528,6 +541,7 @@ impl TieBreakerRules {
         }
         let (role, epoch) = self.role(lease, now);
         self.requests.sent(role, is_in_touch, self.lease / 2, now);
+        self.rehearsal.record_request();
         let is_contested = lease
             .renewals()
             .any(|(_, it)| now < it.at + self.interval());
@@ -603,8 +617,9 @@ impl TieBreakerRules {
         // A tie-breaker that has left requests unanswered may limit their rate.
         let may_hurry = !self.requests.is_open() && self.missed_at <= self.quiet_since(lease, now);
         let renews = lease.standalone_lease().is_some();
-        let is_needed = renews || self.is_listening(lease, now);
-        let interval = if self.is_probing() && !self.is_vip_taken && may_hurry {
+        let is_needed = renews || self.is_listening(lease, now) || self.rehearsal.is_running();
+        let is_probing = (self.is_probing() && !self.is_vip_taken) || self.rehearsal.is_probing();
+        let interval = if is_probing && may_hurry {
             PROBE_INTERVAL.min(self.interval())
         } else if (is_needed && !self.requests.is_lossless())
             // Another ATM that runs must get many chances to hear a renewal.

@@ -262,6 +262,18 @@ fn lost_replies_only_delay_a_takeover() {
 }
 
 #[test]
+fn a_rehearsal_fails_at_the_rate_limits_that_stop_a_takeover() {
+    let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
+    // These are the limits of the test above.
+    for (interval_ms, has_failed) in [(0, false), (100, false), (200, true), (0, false)] {
+        pair.atms[B].rate_limit.0 = Duration::from_millis(interval_ms);
+        pair.keeps(30_000, [Some(1), None]);
+        let found = [A, B].map(|at| pair.atms[at].rules.has_failed_rehearsal());
+        assert_eq!(found, [false, has_failed], "at {interval_ms} ms");
+    }
+}
+
+#[test]
 fn replies_from_before_an_outage_do_not_shorten_the_wait() {
     let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
     pair.atms[B].rate_limit.0 = Duration::from_millis(100);

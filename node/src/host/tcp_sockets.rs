@@ -1,5 +1,6 @@
-//! Lists the listening TCP sockets of this host, by sock_diag(7). That needs no privileges.
+//! Lists the TCP sockets of this host, by sock_diag(7). That needs no privileges.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -17,23 +18,30 @@ const INET_DIAG_MSG_LEN: usize = 72;
 const INET_DIAG_SKV6ONLY: u16 = 11;
 const INET_DIAG_CGROUP_ID: u16 = 21;
 const IPPROTO_TCP: u8 = 6;
-const TCP_LISTEN: u32 = 10;
+/// Sets of the states in net/tcp_states.h. The second has ESTABLISHED, FIN_WAIT1, FIN_WAIT2 and
+/// TIME_WAIT, which all follow a handshake.
+const LISTENING: u32 = 1 << 10;
+const CONNECTED: u32 = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 6;
+
+/// The number of sockets of each IP version after which a list ends.
+const SOCKETS_MAX: usize = 4096;
 
 /// The largest datagram that the kernel sends in a dump.
 const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
 
-/// A listening TCP socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Listening {
+pub(crate) struct TcpSocket {
     pub(crate) address: SocketAddr,
+    /// The other end's address. It is unspecified for a listener.
+    pub(crate) peer: IpAddr,
     /// The ID of the control group in which it was created. `None` before Linux 5.8.
     pub(crate) cgroup: Option<u64>,
     is_v6_only: bool,
     inode: u32,
 }
 
-impl Listening {
-    /// Returns true if the socket would accept connections to `vip`.
+impl TcpSocket {
+    /// Returns true if this listener would accept connections to `vip`.
     pub(crate) fn accepts(&self, vip: IpAddr) -> bool {
         match self.address.ip() {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) => vip.is_ipv4(),
@@ -44,10 +52,8 @@ impl Listening {
 }
 
 /// Returns the listening sockets of all processes but this one. This blocks briefly.
-pub(crate) fn of_others() -> io::Result<Vec<Listening>> {
-    let mut all = dump(AddressFamily::INET)?;
-    // The kernel may have no IPv6.
-    all.extend(dump(AddressFamily::INET6).unwrap_or_default());
+pub(crate) fn listeners_of_others() -> io::Result<Vec<TcpSocket>> {
+    let mut all = list(LISTENING)?;
     for entry in std::fs::read_dir("/proc/self/fd")? {
         // A descriptor may be closed at any time.
         let target = std::fs::read_link(entry?.path()).unwrap_or_default();
@@ -59,7 +65,23 @@ pub(crate) fn of_others() -> io::Result<Vec<Listening>> {
     Ok(all)
 }
 
-fn dump(family: AddressFamily) -> io::Result<Vec<Listening>> {
+/// Returns connections that this host has accepted, also closed ones: all of them, or a sample on a
+/// busy host. This blocks briefly.
+pub(crate) fn accepted() -> io::Result<Vec<TcpSocket>> {
+    let ports = BTreeSet::from_iter(list(LISTENING)?.iter().map(|it| it.address.port()));
+    let mut all = list(CONNECTED)?;
+    all.retain(|it| ports.contains(&it.address.port()));
+    Ok(all)
+}
+
+fn list(states: u32) -> io::Result<Vec<TcpSocket>> {
+    let mut all = dump(AddressFamily::INET, states)?;
+    // The kernel may have no IPv6.
+    all.extend(dump(AddressFamily::INET6, states).unwrap_or_default());
+    Ok(all)
+}
+
+fn dump(family: AddressFamily, states: u32) -> io::Result<Vec<TcpSocket>> {
     let (kind, flags) = (SocketType::RAW, SocketFlags::CLOEXEC);
     let socket = socket_with(
         AddressFamily::NETLINK,
@@ -72,10 +94,10 @@ fn dump(family: AddressFamily) -> io::Result<Vec<Listening>> {
     request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request[6..8].copy_from_slice(&NLM_F_REQUEST_DUMP.to_ne_bytes());
     request[16..18].copy_from_slice(&[family.as_raw().to_le_bytes()[0], IPPROTO_TCP]);
-    request[20..24].copy_from_slice(&(1_u32 << TCP_LISTEN).to_ne_bytes());
+    request[20..24].copy_from_slice(&states.to_ne_bytes());
     send(&socket, &request, SendFlags::empty())?;
     let (mut found, mut buffer) = (Vec::new(), vec![0; DATAGRAM_BYTES_MAX]);
-    loop {
+    while found.len() < SOCKETS_MAX {
         let (length, _) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
         let mut rest = &buffer[..length];
         while let (Some(length), Some(kind)) = (bytes(rest, 0), bytes(rest, 4)) {
@@ -88,16 +110,18 @@ fn dump(family: AddressFamily) -> io::Result<Vec<Listening>> {
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         }
     }
+    Ok(found)
 }
 
 /// Parses a `struct inet_diag_msg` and its attributes.
-fn parse(family: AddressFamily, message: &[u8]) -> Option<Listening> {
-    let address = match family {
-        AddressFamily::INET => IpAddr::from(bytes::<4>(message, 8)?),
-        _ => IpAddr::from(bytes::<16>(message, 8)?),
+fn parse(family: AddressFamily, message: &[u8]) -> Option<TcpSocket> {
+    let address = |at| match family {
+        AddressFamily::INET => bytes::<4>(message, at).map(IpAddr::from),
+        _ => bytes::<16>(message, at).map(IpAddr::from),
     };
-    let mut found = Listening {
-        address: SocketAddr::new(address, u16::from_be_bytes(bytes(message, 4)?)),
+    let mut found = TcpSocket {
+        address: SocketAddr::new(address(8)?, u16::from_be_bytes(bytes(message, 4)?)),
+        peer: address(24)?.to_canonical(),
         cgroup: None,
         is_v6_only: false,
         inode: u32::from_ne_bytes(bytes(message, 68)?),
@@ -130,9 +154,9 @@ mod tests {
     fn a_listener_is_found_with_its_address_unless_it_is_our_own() {
         let listener = TcpListener::bind("127.0.0.7:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let find = |all: Vec<Listening>| all.into_iter().find(|it| it.address == address);
-        let found = find(dump(AddressFamily::INET).unwrap()).unwrap();
+        let find = |all: Vec<TcpSocket>| all.into_iter().find(|it| it.address == address);
+        let found = find(list(LISTENING).unwrap()).unwrap();
         assert!(found.accepts(address.ip()) && !found.accepts(Ipv4Addr::LOCALHOST.into()));
-        assert_eq!(find(of_others().unwrap()), None);
+        assert_eq!(find(listeners_of_others().unwrap()), None);
     }
 }

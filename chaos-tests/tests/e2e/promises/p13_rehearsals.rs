@@ -1,0 +1,156 @@
+//! The status shows the faults that would stop a takeover, or that small probes between neighbours
+//! miss, while clients are still served (ADR-0046).
+
+use std::fs;
+use std::net::{SocketAddr, TcpListener, TcpStream};
+
+use chaos_tests::cluster::{Cluster, only_lines, pair_configuration};
+use chaos_tests::forwarding::{Family, Method, Path, SCENARIOS, configuration};
+use chaos_tests::lab::{Builder, Lab};
+use chaos_tests::nemesis::{Fault, GrayFault, Nemesis, Target};
+
+use crate::common::{active_and_backup, exec_line, host_file, require_lab, wait_for_check};
+
+/// Returns the configuration of a pair with a floating address, whose block has these `lines`.
+fn floating(lines: &str) -> String {
+    format!(
+        "AtmPool ATMs\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\nEndAtmPool\n\
+         VirtualHost 10.1.0.100/24\n{lines}\nEndVirtualHost\n"
+    )
+}
+
+/// Starts a cluster, and returns it with a backup once the status is OK.
+fn start(lab: Builder) -> (Cluster, String) {
+    let cluster = Cluster::start_with(lab).unwrap();
+    expect(&cluster, 0, "is active");
+    let (_, backup) = active_and_backup(&cluster);
+    (cluster, backup)
+}
+
+#[track_caller]
+fn expect(cluster: &Cluster, code: i32, text: &str) {
+    wait_for_check(cluster, "atm1", text, |found, line| {
+        found == code && line.contains(text)
+    });
+}
+
+/// Runs `fault` and then `repair` on `host`, and expects the warning `text` in between.
+#[track_caller]
+fn expect_while(cluster: &Cluster, host: &str, [fault, repair]: [&str; 2], text: &str) {
+    let epoch = cluster.active().unwrap().1.epoch;
+    exec_line(cluster, host, fault);
+    expect(cluster, 1, text);
+    exec_line(cluster, host, repair);
+    expect(cluster, 0, "is active");
+    assert_eq!(cluster.active().unwrap().1.epoch, epoch);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_switch_that_passes_only_the_idle_rate_of_arp_is_found() {
+    require_lab!();
+    let (cluster, backup) = start(Lab::builder().gateway().conf(floating("")));
+    let nemesis = Nemesis::new(&cluster);
+    let fault = Fault::Gray(GrayFault::ArpLimited { per_second: 4 });
+    let (_, mut undo) = nemesis.inject(Target::Host(backup), fault).unwrap();
+    expect(&cluster, 1, "misses its requests at the rate of a takeover");
+    undo.run(&nemesis).unwrap();
+    expect(&cluster, 0, "is active");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_epoch_that_cannot_be_written_is_found() {
+    require_lab!();
+    let (cluster, backup) = start(Lab::builder().gateway().conf(floating("")));
+    let file = host_file(cluster.lab(), &backup, "data/epoch");
+    fs::remove_file(&file).unwrap();
+    fs::create_dir(&file).unwrap();
+    expect(&cluster, 1, "it cannot write the file `epoch`");
+    fs::remove_dir(&file).unwrap();
+    expect(&cluster, 0, "is active");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_route_that_the_backup_could_not_add_is_found() {
+    require_lab!();
+    let (cluster, backup) = start(Lab::builder().gateway().conf(floating("")));
+    let add = "ip route add 10.7.0.0/24 dev eth0";
+    for atm in cluster.atms() {
+        exec_line(&cluster, &atm, add);
+    }
+    cluster
+        .put_in_force(&floating("Route 10.8.0.0/16 via 10.7.0.1"))
+        .unwrap();
+    expect(&cluster, 0, "is active");
+    let text = "could not take over, because it cannot add the route `10.8.0.0/16";
+    expect_while(&cluster, &backup, ["ip route del 10.7.0.0/24", add], text);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_link_with_a_small_mtu_is_found() {
+    require_lab!();
+    let text = only_lines(&pair_configuration(2).unwrap()).unwrap();
+    let (cluster, backup) = start(Lab::builder().gateway().conf(text));
+    let change = ["ip link set eth0 mtu 1300", "ip link set eth0 mtu 1500"];
+    expect_while(&cluster, &backup, change, "but full-sized ones do not");
+}
+
+/// Opens a connection from the client. Then adds an `object` of ip(8) on `backup`, with these
+/// `arguments`, which takes away the way back.
+fn expect_missing_route(cluster: &Cluster, backup: &str, port: u16, object: &str, arguments: &str) {
+    let client = cluster.lab().host("client").unwrap();
+    let to = SocketAddr::from((cluster.vip(), port));
+    let _open = client.in_netns(|| TcpStream::connect(to)).unwrap().unwrap();
+    let change = ["add", "del"].map(|it| format!("ip {object} {it} {arguments}"));
+    let name = cluster.name_of(backup).unwrap();
+    let text = format!("{name} cannot reply to the clients of {}", cluster.vip());
+    expect_while(
+        cluster,
+        backup,
+        change.each_ref().map(String::as_str),
+        &text,
+    );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_backup_without_a_route_to_the_clients_of_a_floating_address_is_found() {
+    require_lab!();
+    let text = floating("").replace("EndAtmPool", " AddAtm 10.1.0.3\nEndAtmPool");
+    let (cluster, backup) = start(Lab::builder().client_behind_router(None).conf(text));
+    let (active, _) = cluster.active().unwrap();
+    let listener = cluster
+        .lab()
+        .in_netns(&active, || TcpListener::bind("0.0.0.0:8080"));
+    let _listener = listener.unwrap().unwrap();
+    let route = format!(
+        "blackhole {}",
+        cluster.lab().host("client").unwrap().address()
+    );
+    expect_missing_route(&cluster, &backup, 8080, "route", &route);
+    expect_missing_route(&cluster, &backup, 8080, "rule", "from 10.1.0.100 prohibit");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_backup_without_a_route_to_the_clients_of_nat_servers_is_found() {
+    require_lab!();
+    let wanted = (
+        &[Method::Nat, Method::Nat][..],
+        Family::V4,
+        Path::ClientRouter,
+    );
+    let mut rows = SCENARIOS.iter();
+    let row = rows.find(|row| (row.servers, row.family, row.path) == wanted);
+    let text = only_lines(&configuration(row.unwrap())).unwrap();
+    let (cluster, backup) = start(Lab::builder().client_behind_router(None).conf(text));
+    let port = cluster.status("atm1").unwrap().virtual_hosts[0].services[0].port;
+    let route = format!(
+        "blackhole {}",
+        cluster.lab().host("client").unwrap().address()
+    );
+    expect_missing_route(&cluster, &backup, port.try_into().unwrap(), "route", &route);
+}

@@ -1,0 +1,213 @@
+//! Checks that this ATM has a route to the clients that any ATM has recently served (ADR-0046).
+//!
+//! The replies from a floating address or a `nat` server need that route. Probes do not, because
+//! the ATMs are neighbours.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use conf::{ForwardingMethod, Prefix};
+use dataplane::network::source_towards;
+use model::Instant;
+use model::state::State;
+use proto::peer::v1::RecentClient;
+use socket2::{Domain, Socket, Type};
+use tokio::time::sleep;
+
+use super::Evidence;
+use crate::cluster::Node;
+use crate::cluster::peer::local_node::{address_from, address_to};
+use crate::forwarding::dataplane::Dataplane;
+use crate::host::{self, Host, tcp_sockets};
+
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time for which a client is remembered.
+const MEMORY: Duration = Duration::from_mins(10);
+
+/// The number of clients that are remembered, in all and for one VIP.
+const CLIENTS_MAX: usize = 24;
+const PER_VIP_MAX: usize = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Client {
+    vip: IpAddr,
+    address: IpAddr,
+}
+
+/// The latest clients of this ATM, newest first.
+#[derive(Debug, Default)]
+struct Sample(VecDeque<(Client, Instant)>);
+
+impl Sample {
+    fn update(&mut self, clients: impl IntoIterator<Item = Client>, now: Instant) {
+        for client in clients {
+            self.0.retain(|(it, _)| *it != client);
+            self.0.push_front((client, now));
+        }
+        let mut counts = BTreeMap::<IpAddr, usize>::new();
+        self.0.retain(|(it, at)| {
+            let count = counts.entry(it.vip).or_default();
+            *count += 1;
+            *count <= PER_VIP_MAX && now < *at + MEMORY
+        });
+        self.0.truncate(CLIENTS_MAX);
+    }
+}
+
+/// Samples this ATM's clients and checks the routes, until the task is aborted.
+pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evidence: &Evidence) {
+    let mut sample = Sample::default();
+    loop {
+        sleep(INTERVAL).await;
+        let (floating, balanced) = find_sources(node, evidence);
+        let (own, sends_from) = (node.read(find_own_networks), dataplane.sends_from());
+        let find = move || {
+            let mut clients = accepted_at(&floating);
+            clients.extend(balanced);
+            // Leave out containers, and clients that only a rule or a `Route` line makes reachable.
+            let is_routed = |it: &Client| {
+                !own.iter().any(|network| network.contains(it.address))
+                    && source_towards(it.address).is_ok_and(|from| sends_from.contains(&from))
+            };
+            let clients = clients.into_iter().filter(is_routed);
+            Vec::from_iter(clients.take(CLIENTS_MAX))
+        };
+        let found = host::blocking(host, find).await.unwrap_or_default();
+        sample.update(found, node.clock.now());
+        let own = Vec::from_iter(sample.0.iter().map(|(it, _)| RecentClient {
+            vip: address_to(&it.vip),
+            address: address_to(&it.address),
+        }));
+        node.local.recent_clients.lock().clone_from(&own);
+        let statuses = node.local.peer_table.statuses();
+        let others = statuses
+            .iter()
+            .flat_map(|it| it.recent_clients.iter().take(CLIENTS_MAX));
+        let all = own.iter().chain(others).filter_map(|it| {
+            let (vip, address) = address_from(&it.vip).zip(address_from(&it.address))?;
+            Some(Client { vip, address })
+        });
+        let plan = evidence.plan();
+        let all = BTreeSet::from_iter(all.filter(|it| plan.verifies(it.vip)));
+        let lost = find_unreachable(&all, |it| {
+            let is_floating = plan.floating.contains_key(&it.vip);
+            source_towards(it.address).is_ok() && !(is_floating && is_refused_by_rule(it))
+        });
+        let notice = lost.map(|Client { vip, address }| {
+            format!(
+                "{} cannot reply to the clients of {vip}, such as {address}: check its routes and \
+                 routing rules",
+                node.local.name
+            )
+        });
+        node.local.note("client-routes", notice);
+    }
+}
+
+/// Returns the floating addresses that this ATM holds, and the latest clients of its `nat` servers.
+fn find_sources(node: &Node, evidence: &Evidence) -> (BTreeSet<IpAddr>, Vec<Client>) {
+    let (serving, plan) = (node.serving(), evidence.plan());
+    let floating = plan.floating.keys().copied();
+    let floating = floating.filter(|it| serving.status(*it).token().is_some());
+    let balanced = node.read(|state| {
+        let is_nat = |id| {
+            let server = state.servers().get(&id);
+            server.is_some_and(|it| it.method == ForwardingMethod::Nat)
+        };
+        let (shared, now) = (evidence.shared.lock(), node.clock.now());
+        let rotations = state.availability().rotations();
+        let clients = rotations.filter_map(|(id, entry, rotation)| {
+            let activity = shared.activity.get(&id)?;
+            let is_new = now < activity.handshake_at? + 2 * INTERVAL;
+            let has_nat = rotation.share.iter().any(|(server, _)| is_nat(*server));
+            let (vip, address) = (entry.vip, activity.remote_client?);
+            (is_new && has_nat).then_some(Client { vip, address })
+        });
+        clients.collect()
+    });
+    (floating.collect(), balanced)
+}
+
+/// Returns the networks to which a takeover adds routes.
+fn find_own_networks(state: &State) -> Vec<Prefix> {
+    let hosts = state
+        .current()
+        .into_iter()
+        .flat_map(|it| &it.config.virtual_hosts);
+    let routes = hosts.flat_map(|it| &it.routes).map(|it| it.to);
+    let floating = model::ha::floating::addresses(state).into_iter();
+    let networks = floating.map(|it| Prefix::new(it.address, it.prefix_len));
+    routes.chain(networks).collect()
+}
+
+/// Returns the clients of this host's programs at these addresses. This blocks briefly.
+fn accepted_at(vips: &BTreeSet<IpAddr>) -> BTreeSet<Client> {
+    if vips.is_empty() {
+        return BTreeSet::new();
+    }
+    let sockets = tcp_sockets::accepted().unwrap_or_default().into_iter();
+    let clients = sockets.map(|it| Client {
+        vip: it.address.ip().to_canonical(),
+        address: it.peer,
+    });
+    clients.filter(|it| vips.contains(&it.vip)).collect()
+}
+
+/// Returns true if the kernel's route lookup fails with the VIP as the source. Nothing is sent.
+fn is_refused_by_rule(Client { vip, address }: Client) -> bool {
+    /// The port is arbitrary.
+    const DISCARD: u16 = 9;
+    let (from, to) = (SocketAddr::new(vip, 0), SocketAddr::new(address, DISCARD));
+    let bound = Socket::new(Domain::for_address(to), Type::DGRAM, None).and_then(|socket| {
+        // This allows a source address that the host does not have.
+        match vip {
+            IpAddr::V4(_) => socket.set_ip_transparent_v4(true)?,
+            IpAddr::V6(_) => socket.set_ip_transparent_v6(true)?,
+        }
+        socket.bind(&from.into()).map(|()| socket)
+    });
+    bound.is_ok_and(|socket| socket.connect(&to.into()).is_err())
+}
+
+/// Returns a client of a VIP none of whose clients has a route. A single one may have been banned.
+fn find_unreachable(all: &BTreeSet<Client>, has_route: impl Fn(Client) -> bool) -> Option<Client> {
+    let all = Vec::from_iter(all.iter().copied());
+    let mut by_vip = all.chunk_by(|a, b| a.vip == b.vip);
+    let lost = by_vip.find(|clients| !clients.iter().any(|it| has_route(*it)));
+    lost?.first().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client(vip: u8, address: u8) -> Client {
+        Client {
+            vip: [10, 0, 0, vip].into(),
+            address: [192, 0, 2, address].into(),
+        }
+    }
+
+    #[test]
+    fn a_busy_vip_does_not_displace_the_clients_of_another_until_they_expire() {
+        let (mut sample, now) = (Sample::default(), Instant::BOOT);
+        let clients = |sample: &Sample| Vec::from_iter(sample.0.iter().map(|(it, _)| *it));
+        sample.update([client(1, 1)], now);
+        sample.update((0..100).map(|it| client(2, it)), now + INTERVAL);
+        let latest = [99, 98, 97].map(|it| client(2, it));
+        assert_eq!(clients(&sample), [&latest[..], &[client(1, 1)]].concat());
+        sample.update([], now + MEMORY);
+        assert_eq!(clients(&sample), latest);
+    }
+
+    #[test]
+    fn one_banned_client_among_others_is_no_fault() {
+        let has_route = |it: Client| it.address != client(0, 1).address;
+        let mut all = BTreeSet::from([client(1, 1), client(1, 2)]);
+        assert_eq!(find_unreachable(&all, has_route), None);
+        all.insert(client(2, 1));
+        assert_eq!(find_unreachable(&all, has_route), Some(client(2, 1)));
+    }
+}
