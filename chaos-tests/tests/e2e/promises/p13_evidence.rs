@@ -148,6 +148,23 @@ fn a_firewall_before_a_tracked_port_is_found_unless_the_operator_accepts_it() {
     drop(listeners);
 }
 
+/// acassen/keepalived#2046: the kernel still replies to ARP for the address.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_firewall_before_an_address_without_ports_is_found_unless_it_drops_all_pings() {
+    require_lab!();
+    let (cluster, atms) = (start_floating(), ["atm1", "atm2", "atm3"]);
+    filter(
+        &cluster,
+        &atms,
+        "input",
+        &format!("ip daddr {FLOATING} drop"),
+    );
+    expect(&cluster, 1, "does not reach 10.1.0.100 on");
+    filter(&cluster, &atms, "input", "icmp type echo-request drop");
+    expect(&cluster, 0, "is active");
+}
+
 /// keepalived notices such a host only by the complaints of its clients.
 #[test]
 #[ignore = "slow: make test-full"]

@@ -24,8 +24,9 @@ pub(super) enum Method {
     Syn { may_refuse: bool },
     /// The service's own health check, over UDP.
     Check(BuiltInAgent, Box<Options>),
-    /// A ping, or else ARP or neighbour discovery, for a floating address without known ports.
-    Address,
+    /// A ping, for a floating address without known ports. ARP or neighbour discovery may replace
+    /// it, unless the other ATMs reply to pings at their own addresses, the `others`.
+    Address { others: Vec<IpAddr> },
 }
 
 /// The endpoints of the current configuration.

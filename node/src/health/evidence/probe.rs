@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use conf::Protocol;
 use dataplane_core::PROBE_PORT;
+use futures_util::future::try_join_all;
 use tokio::time::timeout;
 
 use super::plan::Method;
 use super::{Endpoint, Kind};
-use crate::forwarding::dataplane::Dataplane;
+use crate::forwarding::dataplane::{Dataplane, ServerRoute};
 use crate::health::check::agent_target;
 use crate::health::ping::Pinger;
 use crate::host::half_open::handshake;
@@ -64,9 +65,12 @@ impl Sender {
         };
         let may_refuse = match method {
             Method::Syn { may_refuse } => *may_refuse,
-            Method::Address => {
+            Method::Address { others } => {
                 let replies = match interface {
-                    Some(interface) => self.resolves(address, interface.to_owned()).await,
+                    Some(interface) => {
+                        !self.allows_pings(address, others).await
+                            && self.resolves(address, interface.to_owned()).await
+                    }
                     None => self.pinger.ping(address, TIMEOUT).await.is_ok(),
                 };
                 return replies.then_some(()).ok_or_else(|| NO_REPLY.to_owned());
@@ -94,6 +98,16 @@ impl Sender {
             Ok(Err(error)) => Err(error.kind().to_string()),
             Err(_) => Err(NO_REPLY.to_owned()),
         }
+    }
+
+    /// Returns true if `address` is on a network of this host, and all `others` reply to pings.
+    async fn allows_pings(&self, address: IpAddr, others: &[IpAddr]) -> bool {
+        let replies = others
+            .iter()
+            .map(|it| self.pinger.ping(*it, RESOLVE_TIMEOUT));
+        !others.is_empty()
+            && self.dataplane.route_to(address).await == ServerRoute::Via(address)
+            && try_join_all(replies).await.is_ok()
     }
 
     /// Returns true if a host on `interface` replies to ARP or neighbour discovery for `address`.

@@ -86,16 +86,17 @@ async fn follow_state(
             let probed = plan.probed_services();
             let mut all: Methods = probed.map(|(at, method)| (at, method.clone())).collect();
             for at in find_ports(host, &plan).await {
-                if at.port == 0 {
-                    all.insert(at, Method::Address);
-                    continue;
-                }
                 let atms = plan
                     .floating
                     .get(&at.address)
                     .into_iter()
                     .flat_map(|it| &it.atms);
                 let others = atms.filter(|(name, _)| *name != node.local.name);
+                if at.port == 0 {
+                    let others = others.map(|(_, own)| *own).collect();
+                    all.insert(at, Method::Address { others });
+                    continue;
+                }
                 let endpoints = others.map(|(_, own)| at.on_atm(*own)).chain([at]);
                 all.extend(endpoints.map(|it| (it, Method::Syn { may_refuse: false })));
             }
