@@ -19,6 +19,13 @@ const RETRANSMISSIONS_MIN: u32 = 3;
 /// lone client's first three are at most 4 s apart.
 const RETRANSMISSION_PAUSE: Duration = Duration::from_secs(10);
 
+/// New connections count as unanswered after this many in a row, if they span [`ATTEMPTS_SPAN`].
+const ATTEMPTS_MIN: u32 = 5;
+const ATTEMPTS_SPAN: Duration = Duration::from_millis(1500);
+
+/// A series of attempts ends after a pause of this length. Background scans are less frequent.
+const ATTEMPT_PAUSE: Duration = Duration::from_secs(3);
+
 /// The latest handshakes and probes of one virtual service on this ATM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
@@ -30,7 +37,9 @@ pub struct Activity {
     pub probe: Option<ProbeArrival>,
     /// The series of the clients behind routers, and of those on this ATM's networks. They are kept
     /// apart, because only the former depend on the servers' default routes.
-    retransmissions: [Option<Retransmissions>; 2],
+    retransmissions: [Option<Series>; 2],
+    /// The TCP connections that were begun since the last handshake.
+    attempts: Option<Series>,
 }
 
 /// The outcome of a probe in this ATM's dataplane.
@@ -43,8 +52,9 @@ pub struct ProbeArrival {
     pub dropped: Option<DropReason>,
 }
 
+/// A series of SYNs without a long pause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Retransmissions {
+struct Series {
     first: Instant,
     last: Instant,
     count: u32,
@@ -55,12 +65,25 @@ impl Activity {
     /// have retransmitted their SYNs, if none of them has completed a handshake meanwhile.
     pub fn failing_since(&self, now: Instant) -> Option<Instant> {
         let series = self.retransmissions.iter().flatten();
-        let failing = series.filter(|it| it.lasts(now) && it.count >= RETRANSMISSIONS_MIN);
+        let failing = series
+            .filter(|it| now < it.last + RETRANSMISSION_PAUSE && it.count >= RETRANSMISSIONS_MIN);
         failing.map(|it| it.first).min()
     }
 
+    /// Returns the time since which new connections keep arriving, if none has completed its
+    /// handshake. That shows an outage sooner than retransmissions do, but may be a SYN flood.
+    pub fn unanswered_since(&self, now: Instant) -> Option<Instant> {
+        let Series { first, last, count } = self.attempts?;
+        let is_long = count >= ATTEMPTS_MIN && last >= first + ATTEMPTS_SPAN;
+        (is_long && now < last + ATTEMPT_PAUSE).then_some(first)
+    }
+
+    pub(crate) fn record_attempt(&mut self, now: Instant) {
+        Series::extend(&mut self.attempts, ATTEMPT_PAUSE, now);
+    }
+
     pub(crate) fn record_handshake(&mut self, client: IpAddr, is_near: bool, now: Instant) {
-        self.handshake_at = Some(now);
+        (self.handshake_at, self.attempts) = (Some(now), None);
         if !is_near {
             self.remote_client = Some(client);
         }
@@ -71,17 +94,18 @@ impl Activity {
 
     pub(crate) fn record_retransmission(&mut self, is_near: bool, now: Instant) {
         let series = &mut self.retransmissions[usize::from(is_near)];
-        let before = series.filter(|it| it.lasts(now));
-        *series = Some(Retransmissions {
+        Series::extend(series, RETRANSMISSION_PAUSE, now);
+    }
+}
+
+impl Series {
+    /// Adds a SYN to `series`, or begins a new one if the last SYN is older than `pause`.
+    fn extend(series: &mut Option<Self>, pause: Duration, now: Instant) {
+        let before = series.filter(|it| now < it.last + pause);
+        *series = Some(Self {
             first: before.map_or(now, |it| it.first),
             last: now,
             count: before.map_or(1, |it| it.count.saturating_add(1)),
         });
-    }
-}
-
-impl Retransmissions {
-    fn lasts(&self, now: Instant) -> bool {
-        now < self.last + RETRANSMISSION_PAUSE
     }
 }

@@ -82,6 +82,11 @@ impl Context<'_> {
         let connections = &mut self.flows.connections;
         let id = connections.open(owner, first.protocol, record, held, now)?;
         connections.set_initial_sequence(id, first.sequence);
+        if first.kind == SegmentKind::Syn
+            && let Ok(service) = self.service_mut(owner.0)
+        {
+            service.activity.record_attempt(now);
+        }
         Ok(id)
     }
 

@@ -116,6 +116,11 @@ impl<'a> Context<'a> {
                 return Some((Kind::ClientsFail, text));
             }
             _ if !self.has_prober => return None,
+            State::Pending if !evidence.atm.is_empty() => format!(
+                "new connections to {what} through {} complete no handshake, and no probe has \
+                 passed that way since",
+                evidence.atm
+            ),
             State::Pending => format!("no probe of {what} has passed yet"),
             State::NoProbe => format!(
                 "{what} is unverified, because UDP needs a built-in check for a probe: give it \

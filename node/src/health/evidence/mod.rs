@@ -79,6 +79,8 @@ struct Observation {
     handshake: Option<Instant>,
     /// See [`Activity::failing_since`].
     clients_failing: Option<Instant>,
+    /// See [`Activity::unanswered_since`].
+    unanswered: Option<Instant>,
     arrival: Option<Arrival>,
 }
 
@@ -225,6 +227,7 @@ impl Shared {
             let seen = own.entry(planned.endpoint).or_default();
             seen.handshake = activity.handshake_at;
             seen.clients_failing = activity.failing_since(now);
+            seen.unanswered = activity.unanswered_since(now);
             seen.arrival = activity.probe.map(|probe| {
                 let server = probe.server.and_then(|id| state.servers().get(&id));
                 Arrival {

@@ -51,9 +51,10 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
             }
             verdict
         }
-        (None, Some(success)) => match handshake.filter(is_fresh) {
-            Some(handshake) => evidence(State::Handshake, handshake),
-            None => evidence(State::Probe, success),
+        (None, Some(success)) => match (find_unanswered(seen), handshake.filter(is_fresh)) {
+            (Some(unanswered), _) => evidence(State::Pending, unanswered),
+            (None, Some(handshake)) => evidence(State::Handshake, handshake),
+            (None, None) => evidence(State::Probe, success),
         },
         (None, None) => evidence(State::Pending, (now, "")),
     };
@@ -65,6 +66,19 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
         }
     }
     verdict
+}
+
+/// Returns the time since which an ATM's new connections go unanswered, and that ATM. Earlier
+/// evidence is then void. The SYNs count as a flood once a probe has reached that ATM, and those of
+/// all others have passed: behind ECMP, it is not known whose probe has taken which way.
+fn find_unanswered<'a>(seen: &[(&'a str, &Observation)]) -> Option<(Instant, &'a str)> {
+    seen.iter().find_map(|(atm, own)| {
+        let since = own.unanswered?;
+        let has_arrived = own.arrival.as_ref().is_some_and(|it| it.at >= since);
+        let others = seen.iter().filter(|(other, _)| other != atm);
+        let oldest_pass = others.filter_map(|(_, it)| it.passed).min();
+        (!has_arrived || oldest_pass < Some(since)).then_some((since, *atm))
+    })
 }
 
 #[cfg(test)]
@@ -122,6 +136,35 @@ mod tests {
         ] {
             let found = verdict(words);
             assert_eq!((found.state(), found.atm.as_str()), (state, atm), "{words}");
+        }
+    }
+
+    #[test]
+    fn unanswered_connections_void_the_evidence_until_the_probes_pass_through_their_atm() {
+        let observe = |passed: u64| Observation {
+            passed: Some(at(passed)),
+            handshake: Some(at(99)),
+            ..Observation::default()
+        };
+        for (arrived, passed, state) in [
+            (94, [94, 94], State::Pending),
+            (94, [99, 99], State::Pending),
+            (99, [99, 94], State::Pending),
+            (99, [99, 98], State::Handshake),
+        ] {
+            let own = Observation {
+                unanswered: Some(at(96)),
+                arrival: Some(Arrival {
+                    at: at(arrived),
+                    server: String::new(),
+                    dropped: String::new(),
+                }),
+                ..Observation::default()
+            };
+            let [second, third] = passed.map(observe);
+            let seen = [("atm1", &own), ("atm2", &second), ("atm3", &third)];
+            let found = judge(&seen, Duration::from_secs(15), at(100));
+            assert_eq!(found.state(), state, "{arrived} and {passed:?}");
         }
     }
 

@@ -33,6 +33,7 @@ pub(super) fn encode(endpoint: Endpoint, seen: Observation, now: Instant) -> End
         failure: failure.unwrap_or_default(),
         handshake_ms: seen.handshake.map(age),
         clients_failing_ms: seen.clients_failing.map(age),
+        unanswered_ms: seen.unanswered.map(age),
         arrival_ms,
         server,
         dropped,
@@ -59,6 +60,7 @@ pub(super) fn decode(wire: EndpointObservation, now: Instant) -> Option<(Endpoin
         failure: time(wire.failing_ms).map(|since| Failure { since, why }),
         handshake: time(wire.handshake_ms),
         clients_failing: time(wire.clients_failing_ms),
+        unanswered: time(wire.unanswered_ms),
         arrival: time(wire.arrival_ms).map(|at| Arrival {
             at,
             server,

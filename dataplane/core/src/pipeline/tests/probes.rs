@@ -120,3 +120,25 @@ fn clients_fail_if_they_retransmit_and_none_completes_a_handshake() {
     assert_eq!(activity(&rig, 4).handshake_at, Some(rig.now));
     assert_eq!(activity(&rig, 4).failing_since(rig.now), None);
 }
+
+#[test]
+fn new_connections_are_unanswered_while_they_keep_coming_without_a_handshake() {
+    let mut rig = rig();
+    let begun = rig.now;
+    for port in 0..5 {
+        assert_eq!(activity(&rig, 4).unanswered_since(rig.now), None);
+        rig.now = begun + SECOND * u32::from(port);
+        assert_eq!(
+            rig.packet(&tcp(9 + port, DIRECT, SYN, b"")),
+            Verdict::Transmit
+        );
+    }
+    assert_eq!(activity(&rig, 4).unanswered_since(rig.now), Some(begun));
+    assert_eq!(
+        activity(&rig, 4).unanswered_since(rig.now + SECOND * 3),
+        None
+    );
+    let last = blind::numbered(tcp(13, DIRECT, ACK, b""), 4, 0x0102_0305);
+    assert_eq!(rig.packet(&last), Verdict::Transmit);
+    assert_eq!(activity(&rig, 4).unanswered_since(rig.now), None);
+}
