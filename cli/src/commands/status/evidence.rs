@@ -53,6 +53,9 @@ fn describe(evidence: &v1::Evidence) -> Cell {
     let atm = &evidence.atm;
     match evidence.state() {
         State::Handshake => Cell::new(format!("a client's handshake through {atm}"), Tone::Good),
+        State::Probe if evidence.port == 0 => {
+            Cell::new(format!("a ping or ARP request from {atm}"), Tone::Good)
+        }
         State::Probe => Cell::new(format!("a probe from {atm}"), Tone::Good),
         State::Accepted => Cell::new("none, which verify= accepts", Tone::Plain),
         State::Unspecified | State::Pending => Cell::new("none yet", Tone::Warning),

@@ -199,9 +199,9 @@ impl<'a> Context<'a> {
             _ if !self.has_prober => None,
             (State::Pending, _) => Some(format!("no probe of {address} has passed yet")),
             (State::ProbeFails, 0) => Some(format!(
-                "{atm} does not reach {address} on {holder} ({failure}): check the network \
-                 between them, and allow ping there; verify=none accepts a network in which ATMs \
-                 cannot be clients"
+                "{atm} does not reach {address} on {holder} ({failure}): the firewall of \
+                 {holder} and the network must pass the clients' packets to that address, and \
+                 ping; verify=none accepts a network in which ATMs cannot be clients"
             )),
             (State::ProbeFails, _) => Some(format!(
                 "{atm} does not reach TCP port {port} of {address} on {holder} ({failure}): the \
