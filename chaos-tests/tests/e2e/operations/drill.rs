@@ -128,6 +128,23 @@ fn a_drill_finds_a_client_that_ignores_gratuitous_arp() {
     assert!(output.contains("exit 1"), "{output}");
 }
 
+/// The cluster cannot see this fault before the backup has the address.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_drill_finds_a_backup_that_filters_the_address_and_switches_back() {
+    let floating = "VirtualHost 10.1.0.80/24\nEndVirtualHost\n";
+    let Some(cluster) = start(2, floating) else {
+        return;
+    };
+    let filter =
+        "table ip fw { chain c { type filter hook input priority 0; ip daddr 10.1.0.80 drop; }; }";
+    exec(&cluster, "atm2", &["nft", filter]);
+    let report = drill(&cluster, "client");
+    assert_eq!(report["rounds"][0]["targets"][0]["served"], false);
+    assert_eq!(cluster.active().unwrap().0, "atm1");
+    wait_until_ok(&cluster);
+}
+
 #[test]
 fn a_drill_needs_consent_and_an_admin_and_ends_by_itself() {
     let Some(cluster) = start(2, "") else { return };

@@ -40,6 +40,8 @@ const RETURN_TIME: Duration = Duration::from_secs(3);
 
 /// The time limit for the cluster to become OK between two steps.
 const RECOVERY_MAX: Duration = Duration::from_mins(2);
+/// The time limit for a silenced ATM to become active again after a failed round.
+const RESTORE_MAX: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
@@ -218,6 +220,31 @@ impl<'a> Drill<'a> {
             return Ok(None);
         }
         progress(&format!("switching over to {atm}"));
+        let refusal = self.switch_over(atm).await?;
+        self.await_ok().await.map(|_| refusal)
+    }
+
+    /// Makes `atm` active again after a failed round, because its successor may serve nobody. The
+    /// cluster need not be OK for that.
+    async fn restore(&self, atm: &str) -> Result<(), CliError> {
+        progress(&format!("switching back to {atm}"));
+        let end = Instant::now() + RESTORE_MAX;
+        loop {
+            let status = status::fetch(self.global).await;
+            let result = match status.is_ok_and(|it| it.active.as_deref() == Some(atm)) {
+                true => Ok(None),
+                false => self.switch_over(atm).await,
+            };
+            let result = result.and_then(|it| it.map_or(Ok(()), |why| Err(CliError::Refused(why))));
+            if result.is_ok() || Instant::now() > end {
+                return result;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the reason if `atm` may not be active.
+    async fn switch_over(&self, atm: &str) -> Result<Option<String>, CliError> {
         let request = v1::FailoverRequest {
             to: atm.to_owned(),
             comment: "atmctl drill".to_owned(),
@@ -227,8 +254,7 @@ impl<'a> Drill<'a> {
             Err(status) if is_not_eligible(&status) => Ok(Some(status.message().to_owned())),
             result => result.map(|_| None),
         };
-        let refusal = client::change(self.global, call).await?;
-        self.await_ok().await.map(|_| refusal)
+        client::change(self.global, call).await
     }
 
     /// Silences the active ATM, adds the round to the report, and fails if the clients found a
@@ -242,7 +268,10 @@ impl<'a> Drill<'a> {
         }
         let (atm, failure) = (round.atm.clone(), round.failure());
         self.report.rounds.push(round);
-        if let Some(why) = failure {
+        if let Some(mut why) = failure {
+            if let Err(error) = self.restore(&atm).await {
+                why += &format!("; clients may still fail, because {atm} is not active: {error}");
+            }
             return Err(CliError::Drill(why));
         } else if self.await_ok().await?.epoch == before.epoch {
             let why = format!("no other ATM became active, so {atm} did not stop: see its log");
@@ -302,8 +331,9 @@ impl Round {
         let atm = &self.atm;
         if let Some(Findings { address, .. }) = self.targets.iter().find(|it| !it.served) {
             return Some(format!(
-                "{address} was not served while {atm} was silent: see `atmctl events` and the \
-                 logs of the other ATMs, or raise --silence if your timers are longer"
+                "{address} was not served while {atm} was silent: if `atmctl events` shows a \
+                 takeover, check the successor's firewall, and look for static ARP entries; if \
+                 not, see the other ATMs' logs, or raise --silence for longer timers"
             ));
         }
         let lost: usize = self
