@@ -21,6 +21,7 @@ use super::driver::Driver;
 use crate::cluster::TieBreakerStatus;
 use crate::cluster::peer::identity;
 use crate::cluster::peer_table::QUERY_INTERVAL;
+use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::ServerRoute;
 use crate::host;
 
@@ -32,6 +33,8 @@ const SAVE_RETRY: Duration = Duration::from_secs(10);
 
 /// The pause between two rehearsed writes of the epoch. Each costs two syncs.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(15);
+/// Replaces [`EPOCH_INTERVAL`] after a failure, so that the warning ends soon after a repair.
+const EPOCH_RETRY: Duration = Duration::from_secs(2);
 
 /// The conditions that change slowly, or take a while to look up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -132,15 +135,20 @@ impl Driver {
 
     /// Regularly writes the epoch as a takeover would, while there is a tie-breaker (ADR-0046).
     async fn rehearse_epoch(&self, mut surveys: watch::Receiver<Survey>) {
-        let local = &self.node.local;
+        let (local, mut pause) = (&self.node.local, EPOCH_INTERVAL);
         loop {
-            tokio::time::sleep(EPOCH_INTERVAL).await;
+            tokio::time::sleep(pause).await;
+            // A real takeover would have to wait for the rehearsal, and a slow disk is reported.
+            if !local.readiness.fitness().meets(Need::FastDisk) {
+                continue;
+            }
             let mut error = None;
             if surveys.borrow_and_update().is_configured {
                 let directory = self.data_dir.clone();
                 let save = move || identity::rehearse_standalone_epoch(&directory);
                 error = host::blocking(&*self.host, save).await.flatten().err();
             }
+            pause = error.as_ref().map_or(EPOCH_INTERVAL, |_| EPOCH_RETRY);
             let notice = error.map(|error| {
                 format!(
                     "{} could not take over alone, because it cannot write the file `epoch` in \
