@@ -71,8 +71,11 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
                 !own.iter().any(|network| network.contains(it.address))
                     && source_towards(it.address).is_ok_and(|from| sends_from.contains(&from))
             };
-            let clients = clients.into_iter().filter(is_routed);
-            Vec::from_iter(clients.take(CLIENTS_MAX))
+            let clients = Vec::from_iter(clients);
+            let by_vip = clients.chunk_by(|a, b| a.vip == b.vip);
+            let chosen =
+                by_vip.flat_map(|it| it.iter().copied().filter(is_routed).take(PER_VIP_MAX));
+            Vec::from_iter(chosen.take(CLIENTS_MAX))
         };
         let found = host::blocking(host, find).await.unwrap_or_default();
         sample.update(found, node.clock.now());
