@@ -415,6 +415,7 @@ fn a_large_table_is_merged_while_new_connections_come() {
         let config = config.config.as_mut().unwrap();
         // Single-datagram flows evict each other once they fill a quarter of the table (ADR-0016).
         config.atm_pool.num_connections = 4 * 300_000;
+        config.virtual_hosts[0].verify = conf::Verify::Possible;
         conf::print(config)
     }) else {
         return;
