@@ -9,6 +9,7 @@ use crate::ha::address_groups::AddressGroup;
 use crate::ha::fitness::Need;
 use crate::ha::leases::Leases;
 use crate::ha::rank::{Candidate, PoolOrder};
+use crate::ha::tie_breaker::next_epoch;
 use crate::ids::{Epoch, NodeId};
 use crate::state::State;
 
@@ -62,6 +63,15 @@ impl<'a> Context<'a> {
     pub(in crate::ha) fn leader_epoch(&self) -> Option<Epoch> {
         let lease = self.leases.leader_lease()?;
         (self.now < lease.until).then_some(lease.epoch)
+    }
+
+    /// Reserves a new epoch for the member at `position` among `members`. The fork may be older
+    /// than the replicated state, or newer, so the epoch exceeds those of both.
+    pub(super) fn reserve_epoch(&mut self, position: u64, members: u64) -> Epoch {
+        let last = self.state().last_epoch();
+        let last = last.max(self.seen.replicated.last_epoch());
+        let choose = |used: Epoch| next_epoch(used.max(last), position, members);
+        self.leases.leader.reserve_epoch(choose)
     }
 
     /// Returns true if a quorum has acknowledged a heartbeat sent less than one lease duration ago.

@@ -9,7 +9,6 @@ use crate::Instant;
 use crate::command::{Control, Response};
 use crate::ha::failover::{Action as Next, ActionResult, Failover, Observation};
 use crate::ha::node_leases::LeaseChange;
-use crate::ha::tie_breaker::next_epoch;
 use crate::ids::{Epoch, VirtualServiceId};
 use crate::planted::{self, Bug};
 
@@ -236,7 +235,7 @@ impl Leadership {
             if cx.standalone_member().is_some() {
                 return self.fail_proposal(cx, "another ATM serves alone");
             }
-            *above = epoch_bound(cx);
+            *above = Epoch(reserve_epoch(cx).0 - 1);
         }
         self.run(cx, Action::Propose(control), Awaited::Proposal);
     }
@@ -283,19 +282,18 @@ impl Leadership {
     }
 }
 
-/// Returns an exclusive lower bound for the next epoch. A sole voter uses only the epochs reserved
-/// for it, because the learner may miss commits and take over via the tie-breaker (ADR-0031, rule
-/// 9).
-fn epoch_bound(cx: &Context<'_>) -> Epoch {
-    let (used, members) = (cx.leases.leader.used_epoch(), cx.seen.members);
+/// Returns the epoch to propose. A sole voter uses only the epochs of its own position, because the
+/// learner may miss commits and take over via the tie-breaker (ADR-0031, rule 9).
+fn reserve_epoch(cx: &mut Context<'_>) -> Epoch {
+    let members = cx.seen.members;
     let mut voters = (0..).zip(members).filter(|(_, it)| it.is_voter);
-    match (voters.next(), voters.next()) {
+    let (position, count) = match (voters.next(), voters.next()) {
         (Some((position, _)), None) if cx.seen.link.is_some_and(|link| link.has_peer) => {
-            let used = used.max(cx.seen.replicated.last_epoch());
-            Epoch(next_epoch(used, position, members.len() as u64).0 - 1)
+            (position, members.len() as u64)
         }
-        _ => used,
-    }
+        _ => (0, 1),
+    };
+    cx.reserve_epoch(position, count)
 }
 
 /// Returns why this ATM must not become active, for example because it is a witness.

@@ -10,7 +10,7 @@ use crate::Instant;
 use crate::command::{Control, Response};
 use crate::ha::failover::Timeline;
 use crate::ha::fitness::Need;
-use crate::ha::tie_breaker::{self, Beacon, Change, Observation, TieBreakerRules, next_epoch};
+use crate::ha::tie_breaker::{self, Beacon, Change, Observation, TieBreakerRules};
 use crate::ids::Epoch;
 use crate::state::{Ineligibility, State};
 
@@ -163,10 +163,9 @@ fn is_barred(cx: &Context<'_>, state: &State) -> bool {
 }
 
 /// Returns the epoch for a takeover, or `None` if the fork shows that this ATM must not serve.
-fn choose_epoch(cx: &Context<'_>) -> Option<Epoch> {
+fn choose_epoch(cx: &mut Context<'_>) -> Option<Epoch> {
     let (fork, members, name) = (cx.seen.fork?, cx.seen.members, &cx.settings.name);
     let position = members.iter().position(|it| it.id == cx.settings.me)?;
-    let used = fork.last_epoch().max(cx.leases.leader.used_epoch());
     let is_eligible = cx.pool.atms.contains(name) && !is_barred(cx, fork);
-    is_eligible.then(|| next_epoch(used, position as u64, members.len() as u64))
+    is_eligible.then(|| cx.reserve_epoch(position as u64, members.len() as u64))
 }

@@ -15,6 +15,18 @@ fn name(id: u64) -> String {
     format!("10.0.0.{id}")
 }
 
+fn ready_beacon(sender: u64, epoch: u64) -> Event {
+    Event::Beacon(Beacon {
+        node: NodeId(sender),
+        role: Role::Standby,
+        epoch: Epoch(epoch),
+        lease: LEASE,
+        is_ready: true,
+        sent: Instant::BOOT,
+        acknowledges: None,
+    })
+}
+
 /// The first of three ATMs, which has won an election. Its actions succeed by default.
 struct Rig {
     controller: Controller,
@@ -23,6 +35,8 @@ struct Rig {
     term: Term,
     /// The number of test commits that will still fail.
     lost_commits: u32,
+    link: Link,
+    fork: Option<State>,
     now: Instant,
 }
 
@@ -48,55 +62,64 @@ impl Rig {
             state,
             term: 1,
             lost_commits: 0,
+            link: Link::default(),
+            fork: None,
             now,
         }
     }
 
-    /// Runs for two seconds, or until a transfer or a refusal. In `atms`, `+` is fit, `f` is
-    /// faulty, `x` is degraded, `l` is a learner, and `d` is dead but listed as fit in the peer
-    /// table.
-    fn run(&mut self, atms: &str, event: Option<Event>) -> Result<u64, SwitchoverError> {
+    /// Advances by one tick. In `atms`, `+` is fit, `f` is faulty, `x` is degraded, `?` has not
+    /// reported its fitness, `l` is a learner, and `d` is dead but listed as fit in the peer table.
+    /// `L` is a dead learner.
+    fn step(&mut self, atms: &str, events: Vec<Event>) -> Step {
         let fault = |atm| match atm {
             'f' => Some((Need::Link, String::new())),
             'x' => Some((Need::LowLoss, String::new())),
             _ => None,
         };
-        let members = (1..).zip(atms.chars()).map(|(id, atm)| Member {
+        let members = Vec::from_iter((1..).zip(atms.chars()).map(|(id, atm)| Member {
             id: NodeId(id),
             name: name(id),
-            is_voter: atm != 'l',
+            is_voter: !"lL".contains(atm),
             is_stopping: false,
             matched: Some(0),
-            fitness: Some(Fitness {
+            fitness: (atm != '?').then(|| Fitness {
                 faults: BTreeMap::from_iter(fault(atm)),
                 ..Fitness::default()
             }),
-        });
-        let (members, mut events) = (Vec::from_iter(members), Vec::from_iter(event));
+        }));
+        self.now = self.now + TICK;
+        for (id, _) in (1..)
+            .zip(atms.chars())
+            .filter(|(_, it)| !"dL".contains(*it))
+        {
+            let round = self.leases.leader.start_round(self.term, self.now);
+            self.leases.leader.round_acknowledged(round, NodeId(id));
+            self.leases.round_synced(NodeId(id), self.now);
+        }
+        let seen = Observation {
+            replicated: &self.state,
+            applied: 0,
+            fork: self.fork.as_ref(),
+            last_index: 0,
+            leading: Some(self.term),
+            members: &members,
+            fitness: members[0].fitness.as_ref().unwrap(),
+            is_registered: true,
+            is_stopping: false,
+            is_enabling: false,
+            is_disk_stalled: false,
+            link: Some(self.link),
+        };
+        self.controller
+            .step(events, &mut self.leases, seen, self.now)
+    }
+
+    /// Runs for two seconds, or until a transfer or a refusal.
+    fn run(&mut self, atms: &str, event: Option<Event>) -> Result<u64, SwitchoverError> {
+        let mut events = Vec::from_iter(event);
         for _ in 0..200 {
-            self.now = self.now + TICK;
-            for (id, _) in (1..).zip(atms.chars()).filter(|(_, atm)| *atm != 'd') {
-                let round = self.leases.leader.start_round(self.term, self.now);
-                self.leases.leader.round_acknowledged(round, NodeId(id));
-                self.leases.round_synced(NodeId(id), self.now);
-            }
-            let seen = Observation {
-                replicated: &self.state,
-                applied: 0,
-                fork: None,
-                last_index: 0,
-                leading: Some(self.term),
-                members: &members,
-                fitness: members[0].fitness.as_ref().unwrap(),
-                is_registered: true,
-                is_stopping: false,
-                is_enabling: false,
-                is_disk_stalled: false,
-                link: Some(Link::default()),
-            };
-            let step = self
-                .controller
-                .step(events.split_off(0), &mut self.leases, seen, self.now);
+            let step = self.step(atms, events.split_off(0));
             if let Some(Report::Response(Err(error))) = step.reports.last() {
                 return Err(error.clone());
             }
@@ -186,17 +209,47 @@ fn a_new_leader_and_an_active_atm_with_a_fault_choose_the_same_successor() {
 #[test]
 fn without_a_tie_breaker_only_the_beacons_of_learners_count() {
     for (sender, used) in [(2, 0), (3, 7), (9, 0)] {
-        let beacon = Beacon {
-            node: NodeId(sender),
-            role: Role::Standby,
-            epoch: Epoch(7),
-            lease: LEASE,
-            is_ready: true,
-            sent: Instant::BOOT,
-            acknowledges: None,
-        };
         let mut rig = Rig::new();
-        assert_eq!(rig.run("++l", Some(Event::Beacon(beacon))), Ok(1));
+        assert_eq!(rig.run("++l", Some(ready_beacon(sender, 7))), Ok(1));
         assert_eq!(rig.leases.leader.used_epoch(), Epoch(used));
+    }
+}
+
+/// A sole voter without a lease claims one by both routes. Its fork is older than the proposal,
+/// which is either applied or still in flight.
+#[test]
+fn a_proposal_and_a_takeover_without_a_quorum_never_share_an_epoch() {
+    for is_applied in [false, true] {
+        let mut rig = Rig::new();
+        rig.leases.set_voters(1, vec![[NodeId(1)].into()], rig.now);
+        let before = rig.state.clone();
+        rig.link = Link {
+            is_configured: true,
+            tie_breaker: Some([10, 0, 0, 254].into()),
+            has_peer: true,
+            has_carrier: true,
+            is_deaf: false,
+        };
+        let (mut events, mut proposed, mut saved) = (Vec::new(), None, None);
+        for _ in 0..1000 {
+            let step = rig.step("+L", events.split_off(0));
+            events.extend(step.request.map(|_| Event::TieBreakerReply(rig.now + TICK)));
+            for (task, action) in step.actions {
+                match action {
+                    Action::Propose(control @ Control::BeginEpoch { above, .. }) => {
+                        (proposed, rig.fork) = (Some(Epoch(above.0 + 1)), Some(before.clone()));
+                        if is_applied {
+                            rig.state.apply(Command::Control(control));
+                        }
+                    }
+                    Action::SaveEpoch(epoch) => saved = Some(epoch),
+                    _ => events.push(Event::Done(task, Ok(Outcome::Done))),
+                }
+            }
+        }
+        assert!(
+            saved.unwrap() > proposed.unwrap(),
+            "{saved:?}, {proposed:?}"
+        );
     }
 }
