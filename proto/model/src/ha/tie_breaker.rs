@@ -264,6 +264,12 @@ impl TieBreakerRules {
         self.rehearsal.has_failed()
     }
 
+    /// Returns the standby whose latest beacon is still valid and says that it could take over.
+    pub fn ready_peer(&self, now: Instant) -> Option<NodeId> {
+        let (id, heard) = self.ready_peer?;
+        (now < heard + BEACON_VALIDITY).then_some(id)
+    }
+
     /// Returns true while a takeover is waiting only for the VIPs to be free.
     pub const fn is_probing(&self) -> bool {
         matches!(self.takeover, Takeover::Probing { .. })
@@ -468,8 +474,7 @@ impl TieBreakerRules {
             } else if other.at >= first + self.wait() {
                 self.give_way(lease, id, YieldReason::Unheard, now);
             }
-        } else if let Some((id, at)) = self.ready_peer
-            && now < at + BEACON_VALIDITY
+        } else if let Some(id) = self.ready_peer(now)
             && self.seen.has_fault
             // Prefer an orderly switchover if the other ATM is reachable.
             && (self.seen.is_held_back

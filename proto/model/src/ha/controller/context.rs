@@ -20,6 +20,8 @@ pub(in crate::ha) struct Context<'a> {
     /// Empty unless the cluster has or needs node leases.
     pub(in crate::ha) groups: Arc<[AddressGroup]>,
     pub(super) pool: PoolOrder,
+    /// The standby whose recent beacon says that it has no fault.
+    pub(super) ready_peer: Option<NodeId>,
     pub(in crate::ha) now: Instant,
     pub(super) step: Step,
 }
@@ -42,6 +44,7 @@ impl<'a> Context<'a> {
             seen,
             groups: Arc::default(),
             pool: pool.unwrap_or_default(),
+            ready_peer: None,
             now,
             step: Step {
                 wake: now + settings.heartbeat / 2,

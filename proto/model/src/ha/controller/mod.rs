@@ -305,6 +305,7 @@ impl Controller {
             }
         }
         self.standalone.step(&mut cx);
+        cx.ready_peer = self.standalone.rules.ready_peer(now);
         cx.leases.refresh(now);
         self.leadership.step(&mut cx);
         self.supervision.step(&mut cx);

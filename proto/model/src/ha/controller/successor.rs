@@ -3,12 +3,14 @@
 //! Invariant: a switchover begins only once the successor has acknowledged a recent heartbeat with
 //! a synced log. The peer table is not enough, because it may list a dead ATM as fit.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use super::{Context, Member, Report, SwitchoverRequest};
 use crate::Instant;
 use crate::ha::address_groups::AddressGroup;
 use crate::ha::failover::{Failover, SwitchedOver, SwitchoverError};
+use crate::ha::fitness::Fitness;
 use crate::ha::lease::Term;
 use crate::ha::placement::{Placement, Reason};
 use crate::ha::preemption::preferred;
@@ -30,6 +32,9 @@ const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The initial interval at which a leader that is stepping down polls its successor's progress.
 const STEP_DOWN_POLL: Duration = Duration::from_millis(2);
+
+/// The fitness that a ready beacon stands for.
+static FAULTLESS: LazyLock<Fitness> = LazyLock::new(Fitness::default);
 
 /// Starts and tracks switchovers on the active ATM.
 #[derive(Debug, Default)]
@@ -330,7 +335,12 @@ impl StepDown {
 fn successors<'a>(cx: &Context<'a>) -> Vec<Candidate<'a>> {
     let others = cx.seen.members.iter().filter(|it| it.id != cx.settings.me);
     let eligible = others.filter(|it| why_ineligible(cx, it).is_none());
-    let candidates: Vec<_> = eligible.map(|it| cx.candidate(it)).collect();
+    let mut candidates: Vec<_> = eligible.map(|it| cx.candidate(it)).collect();
+    // Over a lossy link, a beacon arrives long before a status query succeeds.
+    let ready = candidates
+        .iter_mut()
+        .filter(|it| Some(it.id) == cx.ready_peer);
+    ready.for_each(|it| it.fitness = it.fitness.or(Some(&FAULTLESS)));
     rank(&AddressGroup::default(), &candidates, &cx.pool)
 }
 

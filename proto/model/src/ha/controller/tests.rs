@@ -215,6 +215,17 @@ fn without_a_tie_breaker_only_the_beacons_of_learners_count() {
     }
 }
 
+#[test]
+fn a_ready_beacon_stands_in_for_an_unanswered_status_query() {
+    for (beacon, expected) in [(None, 1), (Some(ready_beacon(3, 0)), 3)] {
+        let (mut new, mut active) = (Rig::new(), Rig::new());
+        (new.link.is_configured, active.link.is_configured) = (true, true);
+        assert_eq!(new.run("x??", beacon.clone()), Ok(expected), "new");
+        assert_eq!(active.run("+++", None), Ok(1));
+        assert_eq!(active.run("x??", beacon), Ok(expected), "active");
+    }
+}
+
 /// A sole voter without a lease claims one by both routes. Its fork is older than the proposal,
 /// which is either applied or still in flight.
 #[test]
