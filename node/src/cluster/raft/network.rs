@@ -307,7 +307,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             }
             let sent = Sent::default();
             let (queue, from, to) = (Arc::clone(&sent), self.from.clone(), self.to.clone());
-            let outgoing = stream::iter([first]).chain(input).map(move |request| {
+            let requests = until_stuck(stream::iter([first]).chain(input));
+            let outgoing = requests.map(move |request| {
                 let last = request.entries.last().map(RaftEntry::log_id);
                 let last = last.or(request.prev_log_id);
                 let round = from.start_round(&request.vote);
@@ -372,7 +373,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             closed = cancel => Err(StreamingError::Closed(closed)),
             reply = send => {
                 let peer_response = codec::vote_from(reply?.vote).map_err(Implausible::from);
-                let held = peer_response.and_then(|peer_response| self.held(vote.leader_id().term, peer_response));
+                let held = peer_response.and_then(|it| self.held(vote.leader_id().term, it));
                 let held = held.map_err(|why| self.reject(&why))?;
                 Ok(SnapshotResponse::new(held))
             }
@@ -469,6 +470,21 @@ fn responses<'s>(
     })
 }
 
+/// Ends `requests` after one that omits committed entries, because they have been purged.
+///
+/// After an error, openraft 0.10.0-alpha.37 may resume an obsolete stream. It would repeat that
+/// request for ever, because it looks for new work only between streams.
+fn until_stuck(
+    requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
+    stream::unfold(Some(requests), |requests| async move {
+        let mut requests = requests?;
+        let request = requests.next().await?;
+        let is_stuck = request.entries.is_empty() && request.leader_commit > request.prev_log_id;
+        Some((request, (!is_stuck).then_some(requests)))
+    })
+}
+
 fn oldest(sent: &Sent) -> Option<Instant> {
     sent.lock().front().map(|pending| pending.round.sent)
 }
@@ -515,4 +531,22 @@ fn unreachable<E: std::error::Error + 'static>(error: &E) -> RPCError<TypeConfig
 
 fn network<E: std::error::Error + 'static>(error: &E) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::new(error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stream_ends_once_it_omits_committed_entries() {
+        let id = |index| Some(codec::log_id_from(v1::LogId { term: 1, index }));
+        let requests =
+            [(5, 4), (5, 5), (5, 9), (5, 9)].map(|(prev, commit)| AppendEntriesRequest {
+                vote: Vote::new(1, 1),
+                prev_log_id: id(prev),
+                leader_commit: id(commit),
+                entries: Vec::new(),
+            });
+        assert_eq!(until_stuck(stream::iter(requests)).count().await, 3);
+    }
 }
