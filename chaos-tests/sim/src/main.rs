@@ -112,7 +112,7 @@ struct Options {
     /// Read the faults from this file, in the format of `--print-schedule`
     #[arg(long, conflicts_with = "stays")]
     schedule: Option<PathBuf>,
-    /// Print faults, leases, restarts and the ATMs' logs to stderr
+    /// Print faults, leases, restarts and the ATMs' logs to stderr. RUST_LOG selects the logs
     #[arg(long)]
     verbose: bool,
 }
@@ -183,8 +183,9 @@ fn run_seed(options: &Options, bug: Option<Bug>) -> Result<bool> {
     bug.map(plant).transpose()?;
     let plan = options.plan()?;
     if plan.verbose {
+        let filter = std::env::var("RUST_LOG");
         tracing_subscriber::fmt()
-            .with_env_filter("info,openraft=error")
+            .with_env_filter(filter.as_deref().unwrap_or("info,openraft=error"))
             .without_time()
             .with_ansi(false)
             .with_writer(std::io::stderr)
