@@ -43,16 +43,16 @@ pub enum Loss {
     /// No loss is known.
     #[default]
     Low,
-    /// The compared neighbours have missed a request, and the measurement continues.
+    /// Two neighbours have missed a request, and the measurement continues.
     Suspected,
-    /// The compared neighbours have missed about a third of the requests or more.
+    /// Two neighbours have missed about a third of the requests or more.
     High,
 }
 
 /// The loss measurement of one interface.
 #[derive(Debug, Default)]
 pub(crate) struct LossMeter {
-    /// The known neighbours. The first two that are not silent are compared.
+    /// The known neighbours. A measurement asks the first two that are not silent.
     hosts: Vec<Host>,
     /// The default router, if no other ATM is on this link.
     router: Option<IpAddr>,
@@ -243,7 +243,12 @@ impl LossMeter {
         }
         // High loss stays in effect until a neighbour has answered a whole window.
         if self.loss != Loss::High {
-            self.loss = compared.iter().map(Host::loss).min().unwrap_or_default();
+            // Any two neighbours count. The tie-breaker is often asked far more than the others.
+            let judged = router.map_or(&self.hosts[..], |_| &compared[..]);
+            let answering = judged.iter().filter(|it| !it.is_silent());
+            let mut losses = Vec::from_iter(answering.map(Host::loss));
+            losses.sort_unstable();
+            self.loss = losses[losses.len() - needed];
         }
         self.due = Some(now + INTERVAL);
         let due = compared.iter().filter(|it| now >= it.asked_at + INTERVAL);
@@ -302,6 +307,28 @@ mod tests {
             (&[&outage, &outage], Loss::Suspected),
         ] {
             assert_eq!(run(hosts).0, worst, "{hosts:?}");
+        }
+    }
+
+    #[test]
+    fn a_neighbour_that_is_asked_for_another_purpose_counts_too() {
+        for (second, expected) in [("x....", Loss::High), (".", Loss::Low)] {
+            let (mut meter, mut last) = (LossMeter::default(), Loss::Low);
+            let hosts = [1, 2, 3].map(|host| IpAddr::from([10, 0, 0, host]));
+            let mut patterns = ["x.", second, "x."].map(|it| it.chars().cycle());
+            meter.set_hosts(hosts.into_iter());
+            for tick in 1..=50 {
+                let now = Instant::BOOT + Duration::from_millis(100) * tick;
+                let asked = Vec::from_iter(meter.step(now).into_iter().map(|it| it.0));
+                meter.record_request(hosts[2], now);
+                for (host, pattern) in hosts.into_iter().zip(&mut patterns) {
+                    if (host == hosts[2] || asked.contains(&host)) && pattern.next() != Some('x') {
+                        meter.record_reply(host, MacAddr([2, 0, 0, 0, 0, 1]), now);
+                    }
+                }
+                last = meter.loss();
+            }
+            assert_eq!(last, expected, "{second}");
         }
     }
 
