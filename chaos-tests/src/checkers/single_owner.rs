@@ -48,10 +48,10 @@ pub(crate) fn check(events: &[Event]) -> Verdict {
     }
     contradictions.sort_by_key(|(t_ns, _)| *t_ns);
     let known: Vec<_> = leases(events).collect();
-    let mut quick = 0_u64;
+    let mut proved = 0_u64;
     for (t_ns, found) in contradictions {
-        if quick_failover(t_ns, found, &known) {
-            quick += 1;
+        if quick_failover(t_ns, found, &known) || unannounced_owner(t_ns, found, &known) {
+            proved += 1;
             continue;
         }
         let SplitBrain {
@@ -74,7 +74,7 @@ pub(crate) fn check(events: &[Event]) -> Verdict {
     }
     overlapping(periods, &mut findings);
     let summary = format!(
-        "{frames} frames in {observations} observations, {quick} quick returns proved by leases"
+        "{frames} frames in {observations} observations, {proved} takeovers proved by leases"
     );
     let broken = !findings.is_empty();
     let mut verdict = findings.verdict(Checker::SingleOwner, summary);
@@ -105,6 +105,19 @@ fn quick_failover(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
                 && between.end_ns() <= returned.from_ns
         })
     })
+}
+
+/// Returns whether `found` is a frame from the kernel of the only ATM with a lease. A lease can
+/// lapse before its floating addresses are announced, and the capture then shows no takeover.
+fn unannounced_owner(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
+    let Evidence::Sent(Kind::Sourced | Kind::ArpRequest | Kind::ArpReply) = found.how else {
+        return false;
+    };
+    let valid = leases
+        .iter()
+        .filter(|it| (it.from_ns..it.end_ns()).contains(&t_ns));
+    let mut owners = valid.map(|lease| &lease.atm).peekable();
+    owners.peek().is_some() && owners.all(|atm| *atm == found.other)
 }
 
 /// Reports overlapping periods. These can come only from different observations.
@@ -249,6 +262,32 @@ mod tests {
         ] {
             let (found, findings) = judged(Checker::SingleOwner, &history);
             assert_eq!(found, outcome, "{what}: {findings:?}");
+        }
+    }
+
+    #[test]
+    fn an_unannounced_frame_of_a_kernel_needs_the_only_lease() {
+        for (kind, leases, outcome) in [
+            (Kind::ArpRequest, &[("b", 0, 4), ("a", 5, 8)][..], Holds),
+            (Kind::ArpRequest, &[("b", 0, 4), ("a", 5, 7)], Violated),
+            (Kind::ArpRequest, &[("b", 0, 8), ("a", 5, 8)], Violated),
+            (Kind::Tunnelled, &[("b", 0, 4), ("a", 5, 8)], Violated),
+        ] {
+            let found = SplitBrain {
+                vip: VIP,
+                holder: "b".to_owned(),
+                other: "a".to_owned(),
+                how: Evidence::Sent(kind),
+            };
+            let held = leases
+                .iter()
+                .map(|&(atm, from, to)| (from, lease(atm, from, from, to)));
+            let history = History::default()
+                .fact(9, observation(0))
+                .fact(7, Op::SplitBrain(Box::new(found)))
+                .facts(held);
+            let judgement = judged(Checker::SingleOwner, &history);
+            assert_eq!(judgement.0, outcome, "{kind:?}, {leases:?}");
         }
     }
 
