@@ -117,6 +117,8 @@ pub(super) struct History {
     /// The start of the current series of checks that got no reply at the VIP but passed at the
     /// server's own address.
     fails_since: Option<Instant>,
+    /// True if the last check passed at the VIP, and so by the clients' forwarding method.
+    pub(super) passed_at_vip: bool,
 }
 
 /// The implementation of a check.
@@ -157,6 +159,7 @@ impl Checks {
         history: &mut History,
     ) -> Result<Option<Role>, CheckError> {
         let (time, begun) = (spec.timeout, Instant::now());
+        history.passed_at_vip = false;
         let is_slow = &mut history.is_slow;
         let vip = spec.vip;
         let Some((vip, at)) = vip.and_then(|vip| Some((vip, self.probe_address(spec, vip)?)))
@@ -189,7 +192,7 @@ impl Checks {
         }
         match (at_vip, own) {
             (Ok(role), _) => {
-                history.fails_since = None;
+                (history.fails_since, history.passed_at_vip) = (None, true);
                 self.note_reply(spec, vip);
                 Ok(role)
             }

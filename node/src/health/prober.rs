@@ -38,6 +38,7 @@ pub(super) struct CheckResult {
     /// specification has since changed.
     spec: CheckSpec,
     outcome: Result<Option<Role>, CheckError>,
+    passed_at_vip: bool,
 }
 
 /// Owns the check tasks and their results.
@@ -63,6 +64,7 @@ struct LastCheck {
     reason: Option<Reason>,
     /// The role that the latest check found, if it passed and the service has a single writer.
     role: Option<Role>,
+    passed_at_vip: bool,
 }
 
 impl LastCheck {
@@ -158,6 +160,7 @@ impl Prober {
             target,
             spec,
             outcome,
+            passed_at_vip,
         } = result;
         if self.running.get(&target).map(|(now, _)| now) != Some(&spec) {
             return false;
@@ -182,9 +185,10 @@ impl Prober {
             at: Instant::BOOT,
             reason: None,
             role: None,
+            passed_at_vip,
         });
         let before = (found.streak.up(), found.role);
-        found.at = self.clock.now();
+        (found.at, found.passed_at_vip) = (self.clock.now(), passed_at_vip);
         found.streak.note(outcome.is_ok(), spec.rise, spec.fall);
         found.role = outcome.as_ref().ok().copied().flatten();
         found.reason = outcome.err();
@@ -239,9 +243,11 @@ impl Prober {
     }
 
     /// Reports every target that has a result. Servers in `gone` have lost their server agent, and
-    /// are down even if their checks pass.
+    /// are down unless a check at a VIP shows that it still decapsulates.
     pub(super) fn reports(&self, gone: &BTreeSet<ServerId>) -> Vec<CheckReport> {
         let now = self.clock.now();
+        let proven = self.found.iter().filter(|(_, it)| it.passed_at_vip);
+        let gone = gone - &proven.map(|(target, _)| target.server).collect();
         let status = |target: &CheckTarget| {
             let found = self.found.get(target);
             let passes = found.and_then(|found| found.streak.up());
@@ -291,6 +297,7 @@ async fn check_forever(
             target: target.clone(),
             spec: spec.clone(),
             outcome,
+            passed_at_vip: history.passed_at_vip,
         };
         if results.send(result).await.is_err() {
             return;

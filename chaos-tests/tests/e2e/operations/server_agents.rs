@@ -12,6 +12,7 @@ use chaos_tests::cluster::{
 use chaos_tests::lab::{ATMD, LINES_PORT, Lab, program, read_configuration, skipped};
 use chaos_tests::nemesis::Fault;
 use conf::{Scheduler, print};
+use model::server::AWAY_MAX;
 
 use crate::common::{
     assert_success, assert_survived, assert_unbroken, ensure, exec, exec_line, flowing_lines,
@@ -496,6 +497,40 @@ fn a_server_whose_daemon_is_gone_gets_no_new_connections_until_it_is_back() {
         .wait_until_all_flow(&lasting, REPEATED_WITHIN)
         .unwrap();
     assert_unbroken(lasting);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn servers_whose_daemons_cannot_reach_the_atms_keep_serving() {
+    require_lab!();
+    let text = patient_configuration(3, 3).unwrap();
+    let mut config = read_configuration("generated", &text).unwrap();
+    config.server_pools[0].check_port_frequency = Duration::from_secs(2);
+    config.server_pools[0].check_port_timeout = Duration::from_secs(2);
+    let cluster = Cluster::start_with(Lab::builder().conf(print(&config))).unwrap();
+    let servers = ["serv1", "serv2", "serv3"];
+    let rule = "table inet fw { chain out { type filter hook output priority 0; \
+                tcp dport 7410 reject with tcp reset; }; }";
+    for host in servers {
+        wait_until("a server that follows every ATM", FOLLOW_MAX, || {
+            let log = cluster.log(host).unwrap();
+            let follows = log.matches("server agent connected to ATM").count();
+            ensure(follows >= cluster.atms().len(), log)
+        })
+        .unwrap();
+        exec(&cluster, host, &["nft", rule]);
+    }
+    // Each connection breaks with the agent's next report.
+    let judged = Instant::now() + Duration::from_secs(10) + AWAY_MAX + JUDGED_WITHIN;
+    while Instant::now() < judged {
+        let status = cluster.status("atm1").unwrap();
+        for host in servers {
+            let offer = status.server(host).unwrap().service("lines").unwrap();
+            assert!(offer.healthy, "{offer:#?}");
+        }
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    assert_unbroken(cluster.lines(6).unwrap());
 }
 
 /// Runs the output of `atmctl server setup` on the only server, which has no daemon, then undoes
