@@ -22,9 +22,10 @@ const IPPROTO_TCP: u8 = 6;
 /// TIME_WAIT, which all follow a handshake.
 const LISTENING: u32 = 1 << 10;
 const CONNECTED: u32 = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 6;
+const SYN_RECEIVED: u32 = 1 << 3;
 
 /// The number of sockets of each IP version after which a list ends.
-const SOCKETS_MAX: usize = 4096;
+pub(crate) const SOCKETS_MAX: usize = 4096;
 
 /// The largest datagram that the kernel sends in a dump.
 const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
@@ -33,7 +34,9 @@ const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
 pub(crate) struct TcpSocket {
     pub(crate) address: SocketAddr,
     /// The other end's address. It is unspecified for a listener.
-    pub(crate) peer: IpAddr,
+    pub(crate) peer: SocketAddr,
+    /// The number of times that the oldest unacknowledged segment was retransmitted.
+    pub(crate) retransmissions: u8,
     /// The ID of the control group in which it was created. `None` before Linux 5.8.
     pub(crate) cgroup: Option<u64>,
     is_v6_only: bool,
@@ -72,6 +75,12 @@ pub(crate) fn accepted() -> io::Result<Vec<TcpSocket>> {
     let mut all = list(CONNECTED)?;
     all.retain(|it| ports.contains(&it.address.port()));
     Ok(all)
+}
+
+/// Returns the connections whose SYN-ACK has not been acknowledged, or a sample of them. This
+/// blocks briefly.
+pub(crate) fn half_open() -> io::Result<Vec<TcpSocket>> {
+    list(SYN_RECEIVED)
 }
 
 fn list(states: u32) -> io::Result<Vec<TcpSocket>> {
@@ -121,7 +130,11 @@ fn parse(family: AddressFamily, message: &[u8]) -> Option<TcpSocket> {
     };
     let mut found = TcpSocket {
         address: SocketAddr::new(address(8)?, u16::from_be_bytes(bytes(message, 4)?)),
-        peer: address(24)?.to_canonical(),
+        peer: SocketAddr::new(
+            address(24)?.to_canonical(),
+            u16::from_be_bytes(bytes(message, 6)?),
+        ),
+        retransmissions: *message.get(3)?,
         cgroup: None,
         is_v6_only: false,
         inode: u32::from_ne_bytes(bytes(message, 68)?),

@@ -3,6 +3,8 @@
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::mpsc::{self, TryRecvError};
+use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, only_lines, pair_configuration};
 use chaos_tests::forwarding::{Family, Method, Path, SCENARIOS, configuration};
@@ -132,6 +134,33 @@ fn a_backup_without_a_route_to_the_clients_of_a_floating_address_is_found() {
     );
     expect_missing_route(&cluster, &backup, 8080, "route", &route);
     expect_missing_route(&cluster, &backup, 8080, "rule", "from 10.1.0.100 prohibit");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn replies_that_do_not_reach_the_remote_clients_of_a_floating_address_are_found() {
+    require_lab!();
+    let text = floating("").replace("EndAtmPool", " AddAtm 10.1.0.3\nEndAtmPool");
+    let (cluster, _) = start(Lab::builder().client_behind_router(None).conf(text));
+    let (lab, (active, _)) = (cluster.lab(), cluster.active().unwrap());
+    let listener = lab.in_netns(&active, || TcpListener::bind("0.0.0.0:8080"));
+    let _listener = listener.unwrap().unwrap();
+    // The router discards the replies, but the other ATMs get theirs.
+    exec_line(&cluster, &active, "sysctl -w net.ipv4.ip_default_ttl=1");
+    let to = SocketAddr::from((cluster.vip(), 8080));
+    let (stop, stopped) = mpsc::channel::<()>();
+    std::thread::scope(|scope| {
+        let connect = move || {
+            while stopped.try_recv() == Err(TryRecvError::Empty) {
+                assert!(TcpStream::connect_timeout(&to, Duration::from_millis(300)).is_err());
+            }
+        };
+        scope.spawn(move || lab.in_netns("client", connect).unwrap());
+        let _stop = stop;
+        expect(&cluster, 1, "complete no handshake with");
+    });
+    exec_line(&cluster, &active, "sysctl -w net.ipv4.ip_default_ttl=64");
+    expect(&cluster, 0, "is active");
 }
 
 #[test]

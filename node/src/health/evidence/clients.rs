@@ -16,10 +16,11 @@ use socket2::{Domain, Socket, Type};
 use tokio::time::sleep;
 
 use super::Evidence;
+use super::handshakes::Handshakes;
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::{address_from, address_to};
 use crate::forwarding::dataplane::Dataplane;
-use crate::host::{self, Host, tcp_sockets};
+use crate::host::{self, Host};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
@@ -58,13 +59,18 @@ impl Sample {
 
 /// Samples this ATM's clients and checks the routes, until the task is aborted.
 pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evidence: &Evidence) {
-    let mut sample = Sample::default();
+    let (mut sample, mut before) = (Sample::default(), Handshakes::default());
     loop {
         sleep(INTERVAL).await;
         let (floating, balanced) = find_sources(node, evidence);
         let (own, sends_from) = (node.read(find_own_networks), dataplane.sends_from());
         let find = move || {
-            let mut clients = accepted_at(&floating);
+            let handshakes = Handshakes::sample(&floating, &own);
+            let accepted = handshakes.completed.iter().map(|(vip, client)| Client {
+                vip: *vip,
+                address: client.ip(),
+            });
+            let mut clients = BTreeSet::from_iter(accepted);
             clients.extend(balanced);
             // Leave out containers, and clients that only a rule or a `Route` line makes reachable.
             let is_routed = |it: &Client| {
@@ -75,9 +81,9 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
             let by_vip = clients.chunk_by(|a, b| a.vip == b.vip);
             let chosen =
                 by_vip.flat_map(|it| it.iter().copied().filter(is_routed).take(PER_VIP_MAX));
-            Vec::from_iter(chosen.take(CLIENTS_MAX))
+            (Vec::from_iter(chosen.take(CLIENTS_MAX)), handshakes)
         };
-        let found = host::blocking(host, find).await.unwrap_or_default();
+        let (found, handshakes) = host::blocking(host, find).await.unwrap_or_default();
         sample.update(found, node.clock.now());
         let own = Vec::from_iter(sample.0.iter().map(|(it, _)| RecentClient {
             vip: address_to(&it.vip),
@@ -106,6 +112,17 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
             )
         });
         node.local.note("client-routes", notice);
+        let is_known = |client| all.iter().any(|it| it.address == client);
+        let failing = handshakes.find_failing(&before, is_known);
+        let notice = failing.filter(|(vip, _)| plan.verifies(*vip)).map(|(vip, client)| {
+            format!(
+                "clients of {vip}, such as {client}, complete no handshake with {}: unless this is \
+                 a SYN flood, check its router, its neighbour table and its firewall",
+                node.local.name
+            )
+        });
+        node.local.note("client-handshakes", notice);
+        before = handshakes;
     }
 }
 
@@ -143,19 +160,6 @@ fn find_own_networks(state: &State) -> Vec<Prefix> {
     let floating = model::ha::floating::addresses(state).into_iter();
     let networks = floating.map(|it| Prefix::new(it.address, it.prefix_len));
     routes.chain(networks).collect()
-}
-
-/// Returns the clients of this host's programs at these addresses. This blocks briefly.
-fn accepted_at(vips: &BTreeSet<IpAddr>) -> BTreeSet<Client> {
-    if vips.is_empty() {
-        return BTreeSet::new();
-    }
-    let sockets = tcp_sockets::accepted().unwrap_or_default().into_iter();
-    let clients = sockets.map(|it| Client {
-        vip: it.address.ip().to_canonical(),
-        address: it.peer,
-    });
-    clients.filter(|it| vips.contains(&it.vip)).collect()
 }
 
 /// Returns true if the kernel's route lookup fails with the VIP as the source. Nothing is sent.

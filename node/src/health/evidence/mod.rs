@@ -7,6 +7,7 @@
 //! rotation, and moves no address.
 
 mod clients;
+mod handshakes;
 mod mtu;
 mod outages;
 mod plan;
