@@ -69,12 +69,13 @@ impl<'a> Context<'a> {
     }
 
     /// Reserves a new epoch for the member at `position` among `members`. The fork may be older
-    /// than the replicated state, or newer, so the epoch exceeds those of both.
-    pub(super) fn reserve_epoch(&mut self, position: u64, members: u64) -> Epoch {
+    /// than the replicated state, or newer, so the epoch exceeds those of both. `is_alone` is true
+    /// for a takeover without a quorum.
+    pub(super) fn reserve_epoch(&mut self, is_alone: bool, position: u64, members: u64) -> Epoch {
         let last = self.state().last_epoch();
         let last = last.max(self.seen.replicated.last_epoch());
         let choose = |used: Epoch| next_epoch(used.max(last), position, members);
-        self.leases.leader.reserve_epoch(choose)
+        self.leases.leader.reserve_epoch(is_alone, choose)
     }
 
     /// Returns true if a quorum has acknowledged a heartbeat sent less than one lease duration ago.

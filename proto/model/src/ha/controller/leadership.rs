@@ -293,7 +293,7 @@ fn reserve_epoch(cx: &mut Context<'_>) -> Epoch {
         }
         _ => (0, 1),
     };
-    cx.reserve_epoch(position, count)
+    cx.reserve_epoch(false, position, count)
 }
 
 /// Returns why this ATM must not become active, for example because it is a witness.

@@ -167,5 +167,5 @@ fn choose_epoch(cx: &mut Context<'_>) -> Option<Epoch> {
     let (fork, members, name) = (cx.seen.fork?, cx.seen.members, &cx.settings.name);
     let position = members.iter().position(|it| it.id == cx.settings.me)?;
     let is_eligible = cx.pool.atms.contains(name) && !is_barred(cx, fork);
-    is_eligible.then(|| cx.reserve_epoch(position as u64, members.len() as u64))
+    is_eligible.then(|| cx.reserve_epoch(true, position as u64, members.len() as u64))
 }

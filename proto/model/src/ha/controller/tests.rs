@@ -33,7 +33,7 @@ struct Rig {
     leases: Leases,
     state: State,
     term: Term,
-    /// The number of test commits that will still fail.
+    /// The number of test commits and proposals that will still fail.
     lost_commits: u32,
     link: Link,
     fork: Option<State>,
@@ -125,7 +125,9 @@ impl Rig {
             }
             for (task, action) in step.actions {
                 let mut outcome = Outcome::Done;
-                if action == Action::TestCommit && self.lost_commits > 0 {
+                if matches!(action, Action::TestCommit | Action::Propose(_))
+                    && self.lost_commits > 0
+                {
                     self.lost_commits -= 1;
                     events.push(Event::Done(task, Err(String::new())));
                     continue;
@@ -263,4 +265,12 @@ fn a_proposal_and_a_takeover_without_a_quorum_never_share_an_epoch() {
             "{saved:?}, {proposed:?}"
         );
     }
+}
+
+#[test]
+fn failed_proposals_use_up_no_epochs() {
+    let mut rig = Rig::new();
+    rig.lost_commits = 3;
+    assert_eq!(rig.run("+++", None), Ok(1));
+    assert_eq!(rig.controller.active(), Some(Epoch(1)));
 }

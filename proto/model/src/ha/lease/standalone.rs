@@ -52,8 +52,8 @@ pub(super) struct Standalone {
     begun: Epoch,
     /// No cluster lease is valid in this epoch or an earlier one.
     used: Epoch,
-    /// The highest epoch that this process has set out to begin, with or without a quorum.
-    reserved: Epoch,
+    /// The highest epochs that this process has set out to begin with a quorum, and without one.
+    reserved: [Epoch; 2],
     is_revoked: bool,
     /// The send time of each ATM's latest acknowledged round, regardless of term and age.
     acknowledged: BTreeMap<NodeId, Instant>,
@@ -121,12 +121,16 @@ impl LeaseRules {
         self.standalone.used
     }
 
-    /// Reserves the epoch that `choose` returns for an exclusive lower bound, and returns it. A
-    /// proposal and a takeover without a quorum can be in flight together, and neither finds the
-    /// other's epoch in its own state (rule 9).
-    pub fn reserve_epoch(&mut self, choose: impl FnOnce(Epoch) -> Epoch) -> Epoch {
-        self.standalone.reserved = choose(self.standalone.reserved.max(self.standalone.used));
-        self.standalone.reserved
+    /// Reserves the epoch that `choose` returns for an exclusive lower bound, and returns it.
+    ///
+    /// A proposal and a takeover without a quorum can be in flight together, and neither finds the
+    /// other's epoch in its own state (rule 9). Each may repeat its own choice when it retries.
+    pub fn reserve_epoch(&mut self, is_alone: bool, choose: impl FnOnce(Epoch) -> Epoch) -> Epoch {
+        let Standalone { reserved, used, .. } = &mut self.standalone;
+        let epoch = choose(reserved[usize::from(!is_alone)].max(*used));
+        let own = &mut reserved[usize::from(is_alone)];
+        *own = epoch.max(*own);
+        epoch
     }
 
     /// Records that this ATM has persisted `epoch` for use without a quorum.
