@@ -127,7 +127,11 @@ pub(super) fn survives_crash(history: &History) -> Verdict {
         let before = crash.from_ns.saturating_sub(OK_FOR_NS)..crash.from_ns;
         let said = || reports.iter().filter(|it| before.contains(&it.t_ns));
         let warned: BTreeSet<_> = said().filter(|it| !it.ok).map(|it| it.atm).collect();
-        let ok: Vec<_> = said().filter(|it| !warned.contains(it.atm)).collect();
+        // An OK from before another fault had to be noticed says nothing about that fault.
+        let others = spans.iter().filter(|it| is_random_and_in_force(it, crash));
+        let noticed = others.map(|it| it.from_ns + NOTICE_NS).max();
+        let ok = said().filter(|it| !warned.contains(it.atm) && Some(it.t_ns) >= noticed);
+        let ok = Vec::from_iter(ok);
         if ok.is_empty() {
             after_warning += 1;
             continue;
@@ -150,6 +154,11 @@ pub(super) fn survives_crash(history: &History) -> Verdict {
     }
     let summary = format!("{after_ok} crashes after OK, {after_warning} after a warning");
     findings.verdict(Checker::SurvivesCrash, summary)
+}
+
+/// Returns whether `other` is a fault of a random schedule that began before `crash`, and lasts.
+fn is_random_and_in_force(other: &FaultSpan, crash: &FaultSpan) -> bool {
+    other.lasting.is_none() && other.from_ns < crash.from_ns && crash.from_ns < other.to_ns
 }
 
 /// Returns whether `kill` can be checked. It must keep a single host down for long enough, and the
@@ -240,6 +249,15 @@ mod tests {
         ] {
             let history = killed(0..0, 11..16).fault(2, name, ms);
             assert_eq!(crash_outcome(&history), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn an_ok_counts_only_once_the_other_fault_had_to_be_noticed() {
+        // The last report before the kill is at 9 s.
+        for (from_ms, expected) in [(4_000, Outcome::Violated), (4_500, Outcome::NothingToCheck)] {
+            let history = killed(0..0, 11..16).fault(2, "hanging-fsync", from_ms..16_000);
+            assert_eq!(crash_outcome(&history), expected, "{from_ms}");
         }
     }
 
