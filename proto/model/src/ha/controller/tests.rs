@@ -248,15 +248,15 @@ fn a_proposal_and_a_takeover_without_a_quorum_never_share_an_epoch() {
             let step = rig.step("+L", events.split_off(0));
             events.extend(step.request.map(|_| Event::TieBreakerReply(rig.now + TICK)));
             for (task, action) in step.actions {
-                match action {
-                    Action::Propose(control @ Control::BeginEpoch { above, .. }) => {
-                        (proposed, rig.fork) = (Some(Epoch(above.0 + 1)), Some(before.clone()));
-                        if is_applied {
-                            rig.state.apply(Command::Control(control));
-                        }
+                if let Action::Propose(control @ Control::BeginEpoch { above, .. }) = action {
+                    (proposed, rig.fork) = (Some(Epoch(above.0 + 1)), Some(before.clone()));
+                    if is_applied {
+                        rig.state.apply(Command::Control(control));
                     }
-                    Action::SaveEpoch(epoch) => saved = Some(epoch),
-                    _ => events.push(Event::Done(task, Ok(Outcome::Done))),
+                } else if let Action::SaveEpoch(epoch) = action {
+                    saved = Some(epoch);
+                } else {
+                    events.push(Event::Done(task, Ok(Outcome::Done)));
                 }
             }
         }
