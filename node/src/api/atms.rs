@@ -160,10 +160,17 @@ pub(super) async fn forget_atm(
         let precondition = Precondition::LastMembershipLogId {
             last_membership_log_id: at,
         };
-        let change = node.raft.change_membership_if(left, true, [precondition]);
+        let change = node
+            .raft
+            .change_membership_if(left.clone(), true, [precondition]);
         match tokio::time::timeout(CHANGE_TIMEOUT, change).await {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => return Err(errors::try_again(error.to_string())),
+            Ok(Err(error)) => {
+                // The membership task finishes any joint configuration, and may have been first.
+                let wait = node.raft.wait(Some(node.timing.lease));
+                let finished = wait.voter_ids(left, "forget").await;
+                finished.map_err(|_| errors::try_again(error.to_string()))?;
+            }
             Err(_) => {
                 return Err(Status::deadline_exceeded("no quorum committed it in time"));
             }
