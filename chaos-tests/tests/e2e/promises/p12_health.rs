@@ -352,7 +352,9 @@ fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     // Only two ATMs are left, so a stall of either on a busy machine costs the quorum.
     let block = ["client", "block", "10.1.0.200", "--for", "2s"];
     retry_atmctl(&scene.cluster, &active, &block);
-    wait_for_flow(&scene.cluster, &lasting);
+    // After a block of 30 s, TCP retransmits at about 51 s and 102 s (RFC 6298 section 5.5).
+    let limit = Duration::from_secs(150);
+    scene.cluster.wait_until_all_flow(&lasting, limit).unwrap();
     assert!(began.elapsed() >= TIME, "{:?}", began.elapsed());
     let kinds: Vec<String> = scene.events().into_iter().map(|event| event.kind).collect();
     for kind in ["clients-blocked", "clients-unblocked"] {
