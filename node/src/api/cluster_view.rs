@@ -15,6 +15,7 @@ use proto::peer::v1::HelloResponse;
 use super::addresses;
 use super::relay::{self, Leadership};
 use crate::cluster::Node;
+use crate::cluster::peer::local_node::address_from;
 use crate::cluster::peer::peers::HelloResults;
 use crate::cluster::raft::Atm;
 use crate::cluster::readiness::Warning;
@@ -133,6 +134,10 @@ impl<'n> ClusterView<'n> {
             }
         });
         let lag = self.last_log.saturating_sub(applied_index);
+        let tie_breaker = match hello {
+            _ if mine => node.tie_breaker().and_then(|own| own.address),
+            _ => hello.and_then(|it| address_from(&it.tie_breaker)),
+        };
         v1::AtmStatus {
             node_lease: addresses::lease_state(state, &atm.name).to_owned(),
             bgp: bgp.map(|session| v1::BgpSessionStatus {
@@ -149,6 +154,7 @@ impl<'n> ClusterView<'n> {
                 Some(hello) => !hello.hears_tie_breaker,
                 None => false,
             }),
+            tie_breaker: tie_breaker.map(|it| it.to_string()).unwrap_or_default(),
             without_vote: !self.voters.contains(&id),
             behind: reachable && applied_index < node.local.survey.settled_index(),
             cannot_reach: hello.map_or_else(Vec::new, |it| self.unreached_by(it)),

@@ -183,3 +183,15 @@ fn a_backup_without_a_route_to_the_clients_of_nat_servers_is_found() {
     );
     expect_missing_route(&cluster, &backup, port.try_into().unwrap(), "route", &route);
 }
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_backup_with_a_wrong_default_route_is_told_about_its_own_gateway() {
+    require_lab!();
+    let (cluster, backup) = start(Lab::builder().gateway().conf(floating("")));
+    let gateway = cluster.lab().host("gateway").unwrap().address();
+    let repair = format!("ip route replace default via {gateway}");
+    let commands = ["ip route replace default via 10.1.0.77", &repair];
+    let text = "the tie-breaker 10.1.0.77 does not answer";
+    expect_while(&cluster, &backup, commands, text);
+}

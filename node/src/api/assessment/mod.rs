@@ -165,12 +165,9 @@ impl Problems {
 
     /// Checks that every ATM could serve alone, if the cluster relies on that.
     fn check_tie_breaker(&mut self, status: &GetStatusResponse) {
-        let Some(tie_breaker) = &status.tie_breaker else {
-            return;
-        };
         for atm in status.atms.iter().filter(|atm| atm.tie_breaker_silent) {
             let name = &atm.name;
-            let text = match tie_breaker.address.as_str() {
+            let text = match atm.tie_breaker.as_str() {
                 "" => format!(
                     "{name} has no usable tie-breaker, so it cannot serve alone: give it a \
                      default route, or set `TieBreaker` to a host of its network \

@@ -248,9 +248,10 @@ fn a_pair_is_ok_only_while_the_tie_breaker_answers_both() {
         let summary = expect(Level::Warning, &[Kind::TieBreakerSilent], |status| {
             make_pair(status);
             status.atms[silent].tie_breaker_silent = true;
+            status.atms[silent].tie_breaker = format!("10.0.{silent}.254");
         });
         let start = format!(
-            "the tie-breaker 10.0.0.254 does not answer atm{}",
+            "the tie-breaker 10.0.{silent}.254 does not answer atm{}",
             silent + 1
         );
         assert!(summary.starts_with(&start), "{summary}");

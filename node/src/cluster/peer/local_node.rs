@@ -532,11 +532,8 @@ impl HelloHandler for LocalNode {
                 tracked.clear();
             }
             let promoted = self.promoted().clone();
-            let hears_tie_breaker = self
-                .tie_breaker
-                .lock()
-                .as_ref()
-                .is_some_and(|it| it.answers);
+            let (hears_tie_breaker, tie_breaker) = (self.tie_breaker.lock().as_ref())
+                .map_or((false, None), |it| (it.answers, it.address));
             let mut reply = v1::HelloResponse {
                 tracked,
                 promoted: promoted.contains(&None),
@@ -561,6 +558,7 @@ impl HelloHandler for LocalNode {
             if is_authorized {
                 peer_table::write_fitness(self.readiness.fitness(), &mut reply);
                 reply.recent_clients.clone_from(&self.recent_clients.lock());
+                reply.tie_breaker = tie_breaker.as_ref().map(address_to).unwrap_or_default();
             }
             let Some(part) = self.participation.get() else {
                 // A start count above 1 means that this directory belongs to a member, so a new
