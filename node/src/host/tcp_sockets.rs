@@ -18,10 +18,10 @@ const INET_DIAG_MSG_LEN: usize = 72;
 const INET_DIAG_SKV6ONLY: u16 = 11;
 const INET_DIAG_CGROUP_ID: u16 = 21;
 const IPPROTO_TCP: u8 = 6;
-/// Sets of the states in net/tcp_states.h. The second has ESTABLISHED, FIN_WAIT1, FIN_WAIT2 and
-/// TIME_WAIT, which all follow a handshake.
+/// Sets of the states in net/tcp_states.h. The second has all that follow a handshake:
+/// ESTABLISHED, FIN_WAIT1, FIN_WAIT2, TIME_WAIT, CLOSE_WAIT, LAST_ACK and CLOSING.
 const LISTENING: u32 = 1 << 10;
-const CONNECTED: u32 = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 6;
+const CONNECTED: u32 = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 8 | 1 << 9 | 1 << 11;
 const SYN_RECEIVED: u32 = 1 << 3;
 
 /// The number of sockets of each IP version after which a list ends.

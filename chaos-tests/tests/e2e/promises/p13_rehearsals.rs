@@ -2,6 +2,7 @@
 //! miss, while clients are still served (ADR-0046).
 
 use std::fs;
+use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{self, TryRecvError};
 use std::time::Duration;
@@ -136,31 +137,61 @@ fn a_backup_without_a_route_to_the_clients_of_a_floating_address_is_found() {
     expect_missing_route(&cluster, &backup, 8080, "rule", "from 10.1.0.100 prohibit");
 }
 
+/// Runs `fault` and then `repair` on the owner of a floating address, and expects the warning
+/// `text` in between. A remote client keeps asking for a reply of 4 kB, and gets none.
+#[track_caller]
+fn expect_while_remote_clients_fail([fault, repair]: [&str; 2], text: &str) {
+    let conf = floating("").replace("EndAtmPool", " AddAtm 10.1.0.3\nEndAtmPool");
+    let (cluster, _) = start(Lab::builder().client_behind_router(None).conf(conf));
+    let (lab, (active, _)) = (cluster.lab(), cluster.active().unwrap());
+    let listener = lab.in_netns(&active, || TcpListener::bind("0.0.0.0:8080"));
+    let listener = listener.unwrap().unwrap();
+    exec_line(&cluster, &active, fault);
+    let (to, patience) = (
+        SocketAddr::from((cluster.vip(), 8080)),
+        Duration::from_millis(300),
+    );
+    let (stop, stopped) = mpsc::channel::<()>();
+    std::thread::scope(|scope| {
+        let ask = move || {
+            while stopped.try_recv() == Err(TryRecvError::Empty) {
+                if let Ok(mut client) = TcpStream::connect_timeout(&to, patience) {
+                    listener.accept().unwrap().0.write_all(&[0; 4096]).unwrap();
+                    client.set_read_timeout(Some(patience)).unwrap();
+                    assert!(client.read_exact(&mut [0; 4096]).is_err());
+                }
+            }
+        };
+        scope.spawn(move || lab.in_netns("client", ask).unwrap());
+        let _stop = stop;
+        expect(&cluster, 1, text);
+    });
+    exec_line(&cluster, &active, repair);
+    expect(&cluster, 0, "is active");
+}
+
 #[test]
 #[ignore = "slow: make test-full"]
 fn replies_that_do_not_reach_the_remote_clients_of_a_floating_address_are_found() {
     require_lab!();
-    let text = floating("").replace("EndAtmPool", " AddAtm 10.1.0.3\nEndAtmPool");
-    let (cluster, _) = start(Lab::builder().client_behind_router(None).conf(text));
-    let (lab, (active, _)) = (cluster.lab(), cluster.active().unwrap());
-    let listener = lab.in_netns(&active, || TcpListener::bind("0.0.0.0:8080"));
-    let _listener = listener.unwrap().unwrap();
     // The router discards the replies, but the other ATMs get theirs.
-    exec_line(&cluster, &active, "sysctl -w net.ipv4.ip_default_ttl=1");
-    let to = SocketAddr::from((cluster.vip(), 8080));
-    let (stop, stopped) = mpsc::channel::<()>();
-    std::thread::scope(|scope| {
-        let connect = move || {
-            while stopped.try_recv() == Err(TryRecvError::Empty) {
-                assert!(TcpStream::connect_timeout(&to, Duration::from_millis(300)).is_err());
-            }
-        };
-        scope.spawn(move || lab.in_netns("client", connect).unwrap());
-        let _stop = stop;
-        expect(&cluster, 1, "complete no handshake with");
-    });
-    exec_line(&cluster, &active, "sysctl -w net.ipv4.ip_default_ttl=64");
-    expect(&cluster, 0, "is active");
+    let commands = [
+        "sysctl -w net.ipv4.ip_default_ttl=1",
+        "sysctl -w net.ipv4.ip_default_ttl=64",
+    ];
+    expect_while_remote_clients_fail(commands, "complete no handshake with");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_mtu_black_hole_between_a_floating_address_and_its_clients_is_found() {
+    require_lab!();
+    let commands = [
+        "nft add table ip t ; add chain ip t c { type filter hook output priority 0 ; } ; \
+         add rule ip t c tcp sport 8080 meta length gt 1000 drop",
+        "nft delete table ip t",
+    ];
+    expect_while_remote_clients_fail(commands, "acknowledge no data");
 }
 
 #[test]

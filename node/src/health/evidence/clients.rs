@@ -84,6 +84,7 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
             (Vec::from_iter(chosen.take(CLIENTS_MAX)), handshakes)
         };
         let (found, handshakes) = host::blocking(host, find).await.unwrap_or_default();
+        let handshakes = handshakes.following(&before);
         sample.update(found, node.clock.now());
         let own = Vec::from_iter(sample.0.iter().map(|(it, _)| RecentClient {
             vip: address_to(&it.vip),
@@ -122,6 +123,15 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
             )
         });
         node.local.note("client-handshakes", notice);
+        let stalled = handshakes.find_stalled(&before);
+        let notice = stalled.filter(|(vip, _)| plan.verifies(*vip)).map(|(vip, client)| {
+            format!(
+                "clients of {vip}, such as {client}, connect to {} but acknowledge no data: check \
+                 the MTU and the filters on the way back",
+                node.local.name
+            )
+        });
+        node.local.note("client-data", notice);
         before = handshakes;
     }
 }

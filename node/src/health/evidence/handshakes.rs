@@ -1,4 +1,5 @@
-//! Finds the floating addresses whose remote clients complete no handshake (ADR-0046).
+//! Finds the floating addresses whose remote clients complete no handshake, or get no data after it
+//! (ADR-0046).
 //!
 //! The kernel serves these addresses, so the dataplane does not see their handshakes. Probes come
 //! from neighbours, and pass although the replies to remote clients are lost.
@@ -13,6 +14,10 @@ use crate::host::tcp_sockets::{self, SOCKETS_MAX, TcpSocket};
 /// A handshake is stuck once its SYN-ACK has been retransmitted this often, which takes up to 3 s.
 const RETRANSMISSIONS_MIN: u8 = 2;
 
+/// A connection has stalled once its data has been retransmitted this often, which takes 3 s or
+/// more.
+const STALL_RETRANSMISSIONS: u8 = 4;
+
 /// Unless a known client is among them, this many handshakes must be stuck. Fewer may be a scan.
 const STUCK_MIN: usize = 5;
 
@@ -24,6 +29,10 @@ type Connection = (IpAddr, SocketAddr);
 pub(super) struct Handshakes {
     pub(super) completed: BTreeSet<Connection>,
     stuck: BTreeSet<Connection>,
+    /// Those of `completed` that the previous sample lacked.
+    new: BTreeSet<Connection>,
+    /// Those of `completed` whose client does not acknowledge the data.
+    stalled: BTreeSet<Connection>,
 }
 
 impl Handshakes {
@@ -45,10 +54,20 @@ impl Handshakes {
         stuck.retain(|it| {
             it.retransmissions >= RETRANSMISSIONS_MIN && completed.len() < SOCKETS_MAX
         });
+        let mut stalled = completed.clone();
+        stalled.retain(|it| it.retransmissions >= STALL_RETRANSMISSIONS);
         Self {
             completed: select(completed),
             stuck: select(stuck),
+            new: BTreeSet::new(),
+            stalled: select(stalled),
         }
+    }
+
+    /// Makes this sample the successor of `before`.
+    pub(super) fn following(mut self, before: &Self) -> Self {
+        self.new = &self.completed - &before.completed;
+        self
     }
 
     /// Returns an address at which handshakes have got stuck since the sample `before`, and none
@@ -58,8 +77,7 @@ impl Handshakes {
         before: &Self,
         is_known: impl Fn(IpAddr) -> bool,
     ) -> Option<(IpAddr, IpAddr)> {
-        let completed = self.completed.difference(&before.completed);
-        let working = BTreeSet::from_iter(completed.map(|(vip, _)| *vip));
+        let working = BTreeSet::from_iter(self.new.iter().map(|(vip, _)| *vip));
         let stuck = self.stuck.difference(&before.stuck);
         let stuck = Vec::from_iter(stuck.filter(|(vip, _)| !working.contains(vip)));
         stuck.chunk_by(|a, b| a.0 == b.0).find_map(|all| {
@@ -67,6 +85,17 @@ impl Handshakes {
             let (vip, client) = known.or(all.get(STUCK_MIN - 1))?;
             Some((*vip, client.ip()))
         })
+    }
+
+    /// Returns an address at which all connections that were new in the sample `before` have
+    /// stalled, with one of their clients. That client has connected again, so it is not offline.
+    pub(super) fn find_stalled(&self, before: &Self) -> Option<(IpAddr, IpAddr)> {
+        let ends = |(vip, client): &Connection| (*vip, client.ip());
+        let online = BTreeSet::from_iter(self.new.iter().map(ends));
+        let earlier = Vec::from_iter(before.new.iter().copied());
+        let by_vip = earlier.chunk_by(|a, b| a.0 == b.0);
+        let stalled = by_vip.filter(|all| all.iter().all(|it| self.stalled.contains(it)));
+        stalled.flatten().map(ends).find(|it| online.contains(it))
     }
 }
 
@@ -80,6 +109,7 @@ mod tests {
         Handshakes {
             completed: completed.bytes().map(connection).collect(),
             stuck: stuck.bytes().map(connection).collect(),
+            ..Handshakes::default()
         }
     }
 
@@ -98,8 +128,36 @@ mod tests {
             ),
         ] {
             let is_known = |client| client == IpAddr::from([10, 2, 0, 1]);
-            let found = sample(now).find_failing(&sample(before), is_known);
+            let before = sample(before);
+            let found = sample(now)
+                .following(&before)
+                .find_failing(&before, is_known);
             assert_eq!(found.is_some(), is_failing, "{what}");
+        }
+    }
+
+    #[test]
+    fn stalled_connections_count_if_their_client_connects_again_and_no_other_works() {
+        // Each pair is a client and its port.
+        let connections = |all: &[(u8, u16)]| {
+            let connection = |&(host, port): &(u8, u16)| {
+                ([10, 1, 0, 100].into(), ([10, 2, 0, host], port).into())
+            };
+            BTreeSet::from_iter(all.iter().map(connection))
+        };
+        for (what, earlier, later, is_stalled) in [
+            ("an MTU black hole", &[(1, 1)][..], &[(1, 2)][..], true),
+            ("a client that went offline", &[(1, 1)], &[(2, 1)], false),
+            ("one client of two", &[(1, 1), (2, 1)], &[(1, 2)], false),
+            ("left over from an outage", &[], &[(1, 2)], false),
+        ] {
+            let sample = |new| Handshakes {
+                new: connections(new),
+                stalled: connections(&[(1, 1)]),
+                ..Handshakes::default()
+            };
+            let found = sample(later).find_stalled(&sample(earlier));
+            assert_eq!(found.is_some(), is_stalled, "{what}");
         }
     }
 }
