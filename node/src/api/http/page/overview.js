@@ -209,7 +209,7 @@ function mapColumn(title, nodes) {
   const draw = (node) => el(`li.node.${node.tone}`, { id: node.id },
     el("div.bar", el("strong", node.title ?? node.name), node.word && badge(node)),
     node.details.map((detail) => note(detail)),
-    el("p", node.reason));
+    el("p.reason", { title: node.reason ?? "" }, node.reason));
   return el("section", el("h3", title), el("ul", nodes.map(draw)));
 }
 
