@@ -1,13 +1,18 @@
 //! A part with 2,000 VIPs on 100 nodes (ADR-0042).
 
+use std::thread::sleep;
+use std::time::Duration;
+
 use chaos_tests::cluster::OPEN_MAX;
 use chaos_tests::lab::heavy_load_lock;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::room::{NODES, OWN_CHECK_EVERY, Room};
 
-use crate::common::{require_lab, wait_for_flow};
+use crate::common::{ensure, require_lab, retry, wait_for_flow};
 
 const VIPS: u16 = 2000;
+/// This is longer than any pause within a burst of announcements.
+const BURST_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 #[test]
 #[ignore = "slow: make test-full"]
@@ -25,7 +30,13 @@ fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
 
     let names = ["offloaded", "transmit", "gratuitous-arp"];
     let read = || cluster.counters(&room.active, names).unwrap();
-    let before = read();
+    // The announcements of the first 2,000 VIPs take seconds, and must not be counted.
+    let before = retry("the end of the announcements", || {
+        let [.., earlier] = read();
+        sleep(BURST_PAUSE_MAX);
+        let now = read();
+        ensure(now[2] == earlier, format!("{now:?}")).map(|()| now)
+    });
     for step in 0..20 {
         room.add_or_delete(step).unwrap();
     }
