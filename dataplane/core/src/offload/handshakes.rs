@@ -2,11 +2,16 @@
 //! forwarder would reset such a connection, but the fast path may let its handshake complete. The
 //! forwarder must then adopt the connection.
 
+use std::time::Duration;
+
 use model::Instant;
 
 use super::punts::{PUNT_BITS, bit_of};
 use crate::conntrack::Flow;
-use crate::table::homes::SYN_LIFETIME;
+
+/// The maximum segment lifetime (RFC 9293 §3.4.2), which bounds the delay of a duplicate SYN. Linux
+/// also stops retransmitting its SYN-ACK within this time.
+const SYN_LIFETIME: Duration = Duration::from_mins(2);
 
 /// A filter of client addresses and ports. Each key is kept for between one and two times
 /// [`SYN_LIFETIME`]. False positives are possible.

@@ -20,9 +20,10 @@ use crate::{ForwardingTable, RealServer, VirtualService};
 /// burst of 64. It stays busy until the bucket has refilled.
 const QUIET_INTERVAL: Duration = Duration::from_millis(50);
 const QUIET_BURST: u32 = 64;
-/// The maximum segment lifetime (RFC 9293 §3.4.2), which bounds the delay of a duplicate SYN. Linux
-/// also stops retransmitting its SYN-ACK within this time.
-pub(crate) const SYN_LIFETIME: Duration = Duration::from_mins(2);
+/// The time that an unknown handshake or UDP flow has to send its next packet, before its old home
+/// stops overruling a change of the servers. It covers three retransmissions of a SYN, after 1, 3
+/// and 7 s (RFC 6298 §2.1, §5.5).
+const REPEAT_WINDOW: Duration = Duration::from_secs(8);
 
 /// The agreed server sets of a service, and what the active ATM has observed about them.
 #[derive(Debug)]
@@ -35,6 +36,7 @@ pub(crate) struct ServiceHomes {
     known_since: Option<Instant>,
     current: Lookup,
     next: Lookup,
+    protocol: Protocol,
     scheduler: Scheduler,
     /// The hashing scheduler that `auto` switches to.
     by_hash: Picker,
@@ -114,6 +116,7 @@ impl ServiceHomes {
             by_hash: Picker::Maglev(next.clone()),
             current,
             next,
+            protocol: service.protocol,
             scheduler: service.scheduler,
             is_hashing: false,
             may_skip_record: false,
@@ -185,7 +188,7 @@ impl ServiceHomes {
         self.is_hashing = !self.agreed.next.is_empty()
             && match self.scheduler {
                 Scheduler::Auto => {
-                    self.activity.count_first_packet(now) || is_log_slow || self.is_ecmp()
+                    self.activity.count_first_packet(now) || is_log_slow || self.must_hash(now)
                 }
                 Scheduler::Maglev => {
                     self.activity.count_first_packet(now);
@@ -202,7 +205,14 @@ impl ServiceHomes {
     pub(crate) fn auto_hashes(&self, is_log_slow: bool, now: Instant) -> bool {
         self.scheduler == Scheduler::Auto
             && !self.agreed.next.is_empty()
-            && (self.activity.is_still_busy(now) || is_log_slow || self.is_ecmp())
+            && (self.activity.is_still_busy(now) || is_log_slow || self.must_hash(now))
+    }
+
+    /// Returns whether first packets go to their homes wherever the two sets agree. The others must
+    /// then go by hash too, because taking turns would give an added server only part of its share.
+    fn must_hash(&self, now: Instant) -> bool {
+        let may_be_unknown = self.protocol == Protocol::Udp || self.has_hashed();
+        self.is_ecmp() || (may_be_unknown && self.expects_unknown(now))
     }
 
     /// Returns whether the service is busy and would schedule its next new connection by hash,
@@ -231,12 +241,17 @@ impl ServiceHomes {
         self.activity.last_overflow = Some(now);
     }
 
-    /// Returns whether the client of an orphan or an untracked connection may still retransmit its
-    /// SYN.
-    pub(crate) fn expects_repeated_syns(&self, now: Instant) -> bool {
+    /// Returns whether a first packet that may belong to an unknown connection stays at its `home`.
+    /// If the servers have changed, it does so only shortly after a failover or an overflow.
+    pub(crate) fn keeps_at_home(&self, flow: Flow, home: ServerId, now: Instant) -> bool {
         let orphaned = self.agreed.has_orphans.then_some(self.activity.orphaned);
-        let latest = orphaned.max(self.activity.last_overflow);
-        latest.is_some_and(|latest| now < latest + SYN_LIFETIME)
+        let untracked = match self.protocol {
+            // A stray segment is no sign of a handshake.
+            Protocol::Tcp => self.activity.last_overflow,
+            Protocol::Udp => self.activity.last_untracked,
+        };
+        let is_recent = |latest| now < latest + REPEAT_WINDOW;
+        self.next(flow) == Some(home) || orphaned.max(untracked).is_some_and(is_recent)
     }
 
     /// Returns whether the log has yet to record that this service opens unrecorded connections.

@@ -240,9 +240,22 @@ impl Exclusive {
             || self.home_of_datagram(cx, flow, frame, now) == Some(server)
     }
 
-    /// Returns the server for a datagram that has no entry and may belong to an existing flow. Such
-    /// a flow stays on its server as long as that is healthy.
+    /// Returns the server for a datagram that has no entry and may belong to an existing flow. A
+    /// drain wins over such a flow at once, and any other change of the servers within seconds.
     fn home_of_datagram(
+        &self,
+        cx: &Context<'_>,
+        flow: Flow,
+        frame: &FrameInfo,
+        now: Instant,
+    ) -> Option<ServerId> {
+        let service = cx.service(flow).ok()?;
+        let home = self.healthy_home_of_datagram(cx, flow, frame, now);
+        home.filter(|home| service.takes(*home) && service.homes.keeps_at_home(flow, *home, now))
+    }
+
+    /// Like [`home_of_datagram`](Self::home_of_datagram), but regardless of drains and weights.
+    fn healthy_home_of_datagram(
         &self,
         cx: &Context<'_>,
         flow: Flow,
@@ -279,7 +292,7 @@ impl Exclusive {
             return None;
         }
         // A newly added server must get its share without waiting for the homes to settle.
-        if service.homes.next(flow) != Some(home) && !service.homes.expects_repeated_syns(now) {
+        if !service.homes.keeps_at_home(flow, home, now) {
             return None;
         }
         let is_log_slow = cx.flows.connections.backlog.is_log_slow(now);
@@ -320,12 +333,15 @@ impl Exclusive {
         now: Instant,
     ) -> Result<Decision, DropReason> {
         let service = cx.service(flow)?;
-        let home = self.home_of_datagram(cx, flow, frame, now).or_else(|| {
-            let home = service.homes.stable(flow);
-            home.filter(|home| {
-                service.takes(*home) && self.may_go_unrecorded(cx, flow, *home, frame, now)
-            })
-        });
+        // Any other server would need a record, for which there is no room.
+        let home = self
+            .healthy_home_of_datagram(cx, flow, frame, now)
+            .or_else(|| {
+                let home = service.homes.stable(flow);
+                home.filter(|home| {
+                    service.takes(*home) && self.may_go_unrecorded(cx, flow, *home, frame, now)
+                })
+            });
         // A connection without an entry could not be counted towards its client's limit.
         let home = home.filter(|_| service.max_per_client.is_none() && !collides(cx, flow, home));
         let home = home.filter(|_| !planted::is(Bug::OverflowRefused));

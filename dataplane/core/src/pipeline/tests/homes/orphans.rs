@@ -65,12 +65,33 @@ fn a_syn_goes_to_its_old_home_only_if_that_takes_connections() {
 }
 
 #[test]
-fn an_added_server_gets_its_share_once_no_syn_can_be_repeated() {
-    let mut rig = Rig::hashing(&with_orphans(homes(FEWER, ALL, 2)));
-    rig.skip(119 * SECOND);
-    assert_eq!(servers_of(&mut rig, ports(0, 1)), [1, 1, 1]);
-    rig.skip(2 * SECOND);
-    assert_eq!(servers_of(&mut rig, ports(0, 1).skip(3)), [0, 0, 0]);
+fn an_added_server_gets_its_whole_share_within_seconds_of_a_crash() {
+    let first_packets: [fn(u16) -> Packet; 2] = [|port| segment(port, SYN, 0), datagram];
+    for first in first_packets {
+        let homes = with_orphans(homes(FEWER, ALL, 2));
+        let (mut rig, mut ports) = (
+            Rig::serving(table_with(Scheduler::Auto, &homes)),
+            ports(0, 1),
+        );
+        for (seconds, server) in [(7, 1), (2, 0)] {
+            rig.skip(seconds * SECOND);
+            for port in ports.by_ref().take(3) {
+                assert_eq!(open(&mut rig, &first(port)), server);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_drain_wins_over_a_udp_flow_that_only_might_exist() {
+    let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, FEWER, 2)));
+    // A drained server stays in rotation for its sticky clients.
+    table.services[1].share = [(0, 0), (1, 1), (2, 1)]
+        .map(|(id, weight)| (ServerId(id), weight))
+        .into_iter()
+        .collect();
+    let mut rig = Rig::serving(table);
+    assert_eq!(open(&mut rig, &datagram(port(0, 1))), 1);
 }
 
 #[test]
