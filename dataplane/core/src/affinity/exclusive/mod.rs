@@ -249,9 +249,9 @@ impl Exclusive {
         frame: &FrameInfo,
         now: Instant,
     ) -> Option<ServerId> {
+        let home = self.healthy_home_of_datagram(cx, flow, frame, now)?;
         let service = cx.service(flow).ok()?;
-        let home = self.healthy_home_of_datagram(cx, flow, frame, now);
-        home.filter(|home| service.takes(*home) && service.homes.keeps_at_home(flow, *home, now))
+        (service.takes(home) && service.homes.keeps_at_home(flow, home, now)).then_some(home)
     }
 
     /// Like [`home_of_datagram`](Self::home_of_datagram), but regardless of drains and weights.
