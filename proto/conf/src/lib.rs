@@ -11,6 +11,7 @@ mod announce;
 mod bounds;
 mod check;
 mod code;
+mod combinations;
 mod diagnostic;
 mod document;
 mod event_kind;

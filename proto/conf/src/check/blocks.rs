@@ -6,6 +6,7 @@ use super::super::bounds::{
     NUM_CONNECTIONS_MAX, PERSIST_MAX, PERSIST_MIN, SLOW_START_MAX, SLOW_START_MIN,
 };
 use super::super::code::Code;
+use super::super::combinations::{CONFLICTS, With};
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
 use super::super::keywords::{Directive, PROGRAM_OPTIONS, SERVER_OPTIONS, SERVICE_OPTIONS};
@@ -181,24 +182,7 @@ impl<'a> Checker<'a> {
             statement.arguments.get(3..).unwrap_or_default(),
         );
         let sticky = options.contains_key("sticky");
-        for option in ["sticky", "replication=", "max-per-client="] {
-            if let (true, Some(value)) = (options.contains_key("per-packet"), options.get(option)) {
-                let message = format!("`{option}` has no effect on a service that is `per-packet`");
-                self.reader.findings.push(
-                    Finding::warning(Code::OptionWithoutEffect, value.span(), message)
-                        .help("`per-packet` tracks no connections; remove one of the two"),
-                );
-            }
-        }
-        for option in ["persist=", "mask="] {
-            if let (false, Some(value)) = (sticky, options.get(option)) {
-                let message = format!("`{option}` has no effect on a service that is not sticky");
-                self.reader.findings.push(
-                    Finding::warning(Code::OptionWithoutEffect, value.span(), message)
-                        .help("add `sticky`, or remove the option"),
-                );
-            }
-        }
+        let per_packet = options.contains_key("per-packet");
         let scheduler = self
             .reader
             .choice("scheduler=", &options, &Scheduler::NAMES);
@@ -232,22 +216,6 @@ impl<'a> Checker<'a> {
         let (protocol, ports) = ports
             .and_then(|word| self.protocol_and_ports(word))
             .unwrap_or((Protocol::Tcp, Ports::default()));
-        if let (Protocol::Udp, Some(value)) = (protocol, options.get("observe=")) {
-            let message = "`observe=` has no effect on a service over UDP";
-            self.reader.findings.push(
-                Finding::warning(Code::OptionWithoutEffect, value.span(), message)
-                    .help("only TCP has handshakes; remove the option"),
-            );
-        }
-        if let (Protocol::Udp, OnDown::Reset, Some(value)) =
-            (protocol, on_down, options.get("on-down="))
-        {
-            let message = "`on-down=reset` has no effect on a service over UDP";
-            self.reader.findings.push(
-                Finding::warning(Code::OptionWithoutEffect, value.span(), message)
-                    .help("only TCP has resets; remove the option"),
-            );
-        }
         let Some(name) = name else { return };
         if !self.declare(NameKind::Service, name) {
             return;
@@ -269,60 +237,32 @@ impl<'a> Checker<'a> {
             Agent::User(name) => name == "httpAgent",
             Agent::Connect | Agent::None => false,
         };
-        for (option, useless, help) in [
-            (
-                "tls=",
-                sends_nothing,
-                "this agent sends nothing that could be encrypted; remove the option",
-            ),
-            (
-                "server-name=",
-                sends_nothing,
-                "this agent sends no server name; remove the option",
-            ),
-            (
-                "agent-login=",
-                agent == Agent::None || agent == Agent::User("dnsAgent".to_owned()),
-                "this agent does not log in; remove the option",
-            ),
-            (
-                "agent-login=",
-                is_connect && !sends_password,
-                "write `{password}` in the text of `send=`, or remove the option",
-            ),
-            (
-                "agent-path=",
-                !is_http,
-                "only `http` requests a path; remove the option",
-            ),
-            (
-                "expect=",
-                !is_http && !is_connect,
-                "only `http` and `connect` compare the reply with it; remove the option",
-            ),
-            (
-                "expect-body=",
-                !is_http,
-                "only `http` receives a body; `connect` takes `expect=`",
-            ),
-            (
-                "send=",
-                !is_connect,
-                "only `connect` sends a text; use that agent, or remove the option",
-            ),
-            (
-                "check-port=",
-                agent == Agent::None,
-                "nothing is checked; remove the option",
-            ),
-            (
-                "check=",
-                agent == Agent::None,
-                "nothing is checked; remove the option",
-            ),
-        ] {
-            if let (true, Some(value)) = (useless, options.get(option)) {
-                let message = format!("`{option}` has no effect with the agent `{}`", agent.name());
+        let of_agent = || format!("with the agent `{}`", agent.name());
+        for &(option, with, help) in CONFLICTS {
+            let value = match option {
+                "on-down=reset" => options.get("on-down=").filter(|_| on_down == OnDown::Reset),
+                _ => options.get(option),
+            };
+            let Some(value) = value else { continue };
+            let on = |what| format!("on a service {what}");
+            let circumstance = match with {
+                With::PerPacket => per_packet.then(|| on("that is `per-packet`")),
+                With::NotSticky => (!sticky).then(|| on("that is not sticky")),
+                With::Udp => (protocol == Protocol::Udp).then(|| on("over UDP")),
+                With::NoAgent => (agent == Agent::None).then(of_agent),
+                With::SilentAgent => sends_nothing.then(of_agent),
+                With::AgentWithoutLogin => {
+                    ["none", "dnsAgent"].contains(&agent.name()).then(of_agent)
+                }
+                With::ConnectWithoutPassword => (is_connect && !sends_password).then(of_agent),
+                With::NotHttp => (!is_http).then(of_agent),
+                With::NotConnect => (!is_connect).then(of_agent),
+                With::NeitherHttpNorConnect => (!is_http && !is_connect).then(of_agent),
+                // The virtual hosts are known only later.
+                With::ActiveAll => None,
+            };
+            if let Some(circumstance) = circumstance {
+                let message = format!("`{option}` has no effect {circumstance}");
                 self.reader.findings.push(
                     Finding::warning(Code::OptionWithoutEffect, value.span(), message).help(help),
                 );
@@ -348,7 +288,7 @@ impl<'a> Checker<'a> {
             passive_checks,
             silent,
             tls,
-            per_packet: options.contains_key("per-packet"),
+            per_packet,
             agent_options,
         });
     }

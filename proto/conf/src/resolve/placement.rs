@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::announce::Announce;
 use super::super::bounds::TRACKS_TOTAL_MAX;
 use super::super::code::Code;
+use super::super::combinations::against_active_all;
 use super::super::diagnostic::Finding;
 use super::super::findings::suggest;
 use super::super::placement::{Active, linked};
 use super::super::places::ConfigPath;
 use super::super::track::TieBreaker;
-use super::super::types::{Config, ForwardingMethod, Replication, VirtualHost};
+use super::super::types::{Config, ForwardingMethod, VirtualHost};
 use super::view::{HostKey, ResolvedView};
 use super::{Hosts, ProblemSink};
 
@@ -91,7 +92,10 @@ fn shared(view: &ResolvedView<'_>, h: usize, host: &VirtualHost, report: &mut Pr
         );
     }
     if let Some((what, place, help)) = obstacle(view, h, host) {
-        let message = format!("`active=all` is not possible with {what}");
+        let message = match what.contains(' ') {
+            true => format!("`active=all` is not possible with {what}"),
+            false => format!("`active=all` is not possible with `{what}`"),
+        };
         let finding = Finding::error(Code::ActiveAllNotPossible, ConfigPath::Active(h), message);
         report(finding.related(place, "given here").help(help));
     }
@@ -109,7 +113,7 @@ fn obstacle(
     }
     if !host.notify.is_empty() {
         let help = "no ATM is the only one to serve; move the line out of the block";
-        return Some(("`Notify`", ConfigPath::VirtualHost(h), help));
+        return Some(("Notify", ConfigPath::VirtualHost(h), help));
     }
     for (vip, place) in view.vips.get(h)? {
         let announce = vip
@@ -117,12 +121,12 @@ fn obstacle(
             .map_or(host.announce, |it| host.announce_of(it));
         if announce == Announce::Arp {
             let help = "add `announce=bgp`: only a router can spread one address over the ATMs";
-            return Some(("`announce=arp`", *place, help));
+            return Some(("announce=arp", *place, help));
         }
         let mut lines = config.nat.iter().flat_map(|nat| &nat.outbound);
         if let Some(i) = lines.position(|line| vip.address() == Some(line.from)) {
             let help = "replies must reach the ATM that translated; use another address there";
-            return Some(("`Outbound`", ConfigPath::Outbound(i), help));
+            return Some(("Outbound", ConfigPath::Outbound(i), help));
         }
     }
     let servers = config.servers.iter().enumerate();
@@ -136,18 +140,9 @@ fn obstacle(
         let mut servers = [server].into_iter().chain(service.fallback.as_deref());
         if let Some(i) = servers.find_map(|name| by_nat.get(name)) {
             let help = "replies must reach the ATM that translated; use `tunnel` or `direct`";
-            Some(("`nat`", ConfigPath::ServerMethod(*i), help))
-        } else if service.is_single_writer() {
-            let help = "one ATM must switch all clients at once; use another virtual host";
-            Some(("`standby=`", place, help))
-        } else if service.sticky {
-            let help = "use `scheduler=sh` instead, or another virtual host";
-            Some(("`sticky`", place, help))
-        } else if service.replication != Replication::Quorum {
-            let help = "the ATMs must agree on each connection; remove the option";
-            Some(("this `replication=`", place, help))
+            Some(("nat", ConfigPath::ServerMethod(*i), help))
         } else {
-            None
+            against_active_all(service).map(|(option, help)| (option, place, help))
         }
     })
 }
