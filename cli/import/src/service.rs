@@ -303,7 +303,21 @@ fn translate_scheduling(service: &Statement) -> Vec<String> {
             line.todo("Changed: this scheduler ignored the weights, but now they count.");
         }
         match line.take(1) {
-            "rr" | "wrr" => "wrr",
+            // A sticky service records every connection, whatever its scheduler is.
+            "rr" | "wrr"
+                if service
+                    .peek("persistence_timeout")
+                    .is_some_and(|it| it != "0") =>
+            {
+                "wrr"
+            }
+            "rr" | "wrr" => {
+                line.note(
+                    "The default scheduler takes turns while the service is quiet, and hashes when \
+                     it is busy. For strict turns at a lower rate, write scheduler=wrr.",
+                );
+                "auto"
+            }
             "lc" | "wlc" => "wlc",
             hash @ ("sh" | "mh") => {
                 service.enter(&format!("{hash}-fallback|flag-1"), 1);
@@ -316,7 +330,8 @@ fn translate_scheduling(service: &Statement) -> Vec<String> {
             }
         }
     });
-    let mut options = vec![format!("scheduler={scheduler}")];
+    let mut options =
+        Vec::from_iter((scheduler != "auto").then(|| format!("scheduler={scheduler}")));
     let seconds = |word: &str| {
         if word.is_empty() {
             Some(360)

@@ -54,11 +54,11 @@ fn fixed_texts_of_checks_are_translated() {
             tcp(r#"regex "it's up\.""#),
             r#"2xx expect-body="it's up." "#,
         ),
-        (tcp("regex up.*"), "http scheduler=wrr expect=2xx check="),
+        (tcp("regex up.*"), "http expect=2xx check="),
         (tcp("regex down\nregex_no_match"), "expect=2xx check="),
         (
             udp("payload 50 00ff\nrequire_reply 4f4B"),
-            r#"connect scheduler=wrr send="P\x00\xff" expect="OK" "#,
+            r#"connect send="P\x00\xff" expect="OK" "#,
         ),
         (udp("payload 50\nrequire_reply"), r#"send="P" check="#),
         (udp("payload 50\nrequire_reply 4fXX"), "has no wildcards"),
