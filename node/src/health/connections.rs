@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use model::ha::members::PeerAddr;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::HelloPurpose;
@@ -27,6 +27,10 @@ const FAILURES_TO_SHARE: u32 = 2;
 /// The number of failures in a row that are reported. By then the other ATMs share their open
 /// connections too, which a switchover needs.
 const FAILURES_TO_REPORT: u32 = 5;
+
+/// This host is at fault only if an open connection replies within this time. A new connection
+/// needs several round trips, so on an overloaded host it times out although nothing blocks it.
+const PROMPT: Duration = Duration::from_millis(100);
 
 /// Runs the check, and keeps `is_own_fault` true while this host accepts no connection even from
 /// itself. Never returns.
@@ -71,8 +75,11 @@ pub(super) async fn run(node: &Node, is_own_fault: &AtomicBool) {
         let lossy = Vec::from_iter(lossy.map(|it| it.name.as_str()));
         let is_lossless = node.local.readiness.fitness().meets(Need::LowLoss);
         blocked.retain(|name| is_lossless && !lossy.contains(name));
-        let is_suspect = !blocked.is_empty() || is_own_fault.load(Ordering::Relaxed);
-        let is_own = is_suspect && !is_connected && !connects(node, own).await;
+        let was_own = is_own_fault.load(Ordering::Relaxed);
+        let is_own = (was_own || !blocked.is_empty())
+            && !is_connected
+            && !connects(node, own).await
+            && (was_own || replies_promptly(node, blocked[0]).await);
         is_own_fault.store(is_own, Ordering::Relaxed);
         let warnings = blocked.iter().filter(|_| !is_own).map(|other| {
             format!(
@@ -84,6 +91,14 @@ pub(super) async fn run(node: &Node, is_own_fault: &AtomicBool) {
         node.local
             .readiness
             .notice("new-connections", BTreeSet::from_iter(warnings));
+    }
+}
+
+/// Returns true if the ATM `name` replies over the open connection within [`PROMPT`].
+async fn replies_promptly(node: &Node, name: &str) -> bool {
+    match node.peers.named(name) {
+        Some(peer) => matches!(timeout(PROMPT, node.query_peer(&peer)).await, Ok(Ok(_))),
+        None => false,
     }
 }
 
