@@ -416,7 +416,14 @@ impl Handle {
     /// 256 requests are already queued. If the table has a new connection limit, the call first
     /// resizes the fast path's map.
     pub async fn install(&self, table: ForwardingTable) -> Result<(), Gone> {
-        self.shared.offload.resize(table.connections_max).await;
+        // Without a service there are no flow entries, and the map's buckets would take megabytes.
+        let has_services = !table.services.is_empty();
+        let connections = if has_services {
+            table.connections_max
+        } else {
+            0
+        };
+        self.shared.offload.resize(connections).await;
         self.send(EngineRequest::Install(Box::new(table))).await
     }
 

@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use conf::AtmPool;
+use dataplane::Clock;
+use model::Instant;
+use tokio::time::{Sleep, sleep};
 
 use crate::host::LogLimits;
 
@@ -23,6 +26,18 @@ const TICK: (u32, u32) = (13, 64);
 /// The lower bound on the disk stall timeout. A sync on a shared disk sometimes takes 100 to 200
 /// ms. The other ATMs can commit meanwhile, so waiting is cheaper than a switchover.
 const DISK_STALL_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+
+/// Sleeps until `clock` reaches the next multiple of `period`, so that all polls whose periods
+/// divide each other share one wakeup. The sleep takes between 1/4 and 5/4 of the period.
+pub(crate) fn next_poll(clock: &dyn Clock, period: Duration) -> Sleep {
+    sleep(until_multiple(clock.now(), period))
+}
+
+fn until_multiple(now: Instant, period: Duration) -> Duration {
+    // Skip a multiple that is near, in case the previous sleep has ended just before it.
+    let past = u128::from((now + period / 4).as_nanos()) % period.as_nanos();
+    (period + period / 4).saturating_sub(Duration::from_nanos_u128(past))
+}
 
 /// The timeouts of this process. They are fixed at startup, so a configuration change takes effect
 /// when atmd restarts.
@@ -111,7 +126,7 @@ impl Timing {
 }
 
 /// Returns the wall-clock time in milliseconds since the Unix epoch, for event timestamps.
-pub(crate) fn unix_ms(clock: &dyn dataplane::Clock) -> u64 {
+pub(crate) fn unix_ms(clock: &dyn Clock) -> u64 {
     u64::try_from(clock.since_1970().as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -119,6 +134,17 @@ pub(crate) fn unix_ms(clock: &dyn dataplane::Clock) -> u64 {
 mod tests {
     use super::*;
     use model::ha::lease::lease_wait;
+
+    #[test]
+    fn polls_end_at_multiples_of_their_period_and_none_comes_twice() {
+        let ms = Duration::from_millis;
+        for (now, end) in [(0, 200), (3, 200), (149, 200), (199, 400), (200, 400)] {
+            assert_eq!(
+                ms(now) + until_multiple(Instant::BOOT + ms(now), ms(200)),
+                ms(end)
+            );
+        }
+    }
 
     #[test]
     fn a_lease_is_waited_out_before_the_first_election() {

@@ -15,7 +15,6 @@ use model::planted::{self, Bug};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _, ServerState};
-use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
 use crate::cluster::Node;
@@ -23,6 +22,7 @@ use crate::cluster::peer_table::read_fitness;
 use crate::cluster::raft::{Atm, LogId, Metrics};
 use crate::cluster::readiness::Need;
 use crate::cluster_file::peer_addrs;
+use crate::timing::next_poll;
 
 /// The interval between two membership checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -49,15 +49,9 @@ pub(crate) async fn run(node: Arc<Node>) {
 impl Members {
     async fn run(self) {
         let metrics = self.node.raft.metrics();
-        let mut tick = tokio::time::interval(CHECK_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut voted = false;
         let following = async {
             loop {
-                tokio::select! {
-                    _ = tick.tick() => {}
-                    () = self.node.local.stops.asked() => {}
-                }
                 let votes = {
                     let metrics = metrics.borrow_watched();
                     let mut voters = metrics.membership_config.voter_ids();
@@ -82,6 +76,10 @@ impl Members {
                     None => None,
                 };
                 self.node.local.note("members", notice);
+                tokio::select! {
+                    () = next_poll(&*self.node.clock, CHECK_INTERVAL) => {}
+                    () = self.node.local.stops.asked() => {}
+                }
             }
         };
         tokio::select! {

@@ -12,6 +12,7 @@ use crate::cluster::Node;
 use crate::cluster::peer_table::read_fitness;
 use crate::cluster::readiness::Need;
 use crate::host::Host;
+use crate::timing::next_poll;
 
 /// The pause between two samples of the applied index.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,7 +69,7 @@ async fn sample_index(node: &Node) {
     loop {
         applied = [applied[1], node.state_machine.read_at(|_, index| index)];
         node.local.survey.results().applied = applied;
-        sleep(SAMPLE_INTERVAL).await;
+        next_poll(&*node.clock, SAMPLE_INTERVAL).await;
     }
 }
 

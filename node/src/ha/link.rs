@@ -24,6 +24,7 @@ use crate::cluster::peer_table::QUERY_INTERVAL;
 use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::ServerRoute;
 use crate::host;
+use crate::timing::next_poll;
 
 /// The interval at which the tie-breaker's address and the members are looked up.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
@@ -93,7 +94,7 @@ impl Driver {
     ) {
         let mut round_at = self.node.clock.now();
         loop {
-            tokio::time::sleep(SURVEY_INTERVAL).await;
+            next_poll(&*self.node.clock, SURVEY_INTERVAL).await;
             let before = *surveys.borrow();
             if self.node.clock.now() >= round_at {
                 round_at = self.node.clock.now() + QUERY_INTERVAL;

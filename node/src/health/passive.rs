@@ -12,6 +12,7 @@ use model::state::State;
 
 use super::evidence::Evidence;
 use crate::cluster::Node;
+use crate::timing::next_poll;
 
 /// The interval at which the notices are updated.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +27,7 @@ pub(crate) async fn run(node: Arc<Node>, engine: Handle, evidence: Evidence) {
             let notices = node.read(|state| notices(state, &snapshot.outliers));
             node.local.readiness.notice("handshakes", notices);
             evidence.set_activity(snapshot.activity);
-            tokio::time::sleep(POLL_INTERVAL).await;
+            next_poll(&*node.clock, POLL_INTERVAL).await;
         }
         // The engine has stopped. Another task reports this, so just wait for shutdown.
         std::future::pending::<()>().await;

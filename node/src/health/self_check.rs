@@ -11,7 +11,7 @@ use std::time::Duration;
 use dataplane_core::Loss;
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1::HelloResponse;
-use tokio::time::{MissedTickBehavior, sleep, timeout};
+use tokio::time::timeout;
 
 use super::connections;
 use super::silence::SilenceCheck;
@@ -20,6 +20,7 @@ use crate::cluster::readiness::{Need, Quality};
 use crate::cluster::survey::{DISK_HANGS, WRITE_MAX};
 use crate::cluster::sync_latency::SLOW;
 use crate::forwarding::dataplane::Dataplane;
+use crate::timing::next_poll;
 
 /// The interval between self-checks, short enough to detect a lost link about as quickly as a dead
 /// ATM.
@@ -50,7 +51,7 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
 /// Sets a fault while the packet engine does not respond. Raft would keep renewing its lease.
 async fn check_engine(node: &Node, dataplane: &Dataplane) {
     loop {
-        sleep(CHECK_INTERVAL).await;
+        next_poll(&*node.clock, CHECK_INTERVAL).await;
         let mut response = pin!(dataplane.engine().barrier());
         // Count timeouts instead of the time, so that a pause of the whole process is no fault.
         for missed in 1_u32.. {
@@ -68,12 +69,9 @@ async fn check_engine(node: &Node, dataplane: &Dataplane) {
 }
 
 async fn check_host(node: &Node, dataplane: &Dataplane, refuses_connections: &AtomicBool) {
-    let mut tick = tokio::time::interval(CHECK_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut without_address, mut silence) = (0, SilenceCheck::default());
     let mut unreached = 0;
     loop {
-        tick.tick().await;
         check_loss(node, dataplane);
         check_disk(node);
         let refusal = refuses_connections.load(Ordering::Relaxed).then(|| {
@@ -83,6 +81,7 @@ async fn check_host(node: &Node, dataplane: &Dataplane, refuses_connections: &At
         let fault = refusal.or(check_peer_port(node, &mut unreached));
         node.local.readiness.set_fault(Need::PeerPort, fault);
         update_readiness(node, dataplane, &mut without_address, &mut silence).await;
+        next_poll(&*node.clock, CHECK_INTERVAL).await;
     }
 }
 

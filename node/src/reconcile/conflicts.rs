@@ -11,9 +11,10 @@ use dataplane_core::{Claimant, Conflict, Rival};
 use model::Instant;
 use parking_lot::Mutex;
 use proto::peer::v1;
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+
+use crate::timing::next_poll;
 
 /// The polling interval. The engine keeps a conflict for at least a minute, so none is missed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,12 +45,10 @@ impl Conflicts {
 
     /// Polls the engine until `stop`, or until the engine stops.
     pub(crate) async fn watch(self, engine: Handle, stop: CancellationToken) {
-        let mut tick = tokio::time::interval(POLL_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = tick.tick() => {}
+                () = next_poll(&*self.clock, POLL_INTERVAL) => {}
             }
             let Ok(snapshot) = engine.snapshot().await else {
                 return;

@@ -23,6 +23,7 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::firewall::Coverage;
 use crate::forwarding::reconciler::run_pass;
 use crate::reconcile::conflicts::Conflicts;
+use crate::timing::next_poll;
 
 /// The polling interval for inputs that have no change notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -101,7 +102,7 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: C
                 () = dataplane.floating().due() => true,
                 () = firewall.changed(), if !awaiting.is_empty() => true,
                 Ok(()) = servings.changed() => false,
-                () = sleep(POLL_INTERVAL) => false,
+                () = next_poll(&*node.clock, POLL_INTERVAL) => false,
             };
             let next = inputs.next(&node, &conflicts);
             if is_due || next != inputs {

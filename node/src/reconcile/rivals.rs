@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256};
 
 use crate::cluster::Node;
 use crate::reconcile::conflicts::Conflicts;
+use crate::timing::next_poll;
 
 /// The interval at which the notices are updated.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +38,7 @@ pub(crate) fn rank(group: &[u8], may_be_clone: bool) -> Rank {
 pub(crate) async fn run(node: Arc<Node>, conflicts: Conflicts) {
     let reporting = async {
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            next_poll(&*node.clock, POLL_INTERVAL).await;
             let rivals = conflicts.rivals();
             let yields = rivals.iter().any(|rival| rival.is_yielded);
             node.local.set_yielding(yields);

@@ -23,6 +23,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// connection.
 const KEEPALIVE: Duration = Duration::from_millis(500);
 
+/// The interval and the timeout of a listener's pings. They only free the connections of clients
+/// that are gone, because each client sends its own.
+const LISTENER_KEEPALIVE: Duration = Duration::from_secs(2);
+
 /// The ping interval from a server agent to an ATM. It is long so that a thousand servers cause
 /// little load.
 const NODE_KEEPALIVE: Duration = Duration::from_secs(5);
@@ -217,8 +221,8 @@ pub(crate) fn server() -> Server {
     Server::builder()
         .max_concurrent_streams(CALLS_MAX)
         .tcp_nodelay(true)
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE * 4))
+        .http2_keepalive_interval(Some(LISTENER_KEEPALIVE))
+        .http2_keepalive_timeout(Some(LISTENER_KEEPALIVE))
 }
 
 #[cfg(test)]
