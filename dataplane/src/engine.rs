@@ -14,12 +14,14 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dataplane_core::RecordingProgress;
 use dataplane_core::{
     AwaitingFirewall, Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame,
     Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms, Outlier, Rank,
     Replacement, Rival,
 };
 use model::Instant;
+use model::connections::homes::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ha::tie_breaker::Request;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
@@ -77,7 +79,8 @@ pub(crate) enum EngineRequest {
     Refuse(ConnectionKey),
     SendUnmatched(Vec<(DatagramKey, (VirtualServiceId, ServerId))>),
     Barrier(oneshot::Sender<()>),
-    Relinquish(oneshot::Sender<Vec<VirtualServiceId>>),
+    BeginHandover(Duration),
+    Relinquish(oneshot::Sender<Handover>),
     Snapshot(oneshot::Sender<EngineSnapshot>),
     Read(ReadFn),
     Trace(TraceSender, oneshot::Sender<Result<(), TraceError>>),
@@ -155,6 +158,8 @@ pub(crate) struct Engine {
     pub(crate) traces: Traces,
     /// Publishes tie-breaker replies, beacons and VIP claims, at most once per batch.
     pub(crate) heard: watch::Sender<LinkReplies>,
+    /// The progress in recording connections that was published last, and its channel.
+    pub(crate) recording: (RecordingProgress, watch::Sender<RecordingProgress>),
     pub(crate) clock: Arc<dyn Clock>,
     /// The time by which the lease must be read again, or `None` without a lease. Announcements and
     /// the hairpin device depend on the lease's deadline.
@@ -209,7 +214,7 @@ impl RxBatch {
 #[derive(Default)]
 pub(crate) struct PendingResponses {
     reached: Vec<oneshot::Sender<()>>,
-    relinquished: Vec<oneshot::Sender<Vec<VirtualServiceId>>>,
+    relinquished: Vec<oneshot::Sender<Handover>>,
     snapshots: Vec<oneshot::Sender<EngineSnapshot>>,
     pub(crate) shutdown: bool,
 }
@@ -332,6 +337,10 @@ impl Engine {
         }
         self.update_flow_entries();
         self.update_homes(now);
+        let recording = self.forwarder.recording();
+        if std::mem::replace(&mut self.recording.0, recording) != recording {
+            self.recording.1.send_replace(recording);
+        }
         self.respond(responses);
         Ok(())
     }
@@ -552,6 +561,10 @@ impl Engine {
                     }
                 }
                 EngineRequest::Barrier(reached) => responses.reached.push(reached),
+                EngineRequest::BeginHandover(limit) => {
+                    self.withdraw_homes(now);
+                    self.forwarder.begin_handover(now + limit, now);
+                }
                 EngineRequest::Relinquish(stopped) => {
                     self.withdraw_homes(now);
                     self.tx_queue.relinquish();
@@ -603,7 +616,7 @@ impl Engine {
             let _gone = reached.send(());
         }
         for stopped in responses.relinquished.drain(..) {
-            let _gone = stopped.send(self.forwarder.recorded_services(self.clock.now()));
+            let _gone = stopped.send(self.forwarder.handover(self.clock.now()));
         }
         for wanted in responses.snapshots.drain(..) {
             let ports = self.ports.iter_mut().zip(self.tx_queue.sent());

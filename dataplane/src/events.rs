@@ -4,7 +4,7 @@ use dataplane_core::DatagramKey;
 use model::connections::ecmp::EcmpChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
-use model::ids::{Epoch, VirtualServiceId};
+use model::ids::{Epoch, ServerId, VirtualServiceId};
 use tokio::sync::mpsc;
 
 /// A change that the engine asks the node to replicate.
@@ -32,6 +32,8 @@ pub enum SyncEvent {
     Settle(Epoch, VirtualServiceId, u32),
     /// A service opens connections without a record, or is about to (ADR-0032).
     MarkHashed(VirtualServiceId),
+    /// This ATM would like to avoid a home of an ECMP service (ADR-0037).
+    Watch(VirtualServiceId, ServerId),
 }
 
 /// The receiving end of the event queue.

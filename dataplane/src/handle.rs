@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use dataplane_core::{
     AwaitingFirewall, DatagramKey, Forwarder, ForwardingTable, HashSeed, Hop, IfaceId, Interface,
-    Limits, LinkReplies, Loss, OtherAtms, Progress, Rank, Replacement,
+    Limits, LinkReplies, Loss, OtherAtms, Progress, Rank, RecordingProgress, Replacement,
 };
 use model::Instant;
+use model::connections::homes::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ha::tie_breaker::Request;
 use model::ids::{ServerId, VirtualServiceId};
@@ -124,6 +125,7 @@ struct HandleState {
     offload: Arc<KernelOffload>,
     ended: watch::Receiver<Option<EngineExit>>,
     heard: watch::Receiver<LinkReplies>,
+    recording: watch::Receiver<RecordingProgress>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -338,7 +340,9 @@ fn assemble(
         tx_queue.enable_hairpin();
     }
     let (heard_sender, heard) = watch::channel(LinkReplies::default());
+    let (recording_sender, recording) = watch::channel(RecordingProgress::default());
     let engine = Engine {
+        recording: (RecordingProgress::default(), recording_sender),
         forwarder,
         ports,
         hairpin_tun,
@@ -363,6 +367,7 @@ fn assemble(
         offload,
         ended,
         heard,
+        recording,
         thread: Mutex::new(None),
     };
     let handle = Handle {
@@ -509,12 +514,27 @@ impl Handle {
         self.request(EngineRequest::Barrier).await
     }
 
+    /// Subscribes to the engine's progress in recording the connections that it knows.
+    pub fn recording(&self) -> watch::Receiver<RecordingProgress> {
+        self.shared.recording.clone()
+    }
+
+    /// Prepares a switchover, and waits until the live connections are recorded. For the time
+    /// `limit`, new connections wait for their records. The caller needs a timeout.
+    pub async fn hand_over(&self, limit: Duration) -> Result<(), Gone> {
+        self.send(EngineRequest::BeginHandover(limit)).await?;
+        self.barrier().await?;
+        let mut recording = self.recording();
+        let done = recording.wait_for(|it| it.is_handed_over).await;
+        done.map(drop).map_err(|_| Gone)
+    }
+
     /// Waits until every frame of the current epoch has been sent or discarded. The engine then
     /// stays fenced until a newer epoch is granted. The caller must revoke the lease first.
     ///
-    /// Returns the services that have no orphans from this epoch (ADR-0032). The engine builds this
-    /// list after sending its last frame, so no connection can have been opened since.
-    pub async fn relinquish(&self) -> Result<Vec<VirtualServiceId>, Gone> {
+    /// Returns the services that have no live orphans from this epoch (ADR-0032). The engine builds
+    /// this list after sending its last frame, so no connection can have been opened since.
+    pub async fn relinquish(&self) -> Result<Handover, Gone> {
         self.request(EngineRequest::Relinquish).await
     }
 
@@ -636,6 +656,7 @@ mod tests {
         };
         let (waker, stats) = (wake::waker().unwrap(), Arc::new(Stats::default()));
         let shared = HandleState {
+            recording: watch::channel(RecordingProgress::default()).1,
             waker,
             stats,
             interfaces: vec![interface],

@@ -13,7 +13,7 @@ use model::Instant;
 use model::connections::ecmp::EcmpChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
-use model::ids::{Epoch, VirtualServiceId};
+use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 use rustix::io::Errno;
 use tracing::warn;
@@ -409,6 +409,10 @@ impl Sink for TxQueue {
         self.send_event(SyncEvent::FindDatagram(key))
     }
 
+    fn watch(&mut self, service: VirtualServiceId, server: ServerId) -> bool {
+        self.send_event(SyncEvent::Watch(service, server))
+    }
+
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {
         self.send_event(SyncEvent::MarkHashed(service))
     }
@@ -741,7 +745,7 @@ mod tests {
             service: VirtualServiceId(1),
             vip_port: 25,
         };
-        assert!(tx_queue.open(key, model::ids::ServerId(1).into()));
+        assert!(tx_queue.open(key, ServerId(1).into()));
         assert!(!tx_queue.close(key));
         assert_eq!(stats.count(Count::EventsFull), 1);
     }

@@ -81,9 +81,11 @@ const fn exposure(bug: Bug) -> Exposure {
         // Avoid failovers: they leave orphans, which prevent a `Settle`.
         Bug::SettleAnyVersion => Passing(HOMES, "busy=no,onset=early,faults=no-new-connections"),
         Bug::ProposalUnfenced => Passing(ECMP, "busy=yes,faults=stalled-engine+hung-disk+hold"),
-        Bug::KnownAtOnce | Bug::WatchedGoesHome | Bug::LastRecordWins | Bug::EcmpSettleEarly => {
-            Passing(ECMP, "")
-        }
+        Bug::KnownAtOnce
+        | Bug::WatchedGoesHome
+        | Bug::LastRecordWins
+        | Bug::EcmpSettleEarly
+        | Bug::KnownNotRecorded => Passing(ECMP, ""),
         // These bugs involve records, and `wrr` creates one for every connection.
         Bug::AnyUserCloses => Passing(ECMP, "scheduler=wrr,timeout=short"),
         Bug::ForwardWithoutJoin => Passing(ECMP, "scheduler=wrr,faults=cut-from-active"),

@@ -119,11 +119,9 @@ fn remaining(
     idle_after: Duration,
 ) -> Result<Option<String>, CliError> {
     // An ATM that is not active counts all connections as idle.
-    let Some(failover) = status.last_failover.filter(|_| status.active.is_some()) else {
+    if status.last_failover.is_none() || status.active.is_none() {
         return Ok(Some("no ATM is active".to_owned()));
-    };
-    // After a failover, a connection counts as idle until its next packet.
-    let active_for = Duration::from_nanos(failover.now_ns.saturating_sub(failover.claimed_at_ns));
+    }
     let mut busy = Vec::new();
     for name in servers {
         let entries = status.servers.iter().filter(|it| it.name == *name);
@@ -137,10 +135,10 @@ fn remaining(
             return Err(CliError::Refused(why));
         }
         let live: u64 = offers.clone().map(|it| it.connections).sum();
-        let idle: u64 = offers.map(|it| it.idle_connections).sum();
+        let inherited: u64 = offers.map(|it| it.inherited_connections).sum();
         if live > 0 {
             busy.push(format!("{name} has {}", count(live, "connection")));
-        } else if idle > 0 && active_for < idle_after {
+        } else if inherited > 0 {
             busy.push(format!(
                 "{name} may have connections from before the last failover"
             ));
@@ -150,9 +148,19 @@ fn remaining(
         let atms = status.silent_atms().join(", ");
         busy.push(format!("the connections on {atms} cannot be counted"));
     }
-    // A failed ATM's connections are not counted until their next packets arrive.
-    let unchanged_for = Duration::from_millis(status.forwarders_unchanged_ms);
-    if busy.is_empty() && status.placed_addresses().next().is_some() && unchanged_for < idle_after {
+    let services = status.virtual_hosts.iter().flat_map(|host| &host.services);
+    let homes = services.filter_map(|service| service.homes.as_ref());
+    let homes =
+        Vec::from_iter(homes.filter(|it| servers.iter().any(|name| it.leaving.contains(name))));
+    if homes.iter().any(|it| it.unconfirmed_ms > 0) {
+        busy.push("not every ATM has confirmed the change".to_owned());
+    }
+    // A failed ATM's unrecorded connections are not counted until their next packets arrive, and
+    // its records are not counted while their address is moving.
+    let is_recent = Duration::from_millis(status.forwarders_unchanged_ms) < idle_after;
+    let has_orphans = is_recent && homes.iter().any(|it| it.orphans);
+    let mut placed = status.placed_addresses();
+    if busy.is_empty() && placed.any(|it| has_orphans || it.holder.is_empty()) {
         busy.push("there may be connections from before the last change of the ATMs".to_owned());
     }
     Ok((!busy.is_empty()).then(|| some_of(&busy, NAMES_MAX)))

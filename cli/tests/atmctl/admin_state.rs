@@ -202,26 +202,25 @@ fn the_first_call_names_the_servers_that_follow() {
 /// If `--wait` returned too early, a script could stop a server that still has clients.
 #[test]
 fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
-    for (mode, connections, active_for_s, code, message) in [
-        ("draining", 0, Some(31), 0, ""),
-        ("draining", 1, Some(31), 1, "serv1 has 1 connection;"),
+    // Closed connections and UDP exchanges are idle, and delay nothing even just after a failover.
+    for (mode, connections, inherited, code, message) in [
+        ("draining", 0, Some(0), 0, ""),
+        ("draining", 1, Some(0), 1, "serv1 has 1 connection;"),
         ("draining", 0, Some(1), 1, "before the last failover"),
         ("draining", 0, None, 1, "no ATM is active"),
-        ("enabled", 0, Some(31), 1, "is enabled"),
+        ("enabled", 0, Some(0), 1, "is enabled"),
     ] {
         let service = v1::ServerServiceStatus {
             mode: mode.into(),
             weight: 1,
             connections,
             idle_connections: 2,
+            inherited_connections: inherited.unwrap_or(0),
             ..Default::default()
         };
         let status = v1::GetStatusResponse {
-            active: active_for_s.map(|_| "atm1".into()),
-            last_failover: active_for_s.map(|seconds: u64| v1::FailoverTimeline {
-                now_ns: seconds * 1_000_000_000,
-                ..Default::default()
-            }),
+            active: inherited.map(|_| "atm1".into()),
+            last_failover: inherited.map(|_| v1::FailoverTimeline::default()),
             servers: vec![v1::ServerStatus {
                 name: "serv1".into(),
                 services: vec![service],

@@ -19,7 +19,7 @@ use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ha::lease::Lease;
 use model::ha::ownership::AddressRole;
-use model::ids::{Epoch, VirtualServiceId};
+use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 
 use crate::neighbour::UNRESOLVED;
@@ -185,6 +185,11 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 
     #[must_use]
+    pub(crate) fn watch(&mut self, service: VirtualServiceId, server: ServerId) -> bool {
+        self.out.watch(service, server)
+    }
+
+    #[must_use]
     pub(crate) fn find_datagram(&mut self, key: DatagramKey) -> bool {
         self.out.find_datagram(key)
     }
@@ -320,6 +325,10 @@ impl<S: Sink> Sink for Resolving<'_, S> {
 
     fn find_datagram(&mut self, key: DatagramKey) -> bool {
         self.out.find_datagram(key)
+    }
+
+    fn watch(&mut self, service: VirtualServiceId, server: ServerId) -> bool {
+        self.out.watch(service, server)
     }
 
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {

@@ -181,6 +181,13 @@ impl Outliers {
         self.trials.len() < TRIALS_MAX && self.trials.iter().all(|trial| trial.flow != flow)
     }
 
+    /// Lets a failing server become suspect although no other has completed a handshake.
+    pub(crate) fn assume_others_work(&mut self, server: ServerId, now: Instant) {
+        if let Some(failures) = self.servers.get_mut(&server) {
+            failures.others_worked.get_or_insert(now);
+        }
+    }
+
     /// Returns whether even known sticky clients may be moved away from this suspect server.
     pub(crate) fn releases_sticky_clients(&self, server: ServerId, now: Instant) -> bool {
         self.servers.get(&server).is_some_and(|failures| {

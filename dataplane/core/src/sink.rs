@@ -4,7 +4,7 @@ use model::Instant;
 use model::connections::ecmp::EcmpChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
-use model::ids::VirtualServiceId;
+use model::ids::{ServerId, VirtualServiceId};
 
 use crate::{DatagramKey, FlowKey, IfaceId, TsoParams};
 
@@ -50,6 +50,12 @@ pub trait Sink {
     /// Requests a change to a connection record at an ECMP address (ADR-0037). `seen` is the latest
     /// version of the homes in the table. Returns `false` if the queue is full.
     fn share(&mut self, _key: ConnectionKey, _change: EcmpChange, _seen: u32) -> bool {
+        false
+    }
+
+    /// Requests that the connections of a home at an ECMP address need a record, so that this ATM
+    /// may avoid the server (ADR-0037). Returns `false` if the queue is full.
+    fn watch(&mut self, _service: VirtualServiceId, _server: ServerId) -> bool {
         false
     }
 

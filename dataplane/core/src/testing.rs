@@ -49,6 +49,8 @@ pub struct Recorder {
     pub settled: Vec<(VirtualServiceId, u32)>,
     /// The requests to mark a service as hashed.
     pub marked: Vec<VirtualServiceId>,
+    /// The requests to watch a home.
+    pub watched: Vec<(VirtualServiceId, ServerId)>,
     /// Set this to simulate a full replicator queue.
     pub full: bool,
 }
@@ -81,6 +83,10 @@ impl Sink for Recorder {
 
     fn find_datagram(&mut self, key: DatagramKey) -> bool {
         enqueue(&mut self.datagrams, key, self.full)
+    }
+
+    fn watch(&mut self, service: VirtualServiceId, server: ServerId) -> bool {
+        enqueue(&mut self.watched, (service, server), self.full)
     }
 
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {

@@ -75,7 +75,7 @@ fn unchanged(state: &State) -> Wait {
 fn unconfirmed_homes(state: &State, service: VirtualServiceId) -> Option<Wait> {
     let ownership = state.ownership(state.services().get(&service)?.vip)?;
     let version = state.homes(service)?.version;
-    (ownership.is_ecmp && !state.leases().are_homes_installed(version))
+    (ownership.is_ecmp && !state.leases().are_homes_recorded(version))
         .then_some(Wait::Homes(service, version))
 }
 
@@ -149,6 +149,8 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
             });
         }
     }
+    // Records come and go, so a table that refuses them is not always exactly full.
+    let is_full = state.connections().len() * 10 >= state.records_max() * 9;
     let mut unconfirmed = BTreeMap::new();
     for (id, entry) in state.services() {
         if let Some(wait) = unconfirmed_homes(state, *id) {
@@ -160,7 +162,8 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
     for service in hosts.flat_map(|host| &mut host.services) {
         let key = (service.vip.clone(), service.name.clone());
         if let Some(age_ms) = unconfirmed.get(&key) {
-            service.homes.get_or_insert_default().unconfirmed_ms = *age_ms;
+            let homes = service.homes.get_or_insert_default();
+            (homes.unconfirmed_ms, homes.table_full) = (*age_ms, is_full);
         }
     }
 }

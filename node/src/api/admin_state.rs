@@ -157,7 +157,7 @@ fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
                 .settings(*service)
                 .is_some_and(|it| it.scheduler == Scheduler::Auto);
         let homes = state.homes(*service);
-        let homes = homes.filter(|it| it.has_orphans && (it.is_hashed || !takes_turns));
+        let homes = homes.filter(|it| it.has_live_orphans() && (it.is_hashed || !takes_turns));
         let mut servers = homes.into_iter().flat_map(|homes| &homes.current);
         servers.any(|home| home.is_home && is_named(state, key, *service, home.server))
     })

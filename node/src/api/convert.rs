@@ -362,8 +362,9 @@ fn homes(state: &State, service: VirtualServiceId) -> Option<v1::HomesStatus> {
     let leaving = leaving.filter_map(|home| state.servers().get(&home.server));
     Some(v1::HomesStatus {
         moving: is_moving,
-        orphans: homes.has_orphans,
+        orphans: homes.has_live_orphans(),
         unconfirmed_ms: 0,
+        table_full: false,
         leaving: leaving.map(|server| server.name.clone()).collect(),
     })
 }
@@ -408,6 +409,7 @@ pub(super) fn servers(
             if let Some(known) = services.get_mut(place) {
                 known.connections += connections;
                 known.idle_connections += idle_connections;
+                known.inherited_connections += u64::from(usage.load.inherited);
                 continue;
             }
             let (mode, set_weight) = state.health().admin_state(&entry.name, name);
@@ -431,6 +433,7 @@ pub(super) fn servers(
                 weight: set_weight.unwrap_or(configured).into(),
                 connections,
                 idle_connections,
+                inherited_connections: usage.load.inherited.into(),
                 down: finding(state, health, *id, checked),
                 admin_state: admin_state(state, &entry.name, name),
                 mode: mode.as_str().into(),

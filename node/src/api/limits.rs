@@ -92,7 +92,12 @@ fn table_limits(state: &State, loads: &Loads) -> [v1::Limit; 3] {
     }
     let most = state.catalog().connections_max() as u64;
     [
-        limit("connections", convert::sum(loads).0, most, "NumConnections"),
+        limit(
+            "connections",
+            convert::sum(loads).0,
+            state.records_max() as u64,
+            "NumConnections",
+        ),
         limit(
             "sticky-clients",
             state.sticky().len() as u64,

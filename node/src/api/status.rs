@@ -129,7 +129,7 @@ impl StatusSources {
             servers,
             connections,
             idle_connections,
-            connections_max: state.catalog().connections_max() as u64,
+            connections_max: state.records_max() as u64,
             unreplicated_connections: total.unreplicated,
             unrecorded_connections: match is_active || self.node.is_forwarding() {
                 true => unrecorded,

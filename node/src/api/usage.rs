@@ -116,6 +116,7 @@ impl AtmUsage {
             let load = Load {
                 live: row.connections.try_into().unwrap_or(u32::MAX),
                 idle: row.idle_connections.try_into().unwrap_or(u32::MAX),
+                inherited: row.inherited_connections.try_into().unwrap_or(u32::MAX),
             };
             part.loads.insert(path, load);
             part.traffic.extend(row.traffic.map(|it| (path, it)));
@@ -147,6 +148,7 @@ impl AtmUsage {
                 traffic: Some(traffic.unwrap_or_else(|| no_traffic(state, path.1))),
                 connections: load.live.into(),
                 idle_connections: load.idle.into(),
+                inherited_connections: load.inherited.into(),
                 service_id: path.0.0.into(),
                 server_id: path.1.0.into(),
             }
@@ -197,6 +199,7 @@ impl Usage {
                 let total = sum.loads.entry(*path).or_default();
                 total.live = total.live.saturating_add(load.live);
                 total.idle = total.idle.saturating_add(load.idle);
+                total.inherited = total.inherited.saturating_add(load.inherited);
             }
             for (path, traffic) in &part.traffic {
                 sum.traffic.entry(*path).or_default().include(traffic);
@@ -414,6 +417,7 @@ pub(super) mod tests {
                 Load {
                     live: count,
                     idle: 1,
+                    inherited: 1,
                 },
             )]
             .into(),
@@ -433,7 +437,14 @@ pub(super) mod tests {
             parts: vec![answer("atm1", 3), answer("atm2", 4), silent],
         };
         let sum = usage.sum();
-        assert_eq!(sum.loads[&PATH], Load { live: 7, idle: 2 });
+        assert_eq!(
+            sum.loads[&PATH],
+            Load {
+                live: 7,
+                idle: 2,
+                inherited: 2
+            }
+        );
         assert_eq!((sum.traffic[&PATH].bytes_in, sum.unreplicated), (700, 7));
         assert_eq!(usage.silent_atms(), ["atm3 (no answer in time)"]);
         let shares = usage.shares().into_iter();
@@ -443,7 +454,16 @@ pub(super) mod tests {
 
     #[test]
     fn only_live_connections_without_a_record_or_a_home_are_at_risk() {
-        let load = |service, live, idle| ((VirtualServiceId(service), PATH.1), Load { live, idle });
+        let load = |service, live, idle| {
+            (
+                (VirtualServiceId(service), PATH.1),
+                Load {
+                    live,
+                    idle,
+                    inherited: 0,
+                },
+            )
+        };
         let loads = [load(1, 12, 231), load(2, 5, 40), load(3, 9, 1)].into();
         // Surplus records of one service do not offset unrecorded connections of another.
         let safe = |service: VirtualServiceId| [u64::MAX, 0, 8][usize::from(service.0) - 1];

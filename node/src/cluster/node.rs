@@ -247,7 +247,9 @@ fn backlog_max(command: &Command) -> usize {
     } else if matches!(
         command,
         Command::Connections { .. }
-            | Command::Control(Control::Settle { .. } | Control::MarkHashed { .. })
+            | Command::Control(
+                Control::Settle { .. } | Control::MarkHashed { .. } | Control::WatchHomes { .. }
+            )
     ) {
         QUEUE_MAX / 4 * 3
     } else {

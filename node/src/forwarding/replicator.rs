@@ -15,7 +15,8 @@ use futures_util::future::join4;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
 use model::connections::ecmp::EcmpChange;
-use model::ids::{Epoch, VirtualServiceId};
+use model::ha::lease::Lease;
+use model::ids::{Epoch, ServerId, VirtualServiceId};
 use tokio::sync::mpsc;
 use tracing::debug;
 
@@ -32,6 +33,9 @@ const SETTLES_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
 
 /// The fields of [`SyncEvent::Settle`].
 type SettleRequest = (Epoch, VirtualServiceId, u32);
+
+/// A request to mark a service as hashed or, with a server, to watch that home of the service.
+type MarkRequest = (VirtualServiceId, Option<ServerId>);
 
 /// Replication counters since the process started.
 #[derive(Debug, Default)]
@@ -78,12 +82,7 @@ impl Replicator {
         let (strays, questions) = mpsc::channel(datagrams::DATAGRAMS_MAX);
         let replicate = self.replicate(events, settles, marks, strays);
         let ask = datagrams::ask(&self.node, &self.engine, questions);
-        let all = join4(
-            replicate,
-            self.settle(requests),
-            self.mark_hashed(to_mark),
-            ask,
-        );
+        let all = join4(replicate, self.settle(requests), self.mark(to_mark), ask);
         self.node.stop.run_until_cancelled(all).await;
     }
 
@@ -92,7 +91,7 @@ impl Replicator {
         &self,
         mut events: SyncEvents,
         settles: mpsc::Sender<SettleRequest>,
-        marks: mpsc::Sender<VirtualServiceId>,
+        marks: mpsc::Sender<MarkRequest>,
         strays: mpsc::Sender<DatagramKey>,
     ) {
         let (mut batch, mut number) = (Vec::new(), 0);
@@ -122,7 +121,10 @@ impl Replicator {
                         let _repeated_if_full = strays.try_send(key);
                     }
                     SyncEvent::MarkHashed(id) => {
-                        let _repeated_if_full = marks.try_send(id);
+                        let _repeated_if_full = marks.try_send((id, None));
+                    }
+                    SyncEvent::Watch(id, server) => {
+                        let _repeated_if_full = marks.try_send((id, Some(server)));
                     }
                 }
             }
@@ -157,20 +159,27 @@ impl Replicator {
         }
     }
 
-    /// Commits requests to mark services as hashed. The engine repeats any that fail.
-    async fn mark_hashed(&self, mut requests: mpsc::Receiver<VirtualServiceId>) {
+    /// Commits requests to mark services as hashed, and to watch homes. The engine repeats any that
+    /// fail.
+    async fn mark(&self, mut requests: mpsc::Receiver<MarkRequest>) {
         let mut batch = Vec::new();
         while requests.recv_many(&mut batch, SETTLES_MAX).await > 0 {
-            let services: BTreeSet<_> = batch.drain(..).collect();
-            let Some(lease) = self.node.forwarding_lease() else {
+            let (mut services, mut homes) = (Vec::new(), Vec::new());
+            for (service, server) in BTreeSet::from_iter(batch.drain(..)) {
+                match server {
+                    Some(server) => homes.push((service, server)),
+                    None => services.push(service),
+                }
+            }
+            let Some(Lease { epoch, .. }) = self.node.forwarding_lease() else {
                 continue;
             };
-            let command = Command::Control(Control::MarkHashed {
-                epoch: lease.epoch,
-                services: services.into_iter().collect(),
-            });
-            if let Err(error) = self.node.propose_as_member(&command, COMMIT_TIMEOUT).await {
-                debug!(%error, "services not marked as hashed");
+            let marks = (!services.is_empty()).then_some(Control::MarkHashed { epoch, services });
+            let watches = (!homes.is_empty()).then_some(Control::WatchHomes { epoch, homes });
+            for command in marks.into_iter().chain(watches).map(Command::Control) {
+                if let Err(error) = self.node.propose_as_member(&command, COMMIT_TIMEOUT).await {
+                    debug!(%error, "homes not marked");
+                }
             }
         }
     }

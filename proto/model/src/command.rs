@@ -13,6 +13,7 @@ use crate::access::blocks::{BLOCKS_MAX, Block};
 use crate::access::joining::{JoinToken, TOKENS_MAX};
 use crate::access::revoked::{REVOKED_MAX, RevokedKey};
 use crate::config::parts::PartChange;
+use crate::connections::homes::Handover;
 use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey};
 use crate::ha::node_leases::LeaseChange;
 use crate::health::{AdminState, EventKind, HealthVerdict, OverrideKey, Role, ScriptStep};
@@ -101,9 +102,8 @@ pub enum Control {
     /// wait.
     EndEpoch {
         epoch: Epoch,
-        /// The services whose connections are all recorded. Any other service with homes may have
-        /// orphans from now on (ADR-0032).
-        recorded: Vec<VirtualServiceId>,
+        /// Any service with homes that is not listed may have orphans from now on (ADR-0032).
+        handover: Handover,
     },
     /// Makes each listed service's next server set current, and clears its orphan flag. The active
     /// ATM proposes this once no connection depends on the old set (ADR-0032).
@@ -122,6 +122,13 @@ pub enum Control {
         /// The services to mark. Services without homes are skipped.
         services: Vec<VirtualServiceId>,
     },
+    /// Makes the connections of these homes need a record until the next `Settle`, so that the ATMs
+    /// of an ECMP address may choose other servers for them (ADR-0037).
+    WatchHomes {
+        /// The proposer's node lease.
+        epoch: Epoch,
+        homes: Vec<(VirtualServiceId, ServerId)>,
+    },
     /// Changes the node leases (ADR-0036).
     Lease {
         /// The proposer's epoch as the active ATM.
@@ -138,9 +145,9 @@ pub enum Control {
         to: Epoch,
         is_ecmp: bool,
     },
-    /// Records that every ATM with an open node lease has reported having this version of the
-    /// homes.
-    HomesInstalled {
+    /// Records that every ATM with an open node lease has this version of the homes, and has
+    /// recorded the connections that it knows in the remapped slots (ADR-0037).
+    HomesRecorded {
         /// The proposer's epoch as the active ATM.
         epoch: Epoch,
         version: u32,

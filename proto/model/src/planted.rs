@@ -119,8 +119,10 @@ pub enum Bug {
     AnyUserCloses,
     /// A proposal creates a record although the homes have changed since it was made.
     ProposalUnfenced,
-    /// The homes of an ECMP address are settled without waiting for idle connections.
+    /// The homes of an ECMP address are settled without waiting for orphans.
     EcmpSettleEarly,
+    /// An ATM confirms a version of the homes without recording the connections that it knows.
+    KnownNotRecorded,
     /// An ATM forwards according to a record without joining it as a user.
     ForwardWithoutJoin,
     /// The active ATM keeps its role although its self-check fails and another ATM is fit.
@@ -136,7 +138,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 57] = [
+    pub const ALL: [Self; 58] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -188,6 +190,7 @@ impl Bug {
         Self::AnyUserCloses,
         Self::ProposalUnfenced,
         Self::EcmpSettleEarly,
+        Self::KnownNotRecorded,
         Self::ForwardWithoutJoin,
         Self::FaultKeepsRole,
         Self::SwitchoverForPeerFault,
@@ -251,6 +254,7 @@ impl Bug {
             Self::AnyUserCloses => "any-user-closes",
             Self::ProposalUnfenced => "proposal-unfenced",
             Self::EcmpSettleEarly => "ecmp-settle-early",
+            Self::KnownNotRecorded => "known-not-recorded",
             Self::ForwardWithoutJoin => "forward-without-join",
             Self::FaultKeepsRole => "fault-keeps-role",
             Self::SwitchoverForPeerFault => "switchover-for-peer-fault",

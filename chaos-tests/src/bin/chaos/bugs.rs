@@ -177,6 +177,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::AnyUserCloses
         | Bug::ProposalUnfenced
         | Bug::EcmpSettleEarly
+        | Bug::KnownNotRecorded
         | Bug::ForwardWithoutJoin
         | Bug::FaultKeepsRole
         | Bug::SwitchoverForPeerFault

@@ -88,6 +88,7 @@ impl Router {
                     SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
                     SyncEvent::Settle(..)
                     | SyncEvent::MarkHashed(_)
+                    | SyncEvent::Watch(..)
                     | SyncEvent::Ecmp { .. }
                     | SyncEvent::FindDatagram(_) => {
                         continue;

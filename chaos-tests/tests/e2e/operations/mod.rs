@@ -14,6 +14,7 @@ mod lost_directory;
 mod monitoring;
 mod parts;
 mod reload;
+mod replacement;
 mod restart;
 mod room;
 mod sandbox;

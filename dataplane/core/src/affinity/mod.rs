@@ -5,13 +5,14 @@
 
 pub(crate) mod ecmp;
 pub(crate) mod exclusive;
+pub(crate) mod recorder;
 pub(crate) mod roles;
 pub(crate) mod schedule;
 mod settle;
 
 use conf::Protocol;
 use model::Instant;
-use model::connections::ecmp::{EcmpChange, RefSet};
+use model::connections::ecmp::{EcmpChange, Outcome, RefSet};
 use model::connections::{Binding, ConnectionChange};
 use model::ids::{ServerId, VirtualServiceId};
 
@@ -24,6 +25,7 @@ use crate::transport::Segment;
 use crate::{DropReason, Event, Sink};
 use ecmp::{Ecmp, Intent};
 use exclusive::{Exclusive, Opening};
+use recorder::Recorder;
 use settle::Settler;
 
 /// A policy's decision for an accepted client packet. A refused packet has a [`DropReason`]
@@ -104,6 +106,7 @@ pub(crate) enum Resolution {
 pub(crate) struct Affinity {
     pub(crate) exclusive: Exclusive,
     pub(crate) ecmp: Ecmp,
+    pub(crate) recorder: Recorder,
     settler: Settler,
 }
 
@@ -112,6 +115,7 @@ impl Affinity {
         Self {
             exclusive: Exclusive::new(),
             ecmp: Ecmp::new(),
+            recorder: Recorder::default(),
             settler: Settler::new(),
         }
     }
@@ -139,6 +143,16 @@ impl Affinity {
                 return self.exclusive.apply_open(cx, flow(&key), binding, now);
             }
             (ConnectionChange::Ecmp(key, change), _) => {
+                if let EcmpChange::Reply {
+                    slot,
+                    ticket,
+                    outcome,
+                } = change
+                    && connections.owners.slot(key.service) == Some(slot)
+                {
+                    let request = (flow(&key), Some(ticket));
+                    self.recorder.apply_reply(cx, request, outcome, now);
+                }
                 return self.ecmp.apply(cx, flow(&key), change, now, out);
             }
             (Open(key, binding), ExpiryOwner::Ecmp { .. }) => {
@@ -160,6 +174,8 @@ impl Affinity {
 
     /// Notes that a connection's request to the log was rejected or abandoned.
     pub(crate) fn refuse(&mut self, cx: &mut Context<'_>, flow: Flow, now: Instant) {
+        self.recorder
+            .apply_reply(cx, (flow, None), Outcome::Retry, now);
         if !self.ecmp.waits.retry(flow, now)
             && let Some(id) = cx.flows.connections.find(flow)
         {
@@ -190,6 +206,8 @@ impl Affinity {
     }
 
     pub(crate) fn begin_settling(&mut self, cx: &Context<'_>, now: Instant) {
+        self.recorder.begin(cx, now);
+        self.ecmp.next_watching = cx.routing.table.has_ecmp.then_some(now);
         self.settler.begin(cx, &mut self.exclusive, now);
     }
 
@@ -198,6 +216,8 @@ impl Affinity {
         let timers = [
             connections.poll_timeout(),
             gate.lease().and_then(settling),
+            self.recorder.poll_timeout(),
+            self.ecmp.next_watching,
             self.ecmp.waits.poll_timeout(),
             self.ecmp.unmatched.poll_timeout(),
         ];
@@ -213,6 +233,9 @@ impl Affinity {
     ) {
         let abandon = |connections: &mut Connections, id| self.abandon(connections, id);
         cx.flows.expire(cx.gate, cx.counters, abandon, now, out);
+        let policies = (&self.exclusive, &mut self.ecmp.waits);
+        self.recorder.handle_timeout(cx, policies, now, out);
+        settle::watch_avoided(cx, &mut self.ecmp.next_watching, now, out);
         self.settler
             .handle_timeout(cx, &mut self.exclusive, now, out);
         self.ecmp.unmatched.ask(cx, now, out);

@@ -75,26 +75,22 @@ impl Affinity {
             nic.neighbours.discard_queues();
         }
         self.give_up_if(cx, is_moved, DropReason::NotActive);
+        self.recorder.abandon_pass(now);
         let shared = cx.ecmp_services();
         let is_ecmp = |service| shared.contains(&service);
-        // For an ECMP address, an entry without a record never determines the server.
-        cx.flows
-            .connections
-            .forget_unrecorded_if(|service, record| {
-                is_moved(service) && !(is_ecmp(service) && record.is_local())
-            });
+        cx.flows.connections.forget_unrecorded_if(is_moved, is_ecmp);
         self.exclusive.end_epoch(cx, is_moved, now);
         self.exclusive
             .in_doubt
             .forget(|service| is_moved(service) && is_ecmp(service));
         let table = &mut cx.routing.table;
         for service in table.services_mut().iter_mut().filter(|it| is_moved(it.id)) {
+            // A move to ECMP mode adds no orphans, so this ATM must remember what it did not track.
+            let had_untracked = service.homes.is_ecmp() && service.homes.has_untracked(now);
             service.homes.begin_epoch(now);
             service.outliers.clear();
-            if old
-                .service_of(service.id)
-                .is_ok_and(|it| it.homes.is_ecmp())
-            {
+            let old = old.service_of(service.id);
+            if old.is_ok_and(|it| it.homes.is_ecmp() || (it.homes.is_held() && had_untracked)) {
                 service.homes.note_untracked(now);
             }
         }
@@ -136,6 +132,7 @@ fn owners(table: &ServiceTable) -> ExpiryOwners {
     let services = table.services().iter();
     ExpiryOwners {
         by_service: Some(services.map(|it| (it.id, owner(it.homes.role))).collect()),
+        has_ecmp: table.has_ecmp,
         last_epoch: roles.last_epoch,
         homes_version: roles.homes_version,
     }

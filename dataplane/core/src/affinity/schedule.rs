@@ -5,7 +5,7 @@ use model::Instant;
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
-use crate::conntrack::{Connections, Flow};
+use crate::conntrack::{Connection, Connections, Flow};
 use crate::pipeline::track::Context;
 use crate::table::services::{CompiledService, ServiceTable};
 use crate::{DropReason, nat};
@@ -69,6 +69,16 @@ pub(super) fn reuses_server(
     let sticky = connections.sticky.server(entry.flow);
     let has_moved = sticky.is_some_and(|sticky| sticky != server && service.is_healthy(sticky));
     service.serves(server) && (!is_over || (service.takes(server) && !has_moved))
+}
+
+/// Returns whether a datagram that matches an existing flow should go to the same server. After a
+/// finished exchange it may begin a new flow, so the server must then take new connections.
+#[inline]
+pub(super) fn keeps_udp_flow(entry: &Connection, service: &CompiledService, now: Instant) -> bool {
+    match entry.is_finished_exchange(now) {
+        true => service.takes(entry.binding.server),
+        false => service.is_healthy(entry.binding.server),
+    }
 }
 
 /// Returns whether the client has reached the service's `max-per-client` limit.

@@ -109,6 +109,14 @@ impl Settler {
             let mut budget = SCAN_SLICE;
             let services = cx.routing.table.services_mut().iter_mut();
             let due = services.filter_map(|service| {
+                // The ATMs of an ECMP address can avoid a server only in remapped slots.
+                let homes = &service.homes;
+                if homes.is_ecmp()
+                    && homes.agreed().is_remapped()
+                    && service.avoided(now).next().is_some()
+                {
+                    return Some(now + SETTLE_INTERVAL);
+                }
                 let (id, homes) = (service.id, &mut service.homes);
                 settle(id, homes, connections, &mut budget, now, &mut permit)
             });
@@ -146,6 +154,29 @@ impl Settler {
             }
         }
         false
+    }
+}
+
+/// Asks the log to watch the homes of ECMP services that this ATM would like to avoid (ADR-0037).
+/// Does nothing before `due`, and sets it again if a request may have to be repeated.
+pub(super) fn watch_avoided(
+    cx: &Context<'_>,
+    due: &mut Option<Instant>,
+    now: Instant,
+    out: &mut impl Sink,
+) {
+    if due.take_if(|due| *due <= now).is_none() {
+        return;
+    }
+    let services = cx.routing.table.services().iter();
+    for service in services.filter(|service| service.homes.is_ecmp()) {
+        for server in service.avoided(now) {
+            if service.homes.is_lasting(server) {
+                let permit = cx.gate.permit(now, out);
+                let _repeated_anyway = permit.is_ok_and(|mut it| it.watch(service.id, server));
+                *due = Some(now + SETTLE_INTERVAL);
+            }
+        }
     }
 }
 

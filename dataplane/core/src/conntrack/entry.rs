@@ -25,10 +25,13 @@ pub(super) const HOLD_MAX: Duration = Duration::from_secs(1);
 /// only after the log replies to its request (ADR-0037). The limit is twice [`LAG_MAX`], the lag
 /// that an ATM may have without losing its lease, because a request may have to wait for an earlier
 /// one.
-pub(super) const ECMP_HOLD_MAX: Duration = LAG_MAX.saturating_mul(2);
+pub(crate) const ECMP_HOLD_MAX: Duration = LAG_MAX.saturating_mul(2);
 /// The longest UDP flow that is treated as a single request and reply, such as the A and AAAA
 /// queries of a DNS lookup. A flow that lasts longer is considered established.
 const EXCHANGE_MAX: Duration = Duration::from_secs(2);
+/// The most datagrams that may follow the first one in such an exchange. Two queries through NAT
+/// take three, and a QUIC or DTLS handshake takes more.
+const EXCHANGE_DATAGRAMS_MAX: u32 = 3;
 /// TCP data that ends within this many bytes before a FIN is treated as a retransmission. A forged
 /// FIN with a random sequence number has a 1 in 4096 chance of matching this window.
 const REPEATED_MAX: u32 = 1 << 20;
@@ -243,7 +246,8 @@ pub(crate) struct Connection {
     pub(super) seen: Instant,
     /// The head of the list of held packets.
     pub(super) held: Option<SlotId>,
-    /// The sequence number of the client's SYN, and later that of its FIN.
+    /// The sequence number of the client's SYN, and later that of its FIN. For a UDP exchange, the
+    /// number of datagrams after the first.
     pub(super) sequence: u32,
     pub(super) trust: Trust,
     /// The ATMs that have joined the connection's record, if any. The set is kept when the address
@@ -309,6 +313,17 @@ impl Connection {
         self.state == FlowState::first(self.protocol)
     }
 
+    /// Returns whether a UDP flow has had only a request and a reply, and is too old for more. Its
+    /// next datagram may begin a new flow from the same port.
+    pub(crate) fn is_finished_exchange(&self, now: Instant) -> bool {
+        self.state == FlowState::Exchange && now >= self.seen + EXCHANGE_MAX
+    }
+
+    /// Returns whether the entry belongs to no connection.
+    pub(crate) fn is_free(&self) -> bool {
+        self.state == FlowState::Gone
+    }
+
     pub(crate) fn is_half_open(&self) -> bool {
         self.state == FlowState::HalfOpen
     }
@@ -356,7 +371,11 @@ impl Connection {
     pub(super) fn after(&self, kind: SegmentKind, now: Instant) -> FlowState {
         match (self.protocol, self.state, kind) {
             (_, FlowState::Gone | FlowState::Pending | FlowState::Remote, _) => self.state,
-            (Protocol::Udp, FlowState::Exchange, _) if now < self.seen + EXCHANGE_MAX => self.state,
+            (Protocol::Udp, FlowState::Exchange, _)
+                if !self.is_finished_exchange(now) && self.sequence < EXCHANGE_DATAGRAMS_MAX =>
+            {
+                self.state
+            }
             (Protocol::Udp, FlowState::Leaving, _) => FlowState::Exchange,
             (Protocol::Udp, _, _) => FlowState::Established,
             // Ignore a FIN or RST that may be forged. Otherwise it would protect this entry from

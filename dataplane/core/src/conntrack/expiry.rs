@@ -21,6 +21,8 @@ const PART_OVER: usize = 8;
 /// A half-open connection is protected for this long in case its final ACK was lost. The server
 /// retransmits the SYN-ACK after 1 s and 3 s (RFC 6298 §5.5).
 const HANDSHAKE: Duration = Duration::from_secs(4);
+/// The timeout for half-closed or reset connections (RFC 5382 REQ-5).
+pub(crate) const OVER_MAX: Duration = Duration::from_mins(4);
 /// The minimum time between two expiry sweeps, so that a batch of expired connections can share one
 /// Raft log entry.
 const SWEEP: Duration = Duration::from_secs(1);
@@ -116,8 +118,7 @@ impl Timers {
             // the server retransmits the SYN-ACK after 1, 3, 7 and 15 s, and the client
             // acknowledges each copy (RFC 6298 §2.1, §5.5).
             ExpiryQueue::HalfOpen => Duration::from_secs(16),
-            // The timeout for half-closed or reset connections (RFC 5382 REQ-5).
-            ExpiryQueue::Over => Duration::from_mins(4),
+            ExpiryQueue::Over => OVER_MAX,
             // RFC 4787 REQ-5 requires two minutes for UDP, and recommends five.
             ExpiryQueue::Exchange => Duration::from_mins(2),
             ExpiryQueue::IdleUdp => idle_max(Protocol::Udp).max(self.timeout),
@@ -158,7 +159,7 @@ impl Connections {
         {
             return Some(over);
         }
-        let len = self.entries.len() - self.timers.wheel.len(ExpiryQueue::Leaving);
+        let len = self.own_len() - self.timers.wheel.len(ExpiryQueue::Leaving);
         let sum = |queues: &[ExpiryQueue]| -> usize {
             queues
                 .iter()
@@ -338,6 +339,6 @@ impl Connections {
     fn is_too_full(&self) -> bool {
         let max = self.max;
         // The limit is 0 until there is a configuration.
-        max > 0 && self.entries.len() - self.timers.wheel.len(ExpiryQueue::Leaving) > max
+        max > 0 && self.own_len() - self.timers.wheel.len(ExpiryQueue::Leaving) > max
     }
 }

@@ -27,6 +27,8 @@ pub(crate) struct Unrecorded {
     by_service: ConfigMap<VirtualServiceId, u32>,
     /// The IDs of the connections that need a record once they are old enough.
     long_lived: BTreeSet<u32>,
+    /// A counter that advances whenever a connection is added, or joins `long_lived`.
+    pub(crate) additions: u64,
 }
 
 impl Unrecorded {
@@ -34,6 +36,7 @@ impl Unrecorded {
     pub(super) fn add(&mut self, entry: &Connection) {
         if entry.record.relies_on_home() {
             self.len += 1;
+            self.additions += 1;
             *self.by_service.entry(entry.flow.service()).or_default() += 1;
         }
     }
@@ -68,6 +71,13 @@ impl Unrecorded {
         self.long_lived.range(from..).next().copied()
     }
 
+    /// Returns whether an unrecorded connection is neither closed nor a single UDP exchange.
+    pub(crate) fn is_unfinished(&self, id: u32, entry: &Connection) -> bool {
+        entry.is_half_open()
+            || entry.record == SyncState::Recording
+            || self.long_lived.contains(&id)
+    }
+
     /// Decides whether a connection at its home needs a record, after its state has changed.
     pub(super) fn update_long_lived(&mut self, entries: &Entries, id: u32) {
         let entry = &entries[id];
@@ -75,7 +85,7 @@ impl Unrecorded {
             || entry.may_be_alive()
             || (entry.state.is_closing() && entries.is_old(id, entry.seen));
         if lasts && entry.record == SyncState::Home {
-            self.long_lived.insert(id);
+            self.additions += u64::from(self.long_lived.insert(id));
         } else {
             self.long_lived.remove(&id);
         }
@@ -122,7 +132,7 @@ impl Connections {
     /// Returns whether a connection can be adopted. Forged segments must neither evict other
     /// connections nor take the quarter of the table that is kept free (ADR-0016).
     pub(crate) const fn has_spare_capacity(&self) -> bool {
-        self.entries.len() * 4 < self.max * 3
+        self.own_len() * 4 < self.max * 3
     }
 
     /// Adds a TCP connection whose SYN this ATM has not tracked. It is half-open if `syn` gives the

@@ -12,27 +12,46 @@ use crate::hashing::ConfigMap;
 /// The number of connections that one server has for one virtual service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// The number of active connections, as used by the `wlc` scheduler. A server is fully drained
-    /// when this reaches zero.
+    /// The number of active connections. A server is fully drained when this reaches zero.
     pub live: u32,
-    /// Connections that are closed, idle for longer than `ConnectionTimeout`, or inherited at a
-    /// failover with no packet since. On a backup, every connection counts as idle.
+    /// Connections that are closed, idle for longer than `ConnectionTimeout`, or `inherited`, and
+    /// single UDP exchanges. On a backup, every connection counts as idle.
     pub idle: u32,
+    /// The idle connections that were taken over from another ATM within `ConnectionTimeout`, and
+    /// have had no packet since.
+    pub inherited: u32,
 }
 
-/// The connection counts by service and server. Counts of zero are not stored.
+/// The classes by which connections are counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Class {
+    Live,
+    Exchange,
+    Inherited,
+    Idle,
+}
+
+/// The connection counts by service and server, indexed by [`Class`]. Counts of zero are not
+/// stored.
 #[derive(Debug, Default)]
-pub(crate) struct LoadTable(ConfigMap<(VirtualServiceId, ServerId), Load>);
+pub(crate) struct LoadTable(ConfigMap<(VirtualServiceId, ServerId), [u32; 4]>);
 
 impl LoadTable {
+    /// Returns the load that the `wlc` scheduler uses. It includes the UDP exchanges.
     pub(crate) fn live(&self, service: VirtualServiceId, server: ServerId) -> u32 {
-        self.0.get(&(service, server)).map_or(0, |load| load.live)
+        let counts = self.0.get(&(service, server));
+        counts.map_or(0, |[live, exchanges, ..]| live + exchanges)
     }
 
     pub(crate) fn all(&self) -> BTreeMap<(VirtualServiceId, ServerId), Load> {
+        let load = |[live, exchanges, inherited, idle]: [u32; 4]| Load {
+            live,
+            idle: exchanges + inherited + idle,
+            inherited,
+        };
         #[expect(clippy::disallowed_methods, reason = "a BTreeMap has an order")]
         let all = self.0.iter();
-        all.map(|(pair, load)| (*pair, *load)).collect()
+        all.map(|(pair, counts)| (*pair, load(*counts))).collect()
     }
 
     /// Updates the counts for a connection's change of state.
@@ -42,30 +61,38 @@ impl LoadTable {
         before: FlowState,
         after: FlowState,
     ) {
-        let is_live = |state: FlowState| {
-            (!matches!(state, FlowState::Gone | FlowState::Remote)).then(|| state.is_live())
-        };
-        let (before, after) = (is_live(before), is_live(after));
+        let (before, after) = (Class::of(before), Class::of(after));
         if before == after {
             return;
         }
         // The table has fewer than 2^32 entries, so no count overflows.
-        let load = self.0.entry((service, server)).or_default();
-        if let Some(live) = before {
-            *load.count_mut(live) -= 1;
+        let counts = self.0.entry((service, server)).or_default();
+        if let Some(class) = before {
+            counts[class as usize] -= 1;
         }
-        if let Some(live) = after {
-            *load.count_mut(live) += 1;
+        if let Some(class) = after {
+            counts[class as usize] += 1;
         }
-        if *load == Load::default() {
+        if *counts == [0; 4] {
             self.0.remove(&(service, server));
         }
     }
 }
 
-impl Load {
-    const fn count_mut(&mut self, live: bool) -> &mut u32 {
-        if live { &mut self.live } else { &mut self.idle }
+impl Class {
+    const fn of(state: FlowState) -> Option<Self> {
+        match state {
+            FlowState::Gone | FlowState::Remote => None,
+            FlowState::Exchange => Some(Self::Exchange),
+            FlowState::Inherited => Some(Self::Inherited),
+            FlowState::Pending | FlowState::HalfOpen | FlowState::Established => Some(Self::Live),
+            FlowState::Idle
+            | FlowState::Closing
+            | FlowState::Finishing
+            | FlowState::HalfClosed
+            | FlowState::Reset
+            | FlowState::Leaving => Some(Self::Idle),
+        }
     }
 }
 
@@ -142,6 +169,7 @@ mod tests {
                 *clients.entry(service.0).or_insert(0) += 1;
             } else {
                 load.idle += 1;
+                load.inherited += u32::from(entry.state == FlowState::Inherited);
             }
         }
         (loads, clients)

@@ -38,10 +38,10 @@ use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 use clients::Clients;
 use entries::Entries;
 pub use entries::Listing;
-pub(crate) use entry::{Connection, Flow, SegmentKind};
+pub(crate) use entry::{Connection, ECMP_HOLD_MAX, Flow, SegmentKind};
 use entry::{FlowState, GRACE};
 use expiry::Timers;
-pub(crate) use expiry::{EXPIRE_BATCH, Expiry, idle_max};
+pub(crate) use expiry::{EXPIRE_BATCH, Expiry, OVER_MAX, idle_max};
 use held::HeldPackets;
 use homes::{Backlog, Unrecorded};
 use index::Index;
@@ -105,6 +105,8 @@ pub(crate) struct Connections {
     /// The `NumConnections` limit. It applies when this ATM admits a connection, but not when it
     /// adds one from a committed record.
     max: usize,
+    /// The number of entries in [`FlowState::Remote`].
+    remote: usize,
     pub(crate) owners: ExpiryOwners,
     scan: TableScan,
 }
@@ -127,6 +129,7 @@ impl Connections {
             punts: Punts::default(),
             latest: Instant::BOOT,
             max: 0,
+            remote: 0,
             owners: ExpiryOwners::default(),
             scan: TableScan::OVER,
         }
@@ -137,6 +140,13 @@ impl Connections {
         self.max = max;
         self.sticky.set_max(max.saturating_mul(2));
         self.timers.timeout = timeout;
+    }
+
+    /// Returns the number of entries that count towards `NumConnections`. With an ECMP address, the
+    /// limit applies to each ATM, so the records that only other ATMs use are left out.
+    #[inline]
+    const fn own_len(&self) -> usize {
+        self.entries.len() - if self.owners.has_ecmp { self.remote } else { 0 }
     }
 
     pub(crate) fn find(&self, flow: Flow) -> Option<u32> {
@@ -172,8 +182,10 @@ impl Connections {
     pub(crate) fn admit(&self, hold: bool) -> Result<(), DropReason> {
         // Exclude connections that are being closed, because their close records precede the new
         // open record in the log.
-        if self.entries.len() >= self.max + self.timers.wheel.len(ExpiryQueue::Leaving)
-            || self.entries.len() >= self.max.saturating_mul(2).min(ENTRIES_MAX)
+        let len = self.own_len();
+        if len >= self.max + self.timers.wheel.len(ExpiryQueue::Leaving)
+            || len >= self.max.saturating_mul(2)
+            || self.entries.len() >= ENTRIES_MAX
         {
             return Err(DropReason::TableFull);
         }
@@ -372,6 +384,8 @@ impl Connections {
         let after = entry.after(kind, now);
         if let SegmentKind::Fin(fin) = kind {
             entry.sequence = fin;
+        } else if after == FlowState::Exchange {
+            entry.sequence = entry.sequence.saturating_add(1);
         }
         if entry.state != after
             || !matches!(
@@ -496,6 +510,8 @@ impl Connections {
     ) {
         self.loads.change((flow.service(), server), before, after);
         self.clients.change(id, flow, before, after);
+        self.remote += usize::from(after == FlowState::Remote);
+        self.remote -= usize::from(before == FlowState::Remote);
         self.backlog.pending += usize::from(after == FlowState::Pending);
         self.backlog.pending -= usize::from(before == FlowState::Pending);
         match (before.is_open(), after.is_open()) {

@@ -35,6 +35,8 @@ pub(crate) enum ExpiryOwner {
 pub(crate) struct ExpiryOwners {
     /// `None` if the active ATM owns all addresses.
     pub(crate) by_service: Option<ConfigMap<VirtualServiceId, ExpiryOwner>>,
+    /// Set if this ATM serves any ECMP address.
+    pub(crate) has_ecmp: bool,
     /// See [`Roles::last_epoch`](crate::Roles::last_epoch).
     pub(crate) last_epoch: u32,
     /// See [`Roles::homes_version`](crate::Roles::homes_version).
@@ -72,7 +74,7 @@ impl ExpiryOwners {
 
     fn must_expire(&self, entry: &Connection) -> bool {
         match self.of(entry.flow.service()) {
-            _ if !entry.record.is_recorded() => true,
+            _ if !entry.record.is_recorded() || entry.record == SyncState::Joining => true,
             ExpiryOwner::Other => false,
             ExpiryOwner::Local => true,
             ExpiryOwner::Ecmp { users, .. } => entry.users.overlaps(users),
@@ -82,9 +84,9 @@ impl ExpiryOwners {
 
 impl Connections {
     /// Checks that there is capacity for a connection to wait for an ECMP record. The replicated
-    /// table enforces `NumConnections`, so that local unrecorded entries cannot block new records.
+    /// table enforces its own limit, so that local unrecorded entries cannot block new records.
     pub(crate) fn admit_ecmp(&self) -> Result<(), DropReason> {
-        if self.entries.len() >= self.max.saturating_mul(3).min(ENTRIES_MAX) {
+        if self.own_len() >= self.max.saturating_mul(3) || self.entries.len() >= ENTRIES_MAX {
             return Err(DropReason::TableFull);
         }
         self.held.admit()
@@ -98,18 +100,19 @@ impl Connections {
         now: Instant,
     ) {
         let entry = &self.entries[id];
-        let is_same = entry.record.is_recorded() && entry.binding == binding;
-        let own = self
-            .owners
-            .slot(entry.flow.service())
-            .map_or(RefSet::NONE, RefSet::only);
+        let slot = self.owners.slot(entry.flow.service());
+        let own = slot.map_or(RefSet::NONE, RefSet::only);
+        let is_known = slot.is_some() && entry.record.is_unjoined() && entry.binding == binding;
+        let is_same = is_known || (entry.record.is_recorded() && entry.binding == binding);
         let (waits, is_joined) = (entry.waits(), entry.record == SyncState::Joined);
         self.set_binding(id, binding);
         self.entries[id].users = users;
         if waits {
             return self.sync(id, SyncEvent::RecordedWhilePending);
         }
-        if !(is_joined && is_same && users.overlaps(own)) {
+        if is_known {
+            self.sync(id, SyncEvent::RecordedAtHome);
+        } else if !(is_joined && is_same && users.overlaps(own)) {
             self.sync(id, SyncEvent::Recorded);
         }
         let entry = &mut self.entries[id];
@@ -177,15 +180,23 @@ impl Connections {
         Some(id)
     }
 
-    /// Removes the unrecorded entries that match `is_lost`. None of them may be pending.
+    /// Removes the unrecorded entries of the services that match `is_moved`. None of them may be
+    /// pending. Services that match `is_ecmp` keep the connections at their homes.
     pub(crate) fn forget_unrecorded_if(
         &mut self,
-        is_lost: impl Fn(VirtualServiceId, SyncState) -> bool,
+        is_moved: impl Fn(VirtualServiceId) -> bool,
+        is_ecmp: impl Fn(VirtualServiceId) -> bool,
     ) {
         for id in self.entries.ids() {
-            let entry = &self.entries[id];
-            if !entry.record.is_recorded() && is_lost(entry.flow.service(), entry.record) {
+            let Connection { flow, record, .. } = self.entries[id];
+            if self[id].is_free() || record.is_recorded() || !is_moved(flow.service()) {
+                continue;
+            }
+            if !is_ecmp(flow.service()) || record == SyncState::Requested {
                 self.remove(id);
+            } else if record == SyncState::Recording {
+                // The log refuses an open record that follows the change of the role.
+                self.sync(id, SyncEvent::OpenRefused);
             }
         }
     }

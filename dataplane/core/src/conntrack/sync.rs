@@ -18,6 +18,9 @@ pub(crate) enum SyncState {
     Home,
     /// Like `Home`, but the open record has been requested in the background.
     Recording,
+    /// An ECMP connection that this ATM knew at its home has got a record for the same server. Its
+    /// packets are forwarded while this ATM joins that record in the background (ADR-0037).
+    Joining,
     /// This ATM has joined the record of an ECMP connection and may forward its packets, because
     /// the latest request for the key was granted (ADR-0037).
     Joined,
@@ -27,7 +30,8 @@ pub(crate) enum SyncState {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SyncEvent {
     OpenRequested,
-    /// The open record was rejected, or the queue was full.
+    /// The open record was rejected, or the queue was full. Also used if a record ends before this
+    /// ATM has joined it.
     OpenRefused,
     /// The connection's own open record was committed.
     Opened,
@@ -38,6 +42,8 @@ pub(crate) enum SyncEvent {
     RecordedWhilePending,
     /// The key has a record that this ATM has not joined.
     Recorded,
+    /// The key has a record that confirms the connection's home.
+    RecordedAtHome,
     /// The latest request to join the record was granted.
     Granted,
     /// The connection stays at its home permanently. Its punt bit is then set and it can have a
@@ -61,11 +67,14 @@ impl SyncState {
             (SyncEvent::CloseRequested, Self::Recording) => Self::Requested,
             (SyncEvent::Reopened, _) => Self::Requested,
             (SyncEvent::RecordedWhilePending, _) => Self::Reopening,
+            (SyncEvent::RecordedAtHome, _) => Self::Joining,
             (SyncEvent::Granted, _) => Self::Joined,
             // A new epoch cancels a pending close, because the log rejects batches from earlier
             // epochs (ADR-0002). A new role does not.
-            (SyncEvent::NewEpoch, Self::CloseRequested | Self::Joined)
-            | (SyncEvent::NewRole, Self::Joined) => Self::Committed,
+            (SyncEvent::NewEpoch, Self::CloseRequested)
+            | (SyncEvent::NewEpoch | SyncEvent::NewRole, Self::Joining | Self::Joined) => {
+                Self::Committed
+            }
             (_, _) => self,
         }
     }
@@ -85,6 +94,11 @@ impl SyncState {
         matches!(self, Self::Local | Self::Home)
     }
 
+    /// Returns whether this ATM has forwarded an ECMP connection without joining a record of it.
+    pub(crate) const fn is_unjoined(self) -> bool {
+        self.is_local() || matches!(self, Self::Joining)
+    }
+
     /// Returns whether the connection's first open record is in flight.
     pub(crate) const fn is_requested(self) -> bool {
         matches!(self, Self::Requested | Self::Recording)
@@ -94,7 +108,7 @@ impl SyncState {
     pub(crate) const fn is_recorded(self) -> bool {
         matches!(
             self,
-            Self::Committed | Self::CloseRequested | Self::Reopening | Self::Joined
+            Self::Committed | Self::CloseRequested | Self::Reopening | Self::Joining | Self::Joined
         )
     }
 }
@@ -103,25 +117,26 @@ impl SyncState {
 mod tests {
     use super::SyncEvent::*;
     use super::SyncState::{
-        CloseRequested as X, Committed as C, Home as H, Joined as J, Local as L, Recording as G,
-        Reopening as O, Requested as R,
+        CloseRequested as X, Committed as C, Home as H, Joined as J, Joining as I, Local as L,
+        Recording as G, Reopening as O, Requested as R,
     };
 
     #[test]
     fn each_event_takes_each_state_to_the_one_in_the_table() {
-        let states = [L, H, G, R, C, X, O, J];
+        let states = [L, H, G, R, C, X, O, J, I];
         for (expected, event) in [
-            ([R, G, G, R, O, O, O, O], OpenRequested),
-            ([L, H, H, L, L, L, L, L], OpenRefused),
-            ([C, C, C, C, C, X, C, C], Opened),
-            ([L, H, R, R, X, X, X, X], CloseRequested),
-            ([R, R, R, R, R, R, R, R], Reopened),
-            ([O, O, O, O, O, O, O, O], RecordedWhilePending),
-            ([C, C, C, C, C, C, C, C], Recorded),
-            ([J, J, J, J, J, J, J, J], Granted),
-            ([L, L, G, R, C, X, O, J], KeptAtHome),
-            ([L, H, G, R, C, C, O, C], NewEpoch),
-            ([L, H, G, R, C, X, O, C], NewRole),
+            ([R, G, G, R, O, O, O, O, O], OpenRequested),
+            ([L, H, H, L, L, L, L, L, L], OpenRefused),
+            ([C, C, C, C, C, X, C, C, C], Opened),
+            ([L, H, R, R, X, X, X, X, X], CloseRequested),
+            ([R, R, R, R, R, R, R, R, R], Reopened),
+            ([O, O, O, O, O, O, O, O, O], RecordedWhilePending),
+            ([C, C, C, C, C, C, C, C, C], Recorded),
+            ([I, I, I, I, I, I, I, I, I], RecordedAtHome),
+            ([J, J, J, J, J, J, J, J, J], Granted),
+            ([L, L, G, R, C, X, O, J, I], KeptAtHome),
+            ([L, H, G, R, C, C, O, C, C], NewEpoch),
+            ([L, H, G, R, C, X, O, C, C], NewRole),
         ] {
             assert_eq!(states.map(|it| it.after(event)), expected, "{event:?}");
         }

@@ -134,6 +134,8 @@ impl Forwarder {
                 let (affinity, cx) = &mut self.pipeline.split();
                 affinity.exclusive.end_epoch(cx, |_| true, now);
                 cx.flows.connections.begin_ownership(now);
+                cx.flows.handover_until = Instant::BOOT;
+                affinity.recorder.abandon_pass(now);
                 for service in cx.routing.table.services_mut() {
                     service.homes.begin_epoch(now);
                 }
@@ -146,6 +148,15 @@ impl Forwarder {
             }
         }
         self.announce_first(now, out);
+    }
+
+    /// Prepares a switchover: records the live connections, and makes new ones wait for their
+    /// records until `until`. The caller must withdraw the home maps first.
+    /// [`recording`](Self::recording) shows the result.
+    pub fn begin_handover(&mut self, until: Instant, now: Instant) {
+        let (affinity, cx) = &mut self.pipeline.split();
+        cx.flows.handover_until = until;
+        affinity.recorder.begin(cx, now);
     }
 
     /// Sends the first announcement of a burst, which must precede any forwarded packet. Call this

@@ -15,6 +15,7 @@ use dataplane_wire::ip::Ip;
 use dataplane_wire::{ipv4, ipv6, nd};
 use model::Instant;
 use model::connections::ConnectionKey;
+use model::connections::homes::Handover;
 use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 
@@ -28,7 +29,7 @@ use crate::offload::home_maps::Offloader;
 use crate::pipeline::Pipeline;
 use crate::{
     Activity, Counters, FlowKey, FlowLabels, Frame, HashSeed, IfaceId, Interface, Limits, MacAddr,
-    Outlier, Sink, Verdict, Volume,
+    Outlier, RecordingProgress, Sink, Verdict, Volume,
 };
 use floating::HostTraffic;
 
@@ -176,16 +177,25 @@ impl Forwarder {
         hashing.map(|service| service.id).collect()
     }
 
-    /// Returns the services that have no unrecorded connections from this ATM's latest epoch. The
-    /// result is valid only after the ATM has stopped forwarding.
-    pub fn recorded_services(&self, now: Instant) -> Vec<VirtualServiceId> {
+    /// Returns the services that have no live unrecorded connections from this ATM's latest epoch.
+    /// The result is valid only after the ATM has stopped forwarding.
+    pub fn handover(&self, now: Instant) -> Handover {
+        let (mut handover, is_handed_over) = (Handover::default(), self.recording().is_handed_over);
         let services = self.pipeline.routing.table.services().iter();
-        let recorded = services.filter(|service| {
-            service.homes.is_held()
-                && self.pipeline.flows.connections.unrecorded.count(service.id) == 0
-                && !service.homes.has_untracked(now)
-        });
-        recorded.map(|service| service.id).collect()
+        for service in services.filter(|it| it.homes.is_held() && !it.homes.has_untracked(now)) {
+            if self.pipeline.flows.connections.unrecorded.count(service.id) == 0 {
+                handover.recorded.push(service.id);
+            } else if is_handed_over {
+                handover.finished.push(service.id);
+            }
+        }
+        handover
+    }
+
+    /// Returns how far this ATM has recorded the connections that it knows.
+    pub fn recording(&self) -> RecordingProgress {
+        let additions = self.pipeline.flows.connections.unrecorded.additions;
+        self.pipeline.affinity.recorder.progress(additions)
     }
 
     /// Returns the latest handshakes and probes of each service that has had any.

@@ -93,8 +93,10 @@ impl Forwarder {
             // connections. It also does not show what other ATMs dropped, so postpone settling.
             let shared = cx.ecmp_services();
             affinity.give_up_if(cx, |id| shared.contains(&id), DropReason::NotActive);
-            for service in cx.routing.table.services_mut() {
-                service.homes.postpone(now);
+            affinity.recorder.abandon_pass(now);
+            let services = cx.routing.table.services_mut().iter_mut();
+            for service in services.filter(|it| it.homes.is_ecmp()) {
+                service.homes.note_untracked(now);
             }
         }
         while let Some(step) = STEPS.get(with.step) {

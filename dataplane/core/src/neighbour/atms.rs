@@ -373,7 +373,7 @@ mod tests {
         let epoch = state.leader_epoch().unwrap().epoch;
         let _ended = state.apply(Command::Control(Control::EndEpoch {
             epoch,
-            recorded: Vec::new(),
+            handover: Default::default(),
         }));
         expected.active = None;
         assert_eq!(others(&state), expected, "it fell silent in order");

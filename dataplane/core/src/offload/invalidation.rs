@@ -124,7 +124,8 @@ fn forwards_alike(one: &CompiledService, other: &CompiledService) -> bool {
     let (sets, other_sets) = (one.homes.agreed(), other.homes.agreed());
     // At an ECMP address, an unrecorded flow must leave the fast path when its slot is remapped.
     let keeps_homes = !one.homes.is_ecmp()
-        || (sets.current == other_sets.current && sets.next == other_sets.next);
+        || ((&sets.current, &sets.next, &sets.watched)
+            == (&other_sets.current, &other_sets.next, &other_sets.watched));
     is_same_ownership(one.homes.role, other.homes.role)
         && keeps_homes
         && settings(one) == settings(other)

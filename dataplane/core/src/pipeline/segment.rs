@@ -64,12 +64,15 @@ impl Pipeline {
         let is_ecmp = self.is_ecmp(flow);
         let (
             Affinity {
-                exclusive, ecmp, ..
+                exclusive,
+                ecmp,
+                recorder,
+                ..
             },
             cx,
         ) = &mut self.split();
         let decision = if is_ecmp {
-            ecmp.decide(cx, flow, segment, now, permit)
+            ecmp.decide(cx, recorder, flow, segment, now, permit)
         } else {
             exclusive.decide(cx, flow, segment, &frame, now, permit)
         };

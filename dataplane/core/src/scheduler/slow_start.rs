@@ -53,6 +53,12 @@ impl SlowStart {
             .retain(|_, begun| now.saturating_since(*begun) < self.duration);
     }
 
+    /// Returns the servers that have not reached their full weight.
+    pub(crate) fn servers(&self, now: Instant) -> impl Iterator<Item = ServerId> {
+        let servers = self.begun.keys().copied();
+        servers.filter(move |server| self.percent(*server, now) < FULL)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.begun.is_empty()
     }

@@ -149,7 +149,7 @@ impl ForwardingTable {
         let owned = owned.map(|(it, _)| (it, leases.address_role(it, lease)));
         let spreading = services
             .iter()
-            .filter(|it| !leases.are_homes_installed(it.homes.version));
+            .filter(|it| !leases.are_homes_recorded(it.homes.version));
         let roles = Roles {
             addresses: owned.collect(),
             default: leases.default_role(),

@@ -10,7 +10,7 @@ use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, PerList, SharedList};
 
-use crate::conntrack::{Flow, ReverseKey, idle_max};
+use crate::conntrack::{Flow, OVER_MAX, ReverseKey, idle_max};
 use crate::hashing::ConfigMap;
 use crate::limiter::Limiter;
 use crate::scheduler::{Lookup, LookupTables, Picker};
@@ -25,15 +25,22 @@ const QUIET_BURST: u32 = 64;
 /// and 7 s (RFC 6298 §2.1, §5.5).
 const REPEAT_WINDOW: Duration = Duration::from_secs(8);
 
+/// The minimum time between two reports of untracked ECMP connections.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum time for which a home stays watched. An ATM that still avoids it then asks again.
+const WATCH_MIN: Duration = Duration::from_secs(30);
+
 /// The agreed server sets of a service, and what the active ATM has observed about them.
 #[derive(Debug)]
 pub(crate) struct ServiceHomes {
     agreed: Homes,
     /// This ATM's role for the service's VIP.
     pub(crate) role: AddressRole,
-    /// For an ECMP address, the time at which all ATMs were confirmed to have this version of the
-    /// homes.
+    /// For an ECMP address, the time at which all ATMs were confirmed to have made their records
+    /// for this version of the homes.
     known_since: Option<Instant>,
+    /// The last time that the log reported an untracked ECMP connection in this version.
+    postponed: Option<Instant>,
     current: Lookup,
     next: Lookup,
     protocol: Protocol,
@@ -62,8 +69,8 @@ struct Activity {
     last_untracked: Option<Instant>,
     /// The last time that a first packet was sent to its home untracked.
     last_overflow: Option<Instant>,
-    /// The last time that any ATM dropped a packet because it lacked an ECMP record.
-    last_postponed: Option<Instant>,
+    /// The last time that this ATM reported an untracked ECMP connection to the log.
+    last_report: Option<Instant>,
 }
 
 /// The progress towards making `next` the `current` set.
@@ -88,13 +95,18 @@ impl ServiceHomes {
         let agreed = service.homes.clone();
         let (connection_timeout, role) = (table.connection_timeout, table.role(service.vip));
         let is_known = table.roles.spreading.binary_search(&service.id).is_err();
-        let known_before =
-            old.filter(|old| old.agreed.version == agreed.version && old.role == role);
+        let same_version = old.filter(|old| old.agreed.version == agreed.version);
+        let known_before = same_version.filter(|old| old.role == role);
         let known_before = known_before.and_then(|old| old.known_since);
         let mut lookup = |set: &SharedList<HomeServer>| tables.of_homes(set);
         let (current, next) = (lookup(&agreed.current), lookup(&agreed.next));
         let mut activity = old.map_or_else(|| Activity::new(now), |old| old.activity.clone());
-        if old.is_some_and(|old| !old.agreed.has_orphans) {
+        if same_version.is_none() {
+            activity.last_report = None;
+        }
+        let has_new_orphans =
+            |old: &Homes| !old.has_orphans || old.orphans_version != agreed.orphans_version;
+        if old.is_some_and(|old| has_new_orphans(&old.agreed)) {
             activity.orphaned = now;
         }
         // Merging a fork keeps `has_orphans`, but clears `is_hashed`.
@@ -113,6 +125,7 @@ impl ServiceHomes {
         Self {
             role,
             known_since: is_known.then(|| known_before.unwrap_or(now)),
+            postponed: same_version.and_then(|old| old.postponed),
             by_hash: Picker::Maglev(next.clone()),
             current,
             next,
@@ -160,27 +173,41 @@ impl ServiceHomes {
         matches!(self.role, AddressRole::Owner { .. })
     }
 
-    /// Returns the time at which all ATMs were confirmed to have this version of the homes.
-    pub(crate) const fn known_since(&self) -> Option<Instant> {
-        self.known_since
+    /// Returns whether all ATMs are confirmed to have made their records for this version.
+    pub(crate) const fn is_confirmed(&self) -> bool {
+        self.known_since.is_some()
     }
 
-    /// Notes that an ATM dropped a packet that would have created a sync record for its connection.
+    /// Notes that the log has reported an ECMP connection that may have no entry at any ATM.
     pub(crate) const fn postpone(&mut self, now: Instant) {
-        self.activity.last_postponed = Some(now);
+        self.postponed = Some(now);
     }
 
-    pub(crate) const fn last_postponed(&self) -> Option<Instant> {
-        self.activity.last_postponed
+    /// Returns whether `Settle` could move an untracked connection that the log does not know of.
+    pub(crate) fn needs_report(&self, now: Instant) -> bool {
+        self.agreed.is_remapped() && self.has_untracked(now) && self.postponed.is_none()
+    }
+
+    /// Calls `send` to report untracked ECMP connections, unless it has just done so.
+    pub(crate) fn report_untracked(&mut self, now: Instant, send: impl FnOnce() -> bool) {
+        let last = &mut self.activity.last_report;
+        if last.is_none_or(|last| now >= last + REPORT_INTERVAL) && send() {
+            *last = Some(now);
+        }
     }
 
     /// For an ECMP service, returns the time by which every live connection in a remapped slot will
-    /// have a record. Returns `None` until all ATMs are confirmed to have this version of the
-    /// homes.
+    /// have a record. Returns `None` until all ATMs have recorded those that they know.
     pub(crate) fn all_recorded_at(&self) -> Option<Instant> {
         let since = self.known_since?;
-        let since = self.last_postponed().map_or(since, |last| last.max(since));
-        Some(since + self.longest_silence)
+        let reported = self
+            .postponed
+            .map(|it| it.max(since) + self.longest_silence);
+        let watched = (!self.agreed.watched.is_empty()).then_some(since + WATCH_MIN);
+        self.unknown_until()
+            .max(reported)
+            .max(watched)
+            .or(Some(since))
     }
 
     /// Counts a first packet, and decides whether it is scheduled by hash.
@@ -224,10 +251,22 @@ impl ServiceHomes {
             && !self.needs_mark()
     }
 
-    /// Returns the servers that are homes in both the `current` and the `next` set.
+    /// Returns the servers that are homes in both the `current` and the `next` set, and are not
+    /// watched.
     pub(crate) fn lasting_servers(&self) -> impl Iterator<Item = ServerId> {
         let servers = self.agreed.current.iter().map(|it| it.server);
-        servers.filter(|it| is_home(&self.agreed.current, *it) && is_home(&self.agreed.next, *it))
+        servers.filter(|it| self.is_lasting(*it))
+    }
+
+    /// Returns whether [`lasting_servers`](Self::lasting_servers) includes `server`.
+    pub(crate) fn is_lasting(&self, server: ServerId) -> bool {
+        let Homes {
+            current,
+            next,
+            watched,
+            ..
+        } = &self.agreed;
+        is_home(current, server) && is_home(next, server) && !watched.contains(&server)
     }
 
     /// Returns the servers of each slot in the `current` and in the `next` set.
@@ -244,14 +283,15 @@ impl ServiceHomes {
     /// Returns whether a first packet that may belong to an unknown connection stays at its `home`.
     /// If the servers have changed, it does so only shortly after a failover or an overflow.
     pub(crate) fn keeps_at_home(&self, flow: Flow, home: ServerId, now: Instant) -> bool {
-        let orphaned = self.agreed.has_orphans.then_some(self.activity.orphaned);
+        let has_orphans = self.agreed.has_live_orphans();
+        let orphaned = has_orphans.then_some(self.activity.orphaned);
         let untracked = match self.protocol {
             // A stray segment is no sign of a handshake.
             Protocol::Tcp => self.activity.last_overflow,
             Protocol::Udp => self.activity.last_untracked,
         };
         let is_recent = |latest| now < latest + REPEAT_WINDOW;
-        self.next(flow) == Some(home) || orphaned.max(untracked).is_some_and(is_recent)
+        self.lasts(flow, home) || orphaned.max(untracked).is_some_and(is_recent)
     }
 
     /// Returns whether the log has yet to record that this service opens unrecorded connections.
@@ -298,18 +338,29 @@ impl ServiceHomes {
         home(&self.agreed.next, &self.next, flow)
     }
 
-    /// Returns a connection's home if the `current` and `next` sets agree on it.
+    /// Returns a connection's home if the `current` and `next` sets agree on it, and it is not
+    /// watched.
     pub(crate) fn stable(&self, flow: Flow) -> Option<ServerId> {
-        self.current(flow)
-            .filter(|home| self.next(flow) == Some(*home))
+        self.current(flow).filter(|home| self.lasts(flow, *home))
+    }
+
+    fn lasts(&self, flow: Flow, home: ServerId) -> bool {
+        self.next(flow) == Some(home) && !self.agreed.watched.contains(&home)
     }
 
     /// Returns the time by which every orphan and untracked connection has either been given an
     /// entry or timed out. Returns `None` if there have been no such connections.
     pub(crate) fn unknown_until(&self) -> Option<Instant> {
-        let orphaned = self.agreed.has_orphans.then_some(self.activity.orphaned);
-        let latest = orphaned.max(self.activity.last_untracked)?;
-        Some(latest + self.longest_silence)
+        let untracked = self.activity.last_untracked;
+        let untracked = untracked.map(|last| last + self.longest_silence);
+        if !self.agreed.has_orphans {
+            return untracked;
+        }
+        let silence = match self.agreed.are_orphans_finished {
+            true => self.longest_silence.min(OVER_MAX),
+            false => self.longest_silence,
+        };
+        untracked.max(Some(self.activity.orphaned + silence))
     }
 
     /// Returns whether a packet without an entry may belong to a live connection.
@@ -366,7 +417,7 @@ impl Activity {
             orphaned: now,
             last_untracked: None,
             last_overflow: None,
-            last_postponed: None,
+            last_report: None,
         }
     }
 

@@ -160,7 +160,7 @@ pub struct Roles {
     pub last_epoch: u32,
     /// The latest version assigned to the homes of any service.
     pub homes_version: u32,
-    /// The services whose latest homes may not be installed on every ATM yet, sorted.
+    /// The services whose latest homes not every ATM has confirmed yet, sorted.
     pub spreading: Vec<VirtualServiceId>,
 }
 

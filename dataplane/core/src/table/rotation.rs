@@ -40,9 +40,25 @@ impl CompiledService {
             && !self.outliers.may_move_repeat(server)
     }
 
+    /// Returns the servers that should get less than their share: those in slow start, and the
+    /// suspects of the passive checks.
+    pub(crate) fn avoided(&self, now: Instant) -> impl Iterator<Item = ServerId> {
+        self.slow_start
+            .servers(now)
+            .chain(self.outliers.suspects(now))
+    }
+
     /// Records a retransmitted SYN. Returns whether the connection should move to another server.
     pub(crate) fn note_repeat(&mut self, flow: Flow, server: ServerId, now: Instant) -> bool {
-        self.has_weight(server) && self.outliers.note_repeat(flow, server, now)
+        if !self.has_weight(server) {
+            return false;
+        }
+        let is_moved = self.outliers.note_repeat(flow, server, now);
+        // A server in slow start may get too few clients to show that it works, except by trials.
+        if self.slow_start.servers(now).any(|other| other != server) {
+            self.outliers.assume_others_work(server, now);
+        }
+        is_moved
     }
 
     /// Puts servers back into rotation once their ejection has expired.

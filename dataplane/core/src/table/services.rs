@@ -227,10 +227,7 @@ impl ServiceTable {
                         now,
                     ),
                     slow_start: SlowStart::default(),
-                    // Disable passive checks for an ECMP address. No single ATM sees all of its
-                    // handshakes, and none may decide on its own to avoid a home server.
-                    passive_checks: service.passive_checks
-                        && !matches!(table.role(service.vip), AddressRole::Ecmp { .. }),
+                    passive_checks: service.passive_checks,
                     outliers: Outliers::default(),
                     activity: old.map(|old| old.activity).unwrap_or_default(),
                 };

@@ -49,13 +49,20 @@ impl Problems {
             }
         }
         for service in services() {
-            let waited = service.homes.as_ref().map_or(0, |it| it.unconfirmed_ms);
-            if waited >= STUCK_AFTER_MS {
-                let (name, vip, seconds) = (&service.name, &service.vip, waited / 1000);
-                let text = format!(
-                    "an ATM has not confirmed a change of {name} at {vip} for {seconds} s, so new \
-                     connections wait: restart the ATM whose log reports a problem"
-                );
+            let homes = service.homes.as_ref();
+            if let Some(homes) = homes.filter(|it| it.unconfirmed_ms >= STUCK_AFTER_MS) {
+                let (name, vip) = (&service.name, &service.vip);
+                let seconds = homes.unconfirmed_ms / 1000;
+                let text = match homes.table_full {
+                    true => format!(
+                        "a change of {name} at {vip} has waited {seconds} s, because the records \
+                         of its connections do not fit: raise NumConnections"
+                    ),
+                    false => format!(
+                        "an ATM has not confirmed a change of {name} at {vip} for {seconds} s, so \
+                         new connections wait: restart the ATM whose log reports a problem"
+                    ),
+                };
                 self.add(Kind::Stuck, "", vip, text);
             }
         }

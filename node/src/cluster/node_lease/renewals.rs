@@ -9,8 +9,8 @@ use std::time::Duration;
 use dataplane::Handle;
 use futures_util::future::join_all;
 use model::ha::leases::Leases;
-use model::ha::node_leases::SLOTS;
 use model::ha::node_leases::rules::{Progress, Renewal, Reply};
+use model::ha::node_leases::{SLOTS, is_at_least};
 use model::ids::{Epoch, NodeId};
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1;
@@ -36,6 +36,7 @@ impl Node {
                 last_epoch: Epoch(request.last_epoch),
                 version: request.homes_version,
             },
+            recorded: request.recorded_version,
             applied: request.applied_index,
             released: Epoch(request.released),
             is_leaving: request.is_leaving,
@@ -72,7 +73,7 @@ impl Node {
 pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
     let leases = &node.lease;
     let (mut tables, mut cell) = (leases.sent_table.subscribe(), leases.cell.changes());
-    let mut floating = node.floating.subscribe();
+    let (mut floating, mut recording) = (node.floating.subscribe(), engine.recording());
     let progress = || {
         node.state_machine
             .read_replicated(|state, _| Progress::from_state(state))
@@ -84,6 +85,7 @@ pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
         if sent.is_some() && was_replicated && engine.barrier().await.is_err() {
             return;
         }
+        let recorded = recording.borrow_and_update().version;
         // Do not report a fork's progress, which is meaningless to the rest of the cluster.
         let is_of_group = sent.is_some_and(|table| {
             was_replicated && progress().is_some_and(|it| it.covers(table.progress))
@@ -96,7 +98,11 @@ pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
                 .take_if(|_| tables.has_changed().unwrap_or(true));
             let last_epoch = &mut table.progress.last_epoch;
             *last_epoch = (*last_epoch).min(floating.borrow_and_update().released);
-            leases.update(|it, _| it.table_installed(table, released))
+            Renewal {
+                // A later version belongs to a later table, which may be that of a fork.
+                recorded: recorded.filter(|it| is_at_least(table.progress.version, *it)),
+                ..leases.update(|it, _| it.table_installed(table, released))
+            }
         });
         if *leases.renewal.borrow() != renewal {
             leases.renewal.send_replace(renewal);
@@ -105,6 +111,7 @@ pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
             _ = tables.changed() => {}
             _ = cell.changed() => {}
             _ = floating.changed() => {}
+            Ok(()) = recording.changed(), if sent.is_some() => {}
             () = sleep(node.timing.heartbeat / 2), if sent.is_some() && !is_of_group => {}
         }
     }
@@ -180,6 +187,7 @@ async fn ask(node: &Node, (member, name): (NodeId, &str), renewal: Renewal) -> O
         length_ns: age_to(renewal.length),
         last_epoch: renewal.progress.last_epoch.0,
         homes_version: renewal.progress.version,
+        recorded_version: renewal.recorded,
         applied_index: renewal.applied,
         released: renewal.released.0,
         is_leaving: renewal.is_leaving,

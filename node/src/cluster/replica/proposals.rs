@@ -154,8 +154,11 @@ const fn member_epoch(command: &Command) -> Option<Epoch> {
     if let Command::Connections {
         epoch, batch: 1.., ..
     }
-    | Command::Control(Control::Settle { epoch, .. } | Control::MarkHashed { epoch, .. }) =
-        command
+    | Command::Control(
+        Control::Settle { epoch, .. }
+        | Control::MarkHashed { epoch, .. }
+        | Control::WatchHomes { epoch, .. },
+    ) = command
     {
         Some(*epoch)
     } else {
@@ -178,7 +181,7 @@ mod tests {
         };
         let services = Vec::new();
         let settle = Command::Control(Control::Settle { epoch, services });
-        let known = Command::Control(Control::HomesInstalled { epoch, version: 1 });
+        let known = Command::Control(Control::HomesRecorded { epoch, version: 1 });
         let epochs = [batch(1), settle, batch(0), known].map(|it| member_epoch(&it));
         assert_eq!(epochs, [Some(epoch), Some(epoch), None, None]);
     }

@@ -30,6 +30,8 @@ pub(crate) struct RecordEditor<'a> {
     pub(crate) leases: &'a LeaseTable,
     pub(crate) homes: &'a HomeTable,
     pub(crate) availability: Availability<'a>,
+    /// See [`State::records_max`].
+    pub(crate) records_max: usize,
 }
 
 impl State {
@@ -50,6 +52,7 @@ impl State {
             self.leases.take_batch(epoch, batch)?;
         }
         let mut editor = RecordEditor {
+            records_max: self.records_max(),
             records: &mut self.records,
             catalog: &self.catalog,
             leases: &self.leases,
@@ -150,7 +153,7 @@ impl RecordEditor<'_> {
             None => {}
         }
         self.records.check_binding(self.catalog, &key, binding)?;
-        if self.records.connections.len() >= self.catalog.connections_max() {
+        if self.records.connections.len() >= self.records_max {
             return Err(Refusal::TableFull);
         }
         self.records.insert_connection(self.catalog, key, binding);

@@ -96,7 +96,7 @@ pub enum EcmpChange {
     /// unless a lease was opened after `last_epoch`. That field holds the low bits of the latest
     /// epoch that the proposer saw.
     Release { users: RefSet, last_epoch: u32 },
-    /// Reports that a packet was dropped because it had no record, so `Settle` must wait.
+    /// Reports that a connection may be alive without an entry at any ATM, so `Settle` must wait.
     Postpone,
     /// The current contents of the record. This may be proposed only when a fork is merged.
     Record(Binding, RefSet),
@@ -194,11 +194,9 @@ impl RecordEditor<'_> {
         };
         let has_room = match proposal {
             _ if record.is_some() => true,
-            Proposal::Adopt(_) => {
-                self.records.connections.len() * 4 < self.catalog.connections_max() * 3
-            }
+            Proposal::Adopt(_) => self.records.connections.len() * 4 < self.records_max * 3,
             Proposal::Join | Proposal::Open(_) | Proposal::Replace(_) => {
-                self.records.connections.len() < self.catalog.connections_max()
+                self.records.connections.len() < self.records_max
             }
         };
         let (records, catalog) = (&mut *self.records, self.catalog);

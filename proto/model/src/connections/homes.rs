@@ -46,6 +46,14 @@ pub struct Homes {
     pub version: u32,
     /// True if there may be unrecorded connections from an earlier epoch that no ATM is tracking.
     pub has_orphans: bool,
+    /// The version that last added orphans, or 0 without orphans.
+    pub orphans_version: u32,
+    /// True if the orphans are only closed TCP connections and single UDP exchanges, which a
+    /// switchover does not record.
+    pub are_orphans_finished: bool,
+    /// The homes whose connections need a record although the sets agree on them, sorted. An ATM
+    /// may then avoid them, for a slow start or a passive check (ADR-0037).
+    pub watched: Vec<ServerId>,
     /// True if a service with the `auto` scheduler may have opened unrecorded connections. The flag
     /// is cleared when an epoch begins without orphans.
     pub is_hashed: bool,
@@ -55,8 +63,37 @@ impl Homes {
     /// Returns true if `Settle` would change nothing.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.current == self.next && !self.has_orphans
+        !self.is_remapped() && !self.has_orphans
     }
+
+    /// Returns true if a new connection may need a record because of its slot.
+    #[must_use]
+    pub fn is_remapped(&self) -> bool {
+        self.current != self.next || !self.watched.is_empty()
+    }
+
+    /// Returns true if there may be orphans that are established or in their handshake.
+    #[must_use]
+    pub const fn has_live_orphans(&self) -> bool {
+        self.has_orphans && !self.are_orphans_finished
+    }
+
+    /// Makes `next` the `current` set, and returns the previous one.
+    fn settle(&mut self) -> SharedList<HomeServer> {
+        (self.has_orphans, self.are_orphans_finished) = (false, false);
+        self.orphans_version = 0;
+        self.watched.clear();
+        std::mem::replace(&mut self.current, self.next.clone())
+    }
+}
+
+/// The services that an ATM leaves without live orphans when it stops forwarding.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Handover {
+    /// The services whose connections are all recorded.
+    pub recorded: Vec<VirtualServiceId>,
+    /// The services whose unrecorded connections are all closed, or single UDP exchanges.
+    pub finished: Vec<VirtualServiceId>,
 }
 
 type ServiceSet = (VirtualServiceId, SharedList<HomeServer>);
@@ -91,10 +128,59 @@ impl HomeTable {
         }
         for (id, homes) in &mut self.services {
             if is_affected(*id, homes) {
-                homes.has_orphans = true;
                 homes.version = advance(&mut self.last_version);
+                (homes.has_orphans, homes.are_orphans_finished) = (true, false);
+                homes.orphans_version = homes.version;
             }
         }
+    }
+
+    /// Adds the orphans that an ATM leaves at a switchover.
+    pub(crate) fn hand_over(&mut self, handover: &Handover) {
+        let recorded = BTreeSet::from_iter(&handover.recorded);
+        let finished = handover.finished.iter().filter(|id| {
+            let homes = self.services.get(id);
+            homes.is_some_and(|it| !it.has_live_orphans())
+        });
+        let finished = Vec::from_iter(finished);
+        self.add_orphans(|id, _| !recorded.contains(&id));
+        for id in finished {
+            if let Some(homes) = self.services.get_mut(id) {
+                homes.are_orphans_finished = homes.has_orphans;
+            }
+        }
+    }
+
+    /// Advances the versions of the services that match `is_affected`, so that every ATM with a
+    /// lease must confirm them again.
+    pub(crate) fn advance_versions(&mut self, is_affected: impl Fn(VirtualServiceId) -> bool) {
+        for (_, homes) in self.services.iter_mut().filter(|it| is_affected(*it.0)) {
+            homes.version = advance(&mut self.last_version);
+        }
+    }
+
+    /// Adds servers to [`Homes::watched`]. Skips those that are not in the `current` set, and
+    /// services that the proposer does not forward in ECMP mode.
+    pub(crate) fn watch(
+        &mut self,
+        catalog: &Catalog,
+        leases: &LeaseTable,
+        epoch: Epoch,
+        wanted: &[(VirtualServiceId, ServerId)],
+    ) -> Response {
+        let mut is_changed = false;
+        for (id, server) in wanted {
+            if let Ok(AddressRole::Ecmp { .. }) = leases.writer_role(catalog, epoch, *id)
+                && let Some(homes) = self.services.get_mut(id)
+                && homes.current.iter().any(|it| it.server == *server)
+                && let Err(at) = homes.watched.binary_search(server)
+            {
+                homes.watched.insert(at, *server);
+                homes.version = advance(&mut self.last_version);
+                is_changed = true;
+            }
+        }
+        Response::Changed(is_changed)
     }
 
     /// Makes `next` the `current` set of each service whose version still matches. Fails unless
@@ -119,9 +205,7 @@ impl HomeTable {
                 && (homes.version == version || planted::is(Bug::SettleAnyVersion))
                 && !homes.is_settled()
             {
-                let set = std::mem::replace(&mut homes.current, homes.next.clone());
-                released.push((id, set));
-                homes.has_orphans = false;
+                released.push((id, homes.settle()));
                 if is_ecmp {
                     // Advance the version, so that pending proposals for an old home create no
                     // records (ADR-0037).
@@ -175,8 +259,7 @@ impl HomeTable {
                 homes.version = advance(last_version);
             }
             if is_unused || homes.current.is_empty() {
-                homes.current.clone_from(&homes.next);
-                homes.has_orphans = false;
+                homes.settle();
             }
             !homes.current.is_empty()
         });
@@ -199,12 +282,13 @@ impl HomeTable {
         for (id, set) in &sets {
             let homes = self.services.entry(*id).or_default();
             homes.current = set.clone().into();
+            homes.watched.clear();
         }
         self.update_homes(availability, false);
         // Invalidate any `Settle` that was meant for the fork, since it may still reach the
         // cluster.
         self.add_orphans(|id, homes| {
-            !homes.has_orphans || homes.version <= fork_version || sets.contains_key(&id)
+            !homes.has_live_orphans() || homes.version <= fork_version || sets.contains_key(&id)
         });
     }
 

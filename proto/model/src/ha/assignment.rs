@@ -8,9 +8,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::command::{Refusal, Response};
+use crate::connections::homes::Handover;
 use crate::ha::node_leases::{LeaseEditor, LeaseTable};
 use crate::ha::ownership::AddressRole;
-use crate::ids::{Epoch, NodeId, VirtualServiceId};
+use crate::ids::{Epoch, NodeId};
 use crate::state::LeaderEpoch;
 
 /// The ATMs that should serve an address. Epochs identify node leases, which may be revoked.
@@ -123,15 +124,13 @@ impl LeaseEditor<'_> {
     pub(crate) fn end_epoch(
         &mut self,
         epoch: Epoch,
-        mut recorded: Vec<VirtualServiceId>,
+        handover: &Handover,
     ) -> Result<Response, Refusal> {
         let mut leader_epoch = self.leases.current_ownership(epoch)?.clone();
         leader_epoch.ended = true;
         self.leases.leader_epoch = Some(leader_epoch);
-        recorded.sort_unstable();
         if !self.leases.has_node_leases() {
-            self.homes
-                .add_orphans(|id, _| recorded.binary_search(&id).is_err());
+            self.homes.hand_over(handover);
         }
         Ok(Response::EpochEnded)
     }

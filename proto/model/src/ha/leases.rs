@@ -189,8 +189,8 @@ impl Leases {
     }
 
     /// Records that the engine has installed `table` and stopped sending in epochs up to
-    /// `released`. Returns the renewal to send from now on. The caller sets its `applied` field
-    /// when sending.
+    /// `released`. Returns the renewal to send from now on. The caller sets its `recorded` field,
+    /// and its `applied` field when sending.
     pub fn table_installed(&mut self, table: SentTable, released: Epoch) -> Renewal {
         self.forwarding.table_installed(table.lease);
         Renewal {
@@ -199,6 +199,7 @@ impl Leases {
             lease: self.forwarding.renewable(),
             length: self.length,
             progress: table.progress,
+            recorded: None,
             applied: 0,
             released,
             is_leaving: self.forwarding.is_leaving(),

@@ -79,7 +79,7 @@ pub struct LeaseTable {
     pub(crate) last_epoch: Epoch,
     /// The last leader epoch that was also used for a node lease.
     pub(crate) last_reused_epoch: Epoch,
-    /// The version of the homes that every ATM with an open lease has reported.
+    /// The version of the homes for which every ATM with an open lease has made its records.
     pub(crate) known: u32,
 }
 
@@ -94,6 +94,14 @@ impl State {
     /// Returns true if the configuration gives the ATM `name` a node lease.
     pub fn is_lease_expected(&self, name: &str) -> bool {
         self.needs_node_leases() && self.ineligibility(name) != Some(Ineligibility::Witness)
+    }
+
+    /// Returns the limit on the number of records. With an ECMP address, each forwarding ATM may
+    /// have `NumConnections` connections, and a change of the servers may need a record of each.
+    pub fn records_max(&self) -> usize {
+        let has_ecmp = self.leases.ownerships.values().any(|it| it.is_ecmp);
+        let tables = if has_ecmp { self.leases.open.len() } else { 1 };
+        (self.catalog.connections_max() * tables).min(conf::NUM_CONNECTIONS_MAX as usize)
     }
 
     pub(super) fn has_node_leases(&self) -> bool {
@@ -178,8 +186,9 @@ impl LeaseTable {
         self.last_epoch.max(owned.unwrap_or_default())
     }
 
-    /// Returns true if every ATM that may forward has this version of the homes, or a later one.
-    pub fn are_homes_installed(&self, version: u32) -> bool {
+    /// Returns true if every ATM that may forward has made its records for this version of the
+    /// homes, or for a later one.
+    pub fn are_homes_recorded(&self, version: u32) -> bool {
         !self.has_node_leases() || is_at_least(self.known, version)
     }
 
@@ -290,15 +299,15 @@ impl LeaseTable {
 }
 
 impl LeaseEditor<'_> {
-    /// Records that every ATM with an open lease has `version` of the homes. Fails unless `epoch`
-    /// is the current leader epoch.
-    pub(crate) fn set_homes_installed(
+    /// Records that every ATM with an open lease has made its records for `version` of the homes.
+    /// Fails unless `epoch` is the current leader epoch.
+    pub(crate) fn set_homes_recorded(
         &mut self,
         epoch: Epoch,
         version: u32,
     ) -> Result<Response, Refusal> {
         self.leases.current_ownership(epoch)?;
-        let is_new = !self.leases.are_homes_installed(version)
+        let is_new = !self.leases.are_homes_recorded(version)
             && is_at_least(self.homes.last_version, version);
         if is_new {
             self.leases.known = version;
@@ -328,6 +337,7 @@ impl LeaseEditor<'_> {
 }
 
 /// Returns true if `version` is `other` or later. Versions wrap around (RFC 1982, section 3.2).
-pub(crate) const fn is_at_least(version: u32, other: u32) -> bool {
+#[must_use]
+pub const fn is_at_least(version: u32, other: u32) -> bool {
     version.wrapping_sub(other) < 1 << 31
 }

@@ -206,7 +206,7 @@ impl LeaseEditor<'_> {
                 waits_for,
             });
         }
-        self.add_orphans_at(&addresses.into_iter().collect());
+        self.note_move(&addresses.into_iter().collect(), is_ecmp);
         self.finish_moves();
         true
     }
@@ -233,7 +233,7 @@ impl LeaseEditor<'_> {
         };
         let addresses = addresses.into_iter();
         self.leases.ownerships = addresses.map(|it| (it, ownership.clone())).collect();
-        self.homes.add_orphans(|_, _| true);
+        self.homes.advance_versions(|_| true);
     }
 
     /// Removes a closed lease from all ownership records and moves.
@@ -248,35 +248,45 @@ impl LeaseEditor<'_> {
                 moving.waits_for.remove(&lease);
             }
         }
-        self.add_orphans_at(&served);
+        self.note_move(&served, false);
         self.finish_moves();
     }
 
     /// Completes the moves that are no longer blocked, and removes addresses that no ATM serves.
     fn finish_moves(&mut self) {
         let next = Epoch(self.leases.last_epoch().0.saturating_add(1));
-        let mut finished = BTreeSet::new();
+        let (mut exclusive, mut ecmp) = (BTreeSet::new(), BTreeSet::new());
         self.leases.ownerships.retain(|address, ownership| {
             if let Some(moving) = ownership.moving.take_if(|it| it.waits_for.is_empty()) {
                 if ownership.owner != moving.to {
                     (ownership.owner, ownership.epoch) = (moving.to, next);
                 }
                 ownership.is_ecmp = moving.is_ecmp;
-                finished.insert(*address);
+                match moving.is_ecmp {
+                    true => ecmp.insert(*address),
+                    false => exclusive.insert(*address),
+                };
             }
             ownership.owner.is_some() || ownership.is_ecmp || ownership.moving.is_some()
         });
-        if !finished.is_empty() {
+        if !exclusive.is_empty() || !ecmp.is_empty() {
             self.leases.last_epoch = next;
-            self.add_orphans_at(&finished);
+            self.note_move(&exclusive, false);
+            self.note_move(&ecmp, true);
         }
     }
 
-    fn add_orphans_at(&mut self, addresses: &BTreeSet<IpAddr>) {
+    /// Advances the versions of the services at `addresses`, whose forwarders have changed. They
+    /// get orphans unless every previous forwarder `goes_on`, as it does in a move to ECMP mode.
+    fn note_move(&mut self, addresses: &BTreeSet<IpAddr>, goes_on: bool) {
         let services = &self.catalog.services;
-        self.homes.add_orphans(|id, _| {
+        let is_affected = |id| {
             let service = services.get(&id);
             service.is_some_and(|service| addresses.contains(&service.vip))
-        });
+        };
+        match goes_on {
+            true => self.homes.advance_versions(is_affected),
+            false => self.homes.add_orphans(|id, _| is_affected(id)),
+        }
     }
 }

@@ -33,7 +33,9 @@ impl Fork {
     /// A fork is always marked as having orphans (ADR-0032), because its ATM may enter a new
     /// cluster epoch at any time and discard its unrecorded connections.
     pub fn new(mut state: State) -> Self {
-        state.homes.add_orphans(|_, homes| !homes.has_orphans);
+        state
+            .homes
+            .add_orphans(|_, homes| !homes.has_live_orphans());
         Self {
             first_event: state.events().last(),
             first_blocks: state.access.blocks.clone(),
@@ -104,13 +106,15 @@ impl Fork {
     fn without_idle_settles(&self, mut command: Command) -> Command {
         if let Command::Control(Control::Settle { services, .. }) = &mut command {
             let homes = |id| self.state.homes(id);
-            services.retain(|(id, _)| homes(*id).is_some_and(|it| it.current != it.next));
+            services.retain(|(id, _)| homes(*id).is_some_and(|it| it.is_remapped()));
         }
         command
     }
 
     fn keep_orphans(&mut self) {
-        self.state.homes.add_orphans(|_, homes| !homes.has_orphans);
+        self.state
+            .homes
+            .add_orphans(|_, homes| !homes.has_live_orphans());
     }
 
     /// Encodes the admin states that were set since the fork, for [`restore`](Self::restore).
@@ -229,7 +233,8 @@ fn is_local(control: &Control) -> bool {
         | Control::AddToken { .. }
         | Control::RevokeToken { .. }
         | Control::Move { .. }
-        | Control::HomesInstalled { .. }
+        | Control::HomesRecorded { .. }
+        | Control::WatchHomes { .. }
         | Control::Merge(_) => false,
         // Disabling an ATM needs another that takes over.
         Control::SetAtmState { enabled, .. } => *enabled,

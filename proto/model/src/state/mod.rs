@@ -293,7 +293,7 @@ impl State {
             } => self
                 .edit_leases()
                 .begin_epoch(node, name, term, lease, above),
-            Control::EndEpoch { epoch, recorded } => self.edit_leases().end_epoch(epoch, recorded),
+            Control::EndEpoch { epoch, handover } => self.edit_leases().end_epoch(epoch, &handover),
             Control::Settle { epoch, services } => {
                 let released = self.homes.settle(catalog, leases, epoch, services)?;
                 let usage = Usage::new(&self.records.connections, &self.homes, leases);
@@ -303,6 +303,9 @@ impl State {
             Control::MarkHashed { epoch, services } => {
                 self.homes.mark_hashed(catalog, leases, epoch, &services)
             }
+            Control::WatchHomes { epoch, homes } => {
+                Ok(self.homes.watch(catalog, leases, epoch, &homes))
+            }
             Control::Lease { epoch, change } => self.change_leases(epoch, change),
             Control::Move {
                 epoch,
@@ -310,8 +313,8 @@ impl State {
                 to,
                 is_ecmp,
             } => self.edit_leases().begin_move(epoch, addresses, to, is_ecmp),
-            Control::HomesInstalled { epoch, version } => {
-                self.edit_leases().set_homes_installed(epoch, version)
+            Control::HomesRecorded { epoch, version } => {
+                self.edit_leases().set_homes_recorded(epoch, version)
             }
             Control::Register { node, member } => roster.register(catalog, node, member),
             Control::SetAtmState {

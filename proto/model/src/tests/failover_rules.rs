@@ -194,7 +194,7 @@ fn a_switchover_stops_forwarding_then_ends_the_epoch_then_transfers() {
     failover.complete(Stopped, ms(1003));
     let end = Control::EndEpoch {
         epoch: Epoch(3),
-        recorded: Vec::new(),
+        handover: Default::default(),
     };
     assert_eq!(failover.step(see, ms(1003)), Propose(end));
     failover.complete(Proposed(Ok(Response::EpochEnded)), ms(1004));

@@ -169,11 +169,28 @@ fn a_settle_that_was_decided_before_an_epoch_does_not_end_its_orphans() {
 }
 
 #[test]
+fn finished_orphans_never_hide_live_ones() {
+    let mut state = active(web(&["a"], &[100, 101]));
+    let switch_over = |state: &mut State, finished| {
+        let epoch = epoch(state);
+        apply(state, end(epoch, Vec::new(), finished));
+        apply(state, begin());
+        let homes = [WEB, OTHER].map(|id| state.homes(id).unwrap());
+        assert!(homes.iter().all(|it| it.has_orphans));
+        homes.map(|it| it.has_live_orphans())
+    };
+    assert_eq!(switch_over(&mut state, vec![WEB]), [false, true]);
+    assert_eq!(switch_over(&mut state, vec![WEB, OTHER]), [false, true]);
+    apply(&mut state, begin());
+    assert!(state.homes(WEB).unwrap().has_live_orphans());
+}
+
+#[test]
 fn only_a_switchover_that_has_recorded_everything_leaves_no_orphans() {
     let mut state = active(web(&["a"], &[100, 101]));
     let switch_over = |state: &mut State, recorded| {
         let epoch = epoch(state);
-        apply(state, Control::EndEpoch { epoch, recorded });
+        apply(state, end(epoch, recorded, Vec::new()));
         apply(state, begin());
         [WEB, OTHER].map(|id| state.homes(id).unwrap().has_orphans)
     };
@@ -362,7 +379,12 @@ fn a_service_stays_hashed_until_an_epoch_begins_without_orphans() {
     assert_eq!(is_hashed(&state), [true, false]);
 
     let (epoch, recorded) = (epoch(&state), vec![WEB, OTHER]);
-    apply(&mut state, Control::EndEpoch { epoch, recorded });
+    apply(&mut state, end(epoch, recorded, Vec::new()));
     apply(&mut state, begin());
     assert_eq!(is_hashed(&state), [false, false]);
+}
+
+fn end(epoch: Epoch, recorded: Vec<VirtualServiceId>, finished: Vec<VirtualServiceId>) -> Control {
+    let handover = crate::connections::homes::Handover { recorded, finished };
+    Control::EndEpoch { epoch, handover }
 }

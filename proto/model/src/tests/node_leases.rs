@@ -56,7 +56,7 @@ pub(super) fn stored_examples() -> (Vec<Control>, State) {
         LeaseChange::End { above: Epoch(5) },
     ];
     let mut commands = Vec::from(changes.map(|change| Control::Lease { epoch, change }));
-    commands.push(Control::HomesInstalled { epoch, version: 6 });
+    commands.push(Control::HomesRecorded { epoch, version: 6 });
     commands.push(Control::Move {
         epoch,
         addresses: vec![VIP],
@@ -372,6 +372,7 @@ fn renewal(state: &State, node: u64) -> Renewal {
         lease: Some(Epoch(node)),
         length: LENGTH,
         progress: Progress::from_state(state),
+        recorded: Some(state.homes_version()),
         ..Renewal::default()
     }
 }

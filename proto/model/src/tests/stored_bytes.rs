@@ -330,7 +330,14 @@ fn the_first_level_is_written_and_read_as_ever() {
         },
         Control::EndEpoch {
             epoch: Epoch(1),
-            recorded: vec![VirtualServiceId(4), VirtualServiceId(5)],
+            handover: crate::connections::homes::Handover {
+                recorded: vec![VirtualServiceId(4), VirtualServiceId(5)],
+                finished: vec![VirtualServiceId(1)],
+            },
+        },
+        Control::WatchHomes {
+            epoch: Epoch(1),
+            homes: vec![(VirtualServiceId(4), ServerId(2))],
         },
     ] {
         let command = Command::Control(last);

@@ -2,8 +2,8 @@
 //! `records` handles the log's replies.
 //!
 //! Invariant: a packet is forwarded in only two cases. If this ATM has joined the connection's
-//! record, the packet goes to the recorded server. If there is no record and the slot is not
-//! remapped, the packet goes to its home. An entry without a record never determines the server.
+//! record, the packet goes to the recorded server. It goes to its home if no ATM can have chosen
+//! another server: the slot is not remapped, or this ATM has not confirmed the change yet.
 
 pub(crate) mod records;
 mod unmatched;
@@ -18,13 +18,14 @@ use model::connections::ecmp::{EcmpChange, Proposal};
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
+use super::recorder::Recorder;
 use super::{Decision, Target, schedule};
 use crate::conntrack::{Connection, Flow, SegmentKind, SyncState};
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
 use crate::pipeline::track::Context;
 use crate::transport::Segment;
-use crate::{DropReason, Event, Sink};
+use crate::{DropReason, Sink};
 use records::{Wait, Waits};
 use unmatched::UnmatchedFragments;
 
@@ -32,11 +33,8 @@ use unmatched::UnmatchedFragments;
 /// unknown connections at once, but they are indistinguishable from forged segments.
 const QUOTA_INTERVAL: Duration = Duration::from_micros(500);
 const QUOTA_BURST: u32 = 10_000;
-/// For this long after the homes change, a SYN may be a retransmission, and another ATM may already
-/// have sent the original to its home. Clients retransmit after 1 and 3 s (RFC 6298 §2.1, §5.5).
-const SYN_REPEATS: Duration = Duration::from_secs(4);
-/// The minimum time between two requests to postpone a service's `Settle`.
-const POSTPONE_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay between a retransmitted SYN and the search for homes to watch, which limits its rate.
+const WATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// The policy for the addresses that several ATMs forward.
 #[derive(Debug)]
@@ -47,6 +45,8 @@ pub(crate) struct Ecmp {
     pub(crate) adoptions: Limiter,
     /// Rate-limits log requests for unknown connections. Excess packets are dropped.
     pub(crate) requests: Limiter,
+    /// The time of the next search for homes that this ATM would like to avoid.
+    pub(super) next_watching: Option<Instant>,
 }
 
 /// The reason why a connection needs a record.
@@ -56,6 +56,8 @@ pub(crate) enum Intent {
     Open,
     /// A first packet that needs a different server from the one in the existing record.
     Move,
+    /// A retransmitted SYN that the passive checks move from a suspect to this server.
+    Trial(ServerId),
     /// A packet of a connection for which this ATM had an entry.
     Known,
     /// A segment that has no entry and does not open a connection.
@@ -69,12 +71,14 @@ impl Ecmp {
             unmatched: UnmatchedFragments::new(),
             adoptions: Limiter::new(QUOTA_INTERVAL, QUOTA_BURST),
             requests: Limiter::new(QUOTA_INTERVAL, QUOTA_BURST),
+            next_watching: None,
         }
     }
 
     pub(crate) fn decide<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
+        recorder: &Recorder,
         flow: Flow,
         segment: &Segment,
         now: Instant,
@@ -97,6 +101,9 @@ impl Ecmp {
                     .sync_last_use(id, now, |key| permit.last_use(key));
             }
         }
+        if let Some(server) = found.and_then(|id| self.observe(cx, id, segment, now)) {
+            return Ok(Decision::Request(found, Intent::Trial(server)));
+        }
         let (table, connections) = (&cx.routing.table, &cx.flows.connections);
         let service = table.service_of(flow.service())?;
         let begins = segment.opens && !found.is_some_and(|id| connections[id].is_live());
@@ -109,12 +116,12 @@ impl Ecmp {
             Protocol::Tcp => {
                 !segment.opens || schedule::reuses_server(connections, id, service, server, now)
             }
-            Protocol::Udp => service.is_healthy(server),
+            Protocol::Udp => schedule::keeps_udp_flow(&connections[id], service, now),
         };
         let intent = if let Some((id, entry)) = entry.filter(|(_, it)| it.record.is_recorded()) {
             let binding = entry.binding;
-            let has_joined =
-                entry.record == SyncState::Joined || planted::is(Bug::ForwardWithoutJoin);
+            let has_joined = matches!(entry.record, SyncState::Joining | SyncState::Joined)
+                || planted::is(Bug::ForwardWithoutJoin);
             match keeps(id, binding.server) {
                 true if has_joined => return forward(cx, flow, Some(id), binding, segment, now),
                 true if segment.opens => Intent::Open,
@@ -123,23 +130,27 @@ impl Ecmp {
             }
         } else {
             let homes = &service.homes;
-            let home = if planted::is(Bug::WatchedGoesHome) {
-                homes.current(flow)
-            } else {
-                homes.stable(flow)
+            // A retransmitted or forged SYN must not move a connection that is known to be alive.
+            let is_alive = || {
+                entry.is_some_and(|(id, entry)| {
+                    let server = entry.binding.server;
+                    (entry.is_open() || entry.may_be_alive() || !segment.opens)
+                        && homes.current(flow) == Some(server)
+                        && keeps(id, server)
+                })
             };
-            if let Some(home) = home {
+            // Until this ATM confirms the change, no ATM chooses another server than the home.
+            let stays = |home: &ServerId| {
+                let has_no_room = recorder.is_refused() && service.serves(*home);
+                (!recorder.has_confirmed(homes) && (has_no_room || is_alive()))
+                    || planted::is(Bug::WatchedGoesHome)
+            };
+            let home = homes.stable(flow);
+            if let Some(home) = home.or_else(|| homes.current(flow).filter(stays)) {
                 let id = self.entry_at_home(cx, (flow, home), found, segment, now, permit);
                 return forward(cx, flow, id, home.into(), segment, now);
             }
-            // A retransmitted or forged SYN must not move a connection that is known to be alive.
-            let is_alive = entry.is_some_and(|(id, entry)| {
-                let server = entry.binding.server;
-                (entry.is_open() || entry.may_be_alive() || !segment.opens)
-                    && homes.current(flow) == Some(server)
-                    && keeps(id, server)
-            });
-            match (is_alive, segment.opens) {
+            match (is_alive(), segment.opens) {
                 (true, _) => Intent::Known,
                 (false, true) => Intent::Open,
                 (false, false) => Intent::Unknown,
@@ -148,7 +159,28 @@ impl Ecmp {
         Ok(Decision::Request(found, intent))
     }
 
-    /// Finds or, if allowed, creates the entry of a connection whose slot is not remapped.
+    /// Shows a segment to the passive checks. Returns the server that its connection should move
+    /// to, if any. Only a record can move it, so the home of a suspect is watched first.
+    fn observe(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: u32,
+        segment: &Segment,
+        now: Instant,
+    ) -> Option<ServerId> {
+        let entry = Some(&cx.flows.connections[id]).filter(|it| it.is_half_open())?;
+        let service = cx.service(entry.flow).ok()?;
+        if !service.observes(segment.kind) {
+            return None;
+        }
+        if segment.kind == SegmentKind::Syn {
+            self.next_watching.get_or_insert(now + WATCH_DELAY);
+        }
+        let may_move = entry.record == SyncState::Joined && service.homes.is_confirmed();
+        cx.observe_handshake(id, segment.kind, may_move, now)
+    }
+
+    /// Finds or, if allowed, creates the entry of a connection that goes to its home.
     fn entry_at_home<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
@@ -174,7 +206,11 @@ impl Ecmp {
         }
         cx.flows.has_gone_home = true;
         cx.flows.make_room(cx.counters, now, permit);
-        cx.open_at_home(flow, home, segment, now).ok()
+        let id = cx.open_at_home(flow, home, segment, now).ok();
+        if let (None, Ok(service)) = (id, cx.service_mut(flow)) {
+            service.homes.note_overflow(now);
+        }
+        id
     }
 
     /// Holds a packet, and requests its connection's record from the log. `found` is the
@@ -239,7 +275,7 @@ fn forward(
     let connections = &mut cx.flows.connections;
     match id {
         Some(id) => connections.check_sequence(id, segment.kind, segment.sequence, now),
-        None => cx.counters.count_event(Event::PacketUntracked),
+        None => cx.note_untracked(flow, !segment.resets(), now),
     }
     Ok(Decision::Forward(target))
 }
@@ -255,7 +291,7 @@ pub(crate) fn binding(cx: &Context<'_>, flow: Flow) -> Result<Binding, DropReaso
 }
 
 /// Returns the proposal for a connection. `recorded` is the server in its record, if any. Returns
-/// `None` if the proposal must wait until every ATM has the current version of the homes.
+/// `None` if the proposal must wait until every ATM has confirmed the version of the homes.
 fn proposal(
     cx: &mut Context<'_>,
     flow: Flow,
@@ -271,21 +307,20 @@ fn proposal(
         }
         Intent::Known => return Ok(Some(home.map_or(Proposal::Join, Proposal::Open))),
         Intent::Unknown => return Ok(Some(home.map_or(Proposal::Join, Proposal::Adopt))),
+        Intent::Trial(server) if homes.is_confirmed() => {
+            return Ok(Some(Proposal::Replace(server)));
+        }
+        Intent::Trial(_) => return Ok(None),
         Intent::Open | Intent::Move => {}
     }
-    let is_recent = homes
-        .known_since()
-        .is_none_or(|since| now < since + SYN_REPEATS);
-    let stays = |home: &ServerId| match service.protocol {
-        _ if homes.next(flow) == Some(*home) => true,
-        Protocol::Tcp => is_recent && service.takes(*home),
-        Protocol::Udp => service.is_healthy(*home),
+    let is_unconfirmed = !homes.is_confirmed() && !homes.agreed().current.is_empty();
+    let stays = |home: &ServerId| {
+        let may_exist = is_unconfirmed || homes.keeps_at_home(flow, *home, now);
+        homes.stable(flow).is_some() || (may_exist && service.takes(*home))
     };
     let server = match home.filter(stays) {
         Some(home) => home,
-        None if homes.known_since().is_none() && !homes.agreed().current.is_empty() => {
-            return Ok(None);
-        }
+        None if is_unconfirmed => return Ok(None),
         None => schedule::pick_server(cx, flow, now)?,
     };
     Ok(Some(if intent == Intent::Move {
@@ -306,12 +341,9 @@ pub(crate) fn postpone_settle<S: Sink>(
     let seen = cx.flows.connections.owners.homes_version;
     if let Ok(service) = cx.service_mut(flow)
         && service.homes.current(flow) != service.homes.stable(flow)
-        && service
-            .homes
-            .last_postponed()
-            .is_none_or(|last| now >= last + POSTPONE_INTERVAL)
-        && permit.share(flow.key(), EcmpChange::Postpone, seen)
     {
-        service.homes.postpone(now);
+        let send = || permit.share(flow.key(), EcmpChange::Postpone, seen);
+        service.homes.note_untracked(now);
+        service.homes.report_untracked(now, send);
     }
 }

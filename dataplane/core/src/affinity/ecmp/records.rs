@@ -14,7 +14,7 @@ use model::ids::ServerId;
 
 use super::{Ecmp, Intent, postpone_settle, proposal};
 use crate::affinity::Resolution;
-use crate::conntrack::{Flow, SegmentKind, SyncState};
+use crate::conntrack::{Flow, SegmentKind, SyncEvent, SyncState};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::pipeline::track::Context;
@@ -52,7 +52,7 @@ pub(crate) struct Wait {
 
 impl Wait {
     pub(crate) fn new(intent: Intent, frame: FrameInfo, segment: &Segment, now: Instant) -> Self {
-        let begins = matches!(intent, Intent::Open | Intent::Move);
+        let begins = matches!(intent, Intent::Open | Intent::Move | Intent::Trial(_));
         Self {
             intent,
             frame,
@@ -104,6 +104,12 @@ impl Waits {
         wait.ticket = None;
         self.retries.push_back((now + RETRY_INTERVAL, flow));
         true
+    }
+
+    /// Returns a ticket for a request that holds no packet.
+    pub(crate) const fn take_ticket(&mut self) -> u16 {
+        self.last_ticket = self.last_ticket.wrapping_add(1);
+        self.last_ticket
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
@@ -172,7 +178,8 @@ impl Ecmp {
         let entry = &connections[id];
         let recorded = entry.record.is_recorded().then_some(entry.binding.server);
         // If the old record has been replaced, the replacement belongs to the new connection.
-        let is_replaced = wait.intent == Intent::Move && recorded != wait.recorded;
+        let moves = matches!(wait.intent, Intent::Move | Intent::Trial(_));
+        let is_replaced = moves && recorded != wait.recorded;
         let intent = if is_replaced {
             Intent::Open
         } else {
@@ -261,7 +268,7 @@ impl Ecmp {
                 self.waits.remove(flow);
                 match (is_new, wait.intent) {
                     (true, Intent::Open) => cx.counters.count_event(Event::ConnectionOpened),
-                    (true, Intent::Move) => {
+                    (true, Intent::Move | Intent::Trial(_)) => {
                         cx.counters.count_event(Event::ConnectionMoved);
                         cx.counters.count_event(Event::ConnectionOpened);
                     }
@@ -312,6 +319,7 @@ pub(crate) fn apply_end(cx: &mut Context<'_>, flow: Flow) {
     match &connections[id] {
         entry if !entry.record.is_recorded() => {}
         entry if entry.waits() => connections.reopened(id),
+        entry if entry.record == SyncState::Joining => connections.sync(id, SyncEvent::OpenRefused),
         _ => connections.remove(id),
     }
 }

@@ -118,7 +118,7 @@ impl Exclusive {
             }
             Protocol::Tcp => false,
             Protocol::Udp if service.per_packet => return Decision::per_packet(cx, flow, now),
-            Protocol::Udp => !service.is_healthy(binding.server),
+            Protocol::Udp => !schedule::keeps_udp_flow(&connections[id], service, now),
         };
         let mut target = Target::new(service, segment, Some(id), binding);
         target.may_offload = !moves;
@@ -229,7 +229,7 @@ impl Exclusive {
         frame: &FrameInfo,
         now: Instant,
     ) -> bool {
-        let Ok(service) = cx.service(flow) else {
+        let (Ok(service), false) = (cx.service(flow), cx.flows.is_handing_over(now)) else {
             return false;
         };
         let homes = &service.homes;
@@ -397,7 +397,7 @@ impl Exclusive {
 }
 
 /// Reschedules an existing flow. This is needed when a new TCP connection reuses the flow's ports,
-/// or when a UDP flow's server is out of rotation. Returns `None` if the flow keeps its server.
+/// or when a UDP flow must leave its server. Returns `None` if the flow keeps its server.
 #[cold]
 fn reschedule(cx: &mut Context<'_>, id: u32, now: Instant) -> Result<Option<ServerId>, DropReason> {
     let entry = &cx.flows.connections[id];

@@ -104,6 +104,10 @@ impl Sink for Capture {
         self.recorder.find_datagram(key)
     }
 
+    fn watch(&mut self, service: VirtualServiceId, server: model::ids::ServerId) -> bool {
+        self.recorder.watch(service, server)
+    }
+
     fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {
         self.recorder.mark_hashed(service)
     }

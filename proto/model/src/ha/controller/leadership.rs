@@ -7,9 +7,10 @@ use super::successor::{StepDown, Successors};
 use super::{Action, Context, Outcome, Report, Settings, Task};
 use crate::Instant;
 use crate::command::{Control, Response};
+use crate::connections::homes::Handover;
 use crate::ha::failover::{Action as Next, ActionResult, Failover, Observation};
 use crate::ha::node_leases::LeaseChange;
-use crate::ids::{Epoch, VirtualServiceId};
+use crate::ids::Epoch;
 use crate::planted::{self, Bug};
 
 #[derive(Debug)]
@@ -18,8 +19,8 @@ pub(super) struct Leadership {
     pub(super) successors: Successors,
     step_down: StepDown,
     awaited: Option<Awaited>,
-    /// The services that had no unrecorded connection when forwarding stopped for a switchover.
-    recorded: Vec<VirtualServiceId>,
+    /// The engine's report from when forwarding stopped for a switchover.
+    handover: Handover,
     /// The earliest time for the next attempt to merge the fork.
     merge_at: Instant,
 }
@@ -50,7 +51,7 @@ impl Leadership {
             successors: Successors::default(),
             step_down: StepDown::default(),
             awaited: None,
-            recorded: Vec::new(),
+            handover: Handover::default(),
             merge_at: Instant::BOOT,
         }
     }
@@ -177,8 +178,8 @@ impl Leadership {
             Awaited::Stop => {
                 // After an error, the engine has ended or is fenced, and any service may have
                 // orphans.
-                if let Ok(Outcome::Recorded(services)) = result {
-                    self.recorded = services;
+                if let Ok(Outcome::Recorded(handover)) = result {
+                    self.handover = handover;
                 }
                 ActionResult::Stopped
             }
@@ -208,8 +209,8 @@ impl Leadership {
 
     /// Proposes the start or end of an epoch, first running any prerequisite action.
     fn prepare_proposal(&mut self, cx: &mut Context<'_>, mut control: Control) {
-        let complete = std::mem::take(&mut self.recorded);
-        if let Control::EndEpoch { epoch, recorded } = &mut control {
+        let complete = std::mem::take(&mut self.handover);
+        if let Control::EndEpoch { epoch, handover } = &mut control {
             if cx.is_forked() {
                 // The state was forked during the switchover. Merge the fork first, because the
                 // successor needs the connections recorded in it.
@@ -220,7 +221,7 @@ impl Leadership {
             }
             // The list of fully recorded services is stale if this ATM has acquired a lease again.
             if cx.leases.leader_lease().is_none() {
-                *recorded = complete;
+                *handover = complete;
             }
         } else if cx.seen.link.is_some_and(|link| link.is_configured) {
             // Await this term's first commit: its acknowledgements show whether a voter served

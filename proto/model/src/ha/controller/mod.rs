@@ -26,10 +26,11 @@ use super::leases::Leases;
 use super::serving::Serving;
 use crate::Instant;
 use crate::command::{Control, Response};
+use crate::connections::homes::Handover;
 use crate::ha::failover::{StopReason, SwitchedOver, SwitchoverError, Timeline};
 use crate::ha::lease::Term;
 use crate::ha::tie_breaker::{Beacon, Change, Request, TieBreakerRules};
-use crate::ids::{Epoch, NodeId, VirtualServiceId};
+use crate::ids::{Epoch, NodeId};
 use crate::state::State;
 pub(super) use context::Context;
 
@@ -173,7 +174,8 @@ pub enum Action {
     /// Wait until the engine has stopped forwarding. Returns [`Outcome::Recorded`]. May fail as
     /// `Flush` does.
     Relinquish,
-    /// Wait until this member has the whole log. Fails at the deadline.
+    /// Wait until this member has the whole log. Fails at the deadline. An ATM that still forwards
+    /// then tries to record its connections.
     CatchUp(NodeId, Instant),
     /// Start to transfer Raft's leadership to this member.
     Transfer(NodeId),
@@ -193,8 +195,8 @@ pub enum Action {
 pub enum Outcome {
     Done,
     Response(Response),
-    /// The services that had no unrecorded connection when forwarding stopped.
-    Recorded(Vec<VirtualServiceId>),
+    /// The services that had no live unrecorded connection when forwarding stopped.
+    Recorded(Handover),
 }
 
 /// A decision to publish in the log, as an event, or through the API.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{Action, ActionResult, OwnedEpoch, StopReason};
 use crate::Instant;
 use crate::command::{Control, Response};
+use crate::connections::homes::Handover;
 use crate::ids::{Epoch, NodeId};
 
 /// Time allowed for the successor to catch up with the log. The active ATM keeps forwarding
@@ -112,10 +113,10 @@ impl SwitchoverState {
                 Action::CatchUp(self.to, self.requested_at + CATCH_UP_TIMEOUT)
             }
             SwitchoverStep::Stop => Action::StopForwarding(self.reason),
-            // The driver fills in `recorded`, because only the dataplane has that information.
+            // The driver fills in `handover`, because only the dataplane has that information.
             SwitchoverStep::End => Action::Propose(Control::EndEpoch {
                 epoch,
-                recorded: Vec::new(),
+                handover: Handover::default(),
             }),
             SwitchoverStep::CatchUpAgain => {
                 Action::CatchUp(self.to, self.stopped_at + LAST_ENTRY_TIMEOUT)

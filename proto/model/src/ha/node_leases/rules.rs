@@ -56,6 +56,9 @@ pub struct Renewal {
     /// The duration of the sender's leases.
     pub length: Duration,
     pub progress: Progress,
+    /// The last version of the homes for which the sender has recorded the connections that it
+    /// knows in the remapped slots (ADR-0037).
+    pub recorded: Option<u32>,
     /// The sender's last applied log index. Its new connections stall if this index lags.
     pub applied: u64,
     /// The sender will never again forward in this epoch or an earlier one.

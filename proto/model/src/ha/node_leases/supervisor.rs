@@ -88,7 +88,10 @@ impl Supervisor {
             self.reports.pop_first();
         }
         let before = before.filter(|it| it.renewal.start == renewal.start);
-        let news = |it: &Renewal| (it.lease, it.progress, it.released, it.is_leaving);
+        let news = |it: &Renewal| {
+            let progress = (it.progress, it.recorded);
+            (it.lease, progress, it.released, it.is_leaving)
+        };
         let is_new = before
             .as_ref()
             .is_none_or(|it| news(&it.renewal) != news(&renewal));
@@ -290,21 +293,21 @@ impl Supervisor {
         })
     }
 
-    /// Returns a `HomesInstalled` command for the latest version of the homes that every ATM with
-    /// an open lease has reported, unless that version is already recorded.
+    /// Returns a `HomesRecorded` command for the latest version of the homes that every ATM with
+    /// an open lease has reported as recorded, unless the state already has that version.
     fn known(&self, state: &State, epoch: Epoch) -> Option<Control> {
         state.leases().ownerships().find(|(_, it)| it.is_ecmp)?;
         let last = state.homes.last_version;
         let mut behind = 0;
         for lease in state.node_leases() {
             if !planted::is(Bug::KnownAtOnce) {
-                let version = self.report(lease)?.renewal.progress.version;
+                let version = self.report(lease)?.renewal.recorded?;
                 behind = last.wrapping_sub(version).cast_signed().max(behind);
             }
         }
         let version = last.wrapping_sub(behind.cast_unsigned());
-        (!state.leases().are_homes_installed(version))
-            .then_some(Control::HomesInstalled { epoch, version })
+        (!state.leases().are_homes_recorded(version))
+            .then_some(Control::HomesRecorded { epoch, version })
     }
 
     /// Returns the next command for reverting to a plain cluster, if the configuration does not

@@ -6,7 +6,7 @@ use std::time::Duration;
 use store::command::Change;
 use store::set_admin_state::Action as AdminStateForm;
 
-use super::homes::{service_id, settled, settled_from};
+use super::homes::{service_id, settled, settled_from, watched, watched_from};
 use super::node_leases::{addresses, addresses_from, lease_change, lease_change_from};
 use super::{MalformedRecord, Named, Stored, nanos, narrow, required};
 use crate::Prefix;
@@ -14,6 +14,7 @@ use crate::access::blocks::Block;
 use crate::access::joining::JoinToken;
 use crate::access::revoked::RevokedKey;
 use crate::command::Control;
+use crate::connections::homes::Handover;
 use crate::health::{AdminState, CheckTarget, HealthVerdict, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use crate::state::{ConfigVersion, MemberEntry};
@@ -66,9 +67,14 @@ impl Stored for Control {
                 lease_ns: nanos(lease),
                 above: above.0,
             }),
-            Self::EndEpoch { epoch, recorded } => Change::EndEpoch(store::EndEpoch {
+            Self::EndEpoch { epoch, handover } => Change::EndEpoch(store::EndEpoch {
                 epoch: epoch.0,
-                recorded: recorded.iter().map(|service| service.0.into()).collect(),
+                recorded: handover.recorded.iter().map(|it| it.0.into()).collect(),
+                finished: handover.finished.iter().map(|it| it.0.into()).collect(),
+            }),
+            Self::WatchHomes { epoch, homes } => Change::WatchHomes(store::WatchHomes {
+                epoch: epoch.0,
+                homes: homes.into_iter().map(watched).collect(),
             }),
             Self::Settle { epoch, services } => Change::Settle(store::Settle {
                 epoch: epoch.0,
@@ -90,12 +96,10 @@ impl Stored for Control {
                 to: to.0,
                 is_ecmp,
             }),
-            Self::HomesInstalled { epoch, version } => {
-                Change::HomesInstalled(store::HomesInstalled {
-                    epoch: epoch.0,
-                    version,
-                })
-            }
+            Self::HomesRecorded { epoch, version } => Change::HomesRecorded(store::HomesRecorded {
+                epoch: epoch.0,
+                version,
+            }),
             Self::Register { node, member } => Change::Register(store::Register {
                 node: node.0,
                 member: Some(member.to_form()),
@@ -214,9 +218,20 @@ impl Stored for Control {
             },
             Change::EndEpoch(end) => {
                 let recorded = end.recorded.into_iter().map(service_id);
+                let finished = end.finished.into_iter().map(service_id);
                 Self::EndEpoch {
                     epoch: Epoch(end.epoch),
-                    recorded: recorded.collect::<Result<_, _>>()?,
+                    handover: Handover {
+                        recorded: recorded.collect::<Result<_, _>>()?,
+                        finished: finished.collect::<Result<_, _>>()?,
+                    },
+                }
+            }
+            Change::WatchHomes(watch) => {
+                let homes = watch.homes.into_iter().map(watched_from);
+                Self::WatchHomes {
+                    epoch: Epoch(watch.epoch),
+                    homes: homes.collect::<Result<_, _>>()?,
                 }
             }
             Change::Settle(settle) => {
@@ -243,7 +258,7 @@ impl Stored for Control {
                 to: Epoch(form.to),
                 is_ecmp: form.is_ecmp,
             },
-            Change::HomesInstalled(known) => Self::HomesInstalled {
+            Change::HomesRecorded(known) => Self::HomesRecorded {
                 epoch: Epoch(known.epoch),
                 version: known.version,
             },

@@ -19,7 +19,7 @@ impl Stored for HomeServer {
 
     fn from_form(form: store::HomeServer) -> Result<Self, MalformedRecord> {
         Ok(Self {
-            server: ServerId(narrow(form.server, "server")?),
+            server: server_id(form.server)?,
             weight: narrow(form.weight, "weight")?,
             is_home: form.is_home,
         })
@@ -49,6 +49,9 @@ pub(super) fn homes(all: &BTreeMap<VirtualServiceId, Homes>) -> Vec<store::Homes
             same_sets_as,
             version: homes.version,
             has_orphans: homes.has_orphans,
+            orphans_version: homes.orphans_version,
+            are_orphans_finished: homes.are_orphans_finished,
+            watched: homes.watched.iter().map(|it| it.0.into()).collect(),
             is_hashed: homes.is_hashed,
         }
     });
@@ -72,11 +75,15 @@ pub(super) fn homes_from(
                 (first.current.clone(), first.next.clone())
             }
         };
+        let watched = form.watched.into_iter().map(server_id);
         let homes = Homes {
             current,
             next,
             version: form.version,
             has_orphans: form.has_orphans,
+            orphans_version: form.orphans_version,
+            are_orphans_finished: form.are_orphans_finished,
+            watched: watched.collect::<Result<_, _>>()?,
             is_hashed: form.is_hashed,
         };
         all.insert(service_id(form.service)?, homes);
@@ -110,6 +117,23 @@ pub(super) fn settled_from(
     Ok((service_id(form.service)?, form.version))
 }
 
+pub(super) fn watched((service, server): (VirtualServiceId, ServerId)) -> store::WatchedHome {
+    store::WatchedHome {
+        service: service.0.into(),
+        server: server.0.into(),
+    }
+}
+
+pub(super) fn watched_from(
+    form: store::WatchedHome,
+) -> Result<(VirtualServiceId, ServerId), MalformedRecord> {
+    Ok((service_id(form.service)?, server_id(form.server)?))
+}
+
 pub(super) fn service_id(number: u32) -> Result<VirtualServiceId, MalformedRecord> {
     narrow(number, "service").map(VirtualServiceId)
+}
+
+fn server_id(number: u32) -> Result<ServerId, MalformedRecord> {
+    narrow(number, "server").map(ServerId)
 }

@@ -213,8 +213,8 @@ impl World {
                     let last = world.checker.lengths.range(..*epoch).next_back();
                     *longest = last.map_or(*longest, |(_, length)| *length.min(longest));
                 } else if world.planted == Planted::EndsUnbegunOwnership && world.rng.random() {
-                    let (epoch, recorded) = (*epoch, Vec::new());
-                    world.submit(me, Control::EndEpoch { epoch, recorded });
+                    let (epoch, handover) = (*epoch, Default::default());
+                    world.submit(me, Control::EndEpoch { epoch, handover });
                     outcome = None;
                 }
             }

@@ -41,7 +41,9 @@ impl World {
             }
             progress.last_epoch = progress.last_epoch.min(serving.last_epoch);
             let released = process.leases.released();
-            process.leases.table_installed(table, released)
+            let mut renewal = process.leases.table_installed(table, released);
+            renewal.recorded = Some(table.progress.version);
+            renewal
         });
         if process.renewal != renewal {
             process.renewal = renewal;

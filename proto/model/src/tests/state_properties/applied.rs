@@ -143,8 +143,8 @@ fn homes_move_only_when_settled(
             {
                 expected = (old.next.clone(), false);
             }
-            (Command::Control(Control::EndEpoch { recorded, .. }), Response::EpochEnded) => {
-                expected.1 |= !recorded.contains(id);
+            (Command::Control(Control::EndEpoch { handover, .. }), Response::EpochEnded) => {
+                expected.1 |= !handover.recorded.contains(id);
             }
             (_, Response::EpochBegun { .. }) => expected.1 |= was_open,
             (_, _) => {}

@@ -198,7 +198,7 @@ impl Step {
                 let Some((_, version)) = current else {
                     return Command::Control(Control::EndEpoch {
                         epoch: epoch(0),
-                        recorded: Vec::new(),
+                        handover: Default::default(),
                     });
                 };
                 let source = version.source.replace("mask=24", "mask=25");
@@ -211,7 +211,7 @@ impl Step {
                 match kept.is_empty() {
                     true => Control::EndEpoch {
                         epoch: epoch(0),
-                        recorded: Vec::new(),
+                        handover: Default::default(),
                     },
                     false => {
                         let version = version.get(&kept);
@@ -243,7 +243,10 @@ impl Step {
             },
             Self::End { behind, recorded } => Control::EndEpoch {
                 epoch: epoch(*behind),
-                recorded: recorded.iter().copied().map(VirtualServiceId).collect(),
+                handover: crate::connections::homes::Handover {
+                    recorded: recorded.iter().copied().map(VirtualServiceId).collect(),
+                    finished: Vec::new(),
+                },
             },
             Self::Settle { behind, services } => {
                 let services = services.iter().map(|(id, older)| {

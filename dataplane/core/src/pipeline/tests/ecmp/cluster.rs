@@ -14,12 +14,16 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 const SILENCE_MAX: Duration = Duration::from_mins(120);
 /// A connection's number is in the high bits of its sequence and acknowledgement numbers.
 const NUMBER_SHIFT: u32 = 21;
+/// Marks a SYN as a retransmission. It is removed before the packet is built.
+const REPEATED: u8 = 0x80;
 
 /// The latest connection from one port.
 struct Connection {
     number: u32,
     /// The server that received the connection's SYN.
     server: Option<usize>,
+    /// Set while P2 covers a retransmitted SYN: the first has arrived, and no ATM has lost entries.
+    may_repeat: bool,
     is_established: bool,
     is_over: bool,
     /// The time of the latest packet that reached the server, or initially the time of the SYN.
@@ -50,7 +54,8 @@ impl History {
     fn step(&mut self) {
         let atm = self.below(3);
         let is_slow = atm == self.slow && self.below(20) > 0;
-        match self.below(1000) {
+        let choice = self.below(1000);
+        match choice {
             0..450 => self.send(atm),
             450..900 if is_slow => {}
             450..650 => {
@@ -86,6 +91,11 @@ impl History {
                 let is_ecmp = self.below(4) > 0;
                 self.cluster.give(VIP, atm, is_ecmp);
             }
+        }
+        if choice >= 992 {
+            // A snapshot, a crash or a move loses entries. A client may abandon its handshake then.
+            let connections = self.connections.values_mut();
+            connections.for_each(|it| it.may_repeat = false);
         }
         self.check();
     }
@@ -151,6 +161,10 @@ impl History {
         let (number, flags) = match known {
             // An ATM may still hold the previous SYN, which would disturb a new connection.
             Some(it) if it.server.is_none() && now <= it.heard + SECOND => return,
+            // The SYN-ACK is lost, so the client retransmits its SYN.
+            Some(it) if it.may_repeat && !it.is_established && !it.is_over && closes => {
+                (it.number, SYN | REPEATED)
+            }
             Some(it) if it.server.is_some() && !it.is_over => {
                 it.is_over = closes;
                 (it.number, if closes { FIN | ACK } else { ACK })
@@ -162,12 +176,14 @@ impl History {
             let connection = Connection {
                 number,
                 server: None,
+                may_repeat: false,
                 is_established: false,
                 is_over: false,
                 heard: now,
             };
             self.connections.insert(port, connection);
         }
+        let flags = flags & !REPEATED;
         let sequence = (number << NUMBER_SHIFT) + u32::from(flags != SYN);
         let packet = numbered(
             numbered(tcp(port, QUORUM, flags, b""), 4, sequence),
@@ -196,7 +212,15 @@ impl History {
             else {
                 continue;
             };
-            if tcp[13] == SYN {
+            if tcp[13] == SYN && connection.server.is_some() {
+                let is_kept = server == connection.server;
+                assert!(
+                    is_kept || !connection.may_repeat,
+                    "wrong server for port {port}'s SYN"
+                );
+                connection.is_over |= !is_kept;
+            } else if tcp[13] == SYN {
+                connection.may_repeat = server.is_some();
                 connection.server = server;
                 connection.is_over = server.is_some_and(|server| self.is_down[server]);
             } else {
@@ -257,6 +281,7 @@ fn each_planted_bug_is_found() {
         Bug::AnyUserCloses,
         Bug::ProposalUnfenced,
         Bug::EcmpSettleEarly,
+        Bug::KnownNotRecorded,
         Bug::ForwardWithoutJoin,
     ] {
         let _planted = on_this_thread(bug);

@@ -1,5 +1,6 @@
 //! Tests of several forwarders that share a log (ADR-0037). Each applies it at its own pace.
 
+mod changes;
 mod cluster;
 mod roles;
 mod rules;
@@ -56,8 +57,8 @@ struct Atm {
     lease: Epoch,
     /// The number of log entries applied.
     applied: usize,
-    /// The latest epoch and the latest version of the homes in this ATM's table.
-    reached: (Epoch, u32),
+    /// The latest epoch in this ATM's table.
+    reached: Epoch,
     batch: u64,
     /// The commands that have been proposed but not yet committed.
     proposed: VecDeque<Command>,
@@ -137,7 +138,7 @@ impl Cluster {
             rig,
             lease: self.state.leases().lease_of(node).unwrap().epoch,
             applied: 0,
-            reached: (Epoch(0), 0),
+            reached: Epoch(0),
             batch: 0,
             proposed: VecDeque::new(),
         };
@@ -232,19 +233,23 @@ impl Cluster {
     fn supervise(&mut self) {
         let is_open = |atm: &&Atm| self.state.leases().node_lease(atm.lease).is_some();
         let open = self.atms.iter().filter(is_open);
-        let reports: Vec<_> = open.map(|atm| (atm.lease, atm.reached)).collect();
-        for &(lease, (last_epoch, _)) in &reports {
+        let report = |atm: &Atm| {
+            (
+                atm.lease,
+                atm.reached,
+                atm.rig.forwarder.recording().version,
+            )
+        };
+        let reports: Vec<_> = open.map(report).collect();
+        for &(lease, last_epoch, _) in &reports {
             self.change_lease(LeaseChange::Reached { lease, last_epoch });
         }
-        let version = reports
-            .iter()
-            .map(|(_, (_, version))| *version)
-            .min()
-            .unwrap();
-        self.control(Control::HomesInstalled {
-            epoch: OWNERSHIP,
-            version,
-        });
+        if let Some(version) = reports.iter().map(|it| it.2).min().flatten() {
+            self.control(Control::HomesRecorded {
+                epoch: OWNERSHIP,
+                version,
+            });
+        }
     }
 
     /// Commits an ATM's oldest proposal. Returns `false` if it has none.
@@ -275,7 +280,7 @@ impl Cluster {
             Entry::Table(state) => atm.install(state),
             Entry::Changes(changes) => atm.rig.commit(changes),
         }
-        atm.collect();
+        atm.tick();
         true
     }
 
@@ -348,11 +353,20 @@ impl Cluster {
         sent[0]
     }
 
-    /// Replaces the first server with the third, and waits until SYNs follow the new set.
+    /// Replaces the first server with the third.
     fn replace_server(&mut self) {
         self.set_weights([0, 1, 1]);
         self.run();
-        self.wait(5 * SECOND);
+    }
+
+    /// Returns a cluster that may have orphans, so that its homes do not settle for two hours. An
+    /// ATM has crashed long enough ago that no SYN can be the copy of an orphan's.
+    fn after_crash(scheduler: &'static str) -> Self {
+        let mut cluster = Self::new(scheduler);
+        cluster.restart(2);
+        cluster.run();
+        cluster.wait(10 * SECOND);
+        cluster
     }
 
     fn service(&self, vip: Ipv4Addr, protocol: Protocol) -> VirtualServiceId {
@@ -403,7 +417,7 @@ impl Atm {
             |_| false,
         );
         self.rig.install(table);
-        self.reached = (state.last_epoch(), state.homes_version());
+        self.reached = state.last_epoch();
         self.tick();
     }
 
@@ -415,6 +429,7 @@ impl Atm {
         self.install(&state);
         self.rig
             .replace(Replacement::new(state.connections().clone(), []));
+        self.tick();
     }
 
     /// Runs the timers that are due, and keeps the servers resolved.
@@ -451,6 +466,11 @@ impl Atm {
         if !services.is_empty() {
             self.proposed
                 .push_back(Command::Control(Control::Settle { epoch, services }));
+        }
+        let homes = take(&mut out.watched);
+        if !homes.is_empty() {
+            let watch = Control::WatchHomes { epoch, homes };
+            self.proposed.push_back(Command::Control(watch));
         }
         if !marked.is_empty() {
             let mark = Control::MarkHashed {

@@ -21,6 +21,8 @@ enum Step {
     Wait(Duration),
     Change(usize),
     Crash,
+    /// The active ATM begins to record its connections. A switchover need not follow.
+    Handover,
     Switchover,
 }
 
@@ -33,7 +35,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Wait(Duration::from_mins(70))),
         2 => (0..SETS.len()).prop_map(Step::Change),
         1 => Just(Step::Crash),
-        1 => Just(Step::Switchover),
+        2 => Just(Step::Handover),
+        2 => Just(Step::Switchover),
     ]
 }
 
@@ -92,6 +95,12 @@ impl Cluster {
                 self.install();
             }
             Step::Crash => self.fail_over(false),
+            Step::Handover => {
+                let active = &mut self.atms[0];
+                let until = active.now + 2 * SECOND;
+                active.forwarder.begin_handover(until, active.now);
+                active.skip(Duration::ZERO);
+            }
             Step::Switchover => self.fail_over(true),
         }
         self.collect();
@@ -172,10 +181,13 @@ impl Cluster {
     fn fail_over(&mut self, is_planned: bool) {
         let old = &mut self.atms[0];
         old.revoke_lease();
-        let recorded = old.forwarder.recorded_services(old.now);
-        if !is_planned || !recorded.contains(&STREAMS) {
+        let handover = old.forwarder.handover(old.now);
+        if !is_planned || !handover.recorded.contains(&STREAMS) {
+            let is_finished = is_planned && handover.finished.contains(&STREAMS);
+            self.homes.are_orphans_finished = is_finished && !self.homes.has_live_orphans();
             self.homes.has_orphans = true;
             self.homes.version += 1;
+            self.homes.orphans_version = self.homes.version;
         }
         self.in_flight.clear();
         self.atms.swap(0, 1);

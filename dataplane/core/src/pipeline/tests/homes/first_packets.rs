@@ -63,11 +63,11 @@ fn a_connection_that_lasts_is_recorded_until_that_succeeds() {
     rig.wait(SECOND);
     assert_eq!(rig.out.opened, [record]);
     assert_eq!(rig.forwarder.unrecorded(), 1);
-    assert_eq!(rig.forwarder.recorded_services(rig.now), [DATAGRAMS]);
+    assert_eq!(rig.forwarder.handover(rig.now).recorded, [DATAGRAMS]);
     rig.record();
     assert_eq!(rig.forwarder.unrecorded(), 0);
     assert_eq!(
-        rig.forwarder.recorded_services(rig.now),
+        rig.forwarder.handover(rig.now).recorded,
         [STREAMS, DATAGRAMS]
     );
     rig.forward(&segment(7, RST, 1));
@@ -257,8 +257,29 @@ fn with_a_full_table_a_client_is_served_at_its_home() {
 
     rig.wait(2 * SECOND);
     rig.record();
-    assert_eq!(rig.forwarder.recorded_services(rig.now), [DATAGRAMS]);
+    assert_eq!(rig.forwarder.handover(rig.now).recorded, [DATAGRAMS]);
     table.services[0].max_per_client = Some(100);
     rig.install(table);
     assert_eq!(rig.packet(&segment(at_home.next().unwrap(), SYN, 0)), full);
+}
+
+#[test]
+fn a_drain_moves_a_finished_udp_exchange_but_not_a_handshake_of_several_datagrams() {
+    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let mut ports = ports(0, 1);
+    let (flow, exchange) = (ports.next().unwrap(), ports.next().unwrap());
+    for port in [flow; 5].into_iter().chain([exchange; 2]) {
+        assert_eq!(rig.server_of(&datagram(port)), Some(0));
+    }
+    let load = rig.forwarder.loads()[&(DATAGRAMS, ServerId(0))];
+    assert_eq!((load.live, load.idle), (1, 1));
+    let mut drained = table_with(Scheduler::Maglev, &homes(ALL, FEWER, 2));
+    let share = [(0, 0), (1, 1), (2, 1)].map(|(id, weight)| (ServerId(id), weight));
+    drained.services[1].share = share.into_iter().collect();
+    rig.install(drained);
+    rig.wait(3 * SECOND);
+    rig.record();
+    assert_eq!(rig.server_of(&datagram(flow)), Some(0));
+    assert_eq!(rig.packet(&datagram(exchange)), Verdict::Held);
+    assert_eq!(rig.out.opened[0].1.server, ServerId(1));
 }

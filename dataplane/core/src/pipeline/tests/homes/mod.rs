@@ -2,6 +2,7 @@
 
 mod failovers;
 mod first_packets;
+mod handover;
 mod in_kernel;
 mod orphans;
 mod settling;
@@ -39,8 +40,8 @@ fn homes(current: &[u16], next: &[u16], version: u32) -> Homes {
         current: set(current),
         next: set(next),
         version,
-        has_orphans: false,
         is_hashed: true,
+        ..Homes::default()
     }
 }
 

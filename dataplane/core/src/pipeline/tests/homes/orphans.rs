@@ -263,6 +263,6 @@ fn a_snapshot_turns_unrecorded_connections_into_unknown_ones() {
     let server = rig.connect_home(7);
     rig.replace(Replacement::new(Default::default(), []));
     assert_eq!(rig.forwarder.connections(), 0);
-    assert!(!rig.forwarder.recorded_services(rig.now).contains(&STREAMS));
+    assert!(!rig.forwarder.handover(rig.now).recorded.contains(&STREAMS));
     assert_eq!(rig.server_of(&segment(7, ACK, 1)), Some(server));
 }

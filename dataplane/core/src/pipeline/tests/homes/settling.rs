@@ -33,15 +33,16 @@ fn a_connection_that_would_move_must_be_committed_first() {
 }
 
 #[test]
-fn a_half_closed_connection_that_would_move_must_expire_first() {
+fn a_half_closed_connection_that_would_move_is_recorded_at_once() {
     let (mut rig, port) = (Rig::hashing(&homes(ALL, ALL, 1)), port(0, 1));
     rig.connect_home(port);
     rig.forward(&segment(port, FIN | ACK, 1));
     rig.change(&homes(ALL, FEWER, 2));
-    rig.wait(239 * SECOND);
-    assert_eq!(rig.settles(), []);
-    rig.wait(3 * SECOND);
-    assert_eq!(rig.settles().first(), Some(&2));
+    rig.wait(Duration::ZERO);
+    assert_eq!((rig.settles(), rig.out.opened.len()), (vec![], 1));
+    rig.record();
+    rig.wait(SECOND);
+    assert_eq!(rig.settles(), [2]);
 }
 
 #[test]

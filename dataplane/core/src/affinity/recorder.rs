@@ -1,0 +1,314 @@
+//! Records the connections that this ATM knows at their homes, when the servers change and before a
+//! switchover (ADR-0032, ADR-0037). Their packets are forwarded meanwhile.
+//!
+//! Invariant: once this ATM has confirmed a version of an ECMP service, it has joined a record of
+//! each connection that it knows in a remapped slot.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use model::Instant;
+use model::connections::ecmp::{EcmpChange, Outcome, Proposal};
+use model::ha::node_leases::is_at_least;
+use model::planted::{self, Bug};
+
+use super::ecmp::records::Waits;
+use super::exclusive::Exclusive;
+use crate::Sink;
+use crate::conntrack::{ECMP_HOLD_MAX, Flow, SyncEvent, SyncState};
+use crate::pipeline::track::Context;
+use crate::table::homes::ServiceHomes;
+
+/// The number of entries examined per call, which takes about 100 µs.
+const SLICE: usize = 512;
+/// The limit on unanswered ECMP requests. Two log entries hold them, so new connections hardly wait
+/// behind them.
+const IN_FLIGHT_MAX: usize = 4096;
+/// The delay before work is repeated that a client or a switchover may be waiting for.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// The delay before other work is repeated.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The progress of an ATM in recording the connections that it knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RecordingProgress {
+    /// The last version of the homes for which the ECMP connections have their records.
+    pub version: Option<u32>,
+    /// Set if a switchover would now leave only finished connections without a record.
+    pub is_handed_over: bool,
+}
+
+/// Scans the connection table in passes, until one finds nothing left to record.
+#[derive(Debug, Default)]
+pub(crate) struct Recorder {
+    confirmed: Option<u32>,
+    had_ecmp: bool,
+    /// Set from the log's refusal of an ECMP record until the next pass.
+    is_refused: bool,
+    /// The count of additions to the unrecorded connections when the last pass began, if that pass
+    /// found none that a successor needs.
+    handed_over: Option<u64>,
+    pass: Option<Pass>,
+    due: Option<Instant>,
+    /// The unanswered ECMP requests, each with its ticket and the version of its service.
+    in_flight: BTreeMap<Flow, (u16, u32)>,
+}
+
+#[derive(Debug)]
+struct Pass {
+    /// The latest version of the homes when the pass began.
+    version: u32,
+    /// The count of additions to the unrecorded connections, if the pass is for a switchover.
+    additions: Option<u64>,
+    /// The ID of the next entry to examine.
+    next: usize,
+    /// Set if an ECMP connection did not get its record.
+    has_failed: bool,
+    /// Set if a connection of another address still lacked its record.
+    has_unrecorded: bool,
+}
+
+impl Recorder {
+    pub(crate) fn progress(&self, additions: u64) -> RecordingProgress {
+        RecordingProgress {
+            version: self.confirmed,
+            is_handed_over: self.handed_over == Some(additions),
+        }
+    }
+
+    /// Returns whether this ATM has made its records for the version of an ECMP service's homes.
+    pub(super) fn has_confirmed(&self, homes: &ServiceHomes) -> bool {
+        let covers = |version| is_at_least(version, homes.agreed().version);
+        // An ATM that got its lease after the confirmation knew no connection then.
+        homes.is_confirmed() || self.confirmed.is_some_and(covers)
+    }
+
+    /// Returns whether the records do not fit. The change then waits, and new connections may go to
+    /// their old homes, because another pass will follow.
+    pub(super) const fn is_refused(&self) -> bool {
+        self.is_refused
+    }
+
+    pub(super) const fn poll_timeout(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// Schedules a pass if one is needed after a new table, a new epoch or the start of a handover.
+    pub(crate) fn begin(&mut self, cx: &Context<'_>, now: Instant) {
+        let table = &cx.routing.table;
+        if table.has_ecmp && !self.had_ecmp {
+            // The last version may be that of a fork, which means nothing in the cluster.
+            self.confirmed = None;
+            self.abandon_pass(now);
+        }
+        self.had_ecmp = table.has_ecmp;
+        let mut ecmp = table.services().iter().filter(|it| it.homes.is_ecmp());
+        if ecmp.all(|it| self.has_confirmed(&it.homes)) {
+            self.confirmed = Some(table.roles.homes_version);
+        }
+        if self.pass.is_none() {
+            self.due = self.is_needed(cx, now).then_some(now);
+        }
+    }
+
+    /// Starts again, because the replies to the requests in flight may never come.
+    pub(crate) fn abandon_pass(&mut self, now: Instant) {
+        self.in_flight.clear();
+        (self.pass, self.due) = (None, Some(now));
+    }
+
+    fn is_needed(&self, cx: &Context<'_>, now: Instant) -> bool {
+        let (table, unrecorded) = (&cx.routing.table, &cx.flows.connections.unrecorded);
+        let mut held = table.services().iter().filter(|it| it.homes.is_held());
+        let is_moving =
+            held.any(|it| unrecorded.count(it.id) > 0 && it.homes.agreed().is_remapped());
+        self.confirmed != Some(table.roles.homes_version)
+            || (cx.gate.lease().is_some() && (is_moving || cx.flows.is_handing_over(now)))
+    }
+
+    /// Takes the next step of a pass, if one is due.
+    pub(super) fn handle_timeout(
+        &mut self,
+        cx: &mut Context<'_>,
+        policies: (&Exclusive, &mut Waits),
+        now: Instant,
+        out: &mut impl Sink,
+    ) {
+        if self.due.take_if(|due| *due <= now).is_none() {
+            return;
+        }
+        if cx.gate.is_loading {
+            self.due = Some(now + RETRY_INTERVAL);
+            return;
+        }
+        let mut pass = self.pass.take().unwrap_or_else(|| {
+            self.is_refused = false;
+            let additions = cx.flows.connections.unrecorded.additions;
+            Pass {
+                version: cx.routing.table.roles.homes_version,
+                additions: cx.flows.is_handing_over(now).then_some(additions),
+                next: 0,
+                has_failed: false,
+                has_unrecorded: false,
+            }
+        });
+        // A pass that waits for replies is due only when they are overdue.
+        let is_scanned = cx.flows.connections.entries.slice(pass.next, 1).is_empty();
+        if !self.in_flight.is_empty() && (is_scanned || self.in_flight.len() >= IN_FLIGHT_MAX) {
+            return self.abandon_pass(now);
+        }
+        self.due = self.scan(&mut pass, cx, policies, now, out);
+        match self.due {
+            Some(_) => self.pass = Some(pass),
+            None => self.finish(&pass, cx, now, out),
+        }
+    }
+
+    /// Requests the records of the next slice of entries. Returns when to continue, or `None` if
+    /// the pass is over.
+    fn scan(
+        &mut self,
+        pass: &mut Pass,
+        cx: &mut Context<'_>,
+        (exclusive, waits): (&Exclusive, &mut Waits),
+        now: Instant,
+        out: &mut impl Sink,
+    ) -> Option<Instant> {
+        let (table, connections) = (&cx.routing.table, &mut cx.flows.connections);
+        let mut permit = cx.gate.permit(now, out).ok();
+        for id in connections.entries.slice(pass.next, SLICE) {
+            let entry = &connections[id];
+            let (flow, binding) = entry.owner();
+            let homes = table.service_of(flow.service()).map(|it| &it.homes);
+            let is_sent = match homes {
+                Ok(homes) if homes.is_ecmp() => {
+                    let is_remapped = || {
+                        homes.stable(flow).is_none() && homes.current(flow) == Some(binding.server)
+                    };
+                    let needs_record = !entry.is_free()
+                        && entry.record.is_unjoined()
+                        && (entry.record == SyncState::Joining || is_remapped());
+                    if needs_record && self.in_flight.len() >= IN_FLIGHT_MAX {
+                        return Some(now + ECMP_HOLD_MAX);
+                    }
+                    !needs_record || planted::is(Bug::KnownNotRecorded) || {
+                        let (proposal, ticket) =
+                            (Proposal::Open(binding.server), waits.take_ticket());
+                        let change = EcmpChange::Acquire { proposal, ticket };
+                        let seen = table.roles.homes_version;
+                        let permit = permit.as_mut();
+                        let is_sent = permit.is_some_and(|it| it.share(flow.key(), change, seen));
+                        if is_sent {
+                            self.in_flight
+                                .insert(flow, (ticket, homes.agreed().version));
+                        }
+                        is_sent
+                    }
+                }
+                Ok(homes) if homes.is_held() && entry.is_unrecorded() => {
+                    let needs_record = homes.next(flow) != Some(binding.server)
+                        || (pass.additions.is_some()
+                            && connections.unrecorded.is_unfinished(id, entry));
+                    pass.has_unrecorded |= needs_record;
+                    if needs_record
+                        && entry.record == SyncState::Home
+                        && exclusive.in_doubt.has_capacity_for(flow)
+                        && !planted::is(Bug::LongLivedNotRecorded)
+                        && permit
+                            .as_mut()
+                            .is_some_and(|it| it.open(flow.key(), binding))
+                    {
+                        connections.sync(id, SyncEvent::OpenRequested);
+                    }
+                    true
+                }
+                Ok(_) | Err(_) => true,
+            };
+            if !is_sent {
+                return Some(now + RETRY_INTERVAL);
+            }
+            pass.next += 1;
+        }
+        if !connections.entries.slice(pass.next, 1).is_empty() {
+            let is_full = self.in_flight.len() >= IN_FLIGHT_MAX;
+            return Some(if is_full { now + ECMP_HOLD_MAX } else { now });
+        }
+        (!self.in_flight.is_empty()).then_some(now + ECMP_HOLD_MAX)
+    }
+
+    /// Takes the results of a pass, and schedules another one if it is needed.
+    fn finish(&mut self, pass: &Pass, cx: &mut Context<'_>, now: Instant, out: &mut impl Sink) {
+        let is_reported = report_untracked(cx, now, out);
+        let is_newer = |confirmed| is_at_least(pass.version, confirmed);
+        if !pass.has_failed && is_reported && self.confirmed.is_none_or(is_newer) {
+            self.confirmed = Some(pass.version);
+        }
+        self.handed_over = pass.additions.filter(|_| !pass.has_unrecorded);
+        let (additions, version) = (
+            cx.flows.connections.unrecorded.additions,
+            cx.routing.table.roles.homes_version,
+        );
+        let is_urgent = (self.confirmed != Some(version) && !self.is_refused)
+            || (cx.flows.is_handing_over(now) && self.handed_over != Some(additions));
+        let is_unfinished = pass.has_unrecorded || pass.version != version || self.is_refused;
+        self.due = match is_urgent {
+            true => Some(now + RETRY_INTERVAL),
+            false => (is_unfinished && self.is_needed(cx, now)).then_some(now + REPEAT_INTERVAL),
+        };
+    }
+
+    /// Applies the log's reply, if it is for a request of this pass. A `ticket` of `None` matches
+    /// any request for the connection.
+    pub(super) fn apply_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        (flow, ticket): (Flow, Option<u16>),
+        outcome: Outcome,
+        now: Instant,
+    ) {
+        let (Some(pass), Some(&(sent, version))) = (&mut self.pass, self.in_flight.get(&flow))
+        else {
+            return;
+        };
+        if ticket.is_some_and(|ticket| ticket != sent) {
+            return;
+        }
+        self.in_flight.remove(&flow);
+        // In another version, the entry may belong to a later connection.
+        let service = cx.service(flow);
+        let is_current = service.is_ok_and(|it| it.homes.agreed().version == version);
+        let connections = &mut cx.flows.connections;
+        if outcome != Outcome::Granted || !is_current {
+            pass.has_failed = true;
+            self.is_refused |= outcome == Outcome::Refused;
+        } else if let Some(id) = connections.find_current(flow)
+            && connections[id].record == SyncState::Joining
+        {
+            connections.sync(id, SyncEvent::Granted);
+        }
+        if self.is_refused {
+            // Further requests would only fill the log.
+            pass.next = usize::MAX / 2;
+        }
+        let is_scanned = connections.entries.slice(pass.next, 1).is_empty();
+        let goes_on = !is_scanned || self.in_flight.is_empty();
+        self.due = Some(if goes_on { now } else { now + ECMP_HOLD_MAX });
+    }
+}
+
+/// Reports the ECMP services that may have connections without an entry, so that their homes do not
+/// settle early. Returns true once the log has all of these reports.
+fn report_untracked(cx: &mut Context<'_>, now: Instant, out: &mut impl Sink) -> bool {
+    let seen = cx.routing.table.roles.homes_version;
+    let (mut permit, mut is_reported) = (cx.gate.permit(now, out).ok(), true);
+    for service in cx.routing.table.services_mut() {
+        if service.homes.is_ecmp() && service.homes.needs_report(now) {
+            let key = Flow::new(service.vip, 0, service.id, 0).key();
+            let permit = permit.as_mut();
+            let send = || permit.is_some_and(|it| it.share(key, EcmpChange::Postpone, seen));
+            service.homes.report_untracked(now, send);
+            is_reported = false;
+        }
+    }
+    is_reported
+}
