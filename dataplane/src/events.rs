@@ -47,7 +47,8 @@ pub struct SyncEvents {
 #[derive(Clone, Debug)]
 pub struct EventSender(mpsc::Sender<SyncEvent>);
 
-pub(crate) fn queue(capacity: usize) -> (EventSender, SyncEvents) {
+/// Creates a queue for up to `capacity` events.
+pub fn queue(capacity: usize) -> (EventSender, SyncEvents) {
     let (sender, queue) = mpsc::channel(capacity);
     let events = SyncEvents {
         queue,

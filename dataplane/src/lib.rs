@@ -32,7 +32,7 @@ mod who_has;
 pub use clock::{Clock, SystemClock, boottime};
 pub use dataplane_core::{IfaceId, MacAddr};
 pub use engine::{EngineExit, EngineSnapshot, IfaceCounters};
-pub use events::{EventSender, SyncEvent, SyncEvents};
+pub use events::{EventSender, SyncEvent, SyncEvents, queue as event_queue};
 pub use firewall::{FirewallSpec, NatServer, firewall_table, nat_table};
 pub use floating::{FloatingAddress, FloatingKeeper, FloatingReport, FloatingSpec};
 pub use handle::{

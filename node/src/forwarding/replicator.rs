@@ -1,8 +1,9 @@
 //! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
-//! Changes that arrive while an entry is in flight go into the next one. Requests to settle homes
-//! (ADR-0032) or to mark a service as hashed use separate entries, so sync records never wait for
-//! them.
+//! Changes that arrive while an entry is in flight go into the next one. An entry costs as much as a
+//! hundred records, so see also [`pause_after`] and [`CLOSE_DELAY`] (ADR-0032). Requests to settle homes
+//! (ADR-0032), to watch them or to mark a service as hashed use separate entries, so sync records
+//! never wait for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use model::connections::ecmp::EcmpChange;
 use model::ha::lease::Lease;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
 
 use crate::cluster::Node;
@@ -26,6 +28,13 @@ use crate::cluster::peer::datagrams;
 /// The timeout for committing an entry. Waiting longer is pointless, because the engine has dropped
 /// the buffered packet by then.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time for which close records wait for an entry that is needed anyway. No client waits for
+/// them. The engine requests a close record again after 5 s.
+const CLOSE_DELAY: Duration = Duration::from_secs(2);
+
+/// The longest pause between two entries of a busy ATM.
+const PAUSE_MAX: Duration = Duration::from_millis(3);
 
 /// The maximum number of settle requests in the queue and in one entry. Excess requests are
 /// dropped, because the engine repeats them every second.
@@ -95,8 +104,15 @@ impl Replicator {
         strays: mpsc::Sender<DatagramKey>,
     ) {
         let (mut batch, mut number) = (Vec::new(), 0);
+        let epoch = || self.node.forwarding_lease().map(|lease| lease.epoch);
         while events.recv_many(&mut batch, BATCH_CHANGES_MAX).await > 0 {
-            let current = self.node.forwarding_lease().map(|lease| lease.epoch);
+            let first_epoch = epoch();
+            let closes = await_urgent(&mut events, &mut batch).await;
+            let current = epoch();
+            if current != first_epoch {
+                // The engine has cancelled the close records of its previous epoch.
+                batch.drain(..closes);
+            }
             let mut oldest_seen = None;
             let (mut changes, mut requests) = (Vec::with_capacity(batch.len()), Vec::new());
             for event in batch.drain(..) {
@@ -128,6 +144,7 @@ impl Replicator {
                     }
                 }
             }
+            let pause = pause_after(&changes);
             if !changes.is_empty() {
                 number += 1;
                 self.propose(current, number, oldest_seen.unwrap_or(0), changes)
@@ -135,6 +152,9 @@ impl Replicator {
             }
             for request in requests {
                 let _repeated_if_full = settles.try_send(request);
+            }
+            if !pause.is_zero() {
+                sleep(pause).await;
             }
         }
     }
@@ -250,6 +270,38 @@ impl Replicator {
     }
 }
 
+/// Appends events to `batch` for as long as it holds only close records, but at most for
+/// [`CLOSE_DELAY`]. Returns the number of leading events that had to wait.
+async fn await_urgent(events: &mut SyncEvents, batch: &mut Vec<SyncEvent>) -> usize {
+    let (deadline, mut waited) = (Instant::now() + CLOSE_DELAY, 0);
+    let is_close = |event: &SyncEvent| matches!(event, SyncEvent::Close(_));
+    while batch.len() < BATCH_CHANGES_MAX && batch[waited..].iter().all(is_close) {
+        waited = batch.len();
+        let more = events.recv_many(batch, BATCH_CHANGES_MAX - waited);
+        if !matches!(timeout_at(deadline, more).await, Ok(1..)) {
+            break;
+        }
+    }
+    waited
+}
+
+/// Returns the pause between an entry with `changes` and the next one: 1 ms for every three clients
+/// that waited for it. A lone client is never delayed, and a crowd shares fewer entries. A full
+/// entry gains nothing from a pause.
+fn pause_after(changes: &[ConnectionChange]) -> Duration {
+    let is_awaited = |change: &&ConnectionChange| {
+        matches!(
+            change,
+            ConnectionChange::Open(..) | ConnectionChange::Ecmp(_, EcmpChange::Acquire { .. })
+        )
+    };
+    match changes.len() < BATCH_CHANGES_MAX {
+        true => Duration::from_millis(changes.iter().filter(is_awaited).count() as u64 / 3),
+        false => Duration::ZERO,
+    }
+    .min(PAUSE_MAX)
+}
+
 /// Builds one command from each service's latest request in `epoch`. Returns `None` if there is no
 /// such request.
 fn settlement(epoch: Epoch, requests: &[SettleRequest]) -> Option<Control> {
@@ -264,6 +316,42 @@ fn settlement(epoch: Epoch, requests: &[SettleRequest]) -> Option<Control> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn key(port: u16) -> model::connections::ConnectionKey {
+        model::connections::ConnectionKey {
+            client: [192, 0, 2, 1].into(),
+            port,
+            service: VirtualServiceId(1),
+            vip_port: 80,
+        }
+    }
+
+    #[test]
+    fn only_an_entry_for_several_clients_is_followed_by_a_pause() {
+        let pause = |opens: u16, closes: u16| {
+            let opens = (0..opens).map(|it| ConnectionChange::Open(key(it), ServerId(1).into()));
+            let closes = (0..closes).map(|it| ConnectionChange::Close(key(it)));
+            pause_after(&Vec::from_iter(opens.chain(closes))).as_millis()
+        };
+        let found = [(1, 0), (2, 500), (3, 0), (500, 500), (1024, 1024)];
+        assert_eq!(
+            found.map(|(opens, closes)| pause(opens, closes)),
+            [0, 0, 1, 3, 0]
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn close_records_wait_for_an_open_record_but_not_for_ever() {
+        let (sender, mut events) = dataplane::event_queue(8);
+        let (start, close) = (Instant::now(), SyncEvent::Close(key(1)));
+        let mut batch = vec![close];
+        assert!(sender.send(close));
+        assert_eq!(await_urgent(&mut events, &mut batch).await, 2);
+        assert_eq!(start.elapsed(), CLOSE_DELAY);
+        assert!(sender.send(SyncEvent::Open(key(2), ServerId(1).into())));
+        assert_eq!(await_urgent(&mut events, &mut batch).await, 2);
+        assert_eq!((batch.len(), start.elapsed()), (3, CLOSE_DELAY));
+    }
 
     #[test]
     fn only_the_latest_requests_of_the_present_epoch_are_proposed() {

@@ -20,6 +20,10 @@ use crate::{ForwardingTable, RealServer, VirtualService};
 /// burst of 64. It stays busy until the bucket has refilled.
 const QUIET_INTERVAL: Duration = Duration::from_millis(50);
 const QUIET_BURST: u32 = 64;
+/// A quiet service takes turns for one connection a second, after a burst of 300, and hashes the
+/// others. Each turn costs a disk sync on every ATM, and a hash spreads so many well enough.
+const TURN_INTERVAL: Duration = Duration::from_secs(1);
+const TURN_BURST: u32 = 300;
 /// The time that an unknown handshake or UDP flow has to send its next packet, before its old home
 /// stops overruling a change of the servers. It covers three retransmissions of a SYN, after 1, 3
 /// and 7 s (RFC 6298 §2.1, §5.5).
@@ -61,6 +65,7 @@ pub(crate) struct ServiceHomes {
 #[derive(Clone, Debug)]
 struct Activity {
     first_packets: Limiter,
+    turns: Limiter,
     is_busy: bool,
     /// Set once the service has scheduled by hash, or sent an untracked first packet to its home.
     has_hashed: bool,
@@ -215,7 +220,10 @@ impl ServiceHomes {
         self.is_hashing = !self.agreed.next.is_empty()
             && match self.scheduler {
                 Scheduler::Auto => {
-                    self.activity.count_first_packet(now) || is_log_slow || self.must_hash(now)
+                    self.activity.count_first_packet(now)
+                        || is_log_slow
+                        || self.must_hash(now)
+                        || !self.activity.turns.take(now)
                 }
                 Scheduler::Maglev => {
                     self.activity.count_first_packet(now);
@@ -412,6 +420,7 @@ impl Activity {
     const fn new(now: Instant) -> Self {
         Self {
             first_packets: Limiter::new(QUIET_INTERVAL, QUIET_BURST),
+            turns: Limiter::new(TURN_INTERVAL, TURN_BURST),
             is_busy: false,
             has_hashed: false,
             orphaned: now,

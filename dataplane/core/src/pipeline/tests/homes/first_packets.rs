@@ -263,6 +263,23 @@ fn with_a_full_table_a_client_is_served_at_its_home() {
     assert_eq!(rig.packet(&segment(at_home.next().unwrap(), SYN, 0)), full);
 }
 
+/// Each turn costs a disk sync on every ATM.
+#[test]
+fn a_quiet_service_takes_one_turn_a_second_in_the_long_run() {
+    let mut rig = Rig::serving(table_with(Scheduler::Auto, &homes(ALL, ALL, 1)));
+    let mut turns = |ports: std::ops::Range<u16>| {
+        let waits = |port: &u16| {
+            rig.record();
+            rig.wait(SECOND / 5);
+            rig.packet(&segment(*port, SYN, 0)) == Verdict::Held
+        };
+        ports.filter(waits).count()
+    };
+    assert_eq!(turns(1..301), 300);
+    turns(301..500);
+    assert_eq!(turns(500..600), 20);
+}
+
 #[test]
 fn a_drain_moves_a_finished_udp_exchange_but_not_a_handshake_of_several_datagrams() {
     let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
