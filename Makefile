@@ -293,7 +293,7 @@ fresh:
 
 # Measures a cluster beside routing, nftables, HAProxy and IPVS. BENCH='bulk --rounds 3' measures
 # one part and only prints it. With `--write docs/PERFORMANCE.md`, it replaces that part's section.
-bench: rust tools clang routing
+bench: rust tools clang routing keepalived
 	$(call install,haproxy:haproxy curl:curl ipvsadm:ipvsadm $(QEMU))
 	cargo build --release --workspace --bin atmd --bin atmctl --bin bench --example atmd-loaded
 	$(or $(CARGO_TARGET_DIR),target)/release/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)

@@ -104,7 +104,7 @@ EndServices
 Servers
   Server serv1 10.1.0.11 tunnel
   Server serv2 10.1.0.12 direct
-  Server serv3 192.168.7.13 nat
+  Server serv3 192.168.7.13 nat {nat}
 EndServers
 AtmPool ATMs
   AddAtm 10.1.0.1
@@ -195,6 +195,8 @@ pub(crate) struct Setup<'a> {
     pub(crate) toml: &'a str,
     /// The options of every service.
     pub(crate) options: &'a str,
+    /// The options of the `nat` server.
+    pub(crate) nat: &'a str,
     /// Extra lines for `AtmPool`.
     pub(crate) pool: &'a str,
     /// Extra blocks for `clusterserver.conf`.
@@ -214,6 +216,7 @@ impl Setup<'_> {
         lost: 5,
         toml: "",
         options: "",
+        nat: "",
         pool: "",
         conf: "",
         port: PortKind::Ring,
@@ -256,6 +259,7 @@ impl Rig {
                 .replace("{heartbeat}", &setup.heartbeat_ms.to_string())
                 .replace("{lost}", &setup.lost.to_string())
                 .replace("{options}", setup.options)
+                .replace("{nat}", setup.nat)
                 .replace("{pool}", setup.pool);
             let pools = ["1", "2", "3"].map(|n| POOL.replace('N', n)).concat();
             lab = lab.conf(conf + &pools + setup.conf);

@@ -69,6 +69,61 @@ pub(super) fn measure(samples: &mut Samples) {
     }
 }
 
+/// Measures the services that record each connection before its first packet.
+pub(super) fn measure_recorded(samples: &mut Samples) {
+    for (route, options, nat) in [
+        (DIRECT.named("default"), "", ""),
+        (DIRECT.named("wrr"), WRR, ""),
+        (DIRECT.named("sticky"), "sticky mask=24", ""),
+        (NAT.named("nat source="), "", "source=192.168.7.50"),
+    ] {
+        let rig = Rig::start(Setup {
+            options,
+            nat,
+            ..Setup::DEFAULT
+        });
+        let mut add = |figure: &str, sample| samples.add(figure, route.name, sample);
+        fill_table(&rig);
+        let [haproxy, own] = compare([(&rig, HAPROXY), (&rig, route)], 2);
+        let percent = 100.0 * own.per_second / haproxy.per_second;
+        add("New connections a second, % of HAProxy's", percent);
+        let cpu = run_during(&rig, route, CLIENTS, Duration::ZERO, |visits| {
+            sleep(WARM_UP);
+            let before = visits.count();
+            let cpu = CpuTimes::during(|| sleep(Duration::from_secs(1)));
+            let count = visits.count() - before;
+            cpu.of_atms(&rig) / count as f64
+        });
+        add("CPU time of three atmd for each of these, µs", cpu);
+        let mut times = run_during(&rig, route, 1, Duration::ZERO, |visits| {
+            sleep(Duration::from_millis(500));
+            visits.since(0)
+        });
+        times.sort_by(f64::total_cmp);
+        add(
+            "A lone client's time to connect, µs",
+            times[times.len() / 2],
+        );
+        rig.assert_no_failover();
+    }
+}
+
+/// Sends the first datagrams of new UDP flows.
+pub(super) fn measure_udp_flows(samples: &mut Samples) {
+    let rig = Rig::start(Setup::DEFAULT);
+    for route in [NFTABLES, DIRECT, TUNNEL, NAT, BRIDGE] {
+        let mut flows = Flows::none(&rig, route);
+        flows.rate = 50_000;
+        let cpu = flows.cpu_per_new_flow();
+        samples.add(
+            "CPU time of the machine for a new UDP flow, µs",
+            route.name,
+            cpu,
+        );
+    }
+    rig.assert_no_failover();
+}
+
 /// Measures 1,000 connections a second, for two seconds.
 fn measure_cost(rig: &Rig, route: Route, samples: &mut Samples) {
     let mut add = |figure: &str, sample| samples.add(figure, route.name, sample);

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use chaos_tests::lab::ATMD;
+use chaos_tests::lab::{ATMD, Lab};
 
 use crate::rig::Rig;
 
@@ -28,6 +28,11 @@ impl CpuTimes {
         self.0.values().sum()
     }
 
+    /// Returns the CPU time of the thread with this directory in /proc.
+    pub(crate) fn of_thread(&self, thread: &Path) -> f64 {
+        self.0[thread]
+    }
+
     /// Returns the CPU time of the ATMs' `atmd`. This excludes the fast path, which on a veth runs
     /// in the sender's thread.
     pub(crate) fn of_atms(&self, rig: &Rig) -> f64 {
@@ -42,6 +47,24 @@ impl CpuTimes {
             .map(|(_, time)| time)
             .sum()
     }
+}
+
+/// Returns the directories in /proc of the process `name` on `host`, and of its children.
+pub(crate) fn processes(lab: &Lab, host: &str, name: &str) -> Vec<PathBuf> {
+    let mut all = lab.record().processes.into_iter();
+    let found = all.find(|it| it.host == host && it.name == name).unwrap();
+    let pid = found.identity.pid.to_string();
+    let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
+    let pids = [pid.as_str()]
+        .into_iter()
+        .chain(children.split_whitespace());
+    pids.map(|pid| Path::new("/proc").join(pid)).collect()
+}
+
+/// Returns the entries of a directory, or none if it is gone.
+pub(crate) fn list(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path())
 }
 
 /// Returns the percentage of the CPUs' time that was not idle during `work`.
@@ -60,12 +83,11 @@ pub(crate) fn busy_percent(work: impl FnOnce()) -> f64 {
 }
 
 fn run_times_ns() -> BTreeMap<PathBuf, f64> {
-    let list = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
-    let processes = list("/proc".into()).filter(|entry| !entry.path().is_symlink());
-    let threads = processes.flat_map(|process| list(process.path().join("task")));
-    let read = |thread: fs::DirEntry| {
-        let stat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
-        Some((thread.path(), stat.split(' ').next()?.parse().ok()?))
+    let processes = list(Path::new("/proc")).filter(|path| !path.is_symlink());
+    let threads = processes.flat_map(|process| list(&process.join("task")));
+    let read = |thread: PathBuf| {
+        let stat = fs::read_to_string(thread.join("schedstat")).ok()?;
+        Some((thread, stat.split(' ').next()?.parse().ok()?))
     };
     threads.filter_map(read).collect()
 }

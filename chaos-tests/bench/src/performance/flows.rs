@@ -1,7 +1,7 @@
 //! Generates many flows of small UDP packets, or SYNs, through a raw socket.
 
 use std::fs;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
@@ -80,6 +80,29 @@ impl<'a> Flows<'a> {
         self.cpu_per_arrival(self.warm_syn_sender(self.rate), self.rate)
     }
 
+    /// Like [`Self::cpu_per_packet`], for the first datagrams of new flows during one second. The
+    /// flows of the second before make the service busy, and fill the table's share of exchanges.
+    pub(crate) fn cpu_per_new_flow(&self) -> f64 {
+        let send = self.sender(self.rate..2 * self.rate);
+        self.sender(0..self.rate)(self.rate);
+        self.cpu_per_arrival(send, self.rate)
+    }
+
+    /// Returns a function that sends the client's segments of `count` short connections: a SYN, an
+    /// ACK, a FIN and an ACK. It takes the rate in segments per second.
+    pub(crate) fn connection_sender(&self, count: u32) -> impl Fn(u32) + use<> {
+        let (to, ack) = (self.route.address, TcpFlags::ACK);
+        let steps = [
+            (TcpFlags::SYN, 0),
+            (ack, 1),
+            (TcpFlags::FIN | ack, 1),
+            (ack, 2),
+        ];
+        let clients = (0..count).map(|_| new_client());
+        let segments = clients.flat_map(|from| steps.map(|step| segment(from, to, step)));
+        self.packet_sender(segments.collect())
+    }
+
     /// Returns how many SYNs arrive in a second while one thread sends as fast as it can.
     pub(crate) fn syn_rate(&self) -> f64 {
         let send = self.warm_syn_sender(150_000);
@@ -112,7 +135,7 @@ impl<'a> Flows<'a> {
     pub(crate) fn open_more_during<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let open = || socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW));
         let raw = self.rig.lab().in_netns("client", open).unwrap().unwrap();
-        let to = std::net::SocketAddrV4::new(self.route.address, 0);
+        let to = SocketAddrV4::new(self.route.address, 0);
         thread::scope(|scope| {
             let work = scope.spawn(work);
             let new = (self.count..self.count + 4 * FLOWS).take_while(|_| !work.is_finished());
@@ -137,7 +160,8 @@ impl<'a> Flows<'a> {
 
     /// Returns a function that sends the SYNs of `count` new clients, at a given rate per second.
     pub(crate) fn syn_sender(&self, count: u32) -> impl Fn(u32) + use<> {
-        self.packet_sender((0..count).map(|_| syn(self.route.address)).collect())
+        let syn = |_| segment(new_client(), self.route.address, (TcpFlags::SYN, 0));
+        self.packet_sender((0..count).map(syn).collect())
     }
 
     fn packet_sender(&self, packets: Vec<Vec<u8>>) -> impl Fn(u32) + use<> {
@@ -185,15 +209,16 @@ fn datagram(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16)) -> Vec<u8> {
     with_ip_header(bytes, Udp, from.0, to.0)
 }
 
-/// Builds a 44-byte SYN from a new client. The servers drop packets of that length.
-fn syn(to: Ipv4Addr) -> Vec<u8> {
-    let (from, mut bytes) = (new_client(), vec![0; 44]);
+/// Builds a 44-byte segment whose sequence number is `offset` beyond that of the SYN. The servers
+/// drop packets of that length.
+fn segment(from: SocketAddrV4, to: Ipv4Addr, (flags, offset): (u8, u32)) -> Vec<u8> {
+    let mut bytes = vec![0; 44];
     let mut tcp = MutableTcpPacket::new(&mut bytes[20..]).unwrap();
     tcp.set_source(from.port());
     tcp.set_destination(GREET);
-    tcp.set_sequence(from.ip().to_bits());
+    tcp.set_sequence(from.ip().to_bits() + offset);
     tcp.set_data_offset(6);
-    tcp.set_flags(TcpFlags::SYN);
+    tcp.set_flags(flags);
     tcp.set_window(u16::MAX);
     tcp.set_options(&[TcpOption::mss(1460)]);
     tcp.set_checksum(tcp::ipv4_checksum(&tcp.to_immutable(), from.ip(), &to));

@@ -7,6 +7,7 @@ mod connections;
 mod conntrack;
 mod cpu;
 mod flows;
+mod idle;
 mod ipvs;
 mod load;
 mod page;
@@ -80,6 +81,16 @@ enum Part {
     Host,
     /// The pnet port beside the ring port
     Ports,
+    /// The services that record each connection first
+    Recorded,
+    /// New UDP flows beside nftables
+    UdpFlows,
+    /// The limit of the forwarding thread
+    Thread,
+    /// An idle pair beside keepalived
+    Idle,
+    /// The disk writes of a quiet service (one round)
+    Disk,
     /// CPU time per small packet
     Packets,
     /// The cost of a connection and a packet with 1, 3, 5 and 7 ATMs behind ECMP
@@ -113,7 +124,14 @@ enum Part {
 impl Part {
     /// Returns whether the part runs only once, after the rounds of the others.
     fn runs_once(self) -> bool {
-        [Self::IpvsSyns, Self::Ipvs, Self::Churn, Self::Saturation].contains(&self)
+        [
+            Self::IpvsSyns,
+            Self::Disk,
+            Self::Ipvs,
+            Self::Churn,
+            Self::Saturation,
+        ]
+        .contains(&self)
     }
 
     /// Measures one round. Parts that run in the guest measure all `rounds` in a single boot.
@@ -125,6 +143,11 @@ impl Part {
             Self::Bulk => measure_bulk(samples),
             Self::Host => connections::measure_host(samples),
             Self::Ports => ports::measure(samples),
+            Self::Recorded => connections::measure_recorded(samples),
+            Self::UdpFlows => connections::measure_udp_flows(samples),
+            Self::Thread => load::measure_thread(samples),
+            Self::Idle => idle::measure_pair(samples),
+            Self::Disk => idle::measure_disk(samples),
             Self::Packets => measure_packets(samples),
             Self::Scaling => scaling::measure(samples),
             Self::Outage => {
@@ -178,7 +201,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let parts = Part::value_variants().iter().copied().filter(is_wanted);
     let (once, repeated): (Vec<_>, Vec<_>) = parts.partition(|part| part.runs_once());
     let needs_ipvs = once.contains(&Part::Ipvs) || once.contains(&Part::IpvsSyns);
-    let tools = ["haproxy", "ethtool", "clang-14"].into_iter();
+    let tools = ["haproxy", "keepalived", "ethtool", "clang-14"].into_iter();
     for tool in tools.chain(needs_ipvs.then_some("ipvsadm")) {
         tool_path(tool).ok_or(format!("{tool} is missing: run `make bench`"))?;
     }
