@@ -174,7 +174,10 @@ impl Pool {
             );
         }
         text.push_str("EndServices\nServers\n");
-        let servers = balanced().flat_map(|(_, host)| self.servers(host));
+        // A version is refused if it removes a `Server` line that the part still relies on. A
+        // redraw would then never take effect, although the router already follows it.
+        let listed = hosts().filter(|(_, host)| shape.redraws || !host.is_in_part);
+        let servers = listed.flat_map(|(_, host)| self.servers(host));
         for index in BTreeSet::from_iter(servers) {
             let (address, method) = (server(index), server_method(index));
             let (method, ping) = (format!("{method:?}").to_lowercase(), self.ping());

@@ -231,7 +231,7 @@ impl World<'_> {
         for connection in all.filter(|it| it.opened_ms < healed_ms) {
             let client = connection.client;
             if connection.forwarded_ms < healed_ms {
-                return Err(format!("no packet of {client:?} reaches its server"));
+                return Err(format!("no packet reaches the server of {connection:?}"));
             }
             let role = self.cluster.atms[active].roles[connection.host];
             let server = view.state_in_use(|state| record(state, connection));
