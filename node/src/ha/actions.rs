@@ -10,12 +10,13 @@ use model::ha::controller::{Action, Outcome};
 use model::ha::lease::lease_wait;
 use model::ids::ConfigNumber;
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, trace, warn};
 
 use super::driver::{Driver, matched};
 use crate::cluster::peer::identity;
+use crate::cluster::raft::cancel_futile_transfer;
 use crate::cluster::raft::plausible::Known;
 use crate::host;
 
@@ -76,7 +77,13 @@ impl Driver {
             }
             Action::Transfer(member) => {
                 info!(to = node.name_of(member), "switching over");
+                let (node, term) = (Arc::clone(node), node.store.stored_term());
                 node.raft.trigger().transfer_leader(member.0).await?;
+                tokio::spawn(async move {
+                    // Wait until the metrics show a membership change that came just before.
+                    sleep(node.timing.heartbeat).await;
+                    cancel_futile_transfer(&node.raft, &node.store, term, member.0).await;
+                });
             }
             Action::Fork => {
                 let forked = node.state_machine.fork(&node.store).await;

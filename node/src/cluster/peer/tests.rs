@@ -230,6 +230,21 @@ async fn a_leader_cannot_take_back_its_entries() {
     }
 }
 
+/// A switchover can race with the demotion of its target, for example if both disks are slow.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sole_voter_commits_again_after_a_transfer_to_a_learner() {
+    let group = Group::found(2, 50).await;
+    let leader = group.commit("before").await;
+    let (raft, learner) = (&leader.raft, 3 - leader.id);
+    raft.change_membership([leader.id], true).await.unwrap();
+    let term = group.commit("alone").await.consensus.store.stored_term();
+    raft.trigger().transfer_leader(learner).await.unwrap();
+    assert!(raft.write_blank().await.is_err());
+    crate::cluster::raft::cancel_futile_transfer(raft, &leader.consensus.store, term, learner)
+        .await;
+    assert_eq!(group.commit("after").await.id, leader.id);
+}
+
 /// openraft trusts a follower's claim that its leader has started a new election or won one.
 #[tokio::test(flavor = "multi_thread")]
 async fn impersonating_the_leader_does_not_stop_the_group() {
