@@ -206,7 +206,9 @@ impl Recorder {
                     }
                 }
                 Ok(homes) if homes.is_held() && entry.is_unrecorded() => {
-                    let needs_record = homes.next(flow) != Some(binding.server)
+                    let is_moving = homes.next(flow) != Some(binding.server)
+                        && !planted::is(Bug::SettleBeforeRecords);
+                    let needs_record = is_moving
                         || (pass.additions.is_some()
                             && connections.unrecorded.is_unfinished(id, entry));
                     pass.has_unrecorded |= needs_record;
