@@ -1,9 +1,9 @@
 //! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
-//! Changes that arrive while an entry is in flight go into the next one. An entry costs as much as a
-//! hundred records, so see also [`pause_after`] and [`CLOSE_DELAY`] (ADR-0032). Requests to settle homes
-//! (ADR-0032), to watch them or to mark a service as hashed use separate entries, so sync records
-//! never wait for them.
+//! Changes that arrive while an entry is in flight go into the next one. An entry costs as much as
+//! a hundred records, so see also [`pause_after`] and [`CLOSE_DELAY`] (ADR-0032). Requests to
+//! settle homes (ADR-0032), to watch them or to mark a service as hashed use separate entries, so
+//! sync records never wait for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

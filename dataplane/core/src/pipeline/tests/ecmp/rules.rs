@@ -3,8 +3,8 @@
 use super::*;
 use crate::DatagramKey;
 
-/// Returns a cluster with orphans after a change of servers, and a port whose home has moved from the first
-/// server to the third.
+/// Returns a cluster with orphans after a change of servers, and a port whose home has moved from
+/// the first server to the third.
 fn changed() -> (Cluster, u16) {
     let mut cluster = Cluster::after_crash("auto");
     cluster.replace_server();
