@@ -2,12 +2,14 @@
 //!
 //! Every call has a timeout. For a long-running stream, the timeout covers only opening it. A
 //! request that changes the cluster is retried at the next endpoint only if the previous attempt
-//! cannot have had any effect. Each retry is reported on stderr.
+//! cannot have had any effect. If an ATM asks for that, the request is also repeated after a delay.
+//! Each retry is reported on stderr.
 
+use std::cell::Cell;
 use std::error::Error;
 use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
 use proto::admin::v1::admin_service_client::AdminServiceClient;
@@ -33,6 +35,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default `--timeout` for commands that change the cluster. These can be slow: a switchover,
 /// for example, first waits for the successor to catch up.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The number of times that a change is repeated while the ATMs refuse it for the time being. With
+/// their delay of 1 s, that covers an election.
+const REPEATS_MAX: usize = 3;
 
 /// The maximum response size in bytes. The status of 1000 servers with 100 services each takes
 /// about 4 MiB.
@@ -88,21 +94,39 @@ pub(crate) async fn read_within<T>(
     Ok(attempt.await?.0)
 }
 
-/// Makes a call that changes the cluster. Tries the next endpoint only if the call certainly had
-/// no effect.
+/// Makes a call that changes the cluster. Tries again only if the call certainly had no effect.
 pub(crate) async fn change<T>(
     global: &Global,
     call: impl AsyncFn(Admin) -> Result<T, Status>,
 ) -> Result<T, CliError> {
     let timeout = global.timeout_or(CHANGE_TIMEOUT);
-    let attempt = try_endpoints(
-        global,
-        CallKind::Change,
-        timeout,
-        Deadline(Some(timeout)),
-        call,
-    );
-    Ok(attempt.await?.0)
+    let (deadline, mut repeats) = (Instant::now() + timeout, 0..REPEATS_MAX);
+    loop {
+        // The delay that the last ATM to reply has asked for.
+        let delay = Cell::new(None);
+        let call = async |admin| {
+            let result = call(admin).await;
+            let info = result
+                .as_ref()
+                .err()
+                .and_then(Status::get_details_retry_info);
+            delay.set(info.and_then(|it| it.retry_delay));
+            result
+        };
+        let limit = Deadline(Some(timeout));
+        let attempt = try_endpoints(global, CallKind::Change, timeout, limit, call).await;
+        match (attempt, delay.get()) {
+            (Err(CliError::Unavailable { why, .. }), Some(delay))
+                if delay < deadline.saturating_duration_since(Instant::now())
+                    && repeats.next().is_some() =>
+            {
+                let why = output::printable(&why);
+                output::log(format_args!("{why}; trying again in {delay:?}"));
+                tokio::time::sleep(delay).await;
+            }
+            (attempt, _) => return Ok(attempt?.0),
+        }
+    }
 }
 
 /// Opens a stream, and returns it with the endpoint that serves it. The timeout applies only to

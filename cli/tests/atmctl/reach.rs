@@ -231,6 +231,19 @@ fn a_change_goes_on_when_an_atm_says_that_it_did_nothing() {
 }
 
 #[test]
+fn a_change_is_repeated_a_few_times_while_the_atm_asks_for_that() {
+    let details = ErrorDetails::with_retry_info(Some(Duration::from_millis(10)));
+    let refusal = Status::with_error_details(Code::Unavailable, "no leader", details);
+    let double = Double::start(Script {
+        refusal: Some(refusal),
+        ..Script::default()
+    });
+    let outcome = atmctl_against(&double, &["failover"]).failed(69);
+    outcome.assert_stderr_starts("no leader; trying again in 10ms\n");
+    assert_eq!(double.calls().len(), 4);
+}
+
+#[test]
 fn no_leader_anywhere() {
     let double = Double::start(Script::refusing(Code::Unavailable, "no leader"));
     let outcome = atmctl_against(&double, &["status"]).failed(69);

@@ -11,7 +11,7 @@ use model::health::EventKind;
 use model::ids::{Epoch, NodeId};
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use prost::bytes::Bytes;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -95,7 +95,7 @@ pub(crate) struct TieBreakerStatus {
 pub(crate) enum ProposeError {
     /// This ATM is not the leader, so the caller should retry at the leader.
     #[error("{0}")]
-    NotLeader(String),
+    NotLeader(&'static str),
     /// Raft has stopped or rejected the write.
     #[error("{0}")]
     Raft(String),
@@ -201,8 +201,12 @@ impl Node {
             }
             match tokio::time::timeout(timeout, raft.client_write(stored)).await {
                 Ok(Ok(written)) => Ok((written.data, written.log_id.index())),
-                Ok(Err(RaftError::APIError(error @ ClientWriteError::ForwardToLeader(_)))) => {
-                    Err(ProposeError::NotLeader(error.to_string()))
+                Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(error)))) => {
+                    Err(ProposeError::NotLeader(match error.reason {
+                        ForwardReason::NotLeader => "this ATM is not the leader",
+                        ForwardReason::LeadershipTransfer => "a switchover is in progress",
+                        ForwardReason::LeaseExpired => "no majority has just answered the leader",
+                    }))
                 }
                 Ok(Err(error)) => Err(ProposeError::Raft(error.to_string())),
                 Err(_) => Err(ProposeError::Timeout(timeout)),
