@@ -317,6 +317,7 @@ fn assemble(
         lease.attach_gate(Arc::clone(gate));
     }
     tx_queue.gate = offload.kernel.clone();
+    forwarder.sample_transfers();
     if offload.fast_path().is_some() {
         forwarder.fast_path().enable();
     }

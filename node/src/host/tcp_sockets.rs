@@ -15,6 +15,7 @@ const NLMSG_DONE: u16 = 3;
 const HEADER_LEN: usize = 16;
 const REQUEST_LEN: u8 = 72;
 const INET_DIAG_MSG_LEN: usize = 72;
+const INET_DIAG_MEMINFO: u16 = 1;
 const INET_DIAG_SKV6ONLY: u16 = 11;
 const INET_DIAG_CGROUP_ID: u16 = 21;
 const IPPROTO_TCP: u8 = 6;
@@ -37,6 +38,8 @@ pub(crate) struct TcpSocket {
     pub(crate) peer: SocketAddr,
     /// The number of times that the oldest unacknowledged segment was retransmitted.
     pub(crate) retransmissions: u8,
+    /// Set if it holds data that cannot be read, because earlier data is missing.
+    pub(crate) has_gap: bool,
     /// The ID of the control group in which it was created. `None` before Linux 5.8.
     pub(crate) cgroup: Option<u64>,
     is_v6_only: bool,
@@ -103,6 +106,7 @@ fn dump(family: AddressFamily, states: u32) -> io::Result<Vec<TcpSocket>> {
     request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request[6..8].copy_from_slice(&NLM_F_REQUEST_DUMP.to_ne_bytes());
     request[16..18].copy_from_slice(&[family.as_raw().to_le_bytes()[0], IPPROTO_TCP]);
+    request[18] = 1 << (INET_DIAG_MEMINFO - 1);
     request[20..24].copy_from_slice(&states.to_ne_bytes());
     send(&socket, &request, SendFlags::empty())?;
     let (mut found, mut buffer) = (Vec::new(), vec![0; DATAGRAM_BYTES_MAX]);
@@ -135,6 +139,7 @@ fn parse(family: AddressFamily, message: &[u8]) -> Option<TcpSocket> {
             u16::from_be_bytes(bytes(message, 6)?),
         ),
         retransmissions: *message.get(3)?,
+        has_gap: false,
         cgroup: None,
         is_v6_only: false,
         inode: u32::from_ne_bytes(bytes(message, 68)?),
@@ -144,6 +149,10 @@ fn parse(family: AddressFamily, message: &[u8]) -> Option<TcpSocket> {
         let length = usize::from(u16::from_ne_bytes(length));
         let value = rest.get(4..length)?;
         match u16::from_ne_bytes(kind) {
+            // The receive buffer uses memory, although `idiag_rqueue` is zero.
+            INET_DIAG_MEMINFO => {
+                found.has_gap = bytes(value, 0)? != [0; 4] && bytes(message, 56)? == [0; 4];
+            }
             INET_DIAG_SKV6ONLY => found.is_v6_only = value != [0],
             INET_DIAG_CGROUP_ID => found.cgroup = bytes(value, 0).map(u64::from_ne_bytes),
             _ => {}

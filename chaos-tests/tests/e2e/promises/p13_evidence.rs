@@ -1,7 +1,9 @@
 //! OK rests on evidence that clients are served, a failed probe says where it ended, and outages
 //! are on record (ADR-0046).
 
+use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -109,6 +111,63 @@ fn clients_that_get_no_replies_are_critical() {
     unfilter(&cluster, &servers);
     client.in_netns(|| connect(30)).unwrap().unwrap();
     expect(&cluster, 0, "is active");
+}
+
+/// Expects the warning `text` while `host`, which is the client or serv1, drops the other's packets
+/// that match `rule`. The client opens a connection every second.
+#[track_caller]
+fn expect_while_one_server_fails(host: &str, rule: &str, text: &str) {
+    let cluster = start_farm();
+    let [client, server] = ["client", "serv1"].map(|it| cluster.lab().host(it).unwrap());
+    let mac = server.mac().map(|it| format!("{it:02x}")).join(":");
+    let from = match host {
+        "client" => format!("ether saddr {mac}"),
+        _ => format!("ip saddr {}", client.address()),
+    };
+    filter(&cluster, &[host], "input", &format!("{from} {rule} drop"));
+    let port = cluster.status("atm1").unwrap().virtual_hosts[0].services[0].port;
+    let to = SocketAddr::from((cluster.vip(), port.try_into().unwrap()));
+    let (stop, stopped) = mpsc::channel::<()>();
+    let ask = move || {
+        let mut open = Vec::new();
+        while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+            if let Ok(mut stream) = TcpStream::connect_timeout(&to, Duration::from_millis(500)) {
+                writeln!(stream, "HELLO c{} 1000", open.len()).unwrap();
+                open.push(stream);
+            }
+        }
+    };
+    thread::scope(|scope| {
+        let (lab, _stop) = (cluster.lab(), stop);
+        scope.spawn(move || lab.in_netns("client", ask).unwrap());
+        expect(&cluster, 1, text);
+        unfilter(&cluster, &[host]);
+        expect(&cluster, 0, "is active");
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_server_that_gets_handshakes_but_no_data_is_found() {
+    require_lab!();
+    let text = "to serv1, and from there to the clients";
+    expect_while_one_server_fails("serv1", "tcp flags psh", text);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_server_whose_data_does_not_reach_the_clients_is_found() {
+    require_lab!();
+    let text = "connect to serv1 but then lose their data";
+    expect_while_one_server_fails("client", "tcp flags psh", text);
+}
+
+/// The client gives up before it would retransmit a SYN, so the passive checks see nothing.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_server_that_cannot_reply_to_a_rare_client_is_found() {
+    require_lab!();
+    expect_while_one_server_fails("client", "", "complete no handshake with serv1");
 }
 
 #[test]

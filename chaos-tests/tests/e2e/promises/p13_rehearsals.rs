@@ -191,7 +191,7 @@ fn an_mtu_black_hole_between_a_floating_address_and_its_clients_is_found() {
          add rule ip t c tcp sport 8080 meta length gt 1000 drop",
         "nft delete table ip t",
     ];
-    expect_while_remote_clients_fail(commands, "acknowledge no data");
+    expect_while_remote_clients_fail(commands, "but then lose their data");
 }
 
 #[test]

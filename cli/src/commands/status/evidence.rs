@@ -61,6 +61,10 @@ fn describe(evidence: &v1::Evidence) -> Cell {
         State::Unspecified | State::Pending => Cell::new("none yet", Tone::Warning),
         State::NoProbe => Cell::new("none: no probe is possible", Tone::Warning),
         State::ProbeFails => Cell::new(format!("the probes from {atm} fail"), Tone::Warning),
+        State::Stalled => Cell::new(
+            format!("connections to {} stall", evidence.server),
+            Tone::Warning,
+        ),
         State::ClientsFail => Cell::new("clients do not get through", Tone::Bad),
     }
 }

@@ -239,6 +239,8 @@ pub(crate) struct Connection {
     /// Set once a packet shows that the client is on this host. The routing table cannot reveal
     /// that (ADR-0017).
     pub(crate) is_local: bool,
+    /// Set while the service's evidence needs to see each of the client's segments (ADR-0046).
+    pub(crate) is_sampled: bool,
     pub(super) protocol: Protocol,
     pub(super) state: FlowState,
     pub(crate) record: SyncState,
@@ -420,6 +422,7 @@ mod tests {
             binding: ServerId(1).into(),
             reverse_key: None,
             is_local: false,
+            is_sampled: false,
             protocol,
             state,
             record: SyncState::Local,

@@ -334,6 +334,10 @@ impl Connections {
         }
     }
 
+    pub(crate) fn set_sampled(&mut self, id: u32, is_sampled: bool) {
+        self.entries[id].is_sampled = is_sampled;
+    }
+
     /// Withdraws the flow entries that hold the MAC address of an on-link client.
     pub(crate) fn withdraw_client(&mut self, client: IpAddr) {
         let ids: Vec<u32> = self.fast_path.on_link(client).collect();
@@ -459,6 +463,7 @@ impl Connections {
             binding,
             reverse_key: None,
             is_local: false,
+            is_sampled: false,
             protocol,
             state: FlowState::Gone,
             record,

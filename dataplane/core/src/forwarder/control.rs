@@ -98,6 +98,12 @@ impl Forwarder {
         }
     }
 
+    /// Begins to sample connections for [`Activity::stalled`](crate::Activity::stalled). A sampled
+    /// connection stays off the fast path for its first segments.
+    pub const fn sample_transfers(&mut self) {
+        self.pipeline.flows.samples_transfers = true;
+    }
+
     /// Updates the MAC address and the MTU of an interface.
     pub fn set_link(&mut self, iface: IfaceId, mac: MacAddr, mtu: u16) {
         let interface = &mut self.pipeline.routing.ifaces.get_mut(iface).interface;

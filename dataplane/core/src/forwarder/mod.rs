@@ -202,7 +202,7 @@ impl Forwarder {
     pub fn activity(&self) -> BTreeMap<VirtualServiceId, Activity> {
         let services = self.pipeline.routing.table.services().iter();
         let used = services.filter(|it| it.activity != Activity::default());
-        used.map(|it| (it.id, it.activity)).collect()
+        used.map(|it| (it.id, it.activity.clone())).collect()
     }
 
     /// Returns the servers whose handshakes fail to complete. The list is empty on a backup.

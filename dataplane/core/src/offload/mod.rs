@@ -42,7 +42,9 @@ pub(crate) fn offload_flow(
     path: &Path,
 ) -> Option<()> {
     let entry = &cx.flows.connections[id];
-    let (flow, binding) = (entry.is_established() && entry.may_offload()).then(|| entry.owner())?;
+    let is_sampled = entry.is_sampled && direction == Direction::ToServer;
+    let is_eligible = entry.is_established() && entry.may_offload() && !is_sampled;
+    let (flow, binding) = is_eligible.then(|| entry.owner())?;
     let service = cx.service(flow).ok()?;
     // Do not offload if the port has moved to another service, because a new connection to that
     // service may have the same five-tuple.

@@ -25,6 +25,8 @@ pub(crate) struct FlowTracker {
     pub(crate) has_gone_home: bool,
     /// Until this time, a switchover is about to begin, so new connections wait for their records.
     pub(crate) handover_until: Instant,
+    /// See [`Forwarder::sample_transfers`](crate::Forwarder::sample_transfers).
+    pub(crate) samples_transfers: bool,
     pub(crate) lost_handshakes: LostHandshakes,
     pub(crate) fragments: Fragments<FragmentTarget>,
     /// The buffer in which a held packet is rewritten on its way out.
@@ -37,6 +39,7 @@ impl FlowTracker {
             connections: Connections::new(limits, seed),
             has_gone_home: false,
             handover_until: Instant::BOOT,
+            samples_transfers: false,
             lost_handshakes: LostHandshakes::default(),
             fragments: Fragments::new(Bounds::default()),
             scratch: Vec::new(),

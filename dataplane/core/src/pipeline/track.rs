@@ -37,31 +37,47 @@ impl Context<'_> {
             && !entry.misses_handshake(segment.kind, segment.sequence)
         {
             if entry.is_half_open() {
-                self.record_activity(id, segment.kind, now);
+                self.record_activity(id, segment, now);
+            } else if entry.is_sampled {
+                self.observe_sample(id, segment, now);
             }
             self.flows.connections.touch(id, segment.kind, now);
         }
     }
 
     /// Records a client's segment on a half-open connection as evidence for its service.
-    fn record_activity(&mut self, id: u32, kind: SegmentKind, now: Instant) {
+    fn record_activity(&mut self, id: u32, segment: &Segment, now: Instant) {
         let entry = &self.flows.connections[id];
         let is_near = |(_, nic): (_, &Nic)| nic.interface.is_near(entry.flow.client());
         let is_near = self.routing.ifaces.iter().any(is_near);
         let Ok(service) = self.routing.table.service_mut_of(entry.flow.service()) else {
             return;
         };
-        match kind {
+        match segment.kind {
             SegmentKind::Ack | SegmentKind::Data(_) | SegmentKind::Fin(_) => {
-                service
-                    .activity
-                    .record_handshake(entry.flow.client(), is_near, now);
+                let (activity, flow) = (&mut service.activity, entry.flow);
+                activity.record_handshake(flow.client(), is_near, now);
+                if self.flows.samples_transfers
+                    && activity.transfers.select(flow, entry.binding.server, now)
+                {
+                    self.observe_sample(id, segment, now);
+                }
             }
             SegmentKind::Syn if !entry.is_busy(now) => {
                 service.activity.record_retransmission(is_near, now)
             }
             SegmentKind::Syn | SegmentKind::Reset => {}
         }
+    }
+
+    #[cold]
+    fn observe_sample(&mut self, id: u32, segment: &Segment, now: Instant) {
+        let (flow, binding) = self.flows.connections[id].owner();
+        let goes_on = self.service_mut(flow).is_ok_and(|service| {
+            let transfers = &mut service.activity.transfers;
+            transfers.observe((flow, binding.server), segment, now)
+        });
+        self.flows.connections.set_sampled(id, goes_on);
     }
 
     /// Creates a connection's entry from its `first` segment. That segment may be `held` until the

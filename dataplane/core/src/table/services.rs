@@ -229,7 +229,7 @@ impl ServiceTable {
                     slow_start: SlowStart::default(),
                     passive_checks: service.passive_checks,
                     outliers: Outliers::default(),
-                    activity: old.map(|old| old.activity).unwrap_or_default(),
+                    activity: old.map(|old| old.activity.clone()).unwrap_or_default(),
                 };
                 compiled.resume(service, old, now)
             })

@@ -58,10 +58,12 @@ impl Problems {
         let hosts = status.virtual_hosts.iter().filter(|it| it.part != NO_PART);
         let services = hosts.flat_map(|host| host.services.iter().map(|it| (&host.part, it)));
         let services = services.filter_map(|(part, it)| Some((part, it, it.evidence.as_ref()?)));
-        let works = |it: &Evidence| matches!(it.state(), State::Handshake | State::Probe);
+        let works =
+            |it: &Evidence| matches!(it.state(), State::Handshake | State::Probe | State::Stalled);
         let working = services.clone().filter(|(.., it)| works(it));
         let working = BTreeSet::from_iter(working.map(|(part, ..)| part));
-        for (part, service, evidence) in services.filter(|(.., it)| !it.failure.is_empty()) {
+        let failing = services.filter(|(.., it)| !works(it) && !it.failure.is_empty());
+        for (part, service, evidence) in failing {
             let has_left = !evidence.forwarder.is_empty() && evidence.dropped.is_empty();
             if !(has_left && working.contains(part))
                 && let Some((_, text)) = context.judge_service(service)
@@ -115,6 +117,14 @@ impl<'a> Context<'a> {
                 let text = format!("clients try {what}, but do not get through: {why}");
                 return Some((Kind::ClientsFail, text));
             }
+            State::Stalled if !evidence.failure.is_empty() => {
+                format!("{}: {}", service.name, evidence.failure)
+            }
+            State::Stalled => format!(
+                "clients of {what} connect, but keep retransmitting their data: check the MTU and \
+                 the filters from {} to {}, and from there to the clients",
+                evidence.atm, evidence.server
+            ),
             _ if !self.has_prober => return None,
             State::Pending if !evidence.atm.is_empty() => format!(
                 "new connections to {what} through {} complete no handshake, and no probe has \

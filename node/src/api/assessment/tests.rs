@@ -534,6 +534,7 @@ fn ok_needs_evidence_for_every_service() {
         (State::Pending, Level::Warning),
         (State::NoProbe, Level::Warning),
         (State::ProbeFails, Level::Warning),
+        (State::Stalled, Level::Warning),
         (State::ClientsFail, Level::Critical),
     ] {
         let mut status = sound();

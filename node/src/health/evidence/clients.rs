@@ -16,10 +16,10 @@ use socket2::{Domain, Socket, Type};
 use tokio::time::sleep;
 
 use super::Evidence;
-use super::handshakes::Handshakes;
 use crate::cluster::Node;
 use crate::cluster::peer::local_node::{address_from, address_to};
 use crate::forwarding::dataplane::Dataplane;
+use crate::host::client_watch::{self, ClientWatch};
 use crate::host::{self, Host};
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -59,17 +59,16 @@ impl Sample {
 
 /// Samples this ATM's clients and checks the routes, until the task is aborted.
 pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evidence: &Evidence) {
-    let (mut sample, mut before) = (Sample::default(), Handshakes::default());
+    let (mut sample, mut watch) = (Sample::default(), ClientWatch::default());
     loop {
         sleep(INTERVAL).await;
         let (floating, balanced) = find_sources(node, evidence);
         let (own, sends_from) = (node.read(find_own_networks), dataplane.sends_from());
         let find = move || {
-            let handshakes = Handshakes::sample(&floating, &own);
-            let accepted = handshakes.completed.iter().map(|(vip, client)| Client {
-                vip: *vip,
-                address: client.ip(),
-            });
+            let sockets = client_watch::Sample::take(&floating, &own);
+            let accepted = sockets
+                .clients()
+                .map(|(vip, address)| Client { vip, address });
             let mut clients = BTreeSet::from_iter(accepted);
             clients.extend(balanced);
             // Leave out containers, and clients that only a rule or a `Route` line makes reachable.
@@ -81,10 +80,9 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
             let by_vip = clients.chunk_by(|a, b| a.vip == b.vip);
             let chosen =
                 by_vip.flat_map(|it| it.iter().copied().filter(is_routed).take(PER_VIP_MAX));
-            (Vec::from_iter(chosen.take(CLIENTS_MAX)), handshakes)
+            (Vec::from_iter(chosen.take(CLIENTS_MAX)), sockets)
         };
-        let (found, handshakes) = host::blocking(host, find).await.unwrap_or_default();
-        let handshakes = handshakes.following(&before);
+        let (found, sockets) = host::blocking(host, find).await.unwrap_or_default();
         sample.update(found, node.clock.now());
         let own = Vec::from_iter(sample.0.iter().map(|(it, _)| RecentClient {
             vip: address_to(&it.vip),
@@ -113,26 +111,10 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
             )
         });
         node.local.note("client-routes", notice);
-        let is_known = |client| all.iter().any(|it| it.address == client);
-        let failing = handshakes.find_failing(&before, is_known);
-        let notice = failing.filter(|(vip, _)| plan.verifies(*vip)).map(|(vip, client)| {
-            format!(
-                "clients of {vip}, such as {client}, complete no handshake with {}: unless this is \
-                 a SYN flood, check its router, its neighbour table and its firewall",
-                node.local.name
-            )
-        });
-        node.local.note("client-handshakes", notice);
-        let stalled = handshakes.find_stalled(&before);
-        let notice = stalled.filter(|(vip, _)| plan.verifies(*vip)).map(|(vip, client)| {
-            format!(
-                "clients of {vip}, such as {client}, connect to {} but acknowledge no data: check \
-                 the MTU and the filters on the way back",
-                node.local.name
-            )
-        });
-        node.local.note("client-data", notice);
-        before = handshakes;
+        watch.update(sockets, |client| all.iter().any(|it| it.address == client));
+        let fault = watch.fault().filter(|it| plan.verifies(it.endpoint().ip()));
+        let notice = fault.map(|it| it.describe(&node.local.name));
+        node.local.note("clients", notice);
     }
 }
 

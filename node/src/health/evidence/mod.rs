@@ -7,7 +7,6 @@
 //! rotation, and moves no address.
 
 mod clients;
-mod handshakes;
 mod mtu;
 mod outages;
 mod plan;
@@ -22,7 +21,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conf::Verify;
+use conf::{ForwardingMethod, Protocol, Verify};
 use dataplane_core::{Activity, Verdict};
 use model::Instant;
 use model::ids::VirtualServiceId;
@@ -82,6 +81,8 @@ struct Observation {
     clients_failing: Option<Instant>,
     /// See [`Activity::unanswered_since`].
     unanswered: Option<Instant>,
+    /// See [`Activity::stalled`]. The server is given by its name.
+    stalled: Option<(Instant, String)>,
     arrival: Option<Arrival>,
 }
 
@@ -182,7 +183,7 @@ impl Evidence {
         };
         let own = shared.own(state, now);
         let view = shared.view((name, &own), now);
-        let mut of_services = BTreeMap::new();
+        let (mut of_services, faults) = (BTreeMap::new(), find_faults(status, state));
         for (id, planned) in plan.services.iter().filter(|(_, it)| it.has_server) {
             let mut found = view.judge(planned.endpoint, planned.verify);
             if planned.method.is_none() && found.state() == evidence::State::Pending {
@@ -190,6 +191,19 @@ impl Evidence {
                     Verify::All => evidence::State::NoProbe,
                     Verify::Possible | Verify::None => evidence::State::Accepted,
                 });
+            }
+            let passes = matches!(
+                found.state(),
+                evidence::State::Handshake | evidence::State::Probe
+            );
+            if let Some(fault) = faults.get(id).filter(|_| passes)
+                && planned.verify != Verify::None
+            {
+                let port = found.port;
+                found = v1::Evidence {
+                    port,
+                    ..fault.clone()
+                };
             }
             let entry = state.services().get(id);
             of_services.extend(entry.map(|it| ((it.vip.to_string(), it.name.clone()), found)));
@@ -217,6 +231,43 @@ impl Evidence {
     }
 }
 
+/// Returns the services at which a server says that its clients fail, with that evidence.
+fn find_faults(
+    status: &v1::GetStatusResponse,
+    state: &State,
+) -> BTreeMap<VirtualServiceId, v1::Evidence> {
+    let reports = status.servers.iter().filter_map(|server| {
+        let report = server.report.as_ref().filter(|it| !it.stale)?;
+        Some((server.name.as_str(), report.client_fault.as_ref()?))
+    });
+    let reports = BTreeMap::from_iter(reports);
+    let rotations = state.availability().rotations();
+    let rotations = rotations.take_while(|_| !reports.is_empty());
+    let faults = rotations.filter_map(|(id, entry, rotation)| {
+        let mut servers = rotation.share.iter();
+        servers.find_map(|(server, _)| {
+            let server = state.servers().get(server)?;
+            let fault = reports.get(server.name.as_str())?;
+            let (address, port) = match server.method {
+                ForwardingMethod::Nat => (server.address, server.port),
+                ForwardingMethod::Tunnel | ForwardingMethod::Direct => (entry.vip, None),
+            };
+            let failing = u16::try_from(fault.port).ok()?;
+            let is_affected = entry.protocol == Protocol::Tcp
+                && fault.address.parse() == Ok(address)
+                && port.map_or(entry.ports.contains(failing), |it| it == failing);
+            let evidence = || v1::Evidence {
+                state: evidence::State::Stalled.into(),
+                server: server.name.clone(),
+                failure: fault.text.clone(),
+                ..v1::Evidence::default()
+            };
+            is_affected.then(|| (id, evidence()))
+        })
+    });
+    faults.collect()
+}
+
 impl Shared {
     /// Returns this ATM's own observations.
     fn own(&self, state: &State, now: Instant) -> Observations {
@@ -229,6 +280,9 @@ impl Shared {
             seen.handshake = activity.handshake_at;
             seen.clients_failing = activity.failing_since(now);
             seen.unanswered = activity.unanswered_since(now);
+            seen.stalled = activity.stalled(now).and_then(|(server, since)| {
+                Some((since, state.servers().get(&server)?.name.clone()))
+            });
             seen.arrival = activity.probe.map(|probe| {
                 let server = probe.server.and_then(|id| state.servers().get(&id));
                 Arrival {

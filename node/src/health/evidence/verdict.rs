@@ -58,6 +58,12 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
         },
         (None, None) => evidence(State::Pending, (now, "")),
     };
+    let mut stalls = seen.iter();
+    let stall = stalls.find_map(|(atm, it)| Some((it.stalled.as_ref()?, *atm)));
+    if let Some(((since, server), atm)) = stall.filter(|_| verdict.failure.is_empty()) {
+        verdict = evidence(State::Stalled, (*since, atm));
+        verdict.server.clone_from(server);
+    }
     if let Some(clients) = clients {
         // Keep the end of a failed probe, because it probably shows the cause.
         verdict.state = State::ClientsFail.into();
@@ -91,7 +97,8 @@ mod tests {
     }
 
     /// Judges at second 100. Each word is one ATM's observation: a letter and its time. `p` is a
-    /// passed probe, `f` a failing one, `h` a handshake, `c` failing clients and `a` an arrival.
+    /// passed probe, `f` a failing one, `h` a handshake, `c` failing clients, `s` stalled ones and
+    /// `a` an arrival.
     fn verdict(words: &str) -> Evidence {
         let observations = Vec::from_iter(words.split_whitespace().map(|word| {
             let (time, mut seen) = (at(word[1..].parse().unwrap()), Observation::default());
@@ -99,6 +106,7 @@ mod tests {
                 "p" => seen.passed = Some(time),
                 "h" => seen.handshake = Some(time),
                 "c" => seen.clients_failing = Some(time),
+                "s" => seen.stalled = Some((time, "serv1".into())),
                 "f" => {
                     seen.failure = Some(Failure {
                         since: time,
@@ -130,6 +138,8 @@ mod tests {
             ("p92 f10 f97", State::ProbeFails, "f97"),
             ("h99 f10", State::Handshake, "h99"),
             ("h80 f10", State::ProbeFails, "f10"),
+            ("p99 h99 s90", State::Stalled, "s90"),
+            ("f95 s90", State::ProbeFails, "f95"),
             ("p99 c95", State::ClientsFail, "c95"),
             ("h96 c95", State::Handshake, "h96"),
             ("f90 c95", State::ClientsFail, "f90"),

@@ -24,6 +24,7 @@ pub(super) fn encode(endpoint: Endpoint, seen: Observation, now: Instant) -> End
         .arrival
         .map(|it| (it.server, it.dropped))
         .unwrap_or_default();
+    let (stalled_ms, stalled_server) = seen.stalled.map(|(at, it)| (age(at), it)).unzip();
     EndpointObservation {
         address: address_to(&endpoint.address),
         port: endpoint.port.into(),
@@ -34,6 +35,8 @@ pub(super) fn encode(endpoint: Endpoint, seen: Observation, now: Instant) -> End
         handshake_ms: seen.handshake.map(age),
         clients_failing_ms: seen.clients_failing.map(age),
         unanswered_ms: seen.unanswered.map(age),
+        stalled_ms,
+        stalled_server: stalled_server.unwrap_or_default(),
         arrival_ms,
         server,
         dropped,
@@ -61,6 +64,7 @@ pub(super) fn decode(wire: EndpointObservation, now: Instant) -> Option<(Endpoin
         handshake: time(wire.handshake_ms),
         clients_failing: time(wire.clients_failing_ms),
         unanswered: time(wire.unanswered_ms),
+        stalled: time(wire.stalled_ms).map(|since| (since, cut(wire.stalled_server))),
         arrival: time(wire.arrival_ms).map(|at| Arrival {
             at,
             server,

@@ -32,6 +32,7 @@ use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::Host;
 use crate::host::Keyring;
+use crate::host::client_watch::{self, ClientWatch};
 use crate::real_server::role::{self, Decapsulation, Method, Plan, ServerRole, ServerRoleError};
 use crate::settings::Settings;
 use cache::PlanCache;
@@ -128,6 +129,7 @@ impl ServerAgent {
             in_force: None,
             error: String::new(),
             counter: ConnectionCounter::default(),
+            client_watch: ClientWatch::default(),
             reports,
             events,
             incoming,
@@ -210,6 +212,7 @@ struct AgentTask {
     /// The error from applying the current plan, or empty if it was applied.
     error: String,
     counter: ConnectionCounter,
+    client_watch: ClientWatch,
     reports: watch::Sender<v1::FollowRequest>,
     events: mpsc::Sender<AtmEvent>,
     incoming: mpsc::Receiver<AtmEvent>,
@@ -256,6 +259,7 @@ impl AgentTask {
                     retry_at = tokio::time::Instant::now() + jittered(RETRY_AFTER);
                 }
                 () = tokio::time::sleep_until(report_at) => {
+                    self.watch_clients().await;
                     self.report().await;
                     report_at = tokio::time::Instant::now() + jittered(REPORT_EVERY);
                 }
@@ -492,6 +496,22 @@ impl AgentTask {
         });
     }
 
+    /// Samples the clients' connections. Those from the ATMs are health checks and probes.
+    async fn watch_clients(&mut self) {
+        let part = self.selector.current().part.as_ref();
+        let Some(part) = part.filter(|_| self.host.can_probe()) else {
+            return self.client_watch = ClientWatch::default();
+        };
+        let own = (part.method == Method::Nat).then_some(part.address);
+        let addresses = part.vips.iter().copied().chain(own).collect();
+        let atms = self.followed.keys().chain(self.senders.values().flatten());
+        let atms = Vec::from_iter(atms.map(|it| conf::Prefix::new(*it, u8::MAX)));
+        let take = move || client_watch::Sample::take(&addresses, &atms);
+        let sample = crate::host::blocking(&*self.host, take).await;
+        self.client_watch
+            .update(sample.unwrap_or_default(), |_| false);
+    }
+
     async fn report(&mut self) {
         let vips = match &self.selector.current().part {
             Some(part) if self.role.is_some() => part.vips.clone(),
@@ -500,7 +520,13 @@ impl AgentTask {
         let counters = self.role.as_ref().map(|role| role.counters());
         let counters = counters.into_iter().flat_map(|counters| counters.named());
         let (group, version) = self.in_force.clone().unwrap_or_default();
+        let fault = (self.client_watch.fault()).zip(self.selector.current().part.as_ref());
         let report = v1::FollowRequest {
+            client_fault: fault.map(|(fault, part)| v1::ClientFault {
+                address: fault.endpoint().ip().to_string(),
+                port: fault.endpoint().port().into(),
+                text: fault.describe(&part.name),
+            }),
             names: None,
             group: group.into(),
             config_version: version.0,

@@ -75,7 +75,9 @@ impl AgentReport {
 
 /// Truncates a report to bound its memory use, and drops unneeded or invalid fields.
 fn bounded(mut report: v1::FollowRequest) -> v1::FollowRequest {
-    for error in [&mut report.error, &mut report.key_error] {
+    let fault = report.client_fault.iter_mut();
+    let texts = fault.flat_map(|it| [&mut it.address, &mut it.text]);
+    for error in texts.chain([&mut report.error, &mut report.key_error]) {
         if let Some((end, _)) = error.char_indices().nth(ERROR_MAX) {
             error.truncate(end);
         }
@@ -103,6 +105,11 @@ pub(super) fn to_status(latest: &AgentReport, now: Instant) -> admin::ServerRepo
         load_1m: report.load_1m,
         connections: report.connections,
         counters: counters.collect(),
+        client_fault: report.client_fault.clone().map(|it| admin::ClientFault {
+            address: it.address,
+            port: it.port,
+            text: it.text,
+        }),
     }
 }
 

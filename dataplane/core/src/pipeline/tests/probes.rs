@@ -28,7 +28,7 @@ fn probe(port: u16, flags: u8) -> Packet {
 fn activity(rig: &Rig, service: u16) -> Activity {
     let all = rig.forwarder.activity();
     all.get(&VirtualServiceId(service))
-        .copied()
+        .cloned()
         .unwrap_or_default()
 }
 
@@ -141,4 +141,62 @@ fn new_connections_are_unanswered_while_they_keep_coming_without_a_handshake() {
     let last = blind::numbered(tcp(13, DIRECT, ACK, b""), 4, 0x0102_0305);
     assert_eq!(rig.packet(&last), Verdict::Transmit);
     assert_eq!(activity(&rig, 4).unanswered_since(rig.now), None);
+}
+
+/// Opens a connection, whose client sends `bytes` bytes and retransmits them `timeouts` times.
+fn transfer(rig: &mut Rig, port: u16, bytes: usize, timeouts: u32) {
+    let data = vec![0; bytes];
+    let segment = |data| blind::numbered(tcp(port, DIRECT, ACK, data), 4, 0x0102_0305);
+    for packet in [tcp(port, DIRECT, SYN, b""), segment(b""), segment(&data)] {
+        assert_eq!(rig.packet(&packet), Verdict::Transmit);
+    }
+    for timeout in 0..timeouts {
+        rig.now = rig.now + Duration::from_millis(200 << timeout);
+        assert_eq!(rig.packet(&segment(&data)), Verdict::Transmit);
+    }
+    rig.now = rig.now + SECOND;
+}
+
+#[test]
+fn a_server_is_reported_while_all_its_clients_retransmit_their_data() {
+    // A capital letter is a client with a large segment. An `s` stalls, an `l` loses one segment,
+    // a `p` passes, and an `i` sends nothing.
+    for (clients, is_stalled) in [
+        ("ssss", true),
+        ("sss", false),
+        ("llll", false),
+        ("sspss", false),
+        ("ssliiss", true),
+        ("SpSpSpS", true),
+        ("SSPSS", false),
+        ("sssspp", false),
+        ("ssssiiiiiiiiiiiiiii", false),
+    ] {
+        let mut rig = rig();
+        rig.forwarder.sample_transfers();
+        for (port, client) in (9..).zip(clients.chars()) {
+            let bytes = if client.is_uppercase() { 1400 } else { 80 };
+            match client.to_ascii_lowercase() {
+                's' => transfer(&mut rig, port, bytes, 3),
+                'l' => transfer(&mut rig, port, bytes, 1),
+                'p' => transfer(&mut rig, port, bytes, 0),
+                _ => transfer(&mut rig, port, 0, 0),
+            }
+        }
+        let found = activity(&rig, 4).stalled(rig.now);
+        assert_eq!(found.is_some(), is_stalled, "{clients}");
+    }
+}
+
+#[test]
+fn a_sampled_connection_takes_the_fast_path_after_its_first_segments() {
+    let mut rig = rig();
+    rig.forwarder.sample_transfers();
+    transfer(&mut rig, 9, 80, 0);
+    let frame = blind::numbered(tcp(9, DIRECT, ACK, b""), 4, 0x0102_0355).frame(ROUTER, ATM);
+    let in_user_space = (0..100).position(|_| {
+        assert_eq!(rig.raw(&frame), Verdict::Transmit);
+        rig.is_offloaded(&frame)
+    });
+    assert_eq!(in_user_space, Some(22));
 }

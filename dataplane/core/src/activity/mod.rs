@@ -1,5 +1,7 @@
 //! Records the signs that a virtual service does or does not serve its clients (ADR-0046).
 
+mod transfers;
+
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -7,6 +9,7 @@ use model::Instant;
 use model::ids::ServerId;
 
 use crate::DropReason;
+use transfers::Transfers;
 
 /// The source port of an ATM's probes. It is above the ports of health checks, and above the
 /// kernel's default `ip_local_port_range`.
@@ -27,7 +30,7 @@ const ATTEMPTS_SPAN: Duration = Duration::from_millis(1500);
 const ATTEMPT_PAUSE: Duration = Duration::from_secs(3);
 
 /// The latest handshakes and probes of one virtual service on this ATM.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
     /// The time at which a client last completed a TCP handshake.
     pub handshake_at: Option<Instant>,
@@ -40,6 +43,7 @@ pub struct Activity {
     retransmissions: [Option<Series>; 2],
     /// The TCP connections that were begun since the last handshake.
     attempts: Option<Series>,
+    pub(crate) transfers: Transfers,
 }
 
 /// The outcome of a probe in this ATM's dataplane.
@@ -52,7 +56,7 @@ pub struct ProbeArrival {
     pub dropped: Option<DropReason>,
 }
 
-/// A series of SYNs without a long pause.
+/// A series of events without a long pause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Series {
     first: Instant,
@@ -78,6 +82,12 @@ impl Activity {
         (is_long && now < last + ATTEMPT_PAUSE).then_some(first)
     }
 
+    /// Returns a server whose clients keep retransmitting their data, and the time since which
+    /// they do.
+    pub fn stalled(&self, now: Instant) -> Option<(ServerId, Instant)> {
+        self.transfers.find_stalled(now)
+    }
+
     pub(crate) fn record_attempt(&mut self, now: Instant) {
         Series::extend(&mut self.attempts, ATTEMPT_PAUSE, now);
     }
@@ -99,7 +109,7 @@ impl Activity {
 }
 
 impl Series {
-    /// Adds a SYN to `series`, or begins a new one if the last SYN is older than `pause`.
+    /// Adds an event to `series`, or begins a new one if the last event is older than `pause`.
     fn extend(series: &mut Option<Self>, pause: Duration, now: Instant) {
         let before = series.filter(|it| now < it.last + pause);
         *series = Some(Self {
