@@ -19,10 +19,6 @@ const ALLOWANCE_MAX: Duration = Duration::from_millis(50);
 const HEAD_START_MIN: Duration = Duration::from_millis(20);
 const HEAD_START_MAX: Duration = Duration::from_millis(100);
 
-/// openraft's tick period as a fraction (numerator, denominator) of the heartbeat interval. See
-/// `Config::tick_interval`.
-const TICK: (u32, u32) = (13, 64);
-
 /// The lower bound on the disk stall timeout. A sync on a shared disk sometimes takes 100 to 200
 /// ms. The other ATMs can commit meanwhile, so waiting is cheaper than a switchover.
 const DISK_STALL_TIMEOUT_MIN: Duration = Duration::from_millis(500);
@@ -95,9 +91,9 @@ impl Timing {
         };
         openraft::Config {
             cluster_name: "atm".into(),
-            // openraft sends a heartbeat on the first tick after the interval elapses. Shorten the
-            // interval so that heartbeats are at most HeartBeatDelay apart.
-            heartbeat_interval: millis(self.heartbeat * TICK.1 / (TICK.0 + TICK.1)),
+            // The lease lasts 0.9 x MaxLostHeartbeats x HeartBeatDelay. At this shorter interval, it
+            // outlasts one lost heartbeat fewer than MaxLostHeartbeats.
+            heartbeat_interval: millis(self.heartbeat * 5 / 6),
             election_timeout_min: millis(self.election_min),
             election_timeout_max: millis(self.election_max),
             // The default of 200 ms is far too short for a snapshot with a million connections.

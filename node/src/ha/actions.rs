@@ -10,13 +10,12 @@ use model::ha::controller::{Action, Outcome};
 use model::ha::lease::lease_wait;
 use model::ids::ConfigNumber;
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, trace, warn};
 
 use super::driver::{Driver, matched};
 use crate::cluster::peer::identity;
-use crate::cluster::raft::cancel_futile_transfer;
 use crate::cluster::raft::plausible::Known;
 use crate::host;
 
@@ -71,19 +70,10 @@ impl Driver {
                 let recorded = timeout(stop_timeout, engine.relinquish()).await??;
                 return Ok(Outcome::Recorded(recorded));
             }
-            Action::CatchUp(member, deadline) => {
-                self.await_log(member.0, deadline).await?;
-                self.hand_over().await;
-            }
+            Action::CatchUp(member, deadline) => self.await_log(member.0, deadline).await?,
             Action::Transfer(member) => {
                 info!(to = node.name_of(member), "switching over");
-                let (node, term) = (Arc::clone(node), node.store.stored_term());
                 node.raft.trigger().transfer_leader(member.0).await?;
-                tokio::spawn(async move {
-                    // Wait until the metrics show a membership change that came just before.
-                    sleep(node.timing.heartbeat).await;
-                    cancel_futile_transfer(&node.raft, &node.store, term, member.0).await;
-                });
             }
             Action::Fork => {
                 let forked = node.state_machine.fork(&node.store).await;

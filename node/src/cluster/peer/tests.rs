@@ -237,11 +237,9 @@ async fn a_sole_voter_commits_again_after_a_transfer_to_a_learner() {
     let leader = group.commit("before").await;
     let (raft, learner) = (&leader.raft, 3 - leader.id);
     raft.change_membership([leader.id], true).await.unwrap();
-    let term = group.commit("alone").await.consensus.store.stored_term();
+    group.commit("alone").await;
     raft.trigger().transfer_leader(learner).await.unwrap();
     assert!(raft.write_blank().await.is_err());
-    crate::cluster::raft::cancel_futile_transfer(raft, &leader.consensus.store, term, learner)
-        .await;
     assert_eq!(group.commit("after").await.id, leader.id);
 }
 
@@ -263,7 +261,7 @@ async fn impersonating_the_leader_does_not_stop_the_group() {
             Message::Vote(v1::VoteRequest {
                 vote: Some(name),
                 last: Some(leader.last),
-                transfer: true,
+                transfer_from: Some(leader.vote),
                 ..Default::default()
             })
         };
@@ -443,7 +441,7 @@ fn invalid_messages(known: &Known) -> Vec<(&'static str, Message)> {
             let request = v1::VoteRequest {
                 vote: wish,
                 last: Some(last),
-                transfer: !pre_vote,
+                transfer_from: (!pre_vote).then_some(known.vote),
                 pre_vote,
                 ..Default::default()
             };
@@ -585,7 +583,7 @@ fn near(known: &Known, seed: u64) -> Message {
         0 | 1 => Message::Vote(v1::VoteRequest {
             vote: sender,
             last,
-            transfer: below(2) == 0,
+            transfer_from: (below(2) == 0).then_some(known.vote),
             ..Default::default()
         }),
         2 => Message::Transfer(v1::TransferLeaderRequest {

@@ -10,7 +10,7 @@ use model::ids::Epoch;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::vote::leader_id_std::CommittedLeaderId;
 use proto::peer::v1;
@@ -189,7 +189,7 @@ pub(crate) fn append_from(
 }
 
 /// The response to one append in a stream.
-pub(crate) type AppendOutcome = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
+pub(crate) type AppendOutcome = Result<Option<LogId>, AppendError<TypeConfig>>;
 
 pub(crate) fn append_reply_to(
     outcome: &AppendOutcome,
@@ -199,8 +199,8 @@ pub(crate) fn append_reply_to(
     let outcome = match outcome {
         Ok(Some(id)) => Outcome::Matching(log_id_to(id)),
         Ok(None) => Outcome::Empty(true),
-        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(log_id_to(id)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::Higher(vote_to(vote)),
+        Err(AppendError::Conflict { log_id: id, .. }) => Outcome::Conflict(log_id_to(id)),
+        Err(AppendError::HigherVote(vote)) => Outcome::Higher(vote_to(vote)),
     };
     v1::AppendResponse {
         outcome: Some(outcome),
@@ -231,8 +231,11 @@ pub(crate) fn append_reply_from(
         match reply.outcome.ok_or(MalformedMessage::Missing("outcome"))? {
             Outcome::Matching(id) => Ok(Some(log_id_from(id))),
             Outcome::Empty(_) => Ok(None),
-            Outcome::Conflict(id) => Err(StreamAppendError::Conflict(log_id_from(id))),
-            Outcome::Higher(vote) => Err(StreamAppendError::HigherVote(vote_from(Some(vote))?)),
+            Outcome::Conflict(id) => Err(AppendError::Conflict {
+                log_id: log_id_from(id),
+                hint: None,
+            }),
+            Outcome::Higher(vote) => Err(AppendError::HigherVote(vote_from(Some(vote))?)),
         },
     )
 }
@@ -246,7 +249,7 @@ pub(crate) fn vote_request_to(
         target: to.target,
         vote: Some(vote_to(&request.vote)),
         last: request.last_log_id.as_ref().map(log_id_to),
-        transfer: request.leadership_transfer,
+        transfer_from: request.leadership_transfer_from.as_ref().map(vote_to),
         pre_vote: false,
     }
 }
@@ -255,7 +258,7 @@ pub(crate) fn vote_request_from(
     request: v1::VoteRequest,
 ) -> Result<VoteRequest<TypeConfig>, MalformedMessage> {
     let mut out = VoteRequest::new(vote_from(request.vote)?, request.last.map(log_id_from));
-    out.leadership_transfer = request.transfer;
+    out.leadership_transfer_from = vote_from(request.transfer_from).ok();
     Ok(out)
 }
 

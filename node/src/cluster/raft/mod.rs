@@ -94,31 +94,11 @@ pub(crate) async fn force_sole_member(
         leader_commit: Some(id),
     };
     let response = raft.append_entries(append).await;
-    if !response.map_err(|error| error.to_string())?.is_success() {
+    if response.map_err(|error| error.to_string())?.is_err() {
         return Err("an election has interfered".to_owned());
     }
     let elected = raft.trigger().elect(false).await;
     elected.map_err(|error| error.to_string())
-}
-
-/// Ends a transfer of leadership to `to` that began in `term`, if this ATM is the only voter.
-///
-/// A membership change can demote the target just before the transfer. No member then starts an
-/// election, and openraft refuses all writes for as long as the term lasts. It has no API to cancel
-/// a transfer, so this grants `to` a vote in the next term, and starts an election.
-pub(crate) async fn cancel_futile_transfer(raft: &Raft, log: &LogStore, term: u64, to: u64) {
-    let known = raft.metrics().borrow_watched().clone();
-    let is_alone = known.membership_config.voter_ids().eq([known.id]);
-    if !is_alone || !known.state.is_leader() || known.current_term != term {
-        return;
-    }
-    let last = log.last_id().or(known.purged);
-    let mut request = openraft::raft::VoteRequest::new(Vote::new(term + 1, to), last);
-    // A leader grants no other kind of request.
-    request.leadership_transfer = true;
-    if raft.vote(request).await.is_ok() {
-        let _consensus_has_ended = raft.trigger().elect(false).await;
-    }
 }
 
 /// The Raft handle, shared by the whole process.

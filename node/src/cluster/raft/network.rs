@@ -20,8 +20,8 @@ use openraft::errors::{
 };
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
 use parking_lot::Mutex;
@@ -266,15 +266,11 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let input = Box::pin(stream::once(async move { request }));
         let mut replies = self.stream_append(input, option).await?;
         match replies.next().await {
-            Some(reply) => Ok(match reply? {
-                Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
-                Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-                Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-            }),
+            Some(reply) => reply,
             None => Err(unreachable(&AnyError::error(
                 "the stream ended without an answer",
             ))),
@@ -288,7 +284,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     ) -> BoxFuture<
         's,
         Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+            BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>,
             RPCError<TypeConfig>,
         >,
     >
@@ -408,7 +404,7 @@ fn responses<'s>(
     link: &'s PeerConnection,
     replies: tonic::Streaming<v1::AppendResponse>,
     sent: Sent,
-) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> + 's {
+) -> impl Stream<Item = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>> + 's {
     stream::unfold(Some((replies, sent)), move |open| async move {
         let (mut replies, sent) = open?;
         let message = loop {
@@ -442,10 +438,8 @@ fn responses<'s>(
                 let mut outcome = codec::append_reply_from(reply)?;
                 match &mut outcome {
                     Ok(matching) => plausible::acknowledgement(last, *matching)?,
-                    Err(StreamAppendError::HigherVote(vote)) => {
-                        *vote = link.held(round.term, *vote)?
-                    }
-                    Err(StreamAppendError::Conflict(_)) => {}
+                    Err(AppendError::HigherVote(vote)) => *vote = link.held(round.term, *vote)?,
+                    Err(AppendError::Conflict { .. }) => {}
                 }
                 Ok((round, outcome))
             });
@@ -453,7 +447,7 @@ fn responses<'s>(
             Ok(answered) => answered,
             Err(why) => return Some((Err(link.reject(&why)), None)),
         };
-        if !matches!(outcome, Err(StreamAppendError::HigherVote(_))) {
+        if !matches!(outcome, Err(AppendError::HigherVote(_))) {
             // A conflict also acknowledges the round: the follower accepts this leader, although
             // its log differs.
             link.from

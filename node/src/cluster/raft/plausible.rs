@@ -90,6 +90,8 @@ pub(crate) enum Implausible {
         #[source]
         source: BadCommand,
     },
+    #[error("this ATM has no vote, and cannot take over the leadership")]
+    Learner,
     /// The membership has no voters, so nothing could ever be committed again.
     #[error("the membership has no voters")]
     NoVoters,
@@ -145,6 +147,11 @@ pub(crate) fn transfer(
     request: &TransferLeaderRequest<TypeConfig>,
 ) -> Result<(), Implausible> {
     sender(known, request.from_leader(), true)?;
+    // openraft would let a learner campaign. It has just been demoted, and so is unfit to lead.
+    let mut voters = known.membership_config.voter_ids();
+    if *request.to_node_id() == known.id && !voters.any(|id| id == known.id) {
+        return Err(Implausible::Learner);
+    }
     match request.last_log_id() {
         Some(last) => check_not_future(*last, request.from_leader()),
         None => Ok(()),
@@ -420,7 +427,8 @@ fn readable(entry: &Entry) -> Result<(), Implausible> {
 /// Checks that a membership has voters and plausible node IDs. The decoder has already rejected
 /// empty voter sets and voters that are not members.
 fn members(membership: &Membership) -> Result<(), Implausible> {
-    if membership.get_joint_config().is_empty() {
+    let sets = membership.get_joint_config();
+    if sets.is_empty() || sets.iter().any(|voters| voters.is_empty()) {
         return Err(Implausible::NoVoters);
     }
     let mut nodes = membership.nodes().map(|(id, _)| *id);

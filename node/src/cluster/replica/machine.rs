@@ -407,7 +407,7 @@ impl StateMachine {
     async fn apply_one(
         &self,
         id: LogId,
-        payload: EntryPayload<StoredCommand, u64, Atm>,
+        payload: EntryPayload<StoredCommand, Membership>,
     ) -> io::Result<Response> {
         let _delivering = self.shared.delivering.lock().await;
         let stored = match &payload {
@@ -439,7 +439,7 @@ impl StateMachine {
     fn change_state(
         &self,
         id: LogId,
-        payload: EntryPayload<StoredCommand, u64, Atm>,
+        payload: EntryPayload<StoredCommand, Membership>,
     ) -> io::Result<Response> {
         let stored = match payload {
             EntryPayload::Blank => {
