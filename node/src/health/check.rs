@@ -30,6 +30,10 @@ const DESCRIPTORS_PART: usize = 8;
 /// The maximum number of external check programs that each pool runs at once.
 const PROGRAMS_MAX: usize = 32;
 
+/// The maximum number of targets that are checked at their VIP at once although their last check
+/// has timed out. Thousands of dead servers would use up the probe path's ports.
+const SLOW_AT_VIP_MAX: usize = 128;
+
 /// The delay before retrying a probe path that could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_secs(10);
 
@@ -41,6 +45,7 @@ const RECREATE_AFTER: Duration = Duration::from_secs(60);
 pub(super) struct Checks {
     own: CheckSlots,
     external: CheckSlots,
+    slow_at_vip: Arc<Semaphore>,
     programs: Programs,
     pinger: Pinger,
     /// This host's own addresses.
@@ -137,6 +142,7 @@ impl Checks {
         Self {
             own: CheckSlots::new(descriptors.clamp(1, CHECKS_MAX)),
             external: CheckSlots::new(PROGRAMS_MAX),
+            slow_at_vip: Arc::new(Semaphore::new(SLOW_AT_VIP_MAX)),
             programs,
             pinger: Pinger::default(),
             addresses,
@@ -166,9 +172,12 @@ impl Checks {
         else {
             return self.ask(spec, None, time, is_slow).await;
         };
-        // After a timeout, try the server's own address first. Otherwise thousands of dead servers
-        // would use up the probe path's ports.
-        if *is_slow && let Err(error) = self.ask(spec, None, time, is_slow).await {
+        // Beyond the limit, only a reply at the server's own address earns a check at the VIP. That
+        // must not be the rule, because a service may reply at the VIP alone.
+        let turn = is_slow.then(|| self.slow_at_vip.try_acquire());
+        if matches!(turn, Some(Err(_)))
+            && let Err(error) = self.ask(spec, None, time, is_slow).await
+        {
             history.fails_since = None;
             return Err(error);
         }

@@ -7,7 +7,7 @@ use chaos_tests::lab::{LINES_PORT, Lab, ready};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{HttpServer, get};
 
-use crate::common::{lacks_decapsulation, wait_for_status};
+use crate::common::{exec, lacks_decapsulation, wait_for_status};
 
 const HTTP_PORT: u16 = 80;
 const PAIR: [&str; 2] = ["atm1", "atm2"];
@@ -74,6 +74,27 @@ fn daemons_that_listen_only_on_the_vip_come_up_and_a_dead_backup_loses_its_clien
     for _ in 0..4 {
         assert_eq!(ask(&cluster), active);
     }
+}
+
+/// acassen/keepalived#362: a server that had failed was never brought back.
+#[test]
+fn a_server_that_replies_only_at_the_vip_comes_back_after_timeouts() {
+    let Some(cluster) = start(configuration()) else {
+        return;
+    };
+    let drop_on_atm2 = |addresses: &str| {
+        let chain = "chain c { type filter hook input priority 0";
+        let rule = format!("ip daddr {{ {addresses} }} tcp dport {HTTP_PORT} drop");
+        let table = format!("table ip fw {{ {chain}; {rule}; }}; }}");
+        let replace = format!("add table ip fw; delete table ip fw; {table}");
+        exec(&cluster, "atm2", &["nft", &replace]);
+    };
+    let _servers = PAIR.map(|name| serve(&cluster, name));
+    until_up(&cluster, &PAIR, &PAIR);
+    drop_on_atm2("10.1.0.2, 10.1.0.100");
+    until_up(&cluster, &PAIR, &["atm1"]);
+    drop_on_atm2("10.1.0.2");
+    until_up(&cluster, &PAIR, &PAIR);
 }
 
 #[test]
