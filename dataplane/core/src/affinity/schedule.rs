@@ -5,9 +5,10 @@ use model::Instant;
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
-use crate::conntrack::{Connection, Connections, Flow};
+use crate::conntrack::{Connection, Connections, Flow, SegmentKind};
 use crate::pipeline::track::Context;
 use crate::table::services::{CompiledService, ServiceTable};
+use crate::transport::Segment;
 use crate::{DropReason, nat};
 
 /// Returns a sticky client's server if it is healthy, and otherwise the scheduler's choice.
@@ -69,6 +70,20 @@ pub(super) fn reuses_server(
     let sticky = connections.sticky.server(entry.flow);
     let has_moved = sticky.is_some_and(|sticky| sticky != server && service.is_healthy(sticky));
     service.serves(server) && (!is_over || (service.takes(server) && !has_moved))
+}
+
+/// Returns whether a segment opens a new connection on the ports of a closed one, soon after a
+/// change of the servers or their weights. Call this before checking its sequence number.
+#[inline]
+pub(super) fn follows_change(
+    entry: &Connection,
+    service: &CompiledService,
+    segment: &Segment,
+    now: Instant,
+) -> bool {
+    segment.kind == SegmentKind::Syn
+        && now < service.reschedules_until
+        && entry.is_reused_after_pause(segment.sequence, now)
 }
 
 /// Returns whether a datagram that matches an existing flow should go to the same server. After a

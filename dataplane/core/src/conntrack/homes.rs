@@ -10,7 +10,7 @@ use conf::Protocol;
 use model::Instant;
 use model::ids::{ServerId, VirtualServiceId};
 
-use super::entry::{Flow, FlowState, SegmentKind};
+use super::entry::{Flow, FlowState, LINGER, SegmentKind};
 use super::sequence::{Trust, WINDOW};
 use super::{Connection, Connections, Entries, SyncState};
 use crate::hashing::ConfigMap;
@@ -121,8 +121,17 @@ impl Connection {
     /// whose sequence number precedes the FIN's is only a delayed duplicate, and the server may
     /// still be sending on the old connection.
     pub(crate) fn is_reused_home(&self, syn: u32) -> bool {
-        self.record == SyncState::Home
-            && self.is_over()
+        self.record == SyncState::Home && self.is_reused(syn)
+    }
+
+    /// Like [`Self::is_reused_home`] for any entry, but false while the client has just
+    /// acknowledged data on a half-closed connection.
+    pub(crate) fn is_reused_after_pause(&self, syn: u32, now: Instant) -> bool {
+        self.is_reused(syn) && (!self.state.is_closing() || now >= self.seen + LINGER)
+    }
+
+    fn is_reused(&self, syn: u32) -> bool {
+        self.is_over()
             && !self.may_be_alive()
             && !(self.state.is_closing() && follows(syn, self.sequence))
     }

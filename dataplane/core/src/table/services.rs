@@ -13,6 +13,7 @@ use model::{Instant, PerList, SharedList};
 
 use crate::activity::Activity;
 use crate::conntrack::Flow;
+use crate::conntrack::OVER_MAX;
 use crate::hashing::{ConfigMap, ConfigSet};
 use crate::neighbour::ifaces::Ifaces;
 use crate::outliers::Outliers;
@@ -86,6 +87,9 @@ pub(crate) struct CompiledService {
     scheduler: Scheduler,
     /// `share` in configuration order.
     pub(super) listed: SharedList<(ServerId, u16)>,
+    /// Until this time, a connection that reuses the ports of a closed one is scheduled anew. A
+    /// proxy that keeps reusing its ports would otherwise never reach an added server.
+    pub(crate) reschedules_until: Instant,
     /// The number of servers in `share` with a weight above 0.
     pub(super) weighted_count: usize,
     /// The configured servers, sorted.
@@ -196,7 +200,14 @@ impl ServiceTable {
                     ),
                 };
                 let awaiting_firewall = table.awaiting_firewall.servers.get(&service.id);
+                // By then each entry was reused or has expired, also one from before a failover.
+                let reschedules_until =
+                    old.map_or(Instant::BOOT, |old| match old.listed == listed {
+                        true => old.reschedules_until,
+                        false => now + OVER_MAX + table.connection_timeout,
+                    });
                 let compiled = CompiledService {
+                    reschedules_until,
                     id: service.id,
                     vip: service.vip,
                     protocol: service.protocol,

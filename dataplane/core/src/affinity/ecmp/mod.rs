@@ -114,7 +114,9 @@ impl Ecmp {
         }
         let keeps = |id, server| match segment.protocol {
             Protocol::Tcp => {
-                !segment.opens || schedule::reuses_server(connections, id, service, server, now)
+                !segment.opens
+                    || (schedule::reuses_server(connections, id, service, server, now)
+                        && !schedule::follows_change(&connections[id], service, segment, now))
             }
             Protocol::Udp => schedule::keeps_udp_flow(&connections[id], service, now),
         };

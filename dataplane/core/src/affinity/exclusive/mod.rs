@@ -106,6 +106,7 @@ impl Exclusive {
             return Ok(Decision::OutboundReply(id));
         }
         let connections = &mut cx.flows.connections;
+        let follows_change = schedule::follows_change(&connections[id], service, segment, now);
         connections.check_sequence(id, segment.kind, segment.sequence, now);
         let moves = match segment.protocol {
             Protocol::Tcp if segment.opens => {
@@ -114,7 +115,8 @@ impl Exclusive {
                 }
                 let connections = &mut cx.flows.connections;
                 connections.sync_last_use(id, now, |key| permit.last_use(key));
-                !schedule::reuses_server(connections, id, service, binding.server, now)
+                follows_change
+                    || !schedule::reuses_server(connections, id, service, binding.server, now)
             }
             Protocol::Tcp => false,
             Protocol::Udp if service.per_packet => return Decision::per_packet(cx, flow, now),

@@ -169,3 +169,33 @@ fn an_evicted_connection_is_back_if_its_epoch_ends_before_its_close() {
         assert_eq!(verdict == Verdict::Transmit, !is_committed);
     }
 }
+
+/// kubernetes/kubernetes#81775: a client that keeps reusing its ports never reached a new server.
+#[test]
+fn a_reused_port_is_scheduled_anew_after_a_change_unless_its_syn_may_be_old() {
+    const FIRST: u32 = 0x0102_0304;
+    for (what, weight, pause, sequence, moves) in [
+        ("a new connection", 100, 2, 7, true),
+        ("no change", 0, 2, 7, false),
+        ("a running download", 100, 0, 7, false),
+        ("a delayed duplicate", 100, 2, FIRST, false),
+    ] {
+        let mut rig = Rig::active();
+        let with_weight = |rig: &mut Rig, weight| {
+            let mut table = table();
+            table.services[0].share = [(ServerId(0), 1), (ServerId(1), weight)].to_vec().into();
+            rig.install(table);
+        };
+        with_weight(&mut rig, 0);
+        rig.sleep(Duration::from_mins(20));
+        rig.resolve_neighbours();
+        assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
+        rig.record();
+        let fin = blind::numbered(tcp(1, QUORUM, FIN | ACK, b""), 4, FIRST + 1);
+        assert_eq!(rig.packet(&fin), Verdict::Transmit);
+        with_weight(&mut rig, weight);
+        rig.sleep(Duration::from_secs(pause));
+        let verdict = rig.packet(&blind::numbered(tcp(1, QUORUM, SYN, b""), 4, sequence));
+        assert_eq!(verdict == Verdict::Held, moves, "{what}");
+    }
+}

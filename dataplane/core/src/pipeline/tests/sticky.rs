@@ -338,6 +338,8 @@ fn committed_clients_are_kept_whatever_the_limit() {
 /// connection from port 1.
 fn expired_with_a_closed_connection() -> (Rig, ServerId) {
     let mut rig = rig();
+    // The rig's table is a change of the servers, after which reused ports are scheduled anew.
+    pass(&mut rig, 1200);
     let server = open(&mut rig, CLIENT, 1);
     let fin = tcp(1, QUORUM, FIN | ACK, b"");
     assert_eq!(rig.packet(&fin), Verdict::Transmit);
