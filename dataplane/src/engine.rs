@@ -14,14 +14,14 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane_core::RecordingProgress;
 use dataplane_core::{
     AwaitingFirewall, Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame,
     Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms, Outlier, Rank,
     Replacement, Rival,
 };
 use model::Instant;
-use model::connections::homes::Handover;
+use model::command::Control;
+use model::connections::handover::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ha::tie_breaker::Request;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
@@ -79,7 +79,7 @@ pub(crate) enum EngineRequest {
     Refuse(ConnectionKey),
     SendUnmatched(Vec<(DatagramKey, (VirtualServiceId, ServerId))>),
     Barrier(oneshot::Sender<()>),
-    BeginHandover(Duration),
+    TakeHandover(oneshot::Sender<Option<Control>>),
     Relinquish(oneshot::Sender<Handover>),
     Snapshot(oneshot::Sender<EngineSnapshot>),
     Read(ReadFn),
@@ -158,8 +158,8 @@ pub(crate) struct Engine {
     pub(crate) traces: Traces,
     /// Publishes tie-breaker replies, beacons and VIP claims, at most once per batch.
     pub(crate) heard: watch::Sender<LinkReplies>,
-    /// The progress in recording connections that was published last, and its channel.
-    pub(crate) recording: (RecordingProgress, watch::Sender<RecordingProgress>),
+    /// The last value of [`Forwarder::recorded_version`] that was published, and its channel.
+    pub(crate) recording: (Option<u32>, watch::Sender<Option<u32>>),
     pub(crate) clock: Arc<dyn Clock>,
     /// The time by which the lease must be read again, or `None` without a lease. Announcements and
     /// the hairpin device depend on the lease's deadline.
@@ -337,7 +337,7 @@ impl Engine {
         }
         self.update_flow_entries();
         self.update_homes(now);
-        let recording = self.forwarder.recording();
+        let recording = self.forwarder.recorded_version();
         if std::mem::replace(&mut self.recording.0, recording) != recording {
             self.recording.1.send_replace(recording);
         }
@@ -561,9 +561,8 @@ impl Engine {
                     }
                 }
                 EngineRequest::Barrier(reached) => responses.reached.push(reached),
-                EngineRequest::BeginHandover(limit) => {
-                    self.withdraw_homes(now);
-                    self.forwarder.begin_handover(now + limit, now);
+                EngineRequest::TakeHandover(wanted) => {
+                    let _gone = wanted.send(self.forwarder.take_handover());
                 }
                 EngineRequest::Relinquish(stopped) => {
                     self.withdraw_homes(now);

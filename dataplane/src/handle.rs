@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use dataplane_core::{
     AwaitingFirewall, DatagramKey, Forwarder, ForwardingTable, HashSeed, Hop, IfaceId, Interface,
-    Limits, LinkReplies, Loss, OtherAtms, Progress, Rank, RecordingProgress, Replacement,
+    Limits, LinkReplies, Loss, OtherAtms, Progress, Rank, Replacement,
 };
 use model::Instant;
-use model::connections::homes::Handover;
+use model::command::Control;
+use model::connections::handover::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ha::tie_breaker::Request;
 use model::ids::{ServerId, VirtualServiceId};
@@ -125,7 +126,7 @@ struct HandleState {
     offload: Arc<KernelOffload>,
     ended: watch::Receiver<Option<EngineExit>>,
     heard: watch::Receiver<LinkReplies>,
-    recording: watch::Receiver<RecordingProgress>,
+    recording: watch::Receiver<Option<u32>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -341,9 +342,9 @@ fn assemble(
         tx_queue.enable_hairpin();
     }
     let (heard_sender, heard) = watch::channel(LinkReplies::default());
-    let (recording_sender, recording) = watch::channel(RecordingProgress::default());
+    let (recording_sender, recording) = watch::channel(None);
     let engine = Engine {
-        recording: (RecordingProgress::default(), recording_sender),
+        recording: (None, recording_sender),
         forwarder,
         ports,
         hairpin_tun,
@@ -515,26 +516,21 @@ impl Handle {
         self.request(EngineRequest::Barrier).await
     }
 
-    /// Subscribes to the engine's progress in recording the connections that it knows.
-    pub fn recording(&self) -> watch::Receiver<RecordingProgress> {
+    /// Subscribes to [`Forwarder::recorded_version`].
+    pub fn recording(&self) -> watch::Receiver<Option<u32>> {
         self.shared.recording.clone()
     }
 
-    /// Prepares a switchover, and waits until the live connections are recorded. For the time
-    /// `limit`, new connections wait for their records. The caller needs a timeout.
-    pub async fn hand_over(&self, limit: Duration) -> Result<(), Gone> {
-        self.send(EngineRequest::BeginHandover(limit)).await?;
-        self.barrier().await?;
-        let mut recording = self.recording();
-        let done = recording.wait_for(|it| it.is_handed_over).await;
-        done.map(drop).map_err(|_| Gone)
+    /// Calls [`Forwarder::take_handover`].
+    pub async fn take_handover(&self) -> Result<Option<Control>, Gone> {
+        self.request(EngineRequest::TakeHandover).await
     }
 
     /// Waits until every frame of the current epoch has been sent or discarded. The engine then
     /// stays fenced until a newer epoch is granted. The caller must revoke the lease first.
     ///
-    /// Returns the services that have no live orphans from this epoch (ADR-0032). The engine builds
-    /// this list after sending its last frame, so no connection can have been opened since.
+    /// Returns the account of the unrecorded connections of this epoch (ADR-0032). The engine makes
+    /// it after sending its last frame, so no connection can have been opened since.
     pub async fn relinquish(&self) -> Result<Handover, Gone> {
         self.request(EngineRequest::Relinquish).await
     }
@@ -657,7 +653,7 @@ mod tests {
         };
         let (waker, stats) = (wake::waker().unwrap(), Arc::new(Stats::default()));
         let shared = HandleState {
-            recording: watch::channel(RecordingProgress::default()).1,
+            recording: watch::channel(None).1,
             waker,
             stats,
             interfaces: vec![interface],

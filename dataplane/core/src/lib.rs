@@ -37,7 +37,6 @@ mod verdict;
 mod wire_tests;
 
 pub use activity::{Activity, PROBE_PORT, ProbeArrival};
-pub use affinity::recorder::RecordingProgress;
 pub use announce::conflicts::Conflict;
 pub use announce::rivals::Rival;
 pub use announce::tie_breaker::LinkReplies;

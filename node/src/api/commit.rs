@@ -123,7 +123,7 @@ pub(super) fn refusal_status(outcome: Outcome) -> Status {
         | Outcome::PartChanged(_)
         | Outcome::PartUnchanged(_)
         | Outcome::EpochBegun { .. }
-        | Outcome::EpochEnded
+        | Outcome::HandedOver(_)
         | Outcome::Registered
         | Outcome::Changed(_)
         | Outcome::Noted(_)

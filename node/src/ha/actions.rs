@@ -25,10 +25,6 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest time for which a switchover waits until the engine has stopped forwarding.
 const STOP_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// The longest time for which a switchover waits until the live connections are recorded. Those
-/// that are not become orphans, as in a failover.
-const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
-
 type Failure = Box<dyn Error + Send + Sync>;
 
 impl Driver {
@@ -126,19 +122,6 @@ impl Driver {
         let wait = self.node.raft.wait(Some(COMMIT_TIMEOUT));
         wait.applied_index_at_least(last, "commit").await?;
         Ok(())
-    }
-
-    /// Records the live connections, if this ATM is about to stop forwarding and can still commit.
-    async fn hand_over(&self) {
-        let node = &self.node;
-        let is_plain = node.read(|state| state.leases().owning_leader().is_some());
-        if !is_plain || !node.is_forwarding() || node.store.busy_for() > HANDOVER_TIMEOUT {
-            return;
-        }
-        let recorded = self.dataplane.engine().hand_over(2 * HANDOVER_TIMEOUT);
-        if timeout(HANDOVER_TIMEOUT, recorded).await.is_err() {
-            info!("switching over before all connections are recorded; they stay at their homes");
-        }
     }
 
     /// Waits until a member has replicated the log. While this ATM holds the lease, the log keeps

@@ -13,7 +13,7 @@ use crate::access::blocks::{BLOCKS_MAX, Block};
 use crate::access::joining::{JoinToken, TOKENS_MAX};
 use crate::access::revoked::{REVOKED_MAX, RevokedKey};
 use crate::config::parts::PartChange;
-use crate::connections::homes::Handover;
+use crate::connections::handover::Handover;
 use crate::connections::{BadRecord, CHANGE_LEN, ConnectionChange, ConnectionKey};
 use crate::ha::node_leases::LeaseChange;
 use crate::health::{AdminState, EventKind, HealthVerdict, OverrideKey, Role, ScriptStep};
@@ -103,6 +103,15 @@ pub enum Control {
     EndEpoch {
         epoch: Epoch,
         /// Any service with homes that is not listed may have orphans from now on (ADR-0032).
+        handover: Handover,
+    },
+    /// Passes on the connections of addresses that are moving away from the proposer (ADR-0032).
+    HandOver {
+        /// The proposer's node lease.
+        epoch: Epoch,
+        /// The latest epoch in which the proposer became the owner of one of these addresses. It
+        /// keeps a late duplicate from matching a later move.
+        since: Epoch,
         handover: Handover,
     },
     /// Makes each listed service's next server set current, and clears its orphan flag. The active
@@ -265,7 +274,8 @@ pub enum Response {
         /// lease can still be valid.
         longest_older_lease: Duration,
     },
-    EpochEnded,
+    /// The epoch has ended, or the handover was applied. Holds the records that it has added.
+    HandedOver(Vec<ConnectionChange>),
     Registered,
     /// A verdict, admin state, block, revocation or `Settle` was applied. Holds `true` if the state
     /// changed.

@@ -12,10 +12,12 @@ use crate::common::{lacks_ipv6, retry_atmctl, slow_tests, wait_for_check, wait_f
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum After {
     Switchover,
+    /// The VIP has its own owner, and leaves it.
+    Move,
     Crash,
 }
 
-fn start(is_ecmp: bool) -> Option<Cluster> {
+fn start(is_ecmp: bool, after: After) -> Option<Cluster> {
     if !ready() || (is_ecmp && (Bird.require().map_err(skipped).is_err() || lacks_ipv6())) {
         return None;
     }
@@ -23,7 +25,14 @@ fn start(is_ecmp: bool) -> Option<Cluster> {
     let mut config = read_configuration("generated", &text).unwrap();
     // After a crash, a drain waits this long for connections that may be idle.
     config.atm_pool.connection_timeout = Duration::from_secs(10);
-    let text = conf::print(&config);
+    let mut text = conf::print(&config);
+    if after == After::Move {
+        let line = text
+            .lines()
+            .find(|it| it.starts_with("VirtualHost"))
+            .unwrap();
+        text = text.replace(line, &format!("{line} prefer=10.1.0.2"));
+    }
     let builder = match is_ecmp {
         true => {
             let text = with_all_active(&with_routing(&text).unwrap());
@@ -38,7 +47,7 @@ fn start(is_ecmp: bool) -> Option<Cluster> {
 
 /// Replaces `serv1` and `serv2` with `serv3` and `serv4`, and cuts each off once it is drained.
 fn replace_all(is_ecmp: bool, after: After) {
-    let Some(cluster) = start(is_ecmp) else {
+    let Some(cluster) = start(is_ecmp, after) else {
         return;
     };
     retry_atmctl(&cluster, "atm1", &["server", "disable", "serv3", "serv4"]);
@@ -54,6 +63,10 @@ fn replace_all(is_ecmp: bool, after: After) {
     let atm = cluster.others(&old).remove(0);
     match after {
         After::Switchover => cluster.switchover(&atm).unwrap(),
+        After::Move => {
+            let owner = &cluster.status(&atm).unwrap().addresses[0].holder;
+            retry_atmctl(&cluster, &atm, &["atm", "disable", owner]);
+        }
         After::Crash => drop(cluster.fail_over(Fault::KILL).unwrap()),
     }
     let nemesis = Nemesis::new(&cluster);
@@ -84,6 +97,7 @@ fn replace_all(is_ecmp: bool, after: After) {
 
 slow_tests! {
     after_a_switchover: replace_all(false, After::Switchover);
+    after_a_move: replace_all(false, After::Move);
     after_a_crash: replace_all(false, After::Crash);
     with_ecmp_after_a_switchover: replace_all(true, After::Switchover);
     with_ecmp_after_a_crash: replace_all(true, After::Crash);

@@ -5,6 +5,7 @@
 
 pub(crate) mod ecmp;
 pub(crate) mod exclusive;
+pub(crate) mod handover;
 pub(crate) mod recorder;
 pub(crate) mod roles;
 pub(crate) mod schedule;
@@ -25,6 +26,7 @@ use crate::transport::Segment;
 use crate::{DropReason, Event, Sink};
 use ecmp::{Ecmp, Intent};
 use exclusive::{Exclusive, Opening};
+use handover::Accounts;
 use recorder::Recorder;
 use settle::Settler;
 
@@ -107,6 +109,8 @@ pub(crate) struct Affinity {
     pub(crate) exclusive: Exclusive,
     pub(crate) ecmp: Ecmp,
     pub(crate) recorder: Recorder,
+    /// The services whose addresses have moved away, until the node asks for their handover.
+    pub(crate) moved_away: Accounts,
     settler: Settler,
 }
 
@@ -116,6 +120,7 @@ impl Affinity {
             exclusive: Exclusive::new(),
             ecmp: Ecmp::new(),
             recorder: Recorder::default(),
+            moved_away: Accounts::default(),
             settler: Settler::new(),
         }
     }

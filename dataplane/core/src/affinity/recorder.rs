@@ -1,5 +1,5 @@
-//! Records the connections that this ATM knows at their homes, when the servers change and before a
-//! switchover (ADR-0032, ADR-0037). Their packets are forwarded meanwhile.
+//! Records the connections that this ATM knows at their homes, when the servers change (ADR-0032,
+//! ADR-0037). Their packets are forwarded meanwhile.
 //!
 //! Invariant: once this ATM has confirmed a version of an ECMP service, it has joined a record of
 //! each connection that it knows in a remapped slot.
@@ -24,19 +24,10 @@ const SLICE: usize = 512;
 /// The limit on unanswered ECMP requests. Two log entries hold them, so new connections hardly wait
 /// behind them.
 const IN_FLIGHT_MAX: usize = 4096;
-/// The delay before work is repeated that a client or a switchover may be waiting for.
+/// The delay before work is repeated that a client may be waiting for.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before other work is repeated.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The progress of an ATM in recording the connections that it knows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RecordingProgress {
-    /// The last version of the homes for which the ECMP connections have their records.
-    pub version: Option<u32>,
-    /// Set if a switchover would now leave only finished connections without a record.
-    pub is_handed_over: bool,
-}
 
 /// Scans the connection table in passes, until one finds nothing left to record.
 #[derive(Debug, Default)]
@@ -45,9 +36,6 @@ pub(crate) struct Recorder {
     had_ecmp: bool,
     /// Set from the log's refusal of an ECMP record until the next pass.
     is_refused: bool,
-    /// The count of additions to the unrecorded connections when the last pass began, if that pass
-    /// found none that a successor needs.
-    handed_over: Option<u64>,
     pass: Option<Pass>,
     due: Option<Instant>,
     /// The unanswered ECMP requests, each with its ticket and the version of its service.
@@ -58,8 +46,6 @@ pub(crate) struct Recorder {
 struct Pass {
     /// The latest version of the homes when the pass began.
     version: u32,
-    /// The count of additions to the unrecorded connections, if the pass is for a switchover.
-    additions: Option<u64>,
     /// The ID of the next entry to examine.
     next: usize,
     /// Set if an ECMP connection did not get its record.
@@ -69,11 +55,9 @@ struct Pass {
 }
 
 impl Recorder {
-    pub(crate) fn progress(&self, additions: u64) -> RecordingProgress {
-        RecordingProgress {
-            version: self.confirmed,
-            is_handed_over: self.handed_over == Some(additions),
-        }
+    /// Returns the last version of the homes for which the ECMP connections have their records.
+    pub(crate) const fn confirmed(&self) -> Option<u32> {
+        self.confirmed
     }
 
     /// Returns whether this ATM has made its records for the version of an ECMP service's homes.
@@ -93,7 +77,7 @@ impl Recorder {
         self.due
     }
 
-    /// Schedules a pass if one is needed after a new table, a new epoch or the start of a handover.
+    /// Schedules a pass if one is needed after a new table or a new epoch.
     pub(crate) fn begin(&mut self, cx: &Context<'_>, now: Instant) {
         let table = &cx.routing.table;
         if table.has_ecmp && !self.had_ecmp {
@@ -107,7 +91,7 @@ impl Recorder {
             self.confirmed = Some(table.roles.homes_version);
         }
         if self.pass.is_none() {
-            self.due = self.is_needed(cx, now).then_some(now);
+            self.due = self.is_needed(cx).then_some(now);
         }
     }
 
@@ -117,13 +101,13 @@ impl Recorder {
         (self.pass, self.due) = (None, Some(now));
     }
 
-    fn is_needed(&self, cx: &Context<'_>, now: Instant) -> bool {
+    fn is_needed(&self, cx: &Context<'_>) -> bool {
         let (table, unrecorded) = (&cx.routing.table, &cx.flows.connections.unrecorded);
         let mut held = table.services().iter().filter(|it| it.homes.is_held());
         let is_moving =
             held.any(|it| unrecorded.count(it.id) > 0 && it.homes.agreed().is_remapped());
         self.confirmed != Some(table.roles.homes_version)
-            || (cx.gate.lease().is_some() && (is_moving || cx.flows.is_handing_over(now)))
+            || (cx.gate.lease().is_some() && is_moving)
     }
 
     /// Takes the next step of a pass, if one is due.
@@ -143,10 +127,8 @@ impl Recorder {
         }
         let mut pass = self.pass.take().unwrap_or_else(|| {
             self.is_refused = false;
-            let additions = cx.flows.connections.unrecorded.additions;
             Pass {
                 version: cx.routing.table.roles.homes_version,
-                additions: cx.flows.is_handing_over(now).then_some(additions),
                 next: 0,
                 has_failed: false,
                 has_unrecorded: false,
@@ -206,11 +188,8 @@ impl Recorder {
                     }
                 }
                 Ok(homes) if homes.is_held() && entry.is_unrecorded() => {
-                    let is_moving = homes.next(flow) != Some(binding.server)
+                    let needs_record = homes.next(flow) != Some(binding.server)
                         && !planted::is(Bug::SettleBeforeRecords);
-                    let needs_record = is_moving
-                        || (pass.additions.is_some()
-                            && connections.unrecorded.is_unfinished(id, entry));
                     pass.has_unrecorded |= needs_record;
                     if needs_record
                         && entry.record == SyncState::Home
@@ -245,17 +224,12 @@ impl Recorder {
         if !pass.has_failed && is_reported && self.confirmed.is_none_or(is_newer) {
             self.confirmed = Some(pass.version);
         }
-        self.handed_over = pass.additions.filter(|_| !pass.has_unrecorded);
-        let (additions, version) = (
-            cx.flows.connections.unrecorded.additions,
-            cx.routing.table.roles.homes_version,
-        );
-        let is_urgent = (self.confirmed != Some(version) && !self.is_refused)
-            || (cx.flows.is_handing_over(now) && self.handed_over != Some(additions));
+        let version = cx.routing.table.roles.homes_version;
+        let is_urgent = self.confirmed != Some(version) && !self.is_refused;
         let is_unfinished = pass.has_unrecorded || pass.version != version || self.is_refused;
         self.due = match is_urgent {
             true => Some(now + RETRY_INTERVAL),
-            false => (is_unfinished && self.is_needed(cx, now)).then_some(now + REPEAT_INTERVAL),
+            false => (is_unfinished && self.is_needed(cx)).then_some(now + REPEAT_INTERVAL),
         };
     }
 

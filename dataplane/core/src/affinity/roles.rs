@@ -54,12 +54,40 @@ impl Affinity {
             cx.flows.connections.sticky.begin_ownership(now);
         }
         if !moved.is_empty() {
+            self.account_for(cx, &moved, old, now);
             self.end_roles(cx, &moved, old, now);
         }
         if !changed.is_empty() {
             cx.flows.connections.inherit_some(&changed, now);
         }
         come
+    }
+
+    /// Lists the unrecorded connections of the `moved` services that this ATM has served by itself,
+    /// before it forgets them.
+    fn account_for(
+        &mut self,
+        cx: &Context<'_>,
+        moved: &BTreeSet<VirtualServiceId>,
+        old: &ServiceTable,
+        now: Instant,
+    ) {
+        let mut lost = Vec::new();
+        for id in moved {
+            self.moved_away.remove(*id);
+            if let (Ok(before), Ok(service)) =
+                (old.service_of(*id), cx.routing.table.service_of(*id))
+                && let AddressRole::Owner { since: Some(since) } = before.homes.role
+                && service.homes.role == AddressRole::None
+                && !service.homes.agreed().current.is_empty()
+                && cx.gate.lease().is_some()
+            {
+                self.moved_away.since = self.moved_away.since.max(since);
+                lost.push(service);
+            }
+        }
+        self.moved_away
+            .add(lost.into_iter(), &cx.flows.connections, now);
     }
 
     /// Discards the state from this ATM's previous role for these services.

@@ -55,7 +55,7 @@ impl Entries {
     }
 
     /// Returns all IDs, including those of free entries.
-    pub(super) fn ids(&self) -> Range<u32> {
+    pub(crate) fn ids(&self) -> Range<u32> {
         self.slice(0, self.slots.len())
     }
 

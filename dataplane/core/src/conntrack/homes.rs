@@ -27,8 +27,6 @@ pub(crate) struct Unrecorded {
     by_service: ConfigMap<VirtualServiceId, u32>,
     /// The IDs of the connections that need a record once they are old enough.
     long_lived: BTreeSet<u32>,
-    /// A counter that advances whenever a connection is added, or joins `long_lived`.
-    pub(crate) additions: u64,
 }
 
 impl Unrecorded {
@@ -36,7 +34,6 @@ impl Unrecorded {
     pub(super) fn add(&mut self, entry: &Connection) {
         if entry.record.relies_on_home() {
             self.len += 1;
-            self.additions += 1;
             *self.by_service.entry(entry.flow.service()).or_default() += 1;
         }
     }
@@ -85,7 +82,7 @@ impl Unrecorded {
             || entry.may_be_alive()
             || (entry.state.is_closing() && entries.is_old(id, entry.seen));
         if lasts && entry.record == SyncState::Home {
-            self.additions += u64::from(self.long_lived.insert(id));
+            self.long_lived.insert(id);
         } else {
             self.long_lived.remove(&id);
         }

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use model::Instant;
+use model::command::Control;
+use model::connections::handover::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ha::ownership::AddressRole;
 use model::ha::tie_breaker::Request;
@@ -11,6 +13,7 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use super::Forwarder;
 use crate::affinity::ecmp::records::RETRY_SLICE;
+use crate::affinity::handover::Accounts;
 use crate::conntrack::{Flow, Offers};
 use crate::fragments::DatagramKey;
 use crate::gate::{LeaseChange, Resolving};
@@ -140,7 +143,7 @@ impl Forwarder {
                 let (affinity, cx) = &mut self.pipeline.split();
                 affinity.exclusive.end_epoch(cx, |_| true, now);
                 cx.flows.connections.begin_ownership(now);
-                cx.flows.handover_until = Instant::BOOT;
+                affinity.moved_away = Accounts::default();
                 affinity.recorder.abandon_pass(now);
                 for service in cx.routing.table.services_mut() {
                     service.homes.begin_epoch(now);
@@ -156,13 +159,17 @@ impl Forwarder {
         self.announce_first(now, out);
     }
 
-    /// Prepares a switchover: records the live connections, and makes new ones wait for their
-    /// records until `until`. The caller must withdraw the home maps first.
-    /// [`recording`](Self::recording) shows the result.
-    pub fn begin_handover(&mut self, until: Instant, now: Instant) {
-        let (affinity, cx) = &mut self.pipeline.split();
-        cx.flows.handover_until = until;
-        affinity.recorder.begin(cx, now);
+    /// Returns the handover of the addresses that have moved away since the last call, as a command
+    /// for the current lease. Returns `None` if that would list no service.
+    pub fn take_handover(&mut self) -> Option<Control> {
+        let accounts = std::mem::take(&mut self.pipeline.affinity.moved_away);
+        let (epoch, since) = (self.pipeline.gate.lease()?.epoch, accounts.since);
+        let handover = accounts.into_handover();
+        (handover != Handover::default()).then_some(Control::HandOver {
+            epoch,
+            since,
+            handover,
+        })
     }
 
     /// Sends the first announcement of a burst, which must precede any forwarded packet. Call this

@@ -15,10 +15,11 @@ use dataplane_wire::ip::Ip;
 use dataplane_wire::{ipv4, ipv6, nd};
 use model::Instant;
 use model::connections::ConnectionKey;
-use model::connections::homes::Handover;
+use model::connections::handover::Handover;
 use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 
+use crate::affinity::handover::Accounts;
 use crate::announce::{Announcer, Context};
 use crate::conntrack::{Flow, Load, Progress};
 use crate::frame::FrameInfo;
@@ -29,7 +30,7 @@ use crate::offload::home_maps::Offloader;
 use crate::pipeline::Pipeline;
 use crate::{
     Activity, Counters, FlowKey, FlowLabels, Frame, HashSeed, IfaceId, Interface, Limits, MacAddr,
-    Outlier, RecordingProgress, Sink, Verdict, Volume,
+    Outlier, Sink, Verdict, Volume,
 };
 use floating::HostTraffic;
 
@@ -177,25 +178,22 @@ impl Forwarder {
         hashing.map(|service| service.id).collect()
     }
 
-    /// Returns the services that have no live unrecorded connections from this ATM's latest epoch.
-    /// The result is valid only after the ATM has stopped forwarding.
+    /// Returns the account of the unrecorded connections from this ATM's latest epoch. The result
+    /// is valid only after the ATM has stopped forwarding.
     pub fn handover(&self, now: Instant) -> Handover {
-        let (mut handover, is_handed_over) = (Handover::default(), self.recording().is_handed_over);
         let services = self.pipeline.routing.table.services().iter();
-        for service in services.filter(|it| it.homes.is_held() && !it.homes.has_untracked(now)) {
-            if self.pipeline.flows.connections.unrecorded.count(service.id) == 0 {
-                handover.recorded.push(service.id);
-            } else if is_handed_over {
-                handover.finished.push(service.id);
-            }
-        }
-        handover
+        let (held, mut accounts) = (
+            services.filter(|it| it.homes.is_held()),
+            Accounts::default(),
+        );
+        accounts.add(held, &self.pipeline.flows.connections, now);
+        accounts.into_handover()
     }
 
-    /// Returns how far this ATM has recorded the connections that it knows.
-    pub fn recording(&self) -> RecordingProgress {
-        let additions = self.pipeline.flows.connections.unrecorded.additions;
-        self.pipeline.affinity.recorder.progress(additions)
+    /// Returns the last version of the homes for which this ATM has recorded the ECMP connections
+    /// that it knows.
+    pub const fn recorded_version(&self) -> Option<u32> {
+        self.pipeline.affinity.recorder.confirmed()
     }
 
     /// Returns the latest handshakes and probes of each service that has had any.

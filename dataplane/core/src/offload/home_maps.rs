@@ -184,7 +184,7 @@ impl Offloader {
 
 /// Returns the templates that the kernel should have.
 pub(crate) fn templates(cx: &mut Context<'_>, now: Instant) -> Vec<Template> {
-    if cx.gate.check_lease(now).is_err() || cx.flows.is_handing_over(now) {
+    if cx.gate.check_lease(now).is_err() {
         return Vec::new();
     }
     let services = cx.routing.table.services().iter();

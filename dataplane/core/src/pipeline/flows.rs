@@ -23,8 +23,6 @@ pub(crate) struct FlowTracker {
     pub(crate) connections: Connections,
     /// Set if a connection has been sent to its home since the home maps were last reviewed.
     pub(crate) has_gone_home: bool,
-    /// Until this time, a switchover is about to begin, so new connections wait for their records.
-    pub(crate) handover_until: Instant,
     /// See [`Forwarder::sample_transfers`](crate::Forwarder::sample_transfers).
     pub(crate) samples_transfers: bool,
     pub(crate) lost_handshakes: LostHandshakes,
@@ -38,17 +36,11 @@ impl FlowTracker {
         Self {
             connections: Connections::new(limits, seed),
             has_gone_home: false,
-            handover_until: Instant::BOOT,
             samples_transfers: false,
             lost_handshakes: LostHandshakes::default(),
             fragments: Fragments::new(Bounds::default()),
             scratch: Vec::new(),
         }
-    }
-
-    /// Returns whether this ATM is recording its connections for a successor.
-    pub(crate) fn is_handing_over(&self, now: Instant) -> bool {
-        now < self.handover_until && !self.connections.backlog.is_log_slow(now)
     }
 
     /// Looks for the connection under the services that previously used this port, because a

@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use dataplane::Handle;
 use futures_util::future::join_all;
+use model::command::Command;
 use model::ha::leases::Leases;
 use model::ha::node_leases::rules::{Progress, Renewal, Reply};
 use model::ha::node_leases::{SLOTS, is_at_least};
 use model::ids::{Epoch, NodeId};
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::info;
 
 use crate::cluster::Node;
 use crate::cluster::raft::RoleMetrics;
@@ -23,6 +25,9 @@ use crate::cluster::raft::codec::age_to;
 /// The longest lease that a renewal may request. It covers every valid configuration, and keeps the
 /// lease wait from overflowing.
 const LENGTH_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The longest time for which a move waits for the handover. Nobody serves the address meanwhile.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Node {
     /// Handles a member's renewal request.
@@ -85,7 +90,8 @@ pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
         if sent.is_some() && was_replicated && engine.barrier().await.is_err() {
             return;
         }
-        let recorded = recording.borrow_and_update().version;
+        hand_over(node, engine).await;
+        let recorded = *recording.borrow_and_update();
         // Do not report a fork's progress, which is meaningless to the rest of the cluster.
         let is_of_group = sent.is_some_and(|table| {
             was_replicated && progress().is_some_and(|it| it.covers(table.progress))
@@ -113,6 +119,24 @@ pub(super) async fn follow_engine(node: &Node, engine: &Handle) {
             _ = floating.changed() => {}
             Ok(()) = recording.changed(), if sent.is_some() => {}
             () = sleep(node.timing.heartbeat / 2), if sent.is_some() && !is_of_group => {}
+        }
+    }
+}
+
+/// Commits the connections of the addresses that the engine has given up. Call this before
+/// reporting that it has, because the next owner then begins.
+async fn hand_over(node: &Node, engine: &Handle) {
+    let is_awaited = node.state_machine.read_replicated(|state, _| {
+        let own = state.leases().lease_of(node.id);
+        own.is_some_and(|it| state.leases().awaits_handover(it.epoch))
+    });
+    if is_awaited == Some(true)
+        && let Ok(Some(handover)) = engine.take_handover().await
+    {
+        let command = Command::Control(handover);
+        let committed = node.propose_as_member(&command, HANDOVER_TIMEOUT);
+        if !matches!(timeout(HANDOVER_TIMEOUT, committed).await, Ok(Ok(_))) {
+            info!("moving addresses without their connections' records; they stay at their homes");
         }
     }
 }

@@ -489,6 +489,10 @@ impl StateMachine {
             Delivery::Nothing => {}
             Delivery::Table(state) => packets.table(&state, index).await,
             Delivery::Connections(changes) => packets.connections(changes).await,
+            Delivery::Both(changes, state) => {
+                packets.connections(changes).await;
+                packets.table(&state, index).await;
+            }
         }
     }
 }
@@ -498,6 +502,7 @@ enum Delivery {
     Nothing,
     Table(Box<State>),
     Connections(Vec<ConnectionChange>),
+    Both(Vec<ConnectionChange>, Box<State>),
 }
 
 impl Delivery {
@@ -509,10 +514,12 @@ impl Delivery {
             Response::Registered if state.current().is_none() => Self::Nothing,
             Response::Registered
             | Response::EpochBegun { .. }
-            | Response::EpochEnded
             | Response::Applied(_)
             | Response::PartChanged(_)
             | Response::Changed(true) => Self::Table(Box::new(state.for_forwarding())),
+            Response::HandedOver(records) => {
+                Self::Both(records.clone(), Box::new(state.for_forwarding()))
+            }
             Response::Connections { accepted, .. } if !accepted.is_empty() => {
                 Self::Connections(accepted.clone())
             }

@@ -24,8 +24,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_millis(20);
 
 impl Node {
-    /// Commits a `Connections`, `Settle` or `MarkHashed` command, as [`Self::propose`] does, but on
-    /// any ATM that has a node lease. Returns once this ATM has applied the entry.
+    /// Commits a command about connections or their homes, as [`Self::propose`] does, but on any
+    /// ATM that has a node lease. Returns once this ATM has applied the entry.
     ///
     /// The command is resent to each new leader until `timeout`. The state machine refuses a
     /// duplicate batch, and duplicates of the other commands are harmless.
@@ -157,6 +157,7 @@ const fn member_epoch(command: &Command) -> Option<Epoch> {
     | Command::Control(
         Control::Settle { epoch, .. }
         | Control::MarkHashed { epoch, .. }
+        | Control::HandOver { epoch, .. }
         | Control::WatchHomes { epoch, .. },
     ) = command
     {

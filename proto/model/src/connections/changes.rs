@@ -51,15 +51,18 @@ impl State {
         } else {
             self.leases.take_batch(epoch, batch)?;
         }
-        let mut editor = RecordEditor {
+        Ok(self.edit_records().apply(epoch, batch, seen, changes))
+    }
+
+    pub(super) fn edit_records(&mut self) -> RecordEditor<'_> {
+        RecordEditor {
             records_max: self.records_max(),
             records: &mut self.records,
             catalog: &self.catalog,
             leases: &self.leases,
             homes: &self.homes,
             availability: self.health.availability(&self.catalog),
-        };
-        Ok(editor.apply(epoch, batch, seen, changes))
+        }
     }
 }
 
@@ -145,7 +148,7 @@ impl RecordEditor<'_> {
         }
     }
 
-    fn open(&mut self, key: ConnectionKey, binding: Binding) -> Result<(), Refusal> {
+    pub(super) fn open(&mut self, key: ConnectionKey, binding: Binding) -> Result<(), Refusal> {
         match self.records.connections.get(&key) {
             Some(known) if known == binding => return Ok(()),
             Some(known) if known.server == binding.server => return Err(Refusal::OtherSourcePort),

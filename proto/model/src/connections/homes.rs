@@ -87,15 +87,6 @@ impl Homes {
     }
 }
 
-/// The services that an ATM leaves without live orphans when it stops forwarding.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Handover {
-    /// The services whose connections are all recorded.
-    pub recorded: Vec<VirtualServiceId>,
-    /// The services whose unrecorded connections are all closed, or single UDP exchanges.
-    pub finished: Vec<VirtualServiceId>,
-}
-
 type ServiceSet = (VirtualServiceId, SharedList<HomeServer>);
 
 /// The homes of all services. A service whose sets are both empty has no entry.
@@ -131,22 +122,6 @@ impl HomeTable {
                 homes.version = advance(&mut self.last_version);
                 (homes.has_orphans, homes.are_orphans_finished) = (true, false);
                 homes.orphans_version = homes.version;
-            }
-        }
-    }
-
-    /// Adds the orphans that an ATM leaves at a switchover.
-    pub(crate) fn hand_over(&mut self, handover: &Handover) {
-        let recorded = BTreeSet::from_iter(&handover.recorded);
-        let finished = handover.finished.iter().filter(|id| {
-            let homes = self.services.get(id);
-            homes.is_some_and(|it| !it.has_live_orphans())
-        });
-        let finished = Vec::from_iter(finished);
-        self.add_orphans(|id, _| !recorded.contains(&id));
-        for id in finished {
-            if let Some(homes) = self.services.get_mut(id) {
-                homes.are_orphans_finished = homes.has_orphans;
             }
         }
     }

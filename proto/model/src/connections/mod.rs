@@ -5,6 +5,7 @@
 
 pub(crate) mod changes;
 pub mod ecmp;
+pub mod handover;
 pub mod homes;
 pub(crate) mod sharded;
 pub mod source_ports;

@@ -8,7 +8,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::command::{Refusal, Response};
-use crate::connections::homes::Handover;
 use crate::ha::node_leases::{LeaseEditor, LeaseTable};
 use crate::ha::ownership::AddressRole;
 use crate::ids::{Epoch, NodeId};
@@ -68,6 +67,13 @@ impl LeaseTable {
         (!leader.ended && !self.has_node_leases()).then_some(&leader.name)
     }
 
+    pub(crate) fn end_epoch(&mut self, epoch: Epoch) -> Result<(), Refusal> {
+        let mut leader_epoch = self.current_ownership(epoch)?.clone();
+        leader_epoch.ended = true;
+        self.leader_epoch = Some(leader_epoch);
+        Ok(())
+    }
+
     pub(crate) fn current_ownership(&self, given: Epoch) -> Result<&LeaderEpoch, Refusal> {
         let last = self.leader_epoch.as_ref();
         let current = last.map_or(Epoch(0), |it| it.epoch);
@@ -119,19 +125,5 @@ impl LeaseEditor<'_> {
             epoch,
             longest_older_lease,
         })
-    }
-
-    pub(crate) fn end_epoch(
-        &mut self,
-        epoch: Epoch,
-        handover: &Handover,
-    ) -> Result<Response, Refusal> {
-        let mut leader_epoch = self.leases.current_ownership(epoch)?.clone();
-        leader_epoch.ended = true;
-        self.leases.leader_epoch = Some(leader_epoch);
-        if !self.leases.has_node_leases() {
-            self.homes.hand_over(handover);
-        }
-        Ok(Response::EpochEnded)
     }
 }

@@ -36,6 +36,10 @@ pub struct PendingMove {
     pub since: Epoch,
     /// The open leases that have not yet reported reaching `since`. Never empty.
     pub waits_for: BTreeSet<Epoch>,
+    /// The lease that has served the address by itself, and so knows all its connections.
+    pub from: Option<Epoch>,
+    /// True once that lease has handed its connections over. Otherwise the move leaves orphans.
+    pub is_handed_over: bool,
 }
 
 /// An ATM's role for an address while its forwarding lease is valid.
@@ -112,6 +116,22 @@ impl LeaseTable {
         }
     }
 
+    /// Returns true if a move still expects the connections of `lease`.
+    pub fn awaits_handover(&self, lease: Epoch) -> bool {
+        let mut moves = self.ownerships.values().flat_map(|it| &it.moving);
+        moves.any(|it| it.from == Some(lease) && !it.is_handed_over)
+    }
+
+    /// Marks the move of `address` as handed over. Returns false unless it comes from `lease`,
+    /// which has become the owner in or before the epoch `since`.
+    pub(crate) fn accept_handover(&mut self, address: IpAddr, lease: Epoch, since: Epoch) -> bool {
+        let ownership = self.ownerships.get_mut(&address);
+        let moving = ownership.filter(|it| it.epoch <= since);
+        moving.and_then(|it| it.moving.as_mut()).is_some_and(|it| {
+            it.from == Some(lease) && !std::mem::replace(&mut it.is_handed_over, true)
+        })
+    }
+
     /// Fails if all addresses belong to the leader, and `epoch` is not the current leader's.
     pub(crate) fn check_writer(&self, epoch: Epoch) -> Result<(), Refusal> {
         if !self.has_node_leases() {
@@ -174,10 +194,13 @@ impl LeaseEditor<'_> {
         }
         let since = self.leases.take_epoch();
         let open: BTreeSet<Epoch> = self.leases.open.keys().copied().collect();
+        let (mut orphaned, mut others) = (BTreeSet::new(), BTreeSet::new());
         for address in &addresses {
             let ownership = self.leases.ownerships.entry(*address).or_default();
             let earlier = ownership.moving.take();
             let is_open_to_all = ownership.is_ecmp && earlier.is_none();
+            let mut from = earlier.as_ref().and_then(|it| it.from);
+            let is_handed_over = earlier.as_ref().is_some_and(|it| it.is_handed_over);
             let mut waits_for = earlier.map(|it| it.waits_for).unwrap_or_default();
             if is_ecmp {
                 // The owner keeps forwarding, but the other ATMs must wait for it to switch to ECMP
@@ -194,6 +217,7 @@ impl LeaseEditor<'_> {
                     (ownership.owner, ownership.epoch) = (to, since);
                 }
             } else if ownership.owner != to {
+                from = from.or(ownership.owner.filter(|_| !ownership.is_ecmp));
                 waits_for.extend(ownership.owner.take());
             }
             if planted::is(Bug::MoveWithoutBarrier) {
@@ -204,9 +228,16 @@ impl LeaseEditor<'_> {
                 is_ecmp,
                 since,
                 waits_for,
+                from,
+                is_handed_over,
             });
+            match is_ecmp || from.is_some() {
+                true => others.insert(*address),
+                false => orphaned.insert(*address),
+            };
         }
-        self.note_move(&addresses.into_iter().collect(), is_ecmp);
+        self.note_move(&orphaned, false);
+        self.note_move(&others, true);
         self.finish_moves();
         true
     }
@@ -255,36 +286,37 @@ impl LeaseEditor<'_> {
     /// Completes the moves that are no longer blocked, and removes addresses that no ATM serves.
     fn finish_moves(&mut self) {
         let next = Epoch(self.leases.last_epoch().0.saturating_add(1));
-        let (mut exclusive, mut ecmp) = (BTreeSet::new(), BTreeSet::new());
+        let (mut orphaned, mut others) = (BTreeSet::new(), BTreeSet::new());
         self.leases.ownerships.retain(|address, ownership| {
             if let Some(moving) = ownership.moving.take_if(|it| it.waits_for.is_empty()) {
                 if ownership.owner != moving.to {
                     (ownership.owner, ownership.epoch) = (moving.to, next);
                 }
                 ownership.is_ecmp = moving.is_ecmp;
-                match moving.is_ecmp {
-                    true => ecmp.insert(*address),
-                    false => exclusive.insert(*address),
+                match moving.is_handed_over || (moving.is_ecmp && moving.from.is_none()) {
+                    true => others.insert(*address),
+                    false => orphaned.insert(*address),
                 };
             }
             ownership.owner.is_some() || ownership.is_ecmp || ownership.moving.is_some()
         });
-        if !exclusive.is_empty() || !ecmp.is_empty() {
+        if !orphaned.is_empty() || !others.is_empty() {
             self.leases.last_epoch = next;
-            self.note_move(&exclusive, false);
-            self.note_move(&ecmp, true);
+            self.note_move(&orphaned, false);
+            self.note_move(&others, true);
         }
     }
 
     /// Advances the versions of the services at `addresses`, whose forwarders have changed. They
-    /// get orphans unless every previous forwarder `goes_on`, as it does in a move to ECMP mode.
-    fn note_move(&mut self, addresses: &BTreeSet<IpAddr>, goes_on: bool) {
+    /// get orphans unless their connections `are_known`: to an owner that goes on in ECMP mode, or
+    /// by its handover.
+    fn note_move(&mut self, addresses: &BTreeSet<IpAddr>, are_known: bool) {
         let services = &self.catalog.services;
         let is_affected = |id| {
             let service = services.get(&id);
             service.is_some_and(|service| addresses.contains(&service.vip))
         };
-        match goes_on {
+        match are_known {
             true => self.homes.advance_versions(is_affected),
             false => self.homes.add_orphans(|id, _| is_affected(id)),
         }

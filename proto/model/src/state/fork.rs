@@ -233,6 +233,7 @@ fn is_local(control: &Control) -> bool {
         | Control::AddToken { .. }
         | Control::RevokeToken { .. }
         | Control::Move { .. }
+        | Control::HandOver { .. }
         | Control::HomesRecorded { .. }
         | Control::WatchHomes { .. }
         | Control::Merge(_) => false,

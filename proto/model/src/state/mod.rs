@@ -293,7 +293,12 @@ impl State {
             } => self
                 .edit_leases()
                 .begin_epoch(node, name, term, lease, above),
-            Control::EndEpoch { epoch, handover } => self.edit_leases().end_epoch(epoch, &handover),
+            Control::EndEpoch { epoch, handover } => self.end_epoch(epoch, handover),
+            Control::HandOver {
+                epoch,
+                since,
+                handover,
+            } => Ok(self.hand_over(epoch, since, handover)),
             Control::Settle { epoch, services } => {
                 let released = self.homes.settle(catalog, leases, epoch, services)?;
                 let usage = Usage::new(&self.records.connections, &self.homes, leases);

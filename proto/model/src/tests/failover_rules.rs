@@ -197,7 +197,7 @@ fn a_switchover_stops_forwarding_then_ends_the_epoch_then_transfers() {
         handover: Default::default(),
     };
     assert_eq!(failover.step(see, ms(1003)), Propose(end));
-    failover.complete(Proposed(Ok(Response::EpochEnded)), ms(1004));
+    failover.complete(Proposed(Ok(Response::HandedOver(Vec::new()))), ms(1004));
     assert_eq!(failover.step(see, ms(1004)), catch_up(2003));
     failover.complete(CaughtUp(true), ms(1005));
     assert_eq!(failover.step(see, ms(1005)), Transfer(NodeId(3)));
@@ -220,7 +220,7 @@ fn a_switchover_stops_forwarding_then_ends_the_epoch_then_transfers() {
 
 #[test]
 fn a_successor_that_is_lost_on_the_way_leaves_the_lead_here() {
-    let ended = || Proposed(Ok(Response::EpochEnded));
+    let ended = || Proposed(Ok(Response::HandedOver(Vec::new())));
     let until_the_transfer = vec![CaughtUp(true), Stopped, ended()];
     let mut until_its_ownership = until_the_transfer.clone();
     until_its_ownership.extend([CaughtUp(true), Transferred(Ok(()))]);

@@ -385,6 +385,10 @@ fn a_service_stays_hashed_until_an_epoch_begins_without_orphans() {
 }
 
 fn end(epoch: Epoch, recorded: Vec<VirtualServiceId>, finished: Vec<VirtualServiceId>) -> Control {
-    let handover = crate::connections::homes::Handover { recorded, finished };
+    let handover = crate::connections::handover::Handover {
+        recorded,
+        finished,
+        records: Vec::new(),
+    };
     Control::EndEpoch { epoch, handover }
 }

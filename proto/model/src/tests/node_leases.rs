@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use crate::Instant;
 use crate::command::{Command, Control, Refusal, Response};
+use crate::connections::ConnectionKey;
+use crate::connections::handover::Handover;
 use crate::ha::lease::{Lease, lease_wait};
 use crate::ha::node_leases::LeaseChange;
 use crate::ha::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal};
 use crate::ha::node_leases::supervisor::{Cause, LAG_MAX, SELF_SUSPICION_MAX, Supervisor};
 use crate::ha::ownership::AddressRole;
-use crate::ids::{Epoch, NodeId};
+use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::state::fork::Fork;
 use crate::state::level::Level;
 use crate::state::{MemberEntry, State};
@@ -63,6 +65,7 @@ pub(super) fn stored_examples() -> (Vec<Control>, State) {
         to: lease,
         is_ecmp: true,
     });
+    commands.push(hand_over(lease, Epoch(1), ServerId(1)));
     let mut state = three_leases();
     move_vip(&mut state, 1, true);
     change(&mut state, LeaseChange::Revoke(LEASES[2]));
@@ -126,6 +129,69 @@ fn an_address_has_no_holder_until_the_last_one_has_reported_or_is_closed() {
         }
         let since = Some(Epoch(since.0 + 1));
         assert_eq!(roles(&state), [NONE, NONE, AddressRole::Owner { since }]);
+    }
+}
+
+/// Returns the handover of the service at [`VIP`], with one connection to `server`.
+fn hand_over(epoch: Epoch, since: Epoch, server: ServerId) -> Control {
+    let service = VirtualServiceId(1);
+    let key = ConnectionKey {
+        client: [192, 0, 2, 1].into(),
+        port: 9,
+        service,
+        vip_port: 80,
+    };
+    let handover = Handover {
+        recorded: vec![service],
+        finished: Vec::new(),
+        records: vec![(key, server.into())],
+    };
+    Control::HandOver {
+        epoch,
+        since,
+        handover,
+    }
+}
+
+#[test]
+fn a_move_leaves_orphans_unless_the_last_owner_hands_its_connections_over() {
+    let (owner, known, unknown) = (LEASES[0], ServerId(1), ServerId(9));
+    for (what, command, has_orphans) in [
+        ("a handover", Some(hand_over(owner, OWNED, known)), false),
+        ("none", None, true),
+        (
+            "another ATM's",
+            Some(hand_over(LEASES[1], OWNED, known)),
+            true,
+        ),
+        (
+            "an earlier one",
+            Some(hand_over(owner, Epoch(0), known)),
+            true,
+        ),
+        (
+            "a refused record",
+            Some(hand_over(owner, OWNED, unknown)),
+            true,
+        ),
+    ] {
+        let mut state = three_leases();
+        let text = conf::print(&state.current().unwrap().file);
+        let text = text
+            .replace("connect", "none")
+            .replace("tunnel", "tunnel noping");
+        apply(
+            &mut state,
+            Control::apply_text(text, BTreeMap::new(), None, "root").unwrap(),
+        );
+        move_vip(&mut state, 1, false);
+        assert!(state.leases().awaits_handover(owner));
+        command.map(|it| apply(&mut state, it));
+        let since = move_vip(&mut state, 2, false);
+        reached(&mut state, 0, since);
+        let homes = state.homes(VirtualServiceId(1)).unwrap();
+        let found = (homes.has_orphans, state.connections().len());
+        assert_eq!(found, (has_orphans, usize::from(!has_orphans)), "{what}");
     }
 }
 

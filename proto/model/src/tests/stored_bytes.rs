@@ -330,9 +330,10 @@ fn the_first_level_is_written_and_read_as_ever() {
         },
         Control::EndEpoch {
             epoch: Epoch(1),
-            handover: crate::connections::homes::Handover {
+            handover: crate::connections::handover::Handover {
                 recorded: vec![VirtualServiceId(4), VirtualServiceId(5)],
                 finished: vec![VirtualServiceId(1)],
+                records: Vec::new(),
             },
         },
         Control::WatchHomes {

@@ -231,7 +231,7 @@ impl Exclusive {
         frame: &FrameInfo,
         now: Instant,
     ) -> bool {
-        let (Ok(service), false) = (cx.service(flow), cx.flows.is_handing_over(now)) else {
+        let Ok(service) = cx.service(flow) else {
             return false;
         };
         let homes = &service.homes;

@@ -7,7 +7,7 @@ use super::successor::{StepDown, Successors};
 use super::{Action, Context, Outcome, Report, Settings, Task};
 use crate::Instant;
 use crate::command::{Control, Response};
-use crate::connections::homes::Handover;
+use crate::connections::handover::Handover;
 use crate::ha::failover::{Action as Next, ActionResult, Failover, Observation};
 use crate::ha::node_leases::LeaseChange;
 use crate::ids::Epoch;

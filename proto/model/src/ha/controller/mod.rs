@@ -26,7 +26,7 @@ use super::leases::Leases;
 use super::serving::Serving;
 use crate::Instant;
 use crate::command::{Control, Response};
-use crate::connections::homes::Handover;
+use crate::connections::handover::Handover;
 use crate::ha::failover::{StopReason, SwitchedOver, SwitchoverError, Timeline};
 use crate::ha::lease::Term;
 use crate::ha::tie_breaker::{Beacon, Change, Request, TieBreakerRules};
@@ -174,8 +174,7 @@ pub enum Action {
     /// Wait until the engine has stopped forwarding. Returns [`Outcome::Recorded`]. May fail as
     /// `Flush` does.
     Relinquish,
-    /// Wait until this member has the whole log. Fails at the deadline. An ATM that still forwards
-    /// then tries to record its connections.
+    /// Wait until this member has the whole log. Fails at the deadline.
     CatchUp(NodeId, Instant),
     /// Start to transfer Raft's leadership to this member.
     Transfer(NodeId),

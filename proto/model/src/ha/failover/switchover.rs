@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Action, ActionResult, OwnedEpoch, StopReason};
 use crate::Instant;
 use crate::command::{Control, Response};
-use crate::connections::homes::Handover;
+use crate::connections::handover::Handover;
 use crate::ids::{Epoch, NodeId};
 
 /// Time allowed for the successor to catch up with the log. The active ATM keeps forwarding
@@ -162,7 +162,7 @@ impl SwitchoverState {
                 self.stopped_at = now;
                 SwitchoverStep::End
             }
-            (SwitchoverStep::End, ActionResult::Proposed(Ok(Response::EpochEnded))) => {
+            (SwitchoverStep::End, ActionResult::Proposed(Ok(Response::HandedOver(_)))) => {
                 SwitchoverStep::CatchUpAgain
             }
             (SwitchoverStep::End, ActionResult::Proposed(Ok(other))) => {

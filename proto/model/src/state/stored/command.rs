@@ -14,7 +14,7 @@ use crate::access::blocks::Block;
 use crate::access::joining::JoinToken;
 use crate::access::revoked::RevokedKey;
 use crate::command::Control;
-use crate::connections::homes::Handover;
+use crate::connections::handover::Handover;
 use crate::health::{AdminState, CheckTarget, HealthVerdict, OverrideKey, ScriptStep};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId};
 use crate::state::{ConfigVersion, MemberEntry};
@@ -69,8 +69,16 @@ impl Stored for Control {
             }),
             Self::EndEpoch { epoch, handover } => Change::EndEpoch(store::EndEpoch {
                 epoch: epoch.0,
-                recorded: handover.recorded.iter().map(|it| it.0.into()).collect(),
-                finished: handover.finished.iter().map(|it| it.0.into()).collect(),
+                handover: Some(handover.to_form()),
+            }),
+            Self::HandOver {
+                epoch,
+                since,
+                handover,
+            } => Change::HandOver(store::HandOver {
+                epoch: epoch.0,
+                since: since.0,
+                handover: Some(handover.to_form()),
             }),
             Self::WatchHomes { epoch, homes } => Change::WatchHomes(store::WatchHomes {
                 epoch: epoch.0,
@@ -216,17 +224,15 @@ impl Stored for Control {
                 lease: Duration::from_nanos(begin.lease_ns),
                 above: Epoch(begin.above),
             },
-            Change::EndEpoch(end) => {
-                let recorded = end.recorded.into_iter().map(service_id);
-                let finished = end.finished.into_iter().map(service_id);
-                Self::EndEpoch {
-                    epoch: Epoch(end.epoch),
-                    handover: Handover {
-                        recorded: recorded.collect::<Result<_, _>>()?,
-                        finished: finished.collect::<Result<_, _>>()?,
-                    },
-                }
-            }
+            Change::EndEpoch(end) => Self::EndEpoch {
+                epoch: Epoch(end.epoch),
+                handover: required::<Handover>(end.handover, "handover")?,
+            },
+            Change::HandOver(form) => Self::HandOver {
+                epoch: Epoch(form.epoch),
+                since: Epoch(form.since),
+                handover: required::<Handover>(form.handover, "handover")?,
+            },
             Change::WatchHomes(watch) => {
                 let homes = watch.homes.into_iter().map(watched_from);
                 Self::WatchHomes {

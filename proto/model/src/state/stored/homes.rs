@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::{MalformedRecord, Stored, forms, from_forms, narrow};
+use crate::command::BATCH_CHANGES_MAX;
+use crate::connections::ConnectionChange;
+use crate::connections::handover::Handover;
 use crate::connections::homes::{HomeServer, Homes};
 use crate::ids::{ServerId, VirtualServiceId};
 
@@ -136,4 +139,36 @@ pub(super) fn service_id(number: u32) -> Result<VirtualServiceId, MalformedRecor
 
 fn server_id(number: u32) -> Result<ServerId, MalformedRecord> {
     narrow(number, "server").map(ServerId)
+}
+
+impl Stored for Handover {
+    type Form = store::Handover;
+
+    fn to_form(&self) -> store::Handover {
+        let records = self.records.iter();
+        let records = records.flat_map(|(key, to)| ConnectionChange::Open(*key, *to).encode());
+        store::Handover {
+            recorded: self.recorded.iter().map(|it| it.0.into()).collect(),
+            finished: self.finished.iter().map(|it| it.0.into()).collect(),
+            records: records.collect(),
+        }
+    }
+
+    fn from_form(form: store::Handover) -> Result<Self, MalformedRecord> {
+        let ids = |all: Vec<u32>| all.into_iter().map(service_id).collect::<Result<_, _>>();
+        let (records, odd) = form.records.as_chunks();
+        let is_valid = odd.is_empty() && records.len() <= BATCH_CHANGES_MAX;
+        let records = records.iter().map(|record| {
+            let Ok(ConnectionChange::Open(key, binding)) = ConnectionChange::decode(record) else {
+                return None;
+            };
+            Some((key, binding))
+        });
+        let records = records.collect::<Option<_>>().filter(|_| is_valid);
+        Ok(Self {
+            records: records.ok_or(MalformedRecord::Field("records"))?,
+            recorded: ids(form.recorded)?,
+            finished: ids(form.finished)?,
+        })
+    }
 }

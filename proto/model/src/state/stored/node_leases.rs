@@ -95,6 +95,8 @@ impl Stored for PendingMove {
             is_ecmp: self.is_ecmp,
             since: self.since.0,
             waits_for: self.waits_for.iter().map(|lease| lease.0).collect(),
+            from: self.from.map(|lease| lease.0),
+            is_handed_over: self.is_handed_over,
         }
     }
 
@@ -104,6 +106,8 @@ impl Stored for PendingMove {
             is_ecmp: form.is_ecmp,
             since: Epoch(form.since),
             waits_for: form.waits_for.into_iter().map(Epoch).collect(),
+            from: form.from.map(Epoch),
+            is_handed_over: form.is_handed_over,
         })
     }
 }

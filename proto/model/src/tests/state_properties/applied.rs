@@ -143,7 +143,7 @@ fn homes_move_only_when_settled(
             {
                 expected = (old.next.clone(), false);
             }
-            (Command::Control(Control::EndEpoch { handover, .. }), Response::EpochEnded) => {
+            (Command::Control(Control::EndEpoch { handover, .. }), Response::HandedOver(_)) => {
                 expected.1 |= !handover.recorded.contains(id);
             }
             (_, Response::EpochBegun { .. }) => expected.1 |= was_open,

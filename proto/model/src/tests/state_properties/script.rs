@@ -243,9 +243,9 @@ impl Step {
             },
             Self::End { behind, recorded } => Control::EndEpoch {
                 epoch: epoch(*behind),
-                handover: crate::connections::homes::Handover {
+                handover: crate::connections::handover::Handover {
                     recorded: recorded.iter().copied().map(VirtualServiceId).collect(),
-                    finished: Vec::new(),
+                    ..Default::default()
                 },
             },
             Self::Settle { behind, services } => {

@@ -233,13 +233,7 @@ impl Cluster {
     fn supervise(&mut self) {
         let is_open = |atm: &&Atm| self.state.leases().node_lease(atm.lease).is_some();
         let open = self.atms.iter().filter(is_open);
-        let report = |atm: &Atm| {
-            (
-                atm.lease,
-                atm.reached,
-                atm.rig.forwarder.recording().version,
-            )
-        };
+        let report = |atm: &Atm| (atm.lease, atm.reached, atm.rig.forwarder.recorded_version());
         let reports: Vec<_> = open.map(report).collect();
         for &(lease, last_epoch, _) in &reports {
             self.change_lease(LeaseChange::Reached { lease, last_epoch });

@@ -21,8 +21,6 @@ enum Step {
     Wait(Duration),
     Change(usize),
     Crash,
-    /// The active ATM begins to record its connections. A switchover need not follow.
-    Handover,
     Switchover,
 }
 
@@ -35,7 +33,6 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Wait(Duration::from_mins(70))),
         2 => (0..SETS.len()).prop_map(Step::Change),
         1 => Just(Step::Crash),
-        2 => Just(Step::Handover),
         2 => Just(Step::Switchover),
     ]
 }
@@ -95,12 +92,6 @@ impl Cluster {
                 self.install();
             }
             Step::Crash => self.fail_over(false),
-            Step::Handover => {
-                let active = &mut self.atms[0];
-                let until = active.now + 2 * SECOND;
-                active.forwarder.begin_handover(until, active.now);
-                active.skip(Duration::ZERO);
-            }
             Step::Switchover => self.fail_over(true),
         }
         self.collect();
@@ -188,6 +179,12 @@ impl Cluster {
             self.homes.has_orphans = true;
             self.homes.version += 1;
             self.homes.orphans_version = self.homes.version;
+        }
+        self.in_flight.clear();
+        for (key, binding) in handover.records.into_iter().filter(|_| is_planned) {
+            let record = Request::Change(ConnectionChange::Open(key, binding));
+            self.in_flight.push_back(record);
+            self.commit();
         }
         self.in_flight.clear();
         self.atms.swap(0, 1);

@@ -63,7 +63,7 @@ fn a_connection_that_lasts_is_recorded_until_that_succeeds() {
     rig.wait(SECOND);
     assert_eq!(rig.out.opened, [record]);
     assert_eq!(rig.forwarder.unrecorded(), 1);
-    assert_eq!(rig.forwarder.handover(rig.now).recorded, [DATAGRAMS]);
+    assert_eq!(rig.forwarder.handover(rig.now).records, [record]);
     rig.record();
     assert_eq!(rig.forwarder.unrecorded(), 0);
     assert_eq!(

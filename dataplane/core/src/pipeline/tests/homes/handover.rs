@@ -1,61 +1,82 @@
 //! Tests of the switchover of a service that has connections without a record.
 
-use model::connections::homes::Handover;
+use model::command::{BATCH_CHANGES_MAX, Control};
+use model::connections::handover::Handover;
+use model::ha::ownership::AddressRole;
 
 use super::*;
 
-impl Rig {
-    fn begin_handover(&mut self) {
-        self.forwarder.begin_handover(self.now + SECOND, self.now);
-        self.wait(Duration::ZERO);
-    }
-
-    fn handover(&self) -> Handover {
-        self.forwarder.handover(self.now)
-    }
-}
-
-/// Returns an ATM that has recorded its open connections, but not the closed one from port 3.
-fn handed_over() -> Rig {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+/// Opens the connections 1 and 2, which need a record, and the finished ones 3 and 4.
+fn open_some(rig: &mut Rig) {
     rig.forward(&segment(1, SYN, 0));
     rig.connect_home(2);
     rig.connect_home(3);
     rig.forward(&segment(3, FIN | ACK, 1));
     rig.forward(&datagram(4));
-    rig.begin_handover();
-    assert_eq!(rig.packet(&segment(5, SYN, 0)), Verdict::Held);
-    let recorded = Vec::from_iter(rig.out.opened.iter().map(|(key, _)| key.port));
-    assert_eq!(
-        (recorded, rig.handover()),
-        (vec![1, 2, 5], Handover::default())
-    );
-    rig.record();
-    rig.wait(SECOND / 50);
-    rig
+}
+
+fn recorded_ports(handover: &Handover) -> Vec<u16> {
+    handover.records.iter().map(|(key, _)| key.port).collect()
 }
 
 #[test]
 fn only_finished_connections_are_left_without_a_record() {
-    let rig = handed_over();
-    assert!(rig.forwarder.recording().is_handed_over);
-    assert_eq!(rig.handover().finished, [STREAMS, DATAGRAMS]);
+    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    open_some(&mut rig);
+    let handover = rig.forwarder.handover(rig.now);
+    assert_eq!(recorded_ports(&handover), [1, 2]);
+    assert_eq!(handover.finished, [DATAGRAMS, STREAMS]);
+    // Further data shows that the FIN was forged.
+    let more = tcp(3, QUORUM, ACK, b"more");
+    rig.forward(&numbered(more, 4, INITIAL.wrapping_add(1)));
+    let handover = rig.forwarder.handover(rig.now);
+    assert_eq!(recorded_ports(&handover), [1, 2, 3]);
+    assert_eq!(handover.recorded, [STREAMS]);
 }
 
 #[test]
-fn a_connection_that_revives_or_opens_unrecorded_is_an_orphan_again() {
-    let mut revived = handed_over();
-    revived.forward(&numbered(
-        tcp(3, QUORUM, ACK, b"more"),
-        4,
-        INITIAL.wrapping_add(1),
-    ));
-    assert_eq!(revived.handover(), Handover::default());
-    // New connections wait for their records only for the time that the switchover has asked for.
-    let mut late = handed_over();
-    late.wait(SECOND);
-    late.connect_home(6);
-    assert_eq!(late.handover(), Handover::default());
+fn a_service_whose_records_do_not_fit_into_one_entry_gets_orphans() {
+    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let mut table = table_with(Scheduler::Maglev, &homes(ALL, ALL, 1));
+    table.connections_max = 16 * BATCH_CHANGES_MAX;
+    rig.install(table);
+    for port in (1..).take(BATCH_CHANGES_MAX) {
+        rig.forward(&segment(port, SYN, 0));
+    }
+    let listed = |rig: &Rig| rig.forwarder.handover(rig.now).recorded;
+    assert_eq!(listed(&rig), [DATAGRAMS, STREAMS]);
+    rig.forward(&segment(60_000, SYN, 0));
+    assert_eq!(listed(&rig), [DATAGRAMS]);
+}
+
+#[test]
+fn an_address_that_moves_away_is_handed_over_unless_it_has_come_back() {
+    let give = |rig: &mut Rig, role| {
+        let mut table = table_with(Scheduler::Maglev, &homes(ALL, ALL, 1));
+        table.roles.default = role;
+        rig.install(table);
+    };
+    let owner = |since| AddressRole::Owner {
+        since: Some(Epoch(since)),
+    };
+    for comes_back in [false, true] {
+        let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+        give(&mut rig, owner(7));
+        open_some(&mut rig);
+        give(&mut rig, AddressRole::None);
+        if comes_back {
+            give(&mut rig, owner(9));
+        } else {
+            let Some(Control::HandOver {
+                since, handover, ..
+            }) = rig.forwarder.take_handover()
+            else {
+                panic!("no handover");
+            };
+            assert_eq!((since, recorded_ports(&handover)), (Epoch(7), vec![1, 2]));
+        }
+        assert_eq!(rig.forwarder.take_handover(), None);
+    }
 }
 
 #[test]

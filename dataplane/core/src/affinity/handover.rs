@@ -1,0 +1,85 @@
+//! Lists the unrecorded connections that a successor needs, when this ATM has stopped forwarding on
+//! purpose (ADR-0032).
+//!
+//! Invariant: an account describes this ATM's latest time as the owner of its service, and was made
+//! after the last packet of that time.
+
+use std::collections::BTreeMap;
+
+use model::Instant;
+use model::command::BATCH_CHANGES_MAX;
+use model::connections::handover::Handover;
+use model::connections::{Binding, ConnectionKey};
+use model::ids::{Epoch, VirtualServiceId};
+
+use crate::conntrack::Connections;
+use crate::table::services::CompiledService;
+
+/// The accounts of some services.
+#[derive(Debug, Default)]
+pub(crate) struct Accounts {
+    services: BTreeMap<VirtualServiceId, Account>,
+    /// The latest epoch in which this ATM became the owner of one of them.
+    pub(crate) since: Epoch,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    /// The open and half-open connections without a record. More than a batch are not collected.
+    records: Vec<(ConnectionKey, Binding)>,
+    has_finished: bool,
+}
+
+impl Accounts {
+    /// Adds the accounts of `services`, except those that may have connections without an entry.
+    pub(crate) fn add<'a>(
+        &mut self,
+        services: impl Iterator<Item = &'a CompiledService>,
+        connections: &Connections,
+        now: Instant,
+    ) {
+        let tracked = services.filter(|it| !it.homes.has_untracked(now));
+        let mut added = BTreeMap::from_iter(tracked.map(|it| (it.id, Account::default())));
+        let unrecorded = &connections.unrecorded;
+        // Nobody serves the address meanwhile, so stop scanning as early as possible.
+        let mut left: u32 = added.keys().map(|id| unrecorded.count(*id)).sum();
+        let mut ids = connections.entries.ids();
+        while left > 0
+            && let Some(id) = ids.find(|id| connections[*id].is_unrecorded())
+        {
+            let entry = &connections[id];
+            let Some(account) = added.get_mut(&entry.flow.service()) else {
+                continue;
+            };
+            left -= 1;
+            if !unrecorded.is_unfinished(id, entry) {
+                account.has_finished = true;
+            } else if account.records.len() <= BATCH_CHANGES_MAX {
+                account.records.push((entry.flow.key(), entry.binding));
+            }
+        }
+        self.services.append(&mut added);
+    }
+
+    pub(crate) fn remove(&mut self, service: VirtualServiceId) {
+        self.services.remove(&service);
+    }
+
+    /// Lists as many services as one log entry holds the records of. The others get orphans.
+    pub(crate) fn into_handover(self) -> Handover {
+        let mut accounts = Vec::from_iter(self.services);
+        accounts.sort_by_key(|(_, it)| it.records.len());
+        let mut handover = Handover::default();
+        for (id, account) in accounts {
+            if handover.records.len() + account.records.len() > BATCH_CHANGES_MAX {
+                break;
+            }
+            handover.records.extend(account.records);
+            match account.has_finished {
+                true => handover.finished.push(id),
+                false => handover.recorded.push(id),
+            }
+        }
+        handover
+    }
+}
