@@ -125,35 +125,40 @@ impl Health {
             }));
         }
         let before = self.overrides.clone();
-        if action == AdminState::Enable && key.service == HOST {
-            // Enabling a whole server also clears the modes of its individual services.
-            for (other, present) in &mut self.overrides {
-                if other.server == key.server {
-                    present.mode = None;
+        if key.service == HOST {
+            // A command for the whole server undoes the contrary ones for its single services.
+            let own = self.overrides.iter_mut();
+            for (_, present) in own.filter(|(it, _)| it.server == key.server && it.service != HOST)
+            {
+                match action {
+                    AdminState::Weight(_) => present.weight = None,
+                    AdminState::Drain { sticky: true } if present.mode != Some(Mode::Enabled) => {}
+                    AdminState::Drain { .. } | AdminState::Disable | AdminState::Enable => {
+                        present.mode = None
+                    }
                 }
             }
-        } else {
-            let of_server = OverrideKey {
-                server: key.server.clone(),
-                service: HOST.to_owned(),
-            };
-            let exception = self
-                .overrides
-                .get(&of_server)
-                .is_some_and(|present| present.mode.is_some());
-            let present = self.overrides.entry(key.clone()).or_default();
-            match action {
-                AdminState::Enable => present.mode = exception.then_some(Mode::Enabled),
-                AdminState::Drain { sticky } => present.mode = Some(Mode::Draining { sticky }),
-                AdminState::Disable => present.mode = Some(Mode::Disabled),
-                AdminState::Weight(weight) => present.weight = weight,
-            }
-            if self.overrides.get(&key) != before.get(&key)
-                && let Some(present) = self.overrides.get_mut(&key)
-            {
-                present.by.clone_from(&by);
-                present.at_ms = at_ms;
-            }
+        }
+        let of_server = OverrideKey {
+            server: key.server.clone(),
+            service: HOST.to_owned(),
+        };
+        let exception = self
+            .overrides
+            .get(&of_server)
+            .is_some_and(|present| present.mode.is_some() && key.service != HOST);
+        let present = self.overrides.entry(key.clone()).or_default();
+        match action {
+            AdminState::Enable => present.mode = exception.then_some(Mode::Enabled),
+            AdminState::Drain { sticky } => present.mode = Some(Mode::Draining { sticky }),
+            AdminState::Disable => present.mode = Some(Mode::Disabled),
+            AdminState::Weight(weight) => present.weight = weight,
+        }
+        if self.overrides.get(&key) != before.get(&key)
+            && let Some(present) = self.overrides.get_mut(&key)
+        {
+            present.by.clone_from(&by);
+            present.at_ms = at_ms;
         }
         self.overrides
             .retain(|_, present| present.mode.is_some() || present.weight.is_some());

@@ -275,6 +275,23 @@ fn a_draining_server_keeps_its_connections() {
 }
 
 #[test]
+fn a_command_for_a_whole_server_undoes_the_contrary_ones_for_its_services() {
+    let (mut state, drain) = (example(), AdminState::Drain { sticky: true });
+    order(&mut state, "s1", "smtp", AdminState::Weight(Some(95)));
+    assert_eq!(
+        order(&mut state, "s1", HOST, AdminState::Weight(None)),
+        Changed(true)
+    );
+    assert_eq!(state.share(SMTP), [(S1, 2), (S2, 1)]);
+    order(&mut state, "s1", HOST, drain);
+    order(&mut state, "s1", "imap", AdminState::Enable);
+    order(&mut state, "s1", "smtp", AdminState::Disable);
+    order(&mut state, "s1", HOST, drain);
+    let modes = ["imap", "smtp"].map(|it| state.health().admin_state("s1", it).0);
+    assert_eq!(modes, [Mode::Draining { sticky: true }, Mode::Disabled]);
+}
+
+#[test]
 fn the_admin_state_of_a_service_overrides_that_of_its_server() {
     let mut state = example();
     let drain = AdminState::Drain { sticky: true };
