@@ -13,6 +13,10 @@ use crate::output::{self, count, printable, some_of};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A connection that its client has closed counts as in use until it has been silent for this long.
+/// The server may still be sending, and the client then acknowledges that.
+const HALF_CLOSED_IDLE_MS: u64 = 2000;
+
 /// The maximum number of servers listed in a message while waiting.
 const NAMES_MAX: usize = 8;
 
@@ -94,7 +98,11 @@ async fn wait(
         let why = match status::fetch(global).await {
             Ok(status) => match remaining(&status, servers, service, idle_after)? {
                 Some(why) => why,
-                None => return Ok(()),
+                None => match check_idle(global, &status, servers, service).await {
+                    Ok(Some(why)) => why,
+                    Ok(None) => return Ok(()),
+                    Err(error) => error.to_string(),
+                },
             },
             Err(error) => error.to_string(),
         };
@@ -108,6 +116,58 @@ async fn wait(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Looks at the connections that do not count as live. Returns the reason to keep waiting if one is
+/// half-closed and still in use. Otherwise names the servers that may have silent ones.
+async fn check_idle(
+    global: &Global,
+    status: &v1::GetStatusResponse,
+    servers: &[String],
+    service: Option<&str>,
+) -> Result<Option<String>, CliError> {
+    let has_idle = |it: &v1::ServerStatus| it.services.iter().any(|it| it.idle_connections > 0);
+    let mut notes = Vec::new();
+    for server in servers
+        .iter()
+        .filter(|it| status.server(it).is_some_and(has_idle))
+    {
+        let counts = client::read(global, async |mut admin| {
+            let request = v1::ListConnectionsRequest {
+                server: server.clone(),
+                service: service.unwrap_or_default().to_owned(),
+                states: ["closing", "idle", "inherited"].map(str::to_owned).into(),
+                ..Default::default()
+            };
+            let mut pages = admin.list_connections(request).await?.into_inner();
+            let (mut in_use, mut silent) = (0, 0);
+            while let Some(page) = pages.message().await? {
+                for connection in page.connections {
+                    match connection.state.as_str() {
+                        "closing" => in_use += u64::from(connection.idle_ms < HALF_CLOSED_IDLE_MS),
+                        _ => silent += 1,
+                    }
+                }
+            }
+            Ok((in_use, silent))
+        });
+        let (in_use, silent) = counts.await?;
+        if in_use > 0 {
+            let connections = count(in_use, "closing connection");
+            return Ok(Some(format!(
+                "{server} has {connections} with recent packets"
+            )));
+        }
+        notes.extend((silent > 0).then_some((printable(server), silent)));
+    }
+    for (server, silent) in notes {
+        output::log(format_args!(
+            "note: {} may still be open: see `atmctl connections --server {server} --state \
+             idle,inherited`",
+            count(silent, "silent connection"),
+        ));
+    }
+    Ok(None)
 }
 
 /// Returns the reason to keep waiting, or `None` if there is none. A connection counts as live

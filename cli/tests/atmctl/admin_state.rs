@@ -203,13 +203,31 @@ fn the_first_call_names_the_servers_that_follow() {
 #[test]
 fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
     // Closed connections and UDP exchanges are idle, and delay nothing even just after a failover.
-    for (mode, connections, inherited, code, message) in [
-        ("draining", 0, Some(0), 0, ""),
-        ("draining", 1, Some(0), 1, "serv1 has 1 connection;"),
-        ("draining", 0, Some(1), 1, "before the last failover"),
-        ("draining", 0, None, 1, "no ATM is active"),
-        ("enabled", 0, Some(0), 1, "is enabled"),
+    let (closed, download, silent) = (("closing", 9000), ("closing", 500), ("idle", 9000));
+    for (mode, connections, inherited, (state, idle_ms), code, message) in [
+        ("draining", 0, Some(0), closed, 0, ""),
+        ("draining", 0, Some(0), silent, 0, "1 silent connection may"),
+        ("draining", 0, Some(0), download, 1, "with recent packets"),
+        ("draining", 1, Some(0), closed, 1, "serv1 has 1 connection;"),
+        (
+            "draining",
+            0,
+            Some(1),
+            closed,
+            1,
+            "before the last failover",
+        ),
+        ("draining", 0, None, closed, 1, "no ATM is active"),
+        ("enabled", 0, Some(0), closed, 1, "is enabled"),
     ] {
+        let page = v1::ListConnectionsResponse {
+            connections: vec![v1::Connection {
+                state: state.into(),
+                idle_ms,
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
         let service = v1::ServerServiceStatus {
             mode: mode.into(),
             weight: 1,
@@ -230,6 +248,7 @@ fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
         };
         let double = Double::start(Script {
             status,
+            connections: vec![page],
             server_state: v1::SetServerStateResponse {
                 server: "serv1".into(),
                 ..Default::default()
