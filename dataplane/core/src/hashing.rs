@@ -3,10 +3,11 @@
 //!
 //! A sender that can predict a table's hash function can choose keys that collide, and so make
 //! every lookup slow (P9). A table whose keys come from packets therefore uses the [`HashSeed`], or
-//! is a B-tree. No decision may depend on the seed, so that replays and simulations are repeatable.
+//! is a B-tree. No decision but the check of a challenge may depend on the seed, so that replays and
+//! simulations are repeatable.
 
 use std::fmt;
-use std::hash::{Hash, Hasher};
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use foldhash::SharedSeed;
 use foldhash::quality::FoldHasher;
@@ -41,6 +42,15 @@ impl HashSeed {
         let mut hasher = FoldHasher::with_seed(self.initial, &self.shared);
         key.hash(&mut hasher);
         hasher.finish()
+    }
+
+    /// Returns a number that may be sent to the network. This uses SipHash, because foldhash's
+    /// results could reveal the seed.
+    #[expect(clippy::cast_possible_truncation, reason = "any 32 bits will do")]
+    pub(crate) fn sign(&self, key: &impl Hash) -> u32 {
+        let mut hasher = DefaultHasher::new();
+        (self.initial, key).hash(&mut hasher);
+        hasher.finish() as u32
     }
 }
 

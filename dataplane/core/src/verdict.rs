@@ -23,6 +23,9 @@ pub enum Verdict {
     TimeExceeded,
     /// The connection's server is down, so the ATM sent the client a TCP reset (`on-down=reset`).
     Reset,
+    /// A SYN reuses the ports of a connection that may still be alive, so the ATM replied with a
+    /// challenge ACK. The client's answer has this verdict, too (ADR-0016).
+    Challenge,
     /// This ATM is a backup, and passed the frame to the active ATM.
     Relayed,
     /// The packet belongs to a probe that an ATM has sent to a VIP (ADR-0046).
@@ -135,6 +138,7 @@ impl Verdict {
             }
             Self::Relayed => "this ATM is a backup, and passed it to the active ATM",
             Self::Probe => "part of an ATM's probe of the VIP, which has no connection entry",
+            Self::Challenge => "part of asking a client whether its earlier connection has ended",
             Self::Reset => "its server is down, and the client was told to reconnect",
             Self::TimeExceeded => "its TTL ran out here, and the sender was told",
             Self::Host => {
@@ -253,6 +257,7 @@ verdicts! {
     FragmentationNeeded "fragmentation-needed"
     TimeExceeded "time-exceeded"
     Reset "reset"
+    Challenge "challenge"
     Relayed "relayed"
     Probe "probe"
     Host "host";

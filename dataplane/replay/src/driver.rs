@@ -244,6 +244,7 @@ impl Replay {
             | Verdict::FragmentationNeeded
             | Verdict::TimeExceeded
             | Verdict::Reset
+            | Verdict::Challenge
             | Verdict::Relayed
             | Verdict::Probe
             | Verdict::Host
@@ -357,6 +358,7 @@ impl Replay {
             | Verdict::FragmentationNeeded
             | Verdict::TimeExceeded
             | Verdict::Reset
+            | Verdict::Challenge
             | Verdict::Relayed
             | Verdict::Probe
             | Verdict::Host

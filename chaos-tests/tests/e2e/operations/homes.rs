@@ -1,13 +1,20 @@
 //! The operator's view of homes (ADR-0032): `status`, drains, and the plans of servers.
 
-use chaos_tests::cluster::{Cluster, Status, only_lines, steady_configuration, with_scheduler};
-use chaos_tests::lab::Lab;
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Write};
+use std::thread::sleep;
+use std::time::Duration;
+
+use chaos_tests::cluster::{
+    Cluster, OPEN_MAX, Status, only_lines, steady_configuration, with_scheduler,
+};
+use chaos_tests::lab::{LINES_PORT, Lab};
 use chaos_tests::nemesis::Fault;
 use conf::Scheduler;
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::{HomesStatus, SetServerStateResponse};
 
-use crate::common::{assert_survived, require_lab, retry, wait_for_status};
+use crate::common::{assert_survived, exec, require_lab, retry, wait_for_status};
 
 /// Returns a configuration whose only service always schedules by hash.
 fn configuration() -> String {
@@ -87,4 +94,36 @@ fn after_a_switchover_homes_settle_at_once() {
     assert!(!drain(&cluster, "serv2").orphans);
     until(&cluster, "settled homes", is_settled);
     assert_survived(&cluster, lines);
+}
+
+/// The successor cannot know that the earlier connections on these ports have closed.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_client_that_reuses_its_ports_leaves_a_server_that_is_drained_after_a_switchover() {
+    require_lab!();
+    let text = with_scheduler(&configuration(), Scheduler::Wrr).unwrap();
+    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
+    until(&cluster, "OK", is_ok);
+    let ports = "net.ipv4.ip_local_port_range=40000 40011";
+    exec(
+        &cluster,
+        "client",
+        &["sysctl", ports, "net.ipv4.tcp_max_tw_buckets=0"],
+    );
+    let greetings = || {
+        BTreeSet::from_iter((0..36).map(|_| {
+            let mut stream = cluster
+                .connect(cluster.target(), LINES_PORT, OPEN_MAX)
+                .unwrap();
+            writeln!(stream, "HELLO a 1000").unwrap();
+            BufReader::new(stream).lines().next().unwrap().unwrap()
+        }))
+    };
+    assert!(greetings().contains("WELCOME serv1"));
+    let (active, _) = cluster.active().unwrap();
+    cluster.switchover(&cluster.others(&active)[0]).unwrap();
+    drain(&cluster, "serv1");
+    // Until then, a SYN may be a retransmission of one that the predecessor has forwarded.
+    sleep(Duration::from_secs(8));
+    assert!(!greetings().contains("WELCOME serv1"));
 }

@@ -41,6 +41,8 @@ pub(crate) enum Decision {
     Request(Option<u32>, Intent),
     /// Queue the packet behind the held packets of this pending connection.
     Hold(u32),
+    /// Reply to a SYN with an ACK that has this number. `None` consumes the client's answer.
+    Challenge(Option<u32>),
     /// Forward a remote host's reply on this outbound connection.
     OutboundReply(u32),
 }

@@ -5,11 +5,12 @@ use model::Instant;
 use model::ids::ServerId;
 use model::planted::{self, Bug};
 
+use super::Decision;
 use crate::conntrack::{Connection, Connections, Flow, SegmentKind};
 use crate::pipeline::track::Context;
 use crate::table::services::{CompiledService, ServiceTable};
 use crate::transport::Segment;
-use crate::{DropReason, nat};
+use crate::{DropReason, FlowKey, nat};
 
 /// Returns a sticky client's server if it is healthy, and otherwise the scheduler's choice.
 pub(super) fn pick_server(
@@ -72,8 +73,35 @@ pub(super) fn reuses_server(
     service.serves(server) && (!is_over || (service.takes(server) && !has_moved))
 }
 
+/// Challenges a SYN whose connection should be scheduled, unless the entry's connection is still
+/// alive (ADR-0016). Also takes the client's answer. Returns `None` for all other segments.
+#[cold]
+pub(super) fn challenge(
+    cx: &mut Context<'_>,
+    id: u32,
+    segment: &Segment,
+    now: Instant,
+    last_use: impl Fn(&FlowKey) -> Option<Instant>,
+) -> Option<Decision> {
+    let connections = &mut cx.flows.connections;
+    if segment.resets() {
+        let is_answer = connections.accept_answer(id, segment.sequence, now);
+        return is_answer.then_some(Decision::Challenge(None));
+    }
+    let (flow, binding) = connections[id].owner();
+    let service = cx.routing.table.service_of(flow.service()).ok()?;
+    let would_move = !service.takes(binding.server) || now < service.reschedules_until;
+    if !would_move || !service.serves(binding.server) {
+        return None;
+    }
+    connections.sync_last_use(id, now, last_use);
+    let is_doubtful = connections.is_doubtful(id, segment.sequence, now);
+    is_doubtful.then(|| Decision::Challenge(Some(connections.challenge(id, segment.sequence, now))))
+}
+
 /// Returns whether a segment opens a new connection on the ports of a closed one, soon after a
-/// change of the servers or their weights. Call this before checking its sequence number.
+/// change of the servers or their weights, or after a challenge. Call this before checking its
+/// sequence number.
 #[inline]
 pub(super) fn follows_change(
     entry: &Connection,
@@ -82,8 +110,9 @@ pub(super) fn follows_change(
     now: Instant,
 ) -> bool {
     segment.kind == SegmentKind::Syn
-        && now < service.reschedules_until
-        && entry.is_reused_after_pause(segment.sequence, now)
+        && (entry.may_move_after_challenge(now)
+            || (now < service.reschedules_until
+                && entry.is_reused_after_pause(segment.sequence, now)))
 }
 
 /// Returns whether a datagram that matches an existing flow should go to the same server. After a

@@ -355,7 +355,12 @@ impl Connection {
 
     /// Returns whether the connection's segments may bypass user space.
     pub(crate) fn may_offload(&self) -> bool {
-        self.trust != Trust::Tentative
+        matches!(self.trust, Trust::None | Trust::Full)
+    }
+
+    /// Returns whether the client has just confirmed that the connection has ended.
+    pub(crate) fn is_refuted(&self) -> bool {
+        self.trust == Trust::Refuted
     }
 
     /// Returns the connection's expiry queue, or `None` if it uses the timer wheel.

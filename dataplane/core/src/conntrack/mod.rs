@@ -109,6 +109,8 @@ pub(crate) struct Connections {
     remote: usize,
     pub(crate) owners: ExpiryOwners,
     scan: TableScan,
+    /// The secret behind the numbers in challenges.
+    seed: HashSeed,
 }
 
 impl Connections {
@@ -132,6 +134,7 @@ impl Connections {
             remote: 0,
             owners: ExpiryOwners::default(),
             scan: TableScan::OVER,
+            seed: seed.clone(),
         }
     }
 

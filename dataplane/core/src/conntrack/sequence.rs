@@ -4,12 +4,18 @@
 //! The ATM sees neither the server's window nor the packets that take the fast path. It has only
 //! the sequence number of the SYN, so it trusts a FIN or an RST within [`WINDOW`] of that number.
 //! The number is discarded after the first miss, so an attacker has a single guess.
+//!
+//! Without a number, only the client can say whether a SYN replaces an earlier connection. The ATM
+//! then challenges it, as a server would (RFC 9293 §3.5.1).
+
+use std::time::Duration;
 
 use model::Instant;
 
-use super::Connections;
 use super::entries::TICK;
 use super::entry::{FlowState, SegmentKind};
+use super::{Connection, Connections};
+use crate::table::homes::REPEAT_WINDOW;
 
 /// The size of the sequence window. A blind guess hits it with a probability of 1 in 4,096. If a
 /// client sends more bytes than this, its FIN is not trusted, so its entry remains for
@@ -27,6 +33,31 @@ pub(super) enum Trust {
     Tentative,
     /// The number is from the SYN that opened the connection.
     Full,
+    /// The client has answered a challenge, and so has no connection on these ports. Its next SYN
+    /// opens one. In place of a number, the entry has the time of the answer in milliseconds.
+    Refuted,
+}
+
+/// Linux repeats a SYN at once after a challenge, but only if it has not retransmitted it before. A
+/// retransmission by timer comes a second or more after its predecessor (RFC 6298 §2.1).
+const PROMPT_MS: u32 = 300;
+
+/// The time after which a server has given up a handshake. Linux does so after 63 s.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(64);
+
+#[expect(clippy::cast_possible_truncation, reason = "only differences are used")]
+fn milliseconds(now: Instant) -> u32 {
+    now.saturating_since(Instant::BOOT).as_millis() as u32
+}
+
+impl Connection {
+    /// Returns whether a SYN after a challenge may go to another server. It may not if the old
+    /// server could still have its handshake, because the two SYN-ACKs would race (P2).
+    pub(crate) fn may_move_after_challenge(&self, now: Instant) -> bool {
+        self.is_refuted()
+            && (milliseconds(now).wrapping_sub(self.sequence) < PROMPT_MS
+                || now >= self.seen + HANDSHAKE_MAX)
+    }
 }
 
 impl Connections {
@@ -34,6 +65,37 @@ impl Connections {
     pub(crate) fn set_initial_sequence(&mut self, id: u32, sequence: u32) {
         let entry = &mut self.entries[id];
         (entry.sequence, entry.trust) = (sequence, Trust::Full);
+    }
+
+    /// Returns whether a SYN with this number leaves it open if the entry's connection has ended.
+    /// A retransmitted SYN does not, so that a client whose challenge is lost is still served.
+    pub(crate) fn is_doubtful(&self, id: u32, syn: u32, now: Instant) -> bool {
+        let entry = &self[id];
+        // Another ATM may have forwarded the first SYN, whose SYN-ACK can still arrive.
+        let is_foreign = matches!(entry.state, FlowState::Inherited | FlowState::Remote);
+        let is_repeated = (entry.trust != Trust::None && entry.sequence == syn)
+            || (is_foreign && now < entry.seen + REPEAT_WINDOW);
+        let may_live = entry.may_be_alive() || (entry.is_open() && !entry.is_half_open());
+        may_live && !is_repeated && !entry.is_refuted() && !entry.is_busy(now)
+    }
+
+    /// Notes a doubtful SYN, and returns the acknowledgement number for its challenge. A client
+    /// that is connecting replies to such a wrong number with an RST that has it as its sequence
+    /// number. A connected one does not, and a blind forger never learns it.
+    pub(crate) fn challenge(&mut self, id: u32, syn: u32, now: Instant) -> u32 {
+        self.update_trust(id, SegmentKind::Syn, syn, now);
+        self.seed.sign(&(self[id].flow, syn))
+    }
+
+    /// Returns true if an RST with this sequence number answers the entry's challenge.
+    pub(crate) fn accept_answer(&mut self, id: u32, sequence: u32, now: Instant) -> bool {
+        let entry = &mut self.entries[id];
+        let is_answer = entry.trust == Trust::Tentative
+            && sequence == self.seed.sign(&(entry.flow, entry.sequence));
+        if is_answer {
+            (entry.trust, entry.sequence) = (Trust::Refuted, milliseconds(now));
+        }
+        is_answer
     }
 
     /// Checks a sequence number sent by the connection's initiator. Call this before
@@ -65,6 +127,10 @@ impl Connections {
             }
         }
         match kind {
+            SegmentKind::Syn if entry.is_refuted() => {
+                (entry.sequence, entry.trust) = (sequence, Trust::Full);
+            }
+            _ if entry.is_refuted() => entry.trust = Trust::None,
             // The previous connection on these ports closed with a valid sequence number.
             SegmentKind::Syn if entry.is_over() && entry.trust != Trust::None => {
                 entry.sequence = sequence;

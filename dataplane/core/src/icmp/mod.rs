@@ -76,6 +76,25 @@ impl IcmpResponder {
         Ok(Verdict::Reset)
     }
 
+    /// Asks the sender of a SYN whether it still has an earlier connection on these ports. The
+    /// reply needs no rate limit: it is no larger than the SYN, and replaces the server's.
+    #[cold]
+    pub(crate) fn challenge<S: Sink>(
+        &mut self,
+        routing: &mut Routing,
+        packet: &Ip<&mut [u8]>,
+        number: u32,
+        frame: FrameInfo,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Verdict, DropReason> {
+        let hop = routing.reply_hop(packet.source(), frame, now);
+        let hop = hop.ok_or(DropReason::NoNeighbour)?;
+        reset::challenge(packet, number, hop, &mut self.identification, permit)
+            .map_err(DropReason::Malformed)?;
+        Ok(Verdict::Challenge)
+    }
+
     /// Rejects a packet as a host would, with an RST (RFC 9293 §3.10.7.1) or with port unreachable
     /// (RFC 1122 §4.1.3.1). Returns whether a reply was sent.
     pub(crate) fn refuse<B: Deref<Target = [u8]>, S: Sink>(

@@ -1,4 +1,4 @@
-//! Builds the TCP resets that are sent to clients from a VIP (RFC 9293 §3.10.7.1).
+//! Builds the TCP resets (RFC 9293 §3.10.7.1) and challenges that are sent to clients from a VIP.
 //!
 //! The ATM does not track sequence numbers. The reset takes them from the segment that triggers it,
 //! so they are exactly what the client expects (RFC 5961 §3.2).
@@ -23,6 +23,41 @@ pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
     permit: &mut TxPermit<'_, S>,
 ) -> Result<(), Malformed> {
     let segment = Tcp::parse(packet.payload())?;
+    let counts = |flag: u8| u32::from(segment.flags & flag != 0);
+    let data = u32::try_from(packet.payload().len() - segment.header_len).unwrap_or(0);
+    let after = segment
+        .sequence
+        .wrapping_add(data)
+        .wrapping_add(counts(tcp::SYN) + counts(tcp::FIN));
+    let header = if segment.flags & tcp::ACK != 0 {
+        reply_header(&segment, segment.acknowledgement, 0, tcp::RST)
+    } else {
+        reply_header(&segment, 0, after, tcp::RST | tcp::ACK)
+    };
+    send(packet, header, hop, identification, permit);
+    Ok(())
+}
+
+/// Replies to a SYN with a bare ACK of `number`.
+pub(crate) fn challenge<B: Deref<Target = [u8]>, S: Sink>(
+    packet: &Ip<B>,
+    number: u32,
+    hop: L2Hop,
+    identification: &mut u32,
+    permit: &mut TxPermit<'_, S>,
+) -> Result<(), Malformed> {
+    let header = reply_header(&Tcp::parse(packet.payload())?, 0, number, tcp::ACK);
+    send(packet, header, hop, identification, permit);
+    Ok(())
+}
+
+fn send<B: Deref<Target = [u8]>, S: Sink>(
+    packet: &Ip<B>,
+    mut header: [u8; tcp::MIN_HEADER_LEN],
+    hop: L2Hop,
+    identification: &mut u32,
+    permit: &mut TxPermit<'_, S>,
+) {
     let fields = ReplyHeader {
         source: packet.destination(),
         protocol: ipv4::TCP,
@@ -32,30 +67,22 @@ pub(crate) fn reset<B: Deref<Target = [u8]>, S: Sink>(
         dont_fragment: true,
     };
     let mut head = ReplyHead::back(packet, fields, hop, identification);
-    let mut header = reset_header(&segment, packet.payload());
     // The pseudo-header has the same sum in both directions (RFC 9293 §3.1).
     let len = u16::try_from(tcp::MIN_HEADER_LEN).unwrap_or(u16::MAX);
     let checksum = packet.pseudo_header(len).bytes(&header).finish();
     header[tcp::CHECKSUM_AT..tcp::CHECKSUM_AT + 2].copy_from_slice(&checksum.to_be_bytes());
     head.push(&header);
     permit.transmit(hop.iface, head.bytes(), &[]);
-    Ok(())
 }
 
-/// Returns the TCP header of the reset for `segment`, without its checksum.
-fn reset_header(segment: &Tcp, bytes: &[u8]) -> [u8; tcp::MIN_HEADER_LEN] {
+/// Returns the TCP header of a reply to `segment`, without its checksum.
+fn reply_header(
+    segment: &Tcp,
+    sequence: u32,
+    acknowledgement: u32,
+    flags: u8,
+) -> [u8; tcp::MIN_HEADER_LEN] {
     const ACKNOWLEDGEMENT_AT: usize = 8;
-    let counts = |flag: u8| u32::from(segment.flags & flag != 0);
-    let data = u32::try_from(bytes.len() - segment.header_len).unwrap_or(0);
-    let after = segment
-        .sequence
-        .wrapping_add(data)
-        .wrapping_add(counts(tcp::SYN) + counts(tcp::FIN));
-    let (sequence, acknowledgement, flags) = if segment.flags & tcp::ACK != 0 {
-        (segment.acknowledgement, 0, tcp::RST)
-    } else {
-        (0, after, tcp::RST | tcp::ACK)
-    };
     let mut header = [0; tcp::MIN_HEADER_LEN];
     header[0..2].copy_from_slice(&segment.destination_port.to_be_bytes());
     header[2..4].copy_from_slice(&segment.source_port.to_be_bytes());

@@ -91,6 +91,12 @@ impl Pipeline {
                 return Ok(Verdict::Held);
             }
             &Decision::Hold(id) => return self.hold(id, frame, packet),
+            Decision::Challenge(None) => return Ok(Verdict::Challenge),
+            &Decision::Challenge(Some(number)) => {
+                return self
+                    .icmp
+                    .challenge(&mut self.routing, packet, number, frame, now, permit);
+            }
             &Decision::OutboundReply(id) => {
                 return self.forward_outbound_reply(id, frame, packet, segment, now, permit);
             }

@@ -27,7 +27,7 @@ const TURN_BURST: u32 = 300;
 /// The time that an unknown handshake or UDP flow has to send its next packet, before its old home
 /// stops overruling a change of the servers. It covers three retransmissions of a SYN, after 1, 3
 /// and 7 s (RFC 6298 §2.1, §5.5).
-const REPEAT_WINDOW: Duration = Duration::from_secs(8);
+pub(crate) const REPEAT_WINDOW: Duration = Duration::from_secs(8);
 
 /// The minimum time between two reports of untracked ECMP connections.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

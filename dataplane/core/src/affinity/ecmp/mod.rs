@@ -95,6 +95,11 @@ impl Ecmp {
             }
             if cx.remove_reused_home(id, segment) {
                 found = None;
+            } else if matches!(segment.kind, SegmentKind::Syn | SegmentKind::Reset)
+                && let Some(decision) =
+                    schedule::challenge(cx, id, segment, now, |key| permit.last_use(key))
+            {
+                return Ok(decision);
             } else if segment.kind == SegmentKind::Syn {
                 cx.flows
                     .connections

@@ -18,7 +18,7 @@ use model::ids::ServerId;
 use model::planted::{self, Bug};
 
 use super::{Decision, Target, schedule};
-use crate::conntrack::{Flow, SyncState};
+use crate::conntrack::{Flow, SegmentKind, SyncState};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::limiter::Limiter;
@@ -98,6 +98,13 @@ impl Exclusive {
         };
         if cx.remove_reused_home(id, segment) {
             return self.decide_new(cx, flow, segment, frame, now, permit);
+        }
+        if matches!(segment.kind, SegmentKind::Syn | SegmentKind::Reset)
+            && !cx.routing.table.is_outbound(flow)
+            && let Some(decision) =
+                schedule::challenge(cx, id, segment, now, |key| permit.last_use(key))
+        {
+            return Ok(decision);
         }
         let service = cx.routing.table.service_of(flow.service())?;
         let home = planted::is(Bug::HomeBeforeEntry).then(|| service.homes.current(flow));

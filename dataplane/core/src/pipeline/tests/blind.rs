@@ -238,7 +238,45 @@ fn a_real_close_frees_the_entry() {
     assert!(!target.outlasts_a_flood(), "the server's RST");
 }
 
-/// A proxy reuses its ports all the time, so its entries never become idle.
+#[test]
+fn a_client_that_answers_the_challenge_leaves_a_drained_server_at_once() {
+    for (what, error, pause, server) in [
+        ("Linux", 0, 0, 1),
+        ("a guess", 1, 0, 0),
+        ("a handshake that the server may still have", 0, 1, 0),
+        ("one that it has given up", 0, 60, 1),
+    ] {
+        let mut target = Target::open(QUORUM);
+        target.send(ACK, INITIAL + 1, b"");
+        target.fail_over();
+        target.install(true);
+        target.sleep(Duration::from_secs(8));
+        let syn = numbered(tcp(1, QUORUM, SYN, b""), 4, 1 << 24);
+        target.rig.sent();
+        assert_eq!(target.rig.packet(&syn), Verdict::Challenge);
+        let [challenge] = target.rig.sent().try_into().unwrap();
+        let header = dataplane_wire::tcp::Tcp::parse(&challenge[34..]).unwrap();
+        assert_eq!(header.flags, ACK);
+        target.send(RST, header.acknowledgement ^ error, b"");
+        target.sleep(Duration::from_secs(pause));
+        target.send(SYN, 1 << 24, b"");
+        assert_eq!(target.server(), Some(ServerId(server)), "{what}");
+    }
+}
+
+#[test]
+fn a_syn_that_may_be_a_retransmission_from_before_the_failover_is_not_challenged() {
+    let mut target = Target::open(QUORUM);
+    target.fail_over();
+    target.install(true);
+    target.sleep(Duration::from_secs(7));
+    let syn = target.segment(SYN, INITIAL, b"");
+    assert_eq!(target.rig.packet(&syn), Verdict::Transmit);
+    assert_eq!(target.server(), Some(ServerId(0)));
+}
+
+/// A proxy reuses its ports all the time, so its entries never become idle. Its firewall drops the
+/// challenges, so it retransmits each SYN.
 #[test]
 fn a_reused_port_leaves_a_drained_server_after_a_failover() {
     let mut target = Target::open(QUORUM);
@@ -246,6 +284,7 @@ fn a_reused_port_leaves_a_drained_server_after_a_failover() {
     target.install(true);
     let mut servers = Vec::new();
     for initial in (1..=6).map(|connection| connection << 24) {
+        target.send(SYN, initial, b"");
         target.send(SYN, initial, b"");
         servers.push(target.server().unwrap().0);
         target.send(ACK, initial + 1, b"");

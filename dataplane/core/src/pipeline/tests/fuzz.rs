@@ -307,7 +307,7 @@ fn receive(rig: &mut Rig, input: &Input, state: &mut RunState) -> (usize, bool) 
         Verdict::Drop(DropReason::NoService | DropReason::NoServer | DropReason::NoConnection) => {
             return (1, true);
         }
-        Verdict::Probe => return (1, true),
+        Verdict::Probe | Verdict::Challenge => return (1, true),
         // With no other ATM, nothing can be relayed.
         Verdict::Relayed | Verdict::Host | Verdict::Drop(_) => (0, true),
     };

@@ -342,6 +342,7 @@ fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
                 | Verdict::FragmentationNeeded
                 | Verdict::TimeExceeded
                 | Verdict::Reset
+                | Verdict::Challenge
                 | Verdict::Relayed
                 | Verdict::Probe
                 | Verdict::Host => None,

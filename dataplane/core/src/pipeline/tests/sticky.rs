@@ -12,6 +12,9 @@ use crate::testing::FIN;
 const OTHER_CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
 const FAR_CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 
+/// The rig's table is a change of the servers. After this time, a reused port keeps its server.
+const AFTER_CHANGE_SECONDS: u64 = 1200;
+
 const CONFIG: &str = "\
 Services
   Service web tcp:25 none sticky persist=60 mask=24
@@ -338,8 +341,7 @@ fn committed_clients_are_kept_whatever_the_limit() {
 /// connection from port 1.
 fn expired_with_a_closed_connection() -> (Rig, ServerId) {
     let mut rig = rig();
-    // The rig's table is a change of the servers, after which reused ports are scheduled anew.
-    pass(&mut rig, 1200);
+    pass(&mut rig, AFTER_CHANGE_SECONDS);
     let server = open(&mut rig, CLIENT, 1);
     let fin = tcp(1, QUORUM, FIN | ACK, b"");
     assert_eq!(rig.packet(&fin), Verdict::Transmit);
@@ -406,6 +408,7 @@ fn a_syn_flood_leaves_room_for_sticky_clients() {
 #[test]
 fn a_client_sticks_again_from_the_port_of_a_large_upload() {
     let mut rig = rig();
+    pass(&mut rig, AFTER_CHANGE_SECONDS);
     let server = open(&mut rig, CLIENT, 1);
     let fin = blind::numbered(tcp(1, QUORUM, FIN | ACK, b""), 4, 1 << 30);
     assert_eq!(rig.packet(&fin), Verdict::Transmit);

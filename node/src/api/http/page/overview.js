@@ -245,7 +245,7 @@ function byteSeries() {
 
 // The verdicts of frames that were served. All others are reasons for dropping one.
 const FORWARDED = ["transmit", "deliver", "relayed", "held-released"];
-const REPLIED = ["replied", "reset", "fragmentation-needed", "time-exceeded"];
+const REPLIED = ["replied", "reset", "challenge", "fragmentation-needed", "time-exceeded"];
 // These frames are also counted under another verdict, or belong to the host.
 const NOT_PLOTTED = ["offloaded", "bypassed", "held", "host", "probe"];
 
