@@ -22,6 +22,9 @@ const SERVER_INTERVAL: Duration = Duration::from_secs(1);
 const SAMPLE_TIME: Duration = Duration::from_secs(5);
 const SAMPLE_SEGMENTS: u8 = 24;
 
+/// No segment on an Ethernet without jumbo frames carries this many bytes.
+const SEGMENT_BYTES: u32 = 1500;
+
 /// A connection has stalled after this many retransmission timeouts without new data.
 const TIMEOUTS_MIN: u8 = 3;
 
@@ -135,6 +138,9 @@ impl Transfers {
         if bytes == 0 {
             return true;
         }
+        // A frame with offloads stands for many segments.
+        let further = u8::try_from(bytes / SEGMENT_BYTES).unwrap_or(u8::MAX);
+        sample.segments_left = sample.segments_left.saturating_sub(further);
         let is_large = bytes >= LARGE_BYTES;
         sample.has_large |= is_large;
         match sample.sent {
