@@ -91,8 +91,8 @@ impl Timing {
         };
         openraft::Config {
             cluster_name: "atm".into(),
-            // The lease lasts 0.9 x MaxLostHeartbeats x HeartBeatDelay. At this shorter interval, it
-            // outlasts one lost heartbeat fewer than MaxLostHeartbeats.
+            // The lease lasts 0.9 x MaxLostHeartbeats x HeartBeatDelay. At this shorter interval,
+            // it outlasts one lost heartbeat fewer than MaxLostHeartbeats.
             heartbeat_interval: millis(self.heartbeat * 5 / 6),
             election_timeout_min: millis(self.election_min),
             election_timeout_max: millis(self.election_max),

@@ -3,8 +3,8 @@
 //!
 //! A sender that can predict a table's hash function can choose keys that collide, and so make
 //! every lookup slow (P9). A table whose keys come from packets therefore uses the [`HashSeed`], or
-//! is a B-tree. No decision but the check of a challenge may depend on the seed, so that replays and
-//! simulations are repeatable.
+//! is a B-tree. No decision but the check of a challenge may depend on the seed, so that replays
+//! and simulations are repeatable.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
