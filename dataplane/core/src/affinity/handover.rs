@@ -27,11 +27,13 @@ pub(crate) struct Accounts {
 struct Account {
     /// The open and half-open connections without a record. More than a batch are not collected.
     records: Vec<(ConnectionKey, Binding)>,
+    half_open: usize,
     has_finished: bool,
 }
 
 impl Accounts {
-    /// Adds the accounts of `services`, except those that may have connections without an entry.
+    /// Adds the accounts of `services`, except those that are flooded, or may have connections
+    /// without an entry.
     pub(crate) fn add<'a>(
         &mut self,
         services: impl Iterator<Item = &'a CompiledService>,
@@ -52,12 +54,14 @@ impl Accounts {
                 continue;
             };
             left -= 1;
+            account.half_open += usize::from(entry.is_half_open());
             if !unrecorded.is_unfinished(id, entry) {
                 account.has_finished = true;
             } else if account.records.len() <= BATCH_CHANGES_MAX {
                 account.records.push((entry.flow.key(), entry.binding));
             }
         }
+        added.retain(|_, it| connections.may_hand_over(it.half_open));
         self.services.append(&mut added);
     }
 

@@ -141,6 +141,12 @@ impl Connections {
         self.own_len() * 4 < self.max * 3
     }
 
+    /// Returns whether a successor may get the records of this many half-open connections. It could
+    /// not evict them, so those of a SYN flood must not fill its table.
+    pub(crate) const fn may_hand_over(&self, half_open: usize) -> bool {
+        half_open * 64 <= self.max
+    }
+
     /// Adds a TCP connection whose SYN this ATM has not tracked. It is half-open if `syn` gives the
     /// SYN's sequence number, and otherwise established.
     pub(crate) fn adopt_at_home(

@@ -38,7 +38,7 @@ fn only_finished_connections_are_left_without_a_record() {
 fn a_service_whose_records_do_not_fit_into_one_entry_gets_orphans() {
     let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
     let mut table = table_with(Scheduler::Maglev, &homes(ALL, ALL, 1));
-    table.connections_max = 16 * BATCH_CHANGES_MAX;
+    table.connections_max = 128 * BATCH_CHANGES_MAX;
     rig.install(table);
     for port in (1..).take(BATCH_CHANGES_MAX) {
         rig.forward(&segment(port, SYN, 0));
