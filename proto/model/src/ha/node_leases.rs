@@ -260,6 +260,19 @@ impl LeaseTable {
         Ok(())
     }
 
+    /// Returns the addresses that the active ATM alone serves in its leader epoch. Its engine stays
+    /// in that epoch when the node leases end, and so still knows their connections.
+    fn kept_by_leader(&self) -> BTreeSet<IpAddr> {
+        let leader = self.leader_epoch.as_ref().filter(|it| !it.ended);
+        let Some(lease) = leader.and_then(|it| self.usable_lease(it.epoch).ok()) else {
+            return BTreeSet::new();
+        };
+        let kept = self
+            .ownerships()
+            .filter(|(_, it)| it.owner == Some(lease.epoch) && !it.is_ecmp && it.moving.is_none());
+        kept.map(|(address, _)| address).collect()
+    }
+
     /// Returns the slots of the open node leases.
     pub fn open_slots(&self) -> RefSet {
         let slots = self.node_leases().map(|lease| RefSet::only(lease.slot));
@@ -327,11 +340,19 @@ impl LeaseEditor<'_> {
     }
 
     fn end_leases(&mut self, above: Epoch) -> bool {
+        // After a fork, the ownerships of this state do not tell who has served.
+        let kept = match above {
+            Epoch(0) => self.leases.kept_by_leader(),
+            _ => BTreeSet::new(),
+        };
         self.leases.open.clear();
         self.leases.ownerships.clear();
         self.leases.last_epoch = self.leases.last_epoch.max(above);
         self.leases.take_epoch();
-        self.homes.add_orphans(|_, _| true);
+        let services = &self.catalog.services;
+        let is_kept = |id| services.get(&id).is_some_and(|it| kept.contains(&it.vip));
+        self.homes.advance_versions(is_kept);
+        self.homes.add_orphans(|id, _| !is_kept(id));
         true
     }
 }

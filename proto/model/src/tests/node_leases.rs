@@ -153,6 +153,42 @@ fn hand_over(epoch: Epoch, since: Epoch, server: ServerId) -> Control {
     }
 }
 
+/// Returns [`three_leases`] with servers that need no check, so that the services have homes.
+fn three_leases_with_homes() -> State {
+    let mut state = three_leases();
+    let text = conf::print(&state.current().unwrap().file);
+    let text = text
+        .replace("connect", "none")
+        .replace("tunnel", "tunnel noping");
+    let control = Control::apply_text(text, BTreeMap::new(), None, "root").unwrap();
+    apply(&mut state, control);
+    state
+}
+
+#[test]
+fn the_end_of_the_leases_leaves_orphans_unless_the_active_atm_goes_on_serving() {
+    type Prepare = fn(&mut State);
+    let cases: [(&str, Prepare, u64, bool); 5] = [
+        ("its own address", |_| (), 0, false),
+        ("the merge of a fork", |_| (), 9, true),
+        ("a move", |it| _ = move_vip(it, 1, false), 0, true),
+        ("ECMP", |it| _ = move_vip(it, 0, true), 0, true),
+        (
+            "a revoked lease",
+            |it| _ = change(it, LeaseChange::Revoke(LEASES[0])),
+            0,
+            true,
+        ),
+    ];
+    for (what, prepare, above, has_orphans) in cases {
+        let (mut state, above) = (three_leases_with_homes(), Epoch(above));
+        prepare(&mut state);
+        change(&mut state, LeaseChange::End { above });
+        let homes = state.homes(VirtualServiceId(1)).unwrap();
+        assert_eq!(homes.has_orphans, has_orphans, "{what}");
+    }
+}
+
 #[test]
 fn a_move_leaves_orphans_unless_the_last_owner_hands_its_connections_over() {
     let (owner, known, unknown) = (LEASES[0], ServerId(1), ServerId(9));
@@ -175,15 +211,7 @@ fn a_move_leaves_orphans_unless_the_last_owner_hands_its_connections_over() {
             true,
         ),
     ] {
-        let mut state = three_leases();
-        let text = conf::print(&state.current().unwrap().file);
-        let text = text
-            .replace("connect", "none")
-            .replace("tunnel", "tunnel noping");
-        apply(
-            &mut state,
-            Control::apply_text(text, BTreeMap::new(), None, "root").unwrap(),
-        );
+        let mut state = three_leases_with_homes();
         move_vip(&mut state, 1, false);
         assert!(state.leases().awaits_handover(owner));
         command.map(|it| apply(&mut state, it));
