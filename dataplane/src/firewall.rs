@@ -24,9 +24,13 @@ use model::server::ServicePorts;
 use crate::local::probe_path::PROBE_PORTS;
 
 /// The rules that accept frames for devices stacked on the interface, such as VLANs. VLAN 0 only
-/// carries a priority (IEEE 802.1Q).
+/// carries a priority (IEEE 802.1Q). They come after the match of the addresses, because each rule
+/// before it would cost every packet of the host's own programs some time.
 const OTHER_DEVICES: &str =
     "    meta pkttype other accept\n    vlan id != 0 accept\n    ether type 8021ad accept\n";
+
+/// The rule that accepts broadcast and multicast packets, which the engine does not translate.
+const NOT_UNICAST: &str = "    meta pkttype != host accept\n";
 
 /// The maximum number of tracked connections to NAT servers' own addresses, per interface and IP
 /// version. Connections beyond this limit get no replies.
@@ -85,7 +89,7 @@ impl FirewallSpec {
             for (protocol, ports) in [("tcp", &ports.tcp), ("udp", &ports.udp)] {
                 if !ports.is_empty() {
                     rules += &format!(
-                        "    {ip} daddr {address} {protocol} dport {{ {ports} }} counter drop\n"
+                        "    {ip} daddr {address} {protocol} dport {{ {ports} }} goto hide\n"
                     );
                 }
             }
@@ -93,7 +97,7 @@ impl FirewallSpec {
         let all: Vec<IpAddr> = self.floating.keys().copied().collect();
         // A backup's engine relays these packets, so its kernel must not also route them.
         if let Some(all) = addresses(ip, &all) {
-            rules += &format!("    {ip} daddr {all} fib daddr type != local counter drop\n");
+            rules += &format!("    {ip} daddr {all} fib daddr type != local goto hide\n");
         }
         rules
     }
@@ -101,41 +105,43 @@ impl FirewallSpec {
     /// Returns an nftables transaction that atomically replaces the [`firewall_table`] of an
     /// interface.
     pub fn ruleset(&self, interface: &str) -> String {
-        let mut rules = String::from(OTHER_DEVICES);
+        let mut rules = String::new();
         for ip in ["ip", "ip6"] {
             let Some(vips) = addresses(ip, &self.vips) else {
                 continue;
             };
             if let Some(balanced) = addresses(ip, &self.balanced_vips()) {
-                rules += &format!("    {ip} daddr {balanced} counter drop\n");
+                rules += &format!("    {ip} daddr {balanced} goto hide\n");
             }
             rules += &self.floating_rules(ip);
             if let Some(own) = addresses(ip, &self.own).filter(|_| self.probes) {
                 let (first, last) = (PROBE_PORTS.start(), PROBE_PORTS.end());
                 rules += &format!(
-                    "    {ip} saddr {vips} {ip} daddr {own} meta l4proto {{ tcp, udp }} th dport {first}-{last} counter drop\n"
+                    "    {ip} saddr {vips} {ip} daddr {own} meta l4proto {{ tcp, udp }} th dport {first}-{last} goto hide\n"
                 );
             }
         }
-        // The engine does not translate broadcast or multicast packets.
-        rules += "    meta pkttype != host accept\n";
+        if !self.outbound.is_empty() {
+            rules += NOT_UNICAST;
+        }
         for ip in ["ip", "ip6"] {
             if let Some(servers) = addresses(ip, &self.outbound) {
                 let own = self.own.iter().chain(self.floating.keys());
                 let elsewhere = addresses(ip, &own.copied().collect::<Vec<_>>())
                     .map_or(String::new(), |own| format!(" {ip} daddr != {own}"));
                 rules += &format!(
-                    "    {ip} saddr {servers}{elsewhere} meta l4proto {{ tcp, udp }} counter drop\n"
+                    "    {ip} saddr {servers}{elsewhere} meta l4proto {{ tcp, udp }} goto hide\n"
                 );
                 let icmp = if ip == "ip" { "icmp" } else { "icmpv6" };
                 rules += &format!(
-                    "    {ip} saddr {servers}{elsewhere} {icmp} type echo-request counter drop\n"
+                    "    {ip} saddr {servers}{elsewhere} {icmp} type echo-request goto hide\n"
                 );
             }
         }
         let table = firewall_table(interface);
         format!(
-            "table {table} {{}}\ndelete table {table}\ntable {table} {{\n  chain in {{\n    \
+            "table {table} {{}}\ndelete table {table}\ntable {table} {{\n  \
+             chain hide {{\n{OTHER_DEVICES}    counter drop\n  }}\n  chain in {{\n    \
              type filter hook ingress device \"{interface}\" priority -500; policy accept;\n{rules}  }}\n}}\n"
         )
     }
@@ -203,7 +209,7 @@ impl FirewallSpec {
         format!(
             "{deletion}table {table} {{\n{tracking}  chain in {{\n    \
              type filter hook ingress device \"{interface}\" priority -499; policy accept;\n\
-             {OTHER_DEVICES}    meta pkttype != host accept\n{replies}  }}\n  chain out {{\n    \
+             {replies}  }}\n  chain out {{\n    \
              type filter hook postrouting priority srcnat + 1; policy accept;\n    \
              oifname != \"{interface}\" accept\n{requests}  }}\n}}\n"
         )
@@ -236,7 +242,7 @@ fn direct_connections(ip: &str) -> String {
     add @{ip}_direct {{ {request} }}
   }}
   chain {ip}_reply {{
-    tcp flags & syn != 0 {reply} @{ip}_opening update @{ip}_direct {{ {reply} }} accept
+{OTHER_DEVICES}{NOT_UNICAST}    tcp flags & syn != 0 {reply} @{ip}_opening update @{ip}_direct {{ {reply} }} accept
     tcp flags & syn != 0 delete @{ip}_direct {{ {reply} }}
     tcp flags & syn != 0 counter drop
     {reply} @{ip}_direct accept
@@ -315,11 +321,11 @@ mod tests {
         }
     }
 
-    /// Returns the chain's rules without their counters and verdicts.
+    /// Returns the chain's rules without their verdicts.
     fn rules(spec: &FirewallSpec) -> Vec<String> {
         spec.ruleset("e0")
             .lines()
-            .filter_map(|line| line.trim().strip_suffix(" counter drop"))
+            .filter_map(|line| line.trim().strip_suffix(" goto hide"))
             .map(str::to_owned)
             .collect()
     }
@@ -335,7 +341,7 @@ mod tests {
         );
         assert!(text.contains("device \"e-0\""), "{text}");
         assert!(
-            text.contains("ip daddr { 10.0.0.1, 10.0.0.2 } counter drop"),
+            text.contains("ip daddr { 10.0.0.1, 10.0.0.2 } goto hide"),
             "{text}"
         );
         assert_eq!(rules(&FirewallSpec::default()), [""; 0]);
