@@ -80,6 +80,11 @@ pub mod peer {
                 self.virtual_hosts.is_empty()
             }
 
+            /// Returns true if the check is down, and has no weight that makes it a mere preference.
+            pub fn is_fault(&self) -> bool {
+                self.is_down() && self.weight == 0
+            }
+
             /// Returns true if the check has failed `fall` times, and has not recovered since.
             pub fn is_down(&self) -> bool {
                 self.up == Some(false)

@@ -101,6 +101,11 @@ impl crate::admin::v1::TrackedCheckStatus {
     pub fn is_down(&self) -> bool {
         self.state == "down"
     }
+
+    /// Returns true if the check is down, and has no weight that makes it a mere preference.
+    pub fn is_fault(&self) -> bool {
+        self.is_down() && self.weight == 0
+    }
 }
 
 impl crate::admin::v1::BgpSessionStatus {

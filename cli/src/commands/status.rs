@@ -297,13 +297,17 @@ fn tracked(status: &v1::GetStatusResponse) -> Table<4> {
     for atm in &status.atms {
         for check in &atm.tracked {
             let tone = match check.state.as_str() {
-                "down" => Tone::Bad,
+                _ if check.is_fault() => Tone::Bad,
                 "up" if check.reason.is_empty() => Tone::Plain,
                 _ => Tone::Warning,
             };
+            let name = match check.weight {
+                0 => check.name.clone(),
+                weight => format!("{} weight={weight}", check.name),
+            };
             table.push([
                 (&atm.name).into(),
-                (&check.name).into(),
+                name.into(),
                 Cell::new(&check.state, tone),
                 output::or_dash(&check.reason).into(),
             ]);

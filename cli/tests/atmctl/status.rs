@@ -389,7 +389,7 @@ fn tracked_checks_are_listed_with_their_reason() {
         name: "process haproxy".into(),
         state: "down".into(),
         reason: "it is not running".into(),
-        drops_addresses: false,
+        ..Default::default()
     }];
     let output = atmctl_against(&double(status), &["status"]).done();
     let row = "process haproxy  down   it is not running\n";

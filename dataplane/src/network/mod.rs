@@ -251,7 +251,8 @@ pub fn source_towards(to: IpAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-fn links() -> io::Result<Vec<Link>> {
+/// Reads the current links from the kernel, in order of creation.
+pub fn links() -> io::Result<Vec<Link>> {
     let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
     dump(request, |links: &mut Vec<_>, message| {
         if let RouteNetlinkMessage::NewLink(message) = message {

@@ -118,7 +118,7 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
     for group in state.address_groups() {
         let failing = status.atms.iter().filter(|atm| {
             let mut checks = atm.tracked.iter();
-            checks.any(|check| check.is_down() && group.tracks.contains(&check.name))
+            checks.any(|check| check.is_fault() && group.tracks.contains(&check.name))
         });
         let failing_on: Vec<String> = failing.map(|atm| atm.name.clone()).collect();
         for address in &group.addresses {

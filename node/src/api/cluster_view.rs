@@ -261,6 +261,7 @@ fn tracked_check(check: proto::peer::v1::TrackedCheck) -> v1::TrackedCheckStatus
         state: state.to_owned(),
         reason: check.failure,
         drops_addresses: check.drops_addresses,
+        weight: check.weight,
     }
 }
 

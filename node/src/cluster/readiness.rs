@@ -127,7 +127,7 @@ impl Readiness {
     /// the new state also sees the new faults.
     pub(crate) fn set_tracked(&self, results: Vec<TrackedCheck>) {
         let of_pool = || results.iter().filter(|check| check.is_of_pool());
-        let down = of_pool().find(|check| check.is_down());
+        let down = of_pool().find(|check| check.is_fault());
         let down = down.map(|it| format!("the tracked check `{}` fails: {}", it.name, it.failure));
         let new = of_pool().find(|check| check.up.is_none());
         let new = new.map(|it| format!("the tracked check `{}` has not passed yet", it.name));

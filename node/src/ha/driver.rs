@@ -190,8 +190,9 @@ impl Driver {
         // the latest configuration yet.
         let describe = |fitness, theirs: &[v1::TrackedCheck], session: Option<&v1::BgpSession>| {
             let mut fitness = with_checks(fitness, theirs);
-            let mut of_pool = checks.iter().chain(theirs).filter(|it| it.is_of_pool());
-            if !of_pool.all(|it| fitness.check(&it.name).passes) {
+            let of_pool = checks.iter().chain(theirs).filter(|it| it.is_of_pool());
+            let mut required = of_pool.filter(|it| it.weight == 0);
+            if !required.all(|it| fitness.check(&it.name).passes) {
                 fitness.unproven.insert(Need::Tracked);
             }
             if bgp.is_some() && !session.is_some_and(v1::BgpSession::is_usable) {
@@ -259,6 +260,7 @@ fn with_checks(fitness: Fitness, checks: &[v1::TrackedCheck]) -> Fitness {
         is_down: check.is_down(),
         is_of_pool: check.is_of_pool(),
         drops_addresses: check.drops_addresses,
+        weight: check.weight,
     };
     let checks = checks.iter().map(|it| (it.name.clone(), convert(it)));
     Fitness {

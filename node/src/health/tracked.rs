@@ -18,7 +18,7 @@ use model::health::judge::Streak;
 use model::health::{EventKind, Events};
 use model::state::Ineligibility;
 use proto::peer::v1;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
 
@@ -190,6 +190,7 @@ impl Tracker {
             failure: check.failure.clone(),
             drops_addresses: check.track.drops_address,
             virtual_hosts: check.virtual_hosts.clone(),
+            weight: check.track.weight,
         });
         self.node.local.readiness.set_tracked(checks.collect());
     }
@@ -224,6 +225,17 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
             Ok(Err(error)) => Err(format!("cannot list the processes: {error}")),
             Err(_) => Err(format!("cannot list the processes within {time:?}")),
         },
+        TrackedCheck::Link(name) => {
+            let links = spawn_blocking(dataplane::network::links).await;
+            let links = links.unwrap_or_else(|error| Err(error.into()));
+            let links = links.map_err(|error| format!("cannot list the interfaces: {error}"))?;
+            match links.iter().find(|link| link.name == *name) {
+                Some(link) if link.running => Ok(()),
+                Some(link) if link.up => Err("it has no carrier".to_owned()),
+                Some(_) => Err("it is down".to_owned()),
+                None => Err("there is no such interface".to_owned()),
+            }
+        }
         TrackedCheck::Program { program, args } => {
             let run = Run {
                 path: program.path.clone(),

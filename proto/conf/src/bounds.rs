@@ -139,3 +139,6 @@ pub const PART_OBJECTS_MAX: u32 = 10_000;
 pub const ROUTES_MAX: usize = 1024;
 /// Maximum length in bytes of the value of `args=`, and of the path of a tracked URL.
 pub const ARGUMENTS_BYTES_MAX: usize = 1024;
+
+/// The largest `weight=` of a `Track` line. keepalived's weights have the same range.
+pub const TRACK_WEIGHT_MAX: u32 = 254;

@@ -343,10 +343,18 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
 pub(super) const POOL_OPTIONS: &[&str] = &["rise=", "fall="];
 pub(super) const SERVER_OPTIONS: &[&str] = &["port=", "source=", "noping"];
 pub(super) const ATM_OPTIONS: &[&str] = &["witness"];
-pub(super) const TRACK_OPTIONS: &[&str] = &["interval=", "timeout=", "rise=", "fall=", "on-fail="];
+pub(super) const TRACK_OPTIONS: &[&str] = &[
+    "interval=",
+    "timeout=",
+    "rise=",
+    "fall=",
+    "on-fail=",
+    "weight=",
+];
 /// The kinds of `Track` lines, each with the options that it takes besides `TRACK_OPTIONS`.
 pub(super) const TRACK_KINDS: &[(&str, &[&str])] = &[
     ("process", &[]),
+    ("link", &[]),
     ("program", &["args=", "user="]),
     ("port", &["address="]),
     ("url", &["expect="]),

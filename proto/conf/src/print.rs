@@ -408,7 +408,10 @@ fn write_track(text: &mut String, track: &Track) -> fmt::Result {
         } => {
             write!(text, "  Track {track} expect={expect}")?;
         }
-        TrackedCheck::Process(_) | TrackedCheck::Port { .. } | TrackedCheck::Url { .. } => {
+        TrackedCheck::Process(_)
+        | TrackedCheck::Link(_)
+        | TrackedCheck::Port { .. }
+        | TrackedCheck::Url { .. } => {
             write!(text, "  Track {track}")?;
         }
     }
@@ -424,6 +427,7 @@ fn write_track(text: &mut String, track: &Track) -> fmt::Result {
     for (option, count, default) in [
         ("rise", track.rise, default.rise),
         ("fall", track.fall, default.fall),
+        ("weight", track.weight, default.weight),
     ] {
         if count != default {
             write!(text, " {option}={count}")?;

@@ -53,6 +53,9 @@ pub struct Track {
     /// `on-fail=drop`: an ATM that fails the check gives up the addresses even if no other ATM can
     /// take them.
     pub drops_address: bool,
+    /// `weight=`: from 1 to 254 if the check is only a preference, and otherwise 0. The ATM whose
+    /// failed checks weigh least gets the addresses.
+    pub weight: u32,
 }
 
 impl Track {
@@ -65,6 +68,7 @@ impl Track {
             rise: bounds::RISE_FALL_DEFAULT,
             fall: bounds::FALL_DEFAULT,
             drops_address: false,
+            weight: 0,
         }
     }
 }
@@ -80,6 +84,8 @@ impl fmt::Display for Track {
 pub enum TrackedCheck {
     /// Passes if a process with this name is running.
     Process(String),
+    /// Passes if the network interface with this name is up and has a carrier.
+    Link(String),
     /// Passes if the program exits with status 0. It runs as `nobody` by default.
     Program { program: Program, args: Vec<String> },
     /// Passes if this TCP port accepts a connection. The address defaults to loopback.
@@ -97,6 +103,7 @@ impl fmt::Display for TrackedCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Process(name) => write!(f, "process {name}"),
+            Self::Link(name) => write!(f, "link {name}"),
             Self::Program { program, args } => {
                 write!(f, "program {}", program.path)?;
                 args.iter().try_for_each(|arg| write!(f, " {arg}"))

@@ -392,3 +392,33 @@ fn an_atm_without_a_lease_is_demoted_and_delays_no_promotion() {
     rig.expect_call("atm1 demote begins without the address");
     rig.expect_call("promote begins with the address");
 }
+
+/// With one check of weight 20 and one of weight 5, as in OpenShift's keepalived.conf.
+#[test]
+fn weights_add_up_and_a_check_that_one_host_passes_is_no_alarm() {
+    let Some(rig) = Rig::start() else { return };
+    for host in ["atm2", "atm3"] {
+        exec_line(
+            &rig.0,
+            host,
+            "ip link add uplink up type veth peer name other",
+        );
+        exec_line(&rig.0, host, "ip link set other up");
+    }
+    for host in ["atm1", "atm3"] {
+        rig.set(&format!("fail-{host}"), true);
+    }
+    let lines = format!("{CHECK} weight=20\nTrack link uplink weight=5 interval=300ms");
+    rig.apply("Notify SCRIPT on=fault args=fault", &lines);
+    rig.expect(Level::Ok, ["down", "up", "down"]);
+    rig.expect_holders(&["atm2"]);
+    let refused = rig.0.atmctl("atm1", &["failover", "--to", "10.1.0.1"]);
+    let refused = refused.unwrap();
+    assert!(refused.stderr.contains("weigh more"), "{refused:?}");
+
+    rig.set("fail-atm2", true);
+    rig.expect(Level::Warning, ["down"; 3]);
+    exec_line(&rig.0, "atm2", "ip link set other down");
+    rig.expect_holders(&["atm3"]);
+    assert_eq!(rig.calls(), "");
+}

@@ -38,6 +38,7 @@ const NO_PART: &str = "";
 pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assessment {
     let mut problems = Problems::default();
     problems.check_atms(status);
+    problems.check_weights(status);
     problems.check_tie_breaker(status);
     if status.active.is_some() {
         problems.check_redundancy(status);
@@ -160,6 +161,18 @@ impl Problems {
         if !status.membership_change.is_empty() {
             let text = status.membership_change.clone();
             self.add(Kind::MembershipChange, "", "", text);
+        }
+    }
+
+    /// Checks that some ATM passes each tracked check with a weight. Such a check may be one that
+    /// only a single host can pass.
+    fn check_weights(&mut self, status: &GetStatusResponse) {
+        let checks = || status.atms.iter().flat_map(|atm| &atm.tracked);
+        let passed = checks().filter(|it| !it.is_down());
+        let passed: BTreeSet<&String> = passed.map(|it| &it.name).collect();
+        for check in checks().filter(|it| it.weight > 0 && !passed.contains(&it.name)) {
+            let text = format!("the tracked check `{}` fails on every ATM", check.name);
+            self.add(Kind::AtmFault, "", &check.name, text);
         }
     }
 

@@ -194,7 +194,7 @@ pub(super) fn find_ports(addresses: &BTreeMap<IpAddr, PlannedAddress>) -> BTreeS
                             .or_insert_with(|| processes::find_cgroup(name)),
                     );
                 }
-                TrackedCheck::Program { .. } => {}
+                TrackedCheck::Link(_) | TrackedCheck::Program { .. } => {}
             }
         }
         let mut select = |is_wanted: &dyn Fn(&TcpSocket) -> bool| {

@@ -186,7 +186,7 @@ impl Scope {
             groups.any(|group| vips.iter().any(|vip| group.addresses.contains(vip)))
         };
         let mut checks = node.local.readiness.tracked().into_iter();
-        let down = checks.find(|it| it.is_down() && is_own(&it.name));
+        let down = checks.find(|it| it.is_fault() && is_own(&it.name));
         Standing {
             epoch,
             is_in_kernel: reached.iter().all(|it| it.is_some() == epoch.is_some()),

@@ -5,7 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::super::bounds::{
-    ARGUMENTS_BYTES_MAX, CHECK_FREQUENCY_MIN, CHECK_MAX, CHECK_TIMEOUT_MIN, PREEMPT_MAX, TRACKS_MAX,
+    ARGUMENTS_BYTES_MAX, CHECK_FREQUENCY_MIN, CHECK_MAX, CHECK_TIMEOUT_MIN, PREEMPT_MAX,
+    TRACK_WEIGHT_MAX, TRACKS_MAX,
 };
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
@@ -110,6 +111,15 @@ impl<'a> Reader {
         let rise = self.rise_or_fall("rise=", &options);
         let fall = self.rise_or_fall("fall=", &options);
         let drops_address = self.choice("on-fail=", &options, &[("keep", false), ("drop", true)]);
+        let weight = self.value(&options, "weight=", |word| {
+            if drops_address {
+                let message = "`weight=` and `on-fail=drop` exclude each other";
+                let help = "a check with a weight never takes the addresses from the last ATM; \
+                            remove one of the two options";
+                return Err(ValueError::new(Code::BadOptionValue, message, help));
+            }
+            values::number("weight=", word, 1..=TRACK_WEIGHT_MAX)
+        });
         let default = Track::new(check?);
         Some(Track {
             interval: interval.unwrap_or(default.interval),
@@ -117,6 +127,7 @@ impl<'a> Reader {
             rise: rise.unwrap_or(default.rise),
             fall: fall.unwrap_or(default.fall),
             drops_address,
+            weight: weight.unwrap_or(default.weight),
             ..default
         })
     }
@@ -148,6 +159,7 @@ impl<'a> Reader {
                 });
                 url(subject.text).map(|url| TrackedCheck::Url { url, expect })
             }
+            "link" => values::interface(subject.text).map(TrackedCheck::Link),
             _ => process_name(subject.text).map(TrackedCheck::Process),
         };
         self.accept(subject, check)

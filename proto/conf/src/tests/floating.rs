@@ -34,7 +34,7 @@ prop_compose! {
     pub(super) fn pool_lines()(
         tie_breaker in select(vec![TieBreaker::None, TieBreaker::Gateway, TieBreaker::Address(address(true, 1))]),
         preempt in option::of(0..3_u64),
-        options in vec((1..4_u64, 1..4_u64, 1..4_u32, 1..4_u32, any::<bool>()), 0..=4),
+        options in vec((1..4_u64, 1..4_u64, 1..4_u32, 1..4_u32, any::<bool>()), 0..=5),
         args in arguments(),
         [flag, is_ipv6] in any::<[bool; 2]>(),
     ) -> (TieBreaker, Option<Duration>, Vec<Track>) {
@@ -46,10 +46,12 @@ prop_compose! {
             TrackedCheck::Url { url, expect: flag.then(|| "2xx,401".to_owned()) },
             TrackedCheck::Port { address: flag.then_some(local), port: 80 },
             TrackedCheck::Process("haproxy".to_owned()),
+            TrackedCheck::Link("wg0".to_owned()),
         ];
         let tracks = checks.into_iter().zip(options).map(|(check, (interval, timeout, rise, fall, drops_address))| {
             let [interval, timeout] = [interval, timeout].map(Duration::from_secs);
-            Track { check, interval, timeout, rise, fall, drops_address }
+            let weight = if drops_address { 0 } else { rise - 1 };
+            Track { check, interval, timeout, rise, fall, drops_address, weight }
         });
         (tie_breaker, preempt.map(Duration::from_secs), tracks.collect())
     }

@@ -29,6 +29,8 @@ pub struct Check {
     pub is_of_pool: bool,
     /// True with `on-fail=drop`.
     pub drops_addresses: bool,
+    /// The line's `weight=`, or 0 if a failure of the check is a fault.
+    pub weight: u32,
 }
 
 impl Fitness {
@@ -60,6 +62,15 @@ impl Fitness {
             || !group.addresses.is_disjoint(&self.impaired)
     }
 
+    /// Returns the checks with a weight that apply to `group`, by name.
+    pub(super) fn weighted<'a>(
+        &'a self,
+        group: &'a AddressGroup,
+    ) -> impl Iterator<Item = (&'a String, &'a Check)> {
+        let checks = self.checks.iter().filter(|(_, it)| it.weight > 0);
+        checks.filter(|(name, it)| it.is_of_pool || group.tracks.contains(*name))
+    }
+
     /// Returns the state of a check, which is undecided if the ATM is not running it yet.
     pub fn check(&self, name: &str) -> Check {
         self.checks.get(name).copied().unwrap_or_default()
@@ -85,7 +96,7 @@ pub enum Need {
     Floating,
     /// The disk completes its writes in time.
     Disk,
-    /// No tracked check of `AtmPool` is down.
+    /// No tracked check of `AtmPool` is down, except those with a weight.
     Tracked,
     /// Changes of the host firewall complete in time.
     Firewall,

@@ -144,11 +144,12 @@ fn find_defect(owner: &Candidate<'_>, group: &AddressGroup) -> Option<Reason> {
     }
     let fitness = owner.fitness?;
     let check = group.tracks.iter().find(|it| fitness.check(it).is_down);
+    let weighted = fitness.weighted(group).find(|(_, it)| it.is_down);
     let mut failures = fitness.failures();
     match failures.find(|(need, _)| fitness.affects(**need, group)) {
         Some((need, why)) if !need.is_degradation() => Some(Reason::Failed(why.clone())),
         Some((_, why)) if check.is_none() => Some(Reason::Degraded(why.clone())),
-        _ => check.cloned().map(Reason::CheckFails),
+        _ => (check.or(weighted.map(|(name, _)| name)).cloned()).map(Reason::CheckFails),
     }
 }
 
@@ -229,6 +230,52 @@ mod tests {
                 placement.record_preemption(group.name(), id.unwrap(), to.name.to_owned(), now);
             }
             to.name.to_owned()
+        }
+    }
+
+    #[test]
+    fn the_weights_of_failed_checks_add_up() {
+        // Each ATM fails the checks whose weights are listed. `a` is the owner, and comes first.
+        for (failed, next) in [
+            ([&[][..], &[], &[]], None),
+            ([&[20], &[20], &[20]], None),
+            ([&[5], &[20], &[4, 3]], None),
+            ([&[20, 5], &[20], &[20, 5]], Some("b")),
+            ([&[4, 3], &[20], &[5]], Some("c")),
+        ] {
+            let fitness = failed.map(|failed| {
+                let checks = [20, 5, 4, 3].map(|weight| {
+                    let is_down = failed.contains(&weight);
+                    let check = Check {
+                        passes: !is_down,
+                        is_down,
+                        is_of_pool: true,
+                        drops_addresses: false,
+                        weight,
+                    };
+                    (weight.to_string(), check)
+                });
+                Fitness {
+                    checks: checks.into(),
+                    ..Fitness::default()
+                }
+            });
+            let mut atms: Vec<Candidate<'_>> = atms("+++");
+            for (atm, fitness) in atms.iter_mut().zip(&fitness) {
+                atm.fitness = Some(fitness);
+            }
+            let (group, owner) = (AddressGroup::default(), Some(NodeId(1)));
+            let pool = PoolOrder {
+                atms: names("abc"),
+                preempt: Some(Duration::ZERO),
+            };
+            let chosen = Placement::default().choose(&group, owner, &atms, &pool, Instant::BOOT);
+            assert_eq!(chosen.map(|(to, _)| to.name), next, "{failed:?}");
+            // `Preempt` does not bring the addresses back.
+            let winner = atms.iter().find(|it| Some(it.name) == next);
+            let owner = winner.map(|it| it.id).or(owner);
+            let back = Placement::default().choose(&group, owner, &atms, &pool, Instant::BOOT);
+            assert!(back.is_none(), "{failed:?}");
         }
     }
 

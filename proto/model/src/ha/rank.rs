@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::fitness::{Fitness, Need};
+use super::fitness::{Check, Fitness, Need};
 use crate::ha::address_groups::AddressGroup;
 use crate::ids::NodeId;
 
@@ -42,8 +42,8 @@ impl PoolOrder {
 }
 
 /// Sorts the candidates for `group`, best first. The criteria, in order, are: not leaving, able to
-/// serve some addresses, free of faults, passing the group's checks, and least degraded. The
-/// configured order breaks ties.
+/// serve some addresses, free of faults, passing the group's checks, failing the least weight of
+/// checks, and least degraded. The configured order breaks ties.
 pub(super) fn rank<'a>(
     group: &AddressGroup,
     candidates: &[Candidate<'a>],
@@ -53,23 +53,24 @@ pub(super) fn rank<'a>(
     // The next leader must catch up first, so the ATM with the longest log takes over fastest.
     let goes_by_log = group.is_default() && pool.preempt.is_none();
     ranked.sort_by_key(|it| {
-        let ([stays, is_fit, passes], quality) = it.proven(group, |_| false);
-        let ([_, serves_some, _], _) = it.proven(group, Need::is_partial);
+        let ([stays, is_fit, passes], weight, quality) = it.proven(group, |_| false);
+        let ([_, serves_some, _], ..) = it.proven(group, Need::is_partial);
         let fitness = [stays, serves_some, is_fit, passes, it.fitness.is_some()];
         let position = order.iter().position(|name| name == it.name);
         (
-            Reverse((fitness, quality, it.matched.filter(|_| goes_by_log))),
+            Reverse((fitness, weight, quality, it.matched.filter(|_| goes_by_log))),
             position.unwrap_or(usize::MAX),
         )
     });
     ranked
 }
 
-/// Whether an ATM is not leaving, has no fault, and passes a group's checks, followed by whether it
-/// meets each of [`Need::DEGRADATIONS`]. Greater is better.
-type Score = ([bool; 3], [bool; Need::DEGRADATIONS.len()]);
+/// Whether an ATM is not leaving, has no fault, and passes a group's checks without a weight. Then
+/// come the weight of the other checks that it fails, and whether it meets each of
+/// [`Need::DEGRADATIONS`]. Greater is better.
+type Score = ([bool; 3], Reverse<u32>, [bool; Need::DEGRADATIONS.len()]);
 
-impl Candidate<'_> {
+impl<'a> Candidate<'a> {
     /// Returns true if this ATM is known to be able to serve `group`, even if degraded.
     pub(super) fn is_fit_for(&self, group: &AddressGroup) -> bool {
         self.proven(group, |_| false).0 == [true; 3]
@@ -95,6 +96,25 @@ impl Candidate<'_> {
         !self.is_leaving && !others.iter().any(|it| it.outranks(self, group, does_now))
     }
 
+    /// Returns the total weight of the checks for `group` that are down.
+    pub(super) fn weight_down(&self, group: &AddressGroup) -> u32 {
+        self.weigh(group, |it| it.is_down).unwrap_or(0)
+    }
+
+    /// Adds up the weights of the failed checks, or returns `None` if the ATM has not replied.
+    /// Counting failures keeps an ATM that does not run a new check yet from looking worse.
+    fn weigh(&self, group: &AddressGroup, fails: impl Fn(&Check) -> bool) -> Option<u32> {
+        let failed = self.fitness?.weighted(group).filter(|(_, it)| fails(it));
+        Some(failed.fold(0, |sum, (_, it)| it.weight.saturating_add(sum)))
+    }
+
+    /// Returns the checks of `group` that an owner has to pass.
+    fn required<'g>(&self, group: &'g AddressGroup) -> impl Iterator<Item = Check> + use<'g, 'a> {
+        let fitness = self.fitness;
+        let state = move |name: &String| fitness.map(|it| it.check(name)).unwrap_or_default();
+        group.tracks.iter().map(state).filter(|it| it.weight == 0)
+    }
+
     fn lacks(&self, need: Need) -> bool {
         self.fitness.is_some_and(|it| !it.meets(need))
     }
@@ -104,18 +124,19 @@ impl Candidate<'_> {
         let unmet = self.fitness.into_iter().flat_map(Fitness::lacks);
         let (is_fit, quality) = self.judge(group, unmet, is_ignored);
         let is_fit = is_fit && self.fitness.is_some();
-        let passes = |name: &String| self.fitness.is_some_and(|it| it.check(name).passes);
-        let fitness = [!self.is_leaving, is_fit, group.tracks.iter().all(passes)];
-        (fitness, quality.map(|is_met| is_met && is_fit))
+        let passes = self.required(group).all(|it| it.passes);
+        let weight = self.weigh(group, |it| !it.passes).unwrap_or(u32::MAX);
+        let quality = quality.map(|is_met| is_met && is_fit);
+        ([!self.is_leaving, is_fit, passes], Reverse(weight), quality)
     }
 
     /// Returns the optimistic score, which counts unknown results as successes.
     fn presumed(&self, group: &AddressGroup, is_ignored: impl Fn(Need) -> bool) -> Score {
         let failures = self.fitness.into_iter().flat_map(Fitness::failures);
         let (is_fit, quality) = self.judge(group, failures.map(|(need, _)| *need), is_ignored);
-        let is_down = |name: &String| self.fitness.is_some_and(|it| it.check(name).is_down);
-        let fitness = [!self.is_leaving, is_fit, !group.tracks.iter().any(is_down)];
-        (fitness, quality)
+        let passes = !self.required(group).any(|it| it.is_down);
+        let weight = Reverse(self.weight_down(group));
+        ([!self.is_leaving, is_fit, passes], weight, quality)
     }
 
     /// Returns whether the ATM can serve `group` despite the `unmet` requirements, and which of

@@ -69,6 +69,7 @@ pub(super) const CASES: &[Case] = &[
     in_pool!("Track process a args=b", UnknownOption "args=b"),
     in_pool!("Track process a interval=1ms", BadDuration "1ms"),
     in_pool!("Track process a on-fail=stop", BadOptionValue "stop"),
+    in_pool!("Track process a on-fail=drop weight=7", BadOptionValue "7"),
     in_pool!("Track process a\nTrack process a fall=9", DuplicateDirective "Track process a fall=9"),
     in_pool!("Track program pgrep", BadPath "pgrep"),
     in_pool!("Track program /a args=\"'b\"", BadOptionValue "\"'b\""),

@@ -172,7 +172,12 @@ impl Successors {
         let (to, why) = self
             .placement
             .choose(&group, me, &candidates, &cx.pool, cx.now)?;
-        if let Reason::Failed(why) | Reason::Degraded(why) = why {
+        let fault = match why {
+            Reason::Failed(why) | Reason::Degraded(why) => Some(why),
+            Reason::CheckFails(check) => Some(format!("the tracked check `{check}` fails")),
+            Reason::NoOwner | Reason::Leaving | Reason::Preferred => None,
+        };
+        if let Some(why) = fault {
             return (!planted::is(Bug::FaultKeepsRole)).then_some((to, Cause::Fault, why));
         }
         let why = "it preempts, as it comes earlier in AtmPool";
@@ -233,6 +238,7 @@ fn refuse_return(cx: &Context<'_>, to: Option<Candidate<'_>>) -> Result<(), Swit
     let must_go = cx.seen.is_stopping
         || cx.state().ineligibility(own).is_some()
         || fitness.failures().next().is_some();
+    let weight_down = |it: Candidate<'_>| it.weight_down(&AddressGroup::default());
     let why = match to {
         _ if must_go || !(preempts || has_checks) => return Ok(()),
         None => "no other ATM can serve clients".to_owned(),
@@ -240,6 +246,9 @@ fn refuse_return(cx: &Context<'_>, to: Option<Candidate<'_>>) -> Result<(), Swit
             if preempts && preferred(&cx.pool.atms, name).contains(own) =>
         {
             format!("with `Preempt`, {own} would take the role back from {name}")
+        }
+        Some(to) if weight_down(to) > weight_down(own_candidate(cx)) => {
+            format!("the tracked checks that {} fails weigh more", to.name)
         }
         Some(to) => match to.fitness.and_then(|it| it.faults.values().next()) {
             Some(fault) => format!("{} cannot serve clients: {fault}", to.name),

@@ -103,9 +103,11 @@ impl Stored for Track {
             rise,
             fall,
             drops_address,
+            weight,
         } = self.clone();
         let check = match check {
             TrackedCheck::Process(name) => Check::Process(name),
+            TrackedCheck::Link(name) => Check::Link(name),
             TrackedCheck::Program { program, args } => Check::Program(store::TrackedProgram {
                 program: Some(program.to_form()),
                 args,
@@ -129,6 +131,7 @@ impl Stored for Track {
             rise,
             fall,
             drops_address,
+            weight,
         }
     }
 
@@ -136,6 +139,7 @@ impl Stored for Track {
         use store::track::Check;
         let check = match form.check.ok_or(MalformedRecord::Field("check"))? {
             Check::Process(name) => TrackedCheck::Process(name),
+            Check::Link(name) => TrackedCheck::Link(name),
             Check::Program(form) => TrackedCheck::Program {
                 program: required(form.program, "program")?,
                 args: form.args,
@@ -160,6 +164,7 @@ impl Stored for Track {
             rise: form.rise,
             fall: form.fall,
             drops_address: form.drops_address,
+            weight: form.weight,
         })
     }
 }
