@@ -312,9 +312,9 @@ pub fn options() -> impl Iterator<Item = &'static str> {
 }
 
 pub(super) const PROGRAM_OPTIONS: &[&str] = &["user="];
-pub(super) const NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user=", "events="];
+pub(super) const NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user=", "events=", "on-fail="];
 /// Events are cluster-wide, so a virtual host's `Notify` line has no `events=` option.
-pub(super) const HOST_NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user="];
+pub(super) const HOST_NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user=", "on-fail="];
 pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "sticky",
     "scheduler=",

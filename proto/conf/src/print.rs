@@ -133,6 +133,9 @@ fn write_notify(text: &mut String, line: &Notify) -> fmt::Result {
     if line.program.user != Program::SCRIPT_USER {
         write!(text, " user={}", line.program.user)?;
     }
+    if line.ignores_status {
+        write!(text, " on-fail=ignore")?;
+    }
     Ok(())
 }
 

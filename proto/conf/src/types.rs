@@ -323,6 +323,8 @@ pub struct Notify {
     pub args: Vec<String>,
     /// The event kinds listed in `events=`, or `all`.
     pub events: Vec<String>,
+    /// `on-fail=ignore`: an exit status other than 0 is no failure, as in keepalived.
+    pub ignores_status: bool,
 }
 
 impl Notify {

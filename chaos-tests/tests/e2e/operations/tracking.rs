@@ -422,3 +422,16 @@ fn weights_add_up_and_a_check_that_one_host_passes_is_no_alarm() {
     rig.expect_holders(&["atm3"]);
     assert_eq!(rig.calls(), "");
 }
+
+#[test]
+fn the_exit_status_of_a_notify_program_counts_unless_it_is_ignored() {
+    let Some(rig) = Rig::start() else { return };
+    // Lines with `on=` run in order.
+    let lines = "Notify /bin/false on=backup user=nobody on-fail=ignore\n\
+                 Notify /bin/grep on=backup user=nobody";
+    rig.apply(lines, "");
+    let line = wait_for_check(&rig.0, "atm1", "the warning", |_, line| {
+        line.contains("/bin/grep fails")
+    });
+    assert!(!line.contains("/bin/false"), "{line}");
+}

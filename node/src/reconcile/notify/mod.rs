@@ -63,6 +63,9 @@ pub(crate) struct NotifyCounters {
     pub(crate) dropped: AtomicU64,
 }
 
+/// A program's scope, its queue and its path, and how it ended if that is a failure.
+type Finished = (ScopeName, QueueKey, String, Option<ProgramExit>);
+
 struct Notifier {
     /// Converts an event to the form that the API and the programs have in common.
     convert: fn(&ClusterEvent) -> Event,
@@ -72,8 +75,7 @@ struct Notifier {
     config: Arc<Config>,
     /// One scope for the top-level `Notify` lines, and one for each virtual host with its own.
     scopes: BTreeMap<ScopeName, Scope>,
-    /// The running programs, each with its scope, its queue and its path.
-    running: JoinSet<(ScopeName, QueueKey, String, ProgramExit)>,
+    running: JoinSet<Finished>,
     /// The tasks that wait for the other ATMs' demotions.
     demotions: JoinSet<()>,
     is_stopping: bool,
@@ -267,20 +269,25 @@ impl Notifier {
                 call: job.call,
                 limits: ProgramLimits::within(time),
             };
-            self.running
-                .spawn(async move { (scope, key, path, programs.run(run).await) });
+            let ignores_status = job.ignores_status;
+            self.running.spawn(async move {
+                let ended = programs.run(run).await;
+                let is_ignored = ignores_status && matches!(ended, ProgramExit::Exited { .. });
+                let failure = (!ended.is_healthy() && !is_ignored).then_some(ended);
+                (scope, key, path, failure)
+            });
         }
     }
 
-    fn finish(&mut self, (scope, key, program, ended): (ScopeName, QueueKey, String, ProgramExit)) {
-        if ended.is_healthy() {
-            self.notified.ok.fetch_add(1, Ordering::Relaxed);
-        } else {
+    fn finish(&mut self, (scope, key, program, failure): Finished) {
+        if let Some(ended) = &failure {
             warn!(program, %ended, "a Notify program failed");
             self.notified.failed.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.notified.ok.fetch_add(1, Ordering::Relaxed);
         }
         if let Some(scope) = self.scopes.get_mut(&scope) {
-            scope.queues.finish(key, program, !ended.is_healthy());
+            scope.queues.finish(key, program, failure.is_some());
         }
     }
 

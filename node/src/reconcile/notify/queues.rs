@@ -29,6 +29,7 @@ pub(super) struct Job {
     /// The role to report, or `None` if the call reports an event.
     state: Option<NotifyState>,
     pub(super) program: Program,
+    pub(super) ignores_status: bool,
     pub(super) call: Call,
 }
 
@@ -167,6 +168,7 @@ impl Queue {
         self.waiting.push_back(Job {
             state,
             program: line.program.clone(),
+            ignores_status: line.ignores_status,
             call,
         });
         let is_full = self.waiting.len() > WAITING_MAX;
@@ -187,6 +189,7 @@ mod tests {
                 user: "root".to_owned(),
             },
             events: Vec::new(),
+            ignores_status: false,
             states: states.to_vec(),
             args: args.iter().map(|arg| (*arg).to_owned()).collect(),
         }

@@ -137,6 +137,8 @@ impl<'a> Checker<'a> {
         let states = self.reader.value(&options, "on=", values::notify_states);
         let args = self.reader.value(&options, "args=", text::arguments);
         let events = self.reader.value(&options, "events=", values::event_kinds);
+        let on_fail = [("warn", false), ("ignore", true)];
+        let ignores_status = self.reader.choice("on-fail=", &options, &on_fail);
         let notify = Notify {
             program: Program {
                 path: self.reader.accept(*path, values::path(path.text))?,
@@ -145,6 +147,7 @@ impl<'a> Checker<'a> {
             states: states.unwrap_or_default(),
             args: args.unwrap_or_default(),
             events: events.unwrap_or_default(),
+            ignores_status,
         };
         if self.reader.findings.errors() > errors {
             return None;

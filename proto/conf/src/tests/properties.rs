@@ -310,6 +310,7 @@ prop_compose! {
                 states,
                 args,
                 events: vec!["server-up".into(); usize::from(some % 3)],
+                ignores_status: some % 2 == 0,
             })),
             nat,
             user_checks: user_checks.collect(),

@@ -174,6 +174,7 @@ impl Stored for Notify {
             states: self.states.iter().copied().map(Named::to_number).collect(),
             args: self.args.clone(),
             events: self.events.clone(),
+            ignores_status: self.ignores_status,
         }
     }
 
@@ -187,6 +188,7 @@ impl Stored for Notify {
                 .collect::<Result<_, _>>()?,
             args: form.args,
             events: form.events,
+            ignores_status: form.ignores_status,
         })
     }
 }
