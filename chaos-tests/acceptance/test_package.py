@@ -470,8 +470,8 @@ class WebFarm(unittest.TestCase):
         (successor,) = wait_for("the notification", lambda: masters() - {dead})
         notified = time.monotonic()
         self.assertEqual(self.hosts[successor].status()["active"], successor)
-        # The webhook ran as a separate unit and got this JSON on its standard input.
-        self.hosts[successor].sh("journalctl | grep 'Started run-.*programs/webhook.* MASTER'")
+        # The webhook ran outside the sandbox, and got this JSON on its standard input.
+        self.hosts[successor].sh("systemctl is-active 'atmd-helper-*'")
         subject = f"[ATMs] {successor} is active"
         wait_for("the mail", lambda: any(subject in mail["Subject"] for mail in self.relay.mails))
         wait_for("an answer after the failover", lambda: fetch(lab, VIP))

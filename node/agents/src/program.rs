@@ -1,7 +1,7 @@
 //! Runs an external program as an agent: `<program> <ip> <port> <socktype>`.
 //!
-//! Invariant: the program's whole process group is killed when the call ends, for whatever reason.
-//! To leave a process running, the program must start it in a new session (`setsid`).
+//! Invariant: the program's whole process group is killed when the call ends, unless the program
+//! has [`Privileges::Full`] and has exited by itself.
 
 mod owners;
 mod rights;
@@ -23,9 +23,9 @@ use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
-pub use rights::{Privileges, scripts_have_units};
+pub use rights::Privileges;
 
 use crate::agent::Target;
 use crate::text::quoted;
@@ -33,6 +33,9 @@ use crate::text::quoted;
 /// The time to wait for a killed program to exit. A process blocked on a disk or file server may
 /// never exit, so after this time it is reaped in the background.
 const REAP_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Limits the number of daemons whose output is still being read.
+static DAEMONS: Semaphore = Semaphore::const_new(256);
 
 /// Resource limits for an external program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,8 +125,8 @@ impl fmt::Display for ProgramExit {
 
 /// Runs `program <ip> <port> <socktype>` in a new process group.
 ///
-/// The whole group gets SIGKILL when the program exits, the time limit passes, or the future is
-/// dropped. A program that has not exited one second later is abandoned.
+/// The whole group gets SIGKILL when the time limit passes, the future is dropped, or a restricted
+/// program exits. A program that has not exited one second later is abandoned.
 ///
 /// `program` must be an absolute path. It is not run if a user other than root or this process's
 /// user could replace it.
@@ -171,10 +174,21 @@ pub async fn run_with(
     call: Call,
     limits: &ProgramLimits,
 ) -> ProgramExit {
-    match Running::start(program, rights, call, limits.time).await {
-        Ok(mut running) => running.supervise(limits).await,
-        Err(error) => ProgramExit::NotStarted(error),
+    let mut running = match Running::start(program, rights, call).await {
+        Ok(running) => running,
+        Err(error) => return ProgramExit::NotStarted(error),
+    };
+    let may_start_daemons = matches!(rights, Privileges::Full(_));
+    let ended = running.supervise(limits, may_start_daemons).await;
+    if may_start_daemons && let Ok(permit) = DAEMONS.try_acquire() {
+        // A daemon may have inherited the pipe, and would get SIGPIPE if nobody read from it.
+        let mut output = running.program_output;
+        tokio::spawn(async move {
+            let _closed = tokio::io::copy(&mut output, &mut tokio::io::sink()).await;
+            drop(permit);
+        });
     }
+    ended
 }
 
 struct Running {
@@ -188,20 +202,14 @@ struct Running {
 impl Running {
     /// Starts the program from a new thread, so that dropping privileges and blocking on a file
     /// server or directory service affect only that thread.
-    async fn start(
-        program: &Path,
-        rights: &Privileges,
-        call: Call,
-        time: Duration,
-    ) -> io::Result<Self> {
+    async fn start(program: &Path, rights: &Privileges, call: Call) -> io::Result<Self> {
         let (program, rights) = (program.to_owned(), rights.clone());
         let runtime = Handle::current();
         let (sender, started) = oneshot::channel();
         let starter = thread::Builder::new().name("program".to_owned());
         starter.spawn(move || {
             let _entered = runtime.enter();
-            let command = || rights.command(&program, time, call.epoch);
-            let command = owners::check(&program).and_then(|()| command());
+            let command = owners::check(&program).and_then(|()| rights.command(&program));
             // If the caller was cancelled, the send fails and drops the `Running`, which kills the
             // program.
             let _ = sender.send(command.and_then(|command| Self::spawn(command, &call)));
@@ -240,7 +248,7 @@ impl Running {
         })
     }
 
-    async fn supervise(&mut self, limits: &ProgramLimits) -> ProgramExit {
+    async fn supervise(&mut self, limits: &ProgramLimits, may_start_daemons: bool) -> ProgramExit {
         let mut output = Output::default();
         let ended = tokio::select! {
             biased;
@@ -248,7 +256,9 @@ impl Running {
             () = tokio::time::sleep(limits.time) => None,
             never = collect_output(&mut self.program_output, &mut output, limits.output_bytes) => match never {},
         };
-        self.group.kill();
+        if !(may_start_daemons && matches!(ended, Some(Ok(())))) {
+            self.group.kill();
+        }
         let reaped = tokio::time::timeout(REAP_TIME_MAX, self.group.0.wait()).await;
         drain(&self.program_output, &mut output, limits.output_bytes);
         match (ended, reaped) {

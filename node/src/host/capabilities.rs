@@ -2,11 +2,7 @@
 
 use std::io;
 
-use agents::program::scripts_have_units;
-use rustix::thread::{
-    CapabilitySet, CapabilitySets, capabilities, remove_capability_from_bounding_set,
-    set_capabilities,
-};
+use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 use crate::settings::Settings;
 use crate::telemetry::print_line;
@@ -53,26 +49,17 @@ pub(super) fn for_daemon(settings: &Settings) -> CapabilitySet {
 /// Permanently drops the capabilities that `atmd` never needs. Call this before starting any
 /// thread, because capabilities are per thread and are inherited when a thread starts.
 pub(crate) fn drop_capabilities() {
-    // Child programs that run as root get the whole bounding set, and scripts may need any
-    // capability to restart services. So shrink the bounding set only if scripts run in their own
-    // systemd units.
-    if let Err(error) = drop_others(scripts_have_units()) {
+    if let Err(error) = drop_others() {
         print_line(format_args!(
             "atmd: cannot drop unneeded capabilities: {error}"
         ));
     }
 }
 
-fn drop_others(for_programs_too: bool) -> io::Result<()> {
+/// Keeps the bounding set, because scripts that run as root may need any capability.
+fn drop_others() -> io::Result<()> {
     let needed = needed();
     let held = capabilities(None)?;
-    if for_programs_too && held.effective.contains(CapabilitySet::SETPCAP) {
-        let others = held.permitted.difference(needed).bits();
-        let others = (0..u64::BITS).map(|number| others & (1 << number));
-        for other in others.filter(|other| *other != 0) {
-            remove_capability_from_bounding_set(CapabilitySet::from_bits_retain(other))?;
-        }
-    }
     set_capabilities(
         None,
         CapabilitySets {
@@ -117,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn root_keeps_what_the_daemon_needs_and_its_programs_get_no_more() {
+    fn root_keeps_what_the_daemon_needs_and_its_programs_get_all() {
         // Capabilities are per thread, so using a new thread leaves other tests unaffected.
         let test = thread::spawn(|| {
             let needed = needed();
@@ -126,7 +113,7 @@ mod tests {
                 let _ = writeln!(io::stderr(), "skipped: only root has something to give up");
                 return;
             }
-            drop_others(false).unwrap();
+            drop_others().unwrap();
             assert_eq!(capabilities(None).unwrap().permitted, needed);
             assert_eq!(of_a_child(), before.permitted, "a script can do its work");
             let regained = CapabilitySets {
@@ -134,15 +121,6 @@ mod tests {
                 ..before
             };
             assert!(set_capabilities(None, regained).is_err());
-        });
-        test.join().unwrap();
-        let test = thread::spawn(|| {
-            let held = capabilities(None).unwrap();
-            if held.effective.contains(CapabilitySet::SETPCAP) {
-                drop_others(true).unwrap();
-                assert_eq!(capabilities(None).unwrap().permitted, of_a_child());
-                assert!(!of_a_child().contains(CapabilitySet::SYS_ADMIN));
-            }
         });
         test.join().unwrap();
     }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use std::{env, thread};
+use std::{env, process, thread};
 
 use agents::Login;
 use agents::program::ProgramExit;
@@ -26,6 +26,7 @@ use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
+use rustix::process::{Pid, getppid};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, Interest};
@@ -37,10 +38,14 @@ use tokio::task::spawn_blocking;
 use super::socket::Socket;
 use super::{ProcessState, Programs, Run};
 use crate::settings::{DEFAULT_PATH, Settings, SettingsError};
+use crate::telemetry::print_line;
 
 /// The environment variable that is set if standard input is connected to a helper. The variable
 /// and the connection survive the `exec` with which the daemon restarts itself.
 pub(super) const VARIABLE: &str = "ATMD_HAS_HELPER";
+
+/// The directory that exists if systemd is the init system (sd_booted(3)).
+const SYSTEMD: &str = "/run/systemd/system";
 
 /// The size limit of a message. It fits a program's input or output, escaped as JSON.
 const MESSAGE_BYTES_MAX: usize = 128 * 1024;
@@ -192,15 +197,54 @@ impl Helper {
 /// Starts the helper with this process's arguments, and returns the daemon's end of the connection
 /// once the helper is ready.
 pub(super) fn start() -> io::Result<OwnedFd> {
+    if let Some(invocation) = systemd_invocation() {
+        match start_in_own_unit(&invocation) {
+            Ok(connection) => return Ok(connection),
+            Err(error) => print_line(format_args!(
+                "atmd: programs will run in the sandbox of atmd.service, because systemd-run \
+                 cannot start the helper ({error}): install and start dbus"
+            )),
+        }
+    }
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("atmd-helper");
+    start_with(command)
+}
+
+/// Returns the ID of this run of the unit, if systemd has started this very process.
+pub(super) fn systemd_invocation() -> Option<String> {
+    let is_child_of_systemd = getppid() == Some(Pid::INIT) && Path::new(SYSTEMD).exists();
+    env::var("INVOCATION_ID")
+        .ok()
+        .filter(|_| is_child_of_systemd)
+}
+
+/// Starts the helper in a transient unit, so that programs see the real host instead of the sandbox.
+fn start_in_own_unit(invocation: &str) -> io::Result<OwnedFd> {
+    let mut command = Command::new("systemd-run");
+    command
+        .args(["--quiet", "--collect", "--pipe"])
+        .arg(format!("--unit=atmd-helper-{invocation}-{}", process::id()))
+        .arg("--description=ATM, runs the configured programs")
+        // The daemons that scripts have started outlive the helper.
+        .arg("--property=KillMode=process")
+        // The helper is still needed while the host shuts down, and it exits with the daemon.
+        .arg("--property=DefaultDependencies=no")
+        .arg(env::current_exe()?);
+    start_with(command)
+}
+
+/// Adds the helper's arguments to `command`, runs it, and waits until the helper is ready.
+fn start_with(mut command: Command) -> io::Result<OwnedFd> {
     let (ours, theirs) = pair()?;
-    Command::new("/proc/self/exe")
-        .arg0("atmd-helper")
-        .arg("--helper")
-        .args(env::args_os().skip(1))
-        .stdin(theirs)
-        .stdout(Stdio::null())
-        .spawn()?;
-    receive::<()>(&ours)?;
+    command.arg("--helper").args(env::args_os().skip(1));
+    let mut child = command.stdin(theirs).stdout(Stdio::null()).spawn()?;
+    // The command holds the helper's end, which has to close if the helper fails.
+    drop(command);
+    if let Err(error) = receive::<()>(&ours) {
+        let _only_reaped = child.kill().and_then(|()| child.wait());
+        return Err(error);
+    }
     set_socket_timeout(&ours, Timeout::Send, Some(TIMEOUT))?;
     Ok(ours)
 }
@@ -208,6 +252,8 @@ pub(super) fn start() -> io::Result<OwnedFd> {
 /// Serves the daemon until it exits, then kills the programs that are still running. `path` is the
 /// file that the settings came from.
 pub(crate) fn serve(settings: Settings, path: &Path) -> io::Result<()> {
+    // Ignore errors, because only monitoring tools use the process name.
+    let _ = rustix::thread::set_name(c"atmd-helper");
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).enable_all().build()?;
     let entered = runtime.enter();

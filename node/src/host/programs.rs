@@ -126,6 +126,10 @@ impl Programs {
             return Err("its user is no plain word, or its arguments or input too long".to_owned());
         }
         Ok(match is_allowed {
+            // The host's administrator trusts this program, so it runs as it would from a shell.
+            true if self.can_change_user && user != Program::CHECK_USER => {
+                Privileges::Full(user.clone())
+            }
             true => run.rights.clone(),
             false => Privileges::Restricted(user.clone()),
         })

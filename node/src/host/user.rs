@@ -65,18 +65,20 @@ impl UserError {
 }
 
 /// Starts the helper, and executes this program again as the configured user. Returns at once if
-/// this process is not root, or is meant to stay root.
+/// this process is not root. If it is meant to stay root, it needs a helper only under systemd.
 pub(crate) fn drop_root(settings: &Settings) -> Result<(), UserError> {
     if helper::connection().is_some() {
         return Ok(());
     }
-    let Some(user) = configured_user(settings)? else {
+    let user = configured_user(settings)?;
+    if let Some(user) = &user {
+        give_directory(&settings.data_dir, user)?;
+        // Ignore errors: only a host with keys needs this directory, and such a host reports failed
+        // writes later.
+        let _reported_later = give_directory(&settings.key_state_dir(), user);
+    } else if !geteuid().is_root() || helper::systemd_invocation().is_none() {
         return Ok(());
-    };
-    give_directory(&settings.data_dir, &user)?;
-    // Ignore errors: only a host with keys needs this directory, and such a host reports failed
-    // writes later.
-    let _reported_later = give_directory(&settings.key_state_dir(), &user);
+    }
     let connection = helper::start().map_err(UserError::Helper)?;
     let mut arguments = env::args_os();
     let mut daemon = Command::new("/proc/self/exe");
@@ -85,6 +87,9 @@ pub(crate) fn drop_root(settings: &Settings) -> Result<(), UserError> {
         .args(arguments)
         .env(helper::VARIABLE, "1")
         .stdin(connection);
+    let Some(user) = user else {
+        return Err(UserError::Helper(daemon.exec()));
+    };
     let Err(error) = exec_as(daemon, &user, capabilities::for_daemon(settings));
     Err(UserError::Change(user.name, error))
 }

@@ -219,17 +219,30 @@ async fn the_whole_group_is_gone_when_nobody_waits_any_more() {
 }
 
 #[tokio::test]
-async fn what_a_program_leaves_behind_is_gone_with_it_and_not_waited_for() {
+async fn what_a_check_leaves_behind_is_gone_with_it_and_not_waited_for() {
     let directory = folder();
-    let child = directory.path().join("child");
     // The child keeps the output pipe open.
-    let words = format!("sleep 1000 & echo $! > {}; echo done", child.display());
-    let ended = run_script(&script(directory.path(), &words), &limits()).await;
-    assert!(
-        matches!(&ended, ProgramExit::Exited { code: 0, output } if output.bytes == b"done\n"),
-        "{ended:?}"
+    let program = script(directory.path(), "sleep 1000 & echo $!");
+    let ended = run(&program, &TARGET, &limits()).await;
+    let ProgramExit::Exited { code: 0, output } = &ended else {
+        panic!("{ended:?}");
+    };
+    let child = String::from_utf8_lossy(&output.bytes).trim().parse();
+    gone(Pid::from_raw(child.unwrap()).unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_script_may_start_a_daemon_that_goes_on_writing() {
+    let directory = folder();
+    let words = format!(
+        "cd {}; (timeout 60 sh -c 'until [ -e go ]; do sleep 0.01; done' && seq 100000 && \
+         echo $$ > wrote) &",
+        directory.path().display()
     );
-    gone(pid_in(&child).await).await;
+    let ended = run_script(&script(directory.path(), &words), &limits()).await;
+    assert!(ended.is_healthy(), "{ended:?}");
+    fs::write(directory.path().join("go"), "").unwrap();
+    pid_in(&directory.path().join("wrote")).await;
 }
 
 #[tokio::test]

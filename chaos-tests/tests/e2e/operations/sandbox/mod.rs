@@ -35,6 +35,8 @@ AtmPool ATMs
   HeartBeatDelay 200ms
   MaxLostHeartbeats 25
   Track process systemd-journald timeout=20
+  Track program /usr/bin/test args=\"-e /tmp/flag\" timeout=20
+  Track program /usr/local/sbin/look user=root timeout=20
 EndAtmPool
 VirtualHost mail.my.org
   Address 10.1.0.100
@@ -42,19 +44,27 @@ VirtualHost mail.my.org
   AddServerPool Mail
 EndVirtualHost
 ";
-const SETTINGS: &str = "interface = \"eth0\"\nrealtime = 20\nlock_memory = true\n";
+const SETTINGS: &str = "interface = \"eth0\"\nrealtime = 20\nlock_memory = true\n\
+    programs = [\"/etc/clusterserver/programs\", \"/usr/local/sbin/look\"]\n";
 
 const CHECK: &str = "#!/bin/sh\necho \"check by $(id -un)\"\nexit 1\n";
 const DOWN: &str = "#!/bin/sh
 touch /usr/touched && echo \"down by $(id -un) in $(sed -n 's/^0:://p' /proc/self/cgroup)\"
 exit 7
 ";
-const PROMOTE: &str = "#!/bin/sh\necho \"promoted in epoch $ATM_EPOCH\" > /usr/promoted\n";
+const PROMOTE: &str = "#!/bin/sh
+nohup sleep 999 &
+echo \"promoted in epoch $ATM_EPOCH\" > /usr/promoted
+";
+/// Does what inherited scripts do: writes a log, reads a service's files, and inspects a process.
+const LOOK: &str = "#!/bin/sh\ndate >> /var/log/look && cat /run/store/pid && ls /proc/1/fd\n";
 
 /// Waits until `atmd` has done its work, then prints events, exposure level and log.
 const PROOF: &str = "#!/bin/sh
+touch /tmp/flag
+install -d -o daemon -m 700 /run/store && echo 1 > /run/store/pid
 for _ in $(seq 600); do
-    [ -s /usr/promoted ] && atmctl status | grep -q 'journald  *up' &&
+    [ -s /usr/promoted ] && [ $(atmctl status | grep -cE '(journald|flag|look)  *up') = 3 ] &&
     atmctl events | grep -q script-ended && ip addr show lo | grep 10.1.0.100 && break
     sleep 0.1
 done
@@ -64,6 +74,11 @@ atmctl status
 cat /usr/promoted
 echo \"runs as $(ps -o user= -p $(pgrep --exact atmd)), data of $(stat -c %U /var/lib/atmd)\"
 systemd-analyze security --no-pager atmd | tail -n 1
+daemon=$(pgrep --exact atmd)
+kill -9 $(pgrep --exact atmd-helper)
+timeout 100 tail --pid $daemon -f /dev/null && echo 'the daemon has followed its helper'
+systemctl stop atmd
+timeout 100 sh -c 'while pgrep atmd; do sleep 0.1; done' && pgrep -fx 'sleep 999' && echo 'left on'
 journalctl --no-pager --unit atmd
 systemctl exit
 ";
@@ -101,6 +116,7 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
         ("check", CHECK),
         ("down", DOWN),
         ("promote", PROMOTE),
+        ("look", LOOK),
         ("proof", PROOF),
     ] {
         write_program(&at("bin").join(name), text.as_bytes()).unwrap();
@@ -137,11 +153,23 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
     let script = line("script-ended");
     assert!(script.contains("exit status 7"), "{context}");
     assert!(
-        script.contains("down by root in /system.slice/run-"),
+        script.contains("down by root in /system.slice/atmd-helper-"),
         "{context}"
     );
     assert_eq!(line("runs as"), "runs as atmd, data of atmd", "{context}");
-    assert!(output.contains("process systemd-journald  up"), "{context}");
+    let is_up = |check: &str| {
+        let mut rows = output.lines().filter_map(|row| row.split_once(check));
+        rows.any(|(_, rest)| rest.starts_with("  ") && rest.trim_start().starts_with("up"))
+    };
+    for check in [
+        "process systemd-journald",
+        "/tmp/flag",
+        "/usr/local/sbin/look",
+    ] {
+        assert!(is_up(check), "{check}: {context}");
+    }
+    line("the daemon has followed its helper");
+    line("left on");
     let epoch = line("promoted in epoch").rsplit(' ').next().unwrap();
     assert!(epoch.parse::<u64>().is_ok_and(|it| it > 0), "{context}");
     assert!(output.contains("inet 10.1.0.100/32"), "{context}");
