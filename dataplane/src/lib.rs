@@ -45,5 +45,6 @@ pub use multicast::{GroupError, SolicitedNodes};
 pub use offload::OffloadMode;
 pub use port::{InterfaceError, Port, PortKind, ReceiveCounters, UnknownPort, check_interface};
 pub use stats::{Count, Stats};
+pub use tc_filters::remove_tc_filters;
 pub use trace::{Decision, TRACES_MAX, Trace, TraceError, TraceFilter, Traced};
 pub use who_has::who_has;

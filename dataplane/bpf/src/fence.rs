@@ -24,7 +24,7 @@ pub const FENCE_HANDLE: u32 = 0x4154_0002;
 pub const FENCE_ALWAYS: u32 = 1 << 31;
 
 /// The priority of the fence's tc filter, just ahead of the gate's.
-const PRIORITY: u16 = 6;
+pub(crate) const PRIORITY: u16 = 6;
 
 /// The protocol number that the fence uses for non-first fragments (IPPROTO_FRAGMENT).
 const LATER_FRAGMENT: u8 = 44;
@@ -94,7 +94,7 @@ impl Kernel {
     }
 
     /// Attaches the fence to an interface in the calling thread's network namespace. It replaces
-    /// the fence of an earlier process without a gap, and stays until [`detach_fence`].
+    /// the fence of an earlier process without a gap, and stays until [`crate::detach_filter`].
     pub fn attach_fence(&self, interface: &str) -> io::Result<()> {
         let mut programs = self.programs.lock();
         let program = programs.get("atm_fence", SchedClassifier::load)?;
@@ -120,12 +120,6 @@ impl Kernel {
         }
         Ok(())
     }
-}
-
-/// Detaches the fence from an interface, whichever process attached it. Needs only CAP_NET_ADMIN.
-pub fn detach_fence(interface: &str) -> io::Result<()> {
-    let filter = filter(interface, TcAttachType::Egress)?;
-    filter.detach().map_err(flatten_error)
 }
 
 /// Returns a handle to the fence's filter at a hook. Dropping it detaches the filter.

@@ -30,7 +30,7 @@ use aya::{Ebpf, EbpfLoader};
 use parking_lot::Mutex;
 
 pub use bypass::Bypassed;
-pub use fence::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey, detach_fence};
+pub use fence::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey};
 pub use homes::ReportBytes;
 use shared::{SharedField, SharedPage};
 
@@ -45,6 +45,18 @@ const PRIORITY: u16 = 7;
 pub const FORWARD_HANDLE: u32 = 0x4154_0000;
 /// The handle of the gate's tc filter, at the egress hook.
 pub const GATE_HANDLE: u32 = 0x4154_0001;
+
+/// Detaches the tc filter with one of our three handles from an interface, whichever process
+/// attached it. Needs only CAP_NET_ADMIN.
+pub fn detach_filter(interface: &str, handle: u32) -> io::Result<()> {
+    let (hook, priority) = match handle {
+        FORWARD_HANDLE => (TcAttachType::Ingress, PRIORITY),
+        FENCE_HANDLE => (TcAttachType::Egress, fence::PRIORITY),
+        _ => (TcAttachType::Egress, PRIORITY),
+    };
+    let filter = SchedClassifierLink::attached(interface, hook, priority, handle.into(), None)?;
+    filter.detach().map_err(flatten_error)
+}
 
 /// Returns whether programs are attached as filters of a `clsact` qdisc, which other programs may
 /// remove. From Linux 6.6 on they are tcx links, which belong to this process.

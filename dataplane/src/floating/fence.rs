@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use dataplane_bpf::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey, Kernel, detach_fence};
+use dataplane_bpf::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey, Kernel};
 use model::server::ServicePorts;
 
 use super::FloatingAddress;
 use crate::network::{Link, Network, has_tc_filter};
+use crate::tc_filters;
 
 /// The IP protocol numbers of TCP and UDP.
 const TCP: u8 = 6;
@@ -115,9 +116,7 @@ impl Fence {
             if (is_attached && is_wanted) || (!is_attached && self.is_swept) {
                 continue;
             }
-            if has_tc_filter(link.index, true, FENCE_HANDLE)? {
-                detach_fence(&link.name)?;
-            }
+            tc_filters::detach(link, &[FENCE_HANDLE])?;
             self.attached.remove(&link.index);
         }
         let exists = |index: &u32| network.links.iter().any(|link| link.index == *index);

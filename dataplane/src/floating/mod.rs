@@ -182,20 +182,19 @@ impl FloatingKeeper {
     }
 
     /// Removes the addresses, routes and rules left by a killed process, but keeps its fence.
-    /// Returns messages for the operator, or none if there was nothing to remove.
-    pub fn clean_up() -> Vec<String> {
-        let clean_up = || {
-            let addresses = Network::read()?.floating.len();
-            if addresses + FoundRoute::all()?.len() + FoundRule::all()?.len() == 0 {
-                return Ok(Vec::new());
-            }
-            let mut lines = Self::with_kernel(&[], None).withdraw()?.failures;
-            if lines.is_empty() {
-                lines.push("floating addresses, routes and rules removed".to_owned());
-            }
-            Ok::<_, io::Error>(lines)
-        };
-        clean_up().unwrap_or_else(|error| vec![format!("cannot read the network: {error}")])
+    /// Returns whether there were any.
+    ///
+    /// # Errors
+    /// Fails if the kernel's state cannot be read or changed.
+    pub fn clean_up() -> io::Result<bool> {
+        let addresses = Network::read()?.floating.len();
+        if addresses + FoundRoute::all()?.len() + FoundRule::all()?.len() == 0 {
+            return Ok(false);
+        }
+        match Self::with_kernel(&[], None).withdraw()?.failures.pop() {
+            Some(failure) => Err(io::Error::other(failure)),
+            None => Ok(true),
+        }
     }
 
     /// Returns the host's addresses, excluding the floating ones that this process added.
@@ -301,7 +300,7 @@ impl FloatingKeeper {
             {
                 continue;
             }
-            match place.remove() {
+            match remove_alone(network, found) {
                 Ok(()) => {
                     self.added.remove(&place);
                     info!(address = %place.address, "floating address removed");
@@ -323,11 +322,6 @@ impl FloatingKeeper {
             }
             let (address, interface) = (place.address, link_name(network, place.link));
             let interface = interface.unwrap_or_default();
-            if before.is_none() && address.is_ipv4() {
-                // By default, removing a primary address also removes the others in its network.
-                let path = format!("/proc/sys/net/ipv4/conf/{interface}/promote_secondaries");
-                let _read_only = fs::write(path, "1");
-            }
             let has_prefix_route = self.needs_prefix_route(network, *place);
             if let Err(error) = place.put(has_prefix_route, self.lifetime_s) {
                 failures.push(format!("it cannot add {address} to {interface}: {error}"));
@@ -396,6 +390,21 @@ impl FloatingKeeper {
         self.rules = rules.to_vec();
         Ok(())
     }
+}
+
+/// Removes an address, but not the others in its network. By default, the kernel removes these
+/// together with their primary address.
+fn remove_alone(network: &Network, found: &Address) -> io::Result<()> {
+    let interface = link_name(network, found.link).unwrap_or_default();
+    let path = format!("/proc/sys/net/ipv4/conf/{interface}/promote_secondaries");
+    let is_changed = found.address.is_ipv4()
+        && fs::read(&path).is_ok_and(|value| value == b"0\n")
+        && fs::write(&path, "1").is_ok();
+    let removed = placed(found).remove();
+    if is_changed {
+        let _link_is_gone = fs::write(&path, "0");
+    }
+    removed
 }
 
 /// Adds a route through its device, if it names one.

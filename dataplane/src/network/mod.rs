@@ -30,7 +30,7 @@ use rtnetlink::packet_route::link::{
 };
 use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
-use rtnetlink::packet_route::tc::{TcHandle, TcMessage};
+use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::sys::Socket;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
@@ -358,6 +358,23 @@ pub(crate) fn neighbours(link: u32) -> io::Result<HashMap<IpAddr, MacAddr>> {
 /// Returns whether a link's `clsact` qdisc has a filter with this handle. `egress` selects the
 /// egress or ingress hook. A link without that qdisc has no filters.
 pub(crate) fn has_tc_filter(link: u32, egress: bool, handle: u32) -> io::Result<bool> {
+    Ok(tc_filters(link, egress)?.contains(&handle))
+}
+
+/// Removes a link's `clsact` qdisc, unless it still has a filter.
+pub(crate) fn remove_empty_clsact(link: u32) -> io::Result<()> {
+    if !tc_filters(link, true)?.is_empty() || !tc_filters(link, false)?.is_empty() {
+        return Ok(());
+    }
+    let mut request = TcMessage::with_index(link.cast_signed());
+    request.header.parent = TcHandle::CLSACT;
+    let kind = TcAttribute::Kind("clsact".to_owned());
+    request.attributes.push(kind);
+    apply(RouteNetlinkMessage::DelQueueDiscipline(request), 0)
+}
+
+/// Returns the handles of the filters at one hook of a link's `clsact` qdisc.
+fn tc_filters(link: u32, egress: bool) -> io::Result<Vec<u32>> {
     let mut request = TcMessage::with_index(link.cast_signed());
     request.header.parent = TcHandle::CLSACT;
     request.header.parent.minor = if egress {
@@ -366,9 +383,9 @@ pub(crate) fn has_tc_filter(link: u32, egress: bool, handle: u32) -> io::Result<
         TcHandle::MIN_INGRESS
     };
     let request = RouteNetlinkMessage::GetTrafficFilter(request);
-    dump(request, |found: &mut bool, message| {
+    dump(request, |found: &mut Vec<u32>, message| {
         if let RouteNetlinkMessage::NewTrafficFilter(filter) = message {
-            *found |= u32::from(filter.header.handle) == handle;
+            found.push(filter.header.handle.into());
         }
         Ok(())
     })

@@ -49,6 +49,8 @@ pub(crate) enum ExitReason {
     NotReloaded(String),
     /// `--found` cannot create a cluster. Contains the reason.
     NotFounded(String),
+    /// `--clean-up` has not removed everything. Contains the reason.
+    NotCleaned(String),
     DataDir(DataDirError),
     Store(StoreError),
     Snapshot(SnapshotError),
@@ -131,7 +133,7 @@ impl ExitReason {
             // These errors may be temporary: the key file may not be mounted yet, and the other
             // ATMs may accept the keys later.
             Self::Key(KeyringError::Missing { .. } | KeyringError::OtherAuthority { .. }) => 69,
-            Self::Bootstrap(BootstrapError::DataDir(_)) => 69,
+            Self::Bootstrap(BootstrapError::DataDir(_)) | Self::NotCleaned(_) => 69,
             Self::Bootstrap(_) => 78,
             Self::DataDir(DataDirError::Io { source, .. })
                 if source.kind() == io::ErrorKind::PermissionDenied =>
@@ -218,6 +220,7 @@ impl fmt::Display for ExitReason {
                 paths.join(", ")
             ),
             Self::NotAllowed(why) => write!(f, "this host will not use {why}"),
+            Self::NotCleaned(why) => write!(f, "cannot clean up: {why}"),
             Self::NotFounded(why) => write!(f, "cannot found a group: {why}"),
             Self::NotReloaded(why) => write!(f, "not reloaded: {why}"),
             Self::DataDir(error) => with_causes(f, error),

@@ -28,7 +28,7 @@ use crate::cluster::peer::bootstrap::BootstrapError;
 use crate::cluster::peer::identity;
 use crate::cluster::rpc::channels;
 use crate::cluster_file::{ClusterFile, ClusterFileError, Part, own_names};
-use crate::host::Host;
+use crate::host::{Host, clean_up, lock};
 use crate::real_server::agent::{AgentView, ServerAgent};
 use crate::real_server::role;
 use crate::settings::Settings;
@@ -65,12 +65,20 @@ impl App {
         Ok(recover::recover(settings, name, host).await?)
     }
 
-    /// Undoes the changes that a killed server agent left on this host, removes floating addresses
-    /// with their routes and rules, and returns the lines of output. An ATM's firewall rules and
-    /// fence are kept, because they stop the host from answering for the VIPs.
+    /// Undoes all network changes that a killed `atmd` left on this host, and returns the lines of
+    /// output.
+    ///
+    /// # Errors
+    /// Fails if `atmd` is running, or if something cannot be removed.
     pub async fn clean_up(settings: &Settings) -> Result<Vec<String>, Failure> {
+        if lock::is_in_use(&settings.data_dir.join("lock")) {
+            let why = "atmd is running on this host: stop it first".to_owned();
+            return Err(ExitReason::NotCleaned(why).into());
+        }
+        // The server role goes first, because its VIPs must not outlast the firewall (ADR-0012).
         let mut done = role::clean_up(&settings.data_dir).await?;
-        done.extend(dataplane::FloatingKeeper::clean_up());
+        let removed = clean_up::remove_leftovers().await;
+        done.extend(removed.map_err(|error| ExitReason::NotCleaned(error.to_string()))?);
         if done.is_empty() {
             done.push("nothing to clean up".into());
         }

@@ -165,6 +165,13 @@ impl NftTable {
     }
 }
 
+/// Returns the tables of all programs, each as `FAMILY NAME`. This blocks while `nft` runs.
+pub(crate) fn list_tables() -> Result<Vec<String>, FilterError> {
+    let (_, tables) = nft(&["list", "tables"], "", Stdio::piped())?;
+    let names = tables.lines().filter_map(|it| it.strip_prefix("table "));
+    Ok(names.map(str::to_owned).collect())
+}
+
 impl TableInner {
     /// Rewrites the table if another process changed it. Returns false if the caller should retry
     /// after a delay.
@@ -256,9 +263,7 @@ impl TableInner {
     }
 
     fn exists(&self) -> Result<bool, FilterError> {
-        let (_, tables) = nft(&["list", "tables"], "", Stdio::piped())?;
-        let mut tables = tables.lines();
-        Ok(tables.any(|line| line.strip_prefix("table ") == Some(&self.name)))
+        Ok(list_tables()?.contains(&self.name))
     }
 
     /// Runs a transaction and returns the PID of the `nft` process.

@@ -27,7 +27,7 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// The table that replaces the fence after a shutdown, because an IPv6 socket keeps sending from a
 /// removed address. The table stops blocking once any program adds the address again.
-const STOPPED_TABLE: &str = "ip6 atm_stopped";
+pub(super) const STOPPED_TABLE: &str = "ip6 atm_stopped";
 
 pub(super) struct KernelFloating {
     keeper: Arc<Mutex<FloatingKeeper>>,

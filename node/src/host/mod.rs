@@ -4,6 +4,7 @@ mod api_thread;
 pub(crate) mod caller;
 pub(crate) mod capabilities;
 pub(crate) mod changes;
+pub(crate) mod clean_up;
 pub(crate) mod client_watch;
 mod connection;
 mod connector;

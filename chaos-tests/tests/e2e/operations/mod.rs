@@ -11,6 +11,7 @@ mod homes;
 mod json_api;
 mod large_cluster;
 mod lost_directory;
+mod migration;
 mod monitoring;
 mod parts;
 mod reload;
