@@ -118,7 +118,7 @@ test-bench: tools bird keepalived python build
 
 # Nothing runs beside the slow tests that depend on a time or need the whole machine.
 ALONE = failover_time:: most_of_the_machine room:: server_changes_behind_ecmp replacement::
-test-slow: tools databases dns ftp mail-packages proxy routing python planted build
+test-slow: tools databases dns ftp keepalived mail-packages proxy routing python planted build
 	$(call run_tests,--tests,--ignored --times .ci/slow-test-times $(ALONE:%=--alone %) $(ONLY))
 	$(call renew,.ci/slow-test-times)
 

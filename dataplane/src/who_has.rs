@@ -14,7 +14,7 @@ use dataplane_wire::nd::{self, Neighbour};
 use pnet::datalink::{self, Channel, Config};
 
 const READ_TIMEOUT: Duration = Duration::from_millis(20);
-/// The interval between requests. The first request may be lost while a switch is still learning
+/// The longest interval between requests. The first request may be lost while a switch is still learning
 /// addresses.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -67,7 +67,7 @@ pub fn who_has(interface: &str, address: IpAddr, wait: Duration) -> io::Result<O
     let begun = Instant::now();
     let mut sent_at = None::<Instant>;
     while begun.elapsed() < wait {
-        if sent_at.is_none_or(|at| at.elapsed() > RETRY_INTERVAL) {
+        if sent_at.is_none_or(|at| at.elapsed() > RETRY_INTERVAL.min(wait / 2)) {
             sent_at = Some(Instant::now());
             sender.send_to(&request, None).transpose()?;
         }

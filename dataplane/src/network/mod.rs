@@ -83,6 +83,8 @@ pub struct Link {
     pub up: bool,
     /// The link is up and has a carrier, so it can carry packets.
     pub running: bool,
+    /// The link uses ARP and NDP. The loopback interface, dummy devices and IP tunnels do not.
+    pub has_arp: bool,
     /// The index of the active member, if this is a bond in active-backup mode.
     pub carried_by: Option<u32>,
 }
@@ -467,6 +469,9 @@ impl From<LinkMessage> for Link {
             mtu: 0,
             up: header.flags.contains(LinkFlags::Up),
             running: header.flags.contains(LinkFlags::Up | LinkFlags::Running),
+            has_arp: !header
+                .flags
+                .intersects(LinkFlags::Noarp | LinkFlags::Loopback),
             carried_by: None,
         };
         for attribute in message.attributes {
@@ -564,6 +569,7 @@ mod tests {
             mtu: 1500,
             up: true,
             running: true,
+            has_arp: true,
             carried_by: None,
         };
         let preferred = preferred.map(|address| address.parse().unwrap());

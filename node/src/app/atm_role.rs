@@ -17,8 +17,8 @@ use trust::Role;
 
 use crate::app::failure::ExitReason;
 use crate::app::startup::{Commands, run_atm};
-use crate::app::storage;
 use crate::app::view::AtmView;
+use crate::app::{recover, storage};
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::raft::LogStore;
 use crate::cluster::replica::StateMachine;
@@ -30,9 +30,9 @@ use crate::ha::moves;
 use crate::host::Keyring;
 use crate::host::witness::WitnessHost;
 use crate::host::{ApiThread, Host, Listener};
-use crate::reconcile::bgp;
 use crate::reconcile::conflicts::Conflicts;
 use crate::reconcile::notify::StopPhase;
+use crate::reconcile::{bgp, standby};
 use crate::settings::{PortSetting, Settings};
 
 /// The maximum number of connections that may wait for their sync record to commit. Each buffers
@@ -148,6 +148,12 @@ impl Prepared {
             settings.interfaces.clone(),
             Arc::clone(&host),
         ));
+        let (state, vips) = ((data.path(), data.member().is_some()), recover::vips(&file));
+        if !file.has_witness(name)
+            && standby::begin(&host, state, &settings.interfaces, &vips).await
+        {
+            dataplane.begin_standby();
+        }
         // Load the routes first, because restoring a snapshot may compile a table at once.
         dataplane.load_routes(own_address6(&file, name)).await;
         let applied = Arc::<Dataplane>::clone(&dataplane);

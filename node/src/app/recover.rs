@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::MacAddr;
-use futures_util::future::join_all;
 use model::command::Control;
 use model::health::EventKind;
 use model::state::State;
@@ -22,7 +21,8 @@ use crate::cluster::peer::bootstrap::new_group_id;
 use crate::cluster::peer::identity::{self, DataDirError, Member};
 use crate::cluster::replica::{NoopApplied, StateMachine};
 use crate::cluster_file::{ClusterFile, Part};
-use crate::host::{self, Host};
+use crate::host::Host;
+use crate::reconcile::standby;
 use crate::settings::Settings;
 use crate::timing::unix_ms;
 
@@ -120,19 +120,13 @@ pub(super) async fn find_vip_owner(
     wait: Duration,
 ) -> io::Result<Option<(IpAddr, MacAddr)>> {
     let vips = vips(file).into_iter();
-    let everywhere = vips.flat_map(|vip| interfaces.iter().map(move |interface| (vip, interface)));
-    let asked = everywhere.map(|(vip, interface)| async move {
-        let (asking, interface) = (Arc::clone(host), interface.clone());
-        let probe = move || asking.who_has(&interface, vip, wait);
-        let mac = host::blocking(&**host, probe).await??;
-        Ok::<_, io::Error>(mac.map(|mac| (vip, mac)))
-    });
-    let responses = join_all(asked).await.into_iter();
-    let responses: Vec<_> = responses.collect::<Result<_, _>>()?;
-    Ok(responses.into_iter().flatten().next())
+    let everywhere = vips.flat_map(|vip| interfaces.iter().map(move |name| (vip, name.as_str())));
+    let everywhere = Vec::from_iter(everywhere);
+    standby::find_owner(host, &everywhere, wait).await
 }
 
-fn vips(file: &ClusterFile) -> Vec<IpAddr> {
+/// Returns the VIPs that can be probed.
+pub(super) fn vips(file: &ClusterFile) -> Vec<IpAddr> {
     let hosts = file.config.virtual_hosts.iter();
     let by_arp = hosts.flat_map(|host| {
         let vips = host.virtual_addresses().filter_map(|it| file.address(&it));

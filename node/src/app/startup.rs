@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use conf::TieBreaker;
 use model::ha::members::PeerAddr;
+use model::ha::serving::Serving;
 use model::ids::{Epoch, NodeId};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
@@ -52,7 +53,7 @@ use crate::health::{self, HealthView, REPORTS_MAX};
 use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::reconcile::notify::{StopPhase, notify};
-use crate::reconcile::{bgp, floating, rivals};
+use crate::reconcile::{bgp, floating, rivals, standby};
 use crate::timing::{Timing, unix_ms};
 
 /// Before bootstrapping a cluster, wait this long for another host to answer for a VIP.
@@ -196,6 +197,7 @@ impl Startup {
             start,
         ));
         local.set_damage(data.damage());
+        local.set_standby(shared.dataplane.is_standby().then(Default::default));
         let sessions = Arc::new(Sessions::new(shared.keyring.clone()));
         let host = Arc::clone(&shared.host);
         let reloader = Reloader::new(shared.settings.clone(), host, Arc::clone(&local));
@@ -346,7 +348,10 @@ impl Startup {
             if !shared.settings.bootstrap && !data.founds_alone() {
                 data.note_group()?;
             }
+            // If the owner of the VIPs is another cluster, this ATM may be meant to join it.
+            let is_expected = data.founds_alone() || shared.host.runs_keepalived().await;
             let host = Founder {
+                ignores_owners: is_expected && shared.dataplane.is_standby(),
                 host: Arc::clone(&shared.host),
                 interfaces: shared.settings.interfaces.clone(),
                 file: shared.file.clone(),
@@ -413,6 +418,8 @@ impl Startup {
             Arc::new(move || conflicts.report(&name)),
         );
         info!(node = id.0, name = self.shared.name, "Raft started");
+        let mut serving = Serving::default();
+        serving.is_standby = self.shared.dataplane.is_standby();
         let node = Node {
             id,
             group,
@@ -426,7 +433,7 @@ impl Startup {
             lease,
             engine: Default::default(),
             floating: Default::default(),
-            serving: Default::default(),
+            serving: watch::Sender::new(Arc::new(serving)),
             bgp_stopping: Default::default(),
             routes_sent: Default::default(),
             why_elected: WhyElected::default(),
@@ -536,8 +543,14 @@ impl Startup {
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
         let engine = shared.dataplane.engine().clone();
         tasks.spawn(health::passive::run(node(), engine, evidence.clone()));
-        tasks.spawn(evidence::run(node(), dataplane(), host(), evidence));
+        let probes = evidence::run(node(), dataplane(), host(), evidence);
+        let forwarding = dataplane();
+        tasks.spawn(async move {
+            forwarding.wait_for_end_of_standby().await;
+            probes.await;
+        });
         let data_dir = shared.settings.data_dir.clone();
+        tasks.spawn(standby::run(node(), dataplane(), host(), data_dir.clone()));
         tasks.spawn(peer_table::run(node()));
         tasks.spawn(survey::run(node(), host(), data_dir));
         tasks.spawn(self_check::run(node(), dataplane()));
@@ -603,6 +616,8 @@ fn services(
 
 /// Gives the bootstrap code access to the host.
 struct Founder {
+    /// True if the new cluster is to stand by until the VIPs are free.
+    ignores_owners: bool,
     host: Arc<dyn Host>,
     interfaces: Vec<String>,
     file: ClusterFile,
@@ -610,14 +625,17 @@ struct Founder {
 
 impl Founding for Founder {
     async fn find_vip_owner(&self) -> Option<String> {
+        if self.ignores_owners {
+            return None;
+        }
         let served = find_vip_owner(&self.host, &self.interfaces, &self.file, PROBE_TIMEOUT).await;
         let (vip, mac) = served.unwrap_or_else(|error| {
             warn!(%error, "cannot check whether another host answers for the VIPs");
             None
         })?;
         Some(format!(
-            "the host at {mac} answers for {vip}: if it is an ATM, apply this file there, and this one joins; if it is not, take \
-             {vip} away from it"
+            "the host at {mac} answers for {vip}: if it is an ATM, apply this file there, and this \
+             one joins; if it is not, take {vip} away from it, or start beside it with `atmctl init`"
         ))
     }
 

@@ -21,6 +21,9 @@ const REFUSED_FOR: Duration = Duration::from_mins(10);
 /// addresses.
 const REFUSED_MAX: usize = 16;
 
+/// The topic of the active ATM's notice that another program still has the addresses (ADR-0047).
+pub(crate) const STANDBY_TOPIC: &str = "standby";
+
 /// A notice that requires operator action. The cluster is not OK while one exists (ADR-0027).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Warning {

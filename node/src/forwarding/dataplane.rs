@@ -17,6 +17,7 @@ use dataplane_core::{
 use futures_util::future::BoxFuture;
 use model::Prefix;
 use model::connections::ConnectionChange;
+use model::ha::ownership::AddressRole;
 use model::ids::Epoch;
 use model::state::{IfaceEntry, State};
 use proto::admin::v1;
@@ -43,6 +44,9 @@ pub(crate) struct Dataplane {
     destinations: watch::Sender<BTreeSet<IpAddr>>,
     /// Set before Raft starts.
     node_leases: OnceLock<LeaseKeeper>,
+    /// True while another program has the addresses. The engine then has no role for them and
+    /// relays nothing, and the firewall has no rules (ADR-0047).
+    is_standby: watch::Sender<bool>,
 }
 
 struct TableInputs {
@@ -143,7 +147,30 @@ impl Dataplane {
             routes: parking_lot::Mutex::default(),
             destinations: watch::Sender::default(),
             node_leases: OnceLock::new(),
+            is_standby: watch::Sender::default(),
         }
+    }
+
+    /// Leaves the addresses to another program. Call this before the first state arrives.
+    pub(crate) fn begin_standby(&self) {
+        self.is_standby.send_replace(true);
+    }
+
+    pub(crate) fn is_standby(&self) -> bool {
+        *self.is_standby.borrow()
+    }
+
+    /// Installs the roles and the firewall rules for the addresses.
+    pub(crate) async fn end_standby(&self) {
+        let mut inputs = self.inputs.lock().await;
+        self.is_standby.send_replace(false);
+        self.install(&mut inputs).await;
+    }
+
+    /// Waits until this ATM does not stand by.
+    pub(crate) async fn wait_for_end_of_standby(&self) {
+        let mut is_standby = self.is_standby.subscribe();
+        let _never_closed = is_standby.wait_for(|it| !it).await;
     }
 
     /// Reports all future tables to `node_leases`. `state` is the source of the current table.
@@ -170,6 +197,12 @@ impl Dataplane {
 
     pub(crate) fn engine(&self) -> &Handle {
         &self.handle
+    }
+
+    /// Returns the name of an interface, or an empty string if there is no such interface.
+    pub(crate) fn interface_name(&self, IfaceId(iface): IfaceId) -> &str {
+        let name = self.interfaces.get(usize::from(iface));
+        name.map_or("", String::as_str)
     }
 
     pub(crate) fn floating(&self) -> &dyn HostFloating {
@@ -540,7 +573,7 @@ impl Dataplane {
             servers: table.servers.len(),
         };
         let floating = model::ha::floating::addresses(&last.state).into_iter();
-        let spec = FirewallSpec {
+        let mut spec = FirewallSpec {
             vips: table.vips.clone(),
             floating: floating.map(|it| (it.address, it.ports)).collect(),
             nat_servers: last.nat_servers.clone(),
@@ -548,6 +581,11 @@ impl Dataplane {
             own: table.atms.clone(),
             probes: last.probes,
         };
+        if self.is_standby() {
+            spec = FirewallSpec::default();
+            table.roles.addresses.clear();
+            table.roles.default = AddressRole::None;
+        }
         self.send_other_atms(&last.state, &own, &next_hop, &mut inputs.other_atms)
             .await;
         let is_view_new = std::mem::take(&mut inputs.is_view_new);
@@ -603,7 +641,10 @@ impl Dataplane {
                 (has_ipv4 || address.is_ipv6())
                     && next_hop.lookup(address) == Some(Hop { iface, address })
             };
-            let now = OtherAtms::from_state(state, ours, is_here);
+            let mut now = OtherAtms::from_state(state, ours, is_here);
+            if self.is_standby() {
+                (now.active, now.owners) = Default::default();
+            }
             if last_sent.get(&iface) == Some(&now) {
                 continue;
             }

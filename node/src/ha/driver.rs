@@ -172,6 +172,7 @@ impl Driver {
                     members: &members,
                     fitness: &fitness,
                     is_registered,
+                    is_standby: self.dataplane.is_standby(),
                     is_stopping: local.stops.is_own(),
                     is_enabling: local.enabling.try_lock().is_err(),
                     is_disk_stalled,

@@ -216,7 +216,7 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
         result.map_err(|failure| failure.to_string())
     };
     match &track.check {
-        TrackedCheck::Process(name) => match timeout(time, programs.find_process(name)).await {
+        TrackedCheck::Process(name) => match timeout(time, Programs::find_process(name)).await {
             Ok(Ok(ProcessState::Running)) => Ok(()),
             Ok(Ok(ProcessState::Stopped)) => Err("a signal has stopped it".to_owned()),
             Ok(Ok(ProcessState::Zombie | ProcessState::Absent)) => {

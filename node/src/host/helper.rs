@@ -311,7 +311,7 @@ async fn respond(
             return send(&socket, &to_reply(login), None);
         }
         Request::FindProcess(name) => {
-            let found = programs.find_process(&name).await;
+            let found = Programs::find_process(&name).await;
             return send(&socket, &to_reply(found), None);
         }
         Request::OpenFile(path) => {

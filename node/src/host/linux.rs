@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use dataplane::network::Network;
 use dataplane::{
     Clock, EngineConfig, IfaceConfig, LeaseCell, MacAddr, ProbePath, StartError, SyncEvents,
     SystemClock,
@@ -26,7 +27,8 @@ use super::journal::{Journal, SEGMENT_BYTES};
 use super::listener::PeerListener;
 use super::routing::RouteMonitor;
 use super::{
-    Host, HostFirewall, HostFloating, Listener, LogContents, LogDisk, Routes, connector, helper,
+    Host, HostFirewall, HostFloating, Listener, LogContents, LogDisk, ProcessState, Programs,
+    Routes, connector, helper,
 };
 use crate::rules::Rules;
 
@@ -182,6 +184,20 @@ impl Host for Linux {
 
     fn who_has(&self, on: &str, address: IpAddr, wait: Duration) -> io::Result<Option<MacAddr>> {
         dataplane::who_has(on, address, wait)
+    }
+
+    fn answering_addresses(&self) -> Vec<IpAddr> {
+        let network = Network::read().unwrap_or_default();
+        let links = network.links.iter().filter(|link| link.has_arp);
+        let addresses = links.flat_map(|link| network.addresses_of(link.index));
+        addresses.map(|it| it.address).collect()
+    }
+
+    fn runs_keepalived(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let found = Programs::find_process("keepalived").await;
+            found.is_ok_and(|state| state > ProcessState::Zombie)
+        })
     }
 
     fn start_engine(

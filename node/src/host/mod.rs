@@ -226,6 +226,17 @@ pub trait Host: Send + Sync {
         Ok(None)
     }
 
+    /// Returns the addresses for which this host answers ARP or NDP, except those that an `atmd` has
+    /// added.
+    fn answering_addresses(&self) -> Vec<IpAddr> {
+        Vec::new()
+    }
+
+    /// Returns true if a process called keepalived exists.
+    fn runs_keepalived(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
+    }
+
     /// Opens the interfaces and starts the packet engine, which transmits only while `lease` is
     /// valid.
     fn start_engine(

@@ -83,7 +83,7 @@ impl Programs {
     }
 
     /// Looks for a process of this host by its name.
-    pub(crate) async fn find_process(&self, name: &str) -> io::Result<ProcessState> {
+    pub(crate) async fn find_process(name: &str) -> io::Result<ProcessState> {
         if let Some(helper) = helper::connection() {
             return helper.find_process(name).await;
         }

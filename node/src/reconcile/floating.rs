@@ -174,7 +174,8 @@ fn find_awaiting(state: &State, firewall: &Coverage) -> BTreeSet<IpAddr> {
 }
 
 fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> FloatingSpec {
-    let Some(current) = state.current() else {
+    // While the ATM stands by, a fence would cut off the program that has the addresses.
+    let Some(current) = state.current().filter(|_| !inputs.serving.is_standby) else {
         return FloatingSpec::default();
     };
     let config = &current.config;

@@ -6,4 +6,5 @@ pub(crate) mod conflicts;
 pub(crate) mod floating;
 pub(crate) mod notify;
 pub(crate) mod rivals;
+pub(crate) mod standby;
 mod uplink;

@@ -1,10 +1,14 @@
 //! The move from another program to ATM, and the way back.
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX};
-use chaos_tests::lab::{ATMD, Lab, program, ready};
+use std::fs;
+use std::thread::sleep;
+use std::time::Duration;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_for_text};
+use chaos_tests::lab::{ATMD, Lab, Signal, program, ready, write_program};
 use chaos_tests::nemesis::Fault;
 
-use crate::common::{ensure, exec, exec_line, host_file, retry, run_script};
+use crate::common::{ensure, exec, exec_line, host_file, retry, run_script, wait_for_check};
 
 const ADDRESS: &str = "10.1.0.100";
 const BALANCED: &str = "10.1.0.101";
@@ -32,6 +36,9 @@ VirtualHost 10.1.0.101 verify=none
   AddServerPool farm
 EndVirtualHost
 ";
+
+/// Long enough for the cluster to take addresses that it wrongly thinks are free.
+const QUIET: Duration = Duration::from_secs(2);
 
 /// Builds the lab, but starts no daemon.
 fn start_lab() -> Option<Cluster> {
@@ -96,4 +103,120 @@ fn the_host_is_as_before_after_a_stop_and_after_a_kill_with_a_clean_up() {
             ensure(now == before, Vec::from_iter(new).join("\n"))
         });
     }
+}
+
+/// Starts the pair with a `Notify` program that writes each host's states into the file `calls`.
+fn start_beside_another_program(cluster: &Cluster, holder: &str) {
+    let script = cluster.lab().dir().join("notify");
+    let text = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\necho $3 >> calls\n";
+    write_program(&script, text.as_bytes()).unwrap();
+    for host in ["atm1", "atm2"] {
+        let file = host_file(cluster.lab(), host, "clusterserver.conf");
+        fs::write(file, format!("Notify {}\n{PAIR}", script.display())).unwrap();
+        start_atmd(cluster, host);
+    }
+    expect_standby(cluster, holder);
+}
+
+fn has_address(cluster: &Cluster, host: &str) -> bool {
+    exec_line(cluster, host, "ip -o address").contains(&format!("inet {ADDRESS}/"))
+}
+
+/// Checks that the cluster waits for the ATM `holder`, and leaves both hosts as they were.
+#[track_caller]
+fn expect_standby(cluster: &Cluster, holder: &str) {
+    let notice = format!(
+        "another program on {} has",
+        cluster.name_of(holder).unwrap()
+    );
+    wait_for_check(cluster, holder, &notice, |code, line| {
+        code == 1 && line.contains(&notice)
+    });
+    sleep(QUIET);
+    for host in ["atm1", "atm2"] {
+        let settings = describe_network(cluster, host);
+        assert_eq!(has_address(cluster, host), host == holder, "{settings}");
+        assert!(!settings.contains("goto"), "{settings}");
+        assert!(!settings.contains("lookup 100"), "{settings}");
+    }
+    assert!(!cluster.lab().dir().join("calls").exists());
+}
+
+#[track_caller]
+fn expect_takeover(cluster: &Cluster) {
+    let calls = cluster.lab().dir().join("calls");
+    wait_for_text(&calls, "MASTER", SETTLE_MAX).unwrap();
+    wait_for_text(&calls, "BACKUP", SETTLE_MAX).unwrap();
+    assert!(has_address(cluster, "atm1") != has_address(cluster, "atm2"));
+    assert_eq!(fs::read_to_string(calls).unwrap().lines().count(), 2);
+}
+
+#[test]
+fn the_cluster_stands_by_until_another_program_gives_up_its_addresses() {
+    let Some(cluster) = start_lab() else { return };
+    let change = |verb: &str| {
+        for address in [BALANCED, ADDRESS] {
+            let command = format!("ip address {verb} {address}/24 dev eth0");
+            exec_line(&cluster, "atm1", &command);
+        }
+    };
+    change("add");
+    start_beside_another_program(&cluster, "atm1");
+
+    // Neither a change of the active ATM nor a restart of both ends the wait.
+    cluster.switchover("atm2").unwrap();
+    expect_standby(&cluster, "atm1");
+    for fault in [Fault::TERMINATE, Fault::RESTART] {
+        for host in ["atm1", "atm2"] {
+            cluster.lab().inject(fault.clone(), host).unwrap();
+        }
+    }
+    expect_standby(&cluster, "atm1");
+
+    change("delete");
+    expect_takeover(&cluster);
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    for host in ["atm1", "atm2"] {
+        retry("the firewall", || {
+            let rules = exec_line(&cluster, host, "nft list ruleset");
+            ensure(rules.contains(BALANCED), rules)
+        });
+    }
+}
+
+/// The operator stops keepalived on its MASTER first, so its BACKUP takes over.
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_cluster_does_not_race_a_failover_of_keepalived() {
+    let Some(cluster) = start_lab() else { return };
+    for (host, priority) in [("atm2", 150), ("atm1", 100)] {
+        let file = |name| host_file(cluster.lab(), host, name).display().to_string();
+        let text = format!(
+            "vrrp_instance main {{\ninterface eth0\nvirtual_router_id 7\npriority {priority}\n\
+             virtual_ipaddress {{\n{ADDRESS}/24\n}}\n}}\n"
+        );
+        let [conf, parent, child] = ["keepalived.conf", "parent.pid", "vrrp.pid"].map(file);
+        fs::write(&conf, text).unwrap();
+        let command = [
+            "keepalived",
+            "-nlP",
+            "-f",
+            &conf,
+            "-p",
+            &parent,
+            "-r",
+            &child,
+        ];
+        let host = cluster.lab().host(host).unwrap();
+        host.spawn("keepalived", command, &[]).unwrap();
+    }
+    retry("keepalived's MASTER", || {
+        ensure(has_address(&cluster, "atm2"), String::new())
+    });
+    start_beside_another_program(&cluster, "atm2");
+    let stop = |host| cluster.lab().signal(host, "keepalived", Signal::TERM);
+    stop("atm2").unwrap();
+    expect_standby(&cluster, "atm1");
+    stop("atm1").unwrap();
+    expect_takeover(&cluster);
 }

@@ -51,6 +51,10 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
         "The cluster is running, and {} is active.\n",
         printable(name)
     );
+    let problems = status.assessment.iter().flat_map(|it| &it.problems);
+    for problem in problems.filter(|it| it.subject == "standby") {
+        text += &format!("note: {}\n", printable(&problem.text));
+    }
     for new in &tokens {
         let role = new.details.role.replace("atm", "ATM");
         let command = printable(&new.command);

@@ -22,7 +22,7 @@ use proto::admin::v1::{
 };
 
 use super::convert::SECOND_PRIMARY;
-use crate::cluster::readiness::Warning;
+use crate::cluster::readiness::{STANDBY_TOPIC, Warning};
 
 /// The minimum number of voters needed to keep a quorum after one fails.
 const VOTERS_MIN: usize = 3;
@@ -40,15 +40,19 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
     problems.check_atms(status);
     problems.check_weights(status);
     problems.check_tie_breaker(status);
+    // The addresses of a cluster that stands by are expected to be elsewhere.
+    let is_standby = warnings.iter().any(|it| it.topic == STANDBY_TOPIC);
     if status.active.is_some() {
         problems.check_redundancy(status);
         problems.check_node_leases(status);
-        problems.check_addresses(status);
         problems.check_services(status, NO_PART);
         problems.check_servers(status, NO_PART);
         problems.check_server_hosts(status);
-        problems.check_evidence(status, NO_PART);
-        problems.check_paths_of_parts(status);
+        if !is_standby {
+            problems.check_addresses(status);
+            problems.check_evidence(status, NO_PART);
+            problems.check_paths_of_parts(status);
+        }
     } else if !status.heard_active.is_empty() {
         let (own, active) = (&status.answered_by, &status.heard_active);
         let text = format!(
@@ -60,7 +64,7 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
         // Skip the server checks, because this ATM's replica may be arbitrarily stale.
         problems.add(Kind::NoActiveAtm, "", "", "no ATM is active".to_owned());
     }
-    for conflict in &status.conflicts {
+    for conflict in status.conflicts.iter().filter(|_| !is_standby) {
         let text = format!("{} is claimed by another host", conflict.vip);
         problems.add(Kind::VipConflict, "", &conflict.vip, text);
     }

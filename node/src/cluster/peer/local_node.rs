@@ -92,6 +92,8 @@ pub(crate) struct LocalNode {
     promoted: Mutex<BTreeSet<Option<String>>>,
     /// The BGP session, or `None` if no address needs one.
     bgp: Mutex<Option<v1::BgpSession>>,
+    /// The state of this host while this ATM stands by (ADR-0047).
+    standby: Mutex<Option<v1::Standby>>,
     participation: OnceLock<Participation>,
 }
 
@@ -187,7 +189,16 @@ impl LocalNode {
             is_yielding: AtomicBool::new(false),
             promoted: Mutex::default(),
             bgp: Mutex::default(),
+            standby: Mutex::default(),
             participation: OnceLock::new(),
+        }
+    }
+
+    /// Publishes the state of this host while this ATM stands by, or `None` at the end of that.
+    pub(crate) fn set_standby(&self, standby: Option<v1::Standby>) {
+        let before = std::mem::replace(&mut *self.standby.lock(), standby.clone());
+        if before != standby {
+            self.readiness.announce_change();
         }
     }
 
@@ -543,6 +554,7 @@ impl HelloHandler for LocalNode {
                     .filter(|_| is_authorized)
                     .collect(),
                 bgp: self.bgp().filter(|_| is_authorized),
+                standby: self.standby.lock().clone(),
                 name: self.name.clone(),
                 digest: Bytes::copy_from_slice(&self.digest),
                 incarnation: self.incarnation.clone(),

@@ -230,6 +230,7 @@ mod tests {
             mtu,
             up: true,
             running: true,
+            has_arp: true,
             carried_by: None,
         };
         let on = |link, address: &str| Address {

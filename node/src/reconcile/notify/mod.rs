@@ -101,6 +101,17 @@ pub(crate) async fn notify(
 ) {
     let mut state_watches = node.state_machine.watch();
     let (mut serving, mut kernel) = (node.serving.subscribe(), node.floating.subscribe());
+    // While this ATM stands by, the program that has the addresses runs the same scripts.
+    while serving.borrow_and_update().is_standby {
+        if *phase.borrow_and_update() != StopPhase::Running {
+            return;
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            Ok(()) = phase.changed() => {}
+            Ok(()) = serving.changed() => {}
+        }
+    }
     let mut fitness = node.local.readiness.changes();
     let mut notifier = Notifier {
         started_ms: node.unix_ms(),

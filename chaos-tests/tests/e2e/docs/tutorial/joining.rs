@@ -389,16 +389,15 @@ fn a_failing_check_and_wrong_clocks_do_not_keep_hosts_out() {
             "AddAtm 10.1.0.3 witness\nTrack process missing",
         )
         .replace("Server serv1 10.1.0.11 direct", servers);
-    // `init` works only on an ATM, and only if no host has the VIP.
+    // `init` works only on an ATM. It stands by if another host has the VIP.
     for host in ["serv1", "atm3", "atm4"] {
         let init = format!("echo '{configuration}' | atmctl init --config -");
         hosts.refuses(host, &init, "as it was");
     }
     hosts.run("serv2", "ip address add 10.1.0.100/24 dev eth0");
-    let init = format!("echo '{configuration}' | atmctl init --timeout 5 --config -");
-    hosts.refuses("atm1", &init, "answers for 10.1.0.100");
+    let output = hosts.init("atm1", &configuration);
+    assert!(output.contains("the cluster stands by"), "{output}");
     hosts.run("serv2", "ip address del 10.1.0.100/24 dev eth0");
-    println!("{}", hosts.init("atm1", &configuration));
     let library = program("libfaulty_clock.so").unwrap();
     for (host, role, days) in [
         ("atm2", "atm", 400),

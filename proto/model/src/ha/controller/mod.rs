@@ -81,6 +81,8 @@ pub struct Observation<'a> {
     pub fitness: &'a Fitness,
     /// True once this process is registered in the replicated state.
     pub is_registered: bool,
+    /// True while another program has the addresses (ADR-0047).
+    pub is_standby: bool,
     pub is_stopping: bool,
     /// True while an operator asks this ATM to enable itself without a quorum. It may then take
     /// over although it is disabled.

@@ -108,6 +108,7 @@ impl Rig {
             is_registered: true,
             is_stopping: false,
             is_enabling: false,
+            is_standby: false,
             is_disk_stalled: false,
             link: Some(self.link),
         };

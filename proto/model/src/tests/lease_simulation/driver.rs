@@ -77,6 +77,7 @@ impl World {
             is_registered: process.is_registered,
             is_stopping: process.is_stopping,
             is_enabling: false,
+            is_standby: false,
             is_disk_stalled: true_now < host.disk_hangs_until,
             link: Some(Link {
                 is_configured: is_pair,
