@@ -242,7 +242,7 @@ class InALab(unittest.TestCase):
         """Runs the commands in the table of the guide."""
         guide = (ROOT / "docs/how-to/coming-from-keepalived.md").read_text()
         commands = re.findall(r"\| `atmctl (.*?)`", guide)
-        self.assertIn("failover", commands)
+        self.assertIn("switchover", commands)
         file = lab.scratch / "first.conf"
         names = {"SERVER": "rs-10.1.0.11", "ATM": "10.1.0.1", "clusterserver.conf": file}
         for command in commands:

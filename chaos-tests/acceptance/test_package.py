@@ -117,8 +117,8 @@ class Contents(unittest.TestCase):
 
     def test_bash_completes_commands(self):
         script = f"""source {FILES}/usr/share/bash-completion/completions/atmctl
-            COMP_WORDS=(atmctl fai) COMP_CWORD=1; _atmctl atmctl fai atmctl; echo $COMPREPLY"""
-        self.assertEqual(run("bash", "-c", script).stdout, "failover\n")
+            COMP_WORDS=(atmctl swi) COMP_CWORD=1; _atmctl atmctl swi atmctl; echo $COMPREPLY"""
+        self.assertEqual(run("bash", "-c", script).stdout, "switchover\n")
 
     def test_programs_are_stripped_and_agents_are_links(self):
         for program in ["sbin/atmd", "bin/atmctl", "bin/atm-agent"]:

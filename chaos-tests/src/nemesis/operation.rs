@@ -33,7 +33,7 @@ pub const CLONE: &str = "clone";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum OperationFault {
-    /// Runs `atmctl failover` on the target, which moves the lease and leadership to another ATM.
+    /// Runs `atmctl switchover` on the target, which moves the lease and leadership to another ATM.
     Failover {
         /// The successor. With `None`, the cluster chooses.
         #[serde(default, skip_serializing_if = "Option::is_none")]

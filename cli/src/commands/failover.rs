@@ -1,4 +1,4 @@
-//! `atmctl failover`: switches over to another ATM.
+//! `atmctl switchover`: switches over to another ATM.
 
 use proto::admin::v1;
 

@@ -45,7 +45,7 @@ pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
             states,
             local,
         } => connections::run(global, filter, states, *local).await,
-        CliCommand::Failover { to, epoch, comment } => {
+        CliCommand::Switchover { to, epoch, comment } => {
             let request = v1::FailoverRequest {
                 to: to.clone().unwrap_or_default(),
                 epoch: epoch.unwrap_or_default(),

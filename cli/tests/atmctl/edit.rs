@@ -172,7 +172,7 @@ fn bash_completes_names_from_the_cluster_and_commands_without_it() {
     for (line, word, expected) in [
         ("server drain se", "se", "serv1\n"),
         ("connections --service=w", "w", "web\n"),
-        ("fai", "fai", "failover\n"),
+        ("swi", "swi", "switchover\n"),
     ] {
         let (program, endpoint) = (env!("CARGO_BIN_EXE_atmctl"), double.address);
         let test = format!(

@@ -20,7 +20,7 @@ fn example() -> Double {
 #[test]
 fn prints_a_summary() {
     let double = example();
-    let outcome = atmctl_against(&double, &["failover"]).done();
+    let outcome = atmctl_against(&double, &["switchover"]).done();
     assert_eq!(
         outcome.stdout,
         "atm1 switched over to atm2 in 123 ms (epoch 8)\n"

@@ -23,7 +23,7 @@ fn prints_the_version() {
 fn completions_know_the_commands() {
     for shell in ["bash", "zsh", "fish"] {
         let script = atmctl(&["completions", shell]).done().stdout;
-        for word in ["failover", "connections", "endpoint"] {
+        for word in ["switchover", "connections", "endpoint"] {
             assert!(script.contains(word), "{shell}: {word}");
         }
     }

@@ -250,7 +250,7 @@ fn hosts_join_at_once_and_without_the_first_and_never_found_a_group() {
     // The leader dies while two new hosts are being added.
     let kill = "until atmctl events | grep -c token-used | grep -qv '^3$'; do sleep 0.05; done\n\
         kill -9 $(pidof atmd)";
-    hosts.wait("atm1", "atmctl failover --to 10.1.0.1");
+    hosts.wait("atm1", "atmctl switchover --to 10.1.0.1");
     let witness = hosts.token("atm2", "witness");
     at_once(&[
         ("atm1", kill.to_owned()),
