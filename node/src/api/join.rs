@@ -130,6 +130,7 @@ impl join_service_server::JoinService for JoinService {
             address: address.to_string(),
             addresses: request.addresses,
             dry_run: request.dry_run,
+            promotes_server: request.promotes_server,
         });
         // Do not end the connection's probation (the limits on unauthenticated connections),
         // because the token may have been revoked.

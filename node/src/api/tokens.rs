@@ -143,6 +143,7 @@ pub(super) async fn admit_host(
         host_name: &request.host_name,
         address: parse(&request.address)?,
         addresses: &addresses,
+        promotes_server: request.promotes_server,
     };
     require_group(node)?;
     // A deposed leader may not know that the token has been revoked.

@@ -59,6 +59,7 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
             host_name: rustix::system::uname().nodename().to_string_lossy().into(),
             addresses: addresses.map(|address| address.to_string()).collect(),
             dry_run: true,
+            promotes_server: arguments.promote,
         },
         token,
         atms: vec![atm.clone()],

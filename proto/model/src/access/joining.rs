@@ -114,6 +114,8 @@ pub struct Applicant<'a> {
     pub address: IpAddr,
     /// The host's self-reported addresses.
     pub addresses: &'a [IpAddr],
+    /// True if the operator wants a host that is listed only as a server to become an ATM.
+    pub promotes_server: bool,
 }
 
 /// The configuration line assigned to a joining host.
@@ -154,6 +156,15 @@ impl Applicant<'_> {
         let mut servers = config.servers.iter();
         let server =
             servers.find_map(|it| Some((HostRole::Server, it.name.clone(), own(&it.host)?)));
+        if let (None, Some((_, name, _))) = (&atm, &server)
+            && token.role == HostRole::Atm
+            && !self.promotes_server
+        {
+            return Err(format!(
+                "the configuration lists this host only as the server {name}, and an ATM gets the \
+                 key of the CA: use the command for servers, or add --promote to make it an ATM too"
+            ));
+        }
         // A server may also join as an ATM, but a host with an `AddAtm` line always starts as an
         // ATM.
         let Some((role, name, address)) = atm.or(server.filter(|_| token.role == HostRole::Server))
@@ -314,6 +325,7 @@ EndAtmPool
             host_name: "New.my.org",
             address: [10, 0, 0, last_byte].into(),
             addresses: &[],
+            promotes_server: false,
         };
         applicant.place(token, &version, SOURCE)
     }
@@ -330,6 +342,8 @@ EndAtmPool
         }
         assert_eq!(place(&token(Server, ""), 12, None).unwrap().name, "serv2");
         assert!(place(&token(Server, ""), 12, Some("serv1")).is_err());
+        let why = place(&token(Atm, ""), 12, None).unwrap_err();
+        assert!(why.contains("--promote"), "{why}");
     }
 
     #[test]

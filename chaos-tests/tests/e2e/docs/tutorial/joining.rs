@@ -150,6 +150,7 @@ fn a_join_that_must_fail_changes_nothing() {
     hosts.refuses("atm2", &(join(1, &atm) + " --interface eth9"), "eth9");
     hosts.refuses("serv2", &(join(1, &server) + " --name serv1"), "belongs to");
     hosts.refuses("atm4", &(join(1, &atm) + " --name 10.1.0.1"), "belongs to");
+    hosts.refuses("serv1", &join(1, &atm), "--promote");
     hosts.refuses("atm1", "atmctl init", "already set up");
     hosts.refuses("atm1", &join(1, &atm), "already set up");
     hosts.refuses("serv1", "atmctl init --config /dev/null", "invalid");
