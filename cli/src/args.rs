@@ -98,6 +98,12 @@ pub(crate) enum CliCommand {
     Init(InitArgs),
     /// Add this host to a cluster, as an ATM, a witness or a server
     Join(JoinArgs),
+    /// Take this host out of its cluster, and delete its key and its data
+    Leave {
+        /// Do not ask the cluster: for its last ATM, or if it cannot be reached
+        #[arg(long)]
+        force: bool,
+    },
     /// Create, list and revoke the tokens with which hosts join
     #[command(subcommand)]
     Token(TokenCommand),

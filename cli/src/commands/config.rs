@@ -22,7 +22,7 @@ use crate::error::CliError;
 use crate::offline::{self, ConfigFile, ConfigProblem};
 use crate::output::{self, printable};
 use crate::table::{Column, Table};
-pub(super) use servers::{add_server, remove_servers};
+pub(super) use servers::{add_server, remove_atm, remove_servers};
 
 /// The maximum time that `config apply` waits for a membership change to finish.
 const MEMBERSHIP_WAIT_MAX: Duration = Duration::from_secs(60);

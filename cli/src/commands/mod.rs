@@ -36,6 +36,7 @@ pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
     match &args.command {
         CliCommand::Init(arguments) => setup::init(global, arguments).await,
         CliCommand::Join(arguments) => setup::join(global, arguments).await,
+        CliCommand::Leave { force } => setup::leave(global, *force).await,
         CliCommand::Token(command) => setup::token(global, command).await,
         CliCommand::Status(arguments) if arguments.check => check::run(global).await,
         CliCommand::Status(arguments) => status::run(global, arguments).await,

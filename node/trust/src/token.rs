@@ -3,6 +3,7 @@
 use std::fmt::{self, Write as _};
 use std::io;
 use std::net::IpAddr;
+use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -15,12 +16,15 @@ use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
 use tokio_rustls::rustls::crypto::{self, CryptoProvider};
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
+use crate::file::{self, Issued};
+use crate::identity::Role;
 use crate::keys::ALPN;
 use crate::verifier::Verifier;
 
@@ -77,6 +81,21 @@ impl Token {
     pub fn reveal(&self) -> String {
         let (role, id) = (&self.role, &self.id);
         format!("{PREFIX}-{role}-{id}-{}-{}", self.secret, self.pin)
+    }
+
+    /// Returns true if the key file at `path` is one that a host gets with a token of this role and
+    /// this cluster. Nothing is verified, since the file is the host's own.
+    pub fn fits(&self, path: &Path) -> bool {
+        let text = file::read_any(path).unwrap_or_default();
+        let certificates =
+            Vec::from_iter(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
+        let first = certificates.first().and_then(|it| Issued::parse(it).ok());
+        let role = match first.and_then(|it| it.identity).map(|who| who.role) {
+            None => "atm",
+            Some(Role::Peer) => "witness",
+            Some(_) => "server",
+        };
+        role == self.role && certificates.iter().any(|it| pin(it) == self.pin)
     }
 
     /// Compares two tokens by their digests, so that timing does not leak the secret.

@@ -1,5 +1,5 @@
-//! Adds and removes hosts in a configuration's text, for `atmctl server add`, `server remove` and
-//! `join`. All other lines are preserved byte for byte. Errors are user-facing messages.
+//! Adds and removes hosts in a configuration's text, for `atmctl server add`, `server remove`,
+//! `join` and `leave`. All other lines are preserved byte for byte. Errors are user-facing messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -112,6 +112,23 @@ impl Document {
         ));
         let flag = if is_witness { " witness" } else { "" };
         self.with(vec![self.after(&last, "", &format!("AddAtm {host}{flag}"))])
+    }
+
+    /// Returns the text without the `AddAtm` line of `host`, if it has one.
+    ///
+    /// # Errors
+    /// Fails if no other ATM could be active.
+    pub fn remove_atm(&self, host: &str) -> Result<String, String> {
+        let (atms, mut text) = (&self.config.atm_pool.atms, self.source.clone());
+        let own = atms.iter().position(|atm| atm.host.to_string() == host);
+        let mut others = atms.iter().enumerate().filter(|(at, _)| Some(*at) != own);
+        if others.all(|(_, atm)| atm.witness) {
+            return Err(format!("{host} is the last ATM that can serve clients"));
+        }
+        if let Some(at) = own {
+            text.replace_range(self.line(ConfigPath::Atm(at)), "");
+        }
+        Ok(text)
     }
 
     fn add_to(

@@ -1,5 +1,5 @@
-//! `atmctl server add` and `server remove`: edit the text of the current version and apply it. If
-//! another writer commits first, they retry on top of that writer's version.
+//! `atmctl server add`, `server remove` and `leave`: edit the text of the current version and apply
+//! it. If another writer commits first, the first two retry on top of that writer's version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -56,6 +56,24 @@ pub(in crate::commands) async fn remove_servers(
         Ok((text, format!("remove server {names}")))
     })
     .await
+}
+
+/// Applies the current version without the ATM `name`. Prints only errors.
+pub(in crate::commands) async fn remove_atm(global: &Global, name: &str) -> Result<(), CliError> {
+    let current = fetch(global, 0, false).await?;
+    require_confirmed(&status::fetch(global).await?)?;
+    let text = parse(&current)?.remove_atm(name);
+    let file = offline::check_text("the new version", &text.map_err(CliError::Refused)?);
+    let request = v1::ApplyConfigRequest {
+        expected_version: current.version,
+        comment: format!("{name} leaves"),
+        ..Default::default()
+    };
+    let outcome = submit(global, &file, &request).await?;
+    if matches!(outcome, Submitted::Accepted(_)) {
+        return Ok(());
+    }
+    report(global, &file, &request, outcome).await
 }
 
 /// Edits the current version and applies it. `edit` returns the new text and a default comment.

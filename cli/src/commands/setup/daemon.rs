@@ -1,15 +1,16 @@
-//! Runs `atmd` for `init` and `join`: under systemd if available, otherwise in the background.
+//! Runs `atmd` for `init`, `join` and `leave`: under systemd if available, otherwise in the background.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::{env, io};
+use std::time::{Duration, Instant};
+use std::{env, io, process, thread};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::progress;
+use super::{POLL_INTERVAL, progress};
 use crate::error::CliError;
 use crate::output;
 
@@ -18,6 +19,9 @@ const LOG: &str = "/var/log/atmd.log";
 
 /// The number of log lines that are shown after a failure.
 const LOG_LINES: usize = 10;
+
+/// The time limit of a graceful stop, as in atmd.service.
+const STOP_MAX: Duration = Duration::from_secs(75);
 
 /// The `atmd` that this process has started.
 pub(super) enum Daemon {
@@ -29,9 +33,7 @@ impl Daemon {
     /// Starts the daemon. It is stored in `slot` even if startup fails, so that the caller can stop
     /// it.
     pub(super) fn start(slot: &mut Option<Self>) -> Result<(), CliError> {
-        let state = systemctl(&["is-system-running"]).unwrap_or_else(|text| text);
-        let states = ["running", "degraded", "starting", "initializing"];
-        if states.contains(&state.as_str()) {
+        if has_systemd() {
             let was_enabled = systemctl(&["is-enabled", "atmd"]).is_ok();
             *slot = Some(Self::Unit { was_enabled });
             let started = systemctl(&["enable", "--now", "atmd"]);
@@ -100,6 +102,40 @@ impl Daemon {
             }
         }
     }
+}
+
+fn has_systemd() -> bool {
+    let state = systemctl(&["is-system-running"]).unwrap_or_else(|text| text);
+    ["running", "degraded", "starting", "initializing"].contains(&state.as_str())
+}
+
+/// Returns true if an `atmd` runs in this network namespace.
+pub(super) fn is_running() -> bool {
+    match_daemon("pgrep").is_ok()
+}
+
+/// Runs pgrep or pkill for the daemon. Those of containers have other network namespaces.
+fn match_daemon(program: &str) -> Result<String, String> {
+    let own = process::id().to_string();
+    run(Command::new(program).args(["--exact", "--ns", &own, "--nslist", "net", "atmd"]))
+}
+
+/// Stops the daemon, whoever has started it, and keeps systemd from starting it again.
+pub(super) fn stop_for_good() -> Result<(), CliError> {
+    if has_systemd() {
+        let stopped = systemctl(&["disable", "--now", "atmd"]);
+        stopped.map_err(|why| CliError::Setup(format!("systemd cannot stop atmd: {why}")))?;
+    }
+    let _not_running = match_daemon("pkill");
+    let deadline = Instant::now() + STOP_MAX;
+    while is_running() {
+        if Instant::now() > deadline {
+            return Err(CliError::Setup("atmd does not stop".to_owned()));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    progress("Stopped atmd");
+    Ok(())
 }
 
 /// Runs `atmd --check`, and returns its report on this host.

@@ -1,4 +1,4 @@
-//! Writes this host's files for `init` and `join`, and rolls them back on failure.
+//! Writes this host's files for `init` and `join`, and removes them on failure or for `leave`.
 //!
 //! Invariant: `bootstrap = false` is written first, and the key last. If the command is killed, the
 //! host therefore either counts as new, or only needs `atmd` to be started.
@@ -20,7 +20,8 @@ use toml::{Table, Value};
 
 use super::daemon::Daemon;
 use super::{HostArgs, progress};
-use crate::endpoint::PEER_PORT;
+use crate::args::Global;
+use crate::endpoint::{Endpoint, PEER_PORT};
 use crate::error::CliError;
 
 const DIRECTORY: &str = "/etc/clusterserver";
@@ -31,13 +32,19 @@ const LOCK: &str = "/run/atmctl-setup.lock";
 /// The file in the data directory that records whether the ATM is a member or may bootstrap.
 const IDENTITY: &str = "identity.toml";
 
+/// The subdirectories that the data directory can have.
+const SUBDIRECTORIES: [&str; 3] = ["log", "former", "lost+found"];
+
+/// The line of atmd.toml that begins the added settings. An empty line ends them.
+const ADDED: &str = "# Added by `atmctl init` or `atmctl join`.\n";
+
 /// The paths and the Peer port in atmd.toml, with the defaults of `atmd`.
 #[derive(Deserialize)]
 #[serde(default)]
 pub(super) struct Paths {
     pub(super) cluster_config: PathBuf,
     pub(super) key: PathBuf,
-    pub(super) admin_socket: PathBuf,
+    admin_socket: PathBuf,
     pub(super) peer_listen: SocketAddr,
     data_dir: PathBuf,
     key_state_dir: Option<PathBuf>,
@@ -79,7 +86,7 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Locks this host against another `init` or `join`. Fails if the host is already set up.
+    /// Locks this host against another `init`, `join` or `leave`.
     pub(super) fn open() -> Result<Self, CliError> {
         if !rustix::process::geteuid().is_root() {
             return Err(CliError::Usage("run this command as root".to_owned()));
@@ -91,31 +98,13 @@ impl Host {
         options.write(true).create(true).truncate(false).mode(0o600);
         let lock = options.open(LOCK).map_err(unwritable(Path::new(LOCK)))?;
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
-            let why = "another `atmctl init` or `atmctl join` is running on this host";
+            let why = "another `atmctl init`, `join` or `leave` is running on this host";
             return Err(CliError::Setup(why.to_owned()));
         }
         let settings = read(Path::new(SETTINGS))?.unwrap_or_default();
         let settings = String::from_utf8_lossy(&settings).into_owned();
         let paths: Paths = toml::from_str(&settings).map_err(invalid_settings)?;
         let (data, keys) = (paths.data_dir.clone(), paths.key_state_dir());
-        let signs = [
-            paths.key.clone(),
-            data.join("log"),
-            data.join("server-plan.json"),
-            keys.join("peer.crt"),
-            keys.join("server.crt"),
-        ];
-        if let Some(sign) = signs.iter().find(|path| path.symlink_metadata().is_ok()) {
-            return Err(CliError::Setup(format!(
-                "this host is already set up, as {} shows, and nothing was changed; if atmd is not \
-                 running, start it with `systemctl enable --now atmd`; to begin anew, stop it and \
-                 delete {}, {} and {}",
-                sign.display(),
-                paths.key.display(),
-                data.display(),
-                keys.display()
-            )));
-        }
         Ok(Self {
             directories: [data, keys].map(|path| (path.clone(), entries(&path))),
             paths,
@@ -124,6 +113,76 @@ impl Host {
             daemon: None,
             _lock: lock,
         })
+    }
+
+    /// Returns a file that shows that this host is set up.
+    pub(super) fn sign_of_setup(&self) -> Option<PathBuf> {
+        let [(data, _), (keys, _)] = &self.directories;
+        let signs = [
+            self.paths.key.clone(),
+            data.join("log"),
+            data.join("server-plan.json"),
+            keys.join("peer.crt"),
+            keys.join("server.crt"),
+        ];
+        let mut signs = signs.into_iter();
+        signs.find(|path| path.symlink_metadata().is_ok())
+    }
+
+    /// Fails if this host is already set up.
+    pub(super) fn require_new(&self) -> Result<(), CliError> {
+        self.sign_of_setup().map_or(Ok(()), |sign| {
+            Err(CliError::Setup(format!(
+                "this host is already set up, as {} shows, and nothing was changed; if atmd is not \
+                 running, start it with `systemctl enable --now atmd`; to begin anew, run `atmctl \
+                 leave`",
+                sign.display()
+            )))
+        })
+    }
+
+    /// Returns `global` with this host's own daemon as the endpoint.
+    pub(super) fn local_options(&self, global: &Global) -> Global {
+        let mut local = global.clone();
+        let socket = self.paths.admin_socket.display().to_string();
+        (local.endpoints, local.key) = (vec![Endpoint::Socket(socket)], None);
+        local
+    }
+
+    /// Fails if one of the daemon's directories may hold the files of other programs.
+    pub(super) fn check_directories(&self) -> Result<(), CliError> {
+        let is_ours = |path: &Path| SUBDIRECTORIES.iter().any(|name| path.ends_with(name));
+        let all = self.directories.iter().flat_map(|(_, entries)| entries);
+        let foreign = all.flatten().find(|path| path.is_dir() && !is_ours(path));
+        foreign.map_or(Ok(()), |path| {
+            Err(CliError::Setup(format!(
+                "{} is not atmd's, and nothing was changed: move it away",
+                path.display()
+            )))
+        })
+    }
+
+    /// Deletes the daemon's data, the added settings and the key. Keeps the configuration under
+    /// another name. The daemon must have stopped.
+    pub(super) fn forget_cluster(&self) -> Result<(), CliError> {
+        for (directory, _) in &self.directories {
+            let found = entries(directory).into_iter().flatten();
+            for path in found.filter(|path| !path.ends_with("lost+found")) {
+                remove(&path).map_err(unwritable(&path))?;
+            }
+        }
+        let config = &self.paths.cluster_config;
+        if config.exists() {
+            let copy = name_of_copy(config);
+            fs::rename(config, &copy).map_err(unwritable(&copy))?;
+            progress(format_args!("Kept the configuration as {}", copy.display()));
+        }
+        let added = self.settings.strip_prefix(ADDED);
+        if let Some((_, earlier)) = added.and_then(|rest| rest.split_once("\n\n")) {
+            let path = Path::new(SETTINGS);
+            replace(path, earlier.as_bytes(), 0o644).map_err(unwritable(path))?;
+        }
+        remove(&self.paths.key).map_err(unwritable(&self.paths.key))
     }
 
     /// Adds the options to atmd.toml, and stops this host from bootstrapping with other hosts.
@@ -221,7 +280,8 @@ impl Host {
         Ok(true)
     }
 
-    fn is_member(&self) -> bool {
+    /// Returns true if this host is an ATM that a group has admitted.
+    pub(super) fn is_member(&self) -> bool {
         let identity = fs::read_to_string(self.paths.data_dir.join(IDENTITY)).ok();
         let identity = identity.and_then(|text| text.parse::<Table>().ok());
         identity.is_some_and(|identity| identity.contains_key("member"))
@@ -294,9 +354,7 @@ fn with_options(text: &str, options: &HostArgs) -> Result<String, CliError> {
     if added.is_empty() {
         return Ok(text.to_owned());
     }
-    Ok(format!(
-        "# Added by `atmctl init` or `atmctl join`.\n{added}\n{text}"
-    ))
+    Ok(format!("{ADDED}{added}\n{text}"))
 }
 
 /// Returns an unused backup name: `PATH.old` or `PATH.old.N`. Backups are never overwritten,

@@ -13,13 +13,13 @@ use super::token::{self, NewToken};
 use super::{InitArgs, POLL_INTERVAL, WAIT_MAX, daemon, firewall, progress};
 use crate::args::{Format, Global};
 use crate::commands::status;
-use crate::endpoint::Endpoint;
 use crate::error::CliError;
 use crate::offline;
 use crate::output::{self, printable};
 
 pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), CliError> {
     let mut host = Host::open()?;
+    host.require_new()?;
     let own = host.paths.cluster_config.clone();
     let file = arguments.config.as_ref().or(own.exists().then_some(&own));
     let source = match file.map(|path| offline::check(path)).transpose()? {
@@ -36,9 +36,7 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
             format!("AtmPool ATMs\n  AddAtm {name}\nEndAtmPool\n")
         }
     };
-    let mut local = global.clone();
-    let socket = host.paths.admin_socket.display().to_string();
-    (local.endpoints, local.key) = (vec![Endpoint::Socket(socket)], None);
+    let local = host.local_options(global);
     let outcome = host::unless_interrupted(found(&local, &mut host, arguments, &source)).await;
     // Rolling back is safe: no join token has been printed yet, so no other host depends on this
     // one.

@@ -11,6 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use conf::ForwardingMethod;
 use hyper_util::rt::TokioIo;
+use proto::admin::v1;
+use proto::admin::v1::atm_status::Role;
 use proto::join::v1::join_service_client::JoinServiceClient;
 use proto::join::v1::{JoinRequest, JoinResponse};
 use serde_json::json;
@@ -24,6 +26,7 @@ use super::host::{self, Host};
 use super::{JoinArgs, POLL_INTERVAL, WAIT_MAX, daemon, firewall, progress};
 use crate::args::{Format, Global};
 use crate::client::root_cause;
+use crate::commands::status;
 use crate::endpoint::Endpoint;
 use crate::error::CliError;
 use crate::offline;
@@ -51,6 +54,11 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
     };
     let token = read_token(arguments)?;
     let mut host = Host::open()?;
+    if token.fits(&host.paths.key) {
+        let name = resume(&host.local_options(global), &mut host).await?;
+        return report(global, &name, token.role(), 0);
+    }
+    host.require_new()?;
     let addresses = host::addresses(&[])?.into_iter().take(ADDRESSES_MAX);
     let mut cluster = Cluster {
         request: JoinRequest {
@@ -77,13 +85,49 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
             )),
         }
     })?;
-    let role = cluster.token.role();
+    report(global, &name, cluster.token.role(), cluster.added_version)
+}
+
+fn report(global: &Global, name: &str, role: &str, added_version: u64) -> Result<(), CliError> {
     if global.output == Format::Json {
-        let added = Some(cluster.added_version).filter(|version| *version > 0);
+        let added = Some(added_version).filter(|version| *version > 0);
         return output::print_json(&json!({ "name": name, "role": role, "added_version": added }));
     }
-    let (role, name) = (role.replace("atm", "ATM"), printable(&name));
+    let (role, name) = (role.replace("atm", "ATM"), printable(name));
     output::print(&format!("This host has joined as the {role} {name}.\n"))
+}
+
+/// Completes the join of a host that has its key, and returns its name. The token is not used, so
+/// it may have expired.
+async fn resume(local: &Global, host: &mut Host) -> Result<String, CliError> {
+    progress("This host already has its key");
+    if !daemon::is_running() {
+        host.start()?;
+    }
+    let time = local.timeout_or(WAIT_MAX);
+    let deadline = Instant::now() + time;
+    loop {
+        let why = match status::fetch_any(local).await {
+            Ok(status) if has_joined(&status) => return Ok(status.answered_by),
+            Ok(status) => status.assessment.unwrap_or_default().summary,
+            Err(error) => error.to_string(),
+        };
+        host.check_running()?;
+        if Instant::now() > deadline {
+            let why = format!("{why}; to begin anew, run `atmctl leave`");
+            return Err(CliError::NotYet { time, why });
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns true if the host that has answered is a connected server, or an ATM with a vote.
+fn has_joined(status: &v1::GetStatusResponse) -> bool {
+    if let Some(agent) = &status.agent {
+        return !agent.connected_atms.is_empty();
+    }
+    let own = status.atm(&status.answered_by);
+    status.active.is_some() && own.is_some_and(|it| it.role() != Role::Joining && !it.without_vote)
 }
 
 /// Joins the cluster, and returns this host's name once the join is complete.

@@ -1,10 +1,11 @@
-//! `atmctl init`, `atmctl join` and `atmctl token` (ADR-0038).
+//! `atmctl init`, `atmctl join`, `atmctl leave` and `atmctl token` (ADR-0038).
 
 mod daemon;
 mod firewall;
 mod host;
 mod init;
 mod join;
+mod leave;
 mod token;
 
 use std::fmt;
@@ -19,6 +20,7 @@ use crate::endpoint::Endpoint;
 use crate::output;
 pub(super) use init::run as init;
 pub(super) use join::run as join;
+pub(super) use leave::run as leave;
 pub(super) use token::run as token;
 
 /// The default `--timeout` of each step that waits for the cluster.

@@ -152,7 +152,7 @@ fn a_join_that_must_fail_changes_nothing() {
     hosts.refuses("atm4", &(join(1, &atm) + " --name 10.1.0.1"), "belongs to");
     hosts.refuses("serv1", &join(1, &atm), "--promote");
     hosts.refuses("atm1", "atmctl init", "already set up");
-    hosts.refuses("atm1", &join(1, &atm), "already set up");
+    hosts.refuses("atm1", &join(1, &server), "already set up");
     hosts.refuses("serv1", "atmctl init --config /dev/null", "invalid");
 
     // A host that merely claims a server's address is not issued that server's key.
@@ -193,7 +193,7 @@ fn a_join_that_must_fail_changes_nothing() {
 
     hosts.run("atm2", &join(1, &atm));
     hosts.run("serv1", &join(2, &server));
-    hosts.refuses("serv1", &join(1, &server), "already set up");
+    hosts.refuses("serv1", &join(1, &atm), "already set up");
     // A reinstalled ATM cannot rejoin until an operator runs `atmctl atm forget`.
     hosts.run("atm3", &join(1, &atm));
     let reinstall = "systemctl stop atmd; rm -r /etc/clusterserver/cluster.key /var/lib/atmd*";
@@ -312,9 +312,44 @@ fn a_join_that_is_killed_can_be_repeated() {
     );
     hosts.0.power_off("atm2").unwrap();
     machines::start_machine(&hosts.0, "atm2", Vec::new(), "").unwrap();
-    hosts.refuses("atm2", &command, "systemctl enable --now atmd");
-    hosts.run("atm2", "systemctl enable --now atmd");
+    hosts.run("atm2", &command);
     hosts.wait("atm1", "atmctl events | grep 'atm-joined.*10.1.0.2'");
+    // Configuration management repeats the command, also after the token has ended.
+    let id = command.split('-').nth(4).unwrap();
+    hosts.wait("atm1", &format!("atmctl token revoke {id}"));
+    let before = hosts.run("atm2", TRACES);
+    assert!(hosts.run("atm2", &command).contains("has joined"));
+    assert_eq!(hosts.run("atm2", TRACES), before);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn hosts_leave_and_join_again() {
+    let Some(hosts) = Hosts::install() else {
+        return;
+    };
+    let state = "cat /etc/clusterserver/atmd.toml; ip -o -4 address; ip rule; nft list ruleset\n\
+        find /etc/clusterserver/cluster* /var/lib/atmd*/* ! -name '*.old*' 2> /dev/null || :\n\
+        pidof atmd || :";
+    let before = ["atm1", "atm2", "serv1"].map(|host| (host, hosts.run(host, state)));
+    hosts.refuses("atm1", "atmctl leave", "belongs to no cluster");
+    hosts.init("atm1", &CONFIGURATION.replace("  AddAtm 10.1.0.3\n", ""));
+    let [atm, server] = ["atm", "server"].map(|role| join(1, &hosts.token("atm1", role)));
+    for _ in 0..2 {
+        hosts.run("atm2", &atm);
+        hosts.run("serv1", &server);
+        let output = hosts.run("serv1", "atmctl leave");
+        assert!(output.contains("atmctl server remove serv1"), "{output}");
+        hosts.wait("atm1", "atmctl switchover --to 10.1.0.2");
+        hosts.run("atm2", "atmctl leave");
+        let text = hosts.wait("atm1", "atmctl wait active && atmctl config show");
+        assert!(!text.contains("AddAtm 10.1.0.2"), "{text}");
+    }
+    hosts.refuses("atm1", "atmctl leave", "is the last ATM");
+    hosts.run("atm1", "atmctl leave --force");
+    for (host, before) in before {
+        assert_eq!(hosts.run(host, state), before, "{host}");
+    }
 }
 
 #[test]
