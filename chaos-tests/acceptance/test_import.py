@@ -102,7 +102,7 @@ def find_errors(source):
 def fill_gaps(source):
     """Makes the manual edits that the comments in an imported file ask for."""
     numbers = itertools.count(1)
-    source = re.sub(r"(IPv6 gateway.*\n.*)<address>", r"\1fd00::1", source)
+    source = re.sub(r"(IPv6 gateway[^<]*)<address>", r"\1fd00::1", source)
     source = re.sub("<address>", lambda _: f"192.0.2.{next(numbers)}", source)
     source = source.replace("<program>", "/bin/true").replace("<protocol:ports>", "tcp:80")
     source = re.sub("<script>", lambda _: f"/opt/script{next(numbers)}", source)

@@ -104,6 +104,16 @@ impl<'a> Addresses<'a> {
         self.all.contains_key(&address)
     }
 
+    /// Returns true if the network of one virtual address contains all `hosts`.
+    pub(crate) fn has_network_of(&self, hosts: &[IpAddr]) -> bool {
+        self.all.iter().any(|(address, one)| {
+            let (bits, width) = to_bits(*address);
+            let host_bits = width - one.prefix.unwrap_or(width);
+            let mut hosts = hosts.iter().map(|host| to_bits(*host));
+            hosts.all(|host| host.1 == width && (host.0 ^ bits) >> host_bits == 0)
+        })
+    }
+
     /// Returns the next hop of a default route that only the active ATM has.
     pub(crate) fn default_gateway(&self) -> Option<IpAddr> {
         self.routes.lines().find_map(|line| {
@@ -148,7 +158,9 @@ impl<'a> Addresses<'a> {
                 }
                 _ => {
                     lines += &todo_comment(&format!(
-                        "Write the nat servers' {version} gateway. No host may own it."
+                        "Write the nat servers' {version} gateway. No host may own it. If they \
+                         cannot route through it, give each Server `source=` with a free address \
+                         instead."
                     ));
                     lines += "  Gateway <address>\n";
                 }
@@ -226,9 +238,9 @@ impl<'a> Addresses<'a> {
                 {
                     text += &wrap(
                         "",
-                        "# TODO: No vrrp_instance has this address. ATM announces it by ARP or \
-                         NDP, and never to a routing daemon. If that reaches the clients, remove \
-                         < and >.",
+                        "# TODO: No vrrp_instance has this address. If a routing daemon announced \
+                         it, add `announce=bgp`, or `announce=anycast` if other sites have it too. \
+                         Otherwise ATM uses ARP or NDP. Then remove < and >.",
                     );
                     text += &format!("VirtualHost <{address}> floating\n");
                 }
@@ -289,10 +301,7 @@ impl<'a> Addresses<'a> {
     }
 }
 
-pub(crate) fn add_interfaces(
-    interfaces: &mut Vec<String>,
-    names: impl IntoIterator<Item = String>,
-) {
+fn add_interfaces(interfaces: &mut Vec<String>, names: impl IntoIterator<Item = String>) {
     for name in names {
         if !interfaces.contains(&name) {
             interfaces.push(name);

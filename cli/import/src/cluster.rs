@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 
-use crate::addresses::{Addresses, add_interfaces};
+use crate::addresses::Addresses;
 use crate::comments::{self, TODO, todo_comment, wrap};
 use crate::programs::{DIRECTORY, Programs};
 use crate::routers::{self, Line, Router};
-use crate::service::{Farm, VirtualHostKey};
+use crate::service::{Farm, OWN_PORTS, VirtualHostKey, to_bits};
 use crate::statement::{Statement, parse_name};
 use crate::tracks::{self, ASSUMPTION, Tracks};
 use crate::units::Unit;
@@ -34,11 +34,17 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
     }
     let mut routers = Router::read_all(sources);
     find_own_addresses(&mut routers);
-    let mut addresses = Addresses::read(&routers)?;
+    let addresses = Addresses::read(&routers)?;
     let (farm, mut checks) = translate_services(&routers, &addresses)?;
-    if farm.hosts.is_empty() && addresses.is_empty() {
-        let why = "the result would serve nothing: there is no virtual address, and no TCP or UDP \
-                   service with a server";
+    // In a cloud, a script may move the address at the provider.
+    let mut instances = routers.iter().flat_map(|router| &router.instances);
+    let has_script = instances.any(|it| !it.list("notify|notify_master").is_empty());
+    if farm.hosts.is_empty() && addresses.is_empty() && !has_script {
+        let why = match farm.has_own_ports {
+            true => OWN_PORTS,
+            false => "there is no virtual address, and no TCP or UDP service with a server",
+        };
+        let why = format!("the result would serve nothing: {why}");
         return Err(Error::at(&sources[0].root.place, why));
     }
     // Notify programs receive the pool's name where keepalived passed the instance's name.
@@ -63,9 +69,8 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
         let (mut own_checks, mut own_notify) = (Vec::new(), Vec::new());
         for (index, router) in routers.iter().enumerate() {
             let owners = unit.owners(index, router, position == 0);
-            let lines = tracks.translate(router, &owners, &mut programs);
-            let interfaces = tracks.find_interfaces(router, &owners);
-            add_interfaces(&mut addresses.interfaces[index], interfaces);
+            let ports = &addresses.interfaces[index];
+            let lines = tracks.translate(router, &owners, ports, &mut programs);
             let hooks = programs.add_notify(router, &owners, &name, tracks.has_weights);
             if is_split {
                 own_checks.push(lines);
@@ -149,6 +154,7 @@ fn translate_services<'a>(
     addresses: &Addresses<'_>,
 ) -> Result<(Farm, Vec<Vec<Line<'a>>>), Error> {
     let (mut farm, mut checks) = (Farm::default(), Vec::new());
+    farm.routers = own_addresses(routers);
     let mut known: BTreeMap<_, Vec<&Statement>> = BTreeMap::new();
     for router in routers {
         let mut lines = Vec::new();
@@ -217,10 +223,33 @@ fn write_atms(
         false => String::new(),
     };
     let (mut lines, count) = routers::write_atms(routers, &assumption);
-    if let (2, Some(gateway)) = (count, addresses.default_gateway()) {
+    if are_apart(&own_addresses(routers), addresses) {
+        let remedy = match count {
+            2 => "Add a third host that only votes: `AddAtm ADDRESS witness`.",
+            _ => "A majority of them has to run.",
+        };
+        lines += &todo_comment(&format!(
+            "The routers seem to be in different subnets, where no ATM can serve alone. {remedy}"
+        ));
+    } else if let Some(gateway) = addresses.default_gateway() {
         lines += &format!("  TieBreaker {gateway}  # a backup lacks the default route\n");
+    } else if count > 2 {
+        lines +=
+            "  TieBreaker gateway  # lets the last ATM serve; without it, a majority has to run\n";
     }
     lines
+}
+
+/// Returns the routers' own addresses, as far as the files name them.
+fn own_addresses(routers: &[Router<'_>]) -> Vec<IpAddr> {
+    let names = routers::atm_names(routers).into_iter().flatten();
+    names.filter_map(|name| name.parse().ok()).collect()
+}
+
+/// Guesses whether the routers are in different subnets. The files do not give their prefix length.
+fn are_apart(routers: &[IpAddr], addresses: &Addresses<'_>) -> bool {
+    let network = |address: &IpAddr| to_bits(*address).0 >> if address.is_ipv4() { 8 } else { 64 };
+    BTreeSet::from_iter(routers.iter().map(network)).len() > 1 && !addresses.has_network_of(routers)
 }
 
 fn write_limits(farm: &Farm) -> String {
@@ -269,9 +298,6 @@ fn write_settings(
         let mut advice = "# Only root may be able to change the scripts, and none may rely on \
                           stopping keepalived."
             .to_owned();
-        if programs.has_tracked_scripts {
-            advice += " A tracked script has no capabilities, and cannot start a service.";
-        }
         if programs.has_hooks {
             advice += " A Notify script with on= gets four more arguments than before.";
         }
@@ -331,7 +357,11 @@ fn mark_errors(source: &str) -> (String, usize) {
     // Fill in the placeholders first, because some checks run only if every line parses.
     let mut filled = String::new();
     for (index, line) in lines.iter().enumerate() {
-        let is_ipv6 = index > 0 && lines[index - 1].contains("IPv6 gateway");
+        let mut comment = lines[..index]
+            .iter()
+            .rev()
+            .take_while(|it| it.contains('#'));
+        let is_ipv6 = comment.any(|it| it.contains("IPv6 gateway"));
         filled += &match gaps.contains(&index) {
             true => fill_placeholder(line, index, is_ipv6),
             false => (*line).to_owned(),

@@ -94,6 +94,15 @@ pub(crate) fn find_built_in(words: &[String]) -> Option<BuiltInCheck> {
         | ("pkill", ["-0", "-x", name] | ["-x", "-0", name]) => check_process(name),
         ("nc" | "ncat" | "netcat", _) => translate_netcat(&arguments),
         ("curl", _) => translate_curl(&arguments),
+        ("timeout", [seconds, program, ..]) if file_name(program) != "timeout" => {
+            let limit = millis(10, 3_600_000)(seconds.trim_end_matches('s'))?;
+            let inner = find_built_in(&words[2..])?;
+            let timeout_ms = Some(inner.timeout_ms.map_or(limit, |own| own.min(limit)));
+            Some(BuiltInCheck {
+                timeout_ms,
+                ..inner
+            })
+        }
         _ => None,
     }
 }

@@ -34,7 +34,6 @@ pub(crate) struct Programs {
     /// The programs that atmd.toml has to list.
     pub(crate) listed: BTreeSet<String>,
     pub(crate) has_scripts: bool,
-    pub(crate) has_tracked_scripts: bool,
     /// True if there is a script for one state, such as `notify_master`.
     pub(crate) has_hooks: bool,
     /// True if a script runs as root because the original names no user.
@@ -70,15 +69,14 @@ impl Programs {
             return Some(command);
         }
         let (command, user) = self.add_script(router, line, &words, user)?;
-        self.has_tracked_scripts = true;
         Some(format!("{command} user={user}"))
     }
 
     /// Translates the notify lines of `owners` on a router. `name` is the instance name that
     /// `Notify` passes to scripts.
     ///
-    /// A failed check puts an ATM in FAULT. If `has_weights` is set, keepalived entered BACKUP
-    /// instead.
+    /// A failed check without a weight puts an ATM in FAULT. If `has_weights` is set, keepalived
+    /// entered BACKUP instead for one of them.
     pub(crate) fn add_notify<'a>(
         &mut self,
         router: &Router<'a>,
@@ -114,11 +112,11 @@ impl Programs {
                 let words = commands::split(line.word(1));
                 let text = match words.and_then(|words| self.add_script(router, line, &words, user))
                 {
-                    Some((command, user)) if user == "root" => format!("Notify {command}{on}\n"),
-                    Some((command, user)) => format!("Notify {command}{on} user={user}\n"),
-                    None => format!("{}Notify <script>{on}\n", request_script("", line)),
+                    Some((command, user)) if user == "root" => format!("Notify {command}{on}"),
+                    Some((command, user)) => format!("Notify {command}{on} user={user}"),
+                    None => format!("{}Notify <script>{on}", request_script("", line)),
                 };
-                lines.push(Line::new(text, line));
+                lines.push(Line::new(text + " on-fail=ignore\n", line));
             }
         }
         lines
@@ -270,13 +268,10 @@ fn review_script(script: &Path, line: &Statement) {
             );
         } else if line.word(0).starts_with("notify_") && has_all_arguments {
             line.todo("This script uses all its arguments, and now gets four more at the end.");
-        } else if line.word(0) == "script"
-            && has(&["systemctl ", "service ", "init.d/"])
-            && has(&[" start", " restart"])
-        {
+        } else if has(&["ip "]) && has(&["global ", "forever"]) {
             line.todo(
-                "This script starts a service, which a tracked check may not. Use systemd's \
-                 Restart=.",
+                "This script seems to read `ip address`, which now shows the virtual address with \
+                 a lifetime, and with more words after `global`. Match only the address.",
             );
         }
     }

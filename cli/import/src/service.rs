@@ -16,6 +16,10 @@ const GROUP_MAX: usize = 4096;
 /// exceed this, because a `virtual_server_group` repeats the servers for each of its ports.
 const OFFERS_MAX: usize = 50_000;
 
+/// The reason for leaving out a service whose servers are other ports of its own address.
+pub(crate) const OWN_PORTS: &str =
+    "ATM cannot balance between the ports of its own host. Keep IPVS for that, or use a proxy";
+
 /// The services translated so far. The strings are sections of the output file.
 #[derive(Default)]
 pub(crate) struct Farm {
@@ -26,6 +30,10 @@ pub(crate) struct Farm {
     /// The names of each virtual host's server pools.
     pub(crate) hosts: BTreeMap<VirtualHostKey, Vec<String>>,
     pub(crate) has_checks: bool,
+    /// True if a service was left out because of [`OWN_PORTS`].
+    pub(crate) has_own_ports: bool,
+    /// The routers' own addresses. Set this before adding a service.
+    pub(crate) routers: Vec<IpAddr>,
     names: BTreeMap<String, usize>,
     offers: usize,
 }
@@ -87,6 +95,14 @@ impl Farm {
         let servers = service.list("real_server").len();
         if servers == 0 || !matches!(protocol.as_str(), "tcp" | "udp") {
             service.todo("Left out: a service needs TCP or UDP, and at least one server.");
+            return Ok(());
+        }
+        let is_own_port = |real: &&Statement| {
+            real.word(1) == service.word(1) && !["", "0", service.word(2)].contains(&real.word(2))
+        };
+        if service.list("real_server").iter().all(is_own_port) {
+            service.todo(format!("Left out: {OWN_PORTS}."));
+            self.has_own_ports = true;
             return Ok(());
         }
         // `ip_family` is redundant, because the addresses determine the IP version. For a firewall
@@ -154,9 +170,16 @@ impl Farm {
         let check = choose_check(service, port, udp);
         let (mut pool, mut nat, mut ping) = (String::new(), false, false);
         for real in service.list("real_server") {
-            let method = find_method(service, real);
+            let mut key = ServerKey::parse(real, find_method(service, real), port)?;
+            if key.method == "nat" && key.port.is_none() && self.routers.contains(&key.address) {
+                key.method = "tunnel";
+                real.todo(
+                    "Changed: a server on a router is reached by `tunnel` instead of NAT. Its \
+                     program has to listen on the virtual address, or on all addresses.",
+                );
+            }
             let weight = real.get("weight", number(0, 65535)).unwrap_or(1);
-            let server = self.add_server(ServerKey::parse(real, method, port)?);
+            let (method, server) = (key.method, self.add_server(key));
             server.ping |= !real.enter("PING_CHECK", 1).is_empty();
             (nat, ping) = (nat || method == "nat", ping || server.ping);
             let weight = match weight {

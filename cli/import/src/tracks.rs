@@ -1,5 +1,6 @@
 //! Translates the scripts, processes and interfaces that VRRP instances track.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use crate::checker::DAY_MS;
@@ -15,11 +16,34 @@ pub(crate) struct Tracks<'r, 'a> {
     pub(crate) leading: Vec<&'a Statement>,
     /// True if a weight could not be compared with the priorities, because files are missing.
     pub(crate) assumes_failover: bool,
-    /// True if a failed check put a keepalived router in BACKUP rather than FAULT.
+    /// True if a check that put a keepalived router in BACKUP now puts it in FAULT.
     pub(crate) has_weights: bool,
 }
 
-/// The options of a `Track` line.
+/// The largest weight of a `Track` line, and the most such lines that an owner can have.
+const WEIGHT_MAX: u32 = 254;
+const WEIGHTS_MAX: usize = 16;
+
+/// keepalived notices the loss of a link at once.
+const LINK_TIMING: Timing = Timing {
+    interval_ms: 500,
+    timeout_ms: None,
+    rise: 1,
+    fall: 1,
+};
+
+/// The effect of a failed check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnFail {
+    /// The ATM gives up the addresses, even if no other can take them.
+    Drop,
+    /// The ATM has a fault. This replaces the only weight if it is that of a process, which should
+    /// run on every router, so that `status` warns about a backup that lacks it.
+    Keep,
+    Weigh(u32),
+}
+
+/// The timing options of a `Track` line.
 struct Timing {
     interval_ms: u128,
     timeout_ms: Option<u128>,
@@ -38,13 +62,49 @@ impl<'r, 'a> Tracks<'r, 'a> {
     }
 
     /// Returns the `Track` lines of `owners`, which are instances and sync groups of one router.
+    /// `ports` are the interfaces in its atmd.toml, which an ATM monitors anyway.
     pub(crate) fn translate(
         &mut self,
         router: &Router<'a>,
         owners: &[&'a Statement],
+        ports: &[String],
         programs: &mut Programs,
     ) -> Vec<Line<'a>> {
+        let checks = self.find_checks(router, owners);
+        let weights = checks.iter().map(|(_, weight)| *weight);
+        let weights = Vec::from_iter(weights.filter(|weight| *weight > 0));
+        if let Some(owner) = owners.first().filter(|_| self.are_sums_close(&weights)) {
+            owner.todo(
+                "Changed: the sum of the weights now decides before the priority. In keepalived, \
+                 some sums differed by less than the priorities do.",
+            );
+        }
         let mut lines = Vec::new();
+        for (check, weight) in checks {
+            let on_fail = match weight {
+                0 => OnFail::Drop,
+                _ if weights.len() == 1 && is_process(check) => OnFail::Keep,
+                _ => OnFail::Weigh(weight),
+            };
+            self.has_weights |= on_fail == OnFail::Keep;
+            lines.extend(match check.word(0) {
+                "vrrp_script" => self.translate_script(router, check, on_fail, programs),
+                "vrrp_track_process" => translate_process(check, on_fail),
+                name if weight == 0 && ports.iter().any(|port| port == name) => None,
+                name => Some(LINK_TIMING.write(&format!("link {name}"), on_fail, check)),
+            });
+        }
+        lines
+    }
+
+    /// Returns the definition and the weight of each script and process that `owners` track, and
+    /// the entry and the weight of each interface.
+    fn find_checks(
+        &mut self,
+        router: &Router<'a>,
+        owners: &[&'a Statement],
+    ) -> Vec<(&'a Statement, u32)> {
+        let mut checks = Vec::new();
         for (list, keyword) in [
             ("track_script", "vrrp_script"),
             ("track_process", "vrrp_track_process"),
@@ -62,58 +122,55 @@ impl<'r, 'a> Tracks<'r, 'a> {
                         continue;
                     };
                     definition.take(1);
-                    let Some(drops) = self.judge_weight(router, owner, entry, Some(definition))
-                    else {
-                        definition.take_all();
-                        continue;
-                    };
-                    lines.extend(match list {
-                        "track_script" => {
-                            self.translate_script(router, definition, drops, programs)
-                        }
-                        _ => translate_process(definition, drops),
-                    });
+                    match self.judge_weight(router, owner, entry, Some(definition)) {
+                        Some(weight) => checks.push((definition, weight)),
+                        None => definition.take_all(),
+                    }
                 }
             }
         }
-        lines
-    }
-
-    /// Returns the interfaces that `owners` track. They belong in atmd.toml, because an ATM
-    /// monitors the interfaces listed there.
-    pub(crate) fn find_interfaces(
-        &mut self,
-        router: &Router<'a>,
-        owners: &[&'a Statement],
-    ) -> Vec<String> {
-        let mut names = Vec::new();
         for &owner in owners {
             for entry in owner.entries("track_interface") {
-                if let Some(name) = parse_name(entry.word(0)) {
+                if parse_name(entry.word(0)).is_some() {
                     entry.take(0);
-                    names.extend(self.judge_weight(router, owner, entry, None).map(|_| name));
+                    let weight = self.judge_weight(router, owner, entry, None);
+                    checks.extend(weight.map(|weight| (entry, weight)));
                 }
             }
         }
-        names
+        checks
     }
 
-    /// Checks whether a tracked check's weight amounts to a failover. Returns true if a failed
-    /// check releases the address even when no other router can take over. Returns `None` if the
-    /// check cannot be translated.
+    /// Returns true if each weight outweighs the priorities, but the difference between two sums of
+    /// them does not.
+    fn are_sums_close(&self, weights: &[u32]) -> bool {
+        let priorities = || self.leading.iter().map(|instance| priority(instance));
+        let spread = priorities().max().unwrap_or(0) - priorities().min().unwrap_or(0);
+        let mut sums = BTreeSet::from([0]);
+        for weight in weights.iter().take(WEIGHTS_MAX) {
+            let greater = Vec::from_iter(sums.iter().map(|sum| sum + weight));
+            sums.extend(greater);
+        }
+        let mut gaps = sums.iter().zip(sums.iter().skip(1));
+        weights.iter().all(|weight| *weight > spread)
+            && gaps.any(|(low, high)| high - low <= spread)
+    }
+
+    /// Returns the size of a tracked check's weight, or 0 if it has none. Adds a TODO if that weight
+    /// caused no failover. Returns `None` if the check cannot be translated.
     fn judge_weight(
         &mut self,
         router: &Router<'a>,
         owner: &Statement,
         entry: &Statement,
         definition: Option<&Statement>,
-    ) -> Option<bool> {
+    ) -> Option<u32> {
         let default = definition.and_then(|definition| definition.find("weight"));
         default.into_iter().for_each(Statement::take_all);
         let (line, first) = match (entry.word(1), default) {
             ("weight", _) => (entry, 2),
             (_, Some(default)) => (default, 1),
-            (_, None) => return Some(true),
+            (_, None) => return Some(0),
         };
         let reverse = line.word(first + 1);
         line.take(first + usize::from(reverse.ends_with("reverse")));
@@ -127,10 +184,9 @@ impl<'r, 'a> Tracks<'r, 'a> {
             return None;
         };
         if weight == 0 {
-            return Some(true);
+            return Some(0);
         }
-        let weight = weight.unsigned_abs();
-        self.has_weights = true;
+        let weight = weight.unsigned_abs().min(WEIGHT_MAX);
         let leading = self.leading.clone();
         let priorities = || leading.iter().map(|instance| priority(instance));
         let (highest, lowest) = (priorities().max()?, priorities().min()?);
@@ -159,20 +215,20 @@ impl<'r, 'a> Tracks<'r, 'a> {
                     ));
                 }
             }
-            return Some(false);
+            return Some(weight);
         };
         line.todo(format!(
             "Changed: a failure of this check now moves the addresses. In keepalived it did not \
              always, because {reason}."
         ));
-        Some(false)
+        Some(weight)
     }
 
     fn translate_script(
         &self,
         router: &Router<'a>,
         script: &'a Statement,
-        drops: bool,
+        on_fail: OnFail,
         programs: &mut Programs,
     ) -> Option<Line<'a>> {
         let Some(line) = script.find("script") else {
@@ -205,16 +261,24 @@ impl<'r, 'a> Tracks<'r, 'a> {
                     .timeout_ms
                     .map_or(timeout_ms, |own| own.min(timeout_ms)),
             );
-            return Some(timing.write(&check.text, drops, line));
+            return Some(timing.write(&check.text, on_fail, line));
         }
         Some(match programs.add_check(router, script, line) {
-            Some(program) => timing.write(&format!("program {program}"), drops, line),
+            Some(program) => timing.write(&format!("program {program}"), on_fail, line),
             None => {
-                let gap = timing.write("program <script> user=root", drops, line);
+                let gap = timing.write("program <script> user=root", on_fail, line);
                 Line::new(request_script("  ", line) + &gap.text, line)
             }
         })
     }
+}
+
+/// Returns true if the definition of a check only looks for a process.
+fn is_process(check: &Statement) -> bool {
+    let script = check.peek("script").and_then(commands::split);
+    let built_in = script.and_then(|words| commands::find_built_in(&words));
+    check.word(0) == "vrrp_track_process"
+        || built_in.is_some_and(|it| it.text.starts_with("process "))
 }
 
 /// Adds a note to each check that no instance tracks.
@@ -229,7 +293,7 @@ pub(crate) fn note_unused(router: &Router<'_>) {
 pub(crate) const ASSUMPTION: &str =
     "Assumed: the weight of a check exceeds the difference of the priorities.";
 
-fn translate_process(definition: &Statement, drops: bool) -> Option<Line<'_>> {
+fn translate_process(definition: &Statement, on_fail: OnFail) -> Option<Line<'_>> {
     let line = definition.find("process");
     let name = line.map_or(definition.word(1), |line| line.word(1));
     let is_plain = line.is_none_or(|line| line.words.len() == 2)
@@ -256,12 +320,12 @@ fn translate_process(definition: &Statement, drops: bool) -> Option<Line<'_>> {
              with pgrep for anything else.",
         );
     }
-    Some(timing.write(&check?.text, drops, definition))
+    Some(timing.write(&check?.text, on_fail, definition))
 }
 
 impl Timing {
     /// Writes a `Track` line, omitting options that have their default values.
-    fn write<'a>(&self, check: &str, drops: bool, original: &'a Statement) -> Line<'a> {
+    fn write<'a>(&self, check: &str, on_fail: OnFail, original: &'a Statement) -> Line<'a> {
         let mut text = format!("  Track {check}");
         if self.interval_ms != 1000 {
             text += &format!(" interval={}", format_millis(self.interval_ms));
@@ -275,7 +339,11 @@ impl Timing {
                 text += &format!(" {option}={count}");
             }
         }
-        text += if drops { " on-fail=drop\n" } else { "\n" };
+        text += &match on_fail {
+            OnFail::Drop => " on-fail=drop\n".to_owned(),
+            OnFail::Keep => "\n".to_owned(),
+            OnFail::Weigh(weight) => format!(" weight={weight}\n"),
+        };
         Line {
             key: check.to_owned(),
             text,
@@ -336,5 +404,5 @@ pub(crate) fn translate_own_server<'a>(
         rise: 1,
         fall: 1 + inherit(&scopes, "retry|nb_get_retry", number(0, 99)).unwrap_or(1),
     };
-    Some(timing.write(&format!("port tcp:{port}"), false, service))
+    Some(timing.write(&format!("port tcp:{port}"), OnFail::Keep, service))
 }

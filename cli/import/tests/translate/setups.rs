@@ -18,8 +18,8 @@ fn an_address_follows_a_local_proxy() {
     let result = keepalived("proxy", &[&format!("{check}\n{front}")]);
     assert_eq!(
         code(&result),
-        "AtmPool front|AddAtm 10.2.0.1|AddAtm 10.2.0.2|AddAtm 10.2.0.3|Preempt|HeartBeatDelay 1s|\
-         Track process haproxy interval=2s on-fail=drop|EndAtmPool|\
+        "AtmPool front|AddAtm 10.2.0.1|AddAtm 10.2.0.2|AddAtm 10.2.0.3|TieBreaker gateway|\
+         Preempt|HeartBeatDelay 1s|Track process haproxy interval=2s on-fail=drop|EndAtmPool|\
          VirtualHost 10.2.0.80/24|EndVirtualHost"
     );
     expect(&result, 0, &["interfaces = [\"lan0\"]"]);
@@ -44,8 +44,8 @@ fn the_new_holder_is_promoted_and_keeps_the_address() {
     let lines = [
         "Track program /opt/alive args=\"--socket /run/s\" user=root timeout=1s fall=3 \
          on-fail=drop",
-        "Notify /opt/role args=\"promote\" on=master\n",
-        "Notify /opt/role args=\"follow\" on=backup user=db\n",
+        "Notify /opt/role args=\"promote\" on=master on-fail=ignore\n",
+        "Notify /opt/role args=\"follow\" on=backup user=db on-fail=ignore\n",
         "programs = [\"/etc/clusterserver/programs\", \"/opt/alive --socket /run/s\", \
          \"/opt/role\"]",
     ];
@@ -313,6 +313,7 @@ fn a_routed_address_is_not_announced_until_the_operator_agrees() {
         3,
         &[
             "TODO: No vrrp_instance has this",
+            "announce=bgp",
             "VirtualHost <198.51.100.4>",
             "quorum_up",
         ],
@@ -368,6 +369,10 @@ fn a_command_becomes_a_built_in_check_only_if_it_means_the_same() {
         ),
         ("systemctl restart db", script),
         ("nc -zw 5 localhost 53", "port tcp:53"),
+        (
+            "timeout 0.9 curl -sf localhost/up",
+            "url http://127.0.0.1:80/up timeout=900ms",
+        ),
         (
             "nc -zu 127.0.0.1 53",
             r#"program /usr/bin/nc args="-zu 127.0.0.1 53""#,
@@ -454,6 +459,47 @@ fn a_weight_that_caused_no_failover_gets_a_todo() {
 }
 
 #[test]
+fn weights_add_up_unless_the_priorities_outweighed_their_sums() {
+    let file = |own: u8, second: u8| {
+        let scripts = format!(
+            "vrrp_script a {{ script /opt/a\nweight 20 }}\n\
+             vrrp_script b {{ script /opt/b\nweight -{second} }}\n"
+        );
+        let own = format!("unicast_src_ip 10.2.0.{own}\npriority {own}");
+        let tracked = "track_script { a\nb }\ntrack_interface { lan0\nwg0 }\nnotify /opt/tell";
+        scripts + &instance("a", &[VIP, &own, tracked])
+    };
+    for (second, todo) in [(5, 0), (21, 1)] {
+        let result = keepalived("sums", &[&file(102, second), &file(100, second)]);
+        let link = "Track link wg0 interval=500ms fall=1 on-fail=drop";
+        let config = expect(&result, todo, &[link, "interfaces = [\"lan0\"]"]);
+        let weights = config.atm_pool.tracks.iter().map(|it| it.weight);
+        assert_eq!(Vec::from_iter(weights), [20, second.into(), 0]);
+    }
+}
+
+#[test]
+fn routers_in_different_subnets_need_a_witness_but_no_address() {
+    let peers = "unicast_src_ip 10.2.0.1\nunicast_peer { 10.2.3.2 }";
+    let script = instance("a", &[peers, "notify_master /opt/claim"]);
+    let config = expect(&keepalived("apart", &[&script]), 1, &["ADDRESS witness"]);
+    assert_eq!((config.notify.len(), config.virtual_hosts.len()), (1, 0));
+    let large = instance("a", &[peers, "virtual_ipaddress { 10.2.0.80/22 }"]);
+    expect(&keepalived("apart", &[&large]), 0, &[]);
+}
+
+#[test]
+fn nat_is_replaced_or_explained_where_it_cannot_work() {
+    let file = |reals: &[&str]| instance("a", &[PAIR, VIP]) + &service("10.2.0.80 53", "", reals);
+    let routers = keepalived("nat", &[&file(&["10.2.0.1 53", "10.2.0.2 53"])]);
+    assert!(expect(&routers, 1, &["10.2.0.2 tunnel"]).nat.is_none());
+    let ports = keepalived("nat", &[&file(&["10.2.0.80 5301", "10.2.0.80 5302"])]);
+    expect(&ports, 1, &["cannot balance between the ports"]);
+    let containers = keepalived("nat", &[&file(&["10.244.1.5 8053"])]);
+    assert!(containers.source.contains("`source=`"));
+}
+
+#[test]
 fn whatever_differs_between_the_routers_gets_a_todo() {
     let plain =
         instance("a", &[PAIR, VIP]) + &service("10.2.0.80 80", "lb_kind DR", &["10.2.0.11 80"]);
@@ -485,7 +531,11 @@ fn whatever_differs_between_the_routers_gets_a_todo() {
 fn a_script_that_would_no_longer_work_gets_a_todo() {
     for (code, hook, expected) in [
         ("pidof a || killall keepalived", "", "stops keepalived"),
-        ("pidof a || systemctl restart a", "", "starts a service"),
+        (
+            "ip addr | grep -c 'global eth0'",
+            "",
+            "Match only the address",
+        ),
         (
             "[ $# = 0 ] || exit",
             "notify_master",
@@ -517,13 +567,16 @@ fn a_host_that_fails_a_weighted_check_is_still_demoted() {
     expect(
         &keepalived("demote", &[&file("")]),
         0,
-        &["Notify /opt/demote on=backup,fault\n"],
+        &["Notify /opt/demote on=backup,fault on-fail=ignore\n"],
     );
     let result = keepalived("demote", &[&file("notify_fault /opt/page")]);
     expect(
         &result,
         1,
-        &["Notify /opt/demote on=backup\n", "FAULT instead of BACKUP"],
+        &[
+            "Notify /opt/demote on=backup on-fail=ignore\n",
+            "FAULT instead of BACKUP",
+        ],
     );
 }
 
