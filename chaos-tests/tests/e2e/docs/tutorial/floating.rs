@@ -146,6 +146,30 @@ fn two_addresses_are_on_two_machines() {
 }
 
 #[test]
+#[ignore = "slow: make test-full"]
+fn a_gateway_with_conntrackd_keeps_its_connections_through_switchovers_and_crashes() {
+    if !can_play() {
+        return;
+    }
+    if tool_path("conntrackd").is_none() {
+        return skipped("conntrackd is missing; make test-slow installs it");
+    }
+    let shape = Shape {
+        atms: 2,
+        ipv6: false,
+    };
+    let lab = shape.start_as_gateways().unwrap();
+    for page in [PREPARATION, "gateway", "conntrackd"] {
+        play(&lab, &shape.read(page), Some("ipv4"));
+    }
+    let steps = blocks(include_str!("gateway_streams.md")).unwrap();
+    play(&lab, &steps, Some("start"));
+    for part in ["switchover", "crash"].repeat(10) {
+        play(&lab, &steps, Some(part));
+    }
+}
+
+#[test]
 fn the_pages_have_valid_configurations_in_every_shape() {
     for page in ["haproxy", "dnsmasq", "redis", "gateway", "two-holders"] {
         for (atms, ipv6) in [(2, false), (2, true), (3, false), (3, true)] {
