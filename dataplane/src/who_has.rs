@@ -14,8 +14,8 @@ use dataplane_wire::nd::{self, Neighbour};
 use pnet::datalink::{self, Channel, Config};
 
 const READ_TIMEOUT: Duration = Duration::from_millis(20);
-/// The longest interval between requests. The first request may be lost while a switch is still learning
-/// addresses.
+/// The longest interval between requests. The first request may be lost while a switch is still
+/// learning addresses.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Resolves `address` on `interface`. Returns `None` if no other host replies within `wait`.

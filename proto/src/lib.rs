@@ -80,7 +80,7 @@ pub mod peer {
                 self.virtual_hosts.is_empty()
             }
 
-            /// Returns true if the check is down, and has no weight that makes it a mere preference.
+            /// Returns true if the check is down, and has no weight that makes it a preference.
             pub fn is_fault(&self) -> bool {
                 self.is_down() && self.weight == 0
             }

@@ -156,8 +156,8 @@ impl<'r, 'a> Tracks<'r, 'a> {
             && gaps.any(|(low, high)| high - low <= spread)
     }
 
-    /// Returns the size of a tracked check's weight, or 0 if it has none. Adds a TODO if that weight
-    /// caused no failover. Returns `None` if the check cannot be translated.
+    /// Returns the size of a tracked check's weight, or 0 if it has none. Adds a TODO if that
+    /// weight caused no failover. Returns `None` if the check cannot be translated.
     fn judge_weight(
         &mut self,
         router: &Router<'a>,

@@ -219,7 +219,7 @@ pub(super) fn systemd_invocation() -> Option<String> {
         .filter(|_| is_child_of_systemd)
 }
 
-/// Starts the helper in a transient unit, so that programs see the real host instead of the sandbox.
+/// Starts the helper in a transient unit, so that programs see the real host, not the sandbox.
 fn start_in_own_unit(invocation: &str) -> io::Result<OwnedFd> {
     let mut command = Command::new("systemd-run");
     command

@@ -226,8 +226,8 @@ pub trait Host: Send + Sync {
         Ok(None)
     }
 
-    /// Returns the addresses for which this host answers ARP or NDP, except those that an `atmd` has
-    /// added.
+    /// Returns the addresses for which this host answers ARP or NDP, except those that an `atmd`
+    /// has added.
     fn answering_addresses(&self) -> Vec<IpAddr> {
         Vec::new()
     }

@@ -1,5 +1,5 @@
 //! Adds and removes hosts in a configuration's text, for `atmctl server add`, `server remove`,
-//! `join` and `leave`. All other lines are preserved byte for byte. Errors are user-facing messages.
+//! `join` and `leave`. All other lines are preserved byte for byte. Errors are messages for users.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

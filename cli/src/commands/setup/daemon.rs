@@ -1,4 +1,4 @@
-//! Runs `atmd` for `init`, `join` and `leave`: under systemd if available, otherwise in the background.
+//! Runs `atmd` for `init`, `join` and `leave`: under systemd, or else in the background.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt as _;

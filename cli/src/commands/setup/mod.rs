@@ -62,7 +62,7 @@ pub(crate) struct JoinArgs {
     /// Read the token from this file, or from stdin if it is -, so that `ps` does not show it
     #[arg(long, value_name = "FILE", conflicts_with = "token", value_hint = ValueHint::FilePath)]
     token_file: Option<PathBuf>,
-    /// Make this host an ATM, with the CA's key, although the configuration lists it only as a server
+    /// Make this host an ATM, with the CA's key, although it is listed only as a server
     #[arg(long)]
     promote: bool,
     #[command(flatten)]

@@ -26,8 +26,8 @@ pub enum Privileges {
     /// to gain any. A program that runs as root keeps this process's capabilities. No process of
     /// its process group outlives it.
     Restricted(String),
-    /// Runs the program with the user's full privileges. It may restart services, and leave a daemon
-    /// running when it exits.
+    /// Runs the program with the user's full privileges. It may restart services, and leave a
+    /// daemon running when it exits.
     Full(String),
 }
 

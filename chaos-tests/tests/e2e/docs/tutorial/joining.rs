@@ -302,8 +302,8 @@ fn a_join_that_is_killed_can_be_repeated() {
     let command = join(1, &hosts.token("atm1", "atm"));
     // Kill `join` a little later on each attempt, until one attempt has written the key.
     let killed = format!(
-        "for time in $(seq 0.01 0.01 9); do\n  timeout --foreground -s KILL $time {command} || :\n  \
-         [ ! -e /etc/clusterserver/cluster.key ] || break\ndone"
+        "for time in $(seq 0.01 0.01 9); do\n  timeout --foreground -s KILL $time {command} \
+         || :\n  [ ! -e /etc/clusterserver/cluster.key ] || break\ndone"
     );
     hosts.run("atm2", &killed);
     hosts.run(
