@@ -455,7 +455,7 @@ impl Announcer {
         let atms = &cx.ifaces.get(iface).atms;
         let claimant = atms.owner(mac);
         let conflict = match claimant {
-            Claimant::Foreign => true,
+            Claimant::Foreign => !atms.is_departing(mac, now),
             Claimant::Atm(_) => active,
             Claimant::Unknown => active || !atms.has_remote_atms(),
         };

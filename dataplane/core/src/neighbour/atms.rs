@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use model::Instant;
 use model::state::State;
@@ -14,6 +15,10 @@ use crate::counters::Counters;
 use crate::neighbour::Neighbours;
 use crate::neighbour::budget::ArpBudget;
 use crate::{IfaceId, Interface, MacAddr, Sink};
+
+/// The time for which an ATM that was removed from the configuration may still claim addresses. It
+/// keeps them until it has handed them over, which it tries for 6 s.
+const DEPARTURE_MAX: Duration = Duration::from_secs(10);
 
 /// The other members of the `AtmPool`, as seen from one interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,6 +59,8 @@ pub(crate) struct AtmNeighbours {
     config: Option<OtherAtms>,
     /// The last known MAC address of each ATM in `config.here`, in the same order.
     macs: Vec<Option<MacAddr>>,
+    /// The MAC addresses of recently removed ATMs, each with the end of its [`DEPARTURE_MAX`].
+    departing: Vec<(MacAddr, Instant)>,
     neighbours: Neighbours,
 }
 
@@ -120,7 +127,11 @@ impl AtmNeighbours {
         let same = self.config.as_ref().map(|config| &config.here) == Some(&others.here);
         if !same {
             let last_mac = |address: &IpAddr| self.mac_of(*address);
-            self.macs = others.here.iter().map(last_mac).collect();
+            let macs = Vec::from_iter(others.here.iter().map(last_mac));
+            let removed = self.macs.iter().filter(|mac| !macs.contains(mac)).flatten();
+            self.departing.retain(|(_, until)| now < *until);
+            (self.departing).extend(removed.map(|mac| (*mac, now + DEPARTURE_MAX)));
+            self.macs = macs;
             self.neighbours.install(others.here.iter().copied(), now);
         }
         self.config = Some(others);
@@ -155,6 +166,11 @@ impl AtmNeighbours {
             return Claimant::Unknown;
         }
         Claimant::Foreign
+    }
+
+    /// Returns whether `mac` belongs to an ATM that has just been removed from the configuration.
+    pub(crate) fn is_departing(&self, mac: MacAddr, now: Instant) -> bool {
+        (self.departing.iter()).any(|(known, until)| *known == mac && now < *until)
     }
 
     /// Returns whether a frame from `mac` came directly from a host or router, rather than through
@@ -363,7 +379,7 @@ mod tests {
                 node: NodeId(node),
                 name: name.to_owned(),
                 term,
-                lease: std::time::Duration::from_millis(100),
+                lease: Duration::from_millis(100),
                 above: Default::default(),
             })
         };

@@ -400,6 +400,19 @@ fn an_atm_with_a_new_mac_address_does_not_stay_a_foreign_host() {
 }
 
 #[test]
+fn a_removed_atm_may_claim_its_addresses_while_it_hands_them_over() {
+    let mut rig = backup();
+    let mut remaining = others(None);
+    remaining.here.retain(|atm| *atm != ACTIVE_ADDRESS);
+    rig.set_other_atms(remaining);
+    assert_eq!(rig.raw(&claim(ACTIVE)), Verdict::Host);
+    assert_eq!(rig.forwarder.conflicts(), []);
+    rig.sleep(Duration::from_secs(11));
+    assert_eq!(rig.raw(&claim(ACTIVE)), Verdict::Host);
+    assert_eq!(rig.forwarder.conflicts()[0].claimant, Claimant::Foreign);
+}
+
+#[test]
 fn a_remote_active_atm_is_not_reported_as_a_conflict() {
     let mut rig = Rig::backup();
     let other_atms = OtherAtms {
