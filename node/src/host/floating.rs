@@ -1,8 +1,10 @@
 //! Applies the floating addresses to the kernel, and schedules the next reconciliation.
 
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::future::pending;
-use std::io;
-use std::net::IpAddr;
+use std::io::{self, BufRead as _, BufReader};
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use dataplane::{FloatingKeeper, FloatingReport, FloatingSpec, Handle};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::net::UnixDatagram;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 
 use super::HostFloating;
@@ -26,7 +28,8 @@ const REST: u32 = 4;
 const RETRY: Duration = Duration::from_millis(500);
 
 /// The table that replaces the fence after a shutdown, because an IPv6 socket keeps sending from a
-/// removed address. The table stops blocking once any program adds the address again.
+/// removed address. The table stops blocking once any program adds the address again. It stays only
+/// if there is such a socket.
 pub(super) const STOPPED_TABLE: &str = "ip6 atm_stopped";
 
 pub(super) struct KernelFloating {
@@ -39,7 +42,7 @@ pub(super) struct KernelFloating {
     /// Receives netlink notifications. Subscribed before the first address is added.
     changes: OnceLock<io::Result<UnixDatagram>>,
     /// The IPv6 addresses in the latest spec, or `None` if no spec has been applied yet.
-    ipv6: Mutex<Option<Vec<String>>>,
+    ipv6: Mutex<Option<Vec<Ipv6Addr>>>,
     /// The task that removes the previous process's [`STOPPED_TABLE`]. Passes do not wait for it,
     /// because a slow `nft` would let the addresses expire.
     clean_up: Mutex<Option<JoinHandle<()>>>,
@@ -72,7 +75,7 @@ impl KernelFloating {
         *self.wanted.lock() = spec;
         let (keeper, wanted) = (Arc::clone(&self.keeper), Arc::clone(&self.wanted));
         let begun = Instant::now();
-        let pass = tokio::task::spawn_blocking(move || {
+        let pass = spawn_blocking(move || {
             let mut keeper = keeper.lock();
             let spec = wanted.lock().clone();
             let report = match spec {
@@ -101,11 +104,40 @@ impl KernelFloating {
     }
 }
 
+/// Returns true if a socket has one of `addresses` as its source, and may still send.
+fn has_socket(addresses: &[Ipv6Addr]) -> io::Result<bool> {
+    const TIME_WAIT: &str = "06";
+    // The kernel prints an address as four words in host byte order (proc_net(5)).
+    let print = |address: &Ipv6Addr| {
+        let words = address.octets();
+        let words = words.as_chunks::<4>().0.iter();
+        Vec::from_iter(words.map(|it| format!("{:08X}", u32::from_ne_bytes(*it)))).concat()
+    };
+    let printed = BTreeSet::from_iter(addresses.iter().map(print));
+    for protocol in ["tcp6", "udp6", "raw6", "icmp6"] {
+        for line in BufReader::new(File::open(format!("/proc/self/net/{protocol}"))?).lines() {
+            let line = line?;
+            let mut fields = line.split_whitespace();
+            let (source, state) = (
+                fields.nth(1).and_then(|it| it.split_once(':')),
+                fields.nth(1),
+            );
+            if source.is_some_and(|(it, _)| printed.contains(it)) && state != Some(TIME_WAIT) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
 impl HostFloating for KernelFloating {
     fn put(&self, spec: FloatingSpec) -> BoxFuture<'_, FloatingReport> {
         Box::pin(async move {
             let addresses = spec.addresses.iter().map(|it| it.address);
-            let ipv6 = addresses.filter(IpAddr::is_ipv6).map(|it| it.to_string());
+            let ipv6 = addresses.filter_map(|address| match address {
+                IpAddr::V6(address) => Some(address),
+                IpAddr::V4(_) => None,
+            });
             let is_first = self.ipv6.lock().replace(ipv6.collect()).is_none();
             let report = self.run(Some(spec)).await;
             if is_first {
@@ -124,7 +156,8 @@ impl HostFloating for KernelFloating {
             if let Some(clean_up) = clean_up {
                 let _shutting_down = clean_up.await;
             }
-            let ipv6 = self.ipv6.lock().take().unwrap_or_default().join(", ");
+            let addresses = self.ipv6.lock().take().unwrap_or_default();
+            let ipv6 = Vec::from_iter(addresses.iter().map(Ipv6Addr::to_string)).join(", ");
             if !ipv6.is_empty() {
                 let table = STOPPED_TABLE;
                 let transaction = format!(
@@ -134,7 +167,12 @@ impl HostFloating for KernelFloating {
                 );
                 let _logged = NftTable::new(table, None).put(transaction).await;
             }
-            self.run(Some(FloatingSpec::default())).await
+            let report = self.run(Some(FloatingSpec::default())).await;
+            let is_needed = move || has_socket(&addresses).unwrap_or(true);
+            if !ipv6.is_empty() && matches!(spawn_blocking(is_needed).await, Ok(false)) {
+                let _logged = NftTable::new(STOPPED_TABLE, None).remove().await;
+            }
+            report
         })
     }
 

@@ -32,6 +32,8 @@ VirtualHost 10.1.0.100/24
   Route 10.9.0.0/16 via 10.1.0.77 table 100
   Rule to 10.9.0.0/16 table 100
 EndVirtualHost
+VirtualHost fd00:10:1::100/64
+EndVirtualHost
 VirtualHost 10.1.0.101 verify=none
   AddServerPool farm
 EndVirtualHost
