@@ -107,7 +107,7 @@ pub(crate) async fn run(
     if !dataplane.is_standby() {
         return;
     }
-    info!("standing by, because another program has the addresses");
+    info!("standing by, because the addresses are in use");
     let mut watch = Watch {
         held_elsewhere_at: Some(Instant::now()),
         answered: None,
