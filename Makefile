@@ -255,10 +255,11 @@ test-clients: tools $(if $(ATM_PROGRAMS),,build)
 	  protoc-gen-go:protoc-gen-go protoc-gen-go-grpc:protoc-gen-go-grpc)
 	/usr/bin/python3 chaos-tests/acceptance/test_clients.py -v
 
-# Imports the samples of Debian's keepalived package, and runs imported files in a lab.
-test-import: tools $(if $(ATM_PROGRAMS),,build)
+# Imports the samples of Debian's keepalived package, and compares imported files with keepalived.
+test-import: tools keepalived $(if $(ATM_PROGRAMS),,build)
 	$(call install,/usr/bin/python3:python3)
 	/usr/bin/python3 chaos-tests/acceptance/test_import.py -v
+	/usr/bin/python3 chaos-tests/acceptance/test_keepalived.py -v
 
 # atm-kubernetes, with a real etcd, API server, kube-proxy and kubelet. ONLY=cordon selects tests.
 test-kubernetes: lint-kubernetes tools $(if $(ATM_PROGRAMS),,build)

@@ -140,7 +140,7 @@ pub(crate) fn translate(
             .unwrap_or(every_ms),
         _ => inherit(&scopes, "connect_timeout", millis(10, DAY_MS)).unwrap_or(5000),
     };
-    let fall = 1 + inherit(&scopes, "retry|nb_get_retry", number(0, 99)).unwrap_or(retries);
+    let fall = 1 + find_retries(&scopes).unwrap_or(retries);
     let usual_ms = if kind.ends_with("_GET") { 3000 } else { 1000 };
     let retry_ms = inherit(&scopes, "delay_before_retry", millis(0, DAY_MS)).unwrap_or(usual_ms);
     Some(HealthCheck {
@@ -151,6 +151,18 @@ pub(crate) fn translate(
         fall,
         retry_ms,
     })
+}
+
+/// Returns the number of retries of the checker that is first in `scopes`.
+pub(crate) fn find_retries(scopes: &[&Statement]) -> Option<u32> {
+    let checker = scopes.first()?;
+    if checker.word(0).ends_with("_GET") {
+        return inherit(scopes, "retry|nb_get_retry", number(0, 99));
+    }
+    for line in checker.enter("nb_get_retry", 2) {
+        line.note("Left out: keepalived knows this only in HTTP_GET and SSL_GET.");
+    }
+    inherit(scopes, "retry", number(0, 99))
 }
 
 /// Returns true for a `UDP_CHECK` that sends no payload or requires no reply. The `connect` agent

@@ -225,7 +225,9 @@ fn write_atms(
     let (mut lines, count) = routers::write_atms(routers, &assumption);
     if are_apart(&own_addresses(routers), addresses) {
         let remedy = match count {
-            2 => "Add a third host that only votes: `AddAtm ADDRESS witness`.",
+            2 => {
+                "Add a third host that only votes: `AddAtm ADDRESS witness`. It needs the scripts."
+            }
             _ => "A majority of them has to run.",
         };
         lines += &todo_comment(&format!(
@@ -300,6 +302,10 @@ fn write_settings(
             .to_owned();
         if programs.has_hooks {
             advice += " A Notify script with on= gets four more arguments than before.";
+        }
+        if programs.has_notify {
+            advice += " Notify scripts always get the priority 100. They may get BACKUP before \
+                       STOP and before the first FAULT, and MASTER right after FAULT.";
         }
         if programs.assumes_root {
             advice += " If they ran as the user keepalived_script, name it in user=.";

@@ -34,6 +34,7 @@ pub(crate) struct Programs {
     /// The programs that atmd.toml has to list.
     pub(crate) listed: BTreeSet<String>,
     pub(crate) has_scripts: bool,
+    pub(crate) has_notify: bool,
     /// True if there is a script for one state, such as `notify_master`.
     pub(crate) has_hooks: bool,
     /// True if a script runs as root because the original names no user.
@@ -98,6 +99,7 @@ impl Programs {
                         "Changed: the script's arguments now begin with INSTANCE {name}."
                     ));
                 }
+                self.has_notify = true;
                 self.has_hooks |= keyword != "notify";
                 match keyword {
                     "notify_backup" if has_weights && owner.peek("notify_fault").is_none() => {
@@ -190,11 +192,14 @@ fn translate_pipeline(line: &Statement) -> Option<String> {
         return None;
     }
     let arguments = write_arguments(&["-c".to_owned(), command.to_owned()])?;
-    line.note(STAYS);
+    line.todo(
+        "Changed: this now runs in a shell, as nobody. keepalived 2 may have run only the first \
+         word, with the rest as arguments. Make sure that it passes.",
+    );
     Some(format!("/bin/sh{arguments}"))
 }
 
-fn is_unprivileged(command: &str) -> bool {
+pub(crate) fn is_unprivileged(command: &str) -> bool {
     let mut words = command.split_whitespace();
     let Some(program) = words.next() else {
         return true;
@@ -257,6 +262,13 @@ fn write_arguments(arguments: &[String]) -> Option<String> {
 /// under ATM.
 fn review_script(script: &Path, line: &Statement) {
     let text = script.is_file().then(|| crate::read(script).ok()).flatten();
+    let can_start = |text: &String| text.starts_with("#!") || text.starts_with("\x7fELF");
+    if text.as_ref().is_some_and(|text| !can_start(text)) {
+        line.todo(
+            "This script does not begin with #!, so it cannot be started. keepalived may have \
+             counted that as a success. Add the line, and test the script.",
+        );
+    }
     for code in text.iter().flat_map(|text| text.lines()) {
         let has_all_arguments = ["$#", "$@", "$*"].iter().any(|all| code.contains(all));
         let code = code.split('#').next().unwrap_or_default();

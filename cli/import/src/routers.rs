@@ -11,6 +11,10 @@ use crate::statement::{Statement, format_millis, millis, number, parse_name};
 /// keepalived's default instance priority.
 pub(crate) const PRIORITY_DEFAULT: u32 = 100;
 
+/// The priority of the address owner, which always preempts (RFC 9568, section 6.1). keepalived
+/// gives it to an instance that has `state MASTER` and no priority.
+pub(crate) const PRIORITY_OWNER: u32 = 255;
+
 /// One router, as its file describes it.
 pub(crate) struct Router<'a> {
     pub(crate) source: &'a Source,
@@ -77,7 +81,7 @@ impl<'a> Router<'a> {
         for (index, instance) in instances.iter().enumerate() {
             instance.get("priority", number(1, 255));
             instance.enter("state", 2);
-            instance.enter("preempt|nopreempt", 1);
+            instance.enter("preempt|nopreempt", 2);
             let own = instance.get("unicast_src_ip|mcast_src_ip", |word| word.parse().ok());
             let mut listed = Vec::new();
             for peer in instance.entries("unicast_peer") {
@@ -132,12 +136,17 @@ impl<'a> Router<'a> {
 
 pub(crate) fn priority(instance: &Statement) -> u32 {
     let given = instance.peek("priority").and_then(number(1, 255));
-    given.unwrap_or(PRIORITY_DEFAULT)
+    given.unwrap_or(match starts_as(instance, "MASTER") {
+        true => PRIORITY_OWNER,
+        false => PRIORITY_DEFAULT,
+    })
 }
 
 /// keepalived ignores `nopreempt` and `preempt_delay` in an instance that starts as MASTER.
 pub(crate) fn preempts(instance: &Statement) -> bool {
-    starts_as(instance, "MASTER") || instance.list("nopreempt").is_empty()
+    starts_as(instance, "MASTER")
+        || priority(instance) == PRIORITY_OWNER
+        || instance.list("nopreempt").is_empty()
 }
 
 pub(crate) fn starts_as(instance: &Statement, state: &str) -> bool {
@@ -251,6 +260,8 @@ pub(crate) fn write_timing(routers: &[Router<'_>]) -> String {
         // Announcing more often does no harm.
         text += &format!("  SendArpDelay {}\n", format_millis(delay.min(3_600_000)));
     }
+    let mut globals = routers.iter().flat_map(|it| it.root().list("global_defs"));
+    let is_strict = globals.any(|block| !block.list("vrrp_strict").is_empty());
     for instance in routers.iter().flat_map(|router| &router.instances) {
         instance.enter(
             "advert_int|down_timer_adverts|garp_master_refresh|preempt_delay",
@@ -261,7 +272,13 @@ pub(crate) fn write_timing(routers: &[Router<'_>]) -> String {
         }
         if starts_as(instance, "MASTER") {
             for line in instance.list("nopreempt|preempt_delay") {
-                line.note("Left out: keepalived ignores this in an instance with `state MASTER`.");
+                if is_strict && priority(instance) != PRIORITY_OWNER {
+                    line.todo("Left out: only vrrp_strict made this apply. See `Preempt`.");
+                } else {
+                    line.note(
+                        "Left out: keepalived ignores this in an instance with `state MASTER`.",
+                    );
+                }
             }
         }
     }

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::checker::DAY_MS;
+use crate::checker::{DAY_MS, find_retries};
 use crate::commands;
-use crate::programs::{Programs, request_script};
-use crate::routers::{self, Line, Router, preempts, priority};
+use crate::programs::{Programs, is_unprivileged, request_script};
+use crate::routers::{self, Line, PRIORITY_OWNER, Router, preempts, priority};
 use crate::statement::{Statement, format_millis, inherit, millis, number, parse_name};
 
 /// Translates the tracked checks of all routers.
@@ -41,6 +41,18 @@ enum OnFail {
     /// run on every router, so that `status` warns about a backup that lacks it.
     Keep,
     Weigh(u32),
+}
+
+/// The weight of a tracked check, which is 0 by default, and the line that gives it.
+struct Weight<'a> {
+    line: &'a Statement,
+    value: i32,
+}
+
+impl Weight<'_> {
+    fn size(&self) -> u32 {
+        self.value.unsigned_abs().min(WEIGHT_MAX)
+    }
 }
 
 /// The timing options of a `Track` line.
@@ -86,7 +98,13 @@ impl<'r, 'a> Tracks<'r, 'a> {
                 _ if weights.len() == 1 && is_process(check) => OnFail::Keep,
                 _ => OnFail::Weigh(weight),
             };
-            self.has_weights |= on_fail == OnFail::Keep;
+            if on_fail == OnFail::Keep {
+                self.has_weights = true;
+                check.note(
+                    "It has no weight now, so that `status` warns if it fails on a backup. While \
+                     it fails on all ATMs, the addresses stay where they are.",
+                );
+            }
             lines.extend(match check.word(0) {
                 "vrrp_script" => self.translate_script(router, check, on_fail, programs),
                 "vrrp_track_process" => translate_process(check, on_fail),
@@ -104,28 +122,15 @@ impl<'r, 'a> Tracks<'r, 'a> {
         router: &Router<'a>,
         owners: &[&'a Statement],
     ) -> Vec<(&'a Statement, u32)> {
-        let mut checks = Vec::new();
+        let mut found = Vec::new();
         for (list, keyword) in [
             ("track_script", "vrrp_script"),
             ("track_process", "vrrp_track_process"),
         ] {
-            let definitions = router.root().list(keyword);
             for &owner in owners {
                 for entry in owner.entries(list) {
-                    let name = entry.take(0);
-                    let Some(definition) =
-                        definitions.iter().copied().find(|one| one.word(1) == name)
-                    else {
-                        entry.note(
-                            "Left out: nothing of this name is defined, so keepalived ignored it.",
-                        );
-                        continue;
-                    };
-                    definition.take(1);
-                    match self.judge_weight(router, owner, entry, Some(definition)) {
-                        Some(weight) => checks.push((definition, weight)),
-                        None => definition.take_all(),
-                    }
+                    let definition = find_definition(router, owner, entry, keyword);
+                    found.extend(definition.map(|it| (owner, it, read_weight(entry, Some(it)))));
                 }
             }
         }
@@ -133,9 +138,17 @@ impl<'r, 'a> Tracks<'r, 'a> {
             for entry in owner.entries("track_interface") {
                 if parse_name(entry.word(0)).is_some() {
                     entry.take(0);
-                    let weight = self.judge_weight(router, owner, entry, None);
-                    checks.extend(weight.map(|weight| (entry, weight)));
+                    found.push((owner, entry, read_weight(entry, None)));
                 }
+            }
+        }
+        let weights = found.iter().filter_map(|(.., weight)| weight.as_ref());
+        let total = weights.map(Weight::size).sum();
+        let mut checks = Vec::new();
+        for (owner, check, weight) in found {
+            match weight.filter(|it| self.judge_weight((router, owner), check, it, total)) {
+                Some(weight) => checks.push((check, weight.size())),
+                None => check.take_all(),
             }
         }
         checks
@@ -156,58 +169,55 @@ impl<'r, 'a> Tracks<'r, 'a> {
             && gaps.any(|(low, high)| high - low <= spread)
     }
 
-    /// Returns the size of a tracked check's weight, or 0 if it has none. Adds a TODO if that
-    /// weight caused no failover. Returns `None` if the check cannot be translated.
+    /// Adds a remark if the weight of a check did not always cause a failover. `total` is the sum of
+    /// all weights. Returns false if the check had no effect at all.
     fn judge_weight(
         &mut self,
-        router: &Router<'a>,
-        owner: &Statement,
-        entry: &Statement,
-        definition: Option<&Statement>,
-    ) -> Option<u32> {
-        let default = definition.and_then(|definition| definition.find("weight"));
-        default.into_iter().for_each(Statement::take_all);
-        let (line, first) = match (entry.word(1), default) {
-            ("weight", _) => (entry, 2),
-            (_, Some(default)) => (default, 1),
-            (_, None) => return Some(0),
-        };
-        let reverse = line.word(first + 1);
-        line.take(first + usize::from(reverse.ends_with("reverse")));
-        let Some(weight) = line
-            .word(first)
-            .parse::<i32>()
-            .ok()
-            .filter(|_| reverse != "reverse")
+        (router, owner): (&Router<'a>, &Statement),
+        check: &Statement,
+        weight: &Weight<'_>,
+        total: u32,
+    ) -> bool {
+        let (line, size) = (weight.line, weight.size());
+        let priorities = Vec::from_iter(self.leading.iter().map(|instance| priority(instance)));
+        let (Some(&highest), Some(&lowest)) = (priorities.iter().max(), priorities.iter().min())
         else {
-            line.todo("Left out, with its check: a Track line cannot have this weight.");
-            return None;
+            return false;
         };
-        if weight == 0 {
-            return Some(0);
+        if size == 0 {
+            return true;
         }
-        let weight = weight.unsigned_abs().min(WEIGHT_MAX);
-        let leading = self.leading.clone();
-        let priorities = || leading.iter().map(|instance| priority(instance));
-        let (highest, lowest) = (priorities().max()?, priorities().min()?);
         let ignores_weights = router.group_of(owner).is_some_and(|group| {
             group
                 .enter("sync_group_tracking_weight|global_tracking", 1)
                 .is_empty()
         });
-        // With `nopreempt`, a router does not take over from a MASTER of lower priority.
-        let waits = leading
-            .iter()
-            .skip(usize::from(leading.len() > 1))
-            .any(|one| !preempts(one));
-        let reason = if ignores_weights {
-            "the instance is in a sync group"
-        } else if waits {
-            "of nopreempt"
-        } else if weight <= highest - lowest {
-            "the weight does not exceed the difference of the priorities"
+        let backups = &self.leading[usize::from(priorities.len() > 1)..];
+        // Among three routers, the weights also decide which backup takes over.
+        let is_pair = routers::atm_names(self.routers).len() == 2;
+        let (reason, never_moved) = if ignores_weights {
+            ("the instance is in a sync group", true)
+        } else if backups.iter().any(|one| !preempts(one)) {
+            // With `nopreempt`, a router does not take over from a MASTER of lower priority.
+            let all_wait = self.leading.iter().all(|one| !preempts(one));
+            ("of nopreempt", is_pair && all_wait)
+        } else if highest == PRIORITY_OWNER {
+            ("a router has the priority 255", is_pair)
+        } else if highest == WEIGHT_MAX && weight.value > 0 {
+            ("weights raise no priority above 254", false)
+        } else if size <= highest - lowest {
+            let mut gaps = priorities.windows(2).map(|it| it[0].abs_diff(it[1]));
+            let reason = "the weight does not exceed the difference of the priorities";
+            (reason, gaps.all(|gap| total < gap))
         } else {
-            if leading.len() == 1 && weight < highest {
+            let delays = |one: &&Statement| {
+                let delay = one.peek("preempt_delay").and_then(millis(1, u128::MAX));
+                delay.is_some() && !routers::starts_as(one, "MASTER")
+            };
+            if backups.iter().any(delays) {
+                line.todo("Changed: a failure of this check no longer waits for preempt_delay.");
+            }
+            if priorities.len() == 1 && size < highest {
                 self.assumes_failover = true;
                 if routers::are_named(self.routers) {
                     line.todo(format!(
@@ -215,13 +225,20 @@ impl<'r, 'a> Tracks<'r, 'a> {
                     ));
                 }
             }
-            return Some(weight);
+            return true;
         };
+        if never_moved && !may_change_things(check) {
+            line.note(format!(
+                "Left out, with its check: a failure never moved the addresses, because {reason}. \
+                 If it should, remove the weight and import again."
+            ));
+            return false;
+        }
         line.todo(format!(
             "Changed: a failure of this check now moves the addresses. In keepalived it did not \
              always, because {reason}."
         ));
-        Some(weight)
+        true
     }
 
     fn translate_script(
@@ -271,6 +288,73 @@ impl<'r, 'a> Tracks<'r, 'a> {
             }
         })
     }
+}
+
+/// Returns the `keyword` statement that `entry` names. keepalived reads a file once, so it finds
+/// only the definitions before `owner`.
+fn find_definition<'a>(
+    router: &Router<'a>,
+    owner: &Statement,
+    entry: &Statement,
+    keyword: &str,
+) -> Option<&'a Statement> {
+    let (all, name) = (&router.root().block, entry.take(0));
+    let at = all
+        .iter()
+        .position(|it| it.word(0) == keyword && it.word(1) == name);
+    let why = match at {
+        None => "nothing of this name is defined",
+        Some(at) if all[..at].iter().any(|it| std::ptr::eq(it, owner)) => {
+            all[at].take_all();
+            "it is defined only further down"
+        }
+        Some(at) => {
+            all[at].take(1);
+            return Some(&all[at]);
+        }
+    };
+    entry.take_all();
+    entry.note(format!("Left out: {why}, so keepalived ignored it."));
+    None
+}
+
+/// Reads the weight of a tracked check. Returns `None` if a `Track` line cannot express it.
+fn read_weight<'a>(entry: &'a Statement, definition: Option<&'a Statement>) -> Option<Weight<'a>> {
+    let default = definition.and_then(|definition| definition.find("weight"));
+    default.into_iter().for_each(Statement::take_all);
+    let (line, first) = match (entry.word(1), default) {
+        ("weight", _) => (entry, 2),
+        (_, Some(default)) => (default, 1),
+        (_, None) => {
+            return Some(Weight {
+                line: entry,
+                value: 0,
+            });
+        }
+    };
+    let reverse = line.word(first + 1);
+    line.take(first + usize::from(reverse.ends_with("reverse")));
+    let value = line
+        .word(first)
+        .parse()
+        .ok()
+        .filter(|_| reverse != "reverse");
+    if value.is_none() {
+        line.todo("Left out, with its check: a Track line cannot have this weight.");
+    }
+    Some(Weight {
+        line,
+        value: value?,
+    })
+}
+
+/// Returns true for a script of the operator's own. Many of them also restart a service.
+fn may_change_things(check: &Statement) -> bool {
+    check.peek("script").is_some_and(|command| {
+        commands::split(command).is_none_or(|words| {
+            commands::find_built_in(&words).is_none() && !is_unprivileged(command)
+        })
+    })
 }
 
 /// Returns true if the definition of a check only looks for a process.
@@ -402,7 +486,7 @@ pub(crate) fn translate_own_server<'a>(
         interval_ms: inherit(&scopes, "delay_loop", millis(100, DAY_MS)).unwrap_or(60_000),
         timeout_ms: Some(inherit(&scopes, "connect_timeout", millis(10, DAY_MS)).unwrap_or(5000)),
         rise: 1,
-        fall: 1 + inherit(&scopes, "retry|nb_get_retry", number(0, 99)).unwrap_or(1),
+        fall: 1 + find_retries(&scopes).unwrap_or(1),
     };
     Some(timing.write(&format!("port tcp:{port}"), OnFail::Keep, service))
 }

@@ -199,6 +199,12 @@ fn election<'a>(routers: &[Router<'a>], instance: &'a Statement, own: Identity<'
         [_] => vec![priority(instance)],
         _ => priorities.iter().map(rank).collect(),
     };
-    let tracked = tracked.map(|line| line.word(0)).collect();
+    // An ATM follows the links of all instances in any case.
+    let instances = routers.iter().flat_map(|router| &router.instances);
+    let ports = Vec::from_iter(instances.filter_map(|it| it.peek("interface")));
+    let links = instance.list("track_interface").into_iter();
+    let links = links.flat_map(|list| &list.block);
+    let links = links.filter(|line| !ports.contains(&line.word(0)));
+    let tracked = tracked.chain(links).map(|line| line.word(0)).collect();
     Bond::Election(tracked, ranking, preempts(instance))
 }

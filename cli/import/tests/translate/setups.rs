@@ -413,14 +413,14 @@ fn a_command_becomes_a_built_in_check_only_if_it_means_the_same() {
         let line = format!("  Track {check} on-fail=drop\n");
         expect(
             &keepalived("commands", &[&text]),
-            usize::from(check == script),
+            usize::from(check == script || check.contains("/bin/sh")),
             &[&line],
         );
     }
 }
 
 #[test]
-fn a_weight_that_caused_no_failover_gets_a_todo() {
+fn a_weight_that_caused_no_failover_is_left_out_or_gets_a_todo() {
     let file = |weight: &str, own: u8, lines: &str| {
         let own = format!("unicast_src_ip 10.2.0.{own}\npriority {own}\ntrack_process {{ db }}");
         format!(
@@ -433,14 +433,21 @@ fn a_weight_that_caused_no_failover_gets_a_todo() {
         ("-4", "", 0, "Track process db fall=1\n"),
         ("0", "", 0, "Track process db fall=1 on-fail=drop\n"),
         ("3", "", 1, "does not exceed"),
-        ("-50", "nopreempt", 1, "nopreempt."),
+        ("2", "", 0, "never moved the addresses, because the weight"),
+        (
+            "-50",
+            "nopreempt 1",
+            0,
+            "never moved the addresses, because of",
+        ),
         (
             "-50",
             "state MASTER\nnopreempt\npreempt_delay 5",
             0,
             "Preempt\n",
         ),
-        ("-50", "preempt_delay 5", 0, "Preempt 5s\n"),
+        ("0", "preempt_delay 5", 0, "Preempt 5s\n"),
+        ("-50", "preempt_delay 5", 1, "no longer waits"),
         ("0 reverse", "", 1, "cannot have this weight"),
     ] {
         let files = [file(weight, 103, lines), file(weight, 100, lines)];
@@ -455,6 +462,48 @@ fn a_weight_that_caused_no_failover_gets_a_todo() {
         &keepalived("weights", &[&alone]),
         1,
         &["TODO: Assumed: the weight"],
+    );
+}
+
+#[test]
+fn what_keepalived_ignores_has_no_effect() {
+    let script = "vrrp_script s { script \"pidof a\"\nweight 2 }\n";
+    let own = script.replace("pidof a", "/opt/restart");
+    for (before, after, priorities, todo, expected) in [
+        ("", script, ["101", "100"], 0, "defined only further down"),
+        (script, "", ["255", "254"], 0, "the priority 255"),
+        (script, "", ["254", "253"], 1, "no priority above 254"),
+        (&own, "", ["110", "100"], 1, "Track program /opt/restart"),
+    ] {
+        let [first, second] = priorities.map(|it| {
+            let lines = format!("unicast_src_ip 10.2.0.1{}\npriority {it}", &it[1..]);
+            let vrrp = instance("a", &[VIP, &lines, "track_script { s }"]);
+            [before, &vrrp, after].concat()
+        });
+        let config = expect(
+            &keepalived("ignored", &[&first, &second]),
+            todo,
+            &[expected],
+        );
+        assert_eq!(config.atm_pool.tracks.len(), todo, "{expected}");
+    }
+    let backup = instance("a", &[VIP, "unicast_src_ip 10.2.0.2\npriority 150"]);
+    let owner = instance("a", &[VIP, PAIR, "state MASTER"]);
+    let order = code(&keepalived("ignored", &[&backup, &owner]));
+    assert!(
+        order.contains("10.2.0.1|AddAtm 10.2.0.2|Preempt|"),
+        "{order}"
+    );
+    let real = "real_server 10.2.0.11 80 { TCP_CHECK { nb_get_retry 5 } }";
+    let text = format!("{owner}\nvirtual_server 10.2.0.80 80 {{ lb_kind DR\n{real} }}");
+    assert!(!code(&keepalived("ignored", &[&text])).contains("fall=6"));
+
+    let broken = write("no-interpreter", "#/bin/bash\n");
+    let text = instance("a", &[VIP, PAIR, &format!("notify {}", broken.display())]);
+    expect(
+        &keepalived("ignored", &[&text]),
+        1,
+        &["does not begin with #!"],
     );
 }
 
@@ -542,7 +591,9 @@ fn a_script_that_would_no_longer_work_gets_a_todo() {
             "uses all its arguments",
         ),
     ] {
-        let script = write("script", code).display().to_string();
+        let script = write("script", &format!("#!/bin/sh\n{code}"))
+            .display()
+            .to_string();
         let lines = match hook {
             "" => "track_script { s }".to_owned(),
             _ => format!("{hook} {script}"),
