@@ -569,16 +569,11 @@ pub(crate) enum PkiCommand {
         #[arg(long, value_name = "FILE", default_value = "cluster.key", value_hint = ValueHint::FilePath)]
         authority: PathBuf,
     },
-    /// Write a copy of the certificate authority that also trusts another one
-    Accept {
-        /// The other certificate authority
-        other: PathBuf,
-        /// The cluster's certificate authority
-        #[arg(long, value_name = "FILE", default_value = "cluster.key", value_hint = ValueHint::FilePath)]
-        authority: PathBuf,
-        /// The file to create; it must not exist
-        #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
-        out: PathBuf,
+    /// Replace the certificate authority of the running cluster; run it on an ATM
+    Rotate {
+        /// Do not wait for hosts that are absent now; those that run atmd must join again
+        #[arg(long)]
+        skip_absent: bool,
     },
     /// Permanently revoke a key
     Revoke {

@@ -19,6 +19,7 @@ mod local;
 pub(crate) mod parts;
 mod pki;
 mod report;
+mod rotate;
 mod server;
 pub(crate) mod setup;
 mod shares;

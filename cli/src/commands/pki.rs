@@ -1,5 +1,5 @@
 //! `atmctl pki`: manages the cluster's certificate authority and its certificates. Only `revoke`
-//! contacts the cluster.
+//! and `rotate` contact the cluster.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -85,15 +85,7 @@ pub(super) async fn run(global: &Global, command: &PkiCommand) -> Result<(), Cli
             ));
             show(global, std::slice::from_ref(file))
         }
-        PkiCommand::Accept {
-            other,
-            authority,
-            out,
-        } => {
-            let read = |path: &Path| Authority::read(path).map_err(|error| failed(path, &error));
-            let both = read(authority)?.also_trust(&read(other)?);
-            both.write(out).map_err(|error| failed(out, &error))
-        }
+        PkiCommand::Rotate { skip_absent } => super::rotate::run(global, *skip_absent).await,
         PkiCommand::Revoke { revoked, comment } => revoke(global, revoked, comment.text()).await,
         PkiCommand::Show { files } => show(global, files),
     }

@@ -256,6 +256,7 @@ impl AdminService for Service {
         create_token(CreateTokenRequest) -> CreateTokenResponse: "a lab tests this";
         list_tokens(ListTokensRequest) -> ListTokensResponse: "a lab tests this";
         revoke_token(RevokeTokenRequest) -> RevokeTokenResponse: "a lab tests this";
+        rotate_authority(RotateAuthorityRequest) -> RotateAuthorityResponse: "a lab tests this";
         admit_host(AdmitHostRequest) -> AdmitHostResponse: "a lab tests this";
     }
 

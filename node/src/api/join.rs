@@ -15,9 +15,9 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 use tracing::info;
-use trust::{Authority, Identity, Issued, JoinSerial, KeyError, Role, Token};
+use trust::{Authority, Identity, Issued, JoinSerial, KeyError, Role, Stage, Token};
 
-use super::{AdminService, errors, tokens};
+use super::{AdminService, errors, rotation, tokens};
 use crate::cluster::Node;
 use crate::cluster::rpc::access::{self, Access};
 use crate::host::{Caller, ConnectionInfo};
@@ -63,14 +63,15 @@ impl JoinService {
         }
     }
 
-    fn renew(&self, request: &Request<impl AsRef<[u8]>>) -> Result<String, Status> {
+    /// Renews a certificate. The request holds it and the caller's stage.
+    fn renew(&self, request: &Request<(impl AsRef<[u8]>, u64)>) -> Result<String, Status> {
         let node = &self.admin.api()?.node;
         let refuse = |why: &str| Err(Status::failed_precondition(why));
         let caller = &ConnectionInfo::find(request.extensions())?.caller;
-        let Caller::Certified(who, _, issued) = caller else {
+        let Caller::Certified(who, address, issued) = caller else {
             return refuse("the caller has no certificate");
         };
-        let certificate = request.get_ref().as_ref();
+        let (certificate, stage) = (request.get_ref().0.as_ref(), Stage(request.get_ref().1));
         if Issued::parse(&certificate.into()).ok().as_ref() != Some(&**issued) {
             return refuse("a host can renew only its own certificate");
         }
@@ -79,13 +80,18 @@ impl JoinService {
         if who.role != Role::Peer && issued.invalid_at(now).is_some() {
             return refuse("the certificate has expired: join again");
         }
-        if !issued.is_past_half(now) {
+        let keys = tokens::issuing_keys(node)?;
+        if !issued.is_past_half(now) && stage >= keys.stage() {
             return refuse("it is too early: check the clocks");
+        }
+        // Anybody who has stolen the old CA can forge a certificate with the name of an ATM.
+        if who.role == Role::Peer && keys.stage().is_rotating() && !self.access.is_atm(*address, "")
+        {
+            return refuse("during a rotation, an ATM must call from one of its own addresses");
         }
         if !node.has_caught_up() || !is_listed(node, who) {
             return refuse("this ATM does not know the host from its configuration");
         }
-        let keys = tokens::issuing_keys(node)?;
         let renewed = keys.authority().map(|it| it.extend(certificate));
         let Some(Ok(certificate)) = renewed else {
             return refuse("another authority issued the certificate");
@@ -158,7 +164,7 @@ impl join_service_server::JoinService for JoinService {
         &self,
         request: Request<v1::RenewServerKeyRequest>,
     ) -> Result<Response<v1::RenewServerKeyResponse>, Status> {
-        let certificate = self.renew(&request.map(|it| it.certificate))?;
+        let certificate = self.renew(&request.map(|it| (it.certificate, it.stage)))?;
         Ok(v1::RenewServerKeyResponse { certificate }.into())
     }
 
@@ -166,8 +172,16 @@ impl join_service_server::JoinService for JoinService {
         &self,
         request: Request<v1::RenewAtmKeyRequest>,
     ) -> Result<Response<v1::RenewAtmKeyResponse>, Status> {
-        let certificate = self.renew(&request.map(|it| it.certificate))?;
+        let certificate = self.renew(&request.map(|it| (it.certificate, it.stage)))?;
         Ok(v1::RenewAtmKeyResponse { certificate }.into())
+    }
+
+    async fn follow_rotation(
+        &self,
+        request: Request<v1::FollowRotationRequest>,
+    ) -> Result<Response<v1::FollowRotationResponse>, Status> {
+        let followed = rotation::follow(&self.admin.api()?.node, request.into_inner()).await;
+        followed.map(Response::new)
     }
 }
 

@@ -30,6 +30,7 @@ mod parts;
 mod relay;
 mod reload;
 mod report;
+mod rotation;
 mod service;
 mod shared_lists;
 mod status;

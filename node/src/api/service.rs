@@ -16,7 +16,7 @@ use super::relay::{self, Client, Leadership, READ_TIMEOUT};
 use super::trace::Decisions;
 use super::{
     Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, drill,
-    errors, events, explain, keys, lists, parts, report, shared_lists, tokens, trace,
+    errors, events, explain, keys, lists, parts, report, rotation, shared_lists, tokens, trace,
 };
 use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
@@ -277,6 +277,14 @@ impl admin_service_server::AdminService for AdminService {
         let audit = Audit::begin(&request);
         let here = |message| keys::revoke_key(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
+    }
+
+    async fn rotate_authority(
+        &self,
+        request: Request<v1::RotateAuthorityRequest>,
+    ) -> Result<Response<v1::RotateAuthorityResponse>, Status> {
+        let rotated = rotation::rotate(self.api()?, request.into_inner()).await;
+        rotated.map(Response::new)
     }
 
     async fn create_token(

@@ -48,6 +48,7 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
     // Ignore a source address that is not local. The configuration may list a new address before it
     // is assigned to this host, or one that a NAT router translates.
     let from = from.filter(|from| network::is_local(*from));
+    let distrust = keyring.distrust();
     let Some(keys) = keyring.now() else {
         return Ok(Box::new(connect_privileged(from, to).await?));
     };
@@ -56,10 +57,11 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
     match keys.connect(stream).await {
         Ok((issued, stream)) => {
             // Stop replicating to an ATM as soon as its certificate is revoked.
-            let revoked = keyring.revocation(&issued.serial).cancelled_owned();
-            Ok(Box::new(
-                RpcConnection::new(stream, other, ()).until(revoked),
-            ))
+            let revoked = keyring.revocation(&issued.serial);
+            let end = async move {
+                distrust.run_until_cancelled(revoked.cancelled()).await;
+            };
+            Ok(Box::new(RpcConnection::new(stream, other, ()).until(end)))
         }
         // While TLS is being rolled out, the peer may not have keys yet. Retry without TLS.
         Err(error) if has_ended(&error) && !keyring.requires_tls() => {

@@ -1,4 +1,4 @@
-//! The helper: a child process that stays root, and does the five things that the daemon cannot do
+//! The helper: a child process that stays root, and does the six things that the daemon cannot do
 //! as an unprivileged user (ADR-0028).
 //!
 //! Invariant: the helper never touches the network, and trusts nothing in a [`Request`]. It reads
@@ -34,6 +34,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
+use trust::Authority;
 
 use super::socket::Socket;
 use super::{ProcessState, Programs, Run};
@@ -68,6 +69,8 @@ enum Request {
     OpenFile(PathBuf),
     /// Binds the socket `admin_socket` of atmd.toml. The reply carries the descriptor.
     OpenSocket,
+    /// Replaces the CA in the key file with the one in this PEM text.
+    ReplaceAuthority(String),
 }
 
 /// A result, or the OS error number and the text of an error.
@@ -134,6 +137,20 @@ pub(super) async fn open_socket(path: &Path) -> io::Result<Socket> {
     };
     let listener = helper.open(&Request::OpenSocket)?;
     Ok(Socket(UnixListener::from_std(listener.into())?))
+}
+
+/// Replaces the CA in the key file. `path` must be the `key` setting.
+pub(super) async fn replace_authority(path: &Path, new: Authority) -> io::Result<()> {
+    match connection() {
+        Some(helper) => (helper.ask(Request::ReplaceAuthority(new.to_pem()), TIMEOUT)).await,
+        None => write_authority(path.to_owned(), new.to_pem()).await,
+    }
+}
+
+/// Writes only a CA, and only over another one, so that the daemon cannot choose a file's content.
+async fn write_authority(path: PathBuf, text: String) -> io::Result<()> {
+    let write = move || Authority::from_pem(&text)?.replace(&path);
+    spawn_blocking(write).await?.map_err(io::Error::other)
 }
 
 /// Waits until the helper has exited. Never returns in a process without a helper.
@@ -314,6 +331,10 @@ async fn respond(
             let found = Programs::find_process(&name).await;
             return send(&socket, &to_reply(found), None);
         }
+        Request::ReplaceAuthority(text) => {
+            let written = write_authority(settings.key.clone(), text).await;
+            return send(&socket, &to_reply(written), None);
+        }
         Request::OpenFile(path) => {
             let is_named = [&settings.console_certificate, &settings.console_key]
                 .into_iter()
@@ -452,6 +473,14 @@ mod tests {
                 "`logins = ",
             ),
             (Request::Run(shell), "`programs = "),
+            (
+                Request::ReplaceAuthority("#!/bin/sh".into()),
+                "no certificate",
+            ),
+            (
+                Request::ReplaceAuthority(Authority::create().unwrap().to_pem()),
+                "no certificate",
+            ),
         ] {
             let error = ask(request).await.unwrap_err().to_string();
             assert!(error.contains(named), "{error}");

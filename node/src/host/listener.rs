@@ -273,7 +273,7 @@ impl PeerListener {
 }
 
 /// Identifies the caller, performing a TLS handshake if the client starts one. For a valid
-/// certificate, also returns a future that completes on expiry or revocation.
+/// certificate, also returns a future that completes on expiry or revocation, or when a CA is dropped.
 async fn identify(
     stream: TcpStream,
     address: IpAddr,
@@ -289,6 +289,7 @@ async fn identify(
         };
         return Ok((Box::new(stream), caller, None));
     }
+    let distrust = keyring.distrust();
     let Some(keys) = keyring.now() else {
         return Err(format!(
             "{address} uses TLS, but this ATM has no cluster.key"
@@ -315,6 +316,7 @@ async fn identify(
     let end = async move {
         tokio::select! {
             () = revocation.cancelled() => {}
+            () = distrust.cancelled() => {}
             () = tokio::time::sleep(left.unwrap_or(YEAR).min(YEAR)) => {}
         }
     };

@@ -1,9 +1,13 @@
 //! The cluster's certificate authority (CA).
 
+use std::fmt::Write as _;
+use std::fs::File;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use ::ring::digest::{SHA256, digest};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo,
@@ -12,16 +16,20 @@ use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
+use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
+use crate::rotation::{GENERATION, Stage};
 use crate::token::{JoinSerial, Token};
 use crate::verifier::Verifier;
 
 /// The validity period of a new CA. A CA cannot be renewed, only replaced, so it should outlive the
 /// hosts.
 const CA_LIFETIME: Duration = Duration::from_hours(20 * 365 * 24);
+
+const NAME: &str = "authority of a cluster of ATMs";
 
 /// The DNS name in every ATM's certificate.
 const ATM: &str = "atm";
@@ -31,18 +39,28 @@ pub(crate) const BACKDATE: Duration = Duration::from_hours(24);
 
 /// The cluster's certificate authority, which can issue a certificate for any role.
 pub struct Authority {
-    issuer: Issuer<'static, KeyPair>,
+    pub(crate) issuer: Issuer<'static, KeyPair>,
     own: CertificateDer<'static>,
     /// The CA's own certificate, followed by those of any other trusted CAs, as PEM.
-    certificates: String,
-    key: String,
+    pub(crate) certificates: String,
+    /// The CA's private key, followed by the new CA's in the first step of a rotation, as PEM.
+    pub(crate) key: String,
 }
 
 impl Authority {
     /// Creates a CA that is valid for 20 years.
     pub fn create() -> Result<Self, KeyError> {
+        Self::create_named(NAME)
+    }
+
+    /// Creates the CA that a cluster has after `generation` rotations.
+    pub(crate) fn create_generation(generation: u64) -> Result<Self, KeyError> {
+        Self::create_named(&format!("{NAME}{GENERATION}{generation}"))
+    }
+
+    fn create_named(name: &str) -> Result<Self, KeyError> {
         let key = KeyPair::generate()?;
-        let mut params = params("authority of a cluster of ATMs", CA_LIFETIME);
+        let mut params = params(name, CA_LIFETIME);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let own = params.self_signed(&key)?;
@@ -60,9 +78,14 @@ impl Authority {
         Self::from_pem(&file::read(path)?)
     }
 
+    /// Like [`read`](Self::read), but takes the result of opening `path`.
+    pub fn read_opened(opened: io::Result<File>, path: &Path) -> Result<Self, KeyError> {
+        Self::from_pem(&file::read_opened(opened, path)?)
+    }
+
     /// Parses a CA from PEM text that holds its private key and certificates. The CA's own
     /// certificate must come first.
-    pub(crate) fn from_pem(text: &str) -> Result<Self, KeyError> {
+    pub fn from_pem(text: &str) -> Result<Self, KeyError> {
         let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
         let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
         let own = certificates
@@ -85,6 +108,13 @@ impl Authority {
     /// Writes the CA to a new file. Fails if the file exists.
     pub fn write(&self, path: &Path) -> Result<(), KeyError> {
         file::write(path, &self.to_pem())
+    }
+
+    /// Atomically replaces the CA in a file, and keeps the file's owner. Fails unless the file
+    /// holds a CA.
+    pub fn replace(&self, path: &Path) -> Result<(), KeyError> {
+        Self::read(path)?;
+        file::replace(path, &self.to_pem())
     }
 
     /// Returns the content of the CA's file, including its private key.
@@ -158,12 +188,18 @@ impl Authority {
     /// Returns a certificate, as PEM, that differs from `certificate` only in its dates. It is valid
     /// for as long as the old one was. The serial number stays, so one revocation covers both.
     ///
+    /// From the first rotation on, the certificates of the trusted CAs follow. The new certificate
+    /// has their digest, so that a host can tell that they come from a holder of the CA.
+    ///
     /// # Errors
-    /// Fails unless this CA issued `certificate`.
+    /// Fails unless this CA issued `certificate`, or the other CA of a rotation did.
     pub fn extend(&self, certificate: &[u8]) -> Result<String, KeyError> {
         let certificate = CertificateDer::from(certificate);
         let mut roots = RootCertStore::empty();
-        roots.add(self.own.clone())?;
+        let issuers = if self.stage().is_rotating() { 2 } else { 1 };
+        for root in CertificateDer::pem_slice_iter(self.certificates.as_bytes()).take(issuers) {
+            roots.add(root?)?;
+        }
         let verifier = Verifier::new(roots, &Arc::new(ring::default_provider()))?;
         let verified = verifier.verify_own(&certificate);
         verified.map_err(|_| KeyError::Kind("another authority issued it"))?;
@@ -174,7 +210,12 @@ impl Authority {
         let mut params = leaf_params(owner, old.lifetime())?;
         params.serial_number = Some(SerialNumber::from_slice(parsed.raw_serial()));
         let key = SubjectPublicKeyInfo::from_der(parsed.public_key().raw)?;
-        Ok(params.signed_by(&key, &self.issuer)?.pem())
+        if self.stage() == Stage(0) {
+            return Ok(params.signed_by(&key, &self.issuer)?.pem());
+        }
+        let vouched = SanType::URI(digest_uri(&self.certificates).try_into()?);
+        params.subject_alt_names.push(vouched);
+        Ok(params.signed_by(&key, &self.issuer)?.pem() + &self.certificates)
     }
 
     /// Replaces the key in a file with a new one for the same owner. Returns the old certificate,
@@ -205,6 +246,26 @@ impl Authority {
         file::replace(path, &self.issue(owner, valid)?)?;
         Ok(old)
     }
+}
+
+/// Returns true if the PEM certificate `leaf` has the digest of the PEM text `authorities`.
+pub(crate) fn vouches_for(leaf: &str, authorities: &str) -> bool {
+    let find = || {
+        let leaf = CertificateDer::from_pem_slice(leaf.as_bytes()).ok()?;
+        let (_, parsed) = X509Certificate::from_der(&leaf).ok()?;
+        let names = &parsed.subject_alternative_name().ok()??.value.general_names;
+        Some(names.contains(&GeneralName::URI(&digest_uri(authorities))))
+    };
+    find().unwrap_or(false)
+}
+
+/// Names text by its digest (RFC 6920, section 7).
+fn digest_uri(text: &str) -> String {
+    let mut uri = "nih:sha-256;".to_owned();
+    for byte in digest(&SHA256, text.as_bytes()).as_ref() {
+        let _infallible = write!(uri, "{byte:02x}");
+    }
+    uri
 }
 
 fn leaf_params(identity: &Identity, valid: Duration) -> Result<CertificateParams, KeyError> {
@@ -244,6 +305,13 @@ fn private_key(text: &str) -> Result<String, KeyError> {
         return Err(KeyError::Missing("private key"));
     }
     Ok(key)
+}
+
+/// Like [`blocks`], but returns each block separately.
+pub(crate) fn each_block(text: &str, label: &str) -> Vec<String> {
+    let end = format!("-----END {label}-----");
+    let all = text.split_inclusive(&end).map(|part| blocks(part, label));
+    all.filter(|block| !block.is_empty()).collect()
 }
 
 /// Extracts the PEM blocks that have the given label.

@@ -22,9 +22,10 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector, server};
 
-use crate::authority::{Authority, blocks};
+use crate::authority::{Authority, blocks, each_block, vouches_for};
 use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
+use crate::rotation::Stage;
 use crate::token::JOIN_NAME;
 use crate::verifier::Verifier;
 
@@ -152,18 +153,42 @@ impl Keys {
         self.authority.as_deref()
     }
 
-    /// Returns a copy of these keys that uses the first certificate in `renewed`, the output of
-    /// [`Authority::extend`]. Returns `None` unless that certificate is newer, has the same key and
-    /// owner, and comes from a trusted CA.
-    pub fn extended(&self, renewed: &str) -> Option<Self> {
-        const END: &str = "-----END CERTIFICATE-----";
-        let (renewed, _) = renewed.split_once(END)?;
-        let (_, authorities) = self.certificates.split_once(END)?;
+    /// Returns a copy of these keys with the certificates in `saved`, the output of
+    /// [`Authority::extend`]. Returns `None` unless the first one is newer and has the same key and
+    /// owner. It may come from a CA that these keys do not trust, so see [`Keys::renewed`].
+    pub fn extended(&self, saved: &str) -> Option<Self> {
+        let saved = each_block(saved, "CERTIFICATE");
+        let (leaf, offered) = saved.split_first()?;
+        let authorities = Some(offered.concat()).filter(|it| vouches_for(leaf, it));
+        let authorities = authorities.unwrap_or_else(|| self.authorities().concat());
         let key = blocks(&self.pem, "PRIVATE KEY");
-        let keys = Self::from_pem(&format!("{renewed}{END}{authorities}{key}")).ok()?;
+        let keys = Self::from_pem(&format!("{leaf}{authorities}{key}")).ok()?;
         let (old, new) = (&self.own, &keys.own);
         let is_same = new.identity == old.identity && new.serial == old.serial;
-        (is_same && new.not_after > old.not_after && self.authority.is_none()).then_some(keys)
+        let is_newer = (keys.stage(), new.not_after) > (self.stage(), old.not_after);
+        (is_same && is_newer && self.authority.is_none()).then_some(keys)
+    }
+
+    /// Like [`Keys::extended`], but for text from the network: a trusted CA must have issued it.
+    pub fn renewed(&self, renewal: &str) -> Option<Self> {
+        accepts(&self.certificates, renewal).ok()?;
+        self.extended(renewal)
+    }
+
+    pub fn stage(&self) -> Stage {
+        Stage::of_authorities(&self.authorities().concat())
+    }
+
+    /// Returns true if these keys trust every CA that `other` trusts.
+    pub fn trusts_all_of(&self, other: &Self) -> bool {
+        let own = self.authorities();
+        other.authorities().iter().all(|it| own.contains(it))
+    }
+
+    /// Returns the certificates of the trusted CAs, as PEM.
+    fn authorities(&self) -> Vec<String> {
+        let all = each_block(&self.certificates, "CERTIFICATE");
+        all.into_iter().skip(1).collect()
     }
 
     /// Returns this process's certificate and those of the CAs that it trusts, as PEM. The text

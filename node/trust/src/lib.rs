@@ -11,6 +11,7 @@ mod file;
 mod https;
 mod identity;
 mod keys;
+mod rotation;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -22,4 +23,5 @@ pub use file::{Issued, KeyError, parse_serial};
 pub use https::Https;
 pub use identity::{BadIdentity, Identity, Role};
 pub use keys::Keys;
+pub use rotation::Stage;
 pub use token::{BadToken, JoinSerial, Token};

@@ -3,7 +3,7 @@
 use std::fmt::{self, Write as _};
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -84,9 +84,13 @@ impl Token {
     }
 
     /// Returns true if the key file at `path` is one that a host gets with a token of this role and
-    /// this cluster. Nothing is verified, since the file is the host's own.
-    pub fn fits(&self, path: &Path) -> bool {
-        let text = file::read_any(path).unwrap_or_default();
+    /// this cluster. After a rotation, only the files `saved` in the key state may have the CA.
+    /// Nothing is verified, since the files are the host's own.
+    pub fn fits(&self, path: &Path, saved: &[PathBuf]) -> bool {
+        let Ok(mut text) = file::read_any(path) else {
+            return false;
+        };
+        text.extend(saved.iter().flat_map(|path| file::read_any(path)));
         let certificates =
             Vec::from_iter(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
         let first = certificates.first().and_then(|it| Issued::parse(it).ok());

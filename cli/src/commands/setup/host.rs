@@ -71,6 +71,11 @@ impl Paths {
             beside.into()
         })
     }
+
+    /// Returns the files with the certificates that `atmd` has last used.
+    pub(super) fn saved_certificates(&self) -> [PathBuf; 2] {
+        ["peer.crt", "server.crt"].map(|name| self.key_state_dir().join(name))
+    }
 }
 
 /// A host that is being set up.
@@ -117,15 +122,13 @@ impl Host {
 
     /// Returns a file that shows that this host is set up.
     pub(super) fn sign_of_setup(&self) -> Option<PathBuf> {
-        let [(data, _), (keys, _)] = &self.directories;
+        let [(data, _), _] = &self.directories;
         let signs = [
             self.paths.key.clone(),
             data.join("log"),
             data.join("server-plan.json"),
-            keys.join("peer.crt"),
-            keys.join("server.crt"),
         ];
-        let mut signs = signs.into_iter();
+        let mut signs = signs.into_iter().chain(self.paths.saved_certificates());
         signs.find(|path| path.symlink_metadata().is_ok())
     }
 

@@ -54,7 +54,7 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
     };
     let token = read_token(arguments)?;
     let mut host = Host::open()?;
-    if token.fits(&host.paths.key) {
+    if token.fits(&host.paths.key, &host.paths.saved_certificates()) {
         let name = resume(&host.local_options(global), &mut host).await?;
         return report(global, &name, token.role(), 0);
     }

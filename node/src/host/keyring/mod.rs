@@ -4,6 +4,7 @@
 //! Invariant: a host that has had keys never starts without them, and never forgets a revocation,
 //! unless an operator deletes its key state (ADR-0021).
 
+mod rotation;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use model::access::revoked::REVOKED_MAX;
@@ -64,6 +66,11 @@ struct KeyringInner {
     state: KeyState,
     /// The content of `state` on disk. The lock also serializes the writes.
     saved: Arc<tokio::sync::Mutex<Saved>>,
+    saved_stage: AtomicU64,
+    behind: Notify,
+    distrust: Mutex<CancellationToken>,
+    /// Held from reading the key file to replacing it.
+    rotation_turn: tokio::sync::Mutex<()>,
 }
 
 #[derive(Clone, Default)]
@@ -118,6 +125,10 @@ impl Default for KeyringInner {
             revoked: Mutex::default(),
             state: KeyState::default(),
             saved: Arc::default(),
+            saved_stage: AtomicU64::default(),
+            behind: Notify::new(),
+            distrust: Mutex::default(),
+            rotation_turn: tokio::sync::Mutex::default(),
         }
     }
 }
@@ -154,6 +165,8 @@ impl Keyring {
             });
         }
         ring.requires_tls = loaded.keys.is_some();
+        // These keys were read from the disk, so a restart would find them again.
+        ring.saved_stage = loaded.keys.as_ref().map_or(0, |it| it.stage().0).into();
         ring.loaded = Mutex::new(loaded);
         ring.saved = Arc::new(tokio::sync::Mutex::new(Saved {
             certificates,
@@ -189,12 +202,10 @@ impl Keyring {
     /// the key state. Returns false if the certificate is not a valid renewal.
     pub(crate) fn extend(&self, certificate: &str) -> bool {
         let mut loaded = self.0.loaded.lock();
-        let Some(keys) = loaded.keys.as_ref().and_then(|it| it.extended(certificate)) else {
+        let Some(keys) = loaded.keys.as_ref().and_then(|it| it.renewed(certificate)) else {
             return false;
         };
-        loaded.keys = Some(Arc::new(keys));
-        drop(loaded);
-        self.0.renewed.notify_waiters();
+        self.0.switch(&mut loaded, Arc::new(keys));
         true
     }
 
@@ -264,7 +275,8 @@ impl Keyring {
     pub(crate) async fn save(&self) -> io::Result<()> {
         let save = async {
             let mut saved = Arc::clone(&self.0.saved).lock_owned().await;
-            let certificates = self.now().map(|keys| keys.certificates().to_owned());
+            let keys = self.now();
+            let certificates = keys.as_ref().map(|keys| keys.certificates().to_owned());
             let revoked = self.revoked();
             if certificates == saved.certificates && revoked == saved.revoked {
                 return Ok(());
@@ -281,6 +293,8 @@ impl Keyring {
                     ring.state.write_certificates(text)?;
                 }
                 saved.certificates = certificates;
+                let stage = keys.map_or(0, |keys| keys.stage().0);
+                ring.saved_stage.store(stage, Ordering::Relaxed);
                 Ok::<_, io::Error>(())
             };
             tokio::task::spawn_blocking(write).await?
@@ -361,8 +375,10 @@ impl Keyring {
             try_keys(new, in_use, is_compatible, atms).await
         };
         tried.map_err(|why| format!("{name} does not use the new keys in {path}: {why}"))?;
-        *ring.loaded.lock() = loaded;
-        ring.renewed.notify_waiters();
+        let mut current = ring.loaded.lock();
+        current.file = loaded.file;
+        ring.switch(&mut current, Arc::clone(new));
+        drop(current);
         info!(file = %path, "this process has new keys");
         Ok(())
     }
@@ -380,12 +396,30 @@ impl Keyring {
                 "{name} still accepts hosts without keys: restart its atmd"
             ));
         }
+        if keys.authority().is_some() && self.0.role == Role::Peer && keys.stage().is_rotating() {
+            return Some(format!(
+                "{name} trusts two certificate authorities until `atmctl pki rotate` has finished"
+            ));
+        }
         let warning = keys.own.warning_at(SystemTime::now())?;
         Some(format!("the key of {name} {warning}"))
     }
 }
 
 impl KeyringInner {
+    /// Begins to use `keys`. If they drop a CA, closes the connections that it may have admitted.
+    fn switch(&self, loaded: &mut LoadedKeys, keys: Arc<Keys>) {
+        if loaded
+            .keys
+            .as_ref()
+            .is_some_and(|old| !keys.trusts_all_of(old))
+        {
+            std::mem::take(&mut *self.distrust.lock()).cancel();
+        }
+        loaded.keys = Some(keys);
+        self.renewed.notify_waiters();
+    }
+
     fn file(&self) -> Option<(u64, i64, i64)> {
         let mark = |file: Metadata| (file.ino(), file.ctime(), file.ctime_nsec());
         // Fall back to the helper, because the daemon's user may lack access to the file's

@@ -68,10 +68,8 @@ fn down() -> SocketAddr {
 
 /// Returns the four stages of a CA rotation: `old`, `both-old`, `both-new` and `new`.
 fn change_of_authority() -> [Authority; 4] {
-    let [old, new] = [(); 2].map(|()| Files::with(&Authority::create().unwrap()));
-    let read = |files: &Files| Authority::read(&files.path("cluster.key")).unwrap();
-    let both = |first, second| read(first).also_trust(&read(second));
-    [read(&old), both(&old, &new), both(&new, &old), read(&new)]
+    let mut all = std::iter::successors(Authority::create().ok(), |it| it.next_step().ok());
+    std::array::from_fn(|_| all.next().unwrap())
 }
 
 #[tokio::test]

@@ -136,6 +136,7 @@ impl AtmClient {
                     self.keyring.revoke(&serial, "unknown", u64::MAX);
                 }
             }
+            self.keyring.learn_stage(trust::Stage(plan.key_stage));
             let malformed =
                 |error: wire::InvalidMessage| Status::invalid_argument(error.to_string());
             let sends_from = wire::sends_from(&plan).map_err(malformed)?;

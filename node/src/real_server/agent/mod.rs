@@ -245,6 +245,11 @@ impl AgentTask {
             tokio::select! {
                 () = &mut keys => {}
                 () = &mut renewal => {}
+                // A rotation of the CA waits for the report that the new keys are saved.
+                () = keyring.renewed() => {
+                    let _reported = keyring.save().await;
+                    self.report().await;
+                }
                 () = stop.cancelled() => break,
                 Some(event) = self.incoming.recv() => if self.handle_events(event) {
                     self.apply_plan().await;
@@ -540,6 +545,7 @@ impl AgentTask {
                 })
                 .collect(),
             leaving: false,
+            key_stage: self.keyring.saved_stage().0,
             key_error: self.keyring.error().unwrap_or_default(),
             decapsulates: self
                 .role

@@ -30,7 +30,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::debug;
-use trust::Identity;
+use trust::{Identity, Stage};
 
 use crate::cluster::readiness::{Readiness, Warning};
 use crate::cluster::replica::StateMachine;
@@ -57,6 +57,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Time allowed for an agent to send its first report, which identifies it.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A host's name, and either its stage and key error, or the reason why they are unknown.
+pub(crate) type HostProgress = (String, Result<(Stage, String), String>);
+
 /// The gRPC service. It rejects all agents as unavailable until the ATM has joined the cluster.
 #[derive(Clone, Default)]
 pub(crate) struct PlanService {
@@ -73,6 +76,8 @@ pub(crate) struct Servers {
     version: watch::Sender<InForce>,
     /// The serial numbers of the revoked certificates that may belong to an ATM.
     revoked: watch::Sender<Vec<String>>,
+    /// The stage of the last CA rotation that this ATM has led.
+    stage: watch::Sender<Stage>,
     /// The latest reports, keyed by server address because a host may have several `Server` lines.
     /// Bounded by the number of configured servers.
     reports: Mutex<BTreeMap<IpAddr, AgentReport>>,
@@ -145,6 +150,7 @@ impl plan_service_server::PlanService for PlanService {
             incoming,
             versions: servers.version.subscribe(),
             revoked: servers.revoked.subscribe(),
+            stage: servers.stage.subscribe(),
             address: None,
             last: AgentReport::new(first, key, servers.clock.now()),
             sent: None,
@@ -179,6 +185,7 @@ struct AgentSession {
     incoming: Streaming<v1::FollowRequest>,
     versions: watch::Receiver<InForce>,
     revoked: watch::Receiver<Vec<String>>,
+    stage: watch::Receiver<Stage>,
     /// The server's address, or `None` if the server is not in the current configuration.
     address: Option<IpAddr>,
     last: AgentReport,
@@ -207,6 +214,7 @@ impl AgentSession {
                             services,
                             applied_index,
                             revoked_serials: self.revoked.borrow_and_update().clone(),
+                            key_stage: self.stage.borrow_and_update().0,
                             ..wire::plan_to(&plan, &self.servers.sends_from)
                         };
                         self.sent = Some(plan);
@@ -218,12 +226,17 @@ impl AgentSession {
                     self.sent = None;
                     self.versions.mark_changed();
                 }
+                Ok(()) = self.stage.changed() => {
+                    self.sent = None;
+                    self.versions.mark_changed();
+                }
                 report = self.incoming.message() => match report {
                     Ok(Some(report)) => {
                         let key = self.last.key.take();
                         self.last = AgentReport::new(report, key, self.servers.clock.now());
                         self.record_report();
-                        if self.services().0 != self.sent_services {
+                        let is_behind = self.last.stage().is_some_and(|it| it < *self.stage.borrow());
+                        if is_behind || self.services().0 != self.sent_services {
                             self.sent = None;
                             self.versions.mark_changed();
                         }
@@ -360,6 +373,7 @@ impl Servers {
                 leaving: Arc::from([]),
             }),
             revoked: watch::Sender::default(),
+            stage: watch::Sender::default(),
             reports: Mutex::default(),
             presence: Mutex::default(),
             readiness,
@@ -560,6 +574,23 @@ impl Servers {
             }
         }
         notices.into_values().collect()
+    }
+
+    /// Tells the agents of a step in the rotation of the CA. Returns the name of each server that may
+    /// have a key, with its stage and key error, or with the reason why they are unknown.
+    pub(crate) fn announce_stage(&self, stage: Stage) -> Vec<HostProgress> {
+        (self.stage).send_if_modified(|last| std::mem::replace(last, stage) != stage);
+        let (state, _) = self.machine.state();
+        let servers = state.servers().values().filter(|server| server.configured);
+        let progress = servers.filter_map(|server| {
+            let is_connected = self.presence().is_connected(server.address);
+            let progress = match self.reports().get(&server.address) {
+                Some(report) if is_connected => Ok((report.stage()?, report.key_error())),
+                Some(_) | None => Err("no agent of this server is connected".to_owned()),
+            };
+            Some((server.name.clone(), progress))
+        });
+        progress.collect()
     }
 
     /// Returns the expiry time of the certificate that a server presented.

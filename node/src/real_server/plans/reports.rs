@@ -62,6 +62,17 @@ impl AgentReport {
         (version > 0 || !error.is_empty()).then(|| error.clone())
     }
 
+    /// Returns the agent's stage in the rotation of the CA, or `None` if it has no key.
+    pub(super) fn stage(&self) -> Option<trust::Stage> {
+        self.key
+            .as_ref()
+            .map(|_| trust::Stage(self.report.key_stage))
+    }
+
+    pub(super) fn key_error(&self) -> String {
+        self.report.key_error.clone()
+    }
+
     /// Returns whether the agent is shutting down gracefully.
     pub(super) fn is_leaving(&self) -> bool {
         self.report.leaving

@@ -53,7 +53,7 @@ VirtualHost vip
 EndVirtualHost
 ";
 
-const YEAR: Duration = Duration::from_hours(365 * 24);
+pub(super) const YEAR: Duration = Duration::from_hours(365 * 24);
 
 #[test]
 fn every_call_is_made_with_every_kind_of_key() {
@@ -289,7 +289,7 @@ fn without_tls_knowing_the_cluster_id_grants_no_access() {
 }
 
 #[test]
-fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
+fn a_cluster_outlives_the_key_of_its_server() {
     let Some((cluster, old)) = start() else {
         return;
     };
@@ -319,32 +319,11 @@ fn a_cluster_gets_a_new_authority_and_outlives_the_key_of_its_server() {
         wait_for_flow(&cluster, &lines);
     }
 
-    // Follow the steps of "A new authority" in docs/operations/keys.md.
-    let path = cluster.lab().dir().join("new.key");
-    Authority::create().unwrap().write(&path).unwrap();
-    let new = || Authority::read(&path).unwrap();
-    let (both_new, both_old) = (new().also_trust(&old), old.also_trust(&new()));
-    let is_accepted = |authority| {
-        let keys = key(authority, Role::Viewer, "vic", YEAR);
-        let path = "/atm.admin.v1.AdminService/GetDigest";
-        let ask = async |channel| call(&channel, path, false).await;
-        with_channel(&cluster, "atm1", Some(&keys), ask) == AccessOutcome::Admitted
-    };
-    assert_eq!([&both_old, &both_new].map(is_accepted), [true, false]);
-    give(&atms, &both_old, YEAR);
-    give(&servers, &both_new, YEAR);
-    give(&atms, &both_new, YEAR);
-    assert_eq!([&both_old, &both_new].map(is_accepted), [true, true]);
-    give(&atms, &new(), YEAR);
-    assert_eq!([&both_old, &both_new].map(is_accepted), [false, true]);
-    for atm in &atms {
-        cluster.lab().inject(Fault::RESTART, atm).unwrap();
-        cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    }
+    give(&servers, &old, YEAR);
     let follows = |status: &Status| status.servers[0].report.is_some();
     wait_for_status(&cluster, "the server's report", &atms, follows);
 
-    let misnamed = cluster.lab().key_of(&new(), Role::Server, "serv9").unwrap();
+    let misnamed = cluster.lab().key_of(&old, Role::Server, "serv9").unwrap();
     let dir = cluster.lab().host("serv1").unwrap().dir();
     std::fs::rename(misnamed, dir.join("cluster.key")).unwrap();
     wait_for_notice(&cluster, &atms, "shows the key of serv9");
@@ -411,7 +390,7 @@ pub(super) fn start_with(text: &str) -> Option<(Cluster, Authority)> {
     Some((cluster.unwrap(), authority))
 }
 
-fn key(authority: &Authority, role: Role, name: &str, valid: Duration) -> Keys {
+pub(super) fn key(authority: &Authority, role: Role, name: &str, valid: Duration) -> Keys {
     let who = Identity::new(role, name).unwrap();
     Keys::from_pem(&authority.issue(&who, valid).unwrap()).unwrap()
 }
@@ -449,7 +428,7 @@ fn calls() -> Vec<(String, &'static [Role])> {
                 (_, "ApplyConfig" | "ConfirmConfig" | "ForgetAtm" | "GetReport" | "RevokeKey") => {
                     &PEOPLE[2..]
                 }
-                (_, "ReloadConfig" | "StartDrill") => &PEOPLE[2..],
+                (_, "ReloadConfig" | "RotateAuthority" | "StartDrill") => &PEOPLE[2..],
                 (_, "AdmitHost" | "CreateToken" | "ListTokens" | "RevokeToken") => &PEOPLE[2..],
                 (_, "GetPart" | "OpenConsole") => {
                     &[Role::Part, Role::Viewer, Role::Operator, Role::Admin]
@@ -466,7 +445,7 @@ fn calls() -> Vec<(String, &'static [Role])> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AccessOutcome {
+pub(super) enum AccessOutcome {
     Admitted,
     Denied,
     Invalid,
@@ -474,7 +453,7 @@ enum AccessOutcome {
 }
 
 /// Makes a call with an empty message.
-async fn call(channel: &Channel, path: &str, is_relayed: bool) -> AccessOutcome {
+pub(super) async fn call(channel: &Channel, path: &str, is_relayed: bool) -> AccessOutcome {
     let mut request = Request::new(stream::iter([()]));
     if is_relayed {
         request
@@ -497,7 +476,7 @@ async fn call(channel: &Channel, path: &str, is_relayed: bool) -> AccessOutcome 
 }
 
 /// Runs `work` with a gRPC channel from the client host to `atm`.
-fn with_channel<T: Send>(
+pub(super) fn with_channel<T: Send>(
     cluster: &Cluster,
     atm: &str,
     keys: Option<&Keys>,

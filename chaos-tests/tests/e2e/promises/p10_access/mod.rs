@@ -3,6 +3,7 @@
 mod key_state;
 mod keys;
 mod privileges;
+mod rotation;
 
 use std::fs;
 use std::path::Path;

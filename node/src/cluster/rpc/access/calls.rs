@@ -52,6 +52,7 @@ const CALLS: [(&str, Role, &[&str]); 9] = [
             "ReloadConfig",
             "RevokeKey",
             "RevokeToken",
+            "RotateAuthority",
             "StartDrill",
         ],
     ),
@@ -81,7 +82,11 @@ const CALLS: [(&str, Role, &[&str]); 9] = [
     ("grpc.health.v1.Health", Role::Viewer, &["Check", "Watch"]),
     ("atm.server.v1.PlanService", Role::Server, &["Follow"]),
     ("atm.join.v1.JoinService", Role::Server, &["RenewServerKey"]),
-    ("atm.join.v1.JoinService", Role::Peer, &["RenewAtmKey"]),
+    (
+        "atm.join.v1.JoinService",
+        Role::Peer,
+        &["FollowRotation", "RenewAtmKey"],
+    ),
 ];
 
 /// The Admin service methods that may be called with a part's key. Their handlers restrict the

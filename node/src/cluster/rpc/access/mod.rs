@@ -368,7 +368,7 @@ impl Access {
 
     /// Returns true if `address` is a Peer or interface address of any ATM except the one named
     /// `but`.
-    fn is_atm(&self, address: IpAddr, but: &str) -> bool {
+    pub(crate) fn is_atm(&self, address: IpAddr, but: &str) -> bool {
         let is_other = |name: &str| name != but;
         let members = self.state_machine.members().into_values();
         let mut members = members.filter(|atm| is_other(&atm.name));

@@ -1,0 +1,146 @@
+//! `atmctl pki rotate` replaces the CA under traffic, and locks out only the old CA's holders.
+
+use std::fs;
+use std::path::PathBuf;
+
+use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, patient_configuration};
+use chaos_tests::lab::{ATMD, Lab, program, ready};
+use chaos_tests::nemesis::Fault;
+use trust::{Authority, Role, Stage};
+
+use super::keys::{AccessOutcome, YEAR, call, key, with_channel};
+use crate::common::{assert_unbroken, retry, wait_for_notice, wait_for_status};
+
+const READ: &str = "/atm.admin.v1.AdminService/GetDigest";
+
+/// Starts three ATMs and a server. The third ATM has an issued key, as a witness does.
+fn start() -> Option<(Cluster, Authority)> {
+    let authority = ready().then(Authority::create)?.unwrap();
+    let lab = Lab::builder().conf(&patient_configuration(3, 1).unwrap());
+    let cluster = Cluster::start_prepared(lab, |lab| {
+        lab.give_keys(&authority)?;
+        let issued = lab.key_of(&authority, Role::Peer, "10.1.0.3")?;
+        fs::rename(issued, lab.host("atm3")?.dir().join("cluster.key")).unwrap();
+        Ok(())
+    });
+    let cluster = cluster.unwrap();
+    wait_for_agent(&cluster);
+    Some((cluster, authority))
+}
+
+fn key_file(cluster: &Cluster, host: &str) -> PathBuf {
+    cluster.lab().host(host).unwrap().dir().join("cluster.key")
+}
+
+fn wait_for_agent(cluster: &Cluster) {
+    let follows = |status: &Status| status.servers[0].report.is_some();
+    wait_for_status(cluster, "the server's report", &cluster.atms(), follows);
+}
+
+/// Returns the output of a rotation, or its error.
+fn rotate(cluster: &Cluster, atm: &str, options: &[&str]) -> Result<String, String> {
+    let atmctl = program("atmctl").unwrap().display().to_string();
+    let command = [&[&atmctl, "pki", "rotate"], options].concat();
+    let host = cluster.lab().host(atm).unwrap();
+    let output = host.exec_within(4 * SETTLE_MAX, command).unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    match output.status.success() {
+        true => Ok(text(output.stdout)),
+        false => Err(text(output.stderr)),
+    }
+}
+
+#[test]
+fn a_rotation_breaks_no_connection_and_ends_the_old_authority() {
+    let Some((cluster, old)) = start() else {
+        return;
+    };
+    let (lines, (active, _)) = (cluster.lines(10).unwrap(), cluster.active().unwrap());
+    assert!(
+        rotate(&cluster, "atm3", &[])
+            .unwrap_err()
+            .contains("does not have the certificate authority")
+    );
+    let thief = key(&old, Role::Admin, "thief", YEAR);
+    with_channel(&cluster, "atm1", Some(&thief), async |channel| {
+        assert_eq!(call(&channel, READ, false).await, AccessOutcome::Admitted);
+        rotate(&cluster, "atm2", &[]).unwrap();
+        assert_eq!(
+            call(&channel, READ, false).await,
+            AccessOutcome::NoConnection
+        );
+    });
+    assert_eq!(cluster.active().unwrap().0, active);
+    assert_unbroken(lines);
+
+    let new = Authority::read(&key_file(&cluster, "atm1")).unwrap();
+    assert_eq!(new.stage(), Stage(3));
+    let other = Authority::read(&key_file(&cluster, "atm2")).unwrap();
+    assert!(new.to_pem() == other.to_pem());
+    assert!(Authority::read(&key_file(&cluster, "atm3")).is_err());
+    let user = key(&new, Role::Viewer, "vic", YEAR);
+    let ask = async |channel| call(&channel, READ, false).await;
+    let outcome = with_channel(&cluster, "atm3", Some(&user), ask);
+    assert_eq!(outcome, AccessOutcome::Admitted);
+
+    // These two hosts have the new CA only in their key state. A second rotation needs them both.
+    for host in ["atm3", "serv1"] {
+        cluster.lab().inject(Fault::RESTART, host).unwrap();
+    }
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    wait_for_agent(&cluster);
+    retry("a second rotation", || rotate(&cluster, "atm1", &[]));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_rotation_waits_for_absent_hosts_and_continues_on_another_atm() {
+    let Some((cluster, old)) = start() else {
+        return;
+    };
+    let lab = cluster.lab();
+    let stage = |atm| Authority::read(&key_file(&cluster, atm)).unwrap().stage();
+    for absent in ["serv1", "atm3"] {
+        lab.kill(absent, ATMD).unwrap();
+    }
+    cluster.active().unwrap();
+    let error = rotate(&cluster, "atm1", &[]).unwrap_err();
+    assert!(
+        error.contains("serv1: no agent") && error.contains("10.1.0.3: "),
+        "{error}"
+    );
+    assert_eq!(["atm1", "atm2"].map(stage), [old.stage(); 2]);
+    for absent in ["serv1", "atm3"] {
+        lab.restart(absent, ATMD).unwrap();
+    }
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    wait_for_agent(&cluster);
+
+    // A directory in the place of the file keeps the server from saving its new certificate.
+    let saved = lab
+        .host("serv1")
+        .unwrap()
+        .dir()
+        .join("data-keys/server.crt");
+    fs::remove_file(&saved).unwrap();
+    fs::create_dir(&saved).unwrap();
+    let error = rotate(&cluster, "atm1", &["--timeout", "15"]).unwrap_err();
+    assert!(error.contains("serv1: serv1 cannot save"), "{error}");
+    assert_eq!(["atm1", "atm2"].map(stage), [Stage(1); 2]);
+    wait_for_notice(
+        &cluster,
+        &cluster.atms(),
+        "trusts two certificate authorities",
+    );
+    fs::remove_dir(&saved).unwrap();
+
+    lab.inject(Fault::RESTART, "atm1").unwrap();
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    retry("the rest of the rotation", || rotate(&cluster, "atm2", &[]));
+    assert_eq!(["atm1", "atm2"].map(stage), [Stage(3); 2]);
+
+    lab.kill("serv1", ATMD).unwrap();
+    let output = rotate(&cluster, "atm2", &["--skip-absent"]).unwrap();
+    assert!(output.contains("run atmd: serv1"), "{output}");
+    assert_eq!(["atm1", "atm2"].map(stage), [Stage(6); 2]);
+}
