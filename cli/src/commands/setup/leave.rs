@@ -2,12 +2,14 @@
 //!
 //! The key is deleted last, so a command that was interrupted can be repeated.
 
+use proto::admin::v1::GetDigestRequest;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::host::Host;
 use super::{POLL_INTERVAL, WAIT_MAX, daemon, progress};
 use crate::args::{Format, Global};
+use crate::client;
 use crate::commands::{config, status};
 use crate::error::CliError;
 use crate::output::{self, printable};
@@ -48,7 +50,9 @@ pub(crate) async fn run(global: &Global, force: bool) -> Result<(), CliError> {
 
 /// Removes this ATM from the configuration, and waits until the group has let it go.
 async fn leave_group(local: &Global, host: &Host) -> Result<(), CliError> {
-    let name = status::fetch(local).await?.answered_by;
+    // The status would name the active ATM, because a backup relays that call.
+    let digest = async |mut admin: client::Admin| admin.get_digest(GetDigestRequest {}).await;
+    let name = client::read(local, digest).await?.into_inner().atm;
     config::remove_atm(local, &name).await?;
     progress(format_args!("Removed {name} from the configuration"));
     let time = local.timeout_or(WAIT_MAX);

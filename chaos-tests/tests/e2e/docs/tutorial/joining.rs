@@ -335,12 +335,14 @@ fn hosts_leave_and_join_again() {
     hosts.refuses("atm1", "atmctl leave", "belongs to no cluster");
     hosts.init("atm1", &CONFIGURATION.replace("  AddAtm 10.1.0.3\n", ""));
     let [atm, server] = ["atm", "server"].map(|role| join(1, &hosts.token("atm1", role)));
-    for _ in 0..2 {
+    for is_active in [true, false] {
         hosts.run("atm2", &atm);
         hosts.run("serv1", &server);
         let output = hosts.run("serv1", "atmctl leave");
         assert!(output.contains("atmctl server remove serv1"), "{output}");
-        hosts.wait("atm1", "atmctl switchover --to 10.1.0.2");
+        if is_active {
+            hosts.wait("atm1", "atmctl switchover --to 10.1.0.2");
+        }
         hosts.run("atm2", "atmctl leave");
         let text = hosts.wait("atm1", "atmctl wait active && atmctl config show");
         assert!(!text.contains("AddAtm 10.1.0.2"), "{text}");
