@@ -86,7 +86,10 @@ pub(super) async fn create_token(
 pub(super) fn add_secret(node: &Node, authority: &Authority, to: &mut v1::CreateTokenResponse) {
     if let Some(details) = &to.details {
         to.token = authority.token(&details.role, &details.id).reveal();
-        to.endpoint = node.channels.find(&node.local.name, "");
+        // An ATM that is being removed finds its address only among the members.
+        let members = node.state_machine.members();
+        let own = members.get(&node.id.0).map_or("", |atm| &atm.address);
+        to.endpoint = node.channels.find(&node.local.name, own);
     }
 }
 
