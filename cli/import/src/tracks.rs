@@ -169,8 +169,8 @@ impl<'r, 'a> Tracks<'r, 'a> {
             && gaps.any(|(low, high)| high - low <= spread)
     }
 
-    /// Adds a remark if the weight of a check did not always cause a failover. `total` is the sum of
-    /// all weights. Returns false if the check had no effect at all.
+    /// Adds a remark if the weight of a check did not always cause a failover. `total` is the sum
+    /// of all weights. Returns false if the check had no effect at all.
     fn judge_weight(
         &mut self,
         (router, owner): (&Router<'a>, &Statement),
