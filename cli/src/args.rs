@@ -571,7 +571,7 @@ pub(crate) enum PkiCommand {
     },
     /// Replace the certificate authority of the running cluster; run it on an ATM
     Rotate {
-        /// Do not wait for hosts that are absent now; those that run atmd must join again
+        /// Do not wait for hosts that are absent now; those that run atmd need a key by hand
         #[arg(long)]
         skip_absent: bool,
     },

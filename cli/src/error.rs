@@ -47,7 +47,7 @@ pub(crate) enum CliError {
          status` and `atmctl config show`"
     )]
     Unknown { endpoint: Endpoint, why: String },
-    /// A command of several steps, such as `join`, failed. The text describes the state that it left.
+    /// A command of several steps, such as `join`, failed. The text says what it has left.
     #[error("{0}")]
     Setup(String),
     /// `config edit` ended without a new version.

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use proto::admin::v1::{LaggingHost, RotateAuthorityRequest, RotateAuthorityResponse};
 use tokio::time::sleep;
-use trust::Stage;
 
 use crate::args::{Format, Global};
 use crate::client;
@@ -34,21 +33,14 @@ pub(super) async fn run(global: &Global, skip_absent: bool) -> Result<(), CliErr
     let first = call(global, &request).await?;
     let absent = Vec::from_iter(first.lagging.iter().filter(|it| it.is_absent).cloned());
     if !absent.is_empty() && !skip_absent {
-        return Err(CliError::Refused(format!(
-            "some hosts would be locked out:{}\nStart them, or remove them from the configuration. \
-             Use --skip-absent for servers without atmd, and for hosts that will join again.",
-            describe(&absent)
-        )));
+        list("These hosts are absent:", &absent);
+        let why = "they would be locked out: start them, or remove them from the configuration; \
+                   use --skip-absent for servers without atmd, and for hosts that will get a key \
+                   by hand";
+        return Err(CliError::Refused(why.to_owned()));
     }
     request.without = absent.into_iter().map(|it| it.name).collect();
-    // Finish the last step of an interrupted rotation, and do not begin another.
-    let is_ending =
-        !Stage(first.stage).is_rotating() && first.lagging.len() > request.without.len();
-    request.goal = if is_ending {
-        first.stage
-    } else {
-        first.next_goal
-    };
+    request.goal = first.next_goal;
     let (mut stage, mut since, mut has_named) = (None, Instant::now(), false);
     loop {
         let reply = call(global, &request).await?;
@@ -60,17 +52,19 @@ pub(super) async fn run(global: &Global, skip_absent: bool) -> Result<(), CliErr
             }
         }
         if reply.lagging.is_empty() && reply.stage >= request.goal {
+            // A skipped host may have come back in time.
+            let last = call(global, &RotateAuthorityRequest::default()).await?;
+            (request.without).retain(|name| last.lagging.iter().any(|it| it.name == *name));
             return report(global, &request.without);
         }
         if since.elapsed() >= global.timeout_or(STEP_TIMEOUT) {
-            return Err(CliError::Setup(format!(
-                "the rotation is unfinished; it waits for:{}\nThe cluster works as before. Run the \
-                 command again to continue.",
-                describe(&reply.lagging)
-            )));
+            list("These hosts have not taken the step:", &reply.lagging);
+            let why = "the rotation is unfinished, and the cluster works as before: repair or \
+                       stop these hosts, and run the command again";
+            return Err(CliError::Setup(why.to_owned()));
         }
         if since.elapsed() >= SLOW_AFTER && !std::mem::replace(&mut has_named, true) {
-            output::log_verbatim(&format!("Waiting for:{}\n", describe(&reply.lagging)));
+            list("Waiting for:", &reply.lagging);
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -84,9 +78,8 @@ async fn call(
     Ok(client::change(global, call).await?.into_inner())
 }
 
-/// Lists hosts and their reasons, each after a line break.
-fn describe(hosts: &[LaggingHost]) -> String {
-    let mut text = String::new();
+fn list(heading: &str, hosts: &[LaggingHost]) {
+    let mut text = heading.to_owned();
     for host in hosts.iter().take(NAMED_MAX) {
         let why = match host.why.as_str() {
             "" => "it has not taken the step yet: see its log",
@@ -97,7 +90,7 @@ fn describe(hosts: &[LaggingHost]) -> String {
     if hosts.len() > NAMED_MAX {
         text += &format!("\n  and {} more", hosts.len() - NAMED_MAX);
     }
-    text
+    output::log(format_args!("{text}"));
 }
 
 fn report(global: &Global, skipped: &[String]) -> Result<(), CliError> {

@@ -106,7 +106,7 @@ impl Api {
     }
 
     /// Starts the tasks that monitor limits and address moves, record traffic and BGP events,
-    /// revert unconfirmed commits, and sync revocations.
+    /// revert unconfirmed commits, sync revocations, and finish the steps of a CA rotation.
     pub(crate) fn spawn(&self, tasks: &mut JoinSet<()>, data_dir: PathBuf) {
         let (node, dataplane) = (|| Arc::clone(&self.node), || Arc::clone(&self.dataplane));
         let usage = self.status.limits.clone();
@@ -122,6 +122,10 @@ impl Api {
         tasks.spawn(bgp_events::record(node()));
         tasks.spawn(confirmed_commit::revert_unconfirmed(node()));
         tasks.spawn(keys::keep_revocations(node()));
+        tasks.spawn(rotation::finish_steps(
+            node(),
+            Arc::clone(&self.status.servers),
+        ));
     }
 
     async fn counters(&self, request: &GetCountersRequest) -> Result<GetCountersResponse, Status> {

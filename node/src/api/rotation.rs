@@ -1,15 +1,17 @@
 //! Replaces the cluster's CA while the cluster runs (ADR-0048).
 //!
-//! Invariant: a step begins only when every host has saved the one before, except for the hosts that
-//! the operator has named. The key files are the only state, so any ATM with the CA can continue.
+//! Invariant: a step begins only when every host has saved the one before, except for absent hosts
+//! that the operator has named. The key files are the only state.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use proto::admin::v1::{LaggingHost, RotateAuthorityRequest, RotateAuthorityResponse};
 use proto::join::v1::join_service_client::JoinServiceClient;
 use proto::join::v1::{FollowRotationRequest, FollowRotationResponse};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tracing::info;
 use trust::{Authority, KeyError, Stage};
@@ -18,9 +20,23 @@ use super::{Api, errors, fan_out, tokens};
 use crate::cluster::Node;
 use crate::cluster::rpc::access;
 use crate::host::Caller;
-use crate::real_server::plans::HostProgress;
+use crate::real_server::plans::{HostProgress, Servers};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The interval at which an ATM passes its step on, until all hosts have taken it.
+const FINISH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The progress of all hosts, compared with this ATM's key file.
+struct Survey {
+    own: Authority,
+    names: BTreeSet<String>,
+    lagging: Vec<LaggingHost>,
+    /// The first ATM by name that responds and has the CA.
+    first_holder: Option<String>,
+    is_majority: bool,
+    are_all_atms_present: bool,
+}
 
 /// Passes this ATM's step on to the other hosts, and takes the next step if they all have it.
 pub(super) async fn rotate(
@@ -34,74 +50,99 @@ pub(super) async fn rotate(
     }
     tokens::issuing_keys(node)?;
     if !node.has_caught_up() {
-        return Err(errors::try_again(
-            "this ATM has not caught up with the others",
-        ));
+        let why = "this ATM has not caught up with the others";
+        return Err(errors::try_again(why));
     }
-    let own = node.channels.keyring().read_authority().await;
-    let own = own.map_err(Status::failed_precondition)?;
-    let stage = own.stage();
-    let mut atms = Vec::from_iter(node.state_machine.members().into_values());
-    atms.sort_by(|one, other| one.name.cmp(&other.name));
-    // Hosts without the CA can renew only once this ATM has loaded its file.
-    let loaded = node.channels.keyring().saved_stage();
-    let mut servers = api.status.servers.announce_stage(loaded);
-    let is_known = |name: &&String| {
-        atms.iter().any(|atm| atm.name == **name) || servers.iter().any(|(it, _)| it == *name)
-    };
-    if let Some(unknown) = request.without.iter().find(|name| !is_known(name)) {
+    let mut found = survey(node, &api.status.servers).await?;
+    if let Some(unknown) = request.without.iter().find(|it| !found.names.contains(*it)) {
         return Err(Status::not_found(format!("no ATM or server {unknown}")));
     }
-    atms.retain(|atm| atm.name == node.local.name || !request.without.contains(&atm.name));
-    servers.retain(|(name, _)| !request.without.contains(name));
-
-    let replies = atms.iter().map(|atm| pass_on(node, &atm.name, &own));
-    let replies = join_all(replies).await;
-    let mut hosts = Vec::new();
-    let mut first_holder = None;
-    for (atm, reply) in atms.iter().zip(replies) {
-        let reply = reply?;
-        if reply.as_ref().is_ok_and(|it| it.has_authority) {
-            first_holder.get_or_insert(&atm.name);
+    let stage = found.own.stage();
+    // A skipped host that has come back would reject the next step but one.
+    (found.lagging).retain(|host| !(host.is_absent && request.without.contains(&host.name)));
+    let may_step = found.lagging.is_empty() && request.goal > stage.0;
+    if let Some(first_holder) = found.first_holder.filter(|_| may_step) {
+        if !found.is_majority && !node.serves_alone() {
+            let why = "this ATM cannot reach a majority of the ATMs, which would be locked out";
+            return Err(Status::failed_precondition(why));
         }
-        hosts.push((
-            atm.name.clone(),
-            reply.map(|it| (Stage(it.stage), it.error)),
-        ));
-    }
-    hosts.extend(servers);
-    let lagging = find_lagging(hosts, stage)?;
-    let may_step = lagging.is_empty() && request.goal > stage.0;
-    if let Some(first_holder) = first_holder.filter(|_| may_step) {
-        take_step(node, &own, first_holder).await?;
+        take_step(node, &found.own, &first_holder).await?;
     }
     Ok(RotateAuthorityResponse {
         stage: stage.0,
         next_goal: stage.next_end().0,
-        lagging,
+        lagging: found.lagging,
     })
 }
 
-fn find_lagging(hosts: Vec<HostProgress>, own: Stage) -> Result<Vec<LaggingHost>, Status> {
-    let mut lagging = Vec::new();
-    for (name, progress) in hosts {
-        let (is_absent, why) = match progress {
-            Ok((stage, _)) if stage == own => continue,
-            Ok((stage, _)) if stage > own => {
-                return Err(Status::failed_precondition(format!(
-                    "{name} is ahead of this ATM in a rotation: continue it on the first ATM by name"
-                )));
-            }
-            Ok((_, error)) => (false, error),
-            Err(why) => (true, why),
+/// Brings all hosts up to this ATM's step, until shutdown. Otherwise a host that missed the last
+/// step of a rotation would go on trusting the old CA.
+pub(super) async fn finish_steps(node: Arc<Node>, servers: Arc<Servers>) {
+    let (mut finished, mut surveyed) = (Stage(0), None);
+    while (node.stop.run_until_cancelled(sleep(FINISH_INTERVAL)).await).is_some() {
+        let stage = node.channels.keyring().saved_stage();
+        if stage <= finished || tokens::issuing_keys(&node).is_err() {
+            continue;
+        }
+        let Ok(found) = survey(&node, &servers).await else {
+            continue;
         };
-        lagging.push(LaggingHost {
-            name,
-            is_absent,
-            why,
+        let lagging = found.lagging.iter().find(|host| !host.is_absent);
+        if lagging.is_none() && found.are_all_atms_present {
+            finished = stage;
+        }
+        // The hosts need a moment for a step that has only just begun.
+        let is_old = surveyed.replace(found.own.stage()) == Some(found.own.stage());
+        let notice = lagging.filter(|_| is_old).map(|LaggingHost { name, .. }| {
+            format!("{name} has not taken the last step of `atmctl pki rotate`: see its log")
         });
+        node.local.note("rotation", notice);
     }
-    Ok(lagging)
+}
+
+/// Tells all hosts of this ATM's step, and finds those that have not taken it.
+async fn survey(node: &Node, servers: &Servers) -> Result<Survey, Status> {
+    let keyring = node.channels.keyring();
+    let own = keyring.read_authority().await;
+    let own = own.map_err(Status::failed_precondition)?;
+    let members = node.state_machine.members().into_values();
+    let atms = BTreeSet::from_iter(members.map(|atm| atm.name));
+    let replies = join_all(atms.iter().map(|atm| pass_on(node, atm, &own))).await;
+    let (mut hosts, mut first_holder) = (Vec::new(), None);
+    for (atm, reply) in atms.iter().zip(replies) {
+        let reply = reply?;
+        if reply.as_ref().is_ok_and(|it| it.has_authority) {
+            first_holder.get_or_insert_with(|| atm.clone());
+        }
+        hosts.push((atm.clone(), reply.map(|it| (Stage(it.stage), it.error))));
+    }
+    let present = hosts.iter().filter(|(_, it)| it.is_ok()).count();
+    // Hosts without the CA can renew only once this ATM has loaded its file.
+    hosts.extend(servers.announce_stage(keyring.saved_stage()));
+    let names = hosts.iter().map(|(name, _)| name.clone()).collect();
+    let lagging = hosts.into_iter().filter_map(|it| compare(it, own.stage()));
+    Ok(Survey {
+        lagging: lagging.collect(),
+        own,
+        names,
+        first_holder,
+        is_majority: 2 * present > atms.len(),
+        are_all_atms_present: present == atms.len(),
+    })
+}
+
+fn compare((name, progress): HostProgress, own: Stage) -> Option<LaggingHost> {
+    let (is_absent, why) = match progress {
+        Ok((stage, error)) if stage == own && error.is_empty() => return None,
+        Ok((stage, _)) if stage > own => (false, "it is a step ahead of this ATM".to_owned()),
+        Ok((_, error)) => (false, error),
+        Err(why) => (true, why),
+    };
+    Some(LaggingHost {
+        name,
+        is_absent,
+        why,
+    })
 }
 
 /// Installs the next step, first on `first_holder`. Of two rotations that begin at the same time,
@@ -132,14 +173,11 @@ async fn pass_on(
         Ok(reply) if reply.has_authority && reply.stage <= own.stage().0 => reply,
         reply => return Ok(reply.map_err(|status| fan_out::reason(&status))),
     };
-    match call(node, atm, offer(own)?).await {
-        Ok(reply) => Ok(Ok(reply)),
-        Err(status) if reply.stage < own.stage().0 => {
-            let error = fan_out::reason(&status);
-            Ok(Ok(FollowRotationResponse { error, ..reply }))
-        }
-        Err(status) => Ok(Err(fan_out::reason(&status))),
-    }
+    let offered = call(node, atm, offer(own)?).await;
+    Ok(Ok(offered.unwrap_or_else(|status| {
+        let error = fan_out::reason(&status);
+        FollowRotationResponse { error, ..reply }
+    })))
 }
 
 fn offer(authority: &Authority) -> Result<FollowRotationRequest, Status> {

@@ -273,7 +273,8 @@ impl PeerListener {
 }
 
 /// Identifies the caller, performing a TLS handshake if the client starts one. For a valid
-/// certificate, also returns a future that completes on expiry or revocation, or when a CA is dropped.
+/// certificate, also returns a future that completes on expiry or revocation, or when a CA is
+/// dropped.
 async fn identify(
     stream: TcpStream,
     address: IpAddr,

@@ -235,7 +235,8 @@ impl AgentSession {
                         let key = self.last.key.take();
                         self.last = AgentReport::new(report, key, self.servers.clock.now());
                         self.record_report();
-                        let is_behind = self.last.stage().is_some_and(|it| it < *self.stage.borrow());
+                        let stage = *self.stage.borrow();
+                        let is_behind = self.last.stage().is_some_and(|it| it < stage);
                         if is_behind || self.services().0 != self.sent_services {
                             self.sent = None;
                             self.versions.mark_changed();
@@ -576,8 +577,8 @@ impl Servers {
         notices.into_values().collect()
     }
 
-    /// Tells the agents of a step in the rotation of the CA. Returns the name of each server that may
-    /// have a key, with its stage and key error, or with the reason why they are unknown.
+    /// Tells the agents of a step in the rotation of the CA. Returns the progress of each server
+    /// that may have a key.
     pub(crate) fn announce_stage(&self, stage: Stage) -> Vec<HostProgress> {
         (self.stage).send_if_modified(|last| std::mem::replace(last, stage) != stage);
         let (state, _) = self.machine.state();

@@ -9,14 +9,14 @@ use chaos_tests::nemesis::Fault;
 use trust::{Authority, Role, Stage};
 
 use super::keys::{AccessOutcome, YEAR, call, key, with_channel};
-use crate::common::{assert_unbroken, retry, wait_for_notice, wait_for_status};
+use crate::common::{assert_unbroken, ensure, retry, wait_for_notice, wait_for_status};
 
 const READ: &str = "/atm.admin.v1.AdminService/GetDigest";
 
 /// Starts three ATMs and a server. The third ATM has an issued key, as a witness does.
 fn start() -> Option<(Cluster, Authority)> {
     let authority = ready().then(Authority::create)?.unwrap();
-    let lab = Lab::builder().conf(&patient_configuration(3, 1).unwrap());
+    let lab = Lab::builder().conf(patient_configuration(3, 1).unwrap());
     let cluster = Cluster::start_prepared(lab, |lab| {
         lab.give_keys(&authority)?;
         let issued = lab.key_of(&authority, Role::Peer, "10.1.0.3")?;
@@ -143,4 +143,43 @@ fn a_rotation_waits_for_absent_hosts_and_continues_on_another_atm() {
     let output = rotate(&cluster, "atm2", &["--skip-absent"]).unwrap();
     assert!(output.contains("run atmd: serv1"), "{output}");
     assert_eq!(["atm1", "atm2"].map(stage), [Stage(6); 2]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_step_reaches_all_hosts_without_the_command() {
+    let Some((cluster, mut authority)) = start() else {
+        return;
+    };
+    let saved = |host: &str, role: &str| {
+        let file = format!("data-keys/{role}.crt");
+        let text = fs::read_to_string(cluster.lab().host(host).unwrap().dir().join(file)).unwrap();
+        text.split_once("-----END").unwrap().1.to_owned()
+    };
+    for _ in 0..3 {
+        authority = authority.next_step().unwrap();
+        let before = saved("atm1", "peer");
+        authority.replace(&key_file(&cluster, "atm1")).unwrap();
+        retry("the step on all hosts", || {
+            let own = saved("atm1", "peer");
+            let others = [("atm2", "peer"), ("atm3", "peer"), ("serv1", "server")];
+            let behind = others.iter().find(|(host, role)| saved(host, role) != own);
+            ensure(own != before && behind.is_none(), format!("{behind:?}"))
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_minority_cannot_rotate() {
+    let Some((cluster, old)) = start() else {
+        return;
+    };
+    for absent in ["atm2", "atm3"] {
+        cluster.lab().kill(absent, ATMD).unwrap();
+    }
+    let error = rotate(&cluster, "atm1", &["--skip-absent"]).unwrap_err();
+    assert!(error.contains("majority"), "{error}");
+    let own = Authority::read(&key_file(&cluster, "atm1")).unwrap();
+    assert_eq!(own.stage(), old.stage());
 }
