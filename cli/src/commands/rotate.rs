@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use proto::admin::v1::{LaggingHost, RotateAuthorityRequest, RotateAuthorityResponse};
+use proto::admin::v1::{self, LaggingHost, RotateAuthorityRequest, RotateAuthorityResponse};
 use tokio::time::sleep;
 
 use crate::args::{Format, Global};
@@ -55,6 +55,11 @@ pub(super) async fn run(global: &Global, skip_absent: bool) -> Result<(), CliErr
             // A skipped host may have come back in time.
             let last = call(global, &RotateAuthorityRequest::default()).await?;
             (request.without).retain(|name| last.lagging.iter().any(|it| it.name == *name));
+            if let Err(error) = revoke_tokens(global).await {
+                output::log(format_args!(
+                    "note: `atmctl token list` may show old tokens: {error}"
+                ));
+            }
             return report(global, &request.without);
         }
         if since.elapsed() >= global.timeout_or(STEP_TIMEOUT) {
@@ -76,6 +81,21 @@ async fn call(
 ) -> Result<RotateAuthorityResponse, CliError> {
     let call = async |mut admin: client::Admin| admin.rotate_authority(request.clone()).await;
     Ok(client::change(global, call).await?.into_inner())
+}
+
+/// Removes the join tokens, which ended with the old authority.
+async fn revoke_tokens(global: &Global) -> Result<(), CliError> {
+    let call = async |mut admin: client::Admin| {
+        let listed = admin.list_tokens(v1::ListTokensRequest {}).await?;
+        for token in listed.into_inner().tokens {
+            let (id, comment) = (token.id, "pki rotate".to_owned());
+            admin
+                .revoke_token(v1::RevokeTokenRequest { id, comment })
+                .await?;
+        }
+        Ok(())
+    };
+    client::change(global, call).await
 }
 
 fn list(heading: &str, hosts: &[LaggingHost]) {

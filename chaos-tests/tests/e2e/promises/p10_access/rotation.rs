@@ -9,7 +9,7 @@ use chaos_tests::nemesis::Fault;
 use trust::{Authority, Role, Stage};
 
 use super::keys::{AccessOutcome, YEAR, call, key, with_channel};
-use crate::common::{assert_unbroken, ensure, retry, wait_for_notice, wait_for_status};
+use crate::common::{assert_unbroken, ensure, retry, run_script, wait_for_notice, wait_for_status};
 
 const READ: &str = "/atm.admin.v1.AdminService/GetDigest";
 
@@ -61,6 +61,8 @@ fn a_rotation_breaks_no_connection_and_ends_the_old_authority() {
             .unwrap_err()
             .contains("does not have the certificate authority")
     );
+    let tokens = |command| run_script(&cluster, "atm1", &format!("atmctl -o json token {command}"));
+    assert!(tokens("create --role server").contains("ATM1-server-"));
     let thief = key(&old, Role::Admin, "thief", YEAR);
     with_channel(&cluster, "atm1", Some(&thief), async |channel| {
         assert_eq!(call(&channel, READ, false).await, AccessOutcome::Admitted);
@@ -72,6 +74,8 @@ fn a_rotation_breaks_no_connection_and_ends_the_old_authority() {
     });
     assert_eq!(cluster.active().unwrap().0, active);
     assert_unbroken(lines);
+    let left = tokens("list");
+    assert!(left.contains("[]"), "{left}");
 
     let new = Authority::read(&key_file(&cluster, "atm1")).unwrap();
     assert_eq!(new.stage(), Stage(3));
