@@ -45,14 +45,14 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
     if global.output == Format::Json {
         return output::print_json(&json!({ "name": name, "tokens": tokens }));
     }
-    let mut text = format!(
-        "The cluster is running, and {} is active.\n",
-        printable(name)
-    );
-    let problems = status.assessment.iter().flat_map(|it| &it.problems);
-    for problem in problems.filter(|it| it.subject == "standby") {
-        text += &format!("note: {}\n", printable(&problem.text));
-    }
+    let mut problems = status.assessment.iter().flat_map(|it| &it.problems);
+    let mut text = match problems.find(|it| it.subject == "standby") {
+        Some(standby) => format!("This ATM is running, but {}\n", printable(&standby.text)),
+        None => format!(
+            "The cluster is running, and {} is active.\n",
+            printable(name)
+        ),
+    };
     for new in &tokens {
         let role = new.details.role.replace("atm", "ATM");
         let command = printable(&new.command);
