@@ -96,14 +96,17 @@ async fn wait(
     loop {
         // Keep waiting through a failover.
         let why = match status::fetch(global).await {
-            Ok(status) => match remaining(&status, servers, service, idle_after)? {
-                Some(why) => why,
-                None => match check_idle(global, &status, servers, service).await {
-                    Ok(Some(why)) => why,
-                    Ok(None) => return Ok(()),
-                    Err(error) => error.to_string(),
-                },
-            },
+            Ok(status) => {
+                let servers = with_servers_of_parts(&status, servers, service);
+                match remaining(&status, &servers, service, idle_after)? {
+                    Some(why) => why,
+                    None => match check_idle(global, &status, &servers, service).await {
+                        Ok(Some(why)) => why,
+                        Ok(None) => return Ok(()),
+                        Err(error) => error.to_string(),
+                    },
+                }
+            }
             Err(error) => error.to_string(),
         };
         if start.elapsed() >= time {
@@ -116,6 +119,21 @@ async fn wait(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Adds the servers that parts have on the same hosts, which the drain of a whole server includes.
+fn with_servers_of_parts(
+    status: &v1::GetStatusResponse,
+    servers: &[String],
+    service: Option<&str>,
+) -> Vec<String> {
+    let lines = servers.iter().filter_map(|name| status.server(name));
+    let hosts = lines.filter(|it| service.is_none() && it.part.is_empty() && it.port == 0);
+    let addresses = Vec::from_iter(hosts.map(|it| &it.address));
+    let of_parts = status.servers.iter().filter(|it| !it.part.is_empty());
+    let there = of_parts.filter(|it| addresses.contains(&&it.address));
+    let names = servers.iter().chain(there.map(|it| &it.name));
+    names.cloned().collect()
 }
 
 /// Looks at the connections that do not count as live. Returns the reason to keep waiting if one is

@@ -77,12 +77,13 @@ pub(super) async fn run(global: &Global, command: &PartCommand) -> Result<(), Cl
             ..request(name, comment)
         },
         PartCommand::Restore { file, comment } => {
-            let (name, saved) = read_saved(file)?;
+            let (summary, saved) = read_saved(file)?;
             v1::ChangePartRequest {
                 replace: true,
                 put_virtual_hosts: saved.virtual_hosts,
                 put_pools: saved.pools,
-                ..request(&name, comment)
+                dnat_on_servers: Some(summary.dnat_on_servers),
+                ..request(&summary.name, comment)
             }
         }
     };
@@ -102,8 +103,8 @@ pub(super) async fn run(global: &Global, command: &PartCommand) -> Result<(), Cl
     }
 }
 
-/// Returns the name and the objects of a part that `part show --output json` has printed.
-fn read_saved(path: &Path) -> Result<(String, v1::GetPartResponse), CliError> {
+/// Returns the summary and the objects of a part that `part show --output json` has printed.
+fn read_saved(path: &Path) -> Result<(v1::PartSummary, v1::GetPartResponse), CliError> {
     let file = File::open(path).map_err(|source| CliError::File {
         path: path.to_owned(),
         source,
@@ -117,10 +118,7 @@ fn read_saved(path: &Path) -> Result<(String, v1::GetPartResponse), CliError> {
     let saved = serde_json::from_reader(BufReader::new(file.take(FILE_BYTES_MAX)));
     let mut saved: v1::GetPartResponse = saved.map_err(|error| wrong(&error.to_string()))?;
     let summary = saved.summary.take();
-    Ok((
-        summary.ok_or_else(|| wrong("it names no part"))?.name,
-        saved,
-    ))
+    Ok((summary.ok_or_else(|| wrong("it names no part"))?, saved))
 }
 
 async fn list(global: &Global) -> Result<(), CliError> {
@@ -192,6 +190,7 @@ fn ranges(part: &v1::PartSummary) -> String {
 async fn show(global: &Global, name: &str) -> Result<(), CliError> {
     let request = v1::GetPartRequest {
         part: name.to_owned(),
+        with_statuses: false,
     };
     let call = async |mut admin: client::Admin| admin.get_part(request.clone()).await;
     let part = client::read(global, call).await?.into_inner();
@@ -207,18 +206,23 @@ async fn show(global: &Global, name: &str) -> Result<(), CliError> {
     output::print(&tables.join("\n"))
 }
 
-fn services(hosts: &[v1::PartVirtualHost]) -> Table<8> {
+fn services(hosts: &[v1::PartVirtualHost]) -> Table<9> {
     let titles = [
         "VIRTUAL-HOST",
         "ADDRESSES",
         "SERVICE",
         "PORT",
         "POOL",
+        "PREFERRED",
         "CHECK",
         "ALLOW",
         "OWNER",
     ];
     let mut table = Table::new(titles.map(Column::Left));
+    let mut all = hosts.iter().flat_map(|host| &host.services);
+    if all.all(|service| service.preferred_servers.is_empty()) {
+        table.hide(&["PREFERRED"]);
+    }
     for host in hosts {
         for service in &host.services {
             let pool = match service.server_port {
@@ -235,6 +239,7 @@ fn services(hosts: &[v1::PartVirtualHost]) -> Table<8> {
                 (&service.name).into(),
                 format!("{}:{}", service.protocol, service.port).into(),
                 pool.into(),
+                or_dash(&some_of(&service.preferred_servers, SHOWN_MAX)).into(),
                 or_dash(&check.unwrap_or_default()).into(),
                 or_dash(&some_of(&service.allow, SHOWN_MAX)).into(),
                 or_dash(&host.owner).into(),

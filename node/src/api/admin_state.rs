@@ -164,9 +164,12 @@ fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
 }
 
 fn is_named(state: &State, key: &OverrideKey, service: VirtualServiceId, server: ServerId) -> bool {
-    let server = state.servers().get(&server);
-    server.is_some_and(|known| known.name == key.server)
-        && (key.service == HOST || state.catalog().offered_as(service) == key.service)
+    let known = state.servers().get(&server);
+    let is_same = known.is_some_and(|known| known.name == key.server);
+    match key.service.as_str() {
+        HOST => is_same || state.catalog().lines_of(server).contains(&key.server),
+        named => is_same && state.catalog().offered_as(service) == named,
+    }
 }
 
 #[cfg(test)]

@@ -297,9 +297,14 @@ fn virtual_service(
     let configured = state.catalog().server_group(id).map_or(0, |group| {
         let is_selected =
             |it: &&(ServerId, u16)| !state.availability().is_unselected(it.0, &group.name);
-        match group.is_selective {
-            true => group.weights.iter().filter(is_selected).count(),
-            false => group.weights.len(),
+        let preferred = state
+            .catalog()
+            .pooled(id)
+            .map_or(0, |it| it.preferred.len());
+        match (preferred, group.is_selective) {
+            (0, true) => group.weights.iter().filter(is_selected).count(),
+            (0, false) => group.weights.len(),
+            (preferred, _) => preferred,
         }
     });
     let own = loads.range((id, ServerId(0))..=(id, ServerId(u16::MAX)));
@@ -412,7 +417,7 @@ pub(super) fn servers(
                 known.inherited_connections += u64::from(usage.load.inherited);
                 continue;
             }
-            let (mode, set_weight) = state.health().admin_state(&entry.name, name);
+            let (mode, set_weight) = state.availability().admin_state(*id, name);
             let fallback = usage.is_fallback && usage.weight.is_none();
             let configured = usage.weight.unwrap_or(u16::from(fallback));
             let role = match state.health().role(*id, name) {

@@ -203,10 +203,10 @@ impl admin_service_server::AdminService for AdminService {
         &self,
         request: Request<v1::GetPartRequest>,
     ) -> Result<Response<v1::GetPartResponse>, Status> {
-        let node = &self.api()?.node;
+        let api = self.api()?;
         let there = |mut client: Client, request| async move { client.get_part(request).await };
-        let here = |message| parts::get_part(node, message);
-        relay::at_leader(node, request, there, here).await
+        let here = |message| parts::get_part(&api.status, message);
+        relay::at_leader(&api.node, request, there, here).await
     }
 
     async fn change_part(

@@ -562,6 +562,7 @@ mod tests {
             };
             nft(&ruleset(&ServerRules {
                 vips,
+                dnat_vips: vips,
                 ports: &model::server::ServicePorts {
                     tcp: [20..=21, 30_000..=30_100].into_iter().collect(),
                     udp: 53.into(),

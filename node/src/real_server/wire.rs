@@ -97,6 +97,7 @@ fn part_to(part: &ServerSpec) -> v1::ServerConfig {
         address: part.address.to_string(),
         method: method.into(),
         vips: part.vips.iter().map(IpAddr::to_string).collect(),
+        dnat_vips: part.dnat_vips.iter().map(IpAddr::to_string).collect(),
         nat_gateway: gateway.unwrap_or_default(),
         tcp_ports: ports_to(&part.ports.tcp),
         udp_ports: ports_to(&part.ports.udp),
@@ -149,6 +150,7 @@ fn part_from(part: v1::ServerConfig) -> Result<ServerSpec, InvalidMessage> {
         name: part.name,
         address: address("server.address", &part.address)?,
         vips: addresses("server.vips", &part.vips, VIPS_MAX)?,
+        dnat_vips: addresses("server.dnat_vips", &part.dnat_vips, VIPS_MAX)?,
         ports: ServicePorts {
             tcp: ports_from("server.tcp_ports", &part.tcp_ports)?,
             udp: ports_from("server.udp_ports", &part.udp_ports)?,
@@ -197,6 +199,7 @@ mod tests {
                     "10.1.0.100".parse().unwrap(),
                     "2001:db8::100".parse().unwrap(),
                 ],
+                dnat_vips: vec!["10.1.0.100".parse().unwrap()],
                 ports: ServicePorts {
                     tcp: [20..=21, 30_000..=30_100].into_iter().collect(),
                     udp: 53.into(),

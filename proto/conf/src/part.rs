@@ -31,6 +31,9 @@ pub struct Part {
     pub num_servers: u32,
     /// The health check settings, stored as a pool without a name or servers.
     pub checks: ServerPool,
+    /// True if the part's program has declared that its servers translate the VIPs. It is set only
+    /// in the effective configuration, and never in a file.
+    pub dnat_on_servers: bool,
 }
 
 /// An `Addresses` line: an inclusive range of VIPs, all of one IP version.
@@ -66,6 +69,7 @@ impl Part {
             num_services: NUM_SERVICES_DEFAULT,
             num_servers: NUM_SERVERS_DEFAULT,
             checks: ServerPool::named(""),
+            dnat_on_servers: false,
         }
     }
 

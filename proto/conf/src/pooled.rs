@@ -16,8 +16,9 @@ use super::types::{
 /// configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PooledService {
-    /// The service's settings. Its name is unique within the virtual host. `fallback` and `on_down`
-    /// are ignored, and the health check uses only `agent`, `check_port` and `agent_options.path`.
+    /// The service's settings. Its name is unique within the virtual host. `fallback` is ignored,
+    /// `on_down` applies only to a failed ping, and the health check uses only `agent`,
+    /// `check_port` and `agent_options.path`.
     pub service: Service,
     /// The name of the [`SharedPool`]. Only its `tunnel` servers serve both IP versions.
     pub pool: String,
@@ -29,6 +30,9 @@ pub struct PooledService {
     /// True if the health check only detects which servers run the service. A server that fails
     /// such a check is not considered faulty.
     pub is_selective: bool,
+    /// The servers that run the service, sorted, by their names within the pool. The pool's other
+    /// servers get connections only if none of these can. An empty list prefers no server.
+    pub preferred: Vec<String>,
 }
 
 /// The servers that pooled services use.
@@ -56,7 +60,19 @@ impl PooledService {
             server_port,
             service,
             is_selective: false,
+            preferred: Vec::new(),
         }
+    }
+
+    /// Returns true if the server with this full name, `POOL/NAME` or `POOL/NAME/2`, is preferred.
+    #[must_use]
+    pub fn prefers(&self, server: &str) -> bool {
+        let rest = server.strip_prefix(&self.pool);
+        let own = rest.and_then(|rest| rest.split('/').nth(1));
+        own.is_some_and(|own| {
+            let found = self.preferred.binary_search_by(|it| it.as_str().cmp(own));
+            found.is_ok()
+        })
     }
 
     /// Returns the shared service entry that represents this service in its pool. The entry has no

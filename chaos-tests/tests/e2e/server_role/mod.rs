@@ -26,6 +26,7 @@ fn plan_in(state_dir: PathBuf) -> Plan {
         interface: "eth0".to_owned(),
         address: SERVER,
         vips: vec![VIP, EXISTING_VIP, VIP6, EXISTING_VIP6],
+        dnat_vips: Vec::new(),
         ports: ServicePorts {
             tcp: 8080.into(),
             udp: 5353.into(),

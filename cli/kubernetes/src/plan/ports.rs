@@ -65,6 +65,7 @@ pub(super) fn translate(
             sticky_seconds,
             allow: allow.clone(),
             check: Some(check.clone()),
+            ..PartService::default()
         });
     }
     check_nodes(&services, spec, context, problems);

@@ -9,11 +9,8 @@ use model::Instant;
 use model::ids::ServerId;
 
 use crate::DropReason;
+pub use model::server::PROBE_PORT;
 use transfers::Transfers;
-
-/// The source port of an ATM's probes. It is above the ports of health checks, and above the
-/// kernel's default `ip_local_port_range`.
-pub const PROBE_PORT: u16 = u16::MAX;
 
 /// Clients count as failing after this many retransmitted SYNs without a handshake in between.
 const RETRANSMISSIONS_MIN: u32 = 3;

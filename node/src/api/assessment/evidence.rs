@@ -132,6 +132,10 @@ impl<'a> Context<'a> {
                 evidence.atm
             ),
             State::Pending => format!("no probe of {what} has passed yet"),
+            State::NoProbe if service.protocol == "tcp" => format!(
+                "{what} is unverified, because its servers allow only some clients: accept that \
+                 with verify=possible"
+            ),
             State::NoProbe => format!(
                 "{what} is unverified, because UDP needs a built-in check for a probe: give it \
                  one, or accept that with verify=possible"
@@ -179,8 +183,10 @@ impl<'a> Context<'a> {
             );
         }
         let known = self.servers.get(server.as_str());
-        let has_agent = known.is_some_and(|it| it.report.as_ref().is_some_and(|it| !it.stale));
+        let report = known.and_then(|it| it.report.as_ref().filter(|it| !it.stale));
+        let (has_agent, error) = (report.is_some(), report.map_or("", |it| &it.error));
         let remedy = match known.map_or("", |it| it.method.as_str()) {
+            _ if !error.is_empty() => format!("its atmd reports: {error}"),
             _ if failure.contains("refused") => {
                 format!("its program must listen on {protocol} port {port} for {vip}")
             }

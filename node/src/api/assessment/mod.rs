@@ -6,6 +6,7 @@
 
 mod addresses;
 mod evidence;
+mod parts;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,7 @@ use proto::admin::v1::{
     VirtualServiceStatus,
 };
 
+pub(super) use self::parts::service_statuses;
 use super::convert::SECOND_PRIMARY;
 use crate::cluster::readiness::{STANDBY_TOPIC, Warning};
 
@@ -257,7 +259,11 @@ impl Problems {
     /// Checks that every service of `part` has a server now, and would have one after the loss of a
     /// host.
     fn check_services(&mut self, status: &GetStatusResponse, part: &str) {
-        let on_atms = servers_on_atms(status);
+        // The programs of parts put their services where they like.
+        let on_atms = match part {
+            NO_PART => servers_on_atms(status),
+            _ => BTreeSet::new(),
+        };
         let hosts = status.virtual_hosts.iter().filter(|host| host.part == part);
         for service in hosts.flat_map(|host| &host.services) {
             let VirtualServiceStatus {

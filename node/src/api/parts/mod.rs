@@ -6,13 +6,15 @@ use std::fmt;
 
 use model::command::{Control, Refusal, Response as Outcome};
 use model::config::parts::{PartState, owner_of};
-use model::state::State;
+use model::state::{Current, State};
 use proto::admin::v1;
 use tonic::Status;
 use trust::Role;
 
+use super::assessment::service_statuses;
 use super::commit::{author, await_linearizable, commit, refusal_status};
 use super::errors;
+use super::status::StatusSources;
 use crate::cluster::Node;
 use crate::cluster::rpc::access;
 use crate::host::Caller;
@@ -23,21 +25,39 @@ const LATE: &str = "no quorum committed the change in time; it may still be comm
 const AUDITED_NAMES_MAX: usize = 8;
 
 pub(super) async fn get_part(
-    node: &Node,
+    sources: &StatusSources,
     request: v1::GetPartRequest,
 ) -> Result<v1::GetPartResponse, Status> {
+    let node = &sources.node;
     let name = choose_part(request.part, access::original_caller().as_ref())?;
     await_linearizable(node).await?;
     let found = node.read(|state| {
         let (block, part) = state.catalog().part(&name)?;
-        Some((summary(state, block, &part), part))
+        let tunnels = tunnel_addresses(state.current()?, block);
+        Some((summary(state, block, &part), tunnels, part))
     });
-    let (summary, part) = found.ok_or_else(|| refused(Refusal::UnknownPart(name)))?;
+    let Some((summary, tunnel_addresses, part)) = found else {
+        return Err(refused(Refusal::UnknownPart(name)));
+    };
+    let statuses = match request.with_statuses {
+        true => service_statuses(&sources.collect(None).await, &name),
+        false => Vec::new(),
+    };
     Ok(v1::GetPartResponse {
         summary: Some(summary),
         virtual_hosts: part.hosts.iter().map(objects::host_to).collect(),
         pools: part.pools.iter().map(objects::pool_to).collect(),
+        tunnel_addresses,
+        statuses,
     })
+}
+
+fn tunnel_addresses(current: &Current, block: &conf::Part) -> Vec<String> {
+    let lines = current.file.servers.iter();
+    let lines = lines.filter(|line| line.method == conf::ForwardingMethod::Tunnel);
+    let addresses = lines.filter_map(|line| current.address(&line.host));
+    let addresses = addresses.filter(|it| block.network_of(*it).is_some());
+    addresses.map(|it| it.to_string()).collect()
 }
 
 pub(super) async fn change_part(
@@ -124,6 +144,7 @@ fn summary(state: &State, block: &conf::Part, part: &PartState) -> v1::PartSumma
         servers: count(part.server_count()),
         servers_max: block.num_servers,
         assessment: None,
+        dnat_on_servers: part.dnat_on_servers,
     }
 }
 
@@ -154,6 +175,9 @@ impl fmt::Debug for Summary<'_> {
             if is_set {
                 line.field(flag, &true);
             }
+        }
+        if let Some(is_set) = request.dnat_on_servers {
+            line.field("dnat_on_servers", &is_set);
         }
         let deleted = request.delete_servers.iter();
         let servers = request.put_servers.iter().flat_map(|pool| &pool.servers);

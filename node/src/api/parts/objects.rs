@@ -36,6 +36,7 @@ pub(super) fn change_from(
         put_hosts: hosts.map_err(invalid("put_virtual_hosts"))?,
         put_pools: pools(request.put_pools).map_err(invalid("put_pools"))?,
         put_servers: pools(request.put_servers).map_err(invalid("put_servers"))?,
+        dnat_on_servers: request.dnat_on_servers,
         by,
         at_ms,
     };
@@ -89,6 +90,8 @@ fn service_from(service: v1::PartService) -> Result<PartService, String> {
         persist: seconds.map(|seconds| Duration::from_secs(seconds.into())),
         allow: allow.into_iter().collect(),
         check: service.check.map(check_from).transpose()?,
+        preferred: Vec::from_iter(BTreeSet::from_iter(service.preferred_servers)),
+        resets_on_down: service.reset_on_down,
     })
 }
 
@@ -187,6 +190,8 @@ fn service_to(service: &PartService) -> v1::PartService {
             path: check.http_path.clone().unwrap_or_default(),
             selective: check.is_selective,
         }),
+        preferred_servers: service.preferred.clone(),
+        reset_on_down: service.resets_on_down,
     }
 }
 
@@ -222,6 +227,7 @@ mod tests {
                     "name": "http", "protocol": "tcp", "port": 80, "pool": "p", "server_port": 8080,
                     "scheduler": "wlc", "sticky_seconds": 9, "allow": ["10.0.0.0/8", "fd00::7"],
                     "check": { "kind": "http", "port": 81, "path": "/ok", "selective": true },
+                    "preferred_servers": ["s", "t"], "reset_on_down": true,
                 }],
             }],
             "put_pools": [{
@@ -264,6 +270,7 @@ mod tests {
             (service, "port", json!(65_616)),
             (service, "protocol", json!("sctp")),
             (service, "allow", json!([""])),
+            (service, "preferred_servers", json!(["a/b"])),
             (service, "check", json!({ "kind": "/bin/sh" })),
             (
                 service,

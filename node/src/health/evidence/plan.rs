@@ -150,7 +150,11 @@ fn plan_service(
         entry.ports.first()
     };
     let is_checked = is_checked_port && service.agent != Agent::None;
+    // kube-proxy applies the same networks, and makes no exception for probes (ADR-0049).
+    let mut parts = config.parts.iter().filter(|part| part.dnat_on_servers);
+    let is_filtered = !service.allow.is_empty() && parts.any(|it| it.range_of(entry.vip).is_some());
     let (kind, method) = match entry.protocol {
+        Protocol::Tcp if is_filtered => (Kind::Tcp, None),
         Protocol::Tcp => {
             let may_refuse = !is_checked && entry.ports != conf::Ports::from(port);
             (Kind::Tcp, Some(Method::Syn { may_refuse }))

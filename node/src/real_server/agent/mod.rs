@@ -427,6 +427,7 @@ impl AgentTask {
             interface: self.interface.clone(),
             address: part.address,
             vips: part.vips.clone(),
+            dnat_vips: part.dnat_vips.clone(),
             ports: part.ports.clone(),
             method: part.method,
             atms,

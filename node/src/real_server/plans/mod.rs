@@ -342,6 +342,7 @@ fn plan(
         generation,
         part: ServerSpec::with_draining(
             line.and_then(|line| ServerSpec::from_config(&version, &line.name)),
+            &current.config,
             names,
             draining,
         ),

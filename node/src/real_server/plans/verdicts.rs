@@ -26,7 +26,7 @@ pub(super) fn services(state: &State, address: Option<IpAddr>) -> Vec<v1::Servic
         let offers = lines.flat_map(|line| &line.offers);
         let weights: BTreeMap<&String, u16> = offers.map(|it| (&it.service, it.weight)).collect();
         found.extend(weights.into_iter().map(|(service, configured)| {
-            let (mode, weight) = state.health().admin_state(&server.name, service);
+            let (mode, weight) = state.availability().admin_state(*id, service);
             let outage =
                 (state.health().outage(*id, HOST)).or_else(|| state.health().outage(*id, service));
             v1::ServiceState {

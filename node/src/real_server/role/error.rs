@@ -33,6 +33,12 @@ pub enum ServerRoleError {
          remove it there (`ip addr del {vip} dev {interface}`) or choose another VIP"
     )]
     VipIsHostAddress { vip: IpAddr, interface: String },
+    /// kube-proxy would make the VIPs that it translates local addresses.
+    #[error(
+        "kube-proxy's IPVS mode is not supported: use iptables or nftables, and run `ip link del \
+         kube-ipvs0`"
+    )]
+    KubeProxyUsesIpvs,
     /// A VIP is not a unicast address.
     #[error("{0} cannot be a VIP: choose a unicast address of the network")]
     NotUnicast(IpAddr),
@@ -153,6 +159,7 @@ impl ServerRoleError {
             Self::NoPermission(_)
             | Self::NoInterface(_)
             | Self::Filter(_)
+            | Self::KubeProxyUsesIpvs
             | Self::Occupied { .. }
             | Self::Busy(_)
             | Self::Sysctl { .. }
@@ -189,6 +196,7 @@ impl ServerRoleError {
             Self::NoInterface(_)
             | Self::NoTun { .. }
             | Self::Filter(_)
+            | Self::KubeProxyUsesIpvs
             | Self::Occupied { .. }
             | Self::Busy(_)
             | Self::Netlink { .. }

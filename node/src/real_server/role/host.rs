@@ -125,6 +125,15 @@ impl HostNetwork {
         }
     }
 
+    /// Rejects translated VIPs if kube-proxy runs in IPVS mode. That mode makes them local
+    /// addresses, through which clients could reach the host's own ports.
+    pub(super) fn check_kube_proxy(&self, plan: &Plan) -> Result<(), ServerRoleError> {
+        match self.link("kube-ipvs0") {
+            Some(_) if !plan.dnat_vips.is_empty() => Err(ServerRoleError::KubeProxyUsesIpvs),
+            Some(_) | None => Ok(()),
+        }
+    }
+
     /// Returns the largest TCP segment sizes that fit through the tunnel.
     pub(super) fn mss(&self, plan: &Plan) -> Result<Mss, ServerRoleError> {
         let mtu = self.interface.mtu;
@@ -151,6 +160,7 @@ impl HostNetwork {
     ) -> Result<(), ServerRoleError> {
         let rules = ServerRules {
             vips: &plan.vips,
+            dnat_vips: &plan.dnat_vips,
             ports: &plan.ports,
             mss: self.mss(plan)?,
             kernel_tunnel: kernel.map(|devices| TunnelFilter {
@@ -260,6 +270,7 @@ mod tests {
             interface: "eth0".to_owned(),
             address: address.parse().unwrap(),
             vips: vips.iter().map(|vip| vip.parse().unwrap()).collect(),
+            dnat_vips: Vec::new(),
             method: Method::Tunnel,
             ports: Default::default(),
             atms: vec![],

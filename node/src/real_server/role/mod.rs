@@ -65,6 +65,9 @@ pub struct Plan {
     pub address: IpAddr,
     /// The IPv4 and IPv6 VIPs, at most [`VIPS_MAX`] in total.
     pub vips: Vec<IpAddr>,
+    /// Those of `vips` that another program translates. They are not added to `lo`, so that they
+    /// lead neither to a socket of this host, nor to a NodePort or a published port (ADR-0049).
+    pub dnat_vips: Vec<IpAddr>,
     /// The ports that packets from the tunnel may reach.
     pub ports: ServicePorts,
     /// The method by which the ATMs forward to this server.
@@ -82,6 +85,13 @@ pub struct Plan {
 impl Plan {
     fn has_ipv6(&self) -> bool {
         self.vips.iter().any(IpAddr::is_ipv6)
+    }
+
+    /// Returns the VIPs that must be on `lo`.
+    fn local_vips(&self) -> Vec<IpAddr> {
+        let translated = BTreeSet::from_iter(&self.dnat_vips);
+        let local = self.vips.iter().filter(|vip| !translated.contains(vip));
+        local.copied().collect()
     }
 }
 
@@ -192,7 +202,7 @@ fn planned(
     if plan.method == Method::Nat {
         return Ok(journal);
     }
-    journal.addresses = host.missing(&plan.vips)?;
+    journal.addresses = host.missing(&plan.local_vips())?;
     journal.sysctls = sysctl::plan(plan, &journal.addresses)?;
     journal.tunnel = tunnelled;
     journal.tunnel_6in4 = tunnelled && plan.address.is_ipv4() && plan.has_ipv6();
@@ -201,6 +211,7 @@ fn planned(
     journal.hairpin_routes = true;
     journal.raised_loopback = !host.loopback.up;
     if tunnelled {
+        host.check_kube_proxy(plan)?;
         host.mss(plan)?;
     }
     Ok(journal)
@@ -244,25 +255,25 @@ impl ServerRole {
     /// Fails for the same reasons as [`start`], and may leave the host with a mix of old and new
     /// VIPs. Another call continues the update, and [`stop`](Self::stop) removes them all.
     pub async fn update(&mut self, plan: Plan) -> Result<(), ServerRoleError> {
-        let Plan {
-            vips, ports, atms, ..
-        } = plan;
         if self.plan.method == Method::Nat {
             return Ok(());
         }
         let host = HostNetwork::read(&self.plan.interface).await?;
-        let added = host.missing(&vips)?;
+        let local_vips = plan.local_vips();
+        let added = host.missing(&local_vips)?;
         let next = Plan {
-            vips: vips.clone(),
-            ports,
-            atms,
+            vips: plan.vips,
+            dnat_vips: plan.dnat_vips,
+            ports: plan.ports,
+            atms: plan.atms,
             ..self.plan.clone()
         };
         if self.journal.table {
+            host.check_kube_proxy(&next)?;
             host.mss(&next)?;
         }
         self.tunnel.update(&next, &host)?;
-        let wanted = BTreeSet::from_iter(vips);
+        let wanted = BTreeSet::from_iter(local_vips);
         let mut removed = self.journal.addresses.clone();
         removed.retain(|address| !wanted.contains(address));
         if !added.is_empty() {
@@ -319,7 +330,7 @@ impl ServerRole {
     /// the VIPs to be assigned already.
     async fn update_hairpin_routes(&self) {
         if self.journal.hairpin_routes {
-            self.hairpin_routes.put(self.plan.vips.clone()).await;
+            self.hairpin_routes.put(self.plan.local_vips()).await;
         }
     }
 

@@ -86,8 +86,8 @@ pub(super) fn plan(plan: &Plan, added: &[IpAddr]) -> Result<Vec<Setting>, Server
     if method == Method::Nat {
         return Ok(settings);
     }
-    let (mut vips, is_added) = (plan.vips.iter(), BTreeSet::from_iter(added));
-    let by_scope = vips.all(|vip| vip.is_ipv6() || is_added.contains(vip))
+    let (mut vips, is_added) = (plan.local_vips().into_iter(), BTreeSet::from_iter(added));
+    let by_scope = vips.all(|vip| vip.is_ipv6() || is_added.contains(&vip))
         && read("all", SysctlKey::RouteLocalnet)? == 0
         && read(LOOPBACK, SysctlKey::RouteLocalnet)? == 0
         && can_hide_by_scope(&read_all(SysctlKey::ArpIgnore)?);

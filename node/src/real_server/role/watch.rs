@@ -148,7 +148,7 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
         warn!("loopback interface was set down externally: restoring it");
         network::set_up(LOOPBACK).map_err(refused(format!("set the link {LOOPBACK} up")))?;
     }
-    for vip in host.missing(&role.plan.vips)? {
+    for vip in host.missing(&role.plan.local_vips())? {
         if !role.journal.addresses.contains(&vip) {
             return Ok(Some(format!(
                 "the VIP {vip}, which was there before this server started"

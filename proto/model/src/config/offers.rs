@@ -8,10 +8,11 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use conf::{Config, ForwardingMethod, HostAddr, Service};
+use conf::{Config, ForwardingMethod, HostAddr, PooledService, Service};
 
 use crate::SharedList;
 use crate::config::catalog::Catalog;
+use crate::config::parts::owner_of;
 use crate::ids::{ServerId, VirtualServiceId};
 use crate::state::{ServerEntry, ServiceEntry};
 
@@ -64,6 +65,8 @@ pub(crate) struct ServerOffers {
     /// The position of the first pool that lists the server.
     pub(crate) pool: Option<usize>,
     pub(crate) is_pinged: bool,
+    /// For a server of a part, the names of the file's `Server` lines for the same host.
+    pub(crate) lines: Vec<String>,
 }
 
 /// Identifies a [`ServerGroup`].
@@ -114,6 +117,7 @@ impl Offers {
             .map(|(id, entry)| (entry.name.as_str(), *id))
             .collect();
         offers.add_servers(config, &ids);
+        offers.add_lines(servers, &ids);
         let (pools, positions) = (pool_offers(config), service_positions(config));
         for (key, members) in offers.add_services(config, &pools, &positions, services) {
             let Some(service) = positions.get(key.name).map(|at| &config.services[*at]) else {
@@ -167,6 +171,32 @@ impl Offers {
                     server.pool.get_or_insert(position);
                 }
             }
+        }
+    }
+
+    /// Links the servers of parts to the operator's lines. A line with `port=` stands for one
+    /// program, and not for its host.
+    fn add_lines(
+        &mut self,
+        servers: &BTreeMap<ServerId, ServerEntry>,
+        ids: &BTreeMap<&str, ServerId>,
+    ) {
+        let mut lines = BTreeMap::<IpAddr, Vec<String>>::new();
+        let whole_hosts = servers
+            .values()
+            .filter(|it| it.configured && it.port.is_none());
+        for line in whole_hosts.filter(|it| owner_of(&it.name).is_none()) {
+            let at_address = lines.entry(line.address).or_default();
+            at_address.push(line.name.clone());
+        }
+        for (name, id) in ids.iter().filter(|(name, _)| owner_of(name).is_some()) {
+            // A server with two addresses has two entries, and the line may have either address.
+            let first = name.strip_suffix("/2").filter(|it| ids.contains_key(it));
+            let first = first.unwrap_or(name);
+            let both = [ids.get(first), ids.get(format!("{first}/2").as_str())];
+            let found = both.into_iter().flatten();
+            let found = found.filter_map(|id| lines.get(&servers.get(id)?.address));
+            self.by_server.entry(*id).or_default().lines = found.flatten().cloned().collect();
         }
     }
 
@@ -336,11 +366,22 @@ impl Catalog {
         };
         match settings {
             Settings::Named(at) => config.services.get(at),
-            Settings::Pooled { host, service } => {
-                let pooled = config.virtual_hosts.get(host)?.services.get(service);
-                pooled.map(|pooled| &pooled.service)
-            }
+            Settings::Pooled { .. } => Some(&self.pooled(service)?.service),
         }
+    }
+
+    /// Returns the settings of a part's configured service.
+    pub fn pooled(&self, service: VirtualServiceId) -> Option<&PooledService> {
+        let Settings::Pooled { host, service } = self.offers.settings(service)? else {
+            return None;
+        };
+        let hosts = &self.current.as_ref()?.config.virtual_hosts;
+        hosts.get(host)?.services.get(service)
+    }
+
+    /// Returns the names of the file's `Server` lines for the host of a part's server.
+    pub fn lines_of(&self, server: ServerId) -> &[String] {
+        self.offers.of_server(server).map_or(&[], |it| &it.lines)
     }
 }
 

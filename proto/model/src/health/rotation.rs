@@ -22,7 +22,7 @@ pub struct Rotation {
 impl<'a> Availability<'a> {
     /// Returns every virtual service with its servers, sorted by ID. The services of one
     /// [`ServerGroup`](crate::ServerGroup) get clones of the same lists, except at a VIP where a
-    /// check fails or is pending.
+    /// check fails or is pending, or if they prefer other servers.
     pub fn rotations(self) -> impl Iterator<Item = (VirtualServiceId, &'a ServiceEntry, Rotation)> {
         let targets = self.health.down.iter().chain(&self.health.pending);
         let special: BTreeSet<IpAddr> = targets.filter_map(|target| target.vip).collect();
@@ -31,7 +31,9 @@ impl<'a> Availability<'a> {
             let Some(group) = self.catalog.offers.position(*id) else {
                 return (*id, entry, self.rotation(*id));
             };
-            let rotation = known.entry((group, special.get(&entry.vip).copied()));
+            let pooled = self.catalog.pooled(*id);
+            let own = pooled.map(|it| (&it.preferred, it.service.on_down == conf::OnDown::Reset));
+            let rotation = known.entry((group, special.get(&entry.vip).copied(), own));
             let rotation = rotation.or_insert_with(|| self.rotation(*id));
             (*id, entry, rotation.clone())
         })

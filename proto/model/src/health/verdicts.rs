@@ -8,13 +8,16 @@ use super::{Availability, CheckTarget, EventKind, HOST, Health, Mode, Outage, bo
 use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
 use crate::ids::{ServerId, VirtualServiceId};
-use conf::OnDown;
+use conf::{OnDown, PooledService};
 
 /// Identifies a virtual service for looking up its checks and admin states.
 #[derive(Clone, Copy)]
 struct CheckedService<'a> {
     name: &'a str,
     vip: IpAddr,
+    pooled: Option<&'a PooledService>,
+    /// Set if no preferred server passes the check. They then need only reply to ping (ADR-0049).
+    fails_open: bool,
 }
 
 impl CheckedService<'_> {
@@ -42,7 +45,43 @@ pub struct HealthVerdict {
     pub reason: String,
 }
 
-impl Availability<'_> {
+impl<'a> Availability<'a> {
+    fn checked_service(self, service: VirtualServiceId) -> Option<CheckedService<'a>> {
+        let mut checked = CheckedService {
+            vip: self.catalog.services.get(&service)?.vip,
+            name: self.catalog.offered_as(service),
+            pooled: self.catalog.pooled(service),
+            fails_open: false,
+        };
+        if checked.pooled.is_some_and(|it| !it.preferred.is_empty()) {
+            let offered = self.catalog.offers.weights(service).iter();
+            let preferred = offered.filter(|(server, _)| self.is_preferred(*server, checked));
+            let mut weights = preferred.filter_map(|it| self.effective_weight(it.0, checked, it.1));
+            checked.fails_open = weights.all(|(_, weight)| weight == 0);
+        }
+        Some(checked)
+    }
+
+    fn is_preferred(self, server: ServerId, service: CheckedService<'_>) -> bool {
+        let both = service.pooled.zip(self.catalog.servers.get(&server));
+        both.is_some_and(|(pooled, server)| pooled.prefers(&server.name))
+    }
+
+    /// Returns the effective mode of a server's service, and the weight if an operator has set one.
+    /// A part's server is out of rotation while the `Server` line of its host is.
+    pub fn admin_state(self, server: ServerId, service: &str) -> (Mode, Option<u16>) {
+        let name = self.catalog.servers.get(&server).map_or("", |it| &it.name);
+        let (own, weight) = self.health.admin_state(name, service);
+        let lines = self.catalog.lines_of(server).iter();
+        let modes = lines.map(|line| self.health.admin_state(line, HOST).0);
+        let strictest = modes.chain([own]).max_by_key(|mode| match mode {
+            Mode::Enabled => 0,
+            Mode::Draining { sticky: true } => 1,
+            Mode::Draining { sticky: false } | Mode::Disabled => 2,
+        });
+        (strictest.unwrap_or(own), weight)
+    }
+
     /// Returns true if the server is up and the service passes its checks at one or more VIPs.
     /// Targets that were never checked count as up.
     pub fn is_healthy(self, server: ServerId, service: &str) -> bool {
@@ -70,7 +109,10 @@ impl Availability<'_> {
 
     /// Returns true if a server passes the checks that apply to a virtual service.
     fn serves(self, server: ServerId, service: CheckedService<'_>) -> bool {
-        !service.is_among(&self.health.down, server)
+        match service.fails_open && self.is_preferred(server, service) {
+            true => !self.fails(server, HOST),
+            false => !service.is_among(&self.health.down, server),
+        }
     }
 
     /// Returns the servers that get new connections of a virtual service, with their weights, in
@@ -78,7 +120,7 @@ impl Availability<'_> {
     ///
     /// A new server that awaits its first verdict is left out, unless no other can take clients.
     pub fn share(self, service: VirtualServiceId) -> Vec<(ServerId, u16)> {
-        let Some(entry) = self.catalog.checked_service(service) else {
+        let Some(entry) = self.checked_service(service) else {
             return Vec::new();
         };
         let is_checked = |server| !entry.is_among(&self.health.pending, server);
@@ -102,6 +144,10 @@ impl Availability<'_> {
             .filter(|(server, _)| is_eligible(*server))
             .filter_map(|(server, weight)| self.effective_weight(server, entry, weight))
             .collect();
+        let is_preferred = |(server, _): &(ServerId, u16)| self.is_preferred(*server, entry);
+        if share.iter().any(|it| it.1 > 0 && is_preferred(it)) {
+            share.retain(is_preferred);
+        }
         if self.catalog.is_single_writer(entry.name) {
             let writer = self.writer(service);
             share.retain(|(server, _)| Some(*server) == writer);
@@ -133,7 +179,7 @@ impl Availability<'_> {
     /// sorted.
     pub fn healthy_servers(self, service: VirtualServiceId) -> Vec<ServerId> {
         let mut servers = self.catalog.offering(service);
-        let entry = self.catalog.checked_service(service);
+        let entry = self.checked_service(service);
         servers.retain(|server| entry.is_some_and(|entry| self.serves(*server, entry)));
         servers
     }
@@ -147,11 +193,15 @@ impl Availability<'_> {
 
     /// Returns the servers that are down, if the service has `on-down=reset`.
     fn reset_on_down(self, service: VirtualServiceId) -> Vec<ServerId> {
-        let (Some(entry), Some(current)) =
-            (self.catalog.checked_service(service), &self.catalog.current)
+        let (Some(entry), Some(current)) = (self.checked_service(service), &self.catalog.current)
         else {
             return Vec::new();
         };
+        if let Some(pooled) = entry.pooled {
+            let mut servers = self.catalog.offering(service);
+            servers.retain(|it| pooled.service.on_down == OnDown::Reset && self.fails(*it, HOST));
+            return servers;
+        }
         let config = &current.config;
         let resets = config
             .services
@@ -177,8 +227,11 @@ impl Availability<'_> {
         if !self.serves(server, service) {
             return None;
         }
-        let name = self.catalog.servers.get(&server)?.name.as_str();
-        let (mode, override_weight) = self.health.admin_state(name, service.name);
+        let (mode, override_weight) = self.admin_state(server, service.name);
+        // A program has no other way to move the sticky clients of its server.
+        if service.pooled.is_some() && weight == 0 && override_weight.is_none() {
+            return None;
+        }
         match mode {
             Mode::Enabled => Some((server, override_weight.unwrap_or(weight))),
             Mode::Draining { sticky: true } => Some((server, 0)),
@@ -335,14 +388,5 @@ impl Health {
             targets.contains_key(target)
         });
         self.outages.retain(|target, _| self.down.contains(target));
-    }
-}
-
-impl Catalog {
-    fn checked_service(&self, service: VirtualServiceId) -> Option<CheckedService<'_>> {
-        Some(CheckedService {
-            vip: self.services.get(&service)?.vip,
-            name: self.offered_as(service),
-        })
     }
 }

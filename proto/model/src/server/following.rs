@@ -173,6 +173,7 @@ mod tests {
                 name: "serv1".to_owned(),
                 address: atm(11),
                 vips: (0..vips).map(|n| atm(100 + n)).collect(),
+                dnat_vips: Vec::new(),
                 ports: Default::default(),
                 method,
                 nat_gateway: None,

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 
 use conf::Ports;
 
-use super::{Mss, ROUTING_MARK, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_LOCAL};
+use super::{
+    Mss, PROBE_PORT, ROUTING_MARK, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_LOCAL,
+};
 
 /// Family and name of the table of a server that uses `tunnel`.
 pub const TABLE: &str = "inet atm_server";
@@ -14,11 +16,17 @@ pub const TABLE: &str = "inet atm_server";
 /// Family and name of the table that [`arp_ruleset`] creates.
 pub const ARP_TABLE: &str = "arp atm_arp";
 
+/// The conntrack zone of the ATMs' probes. Like the routing tables, it is numbered after the
+/// Peer port.
+const PROBE_ZONE: u16 = 7410;
+
 /// The parameters of the server's nftables table.
 #[derive(Clone, Debug)]
 pub struct ServerRules<'a> {
     /// The IPv4 and IPv6 VIPs that this server replies from.
     pub vips: &'a [IpAddr],
+    /// Those of `vips` that are no local addresses, because another program translates them.
+    pub dnat_vips: &'a [IpAddr],
     /// The ports that tunnel packets may reach, whether atmd or the kernel decapsulates them.
     pub ports: &'a ServicePorts,
     /// The limits to which the advertised MSS is clamped.
@@ -101,7 +109,43 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
         }
         text += "  }\n";
     }
-    text + &port_filter(rules.ports) + &reply_router() + "}\n"
+    text + &port_filter(rules.ports) + &reply_router() + &dnat_guard(rules.dnat_vips) + "}\n"
+}
+
+/// Returns the chains for VIPs that a program such as kube-proxy translates (ADR-0049).
+///
+/// A tunnel packet that it has left alone would be routed back to the ATM, and is dropped. That
+/// happens after the program's own filter, which may reject the packet.
+///
+/// The program would translate or drop this host's own probes, so they are not tracked. One that
+/// was sent before these rules existed has left a conntrack entry. That must not apply to a probe
+/// that returns through the tunnel, so those have their own zone.
+fn dnat_guard(vips: &[IpAddr]) -> String {
+    if vips.is_empty() {
+        return String::new();
+    }
+    let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = vips.iter().partition(|vip| vip.is_ipv4());
+    let tunnel = format!("iifname {{ \"{TUNNEL_DEVICE}\", \"{TUNNEL_DEVICE_6IN4}\" }}");
+    let (mut forward, mut output, mut prerouting) = (String::new(), String::new(), String::new());
+    for (ip, vips) in [("ip", "@dnat_vips"), ("ip6", "@dnat_vips6")] {
+        let probe = format!("{ip} daddr {vips} tcp sport {PROBE_PORT}");
+        forward += &format!("    {tunnel} {ip} daddr {vips} counter name untranslated drop\n");
+        output += &format!("    {probe} notrack\n");
+        prerouting += &format!("    {ip} saddr {vips} tcp dport {PROBE_PORT} notrack\n");
+        prerouting += &format!("    {tunnel} {probe} ct original zone set {PROBE_ZONE}\n");
+    }
+    let chain = |name: &str, hook: &str, rules: String| {
+        format!("  chain {name} {{\n    type filter hook {hook}; policy accept;\n{rules}  }}\n")
+    };
+    [
+        set("dnat_vips", "ipv4_addr", &v4),
+        set("dnat_vips6", "ipv6_addr", &v6),
+        "  counter untranslated { }\n".to_owned(),
+        chain("not_translated", "forward priority 1000", forward),
+        chain("probes_out", "output priority raw", output),
+        chain("probes_in", "prerouting priority raw", prerouting),
+    ]
+    .concat()
 }
 
 /// Returns an nft script that replaces the [`ARP_TABLE`] atomically. The table prevents the IPv4
@@ -292,6 +336,7 @@ mod tests {
     fn guarded(atms: &[&str], devices: Devices) -> String {
         ruleset(&ServerRules {
             vips: &vips(),
+            dnat_vips: &[],
             ports: &ports(),
             mss: BOTH,
             kernel_tunnel: Some(TunnelFilter {
@@ -319,6 +364,7 @@ mod tests {
     fn a_tunnel_server_clamps_what_it_announces_in_both_versions() {
         let text = ruleset(&ServerRules {
             vips: &vips(),
+            dnat_vips: &[],
             ports: &ports(),
             mss: BOTH,
             kernel_tunnel: None,
@@ -340,6 +386,7 @@ mod tests {
         );
         let only_v4 = ruleset(&ServerRules {
             vips: &vips(),
+            dnat_vips: &[],
             ports: &ports(),
             mss: Mss { v4: 1440, v6: None },
             kernel_tunnel: None,

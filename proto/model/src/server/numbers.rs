@@ -38,6 +38,10 @@ pub const ARP_ANNOUNCE: i32 = 2;
 /// afterwards. Docker, Kubernetes, Calico, Cilium and Tailscale use higher bits.
 pub const ROUTING_MARK: u32 = 0x20;
 
+/// The source port of an ATM's probes. It is above the ports of health checks, and above the
+/// kernel's default `ip_local_port_range`.
+pub const PROBE_PORT: u16 = u16::MAX;
+
 /// The tunnel device's addresses, each added only if there is a VIP of that IP version. If the
 /// device has no address, dnsmasq closes TCP connections that arrive through it. The addresses'
 /// scopes keep the kernel from using them as the source of packets to other hosts.

@@ -19,8 +19,11 @@ pub struct ServerSpec {
     pub name: String,
     /// The server's own address.
     pub address: IpAddr,
-    /// The VIPs that the server must have on `lo`, sorted.
+    /// The VIPs that reach the server, sorted. It has them on `lo`, except the `dnat_vips`.
     pub vips: Vec<IpAddr>,
+    /// Those of `vips` that another program on the server translates, sorted (ADR-0049).
+    #[serde(default)]
+    pub dnat_vips: Vec<IpAddr>,
     /// The ports that tunnel packets may reach: the server's service ports, and the ports of health
     /// checks that use the tunnel.
     pub ports: ServicePorts,
@@ -93,6 +96,7 @@ impl ServerSpec {
         Some(Self {
             name: name.to_owned(),
             address,
+            dnat_vips: dnat_vips(file.config, &vips),
             vips,
             ports,
             method,
@@ -193,10 +197,11 @@ fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
 
 impl ServerSpec {
     /// Extends `part` with the VIPs, ports and tunnel that a host's draining connections still
-    /// need. If `part` is `None`, `names` identifies the host.
+    /// need. If `part` is `None`, `names` identifies the host. `config` is the current one.
     #[must_use]
     pub fn with_draining(
         part: Option<Self>,
+        config: &Config,
         names: &Names,
         draining: &BTreeMap<IpAddr, Draining>,
     ) -> Option<Self> {
@@ -218,6 +223,7 @@ impl ServerSpec {
             name: draining.names.first().cloned().unwrap_or_default(),
             address,
             vips: Vec::new(),
+            dnat_vips: Vec::new(),
             ports: ServicePorts::default(),
             method: Method::Direct,
             nat_gateway: None,
@@ -225,6 +231,7 @@ impl ServerSpec {
         part.vips.extend(&draining.vips);
         part.vips.sort_unstable();
         part.vips.dedup();
+        part.dnat_vips = dnat_vips(config, &part.vips);
         part.ports.add(Protocol::Tcp, &draining.ports.tcp);
         part.ports.add(Protocol::Udp, &draining.ports.udp);
         // A host that is set up for `tunnel` also accepts `direct` packets.
@@ -235,6 +242,14 @@ impl ServerSpec {
         };
         Some(part)
     }
+}
+
+/// Returns those of `vips` that the servers translate. This goes by the part's ranges, so that it
+/// still holds for the VIP of a deleted virtual host while its connections drain.
+fn dnat_vips(config: &Config, vips: &[IpAddr]) -> Vec<IpAddr> {
+    let parts = || config.parts.iter().filter(|part| part.dnat_on_servers);
+    let is_translated = |vip: &IpAddr| parts().any(|part| part.range_of(*vip).is_some());
+    vips.iter().copied().filter(is_translated).collect()
 }
 
 /// Returns the pools that use any of `servers`, as a member or as a service's fallback.
@@ -420,6 +435,7 @@ EndVirtualHost
                 name: name.to_owned(),
                 address: address.parse().unwrap(),
                 vips: addresses(vips),
+                dnat_vips: Vec::new(),
                 method,
                 nat_gateway,
             };
@@ -521,8 +537,9 @@ EndVirtualHost
         for (next, expected) in [("tcp:80", "80,443"), ("tcp:81", "80,81,443")] {
             let mut state = connected(with_ports("tcp:80,443"), "web1", 443);
             apply(&mut state, with_ports(next));
-            let now = part(&config(&with_ports(next)), "web1");
-            let kept = ServerSpec::with_draining(now, &Names::default(), &draining(&state));
+            let file = config(&with_ports(next));
+            let (now, names) = (part(&file, "web1"), Names::default());
+            let kept = ServerSpec::with_draining(now, &file, &names, &draining(&state));
             assert_eq!(kept.unwrap().ports.tcp.to_string(), expected);
         }
     }
@@ -562,6 +579,7 @@ EndVirtualHost
             name: "web1".to_owned(),
             address: "10.1.0.11".parse().unwrap(),
             vips: addresses(vips),
+            dnat_vips: Vec::new(),
             ports: ServicePorts::default(),
             method,
             nat_gateway: None,
@@ -575,6 +593,7 @@ EndVirtualHost
             ..Names::default()
         };
         let (direct, nat) = (Method::Direct, Method::Nat);
+        let file = config(&with_fallback("tunnel"));
         let both = ["10.1.0.100", "10.1.0.101"];
         for (before, names, left, after) in [
             // The method changed, or a VIP was removed.
@@ -617,7 +636,8 @@ EndVirtualHost
                 Some(part(direct, &both)),
             ),
         ] {
-            assert_eq!(ServerSpec::with_draining(before, names, &left), after);
+            let found = ServerSpec::with_draining(before, &file, names, &left);
+            assert_eq!(found, after);
         }
     }
 }

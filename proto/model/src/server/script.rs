@@ -138,6 +138,7 @@ impl SetupScript<'_> {
             .map_err(|needed| SetupScriptError::Mtu { mtu, needed })?;
         Ok(Some(nft::ruleset(&ServerRules {
             vips: &part.vips,
+            dnat_vips: &part.dnat_vips,
             ports: &part.ports,
             mss,
             kernel_tunnel: Some(TunnelFilter {
@@ -303,6 +304,7 @@ mod tests {
             name: "serv1".to_owned(),
             address: address.parse().unwrap(),
             vips: vips.iter().map(|vip| vip.parse().unwrap()).collect(),
+            dnat_vips: Vec::new(),
             ports: Default::default(),
             method,
             nat_gateway: None,

@@ -51,6 +51,8 @@ fn host(number: u16) -> (String, Arc<PartHost>) {
             http_path: Some("/healthz".to_owned()),
             is_selective: false,
         }),
+        preferred: Vec::new(),
+        resets_on_down: false,
     };
     let host = PartHost {
         addresses: vec![[10, 64, high, low].into()],

@@ -43,6 +43,7 @@ fn ports_and_options_become_services() {
             "server_port": server_port, "scheduler": "", "sticky_seconds": 60,
             "allow": ["10.0.0.1/32", "192.0.2.0/24"],
             "check": {"kind": "http", "port": 32000, "path": "/healthz", "selective": true},
+            "preferred_servers": [], "reset_on_down": false,
         })
     };
     assert_eq!(

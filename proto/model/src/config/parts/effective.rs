@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use conf::{
-    Agent, Config, ForwardingMethod, HostAddr, PooledService, Server, Service, SharedPool,
+    Agent, Config, ForwardingMethod, HostAddr, OnDown, PooledService, Server, Service, SharedPool,
     VirtualHost,
 };
 
@@ -62,6 +62,10 @@ impl Parts {
             }
         }
         config.share_pools(pools);
+        for block in &mut config.parts {
+            let part = self.by_name.get(&block.name);
+            block.dnat_on_servers = part.is_some_and(|it| it.dnat_on_servers);
+        }
         // Shared pools take their health check settings from their `Part` blocks.
         for pool in &mut config.server_pools {
             if let Some(block) = owner_of(&pool.name).and_then(|(part, _)| file.part(part)) {
@@ -139,6 +143,7 @@ fn virtual_host(
         let pool = format!("{}/{}", block.name, own.pool);
         PooledService {
             is_selective: own.check.as_ref().is_some_and(|check| check.is_selective),
+            preferred: own.preferred.clone(),
             ..PooledService::new(service(&name, own), &pool, own.server_port)
         }
     });
@@ -163,6 +168,9 @@ fn service(host: &str, own: &PartService) -> Service {
         allow: own.allow.clone(),
         ..Service::new(&name, own.protocol, own.port.into())
     };
+    if own.resets_on_down {
+        service.on_down = OnDown::Reset;
+    }
     if let Some(check) = &own.check {
         service.agent = match check.http_path {
             Some(_) => Agent::Http,

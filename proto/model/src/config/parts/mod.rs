@@ -46,6 +46,8 @@ pub struct PartState {
     pub at_ms: u64,
     pub hosts: BTreeMap<String, Arc<PartHost>>,
     pub pools: BTreeMap<String, Arc<PartPool>>,
+    /// True if the servers translate the VIPs, which must then not be their local addresses.
+    pub dnat_on_servers: bool,
 }
 
 /// A virtual host of a part.
@@ -74,6 +76,10 @@ pub struct PartService {
     /// The client networks that may open connections, sorted. An empty list allows every client.
     pub allow: Vec<Prefix>,
     pub check: Option<PartCheck>,
+    /// The names of the pool's servers that run the service, sorted. Some may be unknown.
+    pub preferred: Vec<String>,
+    /// True if the connections to a server that fails its ping are reset.
+    pub resets_on_down: bool,
 }
 
 /// A health check over TCP, at each server's own address.
@@ -117,6 +123,8 @@ pub struct PartChange {
     pub put_pools: BTreeMap<String, Arc<PartPool>>,
     /// The servers to add to each pool, or to replace in it. A missing pool is created.
     pub put_servers: BTreeMap<String, Arc<PartPool>>,
+    /// The new value of [`PartState::dnat_on_servers`], if any.
+    pub dnat_on_servers: Option<bool>,
     /// The requesting user, with an optional comment.
     pub by: String,
     /// Unix time in milliseconds, from the proposer's wall clock.
@@ -162,6 +170,7 @@ impl PartState {
             at_ms: change.at_ms,
             hosts,
             pools,
+            dnat_on_servers: change.dnat_on_servers.unwrap_or(self.dnat_on_servers),
         }
     }
 }
@@ -256,7 +265,9 @@ impl Catalog {
         let mut parts = self.parts.clone();
         parts.last_version += 1;
         let after = before.changed(change, parts.last_version);
-        if (&after.hosts, &after.pools) == (&before.hosts, &before.pools) {
+        if (&after.hosts, &after.pools) == (&before.hosts, &before.pools)
+            && after.dnat_on_servers == before.dnat_on_servers
+        {
             return Ok((before.version, None));
         }
         self.check_removed(change).map_err(Refusal::BadPart)?;

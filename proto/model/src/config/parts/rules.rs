@@ -18,6 +18,8 @@ const NAME_BYTES_MAX: usize = 128;
 const TEXT_BYTES_MAX: usize = 256;
 /// Maximum number of `allow` networks in a part, so that the whole part fits into one response.
 const NETWORKS_MAX: usize = 65_536;
+/// Maximum number of preferred servers in all services of a part, for the same reason.
+const PREFERRED_MAX: usize = 131_072;
 
 type Hosts = BTreeMap<String, Arc<PartHost>>;
 type Checked = Result<(), String>;
@@ -90,6 +92,9 @@ fn check_host(host: &PartHost) -> Checked {
         let (name, protocol, port) = (&service.name, service.protocol, service.port);
         check_name("service", name)?;
         check_name("pool", &service.pool)?;
+        for server in &service.preferred {
+            check_name("server", server)?;
+        }
         check_service(service).map_err(|why| format!("service {name}: {why}"))?;
         require(names.insert(name), || {
             format!("two services are named {name}")
@@ -173,6 +178,7 @@ fn check_part(name: &str, part: &PartState, new: &Hosts, file: Resolved<'_>) -> 
         });
     };
     let networks = part.services().map(|service| service.allow.len()).sum();
+    let preferred = part.services().map(|service| service.preferred.len()).sum();
     let (services_max, servers_max) = (block.num_services as usize, block.num_servers as usize);
     for (count, what, limit, setting) in [
         (
@@ -184,6 +190,7 @@ fn check_part(name: &str, part: &PartState, new: &Hosts, file: Resolved<'_>) -> 
         (part.pools.len(), "pools", services_max, "NumServices"),
         (part.server_count(), "servers", servers_max, "NumServers"),
         (networks, "allowed networks", NETWORKS_MAX, "the limit"),
+        (preferred, "preferred servers", PREFERRED_MAX, "the limit"),
     ] {
         // Omit the count from the message, so that a program can recognize a repeated refusal.
         require(count <= limit, || {
@@ -191,6 +198,14 @@ fn check_part(name: &str, part: &PartState, new: &Hosts, file: Resolved<'_>) -> 
         })?;
     }
     check_hosts(block, part, new)?;
+    // Such a server would route an untranslated packet back to the ATM.
+    let mut servers = part.pools.values().flat_map(|pool| pool.iter());
+    let direct = servers.find(|(_, server)| server.method == ForwardingMethod::Direct);
+    if let Some((name, _)) = direct.filter(|_| part.dnat_on_servers) {
+        return Err(format!(
+            "server {name} has the method direct, which dnat_on_servers rules out"
+        ));
+    }
     let taken = addresses_of_atms(file);
     part.pools.iter().try_for_each(|(name, pool)| {
         check_pool(block, pool, file, &taken).map_err(|why| format!("pool {name}: {why}"))
@@ -206,10 +221,14 @@ fn check_hosts(block: &conf::Part, part: &PartState, new: &Hosts) -> Checked {
             require(block.range_of(*vip).is_some(), || {
                 format!("virtual host {name} has {vip}, which is outside the part's Addresses")
             })?;
-            if let Some(other) = users.insert(vip, name) {
-                return Err(format!(
-                    "the virtual hosts {other} and {name} both have {vip}"
-                ));
+            for PartService { protocol, port, .. } in &host.services {
+                if let Some(other) = users.insert((vip, protocol, port), name) {
+                    let protocol = protocol.as_str();
+                    return Err(format!(
+                        "the virtual hosts {other} and {name} both have {vip} with {protocol} \
+                         port {port}"
+                    ));
+                }
             }
         }
         for PartService { pool, persist, .. } in &host.services {

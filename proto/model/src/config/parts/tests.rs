@@ -1,5 +1,7 @@
 //! Tests changes to parts, and configuration changes that affect parts in use.
 
+mod servers;
+
 use super::*;
 use crate::command::{Command, Control};
 use crate::ids::ConfigNumber;
@@ -67,6 +69,8 @@ fn put_host(name: &str, vips: &str) -> PartChange {
             http_path: Some("/healthz".to_owned()),
             is_selective: true,
         }),
+        preferred: Vec::new(),
+        resets_on_down: true,
     };
     let host = PartHost {
         addresses: addresses(vips),
@@ -77,6 +81,14 @@ fn put_host(name: &str, vips: &str) -> PartChange {
         put_hosts: [(name.to_owned(), Arc::new(host))].into(),
         ..nothing()
     }
+}
+
+/// Puts the virtual host `shop`, with these preferred servers.
+fn put_preferring(servers: &str) -> PartChange {
+    let mut change = put_host("shop", "10.1.0.128");
+    let host = Arc::make_mut(change.put_hosts.get_mut("shop").unwrap());
+    host.services[0].preferred = servers.split_terminator(',').map(str::to_owned).collect();
+    change
 }
 
 fn put_server(name: &str, own: &str, method: ForwardingMethod) -> PartChange {
@@ -114,9 +126,10 @@ pub(crate) fn stored_examples() -> (Control, State) {
         delete_servers: vec![("nodes".to_owned(), "a".to_owned())],
         put_pools: put_servers.clone(),
         put_servers,
+        dnat_on_servers: Some(true),
         by: "web (part)".to_owned(),
         at_ms: 9,
-        ..put_host("shop", "10.1.0.128")
+        ..put_preferring("a,b")
     };
     (Control::ChangePart(Box::new(change)), in_use())
 }
@@ -265,6 +278,17 @@ fn a_request_cannot_drop_the_line_that_gives_a_server_its_vips() {
             is_refused
         );
     }
+}
+
+#[test]
+fn virtual_hosts_share_a_vip_on_different_ports() {
+    let mut state = in_use();
+    let mut dns = put_host("dns", "10.1.0.128");
+    Arc::make_mut(dns.put_hosts.get_mut("dns").unwrap()).services[0].protocol = Protocol::Udp;
+    assert_eq!(change(&mut state, dns), PartChanged(3));
+    let mut services = state.services().iter();
+    assert!(services.all(|(id, _)| state.availability().share(*id).len() == 1));
+    assert_eq!(state.services().len(), 3);
 }
 
 #[test]

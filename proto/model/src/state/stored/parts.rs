@@ -75,6 +75,7 @@ impl Stored for Part {
             num_services: form.num_services,
             num_servers: form.num_servers,
             checks: required(form.checks, "checks")?,
+            dnat_on_servers: false,
         })
     }
 }
@@ -95,6 +96,7 @@ impl Stored for PartChange {
             put_hosts: hosts(&self.put_hosts),
             put_pools: pools(&self.put_pools),
             put_servers: pools(&self.put_servers),
+            dnat_on_servers: self.dnat_on_servers,
             by: self.by.clone(),
             at_ms: self.at_ms,
         }
@@ -112,6 +114,7 @@ impl Stored for PartChange {
             put_hosts: hosts_from(form.put_hosts)?,
             put_pools: pools_from(form.put_pools)?,
             put_servers: pools_from(form.put_servers)?,
+            dnat_on_servers: form.dnat_on_servers,
             by: form.by,
             at_ms: form.at_ms,
         })
@@ -136,6 +139,8 @@ impl Stored for PartService {
                 http_path: check.http_path.clone(),
                 is_selective: check.is_selective,
             }),
+            preferred: self.preferred.clone(),
+            resets_on_down: self.resets_on_down,
         }
     }
 
@@ -158,6 +163,8 @@ impl Stored for PartService {
             persist: form.persist_ms.map(Duration::from_millis),
             allow: from_forms(form.allow)?,
             check: check.transpose()?,
+            preferred: form.preferred,
+            resets_on_down: form.resets_on_down,
         })
     }
 }
@@ -170,6 +177,7 @@ pub(super) fn parts(parts: &Objects<PartState>) -> Vec<store::PartState> {
         at_ms: part.at_ms,
         hosts: hosts(&part.hosts),
         pools: pools(&part.pools),
+        dnat_on_servers: part.dnat_on_servers,
     });
     forms.collect()
 }
@@ -184,6 +192,7 @@ pub(super) fn parts_from(
             at_ms: form.at_ms,
             hosts: hosts_from(form.hosts)?,
             pools: pools_from(form.pools)?,
+            dnat_on_servers: form.dnat_on_servers,
         };
         Ok((form.name, Arc::new(part)))
     });
