@@ -21,9 +21,10 @@ QEMU = qemu-system-x86_64:qemu-system-x86 busybox:busybox-static depmod:kmod
 # atm-kubernetes is a workspace of its own, and has its own build directory.
 CONTROLLER_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/kubernetes
 CONTROLLER_CARGO = cd cli/kubernetes && CARGO_TARGET_DIR=$(CONTROLLER_DIR) cargo
-# Its tests run these versions of Kubernetes and etcd, from conda-forge.
+# Its tests run these versions of Kubernetes, etcd and Helm, from conda-forge.
 KUBERNETES_VERSION = 1.34.3
 ETCD_VERSION = 3.4.16
+HELM_VERSION = 4.2.0
 KUBERNETES_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/kubernetes-$(KUBERNETES_VERSION)
 # Each test's time and each failure's output go here.
 RESULTS = $(or $(CARGO_TARGET_DIR),target)/test-results
@@ -262,14 +263,15 @@ test-import: tools keepalived $(if $(ATM_PROGRAMS),,build)
 	/usr/bin/python3 chaos-tests/acceptance/test_keepalived.py -v
 
 # atm-kubernetes, with a real etcd, API server, kube-proxy and kubelet. ONLY=cordon selects tests.
-test-kubernetes: lint-kubernetes tools $(if $(ATM_PROGRAMS),,build)
+test-kubernetes: lint-kubernetes tools deb-tools $(if $(ATM_PROGRAMS),,build)
 	$(CONTROLLER_CARGO) test --locked
 	$(CONTROLLER_CARGO) build --locked
 	$(call install,containerd:containerd runc:runc /usr/lib/cni/ptp:containernetworking-plugins \
-	  busybox:busybox-static podman:podman openssl:openssl /usr/bin/python3:python3)
-	@test -x $(KUBERNETES_DIR)/bin/kube-apiserver || micromamba create -qy -p $(KUBERNETES_DIR) \
-	  -c conda-forge kubernetes=$(KUBERNETES_VERSION) etcd=$(ETCD_VERSION) || \
-	  { echo "micromamba is needed, to install Kubernetes and etcd from conda-forge"; exit 69; }
+	  busybox:busybox-static podman:podman openssl:openssl /usr/bin/python3:python3 \
+	  iptables:iptables debootstrap:debootstrap)
+	@test -x $(KUBERNETES_DIR)/bin/helm || micromamba create -qy -p $(KUBERNETES_DIR) -c conda-forge \
+	  kubernetes=$(KUBERNETES_VERSION) etcd=$(ETCD_VERSION) kubernetes-helm=$(HELM_VERSION) || \
+	  { echo "micromamba is needed, to install Kubernetes, etcd and Helm from conda-forge"; exit 69; }
 	PATH="$(KUBERNETES_DIR)/bin:$$PATH" /usr/bin/python3 -m unittest discover -v \
 	  -s chaos-tests/acceptance -p 'test_kubernetes*.py' $(if $(ONLY),-k $(ONLY))
 

@@ -1,9 +1,10 @@
 """A real Kubernetes control plane, kube-proxy and atm-kubernetes on the hosts of a lab.
 
-etcd and the API server run on the host `gateway`. The nodes are serv1, with atmd, and serv2,
-without. The programs of Kubernetes must be on the PATH, and $ATM_KUBERNETES names the controller.
+etcd and the API server run on the host `gateway`.
+The programs of Kubernetes must be on the PATH, and $ATM_KUBERNETES names the controller.
 """
 
+import base64
 import contextlib
 import http.client
 import json
@@ -16,15 +17,18 @@ import threading
 from lab import PROGRAMS, ROOT, TARGET, CommandFailed, Lab, read_blocks, run, wait_for
 
 CONTROLLER = os.environ.get("ATM_KUBERNETES", TARGET / "kubernetes/debug/atm-kubernetes")
-MANIFESTS = ROOT / "packaging/kubernetes"
+CHART = ROOT / "packaging/helm"
 PAGE = "how-to/kubernetes-services.md"
 ACCOUNT = "system:serviceaccount:atm-system:atm-kubernetes"
 GATEWAY = "10.1.0.252"
 CLIENT = "10.1.0.200"
 PATIENCE = int(os.environ.get("ATM_PATIENCE", 180))  # Seconds.
 
+# A busy test machine needs a longer lease than the default.
+STEADY = "  HeartBeatDelay 1\n  MaxLostHeartbeats 3\nEndAtmPool"
+
 # `atmctl join` would add the Server line.
-ATMS = """
+SEPARATE_ATMS = """
 Servers
   Server node1 10.1.0.11 tunnel
 EndServers
@@ -32,8 +36,6 @@ AtmPool ATMs
   AddAtm 10.1.0.1
   AddAtm 10.1.0.2
   AddAtm 10.1.0.3
-  HeartBeatDelay 1
-  MaxLostHeartbeats 3
 EndAtmPool
 """
 
@@ -67,8 +69,9 @@ class ControlPlane:
         self.start("gateway", "etcd", "--listen-client-urls", url, "--advertise-client-urls", url)
 
     def write_kubeconfig(self, name, token):
+        authority = base64.b64encode((self.dir / "ca.crt").read_bytes()).decode()
         cluster = {"server": f"https://{self.address}:6443",
-                   "certificate-authority": str(self.dir / "ca.crt")}
+                   "certificate-authority-data": authority}
         (self.dir / name).write_text(json.dumps({
             "apiVersion": "v1", "kind": "Config", "current-context": "lab",
             "contexts": [{"name": "lab", "context": {"cluster": "lab", "user": "lab"}}],
@@ -139,20 +142,36 @@ class ControlPlane:
 
 
 class Cluster(Lab):
-    """Three ATMs with the part of the how-to page, and a control plane with the shipped RBAC."""
+    """Three ATMs with a configuration of the how-to page, and a control plane.
 
-    def __init__(self):
+    `nodes` maps the number of each node to its host. With `conf=None`, ATM is not set up.
+    """
+
+    def __init__(self, nodes, conf, *proxy_options):
         super().__init__(None, "--servers", "2", "--gateway", "--no-daemons")
+        self.nodes, self.proxy_options = nodes, proxy_options
         self.daemons, self.proxies, self.namespaces = {}, {}, []
         self.sockets = contextlib.ExitStack()
         try:
             self.kubernetes = ControlPlane(self)
-            self._start_atms()
             self.kubernetes.start_server()
-            self.install_rbac()
+            if conf:
+                self._start_atms(conf.replace("EndAtmPool", STEADY))
+                self.install_rbac()
         except BaseException:
             self.down()
             raise
+
+    @classmethod
+    def with_separate_atms(cls):
+        """The nodes are serv1, with atmd, and serv2, without."""
+        part, *_ = read_blocks(PAGE, "More nodes, or separate ATMs")
+        return cls({1: "serv1", 2: "serv2"}, SEPARATE_ATMS + part, "--proxy-mode=nftables")
+
+    @classmethod
+    def with_three_machines(cls, *proxy_options, edit=str):
+        conf = read_blocks(PAGE, "Start the ATMs")[1]
+        return cls({1: "atm1", 2: "atm2", 3: "atm3"}, edit(conf), *proxy_options)
 
     def down(self):
         if logs := os.environ.get("ATM_LOGS"):
@@ -165,12 +184,11 @@ class Cluster(Lab):
                 run("ip", "netns", "delete", namespace, check=False)
         super().down()
 
-    def _start_atms(self):
-        (part, *_), here = read_blocks(PAGE, "Delegate addresses"), self.kubernetes.dir
-        self.conf = ATMS + part
+    def _start_atms(self, conf):
+        self.conf, here = conf, self.kubernetes.dir
         for words in "init", "issue --role part k8s", "issue --role server node1":
             run(PROGRAMS / "atmctl", "pki", *words.split(), cwd=here)
-        for host in *self.atms, "serv1":
+        for host in sorted({*self.atms, self.nodes[1]}):
             key = "cluster.key" if host in self.atms else "node1.key"
             shutil.copy(here / key, self.dir / host / "cluster.key")
             (self.dir / host / "clusterserver.conf").write_text(self.conf)
@@ -190,7 +208,11 @@ class Cluster(Lab):
         wait("three ATMs", is_redundant)
 
     def install_rbac(self):
-        self.kubernetes.kubectl("apply", "--validate=false", "-f", MANIFESTS / "rbac.yaml")
+        rights = run("helm", "template", "atm-kubernetes", CHART, "--namespace=atm-system",
+                     "--set=image=none,key=none,endpoints={none}", "-s", "templates/rbac.yaml")
+        self.kubernetes.apply({"apiVersion": "v1", "kind": "Namespace",
+                               "metadata": {"name": "atm-system"}})
+        self.kubernetes.kubectl("apply", "--validate=false", "-f", "-", input=rights.stdout)
         token = self.kubernetes.kubectl("create", "token", "-n", "atm-system", "atm-kubernetes")
         self.kubernetes.write_kubeconfig("controller.kubeconfig", token.strip())
 
@@ -204,27 +226,40 @@ class Cluster(Lab):
             if self.daemons[atm].poll() is None:
                 return json.loads(self.atmctl(atm, "--output", "json", "part", "show", "k8s"))
 
+    def node_addresses(self, number):
+        address = self.address(self.nodes[number])
+        return address, "fd00:10:1::" + address.split(".")[-1]
+
     def route_pods(self, number):
-        for host in {*self.atms, "gateway", "serv1", "serv2"} - {f"serv{number}"}:
-            self.ip(host, f"route add 10.244.{number}.0/24 via 10.1.0.1{number}",
-                    f"route add fd00:244:{number}::/64 via fd00:10:1::1{number}")
-        self.run(f"serv{number}", "sysctl", "-w", "net.ipv4.ip_forward=1",
+        ipv4, ipv6 = self.node_addresses(number)
+        for host in {*self.atms, "gateway", *self.nodes.values()} - {self.nodes[number]}:
+            self.ip(host, f"route add 10.244.{number}.0/24 via {ipv4}",
+                    f"route add fd00:244:{number}::/64 via {ipv6}")
+        self.run(self.nodes[number], "sysctl", "-w", "net.ipv4.ip_forward=1",
                  "net.ipv6.conf.all.forwarding=1")
+
+    def add_nodes(self, **labels):
+        """Registers the nodes, each with a pod and kube-proxy."""
+        for number in self.nodes:
+            self.register_node(number, **labels)
+            self.route_pods(number)
+            self.add_pod(number)
+            self.start_proxy(number)
 
     def ip(self, host, *commands):
         run("ip", "-n", self.hosts[host]["namespace"], "-batch", "-", input="\n".join(commands))
 
     def start_proxy(self, number):
         self.proxies[number] = self.kubernetes.start(
-            f"serv{number}", "kube-proxy", "--kubeconfig=kubeconfig", "--proxy-mode=nftables",
+            self.nodes[number], "kube-proxy", "--kubeconfig=kubeconfig", *self.proxy_options,
             f"--hostname-override=node{number}", "--cluster-cidr=10.244.0.0/16,fd00:244::/32",
             # Zero leaves the machine's own limits alone.
             "--conntrack-max-per-core=0", "--conntrack-tcp-timeout-established=0",
             "--conntrack-tcp-timeout-close-wait=0")
 
         def is_healthy():
-            with self.inside("client"):
-                connection = http.client.HTTPConnection(f"10.1.0.1{number}", 10256, timeout=5)
+            with self.inside(self.nodes[number]):
+                connection = http.client.HTTPConnection("127.0.0.1", 10256, timeout=5)
                 with contextlib.closing(connection):
                     connection.request("GET", "/healthz")
                     return connection.getresponse().status == 200
@@ -233,15 +268,14 @@ class Cluster(Lab):
 
     def register_node(self, number, **labels):
         """Creates the Node object, as a kubelet would."""
-        addresses = f"10.1.0.1{number}", f"fd00:10:1::1{number}"
+        addresses = self.node_addresses(number)
         self.kubernetes.call("POST", "/api/v1/nodes", {
             "metadata": {"name": f"node{number}", "labels": labels},
             "status": {"addresses": [{"type": "InternalIP", "address": a} for a in addresses]}})
 
     def add_pod(self, number):
-        """Adds a network namespace behind a node. On port 8080, TCP and UDP, it replies to each
-        message with its name and the address that the message came from."""
-        pod, node = f"pod{number}", f"serv{number}"
+        """Adds a network namespace behind a node, which serves TCP and UDP port 8080."""
+        pod, node = f"pod{number}", self.nodes[number]
         namespace = self.hosts[node]["namespace"].replace(node, pod)
         run("ip", "netns", "add", namespace)
         self.namespaces.append(namespace)
@@ -253,9 +287,13 @@ class Cluster(Lab):
                 f"address add fd00:244:{number}::5/64 dev eth0 nodad",
                 f"route add default via 10.244.{number}.1",
                 f"route add default via fd00:244:{number}::1")
+        self.serve(pod, 8080)
+
+    def serve(self, host, port):
+        """Replies to each message with the host's name and the address that it came from."""
 
         def reply(peer):
-            return f"{pod} {peer[0].removeprefix('::ffff:')}".encode()
+            return f"{host} {peer[0].removeprefix('::ffff:')}".encode()
 
         def serve_connection(connection, peer):
             with connection:
@@ -270,16 +308,17 @@ class Cluster(Lab):
             while peer := udp.recvfrom(100)[1]:
                 udp.sendto(reply(peer), peer)
 
-        with self.inside(pod):
-            tcp = socket.create_server(("", 8080), family=socket.AF_INET6, dualstack_ipv6=True)
+        with self.inside(host):
+            tcp = socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
             udp = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-        udp.bind(("", 8080))
+        udp.bind(("", port))
         for listener, serve in (tcp, serve_tcp), (udp, serve_udp):
             self.sockets.enter_context(listener)
             _in_background(serve)
 
-    def connect(self, address, port=80, kind=socket.SOCK_STREAM, source="", timeout=5):
-        with self.inside("client"):
+    def connect(self, address, port=80, kind=socket.SOCK_STREAM, source="", timeout=5,
+                host="client"):
+        with self.inside(host):
             family = socket.AF_INET6 if ":" in address else socket.AF_INET
             connection = self.sockets.enter_context(socket.socket(family, kind))
         try:

@@ -20,7 +20,7 @@ from lab import PROGRAMS, ROOT, TARGET, run, wait_for
 IMAGE = TARGET / "debian-12"
 CACHED = ("iproute2 nftables procps dbus curl jq python3 keepalived haproxy rpm "
           "openssh-server python3-apt ufw firewalld netbase")
-ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
+ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "DEBIAN_FRONTEND": "noninteractive"}
 FILE = "/etc/clusterserver/clusterserver.conf"
 SETTINGS = "/etc/clusterserver/atmd.toml"
 

@@ -1,189 +1,30 @@
 """atm-kubernetes with a real API server and kube-proxy. Run with `make test-kubernetes`.
 
-The controller has only the rights of packaging/kubernetes/rbac.yaml. There is no kubelet, so the
-tests write the Nodes and the EndpointSlices. node1 has atmd, and node2 is reached by NAT.
+The ATMs are separate machines. node1 has atmd, and node2 is reached by NAT.
 """
 
 import signal
 import socket
 import statistics
-import time
 import unittest
 
-from kubernetes_lab import ACCOUNT, CLIENT, PATIENCE, Cluster, ask, wait
+from kubernetes_case import (ADDRESSES, CLASS, EXCLUDE, SERVICES, Case, local, port, service,
+                             slices)
+from kubernetes_lab import ACCOUNT, CLIENT, PATIENCE, Cluster, wait
 from lab import CommandFailed
 
-SERVICES = "/api/v1/namespaces/default/services"
-SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
-CLASS = "atm.internal/load-balancer"
-EXCLUDE = "node.kubernetes.io/exclude-from-external-load-balancers"
-ADDRESSES = [f"10.1.0.{host}" for host in range(128, 136)]
 NAT_SOURCE = "10.1.0.50"
 BOTH = {"pod1", "pod2"}
 
 
-def port(number, protocol="TCP", **more):
-    name = f"{protocol.lower()}-{number}"
-    return {"name": name, "port": number, "protocol": protocol, "targetPort": 8080, **more}
-
-
-def service(name, annotations=None, **spec):
-    spec = {"type": "LoadBalancer", "loadBalancerClass": CLASS, "ports": [port(80)], **spec}
-    metadata = {"name": name, "annotations": annotations}
-    return {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
-
-
-def local(name, **spec):
-    """With this policy, the pod that answers shows which node the ATM has chosen."""
-    return service(name, externalTrafficPolicy="Local", **spec)
-
-
-def slices(of, pods=(1, 2)):
-    name = of["metadata"]["name"]
-    return [{
-        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": family,
-        "metadata": {"name": f"{name}-{family.lower()}",
-                     "labels": {"kubernetes.io/service-name": name}},
-        "ports": [{"name": p["name"], "protocol": p["protocol"], "port": 8080}
-                  for p in of["spec"]["ports"]],
-        "endpoints": [{"addresses": [form % pod], "nodeName": f"node{pod}"} for pod in pods],
-    } for family, form in (("IPv4", "10.244.%d.5"), ("IPv6", "fd00:244:%d::5"))]
-
-
-class Services(unittest.TestCase):
+class Services(Case):
     @classmethod
     def setUpClass(cls):
-        lab = cls.lab = cls.enterClassContext(Cluster())
-        cls.api = lab.kubernetes
-        lab.register_node(1, **{"atm.internal/method": "tunnel"})
-        lab.register_node(2)
-        for number in 1, 2:
-            lab.route_pods(number)
-            lab.add_pod(number)
-            lab.start_proxy(number)
-        lab.ip("client", "address add 10.1.0.201/24 dev eth0")
-
-    def setUp(self):
-        self.controller = self.start_controller()
-        self.wait_for_nodes(node1="enabled", node2="enabled")
-
-    def tearDown(self):
-        self.start_controller()
-        self.api.call("DELETE", f"{SLICES}?labelSelector=kubernetes.io/service-name!=kubernetes")
-        self.api.call("DELETE", f"{SERVICES}?fieldSelector=metadata.name!=kubernetes")
-        for name in "node1", "node2":
-            self.patch_node(name, metadata={"labels": {EXCLUDE: None}},
-                            spec={"unschedulable": None})
-        wait("no Service", lambda: len(self.api.get(SERVICES)["items"]) == 1)
-        wait("no virtual host", lambda: not self.hosts())
-
-    def start_controller(self, *options):
-        controller = self.lab.start_controller(*options)
-        self.addCleanup(self.lab.stop, controller)
-        return controller
-
-    def restart_controller(self):
-        self.lab.stop(self.controller)
-        self.controller = self.start_controller()
-
-    def create(self, wanted, pods=(1, 2)):
-        """Applies a Service, and returns its first address once that reaches all the pods."""
-        self.api.apply(wanted, *slices(wanted, pods))
-        address = self.wait_for_address(wanted["metadata"]["name"])
-        self.wait_for_pods(address, {f"pod{pod}" for pod in pods})
-        return address
-
-    def read(self, name):
-        return self.api.get(f"{SERVICES}/{name}")
-
-    def patch(self, name, **patch):
-        self.api.call("PATCH", f"{SERVICES}/{name}", patch)
-
-    def patch_node(self, name, **patch):
-        self.api.call("PATCH", f"/api/v1/nodes/{name}", patch)
-
-    def addresses(self, name):
-        return [it["ip"] for it in self.read(name)["status"]["loadBalancer"].get("ingress", [])]
-
-    def wait_for_address(self, name):
-        return wait(f"the address of {name}", lambda: self.addresses(name))[0]
-
-    def hosts(self):
-        hosts = self.lab.part()["virtual_hosts"]
-        return {host["name"].removesuffix(".default"): host["addresses"] for host in hosts}
-
-    def version(self):
-        return self.lab.part()["summary"]["version"]
-
-    def events(self, uid, reason):
-        events = self.api.get(f"/api/v1/events?fieldSelector=involvedObject.uid={uid}")["items"]
-        return [event["message"] for event in events if event["reason"] == reason]
-
-    def wait_for_event(self, name, reason, text="", kind=SERVICES):
-        uid = self.api.get(f"{kind}/{name}")["metadata"]["uid"]
-        wait(f"{reason}: {text}", lambda: any(text in it for it in self.events(uid, reason)))
-
-    def wait_for_nodes(self, **states):
-        def read():
-            servers = {it["name"]: it["servers"] for it in self.lab.part()["pools"]}["nodes"]
-            return {it["name"]: "drained" if it["drained"] else "enabled" for it in servers}
-
-        wait(f"the nodes {states}", lambda: read() == states)
-
-    def wait_for_pods(self, address, pods, *where, **how):
-        """Waits until 20 new connections in a row succeed, and reach exactly these pods."""
-        wait(f"{pods} at {address}",
-             lambda: {self.lab.ask(address, *where, **how)[0] for _ in range(20)} == pods)
-
-    def wait_for_silence(self, address):
-        def is_silent():
-            try:
-                return not self.lab.ask(address, timeout=2)
-            except OSError:
-                return True
-
-        wait(f"no reply from {address}", is_silent)
-
-    def wait_until_reconciled(self):
-        """Returns when a controller has looked at all objects that exist now."""
-        self.api.call("POST", SERVICES, service("marker", ports=[port(9, "SCTP")]))
-        self.wait_for_event("marker", "Unsupported")
-        self.api.call("DELETE", f"{SERVICES}/marker")
-
-    def open_connections(self, address):
-        """Returns connections to both pods, each with its first reply."""
-        opened = {}
-        while len(opened) < 10 or {pod for pod, _ in opened.values()} != BOTH:
-            self.assertLess(len(opened), 100)
-            connection = self.enterContext(self.lab.connect(address, timeout=PATIENCE))
-            opened[connection] = ask(connection)
-        return opened
-
-    def assert_alive(self, opened):
-        self.assertEqual({connection: ask(connection) for connection in opened}, opened)
+        cls.use(Cluster.with_separate_atms())
 
     def test_kubectl_apply_leads_to_a_reply(self):
         for make in service, local:
-            times = []
-            for address in ADDRESSES[:4] if make is service else ADDRESSES[4:]:
-                wanted = make("s" + address.replace(".", "-"))
-                self.api.apply(*slices(wanted))
-                # kube-proxy delays a change that follows others within a second.
-                time.sleep(2)
-                start = time.monotonic()
-                self.api.apply(wanted)
-                while time.monotonic() < start + PATIENCE:
-                    try:
-                        # An ARP request that comes too early is repeated only after 1 s.
-                        if self.addresses(wanted["metadata"]["name"]):
-                            self.lab.ask(address, timeout=0.3)
-                            break
-                    except OSError:
-                        pass
-                    time.sleep(0.02)
-                else:
-                    self.fail(f"no reply from {address}")
-                times.append(time.monotonic() - start)
+            times = [self.time_first_reply(make(f"{make.__name__}{it}")) for it in range(4)]
             print(f"\nfrom kubectl apply to the first reply ({make.__name__}):",
                   *(f"{it:.2f}" for it in times), f"s, median {statistics.median(times):.2f} s")
 
@@ -244,23 +85,21 @@ class Services(unittest.TestCase):
         wanted = local("shop")
         address = self.create(wanted, pods=[1])
         self.api.kubectl("cordon", "node1")
-        self.wait_for_event("node1", "NotDrained", "default/shop", kind="/api/v1/nodes")
+        self.wait_until_reconciled()
         self.wait_for_pods(address, {"pod1"})
         self.api.apply(*slices(wanted))
-        self.wait_for_nodes(node1="drained", node2="enabled")
+        self.wait_for_pods(address, {"pod2"})
         self.api.kubectl("cordon", "node2")
-        self.wait_for_event("node2", "NotDrained", kind="/api/v1/nodes")
         self.wait_for_pods(address, BOTH)
 
-    def test_the_policy_local_follows_the_pods_without_a_change_of_the_part(self):
+    def test_the_policy_local_follows_the_pods(self):
         wanted = local("shop")
-        address, version = self.create(wanted), self.version()
+        address = self.create(wanted)
         for pod in 1, 2:
             self.api.apply(*slices(wanted, [pod]))
             self.wait_for_pods(address, {f"pod{pod}"}, timeout=0.9)
             # A node without a pod is no fault.
             wait("no problem", lambda: self.lab.atmctl("atm1", "status", "--check"))
-        self.assertEqual(self.version(), version)
 
     def test_deletion_frees_the_address(self):
         """kube-vip#936 and cilium#30078: it stayed in use. kube-vip#368: no new one was shown."""
@@ -316,6 +155,7 @@ class Services(unittest.TestCase):
         self.create(local("dns", ports=ports, ipFamilyPolicy="RequireDualStack",
                           annotations={"atm.internal/addresses": ",".join(requested)}))
         self.assertEqual(self.addresses("dns"), requested)
+        self.wait_for_condition("dns", "Unverified")
         before = self.version(), self.read("dns")
         for address in requested:
             for where in (80,), (53,), (53, socket.SOCK_DGRAM):
@@ -330,7 +170,6 @@ class Services(unittest.TestCase):
 
     def test_source_ranges_keep_other_clients_out(self):
         # kube-proxy does not filter at a NodePort, so only the ATM can do it for node2.
-        self.api.kubectl("cordon", "node1")
         address = self.create(local("shop"), pods=[2])
         self.patch("shop", spec={"loadBalancerSourceRanges": ["10.1.0.201/32", "192.0.2.0/24"]})
         self.wait_for_silence(address)
@@ -344,15 +183,18 @@ class Services(unittest.TestCase):
 
     def test_unsupported_and_refused_things_get_an_event_and_hold_up_nothing(self):
         self.api.apply(service("large", ports=[port(number) for number in range(1, 102)]))
-        self.wait_for_event("large", "Refused", "NumServices")
-        annotations = {"metallb.io/allow-shared-ip": "key"}
+        self.wait_for_event("large", "LimitReached", "NumServices")
+        many = [f"192.0.{it // 256}.{it % 256}/32" for it in range(257)]
+        self.api.apply(service("picky", loadBalancerSourceRanges=many))
+        self.wait_for_event("picky", "Refused", "at most 256")
+        annotations = {"metallb.io/address-pool": "first"}
         self.create(service("shop", annotations, ports=[port(80), port(9, "SCTP")]))
         self.wait_for_event("shop", "Unsupported", "9/SCTP")
-        self.wait_for_event("shop", "Unsupported", "allow-shared-ip")
+        self.wait_for_event("shop", "Unsupported", "address-pool")
         self.restart_controller()
         self.wait_until_reconciled()
         self.assertEqual(len(self.events(self.read("shop")["metadata"]["uid"], "Unsupported")), 2)
-        self.assertEqual(len(self.events(self.read("large")["metadata"]["uid"], "Refused")), 1)
+        self.assertEqual(len(self.events(self.read("picky")["metadata"]["uid"], "Refused")), 1)
 
     def test_a_node_that_the_atms_refuse_holds_up_no_other(self):
         # An ATM cannot be reached by NAT.
@@ -360,7 +202,7 @@ class Services(unittest.TestCase):
         self.api.call("POST", "/api/v1/nodes", {"metadata": {"name": "atm1"}, "status": status})
         self.addCleanup(self.api.call, "DELETE", "/api/v1/nodes/atm1")
         self.wait_for_event("atm1", "Refused", kind="/api/v1/nodes")
-        self.api.kubectl("cordon", "node2")
+        self.patch_node("node2", metadata={"labels": {EXCLUDE: ""}})
         self.wait_for_nodes(node1="enabled", node2="drained")
 
     def test_other_classes_and_other_writers_are_left_alone(self):
@@ -368,6 +210,7 @@ class Services(unittest.TestCase):
         self.api.apply(service("other", loadBalancerClass="example.org/other"),
                        service("plain", loadBalancerClass=None))
         address = self.create(service("shop"))
+        self.wait_for_condition("shop", "Serving")
         ingress = [{"ip": address, "ports": [{"port": 80, "protocol": "TCP"}]}]
         self.patch("shop/status", status={"loadBalancer": {"ingress": ingress}})
         before = self.api.get(SERVICES)["items"]
@@ -407,7 +250,7 @@ class Services(unittest.TestCase):
         # The second one sleeps through changes, and wakes up with an outdated cache.
         second.send_signal(signal.SIGSTOP)
         self.api.kubectl("delete", "service", "s0")
-        self.api.kubectl("cordon", "node2")
+        self.patch_node("node2", metadata={"labels": {EXCLUDE: ""}})
         self.api.apply(service("new"))
         self.wait_for_address("new")
         self.wait_for_nodes(node1="enabled", node2="drained")
@@ -464,7 +307,8 @@ class Services(unittest.TestCase):
     def test_the_controller_uses_all_its_rights_and_cannot_change_a_spec(self):
         self.create(service("shop"))
         self.wait_for_event("shop", "Assigned")
-        rules = self.api.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/atm-kubernetes")
+        role = "atm-system:atm-kubernetes"
+        rules = self.api.get(f"/apis/rbac.authorization.k8s.io/v1/clusterroles/{role}")
         granted = {(resource, verb) for rule in rules["rules"]
                    for resource in rule["resources"] for verb in rule["verbs"]}
         used = {("/".join(filter(None, map(it["objectRef"].get, ("resource", "subresource")))),

@@ -3,14 +3,15 @@
 import contextlib
 import glob
 import os
+import re
 import shutil
 import subprocess
 import time
 import unittest
 
-from kubernetes_lab import (CLIENT, CONTROLLER, MANIFESTS, PAGE, PATIENCE, Cluster, ControlPlane,
-                            wait)
+from kubernetes_lab import CLIENT, CONTROLLER, PAGE, PATIENCE, Cluster, ControlPlane, wait
 from lab import ROOT, Lab, read_blocks, run
+from machines import Machine, at_once, fetch
 
 IMAGE = "registry.example.org/atm-kubernetes:0.1.0"
 BUSYBOX = "lab.invalid/busybox:1"
@@ -26,38 +27,52 @@ POD = {
 
 
 class RealPods(unittest.TestCase):
-    """A real kubelet runs the shipped image and manifests, and a web server."""
+    """Three machines with systemd and a real kubelet. The page begins once Kubernetes runs."""
 
     def test_the_page_leads_to_a_reply_from_a_pod(self):
         self.addCleanup(remove_control_groups)
-        lab = self.enterContext(Cluster())
+        lab = self.enterContext(Cluster({1: "atm1", 2: "atm2", 3: "atm3"}, None))
+        first, *others = machines = [self.enterContext(Machine(lab, name)) for name in lab.atms]
+        self.start_kubernetes(lab, first)
+
+        install, conf, init, join = read_blocks(PAGE, "Start the ATMs")
+        at_once(machines, install)
+        first.path("/root/k8s.conf").write_text(conf)
+        token = re.search(r"ATM1-atm-\S+", first.sh(init))[0]
+        for machine in others:
+            machine.sh(join.replace("ATM1-atm-...", token))
+        commands = read_blocks(PAGE, "Start the controller")[-1]
+        self.assertLessEqual(len(commands.replace("\\\n", "").splitlines()), 3)
+        first.sh(commands)
+        manifest, commands, *_ = read_blocks(PAGE, "Create a Service")
+        first.path("/root/shop.yaml").write_text(manifest)
+        self.assertIn("10.1.0.128", first.sh(commands))
+        self.assertEqual(fetch(lab, "http://10.1.0.128/").strip(), CLIENT)
+        wait("no problem", lambda: first.sh("atmctl status --check"))
+        first.sh("kubectl delete service shop; helm uninstall -n atm-system atm-kubernetes")
+        self.assertEqual(first.status()["virtual_hosts"], [])
+
+    def start_kubernetes(self, lab, first):
+        """Starts a cluster like kubeadm's without its taints, with a web server on one node."""
         api = lab.kubernetes
         self.save_images(api.dir)
-        lab.route_pods(1)
-        self.start_kubelet(lab)
         options = "--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0"
         api.start("gateway", "kube-scheduler", *options)
         api.start("gateway", "kube-controller-manager", *options, "--root-ca-file=ca.crt",
                   "--controllers=deployment,replicaset,endpointslice,serviceaccount,"
                   "root-ca-cert-publisher")
-        wait("the node", lambda: api.get("/api/v1/nodes/node1")["status"]["addresses"])
-        lab.start_proxy(1)
-
-        def play(block):
-            return lab.run("client", "sh", "-ec", block, cwd=api.dir, env=api.environment(),
-                           timeout=2 * PATIENCE).stdout
-
-        (api.dir / "packaging").symlink_to(ROOT / "packaging")
-        play(read_blocks(PAGE, "Run atmd on the nodes")[-1])
-        play(read_blocks(PAGE, "Start the controller")[-1])
+        for number in lab.nodes:
+            lab.route_pods(number)
+            self.start_kubelet(lab, number)
+            wait("the node", lambda: api.get(f"/api/v1/nodes/node{number}")["status"]["addresses"])
+            lab.start_proxy(number)
+        api.kubectl("label", "nodes", "--all", "node-role.kubernetes.io/control-plane=",
+                    "node.kubernetes.io/exclude-from-external-load-balancers=")
         wait("the pod's creation", lambda: api.apply(POD) or True)
-        manifest, commands, *_ = read_blocks(PAGE, "Create a Service")
-        (api.dir / "shop.yaml").write_text(manifest)
-        self.assertIn("10.1.0.128", play(commands))
-        reply = wait("a reply", lambda: play("curl -sSf -m 5 http://10.1.0.128/"))
-        self.assertEqual(reply.strip(), CLIENT)
-        api.kubectl("delete", "service", "shop")
-        self.assertEqual(lab.part()["virtual_hosts"], [])
+        for program in "kubectl", "helm":
+            shutil.copy(shutil.which(program), first.path("/usr/bin"))
+        first.path("/root/.kube").mkdir()
+        shutil.copy(api.kubeconfig, first.path("/root/.kube/config"))
 
     def save_images(self, into):
         # The images stay out of the machine's own storage.
@@ -65,7 +80,7 @@ class RealPods(unittest.TestCase):
             f'[storage]\ndriver = "vfs"\ngraphroot = "{into}/images"\nrunroot = "{into}/run"\n')
         options = {"env": {**os.environ, "CONTAINERS_STORAGE_CONF": f"{into}/storage.conf"},
                    "timeout": 2 * PATIENCE}
-        run(MANIFESTS / "build-image", CONTROLLER, IMAGE, **options)
+        run(ROOT / "packaging/kubernetes/build-image", CONTROLLER, IMAGE, **options)
         (into / "busybox").mkdir()
         shutil.copy(shutil.which("busybox"), into / "busybox")
         (into / "busybox/Containerfile").write_text(
@@ -74,13 +89,14 @@ class RealPods(unittest.TestCase):
         for name, image in ("controller", IMAGE), ("busybox", BUSYBOX):
             run("podman", "save", "--output", into / f"{name}.tar", image, **options)
 
-    def start_kubelet(self, lab):
+    def start_kubelet(self, lab, number):
         # `lab exec` would hide the control groups.
-        api = lab.kubernetes
-        with open(api.dir / "kubelet.log", "w") as log, lab.inside("serv1"):
+        api, host = lab.kubernetes, lab.nodes[number]
+        with open(api.dir / f"kubelet-{host}.log", "w") as log, lab.inside(host):
             kubelet = subprocess.Popen(
                 ["unshare", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child",
-                 ROOT / "chaos-tests/acceptance/kubelet.sh", "node1", "10.1.0.11", "10.244.1.0/24"],
+                 ROOT / "chaos-tests/acceptance/kubelet.sh", f"node{number}", lab.address(host),
+                 f"10.244.{number}.0/24"],
                 cwd=api.dir, env=api.environment(), stdout=log, stderr=log, start_new_session=True)
         self.addCleanup(lab.stop, kubelet)
 

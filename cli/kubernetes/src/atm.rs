@@ -24,6 +24,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 type Client = AdminServiceClient<Channel>;
 
+#[derive(Clone)]
 pub(crate) struct Atm {
     /// The ATMs' endpoints, starting with the one in use. The list is never empty.
     endpoints: Vec<String>,
@@ -43,8 +44,11 @@ impl Atm {
         })
     }
 
-    pub(crate) async fn read(&mut self) -> Result<GetPartResponse, Failure> {
-        let request = GetPartRequest::default();
+    pub(crate) async fn read(&mut self, with_statuses: bool) -> Result<GetPartResponse, Failure> {
+        let request = GetPartRequest {
+            with_statuses,
+            ..GetPartRequest::default()
+        };
         self.call(async |mut client| client.get_part(request).await)
             .await
     }

@@ -1,27 +1,42 @@
-//! Executes the plans.
+//! Executes the plans. kube's runtime reconciles and retries each Service by itself. A periodic
+//! sweep updates the nodes, and finds the Services that a change outside them has affected.
 //!
 //! Invariant: the cache only selects which objects to examine. Before a write, the controller notes
 //! the part's version, and then rereads the objects from the API server. The write is conditional
 //! on that version, so a lagging controller cannot undo another controller's work (ADR-0043).
 
+mod services;
+mod sweep;
+
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::error::Error;
 use std::fmt;
+use std::rc::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt, future, stream};
 use k8s_openapi::api::core::v1::Service;
-use kube::{Resource, ResourceExt};
-use tokio::time::{Instant, sleep, timeout_at};
+use kube::runtime::controller::{Action, Config};
+use kube::runtime::reflector::ObjectRef;
+use tokio::sync::{Mutex, Notify, mpsc};
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::atm::Atm;
-use crate::kubernetes::{Cache, Kubernetes, now};
-use crate::plan::{Change, Claims, Context, Key, Note, Part, Settings, Snapshot, nodes, services};
+use crate::kubernetes::{Cache, Kubernetes, Update};
+use crate::plan::{self, Change, Key, Part, Settings, Statuses};
 
-/// The interval for rereading the part to detect new ranges, and for retrying refused writes.
-const RESYNC: Duration = Duration::from_secs(5);
-/// The pause between reconciliations. It limits the load when objects change continuously.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The interval for reading the part and the statuses of its services.
+const POLL: Duration = Duration::from_secs(2);
+/// The pause between two polls is also at least this multiple of the time that one takes.
+const POLL_REST: u32 = 10;
+/// The Services report that the ATMs cannot be reached once that has lasted this long.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(30);
+/// The delay before a failed reconciliation is repeated.
+const RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) enum Failure {
@@ -32,213 +47,165 @@ pub(crate) enum Failure {
     Unavailable(String),
 }
 
-pub(crate) struct Controller {
-    atm: Atm,
+struct Controller {
     kubernetes: Kubernetes,
+    cache: Cache,
     settings: Settings,
-    /// The Services whose writes were refused since the last resync, with their resource versions.
-    refused_services: BTreeMap<Key, Option<String>>,
-    /// The refused server changes, with the reasons.
-    refused_servers: Vec<(Change, String)>,
-    /// The warnings about nodes that have been published, and still apply.
-    node_warnings: BTreeSet<(String, Note)>,
+    /// The copy of the part. It changes only while `writer` is locked.
+    part: RefCell<Part>,
+    /// Locked from the reads that a change rests on until its commit.
+    writer: Mutex<Atm>,
+    /// Only one Service of each namespace waits for `writer`, so the namespaces take turns.
+    turns: RefCell<BTreeMap<String, Weak<Mutex<()>>>>,
+    /// The latest statuses, and the time at which they were requested.
+    statuses: RefCell<Option<(Instant, Statuses)>>,
+    /// The resource version of each Service, and the time at which it was first seen.
+    seen: RefCell<BTreeMap<Key, (Option<String>, Instant)>>,
+    /// The Services whose changes the ATMs have recently refused, with the time of that.
+    refused: RefCell<BTreeMap<Key, Instant>>,
+    wants_sweep: Notify,
+}
+
+/// Runs the controller. Returns only if the watches end.
+pub(crate) async fn run(atm: Atm, kubernetes: Kubernetes, settings: Settings) {
+    let (cache, updates) = kubernetes.watch();
+    let controller = &Controller {
+        kubernetes,
+        cache,
+        settings,
+        part: RefCell::default(),
+        writer: Mutex::new(atm.clone()),
+        turns: RefCell::default(),
+        statuses: RefCell::default(),
+        seen: RefCell::default(),
+        refused: RefCell::default(),
+        wants_sweep: Notify::new(),
+    };
+    let changed = updates.filter_map(|update| {
+        future::ready(match update {
+            Update::Service(key) => Some(key),
+            Update::Other => {
+                controller.wants_sweep.notify_one();
+                None
+            }
+        })
+    });
+    let (outdated, mut swept) = mpsc::channel(1);
+    let swept = stream::poll_fn(|context| swept.poll_recv(context)).flat_map(stream::iter);
+    let queue = stream::select(changed, swept).map(|key| Ok::<_, Infallible>(object_ref(&key)));
+    let results = kube::runtime::applier(
+        |service, _| Box::pin(controller.reconcile(service)),
+        |service, error, _| {
+            if !matches!(error, Failure::Conflict) {
+                warn!(key = %Key::new(&service), %error, "cannot reconcile; trying again");
+            }
+            Action::requeue(RETRY)
+        },
+        Arc::new(()),
+        controller.cache.services.clone(),
+        queue,
+        Config::default(),
+    );
+    tokio::select! {
+        () = results.for_each(|_| future::ready(())) => {}
+        () = controller.poll(atm) => {}
+        () = controller.sweep(outdated) => {}
+    }
+}
+
+fn object_ref(key: &Key) -> ObjectRef<Service> {
+    ObjectRef::new(&key.name).within(&key.namespace)
 }
 
 impl Controller {
-    pub(crate) fn new(atm: Atm, kubernetes: Kubernetes, settings: Settings) -> Self {
-        Self {
-            atm,
-            kubernetes,
-            settings,
-            refused_services: BTreeMap::new(),
-            refused_servers: Vec::new(),
-            node_warnings: BTreeSet::new(),
-        }
-    }
-
-    /// Runs the reconciliation loop forever.
-    pub(crate) async fn run(mut self, cache: Cache) {
-        cache.wait_until_filled().await;
+    /// Keeps the copy of the part and the statuses current.
+    async fn poll(&self, mut atm: Atm) {
+        self.cache.wait_until_filled().await;
         info!("watching Services, Nodes and EndpointSlices");
-        let mut delay = PAUSE;
+        let (mut reached_at, mut told) = (Instant::now(), BTreeSet::new());
         loop {
-            match self.follow_until_resync(&cache).await {
-                Ok(()) | Err(Failure::Conflict) => delay = PAUSE,
+            let (asked_at, known) = (Instant::now(), self.part.borrow().version);
+            let mut response = match atm.read(true).await {
+                Ok(response) => response,
                 Err(error) => {
                     warn!(%error, "cannot reconcile; trying again");
-                    delay = RESYNC.min(delay * 2);
+                    self.statuses.take();
+                    if reached_at.elapsed() > UNREACHABLE_AFTER {
+                        self.report_unreachable(&error, &mut told).await;
+                    }
+                    sleep(RETRY).await;
+                    continue;
                 }
-            }
-            sleep(delay).await;
-        }
-    }
-
-    async fn follow_until_resync(&mut self, cache: &Cache) -> Result<(), Failure> {
-        let mut part = Part::new(self.atm.read().await?);
-        self.refused_services.clear();
-        self.retry_refused_servers(&part).await?;
-        let resync = Instant::now() + RESYNC;
-        loop {
-            let snapshot = cache.snapshot();
-            self.reconcile_nodes(&snapshot, &mut part).await?;
-            self.reconcile_services(&snapshot, &mut part).await?;
-            sleep(PAUSE).await;
-            if Instant::now() >= resync {
-                return Ok(());
-            }
-            if timeout_at(resync, cache.changed.notified()).await.is_err() {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Retries each refused server change as a dry run, and clears the refusal if it succeeds. A
-    /// dry run is much cheaper than listing the nodes.
-    async fn retry_refused_servers(&mut self, part: &Part) -> Result<(), Failure> {
-        for (change, _) in std::mem::take(&mut self.refused_servers) {
-            let mut request = part.request(Some(&change));
-            request.dry_run = true;
-            match self.atm.change(request).await {
-                Ok(_) => {}
-                Err(Failure::Refused(why)) => self.refused_servers.push((change, why)),
-                Err(other) => return Err(other),
-            }
-        }
-        Ok(())
-    }
-
-    /// Changes each server in its own transaction, so that a bad node does not block the others.
-    async fn reconcile_nodes(&mut self, cached: &Snapshot, part: &mut Part) -> Result<(), Failure> {
-        let mut plan = nodes::plan(cached, part, &self.settings);
-        self.refused_servers
-            .retain(|(change, _)| plan.changes.contains(change));
-        if plan.changes.len() > self.refused_servers.len() {
-            plan = nodes::plan(&self.kubernetes.list().await?, part, &self.settings);
-            self.refused_servers.clear();
-            for change in plan.changes {
-                match self.commit(Some(&change), part).await {
-                    Ok(()) => {}
-                    Err(Failure::Refused(why)) => self.refused_servers.push((change, why)),
-                    Err(other) => return Err(other),
-                }
-            }
-        }
-        for (change, why) in &self.refused_servers {
-            let warning = (change.name().to_owned(), Note::refused(why));
-            plan.warnings.insert(warning);
-        }
-        for (name, note) in plan.warnings.difference(&self.node_warnings) {
-            if let Some(node) = cached.nodes.iter().find(|node| node.name_any() == *name) {
-                self.kubernetes.publish(node.object_ref(&()), note).await;
-            }
-        }
-        self.node_warnings = plan.warnings;
-        Ok(())
-    }
-
-    async fn reconcile_services(
-        &mut self,
-        cached: &Snapshot,
-        part: &mut Part,
-    ) -> Result<(), Failure> {
-        let Some(owner) = cached.owner() else {
-            return Ok(());
-        };
-        let claims = Claims::new(cached, &self.settings);
-        for (key, service) in services::candidates(cached, part, &self.settings) {
-            let version = service.and_then(ResourceExt::resource_version);
-            let context = self.context(part, &claims, &owner);
-            if services::plan(&key, service, &context).is_empty()
-                || self.refused_services.get(&key) == Some(&version)
+            };
+            (reached_at, told) = (Instant::now(), BTreeSet::new());
+            let statuses = Statuses::new(std::mem::take(&mut response.statuses));
+            let (part, pause) = (Part::new(response), asked_at.elapsed() * POLL_REST);
             {
+                let _writer = self.writer.lock().await;
+                let present = self.part.borrow().version;
+                // A lower version is a lost part, unless we have written since the request.
+                if present == known || part.version >= present {
+                    self.part.replace(part);
+                }
+            }
+            self.statuses.replace(Some((asked_at, statuses)));
+            self.wants_sweep.notify_one();
+            sleep(pause.max(POLL)).await;
+        }
+    }
+
+    /// Tells each Service once for each outage, so that a controller that is cut off does not fight
+    /// over the conditions with one that is not. `told` has their UIDs.
+    async fn report_unreachable(&self, error: &Failure, told: &mut BTreeSet<Option<String>>) {
+        for service in self.cache.services.state() {
+            if self.settings.select(&service).is_none() || told.contains(&service.metadata.uid) {
                 continue;
             }
-            match self.reconcile_service(&key, part, &claims, &owner).await {
-                Ok(()) => {}
-                Err(Failure::Refused(_)) => drop(self.refused_services.insert(key, version)),
-                Err(other) => return Err(other),
+            let step = plan::unreachable(&service, &error.to_string(), crate::kubernetes::now());
+            match self.report(&service, &step).await {
+                Ok(()) => drop(told.insert(service.metadata.uid.clone())),
+                Err(Failure::Conflict | Failure::Refused(_)) => {}
+                Err(Failure::Unavailable(_)) => return,
             }
         }
-        Ok(())
     }
 
-    async fn reconcile_service(
-        &mut self,
-        key: &Key,
-        part: &mut Part,
-        claims: &Claims,
-        owner: &str,
-    ) -> Result<(), Failure> {
-        let log = |error: &Failure| warn!(%key, %error, "cannot read or write a Service");
-        let service = self.kubernetes.get(key).await.inspect_err(log)?;
-        if service.is_none() {
-            // Verify the cluster's identity before treating the Service as deleted. The Service
-            // would also be missing if the API server had lost its data.
-            let identity = self
-                .kubernetes
-                .get(&Key::identity())
-                .await
-                .inspect_err(log)?;
-            if identity.and_then(|it| services::owner(&it)).as_deref() != Some(owner) {
-                return Ok(());
+    /// Returns the `owner` of this cluster's virtual hosts. Returns `None` until the cache is
+    /// filled and the part has been read.
+    fn owner(&self) -> Option<String> {
+        let identity = self.cache.services.get(&object_ref(&Key::identity()))?;
+        plan::owner(&identity).filter(|_| !self.part.borrow().name.is_empty())
+    }
+
+    /// Returns true if the API server still has the cluster of the cache. An object would also be
+    /// missing if the API server had lost its data.
+    async fn confirm_owner(&self, owner: &str) -> Result<bool, Failure> {
+        let identity = self.kubernetes.get(&Key::identity()).await?;
+        Ok(identity.and_then(|it| plan::owner(&it)).as_deref() == Some(owner))
+    }
+
+    /// Changes the part or, without a change, confirms its version. After a conflict, the copy of
+    /// the part is current again.
+    async fn commit(&self, atm: &mut Atm, change: Option<&Change>) -> Result<(), Failure> {
+        let request = self.part.borrow().request(change);
+        match atm.change(request).await {
+            Ok(version) => {
+                if let Some(change) = change {
+                    info!(version, %change, "changed the part");
+                }
+                self.part.borrow_mut().apply(change.cloned(), version);
+                Ok(())
             }
-        }
-        let mut step = services::plan(key, service.as_ref(), &self.context(part, claims, owner));
-        if step.is_empty() {
-            return Ok(());
-        }
-        // Commit even if there is no change, to confirm the part version that the status is based
-        // on.
-        let outcome = self.commit(step.change.as_ref(), part).await;
-        match (&outcome, &service) {
-            (Ok(()), _) => {}
-            (Err(Failure::Refused(why)), Some(service)) => {
-                step = services::refused(service, why, &self.context(part, claims, owner));
+            Err(Failure::Conflict) => {
+                self.part.replace(Part::new(atm.read(false).await?));
+                Err(Failure::Conflict)
             }
-            (Err(_), _) => return outcome,
-        }
-        if let Some(service) = &service {
-            self.report(service, &step).await?;
-        }
-        outcome
-    }
-
-    /// Only the controller that writes the status publishes the events, so none appears twice.
-    async fn report(&self, service: &Service, step: &services::Step) -> Result<(), Failure> {
-        let Some(patch) = &step.patch else {
-            return Ok(());
-        };
-        let key = Key::new(service);
-        let written = self.kubernetes.patch_status(&key, patch).await;
-        if let Err(Failure::Refused(error)) = &written {
-            warn!(%key, error, "cannot read or write a Service");
-        }
-        written?;
-        for note in &step.notes {
-            self.kubernetes.publish(service.object_ref(&()), note).await;
-        }
-        Ok(())
-    }
-
-    async fn commit(&mut self, change: Option<&Change>, part: &mut Part) -> Result<(), Failure> {
-        let version = self.atm.change(part.request(change)).await?;
-        if let Some(change) = change {
-            info!(version, %change, "changed the part");
-            part.apply(change.clone(), version);
-        }
-        Ok(())
-    }
-
-    fn context<'a>(&'a self, part: &'a Part, claims: &'a Claims, owner: &'a str) -> Context<'a> {
-        Context {
-            settings: &self.settings,
-            part,
-            claims,
-            owner,
-            now: now(),
+            Err(other) => Err(other),
         }
     }
 }
+
+impl Error for Failure {}
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

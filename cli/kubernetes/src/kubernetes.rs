@@ -1,11 +1,11 @@
-//! Calls the Kubernetes API. `packaging/kubernetes/rbac.yaml` allows exactly these calls.
+//! Calls the Kubernetes API. The chart's `rbac.yaml` allows exactly these calls.
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use futures_util::StreamExt;
+use futures_util::{Stream, StreamExt, stream};
 use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -16,12 +16,11 @@ use kube::runtime::reflector::{self, Store};
 use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::Value;
-use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::controller::{Failure, root_cause};
-use crate::plan::{Key, Note, Snapshot};
+use crate::plan::{Key, Note, SERVICE_LABEL};
 
 const NAME: &str = "atm-kubernetes";
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,10 +35,17 @@ pub(crate) struct Kubernetes {
 
 /// The objects as last seen by the watches. A relist replaces them only once it is complete.
 pub(crate) struct Cache {
-    services: Store<Service>,
-    nodes: Store<Node>,
-    slices: Store<EndpointSlice>,
-    pub(crate) changed: Arc<Notify>,
+    pub(crate) services: Store<Service>,
+    pub(crate) nodes: Store<Node>,
+    pub(crate) slices: Store<EndpointSlice>,
+}
+
+/// A change in the cache.
+pub(crate) enum Update {
+    /// This Service or one of its EndpointSlices has changed.
+    Service(Key),
+    /// A node has changed, or a relist has ended.
+    Other,
 }
 
 impl Cache {
@@ -49,14 +55,6 @@ impl Cache {
         let _ = self.nodes.wait_until_ready().await;
         let _ = self.slices.wait_until_ready().await;
     }
-
-    pub(crate) fn snapshot(&self) -> Snapshot {
-        Snapshot::new(
-            self.services.state(),
-            self.nodes.state(),
-            self.slices.state(),
-        )
-    }
 }
 
 impl Kubernetes {
@@ -64,38 +62,40 @@ impl Kubernetes {
         Self { client }
     }
 
-    /// Returns a cache, and the future that keeps it current.
-    pub(crate) fn watch(&self) -> (Cache, impl Future<Output = ()> + use<>) {
-        let changed = Arc::new(Notify::new());
-        let (services, service_watch) = watch(self.client.clone(), Arc::clone(&changed));
-        let (nodes, node_watch) = watch(self.client.clone(), Arc::clone(&changed));
-        let (slices, slice_watch) = watch(self.client.clone(), Arc::clone(&changed));
+    /// Returns a cache, and its updates. The cache stays current while the stream is polled.
+    pub(crate) fn watch(&self) -> (Cache, impl Stream<Item = Update> + use<>) {
+        let (services, service_updates) = watch(self.client.clone());
+        let (nodes, node_updates) = watch(self.client.clone());
+        let (slices, slice_updates) = watch(self.client.clone());
         let cache = Cache {
             services,
             nodes,
             slices,
-            changed,
         };
-        let watches = async {
-            tokio::select! {
-                () = service_watch => {}
-                () = node_watch => {}
-                () = slice_watch => {}
-            }
-        };
-        (cache, watches)
+        let updates = stream::select(service_updates, stream::select(node_updates, slice_updates));
+        (cache, updates)
     }
 
-    /// Reads the current state of all objects, bypassing the cache.
-    pub(crate) async fn list(&self) -> Result<Snapshot, Failure> {
-        let (services, nodes, slices) =
-            tokio::try_join!(self.list_all(), self.list_all(), self.list_all())?;
-        Ok(Snapshot::new(services, nodes, slices))
-    }
-
-    async fn list_all<K: Watched>(&self) -> Result<Vec<Arc<K>>, Failure> {
-        let api = Api::<K>::all(self.client.clone());
+    /// Reads the current state of all nodes, bypassing the cache.
+    pub(crate) async fn nodes(&self) -> Result<Vec<Arc<Node>>, Failure> {
+        let api = Api::<Node>::all(self.client.clone());
         let list = call(api.list(&ListParams::default())).await?;
+        Ok(list.items.into_iter().map(Arc::new).collect())
+    }
+
+    /// Reads the names of the cordoned nodes, bypassing the cache.
+    pub(crate) async fn cordoned(&self) -> Result<BTreeSet<String>, Failure> {
+        let api = Api::<Node>::all(self.client.clone());
+        let selection = ListParams::default().fields("spec.unschedulable=true");
+        let list = call(api.list_metadata(&selection)).await?;
+        Ok(list.items.iter().map(ResourceExt::name_any).collect())
+    }
+
+    /// Reads the EndpointSlices of a Service, bypassing the cache.
+    pub(crate) async fn slices(&self, key: &Key) -> Result<Vec<Arc<EndpointSlice>>, Failure> {
+        let api = Api::<EndpointSlice>::namespaced(self.client.clone(), &key.namespace);
+        let selection = ListParams::default().labels(&format!("{SERVICE_LABEL}={}", key.name));
+        let list = call(api.list(&selection)).await?;
         Ok(list.items.into_iter().map(Arc::new).collect())
     }
 
@@ -159,31 +159,66 @@ pub(crate) fn now() -> Time {
     Time(Timestamp::try_from(SystemTime::now()).unwrap_or_default())
 }
 
-trait Watched: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static {}
+trait Watched: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static {
+    /// Returns the Service that the object belongs to.
+    fn service(&self) -> Option<Key>;
 
-impl Watched for Service {}
-impl Watched for Node {}
-impl Watched for EndpointSlice {}
+    /// Removes large fields that no plan reads.
+    fn trim(&mut self) {}
+}
 
-fn watch<K: Watched>(client: Client, changed: Arc<Notify>) -> (Store<K>, impl Future<Output = ()>) {
+impl Watched for Service {
+    fn service(&self) -> Option<Key> {
+        Some(Key::new(self))
+    }
+}
+
+impl Watched for Node {
+    fn service(&self) -> Option<Key> {
+        None
+    }
+
+    fn trim(&mut self) {
+        if let Some(status) = &mut self.status {
+            status.images = None;
+        }
+    }
+}
+
+impl Watched for EndpointSlice {
+    fn service(&self) -> Option<Key> {
+        Key::from_slice(self)
+    }
+
+    fn trim(&mut self) {
+        for endpoint in &mut self.endpoints {
+            endpoint.target_ref = None;
+        }
+    }
+}
+
+fn watch<K: Watched>(client: Client) -> (Store<K>, impl Stream<Item = Update>) {
     let (store, writer) = reflector::store();
     let config = watcher::Config::default().timeout(WATCH_SECONDS);
     let events = watcher(Api::<K>::all(client), config)
-        .modify(|object| object.managed_fields_mut().clear())
+        .modify(|object| {
+            object.meta_mut().managed_fields = None;
+            object.trim();
+        })
         .reflect(writer);
-    let follow = async move {
-        let mut events = pin!(events);
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(_) => changed.notify_one(),
-                Err(error) => {
-                    warn!(kind = %K::kind(&()), error = root_cause(&error), "cannot watch");
-                    sleep(WATCH_RETRY).await;
-                }
-            }
+    let updates = events.filter_map(async |event| match event {
+        Ok(watcher::Event::Apply(object) | watcher::Event::Delete(object)) => {
+            Some(object.service().map_or(Update::Other, Update::Service))
         }
-    };
-    (store, follow)
+        Ok(watcher::Event::InitDone) => Some(Update::Other),
+        Ok(watcher::Event::Init | watcher::Event::InitApply(_)) => None,
+        Err(error) => {
+            warn!(kind = %K::kind(&()), error = root_cause(&error), "cannot watch");
+            sleep(WATCH_RETRY).await;
+            None
+        }
+    });
+    (store, updates)
 }
 
 async fn call<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T, Failure> {

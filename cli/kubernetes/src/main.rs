@@ -17,9 +17,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info};
 
 use crate::atm::Atm;
-use crate::controller::Controller;
 use crate::kubernetes::Kubernetes;
-use crate::plan::Settings;
+use crate::plan::{Reservation, Settings};
 
 /// Serves Kubernetes Services of type LoadBalancer with a cluster of ATMs.
 ///
@@ -54,6 +53,13 @@ struct Args {
     )]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     node_check_port: u16,
+    /// Reserve an address, a network or FIRST-LAST for a namespace. Separate several by commas
+    #[arg(long, env = "ATM_RESERVE", value_name = "NAMESPACE=RANGE")]
+    #[arg(value_delimiter = ',')]
+    reserve: Vec<Reservation>,
+    /// The most ports that the Services of one namespace may have [default: no limit]
+    #[arg(long, env = "ATM_PORTS_PER_NAMESPACE", value_name = "NUMBER")]
+    ports_per_namespace: Option<usize>,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -81,13 +87,13 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
         class: args.class,
         default_class: args.default_class,
         node_check_port: args.node_check_port,
+        reservations: args.reserve,
+        ports_per_namespace: args.ports_per_namespace,
     };
     info!(version = env!("CARGO_PKG_VERSION"), ?settings, "starting");
-    let (cache, watches) = kubernetes.watch();
     // Each write is atomic, so the controller can safely stop between any two writes.
     tokio::select! {
-        () = watches => return Err("a watch has ended".into()),
-        () = Controller::new(atm, kubernetes.clone(), settings).run(cache) => {}
+        () = controller::run(atm, kubernetes, settings) => return Err("a watch has ended".into()),
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }

@@ -1,23 +1,32 @@
 //! Decides what to write to the ATMs and to Kubernetes. It does no IO, and reads no clock.
 
 mod addresses;
+mod conditions;
+mod endpoints;
 pub(crate) mod nodes;
 mod part;
 mod ports;
-pub(crate) mod services;
+mod services;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Service, ServiceSpec};
+use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 
-pub(crate) use addresses::Claims;
+pub(crate) use addresses::{Claims, Reservation};
+pub(crate) use conditions::{Statuses, unreachable};
+pub(crate) use nodes::Nodes;
 pub(crate) use part::{Change, Part};
+pub(crate) use services::{Step, candidates, owner, plan, refused};
+
+/// The label by which an EndpointSlice names its Service.
+pub(crate) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
 /// The prefix of our labels, annotations, finalizers and conditions.
 const PREFIX: &str = "atm.internal/";
@@ -35,11 +44,14 @@ pub(crate) struct Settings {
     /// Whether to also serve Services without a class.
     pub(crate) default_class: bool,
     pub(crate) node_check_port: u16,
+    pub(crate) reservations: Vec<Reservation>,
+    /// The most ports that the Services of one namespace may have.
+    pub(crate) ports_per_namespace: Option<usize>,
 }
 
 impl Settings {
     /// Returns the spec of a Service that should have a virtual host.
-    fn select<'a>(&self, service: &'a Service) -> Option<&'a ServiceSpec> {
+    pub(crate) fn select<'a>(&self, service: &'a Service) -> Option<&'a ServiceSpec> {
         let spec = live_load_balancer(service)?;
         let class = spec.load_balancer_class.as_ref();
         class
@@ -59,42 +71,22 @@ fn is_local(spec: &ServiceSpec) -> bool {
     spec.external_traffic_policy.as_deref() == Some("Local")
 }
 
-/// The objects of a Kubernetes cluster.
-pub(crate) struct Snapshot {
-    /// The Services, oldest first. Addresses are allocated in this order.
-    services: Vec<Arc<Service>>,
-    pub(crate) nodes: Vec<Arc<Node>>,
-    slices: Vec<Arc<EndpointSlice>>,
-}
-
-impl Snapshot {
-    pub(crate) fn new(
-        mut services: Vec<Arc<Service>>,
-        nodes: Vec<Arc<Node>>,
-        slices: Vec<Arc<EndpointSlice>>,
-    ) -> Self {
-        services.sort_by_cached_key(|it| (it.creation_timestamp(), Key::new(it)));
-        Self {
-            services,
-            nodes,
-            slices,
-        }
-    }
-
-    /// Returns the `owner` of this cluster's virtual hosts. Returns `None` if the identity Service
-    /// is missing, which means that the list of Services is incomplete.
-    pub(crate) fn owner(&self) -> Option<String> {
-        let identity = Key::identity();
-        let service = self.services.iter().find(|it| Key::new(it) == identity)?;
-        services::owner(service)
-    }
+fn sort_oldest_first(services: &mut [Arc<Service>]) {
+    services.sort_by_cached_key(|it| (it.creation_timestamp(), Key::new(it)));
 }
 
 /// The inputs to a Service's plan, other than the Service itself.
 pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) part: &'a Part,
-    pub(crate) claims: &'a Claims,
+    pub(crate) claims: &'a dyn Deref<Target = Claims>,
+    pub(crate) nodes: &'a Nodes,
+    /// The EndpointSlices of the Service.
+    pub(crate) slices: &'a [Arc<EndpointSlice>],
+    /// The ATMs' evidence, if it is newer than the Service.
+    pub(crate) statuses: Option<&'a Statuses>,
+    /// Whether to renew the message of a lasting failure.
+    pub(crate) may_reword: bool,
     pub(crate) owner: &'a str,
     pub(crate) now: Time,
 }
@@ -120,6 +112,19 @@ impl Key {
             namespace: "default".to_owned(),
             name: "kubernetes".to_owned(),
         }
+    }
+
+    /// Returns the key of the Service that an EndpointSlice belongs to.
+    pub(crate) fn from_slice(slice: &EndpointSlice) -> Option<Self> {
+        Some(Self {
+            namespace: slice.namespace()?,
+            name: slice.labels().get(SERVICE_LABEL)?.clone(),
+        })
+    }
+
+    pub(crate) fn has_slice(&self, slice: &EndpointSlice) -> bool {
+        slice.labels().get(SERVICE_LABEL) == Some(&self.name)
+            && slice.metadata.namespace.as_ref() == Some(&self.namespace)
     }
 
     fn from_host_name(host: &str) -> Option<Self> {

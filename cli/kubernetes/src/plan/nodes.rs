@@ -2,20 +2,40 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
 use proto::admin::v1::PartServer;
 
-use super::{Change, Key, NODES, Note, Part, Settings, Snapshot, TUNNEL_NODES, is_local, ports};
+use super::part::split_owner;
+use super::{Change, NODES, Note, Part, TUNNEL_NODES};
 
-/// The label that sets a node's forwarding method: `nat` by default, or `tunnel` for a node that
-/// runs `atmd`.
+/// With the value `nat`, this label makes the ATMs use NAT for a node that runs `atmd`.
 const METHOD_LABEL: &str = "atm.internal/method";
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// kubeadm's label and taint for the nodes of the control plane.
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// The cluster autoscaler sets this taint before it deletes a node.
 const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
-const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+
+/// The facts about nodes that the plans of Services need, and that the part does not record.
+#[derive(Default)]
+pub(crate) struct Nodes {
+    pub(crate) cordoned: BTreeSet<String>,
+    pub(super) addresses: BTreeSet<IpAddr>,
+}
+
+impl Nodes {
+    pub(crate) fn new(nodes: &[Arc<Node>]) -> Self {
+        let is_cordoned = |node: &Node| node.spec.iter().any(|it| it.unschedulable == Some(true));
+        let cordoned = nodes.iter().filter(|it| is_cordoned(it));
+        Self {
+            cordoned: cordoned.map(|it| it.name_any()).collect(),
+            addresses: nodes.iter().flat_map(|it| addresses(it)).collect(),
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
@@ -25,28 +45,20 @@ pub(crate) struct Plan {
     pub(crate) warnings: BTreeSet<(String, Note)>,
 }
 
-pub(crate) fn plan(snapshot: &Snapshot, part: &Part, settings: &Settings) -> Plan {
+/// Plans the pools for the cluster `owner`. `has_services` is true if it needs the part.
+pub(crate) fn plan(nodes: &[Arc<Node>], part: &Part, owner: &str, has_services: bool) -> Plan {
     let mut plan = Plan::default();
-    let Some(owner) = snapshot.owner() else {
-        return plan;
-    };
-    let specs = || {
-        snapshot
-            .services
-            .iter()
-            .filter_map(|it| settings.select(it))
-    };
     // Leave the part alone if it serves another cluster and this cluster does not need it yet.
-    if specs().next().is_none() && part.hosts.values().any(|host| host.owner != owner) {
+    if !has_services && part.hosts.values().any(|it| split_owner(it).0 != owner) {
         return plan;
     }
-    let (mut servers, mut cordoned) = (BTreeMap::new(), BTreeSet::new());
-    for node in &snapshot.nodes {
+    let mut servers = BTreeMap::new();
+    for node in nodes {
         let name = node.name_any();
         let server = match describe(node, part) {
             Ok(server) => Some(server),
             Err(why) => {
-                if !is_leaving(node) {
+                if !is_drained(node) {
                     plan.warnings
                         .insert((name.clone(), Note::warning("NodeUnusable", why)));
                 }
@@ -54,70 +66,66 @@ pub(crate) fn plan(snapshot: &Snapshot, part: &Part, settings: &Settings) -> Pla
                 part.servers(NODES).find(|it| it.name == name).cloned()
             }
         };
-        let Some(mut server) = server else { continue };
-        server.drained = is_leaving(node);
-        if !server.drained && node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true) {
-            cordoned.insert(name.clone());
-        }
-        servers.insert(name, server);
+        let drained = is_drained(node);
+        servers.extend(server.map(|server| (name, PartServer { drained, ..server })));
     }
     if servers.is_empty() {
         return plan;
     }
-    let needed = find_needed(snapshot, settings, &servers, &cordoned);
-    for (name, server) in &mut servers {
-        match needed.get(name) {
-            Some(why) => {
-                let message = format!("the node is cordoned, but not drained: {why}");
-                plan.warnings
-                    .insert((name.clone(), Note::warning("NotDrained", message)));
-            }
-            None => server.drained |= cordoned.contains(name),
-        }
-    }
     plan.changes.extend(compare(NODES, &servers, part));
-    let mut all_ports = specs().flat_map(|spec| spec.ports.iter().flatten());
     let mut services = part.hosts.values().flat_map(|host| &host.services);
-    let is_used = all_ports.any(|it| ports::pool(it) == TUNNEL_NODES)
-        || services.any(|it| it.pool == TUNNEL_NODES);
+    let is_used = services.any(|it| it.pool == TUNNEL_NODES);
     servers.retain(|_, server| is_used && server.method != "nat");
     plan.changes.extend(compare(TUNNEL_NODES, &servers, part));
+    if plan.changes.is_empty() && !part.dnat_on_servers {
+        plan.changes.push(Change::EnableDnat);
+    }
     plan.changes
         .sort_by_key(|change| !matches!(change, Change::PutServer(_, server) if !server.drained));
     plan
 }
 
-fn is_leaving(node: &Node) -> bool {
-    let mut taints = node.spec.iter().flat_map(|it| it.taints.iter().flatten());
-    node.metadata.deletion_timestamp.is_some()
-        || node
-            .labels()
-            .get(EXCLUDE_LABEL)
-            .is_some_and(|it| it != "false")
-        || taints.any(|taint| taint.key == DELETION_TAINT)
+/// kubeadm excludes each node of the control plane, by a label with an empty value. An operator who
+/// removes the node's taint wants it to run pods, and rarely knows of that label.
+fn is_drained(node: &Node) -> bool {
+    let taints = || node.spec.iter().flat_map(|it| it.taints.iter().flatten());
+    let has_taint = |key| taints().any(|taint| taint.key == key);
+    let runs_pods = node.labels().contains_key(CONTROL_PLANE) && !has_taint(CONTROL_PLANE);
+    let is_excluded = match node.labels().get(EXCLUDE_LABEL).map(String::as_str) {
+        None | Some("false") => false,
+        Some("") => !runs_pods,
+        Some(_) => true,
+    };
+    is_excluded || node.metadata.deletion_timestamp.is_some() || has_taint(DELETION_TAINT)
 }
 
-/// Converts a node to a server, or returns why that is impossible. Node readiness is ignored in
-/// favour of the ATMs' health checks, which work even while the control plane is down.
-fn describe(node: &Node, part: &Part) -> Result<PartServer, String> {
-    let method = node
-        .labels()
-        .get(METHOD_LABEL)
-        .map_or("nat", String::as_str);
-    if !["tunnel", "nat"].contains(&method) {
-        return Err(format!("the label {METHOD_LABEL} must be tunnel or nat"));
-    }
+/// Returns a node's internal addresses, and then its external ones.
+fn addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     let listed = || {
         node.status
             .iter()
             .flat_map(|it| it.addresses.iter().flatten())
     };
-    let mut addresses: Vec<IpAddr> = ["InternalIP", "ExternalIP"]
-        .iter()
-        .flat_map(|kind| listed().filter(move |it| it.type_ == *kind))
+    ["InternalIP", "ExternalIP"]
+        .into_iter()
+        .flat_map(move |kind| listed().filter(move |it| it.type_ == kind))
         .filter_map(|it| it.address.parse().ok())
+}
+
+/// Converts a node to a server, or returns why that is impossible. Node readiness is ignored in
+/// favour of the ATMs' health checks, which work even while the control plane is down.
+fn describe(node: &Node, part: &Part) -> Result<PartServer, String> {
+    let mut addresses: Vec<IpAddr> = addresses(node)
         .filter(|address| part.networks.iter().any(|(it, _)| it.contains(address)))
         .collect();
+    let has_atmd = addresses.iter().any(|it| part.tunnels.contains(it));
+    let method = match node.labels().get(METHOD_LABEL).map(String::as_str) {
+        None if has_atmd => "tunnel",
+        None | Some("nat") => "nat",
+        Some(_) => return Err(format!("the label {METHOD_LABEL} can only be nat")),
+    };
+    // Tunnels go to the first address.
+    addresses.sort_by_key(|it| !part.tunnels.contains(it));
     let name = &part.name;
     if addresses.is_empty() {
         return Err(format!(
@@ -133,8 +141,8 @@ fn describe(node: &Node, part: &Part) -> Result<PartServer, String> {
         .filter(|_| method != "nat" || !part.is_all_active)
     else {
         return Err(format!(
-            "the part {name} allows no NAT to this node: run atmd on it, and label it \
-            {METHOD_LABEL}=tunnel"
+            "the part {name} allows no NAT to this node: let it join the ATMs as a server with \
+             the method tunnel"
         ));
     };
     let second = addresses.iter().find(|it| it.is_ipv4() != first.is_ipv4());
@@ -149,74 +157,6 @@ fn describe(node: &Node, part: &Part) -> Result<PartServer, String> {
         weight: Some(1),
         drained: false,
     })
-}
-
-/// Returns the cordoned nodes that must stay in rotation as a Service's last servers, each with a
-/// reason. Cordoning does not move pods, so it must not cause an outage
-/// (kubernetes/kubernetes#65013).
-fn find_needed(
-    snapshot: &Snapshot,
-    settings: &Settings,
-    servers: &BTreeMap<String, PartServer>,
-    cordoned: &BTreeSet<String>,
-) -> BTreeMap<String, String> {
-    let mut needed = BTreeMap::new();
-    if cordoned.is_empty() {
-        return needed;
-    }
-    let takes_clients =
-        |name: &String| servers.get(name).is_some_and(|it| !it.drained) && !cordoned.contains(name);
-    let mut keep_if_last = |nodes: Vec<&String>, why: String| {
-        if !nodes.iter().any(|name| takes_clients(name)) {
-            for name in nodes.into_iter().filter(|name| cordoned.contains(*name)) {
-                needed.entry(name.clone()).or_insert_with(|| why.clone());
-            }
-        }
-    };
-    keep_if_last(servers.keys().collect(), "no other node is left".to_owned());
-    let mut ready = nodes_with_ready_pods(snapshot);
-    for service in &snapshot.services {
-        let Some(spec) = settings.select(service) else {
-            continue;
-        };
-        let key = Key::new(service);
-        let mut nodes = if is_local(spec) {
-            ready.remove(&key).unwrap_or_default()
-        } else {
-            servers.keys().collect()
-        };
-        if spec
-            .ports
-            .iter()
-            .flatten()
-            .any(|it| ports::pool(it) == TUNNEL_NODES)
-        {
-            nodes.retain(|name| servers.get(*name).is_some_and(|it| it.method != "nat"));
-        }
-        keep_if_last(nodes, format!("no other node can serve the Service {key}"));
-    }
-    needed
-}
-
-fn nodes_with_ready_pods(snapshot: &Snapshot) -> BTreeMap<Key, Vec<&String>> {
-    let mut nodes: BTreeMap<Key, Vec<&String>> = BTreeMap::new();
-    for slice in &snapshot.slices {
-        let Some(name) = slice.labels().get(SERVICE_LABEL) else {
-            continue;
-        };
-        let key = Key {
-            namespace: slice.namespace().unwrap_or_default(),
-            name: name.clone(),
-        };
-        let endpoints = slice.endpoints.iter();
-        let ready =
-            endpoints.filter(|it| it.conditions.as_ref().and_then(|it| it.ready) != Some(false));
-        nodes
-            .entry(key)
-            .or_default()
-            .extend(ready.filter_map(|it| it.node_name.as_ref()));
-    }
-    nodes
 }
 
 fn compare(pool: &'static str, wanted: &BTreeMap<String, PartServer>, part: &Part) -> Vec<Change> {

@@ -1,6 +1,6 @@
 //! The controller's copy of its part, and the changes that it makes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -10,17 +10,28 @@ use proto::admin::v1::{
     ChangePartRequest, GetPartResponse, PartPool, PartServer, PartServerName, PartVirtualHost,
 };
 
+/// Separates the cluster from the sharing key in the `owner` of a virtual host.
+const SHARING: &str = ", sharing ";
+
+#[derive(Default)]
 pub(crate) struct Part {
-    pub(super) name: String,
-    version: u64,
+    /// Empty until the part has been read.
+    pub(crate) name: String,
+    pub(crate) version: u64,
+    /// `NumServices`: the most ports that all Services may have.
+    pub(super) services_max: usize,
+    /// Whether the nodes keep the VIPs away from their own ports. Every request sets it.
+    pub(super) dnat_on_servers: bool,
+    /// The addresses of the hosts that have joined as `tunnel` servers.
+    pub(super) tunnels: BTreeSet<IpAddr>,
     pub(super) ranges: Vec<RangeInclusive<IpAddr>>,
     /// The networks from which this part may take servers, each with whether it allows NAT.
     pub(super) networks: Vec<(IpNet, bool)>,
     /// Set if all ATMs forward at once, which rules out NAT and sticky clients.
     pub(super) is_all_active: bool,
     pub(super) hosts: BTreeMap<String, PartVirtualHost>,
-    /// Maps each address to the name of its virtual host.
-    pub(super) holders: BTreeMap<IpAddr, String>,
+    /// Maps each address to the names of its virtual hosts. No set is empty.
+    pub(super) holders: BTreeMap<IpAddr, BTreeSet<String>>,
     pub(super) pools: BTreeMap<String, BTreeMap<String, PartServer>>,
 }
 
@@ -31,12 +42,15 @@ pub(crate) enum Change {
     /// The first field names the pool.
     PutServer(&'static str, PartServer),
     DeleteServer(&'static str, String),
+    /// Sets `dnat_on_servers` again, after an operator has restored a part without it.
+    EnableDnat,
 }
 
 impl Part {
     pub(crate) fn new(response: GetPartResponse) -> Self {
         let summary = response.summary.unwrap_or_default();
         let (ranges, networks) = (summary.addresses.iter(), summary.server_networks.iter());
+        let tunnels = response.tunnel_addresses.iter();
         let mut part = Self {
             name: summary.name,
             version: summary.version,
@@ -47,9 +61,10 @@ impl Part {
                 .filter_map(|it| Some((parse_network(&it.network)?, it.allows_nat)))
                 .collect(),
             is_all_active: summary.active == "all",
-            hosts: BTreeMap::new(),
-            holders: BTreeMap::new(),
-            pools: BTreeMap::new(),
+            services_max: summary.services_max as usize,
+            dnat_on_servers: summary.dnat_on_servers,
+            tunnels: tunnels.filter_map(|it| it.parse().ok()).collect(),
+            ..Self::default()
         };
         for host in response.virtual_hosts {
             part.put_host(host);
@@ -65,6 +80,7 @@ impl Part {
     pub(crate) fn request(&self, change: Option<&Change>) -> ChangePartRequest {
         let mut request = ChangePartRequest {
             expected_version: Some(self.version),
+            dnat_on_servers: Some(true),
             ..ChangePartRequest::default()
         };
         let pool = |name: &str, servers| PartPool {
@@ -72,7 +88,7 @@ impl Part {
             servers,
         };
         match change.cloned() {
-            None => {}
+            None | Some(Change::EnableDnat) => {}
             Some(Change::PutHost(host)) => {
                 // A pool must exist, even if there is no node for it yet.
                 let mut pools: Vec<&str> = host.services.iter().map(|it| &*it.pool).collect();
@@ -95,9 +111,10 @@ impl Part {
     }
 
     /// Updates this copy with a change that the ATMs have committed as `version`.
-    pub(crate) fn apply(&mut self, change: Change, version: u64) {
-        self.version = version;
-        match change {
+    pub(crate) fn apply(&mut self, change: Option<Change>, version: u64) {
+        (self.version, self.dnat_on_servers) = (version, true);
+        match change.unwrap_or(Change::EnableDnat) {
+            Change::EnableDnat => {}
             Change::PutHost(host) => self.put_host(host),
             Change::DeleteHost(name) => self.delete_host(&name),
             Change::PutServer(pool, server) => {
@@ -129,13 +146,20 @@ impl Part {
         self.delete_host(&name);
         self.hosts.insert(name.clone(), host);
         for address in self.addresses(&name) {
-            self.holders.insert(address, name.clone());
+            self.holders
+                .entry(address)
+                .or_default()
+                .insert(name.clone());
         }
     }
 
     fn delete_host(&mut self, name: &str) {
         for address in self.addresses(name) {
-            self.holders.remove(&address);
+            let holders = self.holders.entry(address).or_default();
+            holders.remove(name);
+            if holders.is_empty() {
+                self.holders.remove(&address);
+            }
         }
         self.hosts.remove(name);
     }
@@ -148,6 +172,7 @@ impl Change {
             Self::PutHost(host) => &host.name,
             Self::PutServer(_, server) => &server.name,
             Self::DeleteHost(name) | Self::DeleteServer(_, name) => name,
+            Self::EnableDnat => "",
         }
     }
 }
@@ -161,8 +186,24 @@ impl fmt::Display for Change {
             Self::PutServer(pool, server) if server.drained => write!(f, "drain {name} in {pool}"),
             Self::PutServer(pool, _) => write!(f, "put {name} into {pool}"),
             Self::DeleteServer(pool, _) => write!(f, "delete {name} from {pool}"),
+            Self::EnableDnat => f.write_str("set dnat_on_servers"),
         }
     }
+}
+
+/// Returns the `owner` of a virtual host. It records the sharing key, so that the decision to
+/// share an address rests on the part's version like any other.
+pub(super) fn join_owner(cluster: &str, sharing_key: Option<&str>) -> String {
+    sharing_key.map_or_else(
+        || cluster.to_owned(),
+        |key| [cluster, SHARING, key].concat(),
+    )
+}
+
+/// Returns the cluster that has created a virtual host, and its sharing key.
+pub(super) fn split_owner(host: &PartVirtualHost) -> (&str, Option<&str>) {
+    let both = host.owner.split_once(SHARING);
+    both.map_or((&host.owner, None), |(cluster, key)| (cluster, Some(key)))
 }
 
 /// Parses a network or a single address, and clears the host bits.

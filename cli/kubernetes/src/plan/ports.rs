@@ -8,26 +8,25 @@ use kube::ResourceExt;
 use proto::admin::v1::{PartCheck, PartService};
 
 use super::part::parse_network;
-use super::{Context, NODES, Note, PREFIX, TUNNEL_NODES, addresses, is_local};
+use super::{Context, Key, NODES, Note, PREFIX, TUNNEL_NODES, addresses, endpoints, is_local};
 
 /// The predecessor of `spec.loadBalancerSourceRanges`, which Kubernetes still honours.
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// The default of `sessionAffinityConfig.clientIP.timeoutSeconds`.
 const AFFINITY_SECONDS: u32 = 10_800;
 /// Annotations that other products use to choose or share an address.
-const FOREIGN_ANNOTATIONS: [&str; 9] = [
+const FOREIGN_ANNOTATIONS: [&str; 5] = [
     "kube-vip.io/loadbalancerIPs",
     "lbipam.cilium.io/ips",
     "lbipam.cilium.io/sharing-key",
     "metallb.io/address-pool",
-    "metallb.io/allow-shared-ip",
-    "metallb.io/loadBalancerIPs",
     "metallb.universe.tf/address-pool",
-    "metallb.universe.tf/allow-shared-ip",
-    "metallb.universe.tf/loadBalancerIPs",
 ];
-/// Keeps the condition's message and the number of events small.
-const PROBLEMS_MAX: usize = 10;
+/// kube-proxy ignores a Service with one of these labels, so its NodePorts are the node's own.
+const IGNORED_BY_KUBE_PROXY: [&str; 2] = [
+    "service.kubernetes.io/service-proxy-name",
+    "service.kubernetes.io/headless",
+];
 
 /// Returns a service for each port that the ATMs can serve.
 pub(super) fn translate(
@@ -45,6 +44,9 @@ pub(super) fn translate(
         path: "/healthz".to_owned(),
         selective: local_port.is_some(),
     };
+    let is_proxied = !IGNORED_BY_KUBE_PROXY
+        .iter()
+        .any(|it| service.labels().contains_key(*it));
     let mut services = Vec::new();
     for port in spec.ports.iter().flatten() {
         let (number, protocol) = (port.port, port.protocol.as_deref().unwrap_or("TCP"));
@@ -53,39 +55,84 @@ pub(super) fn translate(
             problems.push(Note::unsupported(message));
             continue;
         }
-        let protocol = protocol.to_lowercase();
+        let node_port = port.node_port.filter(|it| *it > 0 && is_proxied);
+        let pool = node_port.map_or(TUNNEL_NODES, |_| NODES);
         services.push(PartService {
-            // Do not use the port's name, so that renaming the port changes nothing.
-            name: format!("{protocol}-{number}"),
-            protocol,
+            name: name(port),
+            protocol: protocol.to_lowercase(),
             port: number.unsigned_abs(),
-            pool: pool(port).to_owned(),
-            server_port: port.node_port.map_or(0, i32::unsigned_abs),
+            pool: pool.to_owned(),
+            server_port: node_port.map_or(0, i32::unsigned_abs),
             scheduler: String::new(),
             sticky_seconds,
             allow: allow.clone(),
             check: Some(check.clone()),
-            ..PartService::default()
+            preferred_servers: endpoints::preferred(port, pool, context),
+            // The state of kube-proxy's NAT is lost with its node.
+            reset_on_down: true,
         });
     }
-    check_nodes(&services, spec, context, problems);
-    for name in service.annotations().keys() {
-        let is_unknown = name.starts_with(PREFIX) && name != addresses::ANNOTATION;
-        if is_unknown || FOREIGN_ANNOTATIONS.contains(&name.as_str()) {
-            let known = addresses::ANNOTATION;
-            let message = format!("the annotation {name} is ignored: only {known} is known");
-            problems.push(Note::unsupported(message));
-        }
+    let uses_nat = context
+        .part
+        .servers(NODES)
+        .any(|it| !it.drained && it.method == "nat");
+    if is_local(spec) && uses_nat && services.iter().any(|it| it.pool == NODES) {
+        let message = "pods on nodes without atmd do not see the client's address \
+            if the part uses source=";
+        problems.push(Note::unsupported(message.to_owned()));
     }
-    problems.truncate(PROBLEMS_MAX);
+    check_annotations(service, problems);
     services
 }
 
-pub(super) fn pool(port: &ServicePort) -> &'static str {
-    match port.node_port {
-        Some(1..) => NODES,
-        Some(_) | None => TUNNEL_NODES,
+/// Returns the name of a port's service. It is not the port's own, so that renaming the port
+/// changes nothing.
+pub(super) fn name(port: &ServicePort) -> String {
+    let protocol = port.protocol.as_deref().unwrap_or("TCP");
+    format!("{}-{}", protocol.to_lowercase(), port.port)
+}
+
+fn check_annotations(service: &Service, problems: &mut Vec<Note>) {
+    let known = [addresses::REQUESTS[0], addresses::SHARING_KEYS[0]];
+    for name in service.annotations().keys().map(String::as_str) {
+        let is_unknown = name.starts_with(PREFIX) && !known.contains(&name);
+        if is_unknown || FOREIGN_ANNOTATIONS.contains(&name) {
+            let known = known.join(" and ");
+            let message = format!("the annotation {name} is ignored: see {known}");
+            problems.push(Note::unsupported(message));
+        }
     }
+    problems.extend(addresses::sharing_key(service).err().map(Note::unsupported));
+}
+
+/// Removes a Service's new ports if they exceed a limit. Its present ports stay.
+pub(super) fn keep_within_limits(
+    key: &Key,
+    services: &mut Vec<PartService>,
+    context: &Context<'_>,
+    problems: &mut Vec<Note>,
+) {
+    let (part, name) = (context.part, key.host_name());
+    let present = part.hosts.get(&name).map_or(&[][..], |it| &it.services);
+    if services.len() <= present.len() {
+        return;
+    }
+    let count_in = |suffix: &str| {
+        let hosts = part.hosts.values().filter(|it| it.name.ends_with(suffix));
+        hosts.map(|it| it.services.len()).sum::<usize>() - present.len() + services.len()
+    };
+    let (namespace, limit) = (&key.namespace, context.settings.ports_per_namespace);
+    let message = match limit.filter(|max| count_in(&format!(".{namespace}")) > *max) {
+        Some(max) => format!("the namespace {namespace} may have {max} ports"),
+        None if count_in("") <= part.services_max => return,
+        None => format!(
+            "NumServices of the part {} is {}",
+            part.name, part.services_max
+        ),
+    };
+    let message = format!("the new ports are not served, because {message}");
+    problems.push(Note::warning("LimitReached", message));
+    services.retain(|it| present.iter().any(|old| old.name == it.name));
 }
 
 /// Returns the ranges in canonical form and order. An invalid range is kept so that the ATMs refuse
@@ -120,27 +167,4 @@ fn sticky_seconds(spec: &ServiceSpec, context: &Context<'_>, problems: &mut Vec<
     let config = spec.session_affinity_config.as_ref();
     let seconds = config.and_then(|it| it.client_ip.as_ref()?.timeout_seconds);
     seconds.map_or(AFFINITY_SECONDS, i32::unsigned_abs)
-}
-
-fn check_nodes(
-    services: &[PartService],
-    spec: &ServiceSpec,
-    context: &Context<'_>,
-    problems: &mut Vec<Note>,
-) {
-    let is_used = |pool| services.iter().any(|it| it.pool == pool);
-    let usable = |pool| context.part.servers(pool).filter(|it| !it.drained);
-    if is_used(NODES) && usable(NODES).next().is_none() {
-        let message = "no node takes new connections: see the nodes' labels and events";
-        problems.push(Note::warning("NoNodes", message.to_owned()));
-    }
-    if is_used(TUNNEL_NODES) && usable(NODES).all(|it| it.method == "nat") {
-        let message = "a port without a NodePort needs a node with atmd, and there is none";
-        problems.push(Note::warning("NoNodes", message.to_owned()));
-    }
-    if is_local(spec) && is_used(NODES) && usable(NODES).any(|it| it.method == "nat") {
-        let message = "pods on nodes without atmd do not see the client's address \
-            if the part uses source=";
-        problems.push(Note::unsupported(message.to_owned()));
-    }
 }

@@ -2,19 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use kube::ResourceExt;
-use proto::admin::v1::PartVirtualHost;
+use proto::admin::v1::{PartService, PartVirtualHost};
 use serde_json::{Value, json};
 
 use super::addresses::{self, shown_addresses};
-use super::{Change, Context, Key, Note, PREFIX, Part, Settings, Snapshot};
-use super::{live_load_balancer, ports};
-
-/// The condition that lists the current problems. Each new problem triggers an event.
-const CONDITION: &str = "atm.internal/Ready";
+use super::conditions::{ACCEPTED, Conditions, READY, conditions};
+use super::part::{join_owner, split_owner};
+use super::{Change, Context, Key, Note, PREFIX, Part};
+use super::{endpoints, live_load_balancer, ports, sort_oldest_first};
 
 /// The writes for one Service, in order. Each write requires the previous one to have succeeded.
 #[derive(Debug, Default)]
@@ -36,19 +35,15 @@ pub(crate) fn owner(identity: &Service) -> Option<String> {
     Some(format!("Kubernetes cluster {}", identity.uid()?))
 }
 
-/// Returns the Services that may need updating. Services that release an address come first.
-pub(crate) fn candidates<'a>(
-    snapshot: &'a Snapshot,
-    part: &Part,
-    settings: &Settings,
-) -> Vec<(Key, Option<&'a Service>)> {
-    let listed = snapshot.services.iter();
-    let mut all: Vec<_> = listed.map(|it| (Key::new(it), Some(&**it))).collect();
-    let known: BTreeSet<String> = all.iter().map(|(key, _)| key.host_name()).collect();
-    let unlisted = part.hosts.keys().filter(|name| !known.contains(*name));
-    all.extend(unlisted.filter_map(|name| Some((Key::from_host_name(name)?, None))));
-    all.sort_by_key(|(_, service)| service.and_then(|it| settings.select(it)).is_some());
-    all
+/// Returns the Services that may need updating: those of the part that no longer exist, and then
+/// the others, oldest first.
+pub(crate) fn candidates(mut services: Vec<Arc<Service>>, part: &Part) -> Vec<Key> {
+    sort_oldest_first(&mut services);
+    let listed = Vec::from_iter(services.iter().map(|it| Key::new(it)));
+    let known = BTreeSet::from_iter(&listed);
+    let hosts = part.hosts.keys().filter_map(|it| Key::from_host_name(it));
+    let unlisted = Vec::from_iter(hosts.filter(|key| !known.contains(key)));
+    [unlisted, listed].concat()
 }
 
 /// Plans the writes for a Service. `service` is `None` if the Service does not exist.
@@ -58,42 +53,98 @@ pub(crate) fn plan(key: &Key, service: Option<&Service>, context: &Context<'_>) 
         return release(key, service, context);
     };
     let mut problems = Vec::new();
-    let services = ports::translate(service, spec, context, &mut problems);
+    let mut services = ports::translate(service, spec, context, &mut problems);
+    ports::keep_within_limits(key, &mut services, context, &mut problems);
     let mut addresses = Vec::new();
     if !services.is_empty() {
-        addresses = addresses::choose(service, spec, context, &mut problems);
+        match addresses::choose(service, spec, context, &mut problems) {
+            Ok(chosen) => addresses = chosen,
+            Err(problem) => {
+                problems.push(problem);
+                services.clear();
+            }
+        }
     }
-    let name = key.host_name();
-    let current = context.part.hosts.get(&name);
-    let change = if addresses.is_empty() {
-        current.map(|_| Change::DeleteHost(name))
+    let sharing_key = addresses::sharing_key(service).ok().flatten();
+    let host = PartVirtualHost {
+        name: key.host_name(),
+        addresses: addresses.iter().map(IpAddr::to_string).collect(),
+        owner: join_owner(context.owner, sharing_key),
+        services,
+    };
+    serve(service, spec, host, problems, context)
+}
+
+/// Returns the step to take after the ATMs have refused a Service's change. The present ports still
+/// follow the pods. One whose NodePort has changed is removed, because Kubernetes may give the old
+/// NodePort to another tenant.
+pub(crate) fn refused(service: &Service, why: &str, context: &Context<'_>) -> Step {
+    let Some(spec) = context.settings.select(service) else {
+        return Step::default();
+    };
+    let name = Key::new(service).host_name();
+    let mut host = context.part.hosts.get(&name).cloned().unwrap_or_default();
+    host.name = name;
+    let wanted = ports::translate(service, spec, context, &mut Vec::new());
+    host.services.retain_mut(|present| {
+        let is_same =
+            |it: &&PartService| it.name == present.name && it.server_port == present.server_port;
+        let Some(wanted) = wanted.iter().find(is_same) else {
+            return false;
+        };
+        present
+            .preferred_servers
+            .clone_from(&wanted.preferred_servers);
+        present.check.clone_from(&wanted.check);
+        true
+    });
+    serve(service, spec, host, vec![Note::refused(why)], context)
+}
+
+/// Plans the writes that give a Service this virtual host, or none if it is empty.
+fn serve(
+    service: &Service,
+    spec: &ServiceSpec,
+    host: PartVirtualHost,
+    problems: Vec<Note>,
+    context: &Context<'_>,
+) -> Step {
+    let mut addresses = Vec::from_iter(host.addresses.iter().filter_map(|it| it.parse().ok()));
+    let families = spec.ip_families.as_deref().unwrap_or_default();
+    let starts_with_ipv4 = families.first().is_some_and(|it| it == "IPv4");
+    addresses.sort_by_key(|it: &IpAddr| it.is_ipv4() != starts_with_ipv4);
+    let (host, shown) = (normalize(host), shown_addresses(service));
+    let current = context.part.hosts.get(&host.name);
+    let mut conditions = Conditions::new(service, context.now.clone());
+    let last_problem = problems.last().cloned();
+    conditions.set_problems(problems);
+    let change = if addresses.is_empty() || host.services.is_empty() {
+        // If the ATMs have lost the part or have yet to take the Service over, its status is the
+        // only record of its addresses. kube-proxy acts on it, so it must show none of another's.
+        let reasons = ["NoAddress", "LimitReached", "Refused"];
+        let is_waiting = current.is_none()
+            && last_problem
+                .as_ref()
+                .is_some_and(|it| reasons.contains(&it.reason));
+        let is_unused = |it: &IpAddr| {
+            !context.nodes.addresses.contains(it) && !context.part.holders.contains_key(it)
+        };
+        addresses.clone_from(&shown);
+        addresses.retain(|it| is_waiting && is_unused(it));
+        let no_port = || Note::unsupported("the Service has no port".to_owned());
+        conditions.set_obstacle(last_problem.unwrap_or_else(no_port));
+        current.map(|_| Change::DeleteHost(host.name))
     } else {
-        let host = normalize(PartVirtualHost {
-            name,
-            addresses: addresses.iter().map(IpAddr::to_string).collect(),
-            owner: context.owner.to_owned(),
-            services,
-        });
+        match endpoints::find_obstacle(&host.services, spec, context) {
+            Some(obstacle) => conditions.set_obstacle(obstacle),
+            None => conditions.set_evidence(&host, addresses != shown, context),
+        }
         (current.cloned().map(normalize).as_ref() != Some(&host)).then_some(Change::PutHost(host))
     };
     Step {
         change,
-        ..report(service, &addresses, problems, context)
+        ..report(service, &addresses, conditions, context)
     }
-}
-
-/// Returns the step to take after the ATMs have refused a Service's change.
-pub(crate) fn refused(service: &Service, why: &str, context: &Context<'_>) -> Step {
-    if context.settings.select(service).is_none() {
-        return Step::default();
-    }
-    let mut held = context.part.addresses(&Key::new(service).host_name());
-    let shown = shown_addresses(service);
-    // The status may be the only record of the address, if the part has been lost.
-    if held.is_empty() || held.iter().all(|it| shown.contains(it)) {
-        held = shown;
-    }
-    report(service, &held, vec![Note::refused(why)], context)
 }
 
 fn release(key: &Key, service: Option<&Service>, context: &Context<'_>) -> Step {
@@ -110,7 +161,7 @@ fn release(key: &Key, service: Option<&Service>, context: &Context<'_>) -> Step 
     let finalizer = finalizer(context.part);
     let marked = service.filter(|it| it.finalizers().contains(&finalizer));
     let host = context.part.hosts.get(&name);
-    let host = host.filter(|host| host.owner == context.owner || marked.is_some());
+    let host = host.filter(|host| split_owner(host).0 == context.owner || marked.is_some());
     let mut step = Step {
         change: host.map(|_| Change::DeleteHost(name)),
         ..Step::default()
@@ -118,23 +169,21 @@ fn release(key: &Key, service: Option<&Service>, context: &Context<'_>) -> Step 
     let Some(service) = service else {
         return step;
     };
-    // If the Service has another class, its condition belongs to that class's controller.
+    // If the Service has another class, its conditions belong to that class's controller.
     let is_foreign = live_load_balancer(service).is_some();
-    let mut conditions = conditions(service).to_vec();
     let is_deleted = service.metadata.deletion_timestamp.is_some();
-    let stale = conditions.iter().position(|it| it.type_ == CONDITION);
-    let stale = stale.filter(|_| !is_foreign && !is_deleted);
-    if marked.is_none() && stale.is_none() {
+    let mut kept = conditions(service).to_vec();
+    kept.retain(|it| is_foreign || is_deleted || ![ACCEPTED, READY].contains(&&*it.type_));
+    if marked.is_none() && kept == conditions(service) {
         return step;
     }
-    stale.map(|at| conditions.remove(at));
     let finalizers = service.finalizers().iter().filter(|it| **it != finalizer);
     let mut patch = json!({
         "metadata": {
             "resourceVersion": service.resource_version(),
             "finalizers": finalizers.collect::<Vec<_>>(),
         },
-        "status": {"conditions": conditions},
+        "status": {"conditions": kept},
     });
     if !is_foreign {
         // Clear the address, because another finalizer may delay the Service's deletion for a long
@@ -149,33 +198,13 @@ fn release(key: &Key, service: Option<&Service>, context: &Context<'_>) -> Step 
     step
 }
 
-/// Plans the status of a Service that has these addresses and problems.
+/// Plans the status of a Service that has these addresses and conditions.
 fn report(
     service: &Service,
     addresses: &[IpAddr],
-    problems: Vec<Note>,
+    next: Conditions,
     context: &Context<'_>,
 ) -> Step {
-    let mut conditions = conditions(service).to_vec();
-    let at = conditions.iter().position(|it| it.type_ == CONDITION);
-    let previous = at.map(|at| conditions.remove(at));
-    let is_blocked = problems
-        .iter()
-        .any(|it| ["Refused", "NoNodes"].contains(&it.reason));
-    let is_ready = !addresses.is_empty() && !is_blocked;
-    let status = if is_ready { "True" } else { "False" };
-    let messages: Vec<&str> = problems.iter().map(|it| &*it.message).collect();
-    let condition = Condition {
-        type_: CONDITION.to_owned(),
-        status: status.to_owned(),
-        reason: problems.last().map_or("Serving", |it| it.reason).to_owned(),
-        message: messages.join("; "),
-        last_transition_time: match &previous {
-            Some(previous) if previous.status == status => previous.last_transition_time.clone(),
-            Some(_) | None => context.now.clone(),
-        },
-        observed_generation: None,
-    };
     let (finalizer, mut finalizers) = (finalizer(context.part), service.finalizers().to_vec());
     if !addresses.is_empty() && !finalizers.contains(&finalizer) {
         finalizers.push(finalizer);
@@ -183,17 +212,14 @@ fn report(
     // Compare only the addresses, so that another writer of ingress fields cannot cause an endless
     // update loop.
     let is_moved = shown_addresses(service) != addresses;
-    if !is_moved && previous.as_ref() == Some(&condition) && finalizers == service.finalizers() {
+    if !is_moved && next.all == conditions(service) && finalizers == service.finalizers() {
         return Step::default();
     }
-    let known = previous.map(|it| it.message).unwrap_or_default();
-    let mut notes = problems;
-    notes.retain(|note| !known.contains(&note.message));
+    let mut notes = next.notes;
     if is_moved && !addresses.is_empty() {
         let message = format!("assigned {}", join(addresses));
         notes.push(Note::normal("Assigned", message));
     }
-    conditions.push(condition);
     // `ipMode: VIP` makes kube-proxy accept decapsulated packets for the address.
     let ingress = addresses
         .iter()
@@ -201,7 +227,7 @@ fn report(
     let patch = json!({
         "metadata": {"resourceVersion": service.resource_version(), "finalizers": finalizers},
         "status": {
-            "conditions": conditions,
+            "conditions": next.all,
             "loadBalancer": {"ingress": ingress.collect::<Vec<_>>()},
         },
     });
@@ -216,13 +242,6 @@ fn report(
 /// can share a cluster.
 fn finalizer(part: &Part) -> String {
     format!("{PREFIX}{}", part.name)
-}
-
-fn conditions(service: &Service) -> &[Condition] {
-    let status = service.status.as_ref();
-    status
-        .and_then(|it| it.conditions.as_deref())
-        .unwrap_or_default()
 }
 
 fn normalize(mut host: PartVirtualHost) -> PartVirtualHost {

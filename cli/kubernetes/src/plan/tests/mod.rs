@@ -1,26 +1,30 @@
 //! Runs the plans against a model of the API server and the part.
 
 mod addresses;
+mod conditions;
 mod nodes;
 mod services;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::serde::de::DeserializeOwned;
 use proto::admin::v1::{PartService, PartVirtualHost};
 use serde_json::{Value, json};
 
-use super::{CLASS, Change, Claims, Context, NODES, Part, Settings, Snapshot};
+use super::{CLASS, Change, Claims, Context, Key, NODES, Nodes, Part, Settings, Statuses, Step};
 
 struct World {
     settings: Settings,
     part: Part,
     services: BTreeMap<String, Value>,
     nodes: BTreeMap<String, Value>,
-    slices: Vec<Value>,
+    /// The EndpointSlice of each Service.
+    slices: BTreeMap<String, Value>,
+    statuses: Option<Statuses>,
     clock: i64,
 }
 
@@ -32,21 +36,24 @@ impl World {
                 class: CLASS.to_owned(),
                 default_class: false,
                 node_check_port: 10256,
+                reservations: Vec::new(),
+                ports_per_namespace: None,
             },
             part: empty_part(),
             services: BTreeMap::new(),
             nodes: BTreeMap::new(),
-            slices: Vec::new(),
+            slices: BTreeMap::new(),
+            statuses: None,
             clock: 0,
         };
         world.create("kubernetes", json!({"type": "ClusterIP"}));
-        world.add_node("node1", "tunnel", &["10.1.0.11"]);
-        world.add_node("node2", "tunnel", &["10.1.0.12"]);
+        world.add_node("node1", &["10.1.0.11"]);
+        world.add_node("node2", &["10.1.0.12"]);
         world.settle();
         world
     }
 
-    /// Creates a Service of our class, whose spec is patched with `spec`.
+    /// Creates a Service of our class, with a pod on `node1`. Its spec is patched with `spec`.
     fn create(&mut self, name: &str, spec: Value) {
         self.clock += 1;
         let service = json!({
@@ -66,6 +73,27 @@ impl World {
         });
         self.services.insert(name.to_owned(), service);
         self.edit(name, json!({"spec": spec}));
+        self.set_pods(name, &[("node1", "ready")]);
+    }
+
+    fn create_in(&mut self, namespace: &str, name: &str, spec: Value) {
+        self.create(name, spec);
+        self.edit(name, json!({"metadata": {"namespace": namespace}}));
+    }
+
+    /// Gives a Service pods on these nodes. Each is `ready`, `terminating` or `starting`.
+    fn set_pods(&mut self, name: &str, pods: &[(&str, &str)]) {
+        let endpoints = pods.iter().map(|(node, state)| {
+            let conditions = json!({
+                "ready": *state == "ready",
+                "serving": *state != "starting",
+                "terminating": *state == "terminating",
+            });
+            json!({"addresses": [], "nodeName": node, "conditions": conditions})
+        });
+        let endpoints = Vec::from_iter(endpoints);
+        let slice = json!({"addressType": "IPv4", "ports": [{}], "endpoints": endpoints});
+        self.slices.insert(name.to_owned(), slice);
     }
 
     fn edit(&mut self, name: &str, patch: Value) {
@@ -80,17 +108,14 @@ impl World {
         self.edit(name, json!({"metadata": {"deletionTimestamp": self.now()}}));
     }
 
-    fn add_node(&mut self, name: &str, method: &str, addresses: &[&str]) {
+    fn add_node(&mut self, name: &str, addresses: &[&str]) {
         let addresses = addresses
             .iter()
             .map(|it| json!({"type": "InternalIP", "address": it}));
-        let mut node = json!({
+        let node = json!({
             "metadata": {"name": name},
             "status": {"addresses": addresses.collect::<Vec<_>>()},
         });
-        if !method.is_empty() {
-            node["metadata"]["labels"] = json!({"atm.internal/method": method});
-        }
         self.nodes.insert(name.to_owned(), node);
     }
 
@@ -114,70 +139,80 @@ impl World {
     /// Returns the number of writes.
     fn run_round(&mut self, events: &mut Vec<String>) -> usize {
         self.clock += 1;
-        let snapshot = self.snapshot();
-        let plan = super::nodes::plan(&snapshot, &self.part, &self.settings);
-        let mut writes = plan.changes.len();
-        events.extend(
-            plan.warnings
-                .iter()
-                .map(|(name, note)| format!("{name} {}", note.reason)),
-        );
-        for change in plan.changes {
-            self.part.apply(change, 1);
+        if self.owner().is_none() {
+            return 0;
         }
-        let Some(owner) = snapshot.owner() else {
-            return writes;
-        };
-        let claims = Claims::new(&snapshot, &self.settings);
-        for (key, service) in super::services::candidates(&snapshot, &self.part, &self.settings) {
-            let step = super::services::plan(&key, service, &self.context(&claims, &owner));
+        let mut writes = self.update_nodes(events);
+        for key in super::candidates(parse(self.services.values()), &self.part) {
+            let step =
+                self.with_context(&key, |service, context| super::plan(&key, service, context));
             writes += usize::from(!step.is_empty());
-            if let Some(Change::PutHost(host)) = &step.change {
-                let holder = |it: &String| self.part.holders.get(&it.parse().unwrap());
-                assert!(
-                    host.addresses
-                        .iter()
-                        .filter_map(holder)
-                        .all(|it| *it == host.name)
-                );
-            }
-            if let Some(change) = step.change {
-                self.part.apply(change, 1);
-            }
-            if let Some(patch) = step.patch {
-                assert_eq!(patch["metadata"]["resourceVersion"], "1");
-                self.edit(&key.name, patch);
-            }
-            events.extend(
-                step.notes
-                    .iter()
-                    .map(|it| format!("{} {}", key.name, it.reason)),
-            );
+            events.extend(self.carry_out(&key.name, step));
         }
         self.services.retain(|_, service| {
             let metadata = &service["metadata"];
             metadata["deletionTimestamp"].is_null() || !metadata["finalizers"][0].is_null()
         });
-        writes
+        writes + self.update_nodes(&mut Vec::new())
     }
 
-    fn snapshot(&self) -> Snapshot {
-        fn parse<'a, K: DeserializeOwned>(all: impl Iterator<Item = &'a Value>) -> Vec<Arc<K>> {
-            all.map(|it| Arc::new(K::deserialize(it).unwrap()))
-                .collect()
+    fn update_nodes(&mut self, events: &mut Vec<String>) -> usize {
+        let services = parse::<Service>(self.services.values());
+        let has_services = services.iter().any(|it| self.settings.select(it).is_some());
+        let (nodes, owner) = (parse(self.nodes.values()), self.owner().unwrap());
+        let plan = super::nodes::plan(&nodes, &self.part, &owner, has_services);
+        let warnings = plan.warnings.iter();
+        events.extend(warnings.map(|(name, note)| format!("{name} {}", note.reason)));
+        for change in &plan.changes {
+            self.part.apply(Some(change.clone()), 1);
         }
-        let (services, nodes) = (parse(self.services.values()), parse(self.nodes.values()));
-        Snapshot::new(services, nodes, parse(self.slices.iter()))
+        plan.changes.len()
     }
 
-    fn context<'a>(&'a self, claims: &'a Claims, owner: &'a str) -> Context<'a> {
-        Context {
+    /// Makes the writes of a step, and returns its events. Fails if the ATMs would refuse it.
+    fn carry_out(&mut self, name: &str, step: Step) -> Vec<String> {
+        if let Some(Change::PutHost(host)) = &step.change {
+            for other in self.part.hosts.values().filter(|it| it.name != host.name) {
+                let shares = other.addresses.iter().any(|it| host.addresses.contains(it));
+                let has = |name| host.services.iter().any(|it| it.name == name);
+                assert!(!shares || !other.services.iter().any(|it| has(it.name.clone())));
+            }
+        }
+        if step.change.is_some() {
+            self.part.apply(step.change, 1);
+        }
+        if let Some(patch) = step.patch {
+            assert_eq!(patch["metadata"]["resourceVersion"], "1");
+            self.edit(name, patch);
+        }
+        let notes = step.notes.iter();
+        notes.map(|it| format!("{name} {}", it.reason)).collect()
+    }
+
+    fn owner(&self) -> Option<String> {
+        super::owner(parse::<Service>(self.services.get("kubernetes").into_iter()).first()?)
+    }
+
+    fn with_context(
+        &self,
+        key: &Key,
+        plan: impl FnOnce(Option<&Service>, &Context<'_>) -> Step,
+    ) -> Step {
+        let services = parse::<Service>(self.services.values());
+        let claims = Box::new(Claims::new(services.clone(), &self.settings));
+        let context = Context {
             settings: &self.settings,
             part: &self.part,
-            claims,
-            owner,
+            claims: &claims,
+            nodes: &Nodes::new(&parse(self.nodes.values())),
+            slices: &parse(self.slices.get(&key.name).into_iter()),
+            statuses: self.statuses.as_ref(),
+            may_reword: false,
+            owner: &self.owner().unwrap(),
             now: self.now(),
-        }
+        };
+        let service = services.iter().find(|it| Key::new(it) == *key);
+        plan(service.map(|it| &**it), &context)
     }
 
     fn now(&self) -> Time {
@@ -185,7 +220,8 @@ impl World {
     }
 
     fn host(&self, name: &str) -> Option<&PartVirtualHost> {
-        self.part.hosts.get(&format!("{name}.default"))
+        let mut hosts = self.part.hosts.values();
+        hosts.find(|it| it.name.split('.').next() == Some(name))
     }
 
     fn ports(&self, name: &str) -> &[PartService] {
@@ -206,8 +242,18 @@ impl World {
         shown
     }
 
-    fn condition(&self, name: &str) -> &Value {
+    fn accepted(&self, name: &str) -> &Value {
         &self.services[name]["status"]["conditions"][0]
+    }
+
+    fn ready(&self, name: &str) -> &Value {
+        &self.services[name]["status"]["conditions"][1]
+    }
+
+    #[track_caller]
+    fn assert_problem(&self, name: &str, text: &str) {
+        let message = self.accepted(name)["message"].as_str().unwrap();
+        assert!(message.contains(text), "{message}");
     }
 
     /// Returns the nodes that take new connections, and those that are drained.
@@ -219,9 +265,15 @@ impl World {
     }
 }
 
+fn parse<'a, K: DeserializeOwned>(all: impl Iterator<Item = &'a Value>) -> Vec<Arc<K>> {
+    all.map(|it| Arc::new(K::deserialize(it).unwrap()))
+        .collect()
+}
+
 fn empty_part() -> Part {
-    let response = json!({"summary": {
+    let response = json!({"tunnel_addresses": ["10.1.0.11", "10.1.0.12"], "summary": {
         "name": "k8s",
+        "services_max": 6,
         "addresses": [
             {"first": "10.1.0.100", "last": "10.1.0.101"},
             {"first": "fd00::100", "last": "fd00::100"},

@@ -3,16 +3,22 @@ use serde_json::json;
 use super::{NONE, World};
 use crate::plan::{NODES, TUNNEL_NODES};
 
+const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+fn set_method(world: &mut World, name: &str, method: &str) {
+    let labels = json!({"atm.internal/method": method});
+    world.edit_node(name, json!({"metadata": {"labels": labels}}));
+}
+
 fn cordon(world: &mut World, name: &str) {
     world.edit_node(name, json!({"spec": {"unschedulable": true}}));
 }
 
 #[test]
-fn a_node_is_reached_by_nat_unless_it_is_labelled() {
+fn a_node_is_reached_by_nat_unless_it_has_joined() {
     let mut world = World::new();
     world.add_node(
         "node3",
-        "",
         &["192.0.2.3", "10.1.0.13", "10.1.0.14", "fd00::13"],
     );
     assert_eq!(world.settle(), NONE);
@@ -27,9 +33,9 @@ fn a_node_is_reached_by_nat_unless_it_is_labelled() {
 #[test]
 fn an_unusable_node_gets_an_event_and_stays_as_it_was() {
     let mut world = World::new();
-    world.add_node("node2", "tunel", &["10.1.0.12"]);
-    world.add_node("outside", "tunnel", &["192.0.2.3"]);
-    world.add_node("without-source", "", &["10.2.0.3"]);
+    set_method(&mut world, "node2", "nta");
+    world.add_node("outside", &["192.0.2.3"]);
+    world.add_node("without-source", &["10.2.0.3"]);
     let events = [
         "node2 NodeUnusable",
         "outside NodeUnusable",
@@ -41,11 +47,9 @@ fn an_unusable_node_gets_an_event_and_stays_as_it_was() {
 
 #[test]
 fn a_leaving_node_is_drained_until_it_is_gone() {
-    let excluded = "node.kubernetes.io/exclude-from-external-load-balancers";
     for patch in [
-        json!({"spec": {"unschedulable": true}}),
         json!({"spec": {"taints": [{"key": "ToBeDeletedByClusterAutoscaler", "effect": ""}]}}),
-        json!({"metadata": {"labels": {excluded: ""}}}),
+        json!({"metadata": {"labels": {EXCLUDED: ""}}}),
         json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}),
     ] {
         let mut world = World::new();
@@ -66,46 +70,61 @@ fn an_empty_list_of_nodes_deletes_no_server() {
 }
 
 #[test]
-fn cordoning_every_node_drains_none() {
-    let mut world = World::new();
-    cordon(&mut world, "node1");
-    world.settle();
-    cordon(&mut world, "node2");
-    assert_eq!(world.settle(), ["node1 NotDrained", "node2 NotDrained"]);
-    assert_eq!(world.pool()[0], ["node1", "node2"]);
+fn kubeadms_label_excludes_only_a_node_that_keeps_its_taint() {
+    let role = "node-role.kubernetes.io/control-plane";
+    let taint = json!([{"key": role, "effect": "NoSchedule"}]);
+    for (value, taints, drained) in [("", json!([]), 0), ("", taint, 1), ("true", json!([]), 1)] {
+        let mut world = World::new();
+        let metadata = json!({"labels": {role: "", EXCLUDED: value}});
+        world.edit_node(
+            "node1",
+            json!({"metadata": metadata, "spec": {"taints": taints}}),
+        );
+        world.settle();
+        assert_eq!(world.pool()[1].len(), drained);
+    }
 }
 
 #[test]
-fn a_cordoned_node_stays_while_it_has_the_only_pod_of_a_local_service() {
+fn a_service_prefers_the_nodes_with_its_best_pods() {
+    for (states, cordoned, expected) in [
+        (["ready", "ready"], "", "node1,node2"),
+        (["ready", "starting"], "", "node1"),
+        (["terminating", "ready"], "", "node2"),
+        (["terminating", "starting"], "", "node1"),
+        (["starting", "starting"], "", ""),
+        (["ready", "ready"], "node1", "node2"),
+        (["ready", "ready"], "node1,node2", "node1,node2"),
+        (["ready", "terminating"], "node1", "node1"),
+    ] {
+        let mut world = World::new();
+        world.create("shop", json!({}));
+        world.set_pods("shop", &[("node1", states[0]), ("node2", states[1])]);
+        for name in cordoned.split_terminator(',') {
+            cordon(&mut world, name);
+        }
+        world.settle();
+        let found = world.ports("shop")[0].preferred_servers.join(",");
+        assert_eq!(found, expected, "{states:?} {cordoned}");
+    }
+}
+
+#[test]
+fn a_part_that_was_restored_without_dnat_gets_it_back() {
     let mut world = World::new();
-    world.create(
-        "shop",
-        json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 32000}),
-    );
-    let pod =
-        |node, ready| json!({"addresses": [], "nodeName": node, "conditions": {"ready": ready}});
-    world.slices.push(json!({
-        "metadata": {"namespace": "default", "labels": {"kubernetes.io/service-name": "shop"}},
-        "addressType": "IPv4",
-        "endpoints": [pod("node1", true), pod("node2", false)],
-    }));
-    cordon(&mut world, "node1");
-    assert_eq!(world.settle(), ["node1 NotDrained", "shop Assigned"]);
-    assert_eq!(world.pool()[0], ["node1", "node2"]);
-    world.slices[0]["endpoints"][1] = pod("node2", true);
-    world.settle();
-    assert_eq!(world.pool(), [["node2"], ["node1"]]);
+    world.part.dnat_on_servers = false;
+    assert_eq!(world.run_round(&mut Vec::new()), 1);
 }
 
 #[test]
 fn a_port_without_a_node_port_never_uses_nat() {
     let mut world = World::new();
-    world.add_node("node2", "nat", &["10.1.0.12"]);
+    set_method(&mut world, "node2", "nat");
     world.create("ssh", json!({"ports": [{"port": 22}]}));
     assert_eq!(world.settle(), ["ssh Assigned"]);
     assert_eq!(world.ports("ssh")[0].pool, TUNNEL_NODES);
     assert!(world.part.pools[TUNNEL_NODES].keys().eq(["node1"]));
     world.nodes.remove("node1");
     assert_eq!(world.settle(), ["ssh NoNodes"]);
-    assert_eq!(world.condition("ssh")["status"], "False");
+    assert_eq!(world.ready("ssh")["status"], "False");
 }

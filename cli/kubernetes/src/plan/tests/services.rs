@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use super::{NONE, World};
-use crate::plan::{Claims, services};
+use crate::plan::{Key, TUNNEL_NODES, refused};
 
 fn with_shop() -> World {
     let mut world = World::new();
@@ -43,14 +43,14 @@ fn ports_and_options_become_services() {
             "server_port": server_port, "scheduler": "", "sticky_seconds": 60,
             "allow": ["10.0.0.1/32", "192.0.2.0/24"],
             "check": {"kind": "http", "port": 32000, "path": "/healthz", "selective": true},
-            "preferred_servers": [], "reset_on_down": false,
+            "preferred_servers": ["node1"], "reset_on_down": true,
         })
     };
     assert_eq!(
         json!(world.ports("dns")),
         json!([expected("tcp", 30053), expected("udp", 30054)])
     );
-    assert_eq!(world.condition("dns")["status"], "True");
+    assert_eq!(world.accepted("dns")["reason"], "Unsupported");
 
     // The ATMs print a single address without its prefix length.
     world.part.hosts.get_mut("dns.default").unwrap().services[0].allow[0] = "10.0.0.1".into();
@@ -80,7 +80,7 @@ fn an_invalid_source_range_is_not_dropped() {
 #[test]
 fn each_unsupported_thing_gets_one_event() {
     let mut world = with_shop();
-    world.annotate("shop", "metallb.io/allow-shared-ip", "key");
+    world.annotate("shop", "metallb.io/address-pool", "first");
     assert_eq!(world.settle(), ["shop Unsupported"]);
     world.annotate("shop", "atm.internal/adresses", "10.1.0.110");
     assert_eq!(world.settle(), ["shop Unsupported"]);
@@ -117,7 +117,7 @@ fn another_type_frees_the_address_and_leaves_no_trace() {
     );
     assert_eq!(world.settle(), ["shop Released"]);
     assert_eq!(world.addresses("shop"), NONE);
-    assert!(world.condition("shop").is_null());
+    assert!(world.accepted("shop").is_null());
     assert_eq!(world.services["shop"]["metadata"]["finalizers"], json!([]));
 }
 
@@ -147,7 +147,7 @@ fn an_empty_list_or_another_cluster_deletes_nothing() {
     world.nodes.clear();
     assert_eq!(world.run_round(&mut Vec::new()), 0);
     world.create("kubernetes", json!({"type": "ClusterIP"}));
-    world.add_node("node9", "tunnel", &["10.1.0.19"]);
+    world.add_node("node9", &["10.1.0.19"]);
     assert_eq!(world.run_round(&mut Vec::new()), 0);
 
     // In a rebuilt cluster, a Service with the same name gets its old address back.
@@ -166,31 +166,65 @@ fn fields_of_other_writers_cause_no_write() {
         "type": "Other", "status": "True", "reason": "A", "message": "",
         "lastTransitionTime": world.now(),
     });
-    let conditions = json!([world.condition("shop"), other]);
+    let conditions = json!([world.accepted("shop"), other, world.ready("shop")]);
     let status = json!({"loadBalancer": {"ingress": ingress}, "conditions": conditions});
     world.edit("shop", json!({"status": status}));
     assert_eq!(world.run_round(&mut Vec::new()), 0);
 }
 
 #[test]
-fn a_refusal_is_reported_once_and_keeps_the_address() {
+fn a_refused_service_follows_its_pods_and_gives_up_an_old_node_port() {
     let mut world = with_shop();
-    let refuse = |world: &World| {
-        let snapshot = world.snapshot();
-        let claims = Claims::new(&snapshot, &world.settings);
-        services::refused(
-            &snapshot.services[1],
-            "too many",
-            &world.context(&claims, ""),
-        )
+    let refuse = |world: &mut World| {
+        let key = Key::from_host_name("shop.default").unwrap();
+        let step = world.with_context(&key, |it, context| refused(it.unwrap(), "no", context));
+        world.carry_out("shop", step)
     };
-    let step = refuse(&world);
+    assert_eq!(refuse(&mut world), ["shop Refused"]);
+    world.set_pods("shop", &[("node2", "ready")]);
+    assert_eq!(refuse(&mut world), NONE);
+    assert_eq!(world.ports("shop")[0].preferred_servers, ["node2"]);
+
+    let ports = json!([{"port": 80, "nodePort": 30081}]);
+    world.edit("shop", json!({"spec": {"ports": ports}}));
+    refuse(&mut world);
+    assert_eq!(world.addresses("shop"), NONE);
+    assert_eq!(world.ready("shop")["status"], "False");
+
+    // The status stays while a lost part cannot be restored.
+    world.settle();
+    world.part = super::empty_part();
+    refuse(&mut world);
     assert_eq!(
-        step.notes[0].message,
-        "the ATMs refused the change: too many"
+        world.services["shop"]["status"]["loadBalancer"]["ingress"][0]["ip"],
+        "10.1.0.100"
     );
-    world.edit("shop", step.patch.unwrap());
-    assert_eq!(world.addresses("shop"), ["10.1.0.100"]);
-    assert_eq!(world.condition("shop")["status"], "False");
-    assert!(refuse(&world).is_empty());
+}
+
+#[test]
+fn new_ports_beyond_a_limit_are_left_out() {
+    let ports = |count| {
+        let ports = (0..count).map(|it| json!({"port": 80 + it, "nodePort": 30080 + it}));
+        json!({"ports": Vec::from_iter(ports)})
+    };
+    let mut world = with_shop();
+    world.settings.ports_per_namespace = Some(4);
+    world.edit("shop", json!({"spec": ports(5)}));
+    world.create_in("mail", "smtp", ports(4));
+    world.create_in("dns", "bind", ports(2));
+    let events = ["shop LimitReached", "smtp Assigned", "bind LimitReached"];
+    assert_eq!(world.settle(), events);
+    assert_eq!(world.ports("shop").len(), 1);
+    world.assert_problem("shop", "the namespace default may have 4 ports");
+    world.assert_problem("bind", "NumServices of the part k8s is 6");
+}
+
+#[test]
+fn a_service_that_kube_proxy_ignores_never_uses_nat() {
+    let mut world = with_shop();
+    let labels = json!({"service.kubernetes.io/service-proxy-name": "none"});
+    world.edit("shop", json!({"metadata": {"labels": labels}}));
+    world.settle();
+    assert_eq!(world.ports("shop")[0].pool, TUNNEL_NODES);
+    assert_eq!(world.part.request(None).dnat_on_servers, Some(true));
 }

@@ -1,33 +1,27 @@
 # The rights of atm-kubernetes. `make test-kubernetes` fails if one is missing or unused.
-apiVersion: v1
-kind: Namespace
-metadata:
-  name: atm-system
-  labels:
-    pod-security.kubernetes.io/enforce: restricted
----
+{{- $global := printf "%s:%s" .Release.Namespace .Release.Name }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: atm-kubernetes
-  namespace: atm-system
+  name: {{ .Release.Name }}
+  namespace: {{ .Release.Namespace }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: atm-kubernetes
+  name: {{ $global }}
 rules:
   - apiGroups: [""]
     resources: [services]
     verbs: [get, list, watch]
-  # For the addresses, the condition and the finalizer. It allows no change of a Service's spec.
+  # For the addresses, the conditions and the finalizer. It allows no change of a Service's spec.
   - apiGroups: [""]
     resources: [services/status]
     verbs: [patch]
   - apiGroups: [""]
     resources: [nodes]
     verbs: [list, watch]
-  # To tell whether a cordoned node has the last pod of a Service.
+  # To find the nodes that have a Service's pods.
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
     verbs: [list, watch]
@@ -38,12 +32,12 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: atm-kubernetes
+  name: {{ $global }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
-  name: atm-kubernetes
+  name: {{ $global }}
 subjects:
   - kind: ServiceAccount
-    name: atm-kubernetes
-    namespace: atm-system
+    name: {{ .Release.Name }}
+    namespace: {{ .Release.Namespace }}

@@ -1,0 +1,25 @@
+# docs/how-to/kubernetes-services.md explains these values.
+
+# The image, as `make kubernetes-image` has built it. Required.
+image: ""
+imagePullSecrets: []
+# The ATMs, each as HOST or HOST:PORT. Required.
+endpoints: []
+# The part's key, for `--set-file key=k8s.key`. Or name a Secret that has it in the field `key`.
+key: ""
+existingSecret: ""
+
+class: atm.internal/load-balancer
+defaultClass: false
+nodeCheckPort: 10256
+# Maps each namespace to its reserved ranges, such as {mail: [10.1.0.135]}.
+reserve: {}
+# The most ports that the Services of one namespace may have. 0 sets no limit.
+portsPerNamespace: 0
+
+# All replicas work at once, without an election, so the loss of a node delays nothing.
+replicas: 2
+resources:
+  requests:
+    cpu: 10m
+    memory: 64Mi
