@@ -6,6 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use hyper_util::rt::TokioIo;
+use prost::Message;
 use proto::admin::v1::admin_service_client::AdminServiceClient;
 use proto::admin::v1::{ChangePartRequest, GetPartRequest, GetPartResponse};
 use tokio::net::TcpStream;
@@ -21,6 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Enough for thousands of services with 256 source ranges each.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The ATMs' limit for a request.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 type Client = AdminServiceClient<Channel>;
 
@@ -55,6 +58,9 @@ impl Atm {
 
     /// Returns the part's version after the change.
     pub(crate) async fn change(&mut self, request: ChangePartRequest) -> Result<u64, Failure> {
+        if request.encoded_len() > REQUEST_BYTES_MAX {
+            return Err(Failure::Refused("it is larger than 4 MiB".to_owned()));
+        }
         let response = self.call(async |mut client| client.change_part(request).await);
         Ok(response.await?.version)
     }

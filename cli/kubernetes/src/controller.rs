@@ -5,6 +5,7 @@
 //! the part's version, and then rereads the objects from the API server. The write is conditional
 //! on that version, so a lagging controller cannot undo another controller's work (ADR-0043).
 
+mod queue;
 mod services;
 mod sweep;
 
@@ -13,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::error::Error;
 use std::fmt;
-use std::rc::Weak;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use tokio::sync::{Mutex, Notify, mpsc};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
+use self::queue::Queue;
 use crate::atm::Atm;
 use crate::kubernetes::{Cache, Kubernetes, Update};
 use crate::plan::{self, Change, Key, Part, Settings, Statuses};
@@ -38,7 +39,7 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(30);
 /// The delay before a failed reconciliation is repeated.
 const RETRY: Duration = Duration::from_secs(1);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Failure {
     /// The write conflicted with another writer's change.
     Conflict,
@@ -55,8 +56,9 @@ struct Controller {
     part: RefCell<Part>,
     /// Locked from the reads that a change rests on until its commit.
     writer: Mutex<Atm>,
-    /// Only one Service of each namespace waits for `writer`, so the namespaces take turns.
-    turns: RefCell<BTreeMap<String, Weak<Mutex<()>>>>,
+    /// The Services that wait for a write.
+    queue: RefCell<Queue<services::Waiter>>,
+    wants_write: Notify,
     /// The latest statuses, and the time at which they were requested.
     statuses: RefCell<Option<(Instant, Statuses)>>,
     /// The resource version of each Service, and the time at which it was first seen.
@@ -75,7 +77,8 @@ pub(crate) async fn run(atm: Atm, kubernetes: Kubernetes, settings: Settings) {
         settings,
         part: RefCell::default(),
         writer: Mutex::new(atm.clone()),
-        turns: RefCell::default(),
+        queue: RefCell::default(),
+        wants_write: Notify::new(),
         statuses: RefCell::default(),
         seen: RefCell::default(),
         refused: RefCell::default(),
@@ -109,6 +112,7 @@ pub(crate) async fn run(atm: Atm, kubernetes: Kubernetes, settings: Settings) {
     tokio::select! {
         () = results.for_each(|_| future::ready(())) => {}
         () = controller.poll(atm) => {}
+        () = controller.write_batches() => {}
         () = controller.sweep(outdated) => {}
     }
 }
@@ -184,16 +188,16 @@ impl Controller {
         Ok(identity.and_then(|it| plan::owner(&it)).as_deref() == Some(owner))
     }
 
-    /// Changes the part or, without a change, confirms its version. After a conflict, the copy of
+    /// Changes the part or, without changes, confirms its version. After a conflict, the copy of
     /// the part is current again.
-    async fn commit(&self, atm: &mut Atm, change: Option<&Change>) -> Result<(), Failure> {
-        let request = self.part.borrow().request(change);
+    async fn commit(&self, atm: &mut Atm, changes: &[Change]) -> Result<(), Failure> {
+        let request = self.part.borrow().request(changes);
         match atm.change(request).await {
             Ok(version) => {
-                if let Some(change) = change {
+                for change in changes {
                     info!(version, %change, "changed the part");
                 }
-                self.part.borrow_mut().apply(change.cloned(), version);
+                self.part.borrow_mut().apply(changes, version);
                 Ok(())
             }
             Err(Failure::Conflict) => {

@@ -1,10 +1,11 @@
 //! Calls the Kubernetes API. The chart's `rbac.yaml` allows exactly these calls.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::try_join_all;
 use futures_util::{Stream, StreamExt, stream};
 use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -91,12 +92,30 @@ impl Kubernetes {
         Ok(list.items.iter().map(ResourceExt::name_any).collect())
     }
 
-    /// Reads the EndpointSlices of a Service, bypassing the cache.
-    pub(crate) async fn slices(&self, key: &Key) -> Result<Vec<Arc<EndpointSlice>>, Failure> {
-        let api = Api::<EndpointSlice>::namespaced(self.client.clone(), &key.namespace);
-        let selection = ListParams::default().labels(&format!("{SERVICE_LABEL}={}", key.name));
-        let list = call(api.list(&selection)).await?;
-        Ok(list.items.into_iter().map(Arc::new).collect())
+    /// Reads the EndpointSlices of each Service, bypassing the cache. A list costs the API server
+    /// a pass over its namespace, so there is only one for each.
+    pub(crate) async fn slices(
+        &self,
+        keys: &[&Key],
+    ) -> Result<Vec<Vec<Arc<EndpointSlice>>>, Failure> {
+        let mut names = BTreeMap::<&str, Vec<&str>>::new();
+        for key in keys {
+            names.entry(&key.namespace).or_default().push(&key.name);
+        }
+        let lists = names.into_iter().map(async |(namespace, names)| {
+            let api = Api::<EndpointSlice>::namespaced(self.client.clone(), namespace);
+            let selector = format!("{SERVICE_LABEL} in ({})", names.join(","));
+            call(api.list(&ListParams::default().labels(&selector))).await
+        });
+        let all = Vec::from_iter(
+            try_join_all(lists)
+                .await?
+                .into_iter()
+                .flatten()
+                .map(Arc::new),
+        );
+        let own = |key: &Key| all.iter().filter(|it| key.has_slice(it)).cloned().collect();
+        Ok(keys.iter().map(|key| own(key)).collect())
     }
 
     /// Reads the current state of a Service, bypassing the cache.

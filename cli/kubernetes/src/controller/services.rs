@@ -1,32 +1,43 @@
-//! Reconciles one Service.
+//! Reconciles Services. Each waits and is retried by itself, but those that wait at the same time
+//! share a transaction, because every change of the part is work for every ATM and node.
 
 use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::ops::Deref;
-use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::controller::Action;
 use kube::{Resource, ResourceExt};
-use tokio::sync::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::{Controller, Failure};
 use crate::atm::Atm;
 use crate::kubernetes::now;
-use crate::plan::{self, Claims, Context, Key, Nodes, Step};
+use crate::plan::{self, Claims, Context, Key, Nodes, Part, Step};
 
 /// The pause after a write for one Service. It limits the load that a busy Service causes.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The most attempts in one turn, if another controller keeps changing the part first.
+/// The most Services in one transaction.
+const BATCH_MAX: usize = 64;
+/// The most attempts for one transaction, if another controller keeps changing the part first.
 const ATTEMPTS_MAX: usize = 5;
 /// The message of a lasting failure is renewed at most this often. It varies with each probe.
 const REWORD_AFTER: Duration = Duration::from_secs(60);
 
-/// The objects that a Service's plan depends on, besides the Service and the part.
+/// A Service as it was read, and the step for its status. `None` if there is no status to write.
+type Written = Option<(Service, Step)>;
+
+/// Receives the result of a Service's transaction.
+pub(super) type Waiter = oneshot::Sender<Result<Written, Failure>>;
+
+/// The objects that a Service's plan depends on, besides the Service.
 pub(super) struct Inputs<'a> {
+    pub(super) part: &'a Part,
     pub(super) owner: &'a str,
     pub(super) claims: &'a dyn Deref<Target = Claims>,
     pub(super) nodes: &'a Nodes,
@@ -40,87 +51,155 @@ impl Controller {
         let Some(owner) = self.owner() else {
             return Ok(Action::await_change());
         };
-        let key = Key::new(&service);
-        let slices = match self.settings.select(&service) {
-            Some(_) => self.cache.slices.state_filter(|it| key.has_slice(it)),
-            None => Vec::new(),
-        };
-        let inputs = Inputs {
-            owner: &owner,
-            claims: &self.claims(),
-            nodes: &Nodes::new(&self.cache.nodes.state()),
-            slices: &slices,
-        };
-        if !self.plan(&key, Some(&service), &inputs).is_empty() {
-            let outcome = self.write(&key, &owner).await;
+        if self.is_outdated(&service, &owner) {
+            let outcome = self.write(Key::new(&service), Some(&service)).await;
             sleep(PAUSE).await;
             outcome?;
         }
         Ok(Action::await_change())
     }
 
-    /// Brings the virtual host and the status of a Service up to date. It may no longer exist.
-    pub(super) async fn write(&self, key: &Key, owner: &str) -> Result<(), Failure> {
-        let namespace = self.turn_of(&key.namespace);
-        let turn = namespace.lock().await;
-        let mut atm = self.writer.lock().await;
-        let mut outcome = Err(Failure::Conflict);
-        for _ in 0..ATTEMPTS_MAX {
-            outcome = self.change_host(&mut atm, key, owner).await;
-            if !matches!(outcome, Err(Failure::Conflict)) {
-                break;
-            }
-        }
-        drop((atm, turn));
-        match outcome? {
-            Some((service, step)) => self.report(&service, &step).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Changes the part. Returns the Service as it was read, and the step for its status.
-    async fn change_host(
-        &self,
-        atm: &mut Atm,
-        key: &Key,
-        owner: &str,
-    ) -> Result<Option<(Service, Step)>, Failure> {
-        let api = &self.kubernetes;
-        let (service, slices, cordoned) =
-            tokio::try_join!(api.get(key), api.slices(key), api.cordoned())?;
-        if service.is_none() && !self.confirm_owner(owner).await? {
-            return Ok(None);
-        }
-        let mut nodes = Nodes::new(&self.cache.nodes.state());
-        nodes.cordoned = cordoned;
+    /// Returns true if the cached objects suggest that a Service needs a write.
+    fn is_outdated(&self, service: &Service, owner: &str) -> bool {
+        let (key, part) = (Key::new(service), self.part.borrow());
+        let (nodes, slices) = match self.settings.select(service) {
+            // The search for an address is left to the write.
+            Some(_) if !part.has_host(&key) => return true,
+            Some(_) => (
+                Nodes::new(&self.cache.nodes.state()),
+                self.cache.slices.state_filter(|it| key.has_slice(it)),
+            ),
+            None => Default::default(),
+        };
         let inputs = Inputs {
+            part: &part,
             owner,
             claims: &self.claims(),
             nodes: &nodes,
             slices: &slices,
         };
-        let mut step = self.plan(key, service.as_ref(), &inputs);
-        if step.is_empty() {
-            return Ok(None);
+        !self.plan(&key, Some(service), &inputs).is_empty()
+    }
+
+    /// Brings the virtual host and the status of a Service up to date. It may no longer exist.
+    pub(super) async fn write(&self, key: Key, cached: Option<&Service>) -> Result<(), Failure> {
+        let (waiter, written) = oneshot::channel();
+        let created = cached.and_then(ResourceExt::creation_timestamp);
+        self.queue.borrow_mut().push(key, created, waiter);
+        self.wants_write.notify_one();
+        match written.await.unwrap_or(Err(Failure::Conflict))? {
+            Some((service, step)) => self.report(&service, &step).await,
+            None => Ok(()),
         }
-        // Commit even if there is no change, to confirm the version that the status is based on.
-        match (self.commit(atm, step.change.as_ref()).await, &service) {
+    }
+
+    /// Changes the part for the Services in the queue. Never returns.
+    pub(super) async fn write_batches(&self) {
+        loop {
+            let waiting = std::iter::from_fn(|| self.queue.borrow_mut().pop());
+            let mut batch = Vec::from_iter(waiting.take(BATCH_MAX));
+            // A Service that was deleted and created again may wait twice. One write serves both.
+            let mut known = BTreeSet::new();
+            batch.retain(|(key, _)| known.insert(key.clone()));
+            if batch.is_empty() {
+                self.wants_write.notified().await;
+                continue;
+            }
+            let mut atm = self.writer.lock().await;
+            let keys = Vec::from_iter(batch.iter().map(|(key, _)| key));
+            let outcome = self.change_hosts(&mut atm, &keys).await;
+            let mut outcomes = Vec::new();
+            match outcome {
+                Ok(all) => outcomes.extend(all.into_iter().map(Ok)),
+                // Find the one that the ATMs refuse.
+                Err(Failure::Refused(_)) if keys.len() > 1 => {
+                    for key in keys {
+                        let own = self.change_hosts(&mut atm, &[key]).await;
+                        outcomes.push(own.map(|mut it| it.pop().flatten()));
+                    }
+                }
+                Err(other) => outcomes.resize_with(keys.len(), || Err(other.clone())),
+            }
+            for ((_, waiter), outcome) in batch.into_iter().zip(outcomes) {
+                // A waiter is dropped only when the controller ends.
+                let _ = waiter.send(outcome);
+            }
+        }
+    }
+
+    /// Changes the part in one transaction. Returns a result for each key.
+    async fn change_hosts(&self, atm: &mut Atm, keys: &[&Key]) -> Result<Vec<Written>, Failure> {
+        for _ in 1..ATTEMPTS_MAX {
+            match self.try_to_change_hosts(atm, keys).await {
+                Err(Failure::Conflict) => {}
+                outcome => return outcome,
+            }
+        }
+        self.try_to_change_hosts(atm, keys).await
+    }
+
+    async fn try_to_change_hosts(
+        &self,
+        atm: &mut Atm,
+        keys: &[&Key],
+    ) -> Result<Vec<Written>, Failure> {
+        let (api, owner) = (&self.kubernetes, self.owner().ok_or(Failure::Conflict)?);
+        let services = try_join_all(keys.iter().map(|key| api.get(key)));
+        let (services, slices, cordoned) =
+            tokio::try_join!(services, api.slices(keys), api.cordoned())?;
+        let objects = Vec::from_iter(services.into_iter().zip(slices));
+        let is_any_missing = objects.iter().any(|(service, _)| service.is_none());
+        if is_any_missing && !self.confirm_owner(&owner).await? {
+            return Ok(keys.iter().map(|_| None).collect());
+        }
+        let mut nodes = Nodes::new(&self.cache.nodes.state());
+        nodes.cordoned = cordoned;
+        let (claims, mut next, mut steps) = (self.claims(), self.part.borrow().clone(), Vec::new());
+        for (key, (service, slices)) in keys.iter().zip(&objects) {
+            let inputs = Inputs {
+                part: &next,
+                owner: &owner,
+                claims: &claims,
+                nodes: &nodes,
+                slices,
+            };
+            let step = self.plan(key, service.as_ref(), &inputs);
+            next.apply(step.change.as_slice(), next.version);
+            steps.push(step);
+        }
+        let changes = Vec::from_iter(steps.iter().filter_map(|it| it.change.clone()));
+        // Commit even if there is no change, to confirm the version that a status is based on.
+        let outcome = match steps.iter().all(Step::is_empty) {
+            true => Ok(()),
+            false => self.commit(atm, &changes).await,
+        };
+        match (outcome, &objects[..]) {
             (Ok(()), _) => {}
-            (Err(Failure::Refused(why)), Some(service)) => {
+            (Err(Failure::Refused(why)), [(Some(service), slices)]) => {
                 self.refused
                     .borrow_mut()
-                    .insert(key.clone(), Instant::now());
-                step = self.with_context(Some(service), &inputs, |context| {
-                    plan::refused(service, &why, context)
-                });
-                match self.commit(atm, step.change.as_ref()).await {
+                    .insert(Key::new(service), Instant::now());
+                let part = self.part.borrow().clone();
+                let inputs = Inputs {
+                    part: &part,
+                    owner: &owner,
+                    claims: &claims,
+                    nodes: &nodes,
+                    slices,
+                };
+                let plan = |context: &Context<'_>| plan::refused(service, &why, context);
+                steps = vec![self.with_context(Some(service), &inputs, plan)];
+                match self.commit(atm, steps[0].change.as_slice()).await {
                     Ok(()) | Err(Failure::Refused(_)) => {}
                     Err(other) => return Err(other),
                 }
             }
             (Err(other), _) => return Err(other),
         }
-        Ok(service.map(|service| (service, step)))
+        let all = objects.into_iter().zip(steps);
+        Ok(all
+            .map(|((service, _), step)| Some((service?, step)))
+            .collect())
     }
 
     /// Only the controller that writes the status publishes the events, so none appears twice.
@@ -161,7 +240,7 @@ impl Controller {
             .filter(|it| seen_at.is_some_and(|at| at < it.0));
         plan(&Context {
             settings: &self.settings,
-            part: &self.part.borrow(),
+            part: inputs.part,
             claims: inputs.claims,
             nodes: inputs.nodes,
             slices: inputs.slices,
@@ -180,14 +259,5 @@ impl Controller {
             *known = (version, Instant::now());
         }
         known.1
-    }
-
-    fn turn_of(&self, namespace: &str) -> Rc<Mutex<()>> {
-        let mut turns = self.turns.borrow_mut();
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        let turn = turns.get(namespace).and_then(Weak::upgrade);
-        let turn = turn.unwrap_or_default();
-        turns.insert(namespace.to_owned(), Rc::downgrade(&turn));
-        turn
     }
 }

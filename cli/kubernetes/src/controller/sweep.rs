@@ -34,14 +34,14 @@ impl Controller {
     /// Sends the Services that need a write to `outdated`.
     pub(super) async fn sweep(&self, outdated: mpsc::Sender<Vec<Key>>) {
         self.cache.wait_until_filled().await;
-        let (orphans, mut received) = mpsc::channel::<(Vec<Key>, String)>(1);
+        let (orphans, mut received) = mpsc::channel::<Vec<Key>>(1);
         // kube's runtime reconciles only objects that exist. These writes wait for the turns of
         // their namespaces, and must not hold up the next sweep.
         let delete = async {
-            while let Some((keys, owner)) = received.recv().await {
+            while let Some(keys) = received.recv().await {
                 let writes = keys
-                    .iter()
-                    .map(async |key| self.log(self.write(key, &owner).await));
+                    .into_iter()
+                    .map(async |key| self.log(self.write(key, None).await));
                 join_all(writes).await;
             }
         };
@@ -51,7 +51,7 @@ impl Controller {
     async fn keep_sweeping(
         &self,
         outdated: mpsc::Sender<Vec<Key>>,
-        orphans: mpsc::Sender<(Vec<Key>, String)>,
+        orphans: mpsc::Sender<Vec<Key>>,
     ) {
         let mut problems = NodeProblems::default();
         loop {
@@ -62,7 +62,7 @@ impl Controller {
             // The receiver lives as long as this future.
             let _ = outdated.send(existing).await;
             // A later sweep finds them again if the channel is full.
-            let _ = orphans.try_send((deleted, owner));
+            let _ = orphans.try_send(deleted);
             sleep(PAUSE).await;
         }
     }
@@ -75,7 +75,7 @@ impl Controller {
         }
     }
 
-    /// Returns the Services that need a write: those that exist, oldest first, and the others.
+    /// Returns the Services that need a write: those that exist, and the others.
     fn find_outdated(&self, owner: &str) -> (Vec<Key>, Vec<Key>) {
         let mut slices = BTreeMap::<_, Vec<_>>::new();
         for slice in self.cache.slices.state() {
@@ -88,9 +88,13 @@ impl Controller {
         let mut keys = plan::candidates(self.cache.services.state(), &self.part.borrow());
         let mut refused = self.refused.borrow_mut();
         refused.retain(|_, at| at.elapsed() < RETRY_REFUSED);
-        keys.retain(|key| !refused.contains_key(key));
+        let (queue, part) = (self.queue.borrow(), self.part.borrow());
+        let is_queued =
+            |key: &Key| queue.contains(key, find(key).and_then(|it| it.creation_timestamp()));
+        keys.retain(|key| !refused.contains_key(key) && !is_queued(key));
         keys.retain(|key| {
             let inputs = Inputs {
+                part: &part,
                 owner,
                 claims: &claims,
                 nodes: &nodes,
@@ -138,7 +142,7 @@ impl Controller {
             return Ok(refused);
         }
         for change in self.plan_nodes(&nodes, owner).changes {
-            match self.commit(&mut atm, Some(&change)).await {
+            match self.commit(&mut atm, std::slice::from_ref(&change)).await {
                 Ok(()) => {}
                 Err(Failure::Refused(why)) => refused.push((change, why)),
                 Err(other) => return Err(other),

@@ -129,6 +129,17 @@ impl Key {
 
     fn from_host_name(host: &str) -> Option<Self> {
         let (name, namespace) = host.split_once('.')?;
+        // An operator may have added other names. The API server would refuse a request with one.
+        let is_label = |text: &str| {
+            let is_fit =
+                |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+            (1..=63).contains(&text.len())
+                && text.bytes().all(is_fit)
+                && text.trim_matches('-') == text
+        };
+        if !is_label(name) || !is_label(namespace) {
+            return None;
+        }
         Some(Self {
             namespace: namespace.to_owned(),
             name: name.to_owned(),

@@ -13,7 +13,7 @@ use proto::admin::v1::{
 /// Separates the cluster from the sharing key in the `owner` of a virtual host.
 const SHARING: &str = ", sharing ";
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Part {
     /// Empty until the part has been read.
     pub(crate) name: String,
@@ -77,54 +77,61 @@ impl Part {
     }
 
     /// Returns a request that succeeds only if the part still matches this copy.
-    pub(crate) fn request(&self, change: Option<&Change>) -> ChangePartRequest {
+    pub(crate) fn request(&self, changes: &[Change]) -> ChangePartRequest {
         let mut request = ChangePartRequest {
             expected_version: Some(self.version),
             dnat_on_servers: Some(true),
             ..ChangePartRequest::default()
         };
-        let pool = |name: &str, servers| PartPool {
-            name: name.to_owned(),
-            servers,
-        };
-        match change.cloned() {
-            None | Some(Change::EnableDnat) => {}
-            Some(Change::PutHost(host)) => {
-                // A pool must exist, even if there is no node for it yet.
-                let mut pools: Vec<&str> = host.services.iter().map(|it| &*it.pool).collect();
-                pools.retain(|name| !self.pools.contains_key(*name));
-                pools.sort_unstable();
-                pools.dedup();
-                request.put_servers = pools.iter().map(|name| pool(name, Vec::new())).collect();
-                request.put_virtual_hosts = vec![host];
-            }
-            Some(Change::DeleteHost(name)) => request.delete_virtual_hosts = vec![name],
-            Some(Change::PutServer(name, server)) => {
-                request.put_servers = vec![pool(name, vec![server])];
-            }
-            Some(Change::DeleteServer(pool, server)) => {
-                let pool = pool.to_owned();
-                request.delete_servers = vec![PartServerName { pool, server }];
+        let mut pools = BTreeMap::<String, Vec<PartServer>>::new();
+        for change in changes.iter().cloned() {
+            match change {
+                Change::EnableDnat => {}
+                Change::PutHost(host) => {
+                    // A pool must exist, even if there is no node for it yet.
+                    let used = host.services.iter().map(|it| &it.pool);
+                    for name in used.filter(|it| !self.pools.contains_key(*it)) {
+                        pools.entry(name.clone()).or_default();
+                    }
+                    request.put_virtual_hosts.push(host);
+                }
+                Change::DeleteHost(name) => request.delete_virtual_hosts.push(name),
+                Change::PutServer(pool, server) => {
+                    pools.entry(pool.to_owned()).or_default().push(server);
+                }
+                Change::DeleteServer(pool, server) => {
+                    let pool = pool.to_owned();
+                    request.delete_servers.push(PartServerName { pool, server });
+                }
             }
         }
+        let pools = pools.into_iter();
+        request.put_servers =
+            Vec::from_iter(pools.map(|(name, servers)| PartPool { name, servers }));
         request
     }
 
-    /// Updates this copy with a change that the ATMs have committed as `version`.
-    pub(crate) fn apply(&mut self, change: Option<Change>, version: u64) {
+    /// Updates this copy with changes that the ATMs have committed as `version`.
+    pub(crate) fn apply(&mut self, changes: &[Change], version: u64) {
         (self.version, self.dnat_on_servers) = (version, true);
-        match change.unwrap_or(Change::EnableDnat) {
-            Change::EnableDnat => {}
-            Change::PutHost(host) => self.put_host(host),
-            Change::DeleteHost(name) => self.delete_host(&name),
-            Change::PutServer(pool, server) => {
-                let pool = self.pools.entry(pool.to_owned()).or_default();
-                pool.insert(server.name.clone(), server);
-            }
-            Change::DeleteServer(pool, name) => {
-                self.pools.get_mut(pool).and_then(|pool| pool.remove(&name));
+        for change in changes.iter().cloned() {
+            match change {
+                Change::EnableDnat => {}
+                Change::PutHost(host) => self.put_host(host),
+                Change::DeleteHost(name) => self.delete_host(&name),
+                Change::PutServer(pool, server) => {
+                    let pool = self.pools.entry(pool.to_owned()).or_default();
+                    pool.insert(server.name.clone(), server);
+                }
+                Change::DeleteServer(pool, name) => {
+                    self.pools.get_mut(pool).and_then(|pool| pool.remove(&name));
+                }
             }
         }
+    }
+
+    pub(crate) fn has_host(&self, key: &super::Key) -> bool {
+        self.hosts.contains_key(&key.host_name())
     }
 
     /// Returns the addresses of a virtual host, or none if it does not exist.

@@ -227,18 +227,18 @@ fn a_service_without_a_port_to_serve_keeps_no_address() {
 #[test]
 fn namespaces_share_only_an_address_that_is_reserved_for_both() {
     let mut world = World::new();
-    for (namespace, name) in [("a", "TCP"), ("b", "UDP")] {
-        world.create_in(namespace, name, dns(name));
+    for (namespace, name) in [("a", "tcp"), ("b", "udp")] {
+        world.create_in(namespace, name, dns(&name.to_uppercase()));
         world.annotate(name, "metallb.io/allow-shared-ip", "dns");
         world.annotate(name, REQUEST, "10.1.0.110");
     }
     for reservations in [&[][..], &["b=10.1.0.110"]] {
         reserve(&mut world, reservations);
         world.settle();
-        world.assert_problem("UDP", "not reserved for both");
+        world.assert_problem("udp", "not reserved for both");
     }
     reserve(&mut world, &["a=10.1.0.110", "b=10.1.0.110"]);
-    assert_eq!(world.settle(), ["UDP Assigned"]);
+    assert_eq!(world.settle(), ["udp Assigned"]);
 }
 
 #[test]

@@ -163,9 +163,7 @@ impl World {
         let plan = super::nodes::plan(&nodes, &self.part, &owner, has_services);
         let warnings = plan.warnings.iter();
         events.extend(warnings.map(|(name, note)| format!("{name} {}", note.reason)));
-        for change in &plan.changes {
-            self.part.apply(Some(change.clone()), 1);
-        }
+        self.part.apply(&plan.changes, 1);
         plan.changes.len()
     }
 
@@ -178,9 +176,7 @@ impl World {
                 assert!(!shares || !other.services.iter().any(|it| has(it.name.clone())));
             }
         }
-        if step.change.is_some() {
-            self.part.apply(step.change, 1);
-        }
+        self.part.apply(step.change.as_slice(), 1);
         if let Some(patch) = step.patch {
             assert_eq!(patch["metadata"]["resourceVersion"], "1");
             self.edit(name, patch);

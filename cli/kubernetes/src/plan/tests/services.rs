@@ -226,5 +226,5 @@ fn a_service_that_kube_proxy_ignores_never_uses_nat() {
     world.edit("shop", json!({"metadata": {"labels": labels}}));
     world.settle();
     assert_eq!(world.ports("shop")[0].pool, TUNNEL_NODES);
-    assert_eq!(world.part.request(None).dnat_on_servers, Some(true));
+    assert_eq!(world.part.request(&[]).dnat_on_servers, Some(true));
 }
