@@ -8,7 +8,7 @@ import unittest
 
 from kubernetes_case import ADDRESSES, EXCLUDE, SERVICES, Case, local, port, service, slices
 from kubernetes_lab import CLIENT, Cluster, ask, wait
-from lab import CommandFailed
+from lab import CommandFailed, wait_for
 
 ALL = {"pod1", "pod2", "pod3"}
 KUBEADM = {"node-role.kubernetes.io/control-plane": "", EXCLUDE: ""}
@@ -42,6 +42,17 @@ class Traffic:
             time.sleep(1)
             self.assertEqual(read_evidence(), ["probe"] * 3)
         self.lab.atmctl("atm1", "status", "--check")
+
+    def test_probes_do_not_stay_with_a_lost_pod(self):
+        wanted = local("shop", loadBalancerIP=ADDRESSES[4])
+        lost = slices(wanted, [1])[0]
+        lost["endpoints"][0]["addresses"] = ["10.244.1.6"]
+        self.api.apply(wanted, lost)
+        self.wait_for_condition("shop", "Failing")
+        self.api.apply(*slices(wanted, [1]))
+        # The kernel's own timeout for the entry of an unanswered SYN is 120 s.
+        wait_for("a probe", lambda: "status: True" in self.api.kubectl(
+            "get", "service", "shop", "-o", "jsonpath=status: {.status.conditions[1].status}"), 60)
 
     def test_a_tenant_reaches_no_port_of_a_node(self):
         """kube-vip#1285: a Service's address led to the node's API server and kubelet."""
@@ -207,6 +218,19 @@ class Kubeadm(Traffic, Case):
         finally:
             self.lab.ip("gateway", "route del blackhole 10.1.0.0/30")
         self.wait_for_condition("shop", "Serving")
+
+    def test_a_probe_from_the_pods_own_node_hides_no_fault(self):
+        """kube-proxy marks such a probe, and accepts it despite a FORWARD policy of DROP."""
+        pod = int(self.lab.active()[-1]) % 3 + 1
+        self.lab.run(f"atm{pod}", "nft", "table ip fault { chain pass { type filter hook forward "
+                     "priority 0; ip saddr != 10.244.0.0/16 meta mark & 0x4000 == 0 drop; }; }")
+        self.addCleanup(self.lab.run, f"atm{pod}", "nft", "delete table ip fault")
+        wanted = local("shop")
+        self.api.apply(wanted, *slices(wanted, [pod]))
+        self.wait_for_condition("shop", "Failing", "they end there")
+        for _ in range(12):
+            time.sleep(1)
+            self.assertRaises(CommandFailed, self.lab.atmctl, "atm1", "status", "--check")
 
     def test_the_ipvs_mode_is_refused(self):
         self.lab.ip("atm2", "link add kube-ipvs0 type bridge")

@@ -165,6 +165,12 @@ impl NftTable {
     }
 }
 
+/// Returns true if the kernel would accept `transaction`. It changes nothing.
+pub(crate) async fn is_supported(transaction: String) -> bool {
+    let check = move || nft(&["--check", "-f", "-"], &transaction, Stdio::null()).is_ok();
+    tokio::task::spawn_blocking(check).await.unwrap_or(false)
+}
+
 /// Returns the tables of all programs, each as `FAMILY NAME`. This blocks while `nft` runs.
 pub(crate) fn list_tables() -> Result<Vec<String>, FilterError> {
     let (_, tables) = nft(&["list", "tables"], "", Stdio::piped())?;

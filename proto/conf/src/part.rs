@@ -106,6 +106,14 @@ impl fmt::Display for AddressRange {
 }
 
 impl Config {
+    /// Returns true if the servers translate `vip`. This goes by the part's ranges, so that it
+    /// still holds for the VIP of a deleted virtual host while its connections drain.
+    #[must_use]
+    pub fn has_dnat_on_servers(&self, vip: IpAddr) -> bool {
+        let mut parts = self.parts.iter();
+        parts.any(|part| part.dnat_on_servers && part.range_of(vip).is_some())
+    }
+
     /// Looks up a `Part` block by name.
     #[must_use]
     pub fn part(&self, name: &str) -> Option<&Part> {

@@ -580,3 +580,39 @@ fn an_atm_that_is_heard_is_not_told_to_start() {
         "{summary}"
     );
 }
+
+#[test]
+fn the_program_of_a_part_learns_which_of_its_services_work() {
+    use v1::evidence::State as Seen;
+    use v1::part_service_status::State;
+    let judge = |seen, change: fn(&mut GetStatusResponse)| {
+        let mut status = sound();
+        status.virtual_hosts[0].part = "k8s".into();
+        web(&mut status).evidence = Some(evidence(seen, |_| {}));
+        change(&mut status);
+        status.assessment = Some(assess(&status, &[]));
+        status.parts = vec![v1::PartSummary {
+            name: "k8s".into(),
+            assessment: assess_part(&status, "k8s"),
+            ..Default::default()
+        }];
+        assert!(service_statuses(&status, "other").is_empty());
+        let found = service_statuses(&status, "k8s").remove(0);
+        assert_eq!(found.problem.is_empty(), found.state() != State::Failing);
+        found.state()
+    };
+    for (seen, expected) in [
+        (Seen::Probe, State::Serving),
+        (Seen::Pending, State::Pending),
+        (Seen::NoProbe, State::Unverified),
+        (Seen::Accepted, State::Unverified),
+        (Seen::ProbeFails, State::Failing),
+    ] {
+        assert_eq!(judge(seen, |it| it.atms[1].behind = true), expected);
+        assert_eq!(judge(seen, |it| it.active = None), State::Failing);
+        assert_eq!(
+            judge(seen, |it| web(it).servers_accepting = 0),
+            State::Failing
+        );
+    }
+}

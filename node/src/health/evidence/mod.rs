@@ -186,6 +186,12 @@ impl Evidence {
         let (mut of_services, faults) = (BTreeMap::new(), find_faults(status, state));
         for (id, planned) in plan.services.iter().filter(|(_, it)| it.has_server) {
             let mut found = view.judge(planned.endpoint, planned.verify);
+            if found.state() == evidence::State::Probe
+                && let Some(failing) =
+                    view.judge_without(planned.endpoint, &planned.translating_atms)
+            {
+                found = failing;
+            }
             if planned.method.is_none() && found.state() == evidence::State::Pending {
                 found.set_state(match planned.verify {
                     Verify::All => evidence::State::NoProbe,
@@ -337,6 +343,16 @@ impl View<'_> {
         }
         found.port = endpoint.port.into();
         found
+    }
+
+    /// Returns the verdict without the passed probes of `atms`, if the others fail. kube-proxy
+    /// treats a probe from its own host as internal, so it may pass where no client does.
+    fn judge_without(&self, endpoint: Endpoint, atms: &[String]) -> Option<v1::Evidence> {
+        let mut seen = self.observations(endpoint);
+        seen.retain(|(atm, it)| it.passed.is_none() || !atms.iter().any(|own| own == atm));
+        let mut found = verdict::judge(&seen, self.fresh_for, self.now);
+        found.port = endpoint.port.into();
+        (found.state() == evidence::State::ProbeFails).then_some(found)
     }
 
     /// Returns the `atms` at whose own address the port of a floating `endpoint` is closed. That

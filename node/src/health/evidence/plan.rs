@@ -44,6 +44,8 @@ pub(super) struct PlannedService {
     pub(super) method: Option<Method>,
     pub(super) has_server: bool,
     pub(super) is_of_part: bool,
+    /// The ATMs that are servers of the service, and translate its VIP.
+    pub(super) translating_atms: Vec<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -69,7 +71,15 @@ impl Plan {
                 .get(&entry.virtual_host)
                 .filter(|_| entry.configured)?;
             let (endpoint, method) = plan_service(config, entry, state.catalog().settings(id)?);
+            let servers = rotation
+                .share
+                .iter()
+                .filter_map(|it| state.servers().get(&it.0));
+            let servers = servers.filter(|_| config.has_dnat_on_servers(entry.vip));
             let planned = PlannedService {
+                translating_atms: servers
+                    .filter_map(|it| find_atm(state, it.address))
+                    .collect(),
                 endpoint,
                 verify: host.verify,
                 method,
@@ -122,6 +132,12 @@ impl Plan {
     }
 }
 
+fn find_atm(state: &State, address: IpAddr) -> Option<String> {
+    let mut members = state.members().values();
+    let found = members.find(|atm| atm.ifaces.iter().any(|it| it.addresses.contains(&address)));
+    found.map(|atm| atm.name.clone())
+}
+
 /// Returns, for each ATM, the own address that shares the longest prefix with `vip`.
 fn find_neighbours(state: &State, vip: IpAddr) -> Vec<(String, IpAddr)> {
     let distance = |own: &IpAddr| match (*own, vip) {
@@ -151,8 +167,7 @@ fn plan_service(
     };
     let is_checked = is_checked_port && service.agent != Agent::None;
     // kube-proxy applies the same networks, and makes no exception for probes (ADR-0049).
-    let mut parts = config.parts.iter().filter(|part| part.dnat_on_servers);
-    let is_filtered = !service.allow.is_empty() && parts.any(|it| it.range_of(entry.vip).is_some());
+    let is_filtered = !service.allow.is_empty() && config.has_dnat_on_servers(entry.vip);
     let (kind, method) = match entry.protocol {
         Protocol::Tcp if is_filtered => (Kind::Tcp, None),
         Protocol::Tcp => {

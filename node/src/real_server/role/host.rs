@@ -6,14 +6,17 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use dataplane::network::{self, Link, Network};
-use model::server::nft::{Devices, ServerRules, TABLE, TunnelFilter, arp_ruleset, ruleset};
+use model::server::nft::{
+    Devices, ServerRules, TABLE, TunnelFilter, arp_ruleset, probe_timeouts, ruleset,
+};
 use model::server::{Mss, can_be_vip};
+use tokio::sync::OnceCell;
 
 use super::error::refused;
 use super::{
     LOOPBACK, Method, Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX, sysctl,
 };
-use crate::host::filter::NftTable;
+use crate::host::filter::{NftTable, is_supported};
 
 /// A snapshot of this host's links and addresses.
 pub(super) struct HostNetwork {
@@ -168,7 +171,12 @@ impl HostNetwork {
                 devices,
             }),
         };
-        Ok(table.put(ruleset(&rules)).await?)
+        static HAS_TIMEOUTS: OnceCell<bool> = OnceCell::const_new();
+        let (mut text, check) = (ruleset(&rules), || is_supported(probe_timeouts()));
+        if !plan.dnat_vips.is_empty() && *HAS_TIMEOUTS.get_or_init(check).await {
+            text += &probe_timeouts();
+        }
+        Ok(table.put(text).await?)
     }
 
     /// Suppresses ARP for `vips`. Floating addresses are handled by the fence instead, because an

@@ -148,6 +148,31 @@ fn dnat_guard(vips: &[IpAddr]) -> String {
     .concat()
 }
 
+/// Returns an addition to the [`ruleset`] of a server with translated VIPs. It needs a kernel with
+/// `CONFIG_NF_CONNTRACK_TIMEOUT`.
+///
+/// All probes of one ATM have the same addresses and ports. The conntrack entry of an unanswered
+/// one would send the next ones to the same lost pod for two minutes.
+#[must_use]
+pub fn probe_timeouts() -> String {
+    let (mut objects, mut rules) = (String::new(), String::new());
+    for ip in ["ip", "ip6"] {
+        objects += &format!(
+            "  ct timeout probe_{ip} {{\n    protocol tcp\n    l3proto {ip}\n    \
+             policy = {{ syn_sent: 1, syn_recv: 3 }}\n  }}\n"
+        );
+        let version = if ip == "ip" { "ipv4" } else { "ipv6" };
+        rules += &format!(
+            "    meta nfproto {version} ct state new ct original zone {PROBE_ZONE} \
+             ct timeout set \"probe_{ip}\"\n"
+        );
+    }
+    format!(
+        "table {TABLE} {{\n{objects}  chain probe_timeouts {{\n    \
+         type filter hook prerouting priority mangle; policy accept;\n{rules}  }}\n}}\n"
+    )
+}
+
 /// Returns an nft script that replaces the [`ARP_TABLE`] atomically. The table prevents the IPv4
 /// `vips` from being used as the ARP sender address, regardless of sysctls.
 ///

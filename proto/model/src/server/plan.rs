@@ -244,12 +244,9 @@ impl ServerSpec {
     }
 }
 
-/// Returns those of `vips` that the servers translate. This goes by the part's ranges, so that it
-/// still holds for the VIP of a deleted virtual host while its connections drain.
 fn dnat_vips(config: &Config, vips: &[IpAddr]) -> Vec<IpAddr> {
-    let parts = || config.parts.iter().filter(|part| part.dnat_on_servers);
-    let is_translated = |vip: &IpAddr| parts().any(|part| part.range_of(*vip).is_some());
-    vips.iter().copied().filter(is_translated).collect()
+    let translated = vips.iter().filter(|vip| config.has_dnat_on_servers(**vip));
+    translated.copied().collect()
 }
 
 /// Returns the pools that use any of `servers`, as a member or as a service's fallback.
