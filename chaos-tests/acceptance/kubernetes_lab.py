@@ -209,7 +209,8 @@ class Cluster(Lab):
 
     def install_rbac(self):
         rights = run("helm", "template", "atm-kubernetes", CHART, "--namespace=atm-system",
-                     "--set=image=none,key=none,endpoints={none}", "-s", "templates/rbac.yaml")
+                     "--set=image=none,existingSecret=none,endpoints={none}",
+                     "--show-only=templates/rbac.yaml")
         self.kubernetes.apply({"apiVersion": "v1", "kind": "Namespace",
                                "metadata": {"name": "atm-system"}})
         self.kubernetes.kubectl("apply", "--validate=false", "-f", "-", input=rights.stdout)

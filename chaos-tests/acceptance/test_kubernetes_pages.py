@@ -10,7 +10,7 @@ import time
 import unittest
 
 from kubernetes_lab import CLIENT, CONTROLLER, PAGE, PATIENCE, Cluster, ControlPlane, wait
-from lab import ROOT, Lab, read_blocks, run
+from lab import ROOT, CommandFailed, Lab, read_blocks, run
 from machines import Machine, at_once, fetch
 
 IMAGE = "registry.example.org/atm-kubernetes:0.1.0"
@@ -35,7 +35,7 @@ class RealPods(unittest.TestCase):
         first, *others = machines = [self.enterContext(Machine(lab, name)) for name in lab.atms]
         self.start_kubernetes(lab, first)
 
-        install, conf, init, join = read_blocks(PAGE, "Start the ATMs")
+        install, conf, init, join, *_ = read_blocks(PAGE, "Start the ATMs")
         at_once(machines, install)
         first.path("/root/k8s.conf").write_text(conf)
         token = re.search(r"ATM1-atm-\S+", first.sh(init))[0]
@@ -49,7 +49,11 @@ class RealPods(unittest.TestCase):
         self.assertIn("10.1.0.128", first.sh(commands))
         self.assertEqual(fetch(lab, "http://10.1.0.128/").strip(), CLIENT)
         wait("no problem", lambda: first.sh("atmctl status --check"))
-        first.sh("kubectl delete service shop; helm uninstall -n atm-system atm-kubernetes")
+        upgrade = "helm upgrade atm-kubernetes /usr/share/atm/helm -n atm-system --reuse-values"
+        for mistake, message in ("key=k8s.key", "--set-file"), ("endpoints={10.1.0.9}", "ready"):
+            with self.assertRaisesRegex(CommandFailed, message):
+                first.sh(f"{upgrade} --wait --timeout=10s --set '{mistake}'")
+        first.sh(read_blocks(PAGE, "Remove the controller")[0])
         self.assertEqual(first.status()["virtual_hosts"], [])
 
     def start_kubernetes(self, lab, first):

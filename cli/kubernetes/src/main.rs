@@ -9,11 +9,15 @@ mod kubernetes;
 mod plan;
 
 use std::error::Error;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Parser;
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
 use tracing::{error, info};
 
 use crate::atm::Atm;
@@ -60,6 +64,9 @@ struct Args {
     /// The most ports that the Services of one namespace may have [default: no limit]
     #[arg(long, env = "ATM_PORTS_PER_NAMESPACE", value_name = "NUMBER")]
     ports_per_namespace: Option<usize>,
+    /// Accept TCP connections at this port once an ATM has accepted the key, for a readiness probe
+    #[arg(long, env = "ATM_READY_PORT", value_name = "PORT")]
+    ready_port: Option<u16>,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -93,10 +100,28 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
     info!(version = env!("CARGO_PKG_VERSION"), ?settings, "starting");
     // Each write is atomic, so the controller can safely stop between any two writes.
     tokio::select! {
+        Err(error) = report_readiness(atm.clone(), args.ready_port) => return Err(error.into()),
         () = controller::run(atm, kubernetes, settings) => return Err("a watch has ended".into()),
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
     info!("stopping; the ATMs keep forwarding");
     Ok(())
+}
+
+/// Keeps a rollout with a wrong key or wrong endpoints from replacing controllers that work.
+async fn report_readiness(mut atm: Atm, port: Option<u16>) -> Result<(), String> {
+    let Some(port) = port else { return Ok(()) };
+    while atm.read(false).await.is_err() {
+        sleep(Duration::from_secs(1)).await;
+    }
+    // The first address covers both IP versions, but fails if the kernel has no IPv6.
+    let any = [Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::UNSPECIFIED.into()];
+    let listener = TcpListener::bind(&any.map(|it| SocketAddr::new(it, port))[..]).await;
+    let listener = listener.map_err(|error| format!("--ready-port {port}: {error}"))?;
+    loop {
+        if listener.accept().await.is_err() {
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
 }

@@ -12,6 +12,9 @@ spec:
   template:
     metadata:
       labels: *labels
+      # A new key starts a rollout, which shows whether the ATMs accept it.
+      annotations:
+        atm.internal/key-checksum: {{ sha256sum .Values.key | quote }}
     spec:
       serviceAccountName: {{ .Release.Name }}
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
@@ -39,6 +42,7 @@ spec:
           image: {{ required "name the controller's image with --set image=IMAGE" .Values.image }}
           args:
             - --key=/etc/atm/key
+            - --ready-port=8081
             {{- $atms := join "," .Values.endpoints }}
             - "--endpoints={{ required "name the ATMs with --set 'endpoints={A,B,C}'" $atms }}"
             - "--class={{ .Values.class }}"
@@ -54,6 +58,10 @@ spec:
             - "--reserve={{ $namespace }}={{ . }}"
             {{- end }}
             {{- end }}
+          readinessProbe:
+            tcpSocket: {port: 8081}
+            periodSeconds: 2
+          terminationMessagePolicy: FallbackToLogsOnError
           resources: {{ toJson .Values.resources }}
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,9 +1,12 @@
 {{- if not .Values.existingSecret }}
+{{- if not (contains "PRIVATE KEY" .Values.key) }}
+{{- fail "give the part's key with --set-file key=FILE, and not with --set" }}
+{{- end }}
 apiVersion: v1
 kind: Secret
 metadata:
   name: {{ .Release.Name }}
   namespace: {{ .Release.Namespace }}
 data:
-  key: {{ required "give the part's key with --set-file key=FILE" .Values.key | b64enc }}
+  key: {{ b64enc .Values.key }}
 {{- end }}
