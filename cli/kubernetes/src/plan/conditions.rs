@@ -114,7 +114,12 @@ impl Conditions {
             }
             Some((State::Failing, _)) if previous == FAILING && !context.may_reword => {}
             Some((State::Failing, problem)) => {
-                self.set_obstacle(Note::warning(FAILING, problem.to_owned()));
+                // The ATMs know nothing of pods.
+                let message = match problem.contains("refused") {
+                    true => format!("check the Service's targetPort: {problem}"),
+                    false => problem.to_owned(),
+                };
+                self.set_obstacle(Note::warning(FAILING, message));
             }
             Some((state @ (State::Serving | State::Unverified), _)) => {
                 let (reason, message) = match state == State::Serving {

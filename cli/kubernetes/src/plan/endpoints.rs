@@ -17,11 +17,7 @@ const NAMED_MAX: usize = 3;
 /// cordoning moves no pod and must cause no outage (kubernetes#65013). If no pod is ready, the
 /// terminating ones that still serve are used, as kube-proxy does.
 pub(super) fn preferred(port: &ServicePort, pool: &str, context: &Context<'_>) -> Vec<String> {
-    let has_port = |slice: &EndpointSlice| {
-        let mut ports = slice.ports.iter().flatten();
-        ports.any(|it| it.name.as_deref().unwrap_or("") == port.name.as_deref().unwrap_or(""))
-    };
-    let slices = context.slices.iter().filter(|it| has_port(it));
+    let slices = context.slices.iter().filter(|it| has_port(it, port));
     let endpoints = slices
         .flat_map(|it| &it.endpoints)
         .filter(|it| is_serving(it));
@@ -46,6 +42,7 @@ pub(super) fn find_obstacle(
     let has_node = |pool: &str| context.part.servers(NODES).any(|it| can_serve(it, pool));
     let endpoints = context.slices.iter().flat_map(|it| &it.endpoints);
     let mut serving = endpoints.filter(|it| is_serving(it)).peekable();
+    let is_missing = |port: &&ServicePort| !context.slices.iter().any(|it| has_port(it, port));
     if !has_node(NODES) {
         no_nodes("no node takes new connections: see the nodes' labels and events")
     } else if !services.iter().all(|it| has_node(&it.pool)) {
@@ -53,6 +50,9 @@ pub(super) fn find_obstacle(
     } else if serving.peek().is_none() {
         let message = "no pod is ready: check the Service's selector, and the pods' events";
         Some(Note::warning("NoEndpoints", message.to_owned()))
+    } else if let Some(port) = spec.ports.iter().flatten().find(is_missing) {
+        let message = format!("no pod has the targetPort of port {}", port.port);
+        Some(Note::warning("NoEndpoints", message))
     } else if is_local(spec) && services.iter().all(|it| it.preferred_servers.is_empty()) {
         let nodes = BTreeSet::from_iter(serving.filter_map(|it| it.node_name.as_deref()));
         let nodes = Vec::from_iter(nodes.into_iter().take(NAMED_MAX)).join(", ");
@@ -63,6 +63,14 @@ pub(super) fn find_obstacle(
     } else {
         None
     }
+}
+
+fn has_port(slice: &EndpointSlice, port: &ServicePort) -> bool {
+    let (mut ports, name) = (
+        slice.ports.iter().flatten(),
+        port.name.as_deref().unwrap_or(""),
+    );
+    ports.any(|it| it.name.as_deref().unwrap_or("") == name)
 }
 
 fn can_serve(server: &PartServer, pool: &str) -> bool {

@@ -213,8 +213,16 @@ pub(super) fn split_owner(host: &PartVirtualHost) -> (&str, Option<&str>) {
     both.map_or((&host.owner, None), |(cluster, key)| (cluster, Some(key)))
 }
 
-/// Parses a network or a single address, and clears the host bits.
+/// Parses a network or a single address, and clears the host bits. Like the ATMs, it converts an
+/// IPv4-mapped network to IPv4 (RFC 4291 §2.5.5.2).
 pub(super) fn parse_network(text: &str) -> Option<IpNet> {
     let single = || text.parse::<IpAddr>().ok().map(IpNet::from);
-    Some(text.parse().ok().or_else(single)?.trunc())
+    let network: IpNet = text.parse().ok().or_else(single)?;
+    let address = network.addr().to_canonical();
+    let length = network
+        .prefix_len()
+        .checked_sub(96)
+        .filter(|_| address != network.addr());
+    let mapped = length.and_then(|length| IpNet::new(address, length).ok());
+    Some(mapped.unwrap_or(network).trunc())
 }

@@ -81,6 +81,20 @@ pub(super) fn translate(
             if the part uses source=";
         problems.push(Note::unsupported(message.to_owned()));
     }
+    for family in spec
+        .ip_families
+        .iter()
+        .flatten()
+        .filter(|_| !allow.is_empty())
+    {
+        if !allow
+            .iter()
+            .any(|it| it.contains(':') == (family == "IPv6"))
+        {
+            let message = format!("no {family} client may connect: add such a source range");
+            problems.push(Note::unsupported(message));
+        }
+    }
     check_annotations(service, problems);
     services
 }

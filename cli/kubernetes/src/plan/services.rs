@@ -15,6 +15,9 @@ use super::part::{join_owner, split_owner};
 use super::{Change, Context, Key, Note, PREFIX, Part};
 use super::{endpoints, live_load_balancer, ports, sort_oldest_first};
 
+/// The time in which Kubernetes creates the first EndpointSlice of a new Service.
+const SLICES_SECONDS: i64 = 5;
+
 /// The writes for one Service, in order. Each write requires the previous one to have succeeded.
 #[derive(Debug, Default)]
 pub(crate) struct Step {
@@ -135,7 +138,12 @@ fn serve(
         conditions.set_obstacle(last_problem.unwrap_or_else(no_port));
         current.map(|_| Change::DeleteHost(host.name))
     } else {
-        match endpoints::find_obstacle(&host.services, spec, context) {
+        let created = service
+            .creation_timestamp()
+            .map_or(0, |it| it.0.as_second());
+        let awaits_slices =
+            context.slices.is_empty() && context.now.0.as_second() < created + SLICES_SECONDS;
+        match endpoints::find_obstacle(&host.services, spec, context).filter(|_| !awaits_slices) {
             Some(obstacle) => conditions.set_obstacle(obstacle),
             None => conditions.set_evidence(&host, addresses != shown, context),
         }

@@ -74,3 +74,32 @@ fn unreachable_atms_are_reported_once() {
     }
     assert_eq!(report(&mut world, "serving", ""), ["shop Serving"]);
 }
+
+#[test]
+fn a_wrong_target_port_or_source_range_is_named() {
+    let mut world = with_shop();
+    report(&mut world, "failing", "connection refused");
+    assert!(
+        world.ready("shop")["message"]
+            .to_string()
+            .contains("targetPort")
+    );
+    world.slices.get_mut("shop").unwrap()["ports"] = json!([]);
+    assert_eq!(world.settle(), ["shop NoEndpoints"]);
+    world.edit(
+        "shop",
+        json!({"spec": {"loadBalancerSourceRanges": ["fd00::/64"]}}),
+    );
+    world.settle();
+    world.assert_problem("shop", "no IPv4 client may connect");
+}
+
+#[test]
+fn a_new_service_has_time_to_get_its_endpoint_slice() {
+    let mut world = World::new();
+    world.create("shop", json!({}));
+    world.slices.clear();
+    assert_eq!(world.settle(), ["shop Assigned"]);
+    world.clock += 5;
+    assert_eq!(world.settle(), ["shop NoEndpoints"]);
+}

@@ -31,7 +31,7 @@ fn ports_and_options_become_services() {
         ],
         "sessionAffinity": "ClientIP",
         "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 60}},
-        "loadBalancerSourceRanges": [" 192.0.2.7/24", "10.0.0.1/32"],
+        "loadBalancerSourceRanges": [" 192.0.2.7/24", "::ffff:10.0.0.1/128"],
         "externalTrafficPolicy": "Local",
         "healthCheckNodePort": 32000,
     });
