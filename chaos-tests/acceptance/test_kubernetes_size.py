@@ -1,4 +1,4 @@
-"""atm-kubernetes with many Services. Run with `make test-kubernetes ONLY=many ATM_SERVICES=2000`."""
+"""atm-kubernetes with many Services: `make test-kubernetes ONLY=many ATM_SERVICES=2000`."""
 
 import os
 import re
