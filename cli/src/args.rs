@@ -187,7 +187,6 @@ pub(crate) enum CliCommand {
     /// Print the version of atmctl
     Version,
     /// Print a shell completion script
-    #[command(visible_alias = "completion")]
     Completions {
         /// The shell to generate it for
         #[arg(required_unless_present = "names")]

@@ -27,8 +27,8 @@ pub struct Settings {
     /// name and local addresses.
     pub name: Option<String>,
     /// The network interfaces that face clients and servers. If there are none, they are chosen
-    /// at startup. A single interface can be written as `interface = "eth0"`.
-    #[serde(default, alias = "interface", deserialize_with = "one_or_more")]
+    /// at startup.
+    #[serde(default)]
     pub interfaces: Vec<String>,
     /// True if `interfaces` was filled in at startup, because the file names none.
     #[serde(skip)]
@@ -271,24 +271,6 @@ pub enum LogFormat {
 /// The maximum number of interfaces on one ATM.
 const IFACES_MAX: usize = 16;
 
-/// Deserializes a string or a list of strings. An empty string yields an empty list.
-fn one_or_more<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(
-        untagged,
-        expecting = "expected the name of an interface, or a list of them"
-    )]
-    enum Names {
-        One(String),
-        More(Vec<String>),
-    }
-    Ok(match Names::deserialize(from)? {
-        Names::One(name) if name.is_empty() => Vec::new(),
-        Names::One(name) => vec![name],
-        Names::More(names) => names,
-    })
-}
-
 /// Deserializes a list of strings and parses each as a `T`.
 fn parsed<'de, T, L, D>(from: D) -> Result<L, D::Error>
 where
@@ -447,7 +429,7 @@ mod tests {
 
     #[test]
     fn one_line_is_enough() {
-        let settings = load("interface = \"eth0\"").unwrap();
+        let settings = load("interfaces = [\"eth0\"]").unwrap();
         assert_eq!(settings.interfaces, ["eth0"]);
         assert_eq!(settings.port, PortSetting::Ring);
         assert_eq!(settings.peer_listen.to_string(), "[::]:7410");
@@ -457,15 +439,15 @@ mod tests {
     #[test]
     fn mistakes_are_named() {
         for (text, named) in [
-            ("interface = \"eth0\"\ncolour = 1", "colour"),
-            ("interface = \"eth0\"\nport = \"dpdk\"", "dpdk"),
-            ("interface = \"eth0\"\npeer_listen = \"here\"", "line 2"),
-            ("interface = \"averyveryverylongname\"", "15"),
+            ("interfaces = [\"eth0\"]\ncolour = 1", "colour"),
+            ("interfaces = [\"eth0\"]\nport = \"dpdk\"", "dpdk"),
+            ("interfaces = [\"eth0\"]\npeer_listen = \"here\"", "line 2"),
+            ("interfaces = [\"averyveryverylongname\"]", "15"),
             ("interfaces = [\"eth0\", \"eth0\"]", "twice"),
             ("interfaces = [\"eth0\", \"\"]", "1 to 15"),
-            ("interfaces = 3", "a list"),
+            ("interfaces = 3", "a sequence"),
             ("AtmPool\n AddAtm a\nEndAtmPool", "takes atmd.toml"),
-            ("interface = \"eth0\"\ninterfaces = [\"eth1\"]", "duplicate"),
+            ("interface = 'eth0'", "`interfaces`"),
             ("peer_listen = \"0.0.0.0:0\"", "port 0"),
             ("[bgp]\npeer = \"10.0.0.254:179\"", "loopback"),
             ("[bgp]\npeer = \"[::1]:179\"", "local_address"),
@@ -476,10 +458,10 @@ mod tests {
             ("logins = [\"\"]", "absolute"),
             ("access = [\"permit all\"]", "allow ADDRESS"),
             ("trust = [\"10.1.0.0/33\"]", "0 to 32"),
-            ("interface = \"eth0\"\nrealtime = 0", "1 to 50"),
-            ("interface = \"eth0\"\nrealtime = 51", "1 to 50"),
-            ("interface = \"eth0\"\nlock_memory = 1", "line 2"),
-            ("interface = \"eth0\"\nlog = \"a=b=c\"", "log"),
+            ("interfaces = [\"eth0\"]\nrealtime = 0", "1 to 50"),
+            ("interfaces = [\"eth0\"]\nrealtime = 51", "1 to 50"),
+            ("interfaces = [\"eth0\"]\nlock_memory = 1", "line 2"),
+            ("interfaces = [\"eth0\"]\nlog = \"a=b=c\"", "log"),
         ] {
             let error = load(text).unwrap_err();
             assert!(error.contains(named), "{text:?}: {error}");

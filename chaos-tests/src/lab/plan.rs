@@ -480,10 +480,6 @@ pub fn atmd_toml(
 ) -> String {
     let forwarding = place.interfaces().filter(|(_, on)| *on != Segment::Peers);
     let forwarding: Vec<String> = forwarding.map(|(name, _)| name).collect();
-    let interfaces = match &forwarding[..] {
-        [only] => format!("interface = {only:?}"),
-        several => format!("interfaces = {several:?}"),
-    };
     // An ATM with an IPv6 address keeps the default and listens on all addresses.
     let listen = match written.parse() {
         Ok(IpAddr::V6(_)) => String::new(),
@@ -491,7 +487,7 @@ pub fn atmd_toml(
     };
     format!(
         "name = {written:?}\n\
-         {interfaces}\n\
+         interfaces = {forwarding:?}\n\
          cluster_config = {conf:?}\n\
          data_dir = {data:?}\n\
          port = \"{port}\"\n\

@@ -132,7 +132,7 @@ impl Process {
 #[test]
 #[ignore = "the process that the other tests start"]
 fn child_process() {
-    let settings = toml::from_str("interface = 'none'").unwrap();
+    let settings = toml::from_str("interfaces = ['none']").unwrap();
     let code = node::run_process(|| {
         node::init_telemetry(&settings);
         let runtime = node::runtime().unwrap();

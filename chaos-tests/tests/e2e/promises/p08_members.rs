@@ -135,7 +135,7 @@ fn two_atms_and_a_witness_survive_the_loss_of_either_and_the_witness_is_never_ac
     // A witness needs no client-facing interface.
     let settings = host_file(cluster.lab(), &witness, "atmd.toml");
     let text = fs::read_to_string(&settings).unwrap();
-    fs::write(&settings, text.replace("interface = \"eth0\"\n", "")).unwrap();
+    fs::write(&settings, text.replace("interfaces = [\"eth0\"]\n", "")).unwrap();
     cluster.lab().inject(Fault::KILL, &witness).unwrap();
     cluster.lab().inject(Fault::RESTART, &witness).unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();

@@ -210,7 +210,7 @@ fn a_wrong_atmd_toml_is_shown_at_its_place() {
             ["atmd.toml", "dpdk", "line 5"],
         ),
         (
-            toml.replace("= \"eth0\"", "= eth0"),
+            toml.replace("[\"eth0\"]", "[eth0]"),
             ["atmd.toml", "eth0", "line 2"],
         ),
         (

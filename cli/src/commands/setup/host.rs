@@ -333,10 +333,7 @@ pub(super) fn addresses(interfaces: &[String]) -> Result<Vec<IpAddr>, CliError> 
 
 /// Prepends the missing settings to the text of atmd.toml. They must come before any table.
 fn with_options(text: &str, options: &HostArgs) -> Result<String, CliError> {
-    let mut table: Table = text.parse().map_err(invalid_settings)?;
-    if let Some(one) = table.remove("interface") {
-        table.insert("interfaces".to_owned(), one);
-    }
+    let table: Table = text.parse().map_err(invalid_settings)?;
     let interfaces = Some(options.interfaces.clone()).filter(|it| !it.is_empty());
     let wanted = [
         ("bootstrap", Some(Value::from(false))),
@@ -347,7 +344,7 @@ fn with_options(text: &str, options: &HostArgs) -> Result<String, CliError> {
     for (key, value) in wanted.into_iter().filter_map(|(key, it)| Some((key, it?))) {
         match table.get(key) {
             None => added += &format!("{key} = {value}\n"),
-            Some(old) if *old == value || Value::Array(vec![old.clone()]) == value => {}
+            Some(old) if *old == value => {}
             Some(old) => {
                 let why = format!("{SETTINGS} has `{key} = {old}`, not {value}: remove that line");
                 return Err(CliError::Usage(why));
@@ -445,11 +442,11 @@ mod tests {
             interfaces: vec!["eth1".to_owned()],
             name: Some("atm2".to_owned()),
         };
-        let text = with_options("interface = 'eth1'\n[bgp]\nasn = 1\n", &options).unwrap();
+        let text = with_options("interfaces = ['eth1']\n[bgp]\nasn = 1\n", &options).unwrap();
         let table: Table = text.parse().unwrap();
         assert_eq!(table["bootstrap"], Value::from(false));
         assert_eq!(table["name"], Value::from("atm2"));
-        assert!(!table.contains_key("interfaces"));
+        assert_eq!(text.matches("interfaces").count(), 1);
         assert_eq!(with_options(&text, &options).unwrap(), text);
         for conflict in ["bootstrap = true", "name = 'atm3'", "interfaces = ['eth0']"] {
             assert!(with_options(conflict, &options).is_err(), "{conflict}");

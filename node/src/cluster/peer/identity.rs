@@ -42,7 +42,6 @@ struct StoredIdentity {
     incarnation: String,
     /// How many times this ATM has started as a member. If the cluster has recorded a higher count,
     /// this directory is an outdated copy.
-    #[serde(default)]
     starts: u64,
     /// True if this member was removed. The next start then creates a new identity.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -313,7 +313,6 @@ impl LocalNode {
         let member = self.participation.get().map(|part| &part.member);
         v1::HelloRequest {
             name: self.name.clone(),
-            digest: Bytes::copy_from_slice(&self.digest),
             incarnation: self.incarnation.clone(),
             software: SOFTWARE.into(),
             format_level: Level::newest().0.into(),
@@ -654,14 +653,9 @@ impl HelloHandler for LocalNode {
                     let _refused = part.register(node, member).await;
                 }
             }
-            (
-                reply.applied_index,
-                reply.config_version,
-                reply.format_level,
-            ) = part.state_machine.read_at(|state, applied| {
-                let level = state.level().0.into();
-                (applied, state.config_number().0, level)
-            });
+            (reply.applied_index, reply.format_level) = part
+                .state_machine
+                .read_at(|state, applied| (applied, state.level().0.into()));
             Ok(reply)
         })
     }

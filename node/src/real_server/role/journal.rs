@@ -29,19 +29,15 @@ pub(super) struct Journal {
     pub(super) addresses: Vec<IpAddr>,
     /// Whether the tunnel device was created.
     pub(super) tunnel: bool,
-    /// Whether the second tunnel device, for IPv6 in IPv4, was created. Older journals lack this
-    /// field.
-    #[serde(default)]
+    /// Whether the second tunnel device, for IPv6 in IPv4, was created.
     pub(super) tunnel_6in4: bool,
     /// Whether the role had to bring `lo` up.
     pub(super) raised_loopback: bool,
     /// Whether the nftables table was created.
     pub(super) table: bool,
-    /// Whether the table that filters ARP was created. Older journals lack this field.
-    #[serde(default)]
+    /// Whether the table that filters ARP was created.
     pub(super) arp_table: bool,
-    /// Whether the hairpin routes were installed. Older journals lack this field.
-    #[serde(default, rename = "detour")]
+    /// Whether the hairpin routes were installed.
     pub(super) hairpin_routes: bool,
 }
 
@@ -270,20 +266,6 @@ mod tests {
         file.remove().await.unwrap();
         file.remove().await.unwrap();
         assert_eq!(file.load().unwrap(), LoadedJournal::Nothing);
-    }
-
-    #[tokio::test]
-    async fn a_journal_of_the_version_before_ipv6_is_understood() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = JournalFile::lock(directory.path()).await.unwrap();
-        let mut journal = full();
-        journal.addresses.pop();
-        journal.tunnel_6in4 = false;
-        let text = serde_json::to_string(&journal).unwrap();
-        let before = text.replace("\"tunnel_6in4\":false,", "");
-        assert_ne!(before, text);
-        fs::write(file.path(), before).unwrap();
-        assert_eq!(file.load().unwrap(), LoadedJournal::Changes(journal));
     }
 
     #[tokio::test]

@@ -21,7 +21,6 @@ pub struct NodePlan {
     /// The configuration version, or 0 if the plan comes from a local file.
     pub version: ConfigNumber,
     /// Increases with every configuration change, even within one version.
-    #[serde(default)]
     pub generation: u64,
     /// The host's server setup, or `None` if it is not a server in this version. VIPs and the
     /// tunnel are dropped from it as connections from earlier versions drain.

@@ -44,7 +44,7 @@ VirtualHost mail.my.org
   AddServerPool Mail
 EndVirtualHost
 ";
-const SETTINGS: &str = "interface = \"eth0\"\nrealtime = 20\nlock_memory = true\n\
+const SETTINGS: &str = "interfaces = [\"eth0\"]\nrealtime = 20\nlock_memory = true\n\
     programs = [\"/etc/clusterserver/programs\", \"/usr/local/sbin/look\"]\n";
 
 const CHECK: &str = "#!/bin/sh\necho \"check by $(id -un)\"\nexit 1\n";
