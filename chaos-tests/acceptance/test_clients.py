@@ -100,7 +100,7 @@ class Client:
             self.clients.extend("%s:%d" % self.lab.connect().getsockname() for _ in range(20))
 
         self.proxy.after["ListConnections", 1] = disturb
-        self.proxy.after["ListConnections", 2] = lambda _: self.lab.atmctl("atm1", "failover")
+        self.proxy.after["ListConnections", 2] = lambda _: self.lab.atmctl("atm1", "switchover")
         listed = self.drain(self.address).stdout.split()
         self.assertCountEqual([client for client in listed if client in old], old)
         self.assertEqual(self.proxy.calls["ListConnections"], 3)

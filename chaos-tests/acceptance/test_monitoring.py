@@ -169,7 +169,7 @@ class Quiet(Scene):
     def test_no_alert_fires_while_clients_are_served(self):
         self.make_keys()
         self.lab.apply("Notify /usr/bin/true events=all user=nobody\n" + CONF)
-        self.lab.atmctl("atm1", "failover")
+        self.lab.atmctl("atm1", "switchover")
         served, end = 0, time.monotonic() + QUIET_SECONDS
         while time.monotonic() < end:
             for _ in range(10):
@@ -225,7 +225,7 @@ class Faults(Scene):
     def test_the_active_atm_keeps_changing(self):
         for _ in range(5):
             self.expect()
-            self.lab.atmctl("atm1", "failover")
+            self.lab.atmctl("atm1", "switchover")
             self.wait_for_scrapes(1)
         self.expect("AtmFlapping")
 
@@ -357,7 +357,7 @@ class Output(Scene):
 
     def test_promtool_the_dashboard_and_the_page_agree_with_the_metrics(self):
         self.make_keys()
-        self.lab.atmctl("atm1", "failover")
+        self.lab.atmctl("atm1", "switchover")
         # These lines have metrics of their own.
         lines = "TieBreaker 10.1.0.11\nTrack process atmd\nEndAtmPool"
         part = "Part k8s\nAddresses 10.1.0.200\nServerNetwork 10.1.0.16/28\nEndPart\n"

@@ -150,7 +150,7 @@ class Notify(unittest.TestCase):
         lab.apply(conf)
         self.expect_states(atm, "MASTER")
         lab.apply(conf.replace("250000", "1000"))
-        lab.atmctl(atm, "failover")
+        lab.atmctl(atm, "switchover")
         self.expect_states(atm, "MASTER", "BACKUP")
         calls = self.dir / f"calls-{lab.address(atm)}"
         self.assertFalse(calls.exists())

@@ -129,7 +129,6 @@ pub(crate) enum CliCommand {
         local: bool,
     },
     /// Switch over to another ATM without breaking connections
-    #[command(alias = "failover")]
     Switchover {
         /// The ATM that takes over [default: the most up-to-date one]
         #[arg(long, value_name = "NAME")]

@@ -113,11 +113,11 @@ impl Client {
 
     /// Requests a switchover to the ATM `to`. An empty name lets the active ATM choose.
     pub(crate) async fn switchover(&mut self, to: &str) -> Result<(), CallError> {
-        let request = v1::FailoverRequest {
+        let request = v1::SwitchoverRequest {
             to: to.into(),
             ..Default::default()
         };
-        within(self.deadline, self.admin.failover(request))
+        within(self.deadline, self.admin.switchover(request))
             .await
             .map(drop)
     }

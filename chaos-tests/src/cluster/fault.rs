@@ -106,7 +106,7 @@ impl Cluster {
             if active == host {
                 return Ok(());
             }
-            let answer = self.atmctl(&active, &["failover", "--to", &name]);
+            let answer = self.atmctl(&active, &["switchover", "--to", &name]);
             Err(format!("{active} is active and says {answer:?}"))
         })?;
         self.wait_until_whole(SETTLE_MAX).map(drop)

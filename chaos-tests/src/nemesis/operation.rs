@@ -137,7 +137,7 @@ fn failover(cluster: &Cluster, injection: &Injection<'_>) -> Result<(), ClusterE
     };
     let to = injection.hosts(1).first().map(|host| cluster.name_of(host));
     let to = to.transpose()?;
-    let mut args = vec!["failover"];
+    let mut args = vec!["switchover"];
     if let Some(name) = &to {
         args.extend(["--to", name]);
     }

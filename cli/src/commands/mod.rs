@@ -13,7 +13,6 @@ mod digest;
 pub(crate) mod drill;
 mod events;
 mod explain;
-mod failover;
 mod import;
 mod local;
 pub(crate) mod parts;
@@ -24,6 +23,7 @@ mod server;
 pub(crate) mod setup;
 mod shares;
 mod status;
+mod switchover;
 mod top;
 mod trace;
 
@@ -48,12 +48,12 @@ pub(crate) async fn run(args: &Cli) -> Result<(), CliError> {
             local,
         } => connections::run(global, filter, states, *local).await,
         CliCommand::Switchover { to, epoch, comment } => {
-            let request = v1::FailoverRequest {
+            let request = v1::SwitchoverRequest {
                 to: to.clone().unwrap_or_default(),
                 epoch: epoch.unwrap_or_default(),
                 comment: comment.text(),
             };
-            failover::run(global, &request).await
+            switchover::run(global, &request).await
         }
         CliCommand::Drill(arguments) => drill::run(global, arguments).await,
         CliCommand::Atm(command) => atm::run(global, command).await,

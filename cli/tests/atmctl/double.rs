@@ -29,7 +29,7 @@ pub(crate) struct Script {
     pub(crate) explained: v1::ExplainServerResponse,
     /// If set, the streams of lists stay open after their last page.
     pub(crate) endless: bool,
-    pub(crate) failover: v1::FailoverResponse,
+    pub(crate) switchover: v1::SwitchoverResponse,
     pub(crate) forgotten: v1::ForgetAtmResponse,
     pub(crate) revoked: v1::RevokeKeyResponse,
     pub(crate) atm_state: v1::SetAtmStateResponse,
@@ -73,7 +73,7 @@ pub(crate) enum Call {
     Connections(v1::ListConnectionsRequest),
     Sticky(v1::ListStickyClientsRequest),
     Explain(v1::ExplainServerRequest),
-    Failover(v1::FailoverRequest),
+    Switchover(v1::SwitchoverRequest),
     Forget(v1::ForgetAtmRequest),
     Revoke(v1::RevokeKeyRequest),
     SetAtmState(v1::SetAtmStateRequest),
@@ -237,7 +237,7 @@ impl AdminService for Service {
             Call::ForgetClients, forgotten_clients;
         get_status(GetStatusRequest) -> GetStatusResponse: |_| Call::Status, status;
         explain_server(ExplainServerRequest) -> ExplainServerResponse: Call::Explain, explained;
-        failover(FailoverRequest) -> FailoverResponse: Call::Failover, failover;
+        switchover(SwitchoverRequest) -> SwitchoverResponse: Call::Switchover, switchover;
         forget_atm(ForgetAtmRequest) -> ForgetAtmResponse: Call::Forget, forgotten;
         revoke_key(RevokeKeyRequest) -> RevokeKeyResponse: Call::Revoke, revoked;
         set_atm_state(SetAtmStateRequest) -> SetAtmStateResponse: Call::SetAtmState, atm_state;

@@ -21,7 +21,7 @@ fn closed_port() -> SocketAddr {
 const ASKING: &[&[&str]] = &[
     &["status"],
     &["connections"],
-    &["failover"],
+    &["switchover"],
     &["config", "show"],
     &["counters"],
 ];
@@ -63,7 +63,7 @@ fn an_atm_that_never_answers_meets_the_deadline() {
         let may_have_been_done = outcome.stderr.contains("may still have been made");
         assert_eq!(
             may_have_been_done,
-            *arguments == ["failover"],
+            *arguments == ["switchover"],
             "{outcome:?}"
         );
     }
@@ -192,15 +192,15 @@ fn a_refusal_is_an_answer() {
 fn a_change_tries_the_next_endpoint_only_if_it_was_not_sent() {
     let answering = Double::start(Script::default());
     let endpoints = format!("{},{}", closed_port(), answering.address);
-    atmctl(&["failover", "--endpoint", &endpoints]).done();
+    atmctl(&["switchover", "--endpoint", &endpoints]).done();
     assert_eq!(
         answering.calls(),
-        [Call::Failover(v1::FailoverRequest::default())]
+        [Call::Switchover(v1::SwitchoverRequest::default())]
     );
 
     let silent = Double::start(Script::silent());
     let endpoints = format!("{},{}", silent.address, answering.address);
-    atmctl(&["failover", "--timeout", "3", "--endpoint", &endpoints]).failed(69);
+    atmctl(&["switchover", "--timeout", "3", "--endpoint", &endpoints]).failed(69);
     assert_eq!(silent.calls().len(), 1);
     assert_eq!(answering.calls().len(), 1);
 }
@@ -218,7 +218,7 @@ fn a_change_goes_on_when_an_atm_says_that_it_did_nothing() {
     let [at_idle, at_lost, at_further] =
         [&idle, &lost, &further].map(|double| double.address.to_string());
     let endpoints = [at_idle.as_str(), &at_lost, &at_further].join(",");
-    let outcome = atmctl(&["failover", "--endpoint", &endpoints]).failed(69);
+    let outcome = atmctl(&["switchover", "--endpoint", &endpoints]).failed(69);
     assert_eq!(
         outcome.stderr,
         format!(
@@ -238,7 +238,7 @@ fn a_change_is_repeated_a_few_times_while_the_atm_asks_for_that() {
         refusal: Some(refusal),
         ..Script::default()
     });
-    let outcome = atmctl_against(&double, &["failover"]).failed(69);
+    let outcome = atmctl_against(&double, &["switchover"]).failed(69);
     outcome.assert_stderr_starts("no leader; trying again in 10ms\n");
     assert_eq!(double.calls().len(), 4);
 }

@@ -24,13 +24,13 @@ use crate::ha::moves;
 /// The interval at which a request checks whether this ATM has taken over.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) async fn failover(
+pub(super) async fn switchover(
     node: &Node,
     switchovers: &mpsc::Sender<SwitchoverRequest>,
-    request: v1::FailoverRequest,
-) -> Result<v1::FailoverResponse, Status> {
+    request: v1::SwitchoverRequest,
+) -> Result<v1::SwitchoverResponse, Status> {
     let by = author(node, &request.comment)?;
-    let request = v1::FailoverRequest {
+    let request = v1::SwitchoverRequest {
         to: atm_name(node, &request.to),
         ..request
     };
@@ -42,7 +42,7 @@ pub(super) async fn failover(
         let is_over = (1..epoch).contains(&request.epoch);
         if name == request.to || (is_over && request.to.is_empty()) {
             // The switchover has already happened. This may be a retry after a lost response.
-            return Ok(v1::FailoverResponse {
+            return Ok(v1::SwitchoverResponse {
                 from: name.clone(),
                 to: name,
                 epoch,
@@ -79,7 +79,7 @@ pub(super) async fn failover(
         moves::await_default_group(node, &done.to).await;
     }
     match outcome {
-        Ok(done) => Ok(v1::FailoverResponse {
+        Ok(done) => Ok(v1::SwitchoverResponse {
             from: done.from,
             to: done.to,
             epoch: done.epoch.0,
@@ -279,7 +279,7 @@ pub(super) async fn set_atm_state(
     if !request.enabled && is_active {
         // The operator will probably restart this ATM next, so switch over before responding. The
         // controller may already have started a switchover.
-        let _done = failover(node, switchovers, v1::FailoverRequest::default()).await;
+        let _done = switchover(node, switchovers, v1::SwitchoverRequest::default()).await;
     }
     if !request.enabled && !moves::await_vacated(node, &name).await {
         return Err(Status::deadline_exceeded(format!(

@@ -124,14 +124,14 @@ impl admin_service_server::AdminService for AdminService {
         relay::at_leader(&api.node, request, there, here).await
     }
 
-    async fn failover(
+    async fn switchover(
         &self,
-        request: Request<v1::FailoverRequest>,
-    ) -> Result<Response<v1::FailoverResponse>, Status> {
+        request: Request<v1::SwitchoverRequest>,
+    ) -> Result<Response<v1::SwitchoverResponse>, Status> {
         let api = self.api()?;
-        let there = |mut client: Client, request| async move { client.failover(request).await };
+        let there = |mut client: Client, request| async move { client.switchover(request).await };
         let audit = Audit::begin(&request);
-        let here = |message| atms::failover(&api.node, &api.switchovers, message);
+        let here = |message| atms::switchover(&api.node, &api.switchovers, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 

@@ -26,7 +26,7 @@ const COMMANDS: [&str; 14] = [
     "server enable app1",
     "client block 192.0.2.0/24",
     "client unblock 192.0.2.0/24",
-    "failover",
+    "switchover",
 ];
 
 pub(crate) fn measure(samples: &mut Samples) {

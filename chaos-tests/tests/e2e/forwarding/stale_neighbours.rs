@@ -25,7 +25,7 @@ fn pin_neighbour(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {
 /// connections. Returns the new active ATM.
 fn switchover_and_talk(cluster: &Cluster, before: &str) -> String {
     let lines = flowing_lines(cluster, 20);
-    assert_success(cluster.atmctl(before, &["failover"]).unwrap());
+    assert_success(cluster.atmctl(before, &["switchover"]).unwrap());
     let after = wait_for_successor(cluster, before);
     wait_for_flow(cluster, &lines);
     let new = flowing_lines(cluster, 20);

@@ -231,7 +231,7 @@ fn a_lone_atm_takes_drains_but_no_configuration_and_its_peer_learns_everything()
         "{said}"
     );
     let peer = cluster.name_of(&pair.backup).unwrap();
-    for arguments in [&["failover"][..], &["atm", "disable", &peer]] {
+    for arguments in [&["switchover"][..], &["atm", "disable", &peer]] {
         let (code, said) = pair.atmctl(arguments);
         assert!(code == 1 && said.contains("serves alone"), "{said}");
     }

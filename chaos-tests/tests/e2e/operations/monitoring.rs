@@ -167,7 +167,7 @@ fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
     };
     sees(&log_in, "each works once");
     assert_eq!(code("api/v1/GetStatus", &token), "200");
-    assert_eq!(code("api/v1/Failover", &token), "403");
+    assert_eq!(code("api/v1/Switchover", &token), "403");
     assert_eq!(code("api/v1/GetStatus", "--cert eve.key"), "415");
     assert_eq!(code("session", ""), "401");
     assert_eq!(code("session", "--cert eve.key"), "200");

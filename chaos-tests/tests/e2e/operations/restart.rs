@@ -75,7 +75,7 @@ fn a_restarted_atm_catches_up_without_preempting() {
     // The restarted ATM can take over connections that were opened while it was down.
     let name = cluster.name_of(&absent).unwrap();
     // A switchover is refused while the successor is not ready, or is slow to answer.
-    let response = retry_atmctl(&cluster, &active, &["failover", "--to", &name]);
+    let response = retry_atmctl(&cluster, &active, &["switchover", "--to", &name]);
     let printed: serde_json::Value = response.json().unwrap();
     wait_for_flow(&cluster, &lines);
     let (active, status) = cluster.active().unwrap();

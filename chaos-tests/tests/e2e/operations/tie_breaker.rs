@@ -232,7 +232,7 @@ fn a_pair_with_full_disks_starts_and_switches_over() {
             .put_in_force(&(comments + &configuration(2)))
             .unwrap();
         retry("the switchover", || {
-            let output = cluster.atmctl(&atms[0], &["failover"]).unwrap();
+            let output = cluster.atmctl(&atms[0], &["switchover"]).unwrap();
             ensure(output.code == Some(0), output.stderr)
         });
         wait_for_status(&cluster, "a move", &atms, |it| it.active != active);
@@ -312,7 +312,7 @@ fn a_lone_atm_stops_when_it_learns_that_the_tie_breaker_is_off() {
     assert_success(cluster.apply(&first, &text, &[]).unwrap());
     // The cluster's epoch must exceed the one that the stale ATM will start.
     let risen = wait_until("a later epoch", 3 * SETTLE_MAX, || {
-        cluster.atmctl(&first, &["failover"]).unwrap();
+        cluster.atmctl(&first, &["switchover"]).unwrap();
         let epoch = cluster.status(&first).unwrap().epoch;
         (epoch > 6).then_some(()).ok_or(format!("epoch {epoch}"))
     });

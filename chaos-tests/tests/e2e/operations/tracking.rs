@@ -264,7 +264,7 @@ fn a_process_counts_only_on_its_own_host_and_the_address_is_dropped_without_one(
     rig.expect_holders(&["atm2"]);
     let refused = rig
         .0
-        .atmctl("atm2", &["failover", "--to", "10.1.0.3"])
+        .atmctl("atm2", &["switchover", "--to", "10.1.0.3"])
         .unwrap();
     assert!(
         format!("{refused:?}").contains("it is not running"),
@@ -294,7 +294,7 @@ fn the_first_fit_atm_preempts_after_its_delay() {
     rig.expect_holders(&["atm1"]);
     rig.expect(Level::Ok, ["up"; 3]);
 
-    let refused = rig.0.atmctl("atm1", &["failover"]).unwrap();
+    let refused = rig.0.atmctl("atm1", &["switchover"]).unwrap();
     assert_eq!(refused.code, Some(1), "{refused:?}");
     assert!(
         format!("{refused:?}").contains("atm disable 10.1.0.1"),
@@ -412,7 +412,7 @@ fn weights_add_up_and_a_check_that_one_host_passes_is_no_alarm() {
     rig.apply("Notify SCRIPT on=fault args=fault", &lines);
     rig.expect(Level::Ok, ["down", "up", "down"]);
     rig.expect_holders(&["atm2"]);
-    let refused = rig.0.atmctl("atm1", &["failover", "--to", "10.1.0.1"]);
+    let refused = rig.0.atmctl("atm1", &["switchover", "--to", "10.1.0.1"]);
     let refused = refused.unwrap();
     assert!(refused.stderr.contains("weigh more"), "{refused:?}");
 

@@ -88,7 +88,7 @@ fn either_backup_takes_over() {
             undo.run(&nemesis).unwrap();
             let name = cluster.name_of(&late).unwrap();
             retry("the switchover", || {
-                let answer = cluster.atmctl(&active, &["failover", "--to", &name]);
+                let answer = cluster.atmctl(&active, &["switchover", "--to", &name]);
                 let is_done = cluster.active().is_ok_and(|(active, _)| active == late);
                 ensure(is_done, format!("{answer:?}"))
             });

@@ -100,7 +100,7 @@ fn an_atm_that_was_away_follows_a_leader_that_joined_meanwhile() {
     cluster.switchover("atm1").unwrap();
     cluster.lab().inject(Fault::CUT, "atm3").unwrap();
     become_these(&cluster, &all);
-    retry_atmctl(&cluster, "atm1", &["failover", "--to", "10.1.0.4"]);
+    retry_atmctl(&cluster, "atm1", &["switchover", "--to", "10.1.0.4"]);
     cluster.lab().heal_link("atm3").unwrap();
     cluster.wait_until_whole(SETTLE_MAX).unwrap();
 }
@@ -284,7 +284,7 @@ fn a_disabled_atm_switches_over_and_stays_a_backup_until_it_is_enabled() {
     );
     let second = after.active.clone().unwrap();
     let response = cluster
-        .atmctl(&active, &["failover", "--to", &name])
+        .atmctl(&active, &["switchover", "--to", &name])
         .unwrap();
     assert!(response.stderr.contains("disabled"), "{response:?}");
     order("enable", &name);

@@ -119,7 +119,7 @@ fn open_connections_go_on_while_all_disks_hang() {
         .inject(Target::AllAtms, Fault::Disk(DiskFault::HangSync))
         .unwrap();
     // The switchover is the first write, and must fail before forwarding stops.
-    let refused = cluster.atmctl(&active, &["failover"]).unwrap();
+    let refused = cluster.atmctl(&active, &["switchover"]).unwrap();
     assert_ne!(refused.code, Some(0));
     for host in cluster.atms() {
         let name = cluster.name_of(&host).unwrap();

@@ -245,12 +245,12 @@ impl<'a> Drill<'a> {
 
     /// Returns the reason if `atm` may not be active.
     async fn switch_over(&self, atm: &str) -> Result<Option<String>, CliError> {
-        let request = v1::FailoverRequest {
+        let request = v1::SwitchoverRequest {
             to: atm.to_owned(),
             comment: "atmctl drill".to_owned(),
             epoch: 0,
         };
-        let call = async |mut admin: client::Admin| match admin.failover(request.clone()).await {
+        let call = async |mut admin: client::Admin| match admin.switchover(request.clone()).await {
             Err(status) if is_not_eligible(&status) => Ok(Some(status.message().to_owned())),
             result => result.map(|_| None),
         };

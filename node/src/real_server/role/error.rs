@@ -24,7 +24,7 @@ pub enum ServerRoleError {
     )]
     NoTun { source: io::Error },
     /// The configured interface does not exist.
-    #[error("no interface named {0}: set `interface` in atmd.toml to one that `ip link` shows")]
+    #[error("no interface named {0}: set `interfaces` in atmd.toml to names that `ip link` shows")]
     NoInterface(String),
     /// A VIP is assigned to an interface other than `lo`, where the host would answer ARP or
     /// neighbour solicitations for it.

@@ -247,7 +247,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     let before = digest(&active);
     for (who, args, expected) in [
         (&viewer, &["status"][..], 0),
-        (&viewer, &["failover"], 1),
+        (&viewer, &["switchover"], 1),
         (&viewer, &["client", "block", "192.0.2.1"], 1),
         (&viewer, &apply, 1),
         (&operator, &apply, 1),
@@ -311,7 +311,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     assert_eq!(noted.count(), 1, "{log}");
     for words in [
         ["audit: done", "olga (operator)", "192.0.2.1"],
-        ["audit: refused", "vic (viewer)", "Failover"],
+        ["audit: refused", "vic (viewer)", "Switchover"],
     ] {
         let has_all = |line: &str| words.iter().all(|word| line.contains(word));
         assert!(log.lines().any(has_all), "{words:?}: {log}");

@@ -89,7 +89,7 @@ export function askSwitchover() {
     note("Another ATM becomes active. Existing connections are kept."),
     choice("To", "to", [["", "The backup that is most up to date"], ...names]),
   ], async (values) => {
-    const { to, elapsed_ms } = await change("Failover", { ...values, epoch });
+    const { to, elapsed_ms } = await change("Switchover", { ...values, epoch });
     return `${to} took over in ${formatDuration(elapsed_ms)}.`;
   });
 }

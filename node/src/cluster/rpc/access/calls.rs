@@ -31,10 +31,10 @@ const CALLS: [(&str, Role, &[&str]); 9] = [
         Role::Operator,
         &[
             "BlockClients",
-            "Failover",
             "ForgetClients",
             "SetAtmState",
             "SetServerState",
+            "Switchover",
         ],
     ),
     (

@@ -7,9 +7,9 @@ use crate::client;
 use crate::error::CliError;
 use crate::output;
 
-pub(super) async fn run(global: &Global, request: &v1::FailoverRequest) -> Result<(), CliError> {
+pub(super) async fn run(global: &Global, request: &v1::SwitchoverRequest) -> Result<(), CliError> {
     let reply = client::change(global, async |mut admin| {
-        Ok(admin.failover(request.clone()).await?.into_inner())
+        Ok(admin.switchover(request.clone()).await?.into_inner())
     });
     let done = reply.await?;
     match global.output {

@@ -7,7 +7,7 @@ use crate::run::atmctl_against;
 
 fn example() -> Double {
     Double::start(Script {
-        failover: v1::FailoverResponse {
+        switchover: v1::SwitchoverResponse {
             from: "atm1".into(),
             to: "atm2".into(),
             epoch: 8,
@@ -27,7 +27,7 @@ fn prints_a_summary() {
     );
     assert_eq!(
         double.calls(),
-        [Call::Failover(v1::FailoverRequest::default())]
+        [Call::Switchover(v1::SwitchoverRequest::default())]
     );
 }
 
@@ -37,7 +37,7 @@ fn prints_the_json() {
     let outcome = atmctl_against(
         &double,
         &[
-            "failover",
+            "switchover",
             "--to=atm2",
             "--epoch=7",
             "--comment=a new disk",
@@ -49,7 +49,7 @@ fn prints_the_json() {
     assert_eq!(outcome.json(), expected);
     assert_eq!(
         double.calls(),
-        [Call::Failover(v1::FailoverRequest {
+        [Call::Switchover(v1::SwitchoverRequest {
             to: "atm2".into(),
             epoch: 7,
             comment: "a new disk".into(),
@@ -71,7 +71,7 @@ fn reports_a_refusal() {
         Code::Internal,
     ] {
         let double = Double::start(Script::refusing(code, message));
-        let outcome = atmctl_against(&double, &["failover", "--to", "atm9"]).failed(1);
+        let outcome = atmctl_against(&double, &["switchover", "--to", "atm9"]).failed(1);
         assert_eq!(
             outcome.stderr,
             format!("error: refused: {message}\n"),
@@ -85,7 +85,7 @@ fn without_a_leader_nothing_is_asked_again() {
     let other = example();
     let double = Double::start(Script::refusing(Code::Unavailable, "no leader"));
     let endpoints = format!("{},{}", double.address, other.address);
-    let outcome = crate::run::atmctl(&["--endpoint", &endpoints, "failover"]).failed(69);
+    let outcome = crate::run::atmctl(&["--endpoint", &endpoints, "switchover"]).failed(69);
     assert_eq!(
         outcome.stderr,
         format!(
