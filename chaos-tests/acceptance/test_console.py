@@ -287,7 +287,7 @@ class Console(unittest.TestCase):
 
     def test_overview_shows_the_traffic(self):
         page = self.sign_in("viewer")
-        page.expect("#summary", rf"{self.active} is active\s+Lease valid for [1-9]")
+        page.expect("#summary", rf"{self.active} is active\s+Configuration version [1-9]")
         for node in (self.lab.vips[0], self.active, *SERVERS):
             page.expect(f"#lines .accent[data-to='{node}']", FLOWING)
         page.expect("#connections", r"live [1-9]\d\s+new per second [1-9]")
@@ -454,7 +454,7 @@ class Console(unittest.TestCase):
         status = self.lab.status(self.backup)
         self.assertEqual(successor, status["active"])
         page.expect(f"#atm-{self.active}.bad", "unreachable")
-        page.expect("#failover", rf"(?s)epoch {status['epoch']} .*took [\d.]+ s.*forwarded after")
+        page.expect("#failover", r"(?s)took [\d.]+ s.*forwarded after")
         page.expect(f"#lines [data-to={successor}]", FLOWING)
         page.expect("#latest", rf"active\s+{successor}")
 

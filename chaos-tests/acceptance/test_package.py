@@ -414,7 +414,7 @@ class WebFarm(unittest.TestCase):
                 page.get(link[0])
                 page.expect("#summary", r"(?s)is active.*3 of 3.*2 of 2")
         status = self.atms[0].status()
-        page.expect("#summary", f"(?s){status['active']} is active.*epoch {status['epoch']}")
+        page.expect("#summary", f"(?s){status['active']} is active")
         page.get("about:blank")
 
     def start_prometheus(self):

@@ -481,10 +481,7 @@ async fn report(
             "unchanged: version {} has the same content\n",
             reply.version
         )),
-        Format::Table => output::print(&format!(
-            "version {} committed at index {}\n",
-            reply.version, reply.index
-        )),
+        Format::Table => output::print(&format!("version {} committed\n", reply.version)),
     }
 }
 

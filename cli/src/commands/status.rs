@@ -184,7 +184,7 @@ fn summary(status: &v1::GetStatusResponse, verbose: bool, color: bool) -> String
         Some(name) => Cell::new(name, Tone::Good),
         None if !status.heard_active.is_empty() => {
             let name = &status.heard_active;
-            Cell::new(format!("{name} (heard by its beacon)"), Tone::Warning)
+            Cell::new(format!("{name} (heard, but not reachable)"), Tone::Warning)
         }
         None => Cell::new("none", Tone::Bad),
     };

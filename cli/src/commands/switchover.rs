@@ -17,11 +17,11 @@ pub(super) async fn run(global: &Global, request: &v1::SwitchoverRequest) -> Res
         Format::Table => {
             let (from, to) = (output::printable(&done.from), output::printable(&done.to));
             if from == to {
-                return output::print(&format!("{to} is already active (epoch {})\n", done.epoch));
+                return output::print(&format!("{to} is already active\n"));
             }
             output::print(&format!(
-                "{from} switched over to {to} in {} ms (epoch {})\n",
-                done.elapsed_ms, done.epoch
+                "{from} switched over to {to} in {} ms\n",
+                done.elapsed_ms
             ))
         }
     }

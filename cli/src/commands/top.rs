@@ -151,17 +151,10 @@ fn draw(frame: &mut Frame<'_>, view: &Screen, scroll: &mut u16) {
 }
 
 fn atms(status: &v1::GetStatusResponse) -> Vec<Line<'static>> {
-    let v1::GetStatusResponse {
-        lease_left_ms,
-        epoch,
-        config_version,
-        ..
-    } = status;
+    let v1::GetStatusResponse { config_version, .. } = status;
     let head = match &status.active {
         Some(atm) => line(
-            &format!(
-                "{atm} is active: lease {lease_left_ms} ms, epoch {epoch}, version {config_version}"
-            ),
+            &format!("{atm} is active, with version {config_version}"),
             None,
         )
         .green(),

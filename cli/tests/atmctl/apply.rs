@@ -40,7 +40,7 @@ fn applying_a_good_file() {
         ..v1::ApplyConfigResponse::default()
     });
     let outcome = atmctl_against(&double, &["config", "apply", &file]).done();
-    assert_eq!(outcome.stdout, "version 4 committed at index 123\n");
+    assert_eq!(outcome.stdout, "version 4 committed\n");
     assert_eq!(outcome.stderr, "");
     let arguments = ["config", "apply", &file, "--expect-version", "3"];
     assert_eq!(
@@ -176,7 +176,7 @@ fn applying_shows_a_warning_once() {
         ..v1::ApplyConfigResponse::default()
     });
     let outcome = atmctl_against(&double, &["config", "apply", &file]).done();
-    assert_eq!(outcome.stdout, "version 4 committed at index 9\n");
+    assert_eq!(outcome.stdout, "version 4 committed\n");
     assert_eq!(
         outcome.stderr.matches("service-not-offered").count(),
         1,

@@ -29,7 +29,7 @@ fn script() -> Script {
                 2,
                 vec![event(4, "service-down", "serv1", "smtp", "421 \x1b[2Jno")],
             ),
-            page(0, vec![event(5, "active", "", "", "atm2, epoch 3")]),
+            page(0, vec![event(5, "active", "", "", "atm2")]),
         ],
         ..Script::default()
     }
@@ -45,7 +45,7 @@ fn prints_the_lines() {
 -  2 events are no longer kept
 NUMBER  TIME                      EVENT                SERVER      SERVICE     TEXT
      4  2023-11-14T22:13:20.004Z  service-down         serv1       smtp        421 \u{fffd}[2Jno
-     5  2023-11-14T22:13:20.005Z  active               -           -           atm2, epoch 3
+     5  2023-11-14T22:13:20.005Z  active               -           -           atm2
 "
     );
     let request = v1::ListEventsRequest {
@@ -64,7 +64,7 @@ fn a_json_object_for_each() {
     assert_eq!(
         lines[2],
         json!({"number": 5, "at_unix_ms": 1_700_000_000_005_u64, "kind": "active", "server": "",
-               "service": "", "text": "atm2, epoch 3"})
+               "service": "", "text": "atm2"})
     );
 }
 

@@ -21,10 +21,7 @@ fn example() -> Double {
 fn prints_a_summary() {
     let double = example();
     let outcome = atmctl_against(&double, &["switchover"]).done();
-    assert_eq!(
-        outcome.stdout,
-        "atm1 switched over to atm2 in 123 ms (epoch 8)\n"
-    );
+    assert_eq!(outcome.stdout, "atm1 switched over to atm2 in 123 ms\n");
     assert_eq!(
         double.calls(),
         [Call::Switchover(v1::SwitchoverRequest::default())]

@@ -50,9 +50,8 @@ pub(super) async fn switchover(
             });
         }
         if is_over || request.epoch > epoch {
-            let asked = request.epoch;
             return Err(Status::aborted(format!(
-                "this is epoch {epoch}, not {asked}: {name} is active; nothing was changed"
+                "the active ATM has changed in the meantime, and is now {name}; nothing was changed"
             )));
         }
     }
@@ -186,8 +185,8 @@ pub(super) async fn forget_atm(
 async fn force_out(node: &Node, (member, name): (u64, &str), force: bool) -> Result<(), Status> {
     if node.tie_breaker().is_some_and(|it| it.hears_peer) {
         return Err(Status::failed_precondition(format!(
-            "{name} was running a moment ago, because its beacons arrive: open the Peer port, or \
-             stop it and try again"
+            "{name} was running a moment ago, because its ARP frames arrive: open the Peer port, \
+             or stop it and try again"
         )));
     } else if !force {
         return Err(Status::failed_precondition(format!(

@@ -152,8 +152,8 @@ impl Driver {
             pause = error.as_ref().map_or(EPOCH_INTERVAL, |_| EPOCH_RETRY);
             let notice = error.map(|error| {
                 format!(
-                    "{} could not take over alone, because it cannot write the file `epoch` in \
-                     {} ({}): see to its permissions and its disk",
+                    "{} could not take over alone, because it cannot write to {} ({}): \
+                     check its permissions and its disk",
                     local.name,
                     self.data_dir.display(),
                     error.kind()

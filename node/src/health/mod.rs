@@ -350,7 +350,7 @@ impl HealthTask {
             let announcement = Control::Note {
                 at_ms,
                 kind: EventKind::Active,
-                text: self.describe_ownership(epoch),
+                text: self.describe_ownership(),
             };
             self.propose(ProposalKey::ActivePeriod(epoch), announcement);
         }
@@ -423,11 +423,11 @@ impl HealthTask {
         readiness.advise("probe-path", probe_path_error.into_iter().collect());
     }
 
-    fn describe_ownership(&self, epoch: Epoch) -> String {
+    fn describe_ownership(&self) -> String {
         let name = &self.node.local.name;
         match self.node.why_elected.get() {
-            why if why.is_empty() => format!("{name}, epoch {epoch}"),
-            why => format!("{name}, epoch {epoch}: {why}"),
+            why if why.is_empty() => name.clone(),
+            why => format!("{name}: {why}"),
         }
     }
 

@@ -200,7 +200,7 @@ fn an_atm_whose_beacons_arrive_cannot_be_forgotten() {
     pair.wait_until_alone();
     let name = pair.cluster.name_of(&pair.backup).unwrap();
     let (code, said) = pair.atmctl(&["atm", "forget", &name, "--force"]);
-    assert!(code == 1 && said.contains("beacons arrive"), "{said}");
+    assert!(code == 1 && said.contains("ARP frames arrive"), "{said}");
     undo.run(&nemesis).unwrap();
     pair.switch_to_backup();
 }

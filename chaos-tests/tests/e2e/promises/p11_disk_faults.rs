@@ -11,8 +11,7 @@ use chaos_tests::lab::{ATMD, Condition, Lab};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, PowerFault, Target, heal_all};
 
 use crate::common::{
-    assert_unbroken, ensure, require_lab, retry, start_injectable, wait_for_flow, wait_for_output,
-    wait_for_status,
+    assert_unbroken, ensure, require_lab, retry, start_injectable, wait_for_flow, wait_for_status,
 };
 
 /// Starts a cluster whose ATMs have disks that can fail.
@@ -222,7 +221,7 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
     let cluster = cluster(&injectors);
     let nemesis = Nemesis::new(&cluster);
     let lines = cluster.lines(30).unwrap();
-    let mut epoch = 0;
+    let (mut epoch, mut takeovers) = (0, 1);
     for (number, on, fault) in [
         (1, Target::Active, PowerFault::Cut),
         (2, Target::Active, PowerFault::Torn { keep: 500 }),
@@ -245,10 +244,14 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
         assert!(whole.epoch > epoch, "{whole:?}");
         epoch = whole.epoch;
         // A restarted ATM is elected before it has replayed its log.
-        let read = || cluster.atmctl(&active, &["events"]).unwrap().stdout;
-        let events = wait_for_output(&format!("epoch {epoch}:"), read);
-        let wrong = format!("epoch {epoch}: the first of this group");
-        assert!(!events.contains(&wrong), "{wrong}");
+        let events = retry("the event of the takeover", || {
+            let events = cluster.atmctl(&active, &["events"]).unwrap().stdout;
+            let is_new = events.matches(" active  ").count() > takeovers;
+            ensure(is_new, events.clone()).map(|()| events)
+        });
+        takeovers = events.matches(" active  ").count();
+        let firsts = events.matches("the first of this group").count();
+        assert!(firsts <= 1, "{events}");
         for atm in cluster.atms() {
             let now = cluster.connections(&atm).unwrap();
             for (client, server) in &known {

@@ -73,7 +73,7 @@ fn about_the_other_atm() {
     let nemesis = Nemesis::new(&cluster);
     let target = Target::Host(backup.clone());
     let (_, mut undo) = nemesis.inject(target, Fault::BLOCK_PEER_PORT).unwrap();
-    let advice = wait_for_advice(&cluster, &backup, "only hears its beacon");
+    let advice = wait_for_advice(&cluster, &backup, "only hears its ARP frames");
     follow_advice(&cluster, &active, &advice, &[0]);
     undo.run(&nemesis).unwrap();
     wait_for_end(&cluster, &active, "serves alone");

@@ -69,7 +69,7 @@ fn an_epoch_that_cannot_be_written_is_found() {
     let file = host_file(cluster.lab(), &backup, "data/epoch");
     fs::remove_file(&file).unwrap();
     fs::create_dir(&file).unwrap();
-    expect(&cluster, 1, "it cannot write the file `epoch`");
+    expect(&cluster, 1, "it cannot write to ");
     fs::remove_dir(&file).unwrap();
     expect(&cluster, 0, "is active");
 }

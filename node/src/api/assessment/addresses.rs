@@ -17,7 +17,7 @@ impl Problems {
         for atm in voters(status).filter(|atm| atm.reachable && atm.disabled_by.is_empty()) {
             if matches!(atm.node_lease.as_str(), "none" | "revoked") {
                 let name = &atm.name;
-                let text = format!("{name} has no node lease, and forwards nothing: see its log");
+                let text = format!("{name} is not allowed to forward at present: see its log");
                 self.add(Kind::NoNodeLease, name, "", text);
             }
         }

@@ -58,8 +58,8 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
     } else if !status.heard_active.is_empty() {
         let (own, active) = (&status.answered_by, &status.heard_active);
         let text = format!(
-            "{active} serves, but {own} only hears its beacon and gets no connections: open the \
-             Peer port between them, and run `atmctl status` on {active}"
+            "{active} serves, but {own} only hears its ARP frames and gets no connections: open \
+             the Peer port between them, and run `atmctl status` on {active}"
         );
         problems.add(Kind::BeaconOnly, own, active, text);
     } else {

@@ -317,7 +317,7 @@ fn a_backup_that_hears_the_beacon_does_not_report_an_outage() {
         status.heard_active = "atm1".into();
         status.atms[0].reachable = false;
     });
-    assert!(summary.contains("atm1 serves, but atm2 only hears its beacon"));
+    assert!(summary.contains("atm1 serves, but atm2 only hears its ARP frames"));
 }
 
 #[test]

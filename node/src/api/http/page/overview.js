@@ -60,23 +60,23 @@ function renderNotices() {
 
 export function headline() {
   if (isStale()) return condition("State unknown", "plain", "The page has no recent status.");
-  const { assessment, active, answered_by, epoch, lease_left_ms } = state.status;
+  const { assessment, active, answered_by, config_version } = state.status;
   const [level, tone] = [assessment.level.toUpperCase(), LEVEL_TONES[assessment.level]];
   const { alone, heard_active, tie_breaker } = state.status;
   if (heard_active) {
     return condition(`${level}: ${heard_active} is active`, tone,
-      `${answered_by} only hears its beacon.`);
+      `${answered_by} only hears its ARP frames.`);
   }
   if (!active) {
     return condition(`${level}: No ATM is known to be active`, tone, `As seen by ${answered_by}.`);
   }
-  const lease = `Lease valid for ${formatDuration(lease_left_ms)} · epoch ${epoch}`;
+  const version = `Configuration version ${config_version}`;
   const promise = tie_breaker?.address
     ? ` · tie-breaker ${tie_breaker.address}; ${tie_breaker.promise}` : "";
   const role = alone ? "serves alone" : "is active";
   const { length } = assessment.problems;
   const cause = length > 0 ? `${plural(length, "problem")} · ` : "";
-  return condition(`${level}: ${cause}${active} ${role}`, tone, lease + promise);
+  return condition(`${level}: ${cause}${active} ${role}`, tone, version + promise);
 }
 
 function summary() {
@@ -314,7 +314,7 @@ function splitAtGaps(samples) {
 // Each phase, and the field of FailoverTimeline that holds its end.
 const PHASES = [
   ["Detection and election", "elected_at_ns"],
-  ["Commit the new epoch", "committed_at_ns"],
+  ["Commit the takeover", "committed_at_ns"],
   ["Load the table", "table_at_ns"],
   ["Wait for older leases", "wait_until_ns"],
   ["Take the lease", "claimed_at_ns"],
@@ -337,7 +337,7 @@ function failoverCard() {
   });
   const began = formatTime((timeline.now_unix_ns - (timeline.now_ns - start)) / 1e6);
   const took = timeline.announced_at_ns ? `took ${between(start, end)}` : "under way";
-  return card("failover", "Last failover", note(`epoch ${timeline.epoch} · ${began} · ${took}`),
+  return card("failover", "Last failover", note(`${began} · ${took}`),
     el("ol.phases", phases),
     // ATMs that have leases of their own go on forwarding during a failover.
     state.status.shares.length <= 1 && note(timeline.first_forward_at_ns
