@@ -124,6 +124,7 @@ impl AgentState {
             from_file: self.report.config_version == 0,
             config_version: self.report.config_version,
             error: self.report.error.clone(),
+            software: self.report.software.clone(),
             load_1m: self.report.load_1m,
             connections: self.report.connections,
             counters: counters.map(|it| (it.name.clone(), it.value)).collect(),

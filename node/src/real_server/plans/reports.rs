@@ -88,7 +88,11 @@ impl AgentReport {
 fn bounded(mut report: v1::FollowRequest) -> v1::FollowRequest {
     let fault = report.client_fault.iter_mut();
     let texts = fault.flat_map(|it| [&mut it.address, &mut it.text]);
-    for error in texts.chain([&mut report.error, &mut report.key_error]) {
+    for error in texts.chain([
+        &mut report.error,
+        &mut report.key_error,
+        &mut report.software,
+    ]) {
         if let Some((end, _)) = error.char_indices().nth(ERROR_MAX) {
             error.truncate(end);
         }
@@ -116,6 +120,7 @@ pub(super) fn to_status(latest: &AgentReport, now: Instant) -> admin::ServerRepo
         load_1m: report.load_1m,
         connections: report.connections,
         counters: counters.collect(),
+        software: report.software.clone(),
         client_fault: report.client_fault.clone().map(|it| admin::ClientFault {
             address: it.address,
             port: it.port,
