@@ -4,8 +4,9 @@
 //! forwards packets by flow entries, which the core builds and this crate treats as opaque bytes
 //! (ADR-0022). The fence drops the packets of floating addresses after the same deadline
 //! (ADR-0030). The bypass keeps the host's own traffic from the engine (ADR-0033). The home maps
-//! forward short connections (ADR-0034). All need Linux 5.18, CAP_BPF and CAP_NET_ADMIN. Times are
-//! nanoseconds of this process's CLOCK_BOOTTIME.
+//! forward short connections (ADR-0034). All need CAP_BPF and CAP_NET_ADMIN. The gate and the fence
+//! need Linux 5.10, and the others a newer one. Times are nanoseconds of this process's
+//! CLOCK_BOOTTIME.
 
 mod bypass;
 mod fence;
@@ -61,7 +62,12 @@ pub fn detach_filter(interface: &str, handle: u32) -> io::Result<()> {
 /// Returns whether programs are attached as filters of a `clsact` qdisc, which other programs may
 /// remove. From Linux 6.6 on they are tcx links, which belong to this process.
 pub fn uses_tc_filters() -> bool {
-    !KernelVersion::current().is_ok_and(|it| it >= KernelVersion::new(6, 6, 0))
+    is_linux_before(6, 6)
+}
+
+/// Returns true if the running kernel is older than this version, or if its version is unknown.
+pub fn is_linux_before(major: u8, minor: u8) -> bool {
+    !KernelVersion::current().is_ok_and(|it| it >= KernelVersion::new(major, minor, 0))
 }
 
 /// The bytes of a `struct key` in atm.bpf.c.

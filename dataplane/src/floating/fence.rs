@@ -62,7 +62,7 @@ impl Fence {
             return Ok(());
         }
         let kernel = self.kernel.as_ref();
-        let kernel = kernel.ok_or("it cannot use BPF, which needs Linux 5.18 and CAP_BPF")?;
+        let kernel = kernel.ok_or("it cannot use BPF, which needs Linux 5.10 and CAP_BPF")?;
         let mut outcome = Ok(());
         for (key, link) in &sources.0 {
             if self.sources.0.get(key) == Some(link) {

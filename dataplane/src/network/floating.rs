@@ -28,6 +28,10 @@ use super::{apply, dump, family, routes_in};
 /// for addresses.
 const PROTOCOL: u8 = 174;
 
+/// The metric that marks an address on older kernels instead. It affects only the prefix route,
+/// which exists only if the host has no other. In ASCII, it reads "ATM".
+const MARKING_METRIC: u32 = 0x41_544d;
+
 /// The default metric of an IPv6 route. It is just below the kernel's default, so that our route
 /// takes precedence over the host's own. The kernel would merge routes with equal metrics.
 const METRIC6: u32 = 1023;
@@ -61,6 +65,10 @@ impl Placed {
             AddressAttribute::CacheInfo(lifetime),
             AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)),
         ]);
+        if dataplane_bpf::is_linux_before(5, 18) {
+            let metric = AddressAttribute::RoutePriority(MARKING_METRIC);
+            message.attributes.push(metric);
+        }
         apply(NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
@@ -72,8 +80,11 @@ impl Placed {
 }
 
 pub(super) fn is_floating(message: &AddressMessage) -> bool {
-    let ours = AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL));
-    message.attributes.contains(&ours)
+    let marks = [
+        AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)),
+        AddressAttribute::RoutePriority(MARKING_METRIC),
+    ];
+    marks.iter().any(|mark| message.attributes.contains(mark))
 }
 
 /// One of our routes in the kernel.
