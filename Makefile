@@ -14,6 +14,15 @@ DENY_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/deny-$(DENY_VERSION)
 DENY = $(DENY_DIR)/bin/cargo-deny
 # `make deb` and `make rpm` write here.
 PACKAGES = $(or $(CARGO_TARGET_DIR),target)/packages
+# They build for ARCH, amd64 or arm64. Zig links against the glibc of RHEL 8, on any machine.
+ARCH ?= $(if $(filter aarch64,$(shell uname -m)),arm64,amd64)
+GLIBC = 2.28
+TRIPLE = $(or $(TRIPLE_$(ARCH)),$(error ARCH must be amd64 or arm64))
+TRIPLE_amd64 = x86_64-unknown-linux-gnu
+TRIPLE_arm64 = aarch64-unknown-linux-gnu
+RELEASE = $(or $(CARGO_TARGET_DIR),target)/$(TRIPLE)/release
+ZIG_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/zigbuild
+ZIG_VERSIONS = cargo-zigbuild==0.24.1 ziglang==0.17.1
 # The tests of the forwarding core write their frames here.
 CAPTURES = $(abspath $(or $(CARGO_TARGET_DIR),target))/captures
 # The packages that chaos-tests/guest/run needs.
@@ -38,6 +47,7 @@ SEEDS ?= 100
   test-ansible test-capture test-clients test-console test-full test-guest test-import test-monitoring \
   test-notify test-offload-off test-package test-pnet test-setup test-slow tools \
   kubernetes-image lint-kubernetes test-kubernetes \
+  docs fuzz release soak test-container test-systems test-upgrade zig \
   build-bench linters python rust steady test-bench test-scripts
 
 # Takes PROGRAM:PACKAGE pairs. As root, installs the packages of the missing programs; otherwise,
@@ -196,15 +206,48 @@ instructions: rust
 	$(call install,valgrind:valgrind)
 	cargo bench -p dataplane-core --features testing --bench decide -- --instructions $(if $(RENEW),--renew)
 
-deb rpm: %: rust %-tools
-	cargo build --release --locked --workspace --bin atmd --bin atmctl --bin atm-agent
-	packaging/build $@ $(or $(CARGO_TARGET_DIR),target)/release $(PACKAGES)
+release: rust
+	@$(ZIG_DIR)/bin/pip freeze 2>/dev/null | xargs | grep -qxF '$(ZIG_VERSIONS)' || $(MAKE) zig
+	PATH="$(ZIG_DIR)/bin:$$PATH" cargo zigbuild --release --locked --target $(TRIPLE).$(GLIBC) \
+	  --workspace --bin atmd --bin atmctl --bin atm-agent
 
+zig:
+	$(call install,/usr/share/doc/python3-venv:python3-venv)
+	python3 -m venv $(ZIG_DIR)
+	$(ZIG_DIR)/bin/pip install --quiet $(ZIG_VERSIONS)
+
+deb rpm: %: release %-tools
+	packaging/build $@ $(RELEASE) $(PACKAGES)
+
+# A package for arm64 is made with these on other machines.
+CROSS = $(if $(filter-out $(shell uname -m)-%,$(TRIPLE)),qemu-aarch64-static:qemu-user-static \
+  aarch64-linux-gnu-strip:binutils-aarch64-linux-gnu \
+  /usr/aarch64-linux-gnu/lib/libc.so.6:libc6-arm64-cross)
 deb-tools:
-	$(call install,pandoc:pandoc dpkg-shlibdeps:dpkg-dev)
+	$(call install,pandoc:pandoc dpkg-gencontrol:dpkg-dev $(CROSS))
 
 rpm-tools:
-	$(call install,pandoc:pandoc rpmbuild:rpm)
+	$(call install,pandoc:pandoc rpmbuild:rpm $(CROSS))
+
+# Installs the release package on Debian 11, 12 and 13 in qemu, each with its own kernel, and fails
+# over. ONLY=11 selects one, and ARCH=arm64 tests that package.
+test-systems: tools build $(if $(ATM_DEB),,deb)
+	$(call install,mmdebstrap:mmdebstrap mke2fs:e2fsprogs curl:curl /usr/bin/python3:python3 \
+	  $(if $(filter arm64,$(ARCH)),qemu-system-aarch64:qemu-system-arm,qemu-system-x86_64:qemu-system-x86))
+	ATM_DEB=$(or $(ATM_DEB),$$(ls -t $(PACKAGES)/atm_*_$(ARCH).deb | head -n 1)) \
+	  /usr/bin/python3 chaos-tests/acceptance/test_systems.py -v $(if $(ONLY),-k $(ONLY))
+
+# Upgrades clusters host by host under traffic, from the package of a revision or from a file.
+# FROM defaults to the last release.
+test-upgrade: tools deb-tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,debootstrap:debootstrap git:git curl:curl)
+	ATM_FROM=$(FROM) /usr/bin/python3 chaos-tests/acceptance/test_upgrade.py -v
+
+# A pair from packaging/container/compose.yaml, with the real image under podman.
+test-container: tools deb-tools $(if $(ATM_PROGRAMS),,build)
+	$(call install,debootstrap:debootstrap podman:podman runc:runc docker-compose:docker-compose \
+	  curl:curl)
+	/usr/bin/python3 chaos-tests/acceptance/test_container.py -v
 
 # Installs a package of the debug programs, or ATM_DEB=FILE, on bare Debian 12 hosts with systemd.
 test-package: tools deb-tools rpm-tools $(if $(ATM_PROGRAMS),,build)

@@ -22,7 +22,6 @@ jobs:
           - { arch: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
-    # The oldest supported system, because the programs need the glibc that they are linked with.
     container: rust:1.95-bookworm
     steps:
       - uses: actions/checkout@v4
