@@ -55,7 +55,7 @@ jobs:
         env:
           ARCH: ${{ matrix.arch }}
         run: |
-          podman build --tag atm --file packaging/Containerfile target/packages
+          podman build --tag atm --file packaging/container/Containerfile target/packages
           podman run --rm --entrypoint atmctl --interactive atm config check - \
             < docs/examples/three-atms.conf
           version=$(podman run --rm atm --version)

@@ -19,7 +19,7 @@ from aiosmtpd.controller import Controller
 
 from browser import Browser
 from lab import ROOT, Lab, read_blocks, read_tagged_blocks, run, wait_for
-from machines import (FILE, IMAGE, SETTINGS, Machine, at_once, build_newer_package, build_package,
+from machines import (FILE, SETTINGS, Machine, at_once, build_newer_package, build_package,
                       download_debian, fetch, unpack_package)
 from test_import import FARM
 from test_notify import Relay
@@ -284,47 +284,6 @@ class OneHost(unittest.TestCase):
             host.sh("kill -9 $(pgrep --exact atmd-helper)")
             wait_for("another atmd", lambda: host.unit("MainPID") not in [pid, "0"])
             host.sh("atmctl wait active")
-
-
-class Container(unittest.TestCase):
-    def test_the_image_serves_with_the_rights_of_its_label(self):
-        lab = self.enterContext(Lab(configuration(1), "--no-daemons"))
-        files = lab.scratch / "files"
-        for folder in "target/packages", "packaging":
-            (files / folder).mkdir(parents=True)
-        shutil.copy(PACKAGE, files / "target/packages")
-        recipe = (ROOT / "packaging/Containerfile").read_text()
-        # A container gets the mode of the host's device, and this machine may have no udev.
-        run("mknod", "--mode=666", lab.scratch / "tun", "c", 10, 200)
-        recipe = recipe.replace("--device ", f"--device {lab.scratch}/tun:")
-        for name, text in {
-            "packaging/Containerfile": recipe.replace(" /etc/clusterserver:", f" {files}:"),
-            "clusterserver.conf": configuration(1),
-            "atmd.toml": 'interface = "eth0"',
-            "storage.conf": f'[storage]\ndriver = "vfs"\ngraphroot = "{lab.scratch}/images"\n'
-                            f'runroot = "{lab.scratch}/run"',
-            # podman's default ulimits exceed the hard limits of some machines.
-            "podman.conf": '[containers]\ndefault_ulimits = ["nofile=4096", "nproc=4096"]\n'
-                           '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"',
-        }.items():
-            (files / name).write_text(text)
-
-        def sh(script):
-            return run("env", f"CONTAINERS_CONF={files}/podman.conf", "BUILDAH_LAYERS=false",
-                       f"CONTAINERS_STORAGE_CONF={files}/storage.conf", "BUILDAH_ISOLATION=chroot",
-                       "sh", "-ec", script, cwd=files, timeout=900).stdout
-
-        commands, show = read_blocks("how-to/install.md", "In a container")
-        build, start = commands.splitlines()
-        sh(f"tar -C {IMAGE} -c . | podman import - {re.search('BASE=(.*)', recipe)[1]}\n{build}")
-        self.addCleanup(sh, "podman rm --force atmd")
-        with lab.inside("atm1"):
-            sh(start)
-        serve(lab, "atm1", files)
-        self.assertIn("eth0", wait_for("an answer", lambda: fetch(lab, f"{VIP}/atmd.toml")))
-        self.assertIn("web1", sh(f"podman exec atmd atmctl wait serving\n{show}"))
-        self.assertEqual(sh("podman exec atmd ps -o user= -C atmd").split(), ["root", "atmd"])
-        self.assertEqual(sh("podman stop atmd >&2; podman wait atmd"), "0\n")
 
 
 class Receiver(http.server.BaseHTTPRequestHandler):

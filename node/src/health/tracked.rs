@@ -25,7 +25,7 @@ use tracing::{debug, info, warn};
 use super::COMMIT_TIMEOUT;
 use super::check::agent_target;
 use crate::cluster::Node;
-use crate::host::{ProcessState, Programs, Run};
+use crate::host::{ProcessState, Programs, Run, processes};
 
 /// The interval at which a new process checks whether its state has caught up.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
@@ -219,6 +219,10 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
         TrackedCheck::Process(name) => match timeout(time, Programs::find_process(name)).await {
             Ok(Ok(ProcessState::Running)) => Ok(()),
             Ok(Ok(ProcessState::Stopped)) => Err("a signal has stopped it".to_owned()),
+            Ok(Ok(ProcessState::Absent)) if processes::is_host_hidden() => Err(
+                "this container cannot see the host's processes: run it with `pid: host`"
+                    .to_owned(),
+            ),
             Ok(Ok(ProcessState::Zombie | ProcessState::Absent)) => {
                 Err("it is not running".to_owned())
             }

@@ -29,6 +29,15 @@ pub(super) fn find(name: &str) -> io::Result<ProcessState> {
     Ok(find_best(name)?.0)
 }
 
+/// Returns true in a container that sees only its own processes.
+pub(crate) fn is_host_hidden() -> bool {
+    /// The inode of the host's PID namespace (`PROC_PID_INIT_INO` in Linux).
+    const HOST: u64 = 0xefff_fffc;
+    // systemd keeps this variable from its services, so a system container does not count.
+    std::env::var_os("container").is_some()
+        && fs::metadata("/proc/self/ns/pid").is_ok_and(|it| it.ino() != HOST)
+}
+
 /// Returns the ID of the control group, such as a systemd unit, in which a process called `name`
 /// runs. This blocks while it reads /proc.
 pub(crate) fn find_cgroup(name: &str) -> Option<u64> {

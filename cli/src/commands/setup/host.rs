@@ -441,6 +441,7 @@ mod tests {
         let options = HostArgs {
             interfaces: vec!["eth1".to_owned()],
             name: Some("atm2".to_owned()),
+            no_start: false,
         };
         let text = with_options("interfaces = ['eth1']\n[bgp]\nasn = 1\n", &options).unwrap();
         let table: Table = text.parse().unwrap();

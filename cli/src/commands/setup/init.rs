@@ -10,7 +10,7 @@ use trust::Authority;
 
 use super::host::{self, Host};
 use super::token::{self, NewToken};
-use super::{InitArgs, POLL_INTERVAL, WAIT_MAX, daemon, firewall, progress};
+use super::{InitArgs, POLL_INTERVAL, WAIT_MAX, daemon, firewall, progress, report_not_started};
 use crate::args::{Format, Global};
 use crate::commands::status;
 use crate::error::CliError;
@@ -37,10 +37,19 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
         }
     };
     let local = host.local_options(global);
-    let outcome = host::unless_interrupted(found(&local, &mut host, arguments, &source)).await;
+    let found = async {
+        write_files(&mut host, arguments, &source)?;
+        match arguments.host.no_start {
+            true => Ok(None),
+            false => start(&local, &mut host, &source).await.map(Some),
+        }
+    };
+    let outcome = host::unless_interrupted(found).await;
     // Rolling back is safe: no join token has been printed yet, so no other host depends on this
     // one.
-    let (status, tokens) = outcome.map_err(|error| host.undo(&error))?;
+    let Some((status, tokens)) = outcome.map_err(|error| host.undo(&error))? else {
+        return report_not_started(global);
+    };
     let name = &status.answered_by;
     if global.output == Format::Json {
         return output::print_json(&json!({ "name": name, "tokens": tokens }));
@@ -62,12 +71,7 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
     output::print(&text)
 }
 
-async fn found(
-    local: &Global,
-    host: &mut Host,
-    arguments: &InitArgs,
-    source: &str,
-) -> Result<(v1::GetStatusResponse, Vec<NewToken>), CliError> {
+fn write_files(host: &mut Host, arguments: &InitArgs, source: &str) -> Result<(), CliError> {
     host.write_settings(&arguments.host)?;
     host.write_configuration(source)?;
     progress(format_args!(
@@ -82,6 +86,15 @@ async fn found(
         host.paths.key.display()
     ));
     firewall::check_atm(host.paths.peer_listen.port());
+    Ok(())
+}
+
+/// Starts the daemon, waits until it is active, and creates a token for each role.
+async fn start(
+    local: &Global,
+    host: &mut Host,
+    source: &str,
+) -> Result<(v1::GetStatusResponse, Vec<NewToken>), CliError> {
     host.start()?;
     let time = local.timeout_or(WAIT_MAX);
     let deadline = Instant::now() + time;

@@ -23,7 +23,7 @@ use tonic::transport::{self, Uri};
 use trust::Token;
 
 use super::host::{self, Host};
-use super::{JoinArgs, POLL_INTERVAL, WAIT_MAX, daemon, firewall, progress};
+use super::{JoinArgs, POLL_INTERVAL, WAIT_MAX, daemon, firewall, progress, report_not_started};
 use crate::args::{Format, Global};
 use crate::client::root_cause;
 use crate::commands::status;
@@ -55,6 +55,9 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
     let token = read_token(arguments)?;
     let mut host = Host::open()?;
     if token.fits(&host.paths.key, &host.paths.saved_certificates()) {
+        if arguments.host.no_start {
+            return report_not_started(global);
+        }
         let name = resume(&host.local_options(global), &mut host).await?;
         return report(global, &name, token.role(), 0);
     }
@@ -85,6 +88,9 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
             )),
         }
     })?;
+    if arguments.host.no_start {
+        return report_not_started(global);
+    }
     report(global, &name, cluster.token.role(), cluster.added_version)
 }
 
@@ -180,6 +186,9 @@ async fn join(
     if servers.any(|it| it.name == *name && it.method == ForwardingMethod::Tunnel) {
         let atms = offer.atms.iter().filter_map(|atm| atm.parse().ok());
         firewall::check_tunnel(atms.map(|atm: SocketAddr| atm.ip()));
+    }
+    if arguments.host.no_start {
+        return Ok(admitted.name);
     }
     host.start()?;
 

@@ -14,9 +14,11 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
 use model::access::joining::HostRole;
+use serde_json::json;
 
-use crate::args::Comment;
+use crate::args::{Comment, Format, Global};
 use crate::endpoint::Endpoint;
+use crate::error::CliError;
 use crate::output;
 pub(super) use init::run as init;
 pub(super) use join::run as join;
@@ -29,7 +31,7 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The pause between two questions while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The options that `init` and `join` write into atmd.toml.
+/// The options of both `init` and `join`.
 #[derive(Debug, Args)]
 struct HostArgs {
     /// A network interface that faces clients or servers; may be repeated [default: those whose
@@ -39,6 +41,9 @@ struct HostArgs {
     /// This host's name in the configuration [default: found by its addresses]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
+    /// Only write the files, for a supervisor such as a container runtime to start atmd
+    #[arg(long)]
+    no_start: bool,
 }
 
 #[derive(Debug, Args)]
@@ -94,6 +99,14 @@ pub(crate) enum TokenCommand {
         #[command(flatten)]
         comment: Comment,
     },
+}
+
+/// Prints the result of `init` or `join` with `--no-start`.
+fn report_not_started(global: &Global) -> Result<(), CliError> {
+    match global.output {
+        Format::Json => output::print_json(&json!({ "started": false })),
+        Format::Table => output::print("This host is set up, and only atmd must be started.\n"),
+    }
 }
 
 /// Reports a step on stderr.
