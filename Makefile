@@ -390,6 +390,10 @@ matrix: tools bird keepalived build
 # Checks that nothing moves in any shape beside busy CPUs and with 1 % loss. TIME=2m is shorter.
 steady: tools bird build
 	$(CHAOS) steady --dir $(or $(CARGO_TARGET_DIR),target)/steady $(if $(TIME),--time $(TIME))
+# Coverage-guided fuzzing, ten minutes for each input format. FUZZ='--seconds 60 bgp' runs less.
+fuzz: rust python
+	$(call install,c++:g++)
+	chaos-tests/fuzzing/run $(FUZZ)
 
 # Mutation tests: each planted bug must make a unit test or the simulator fail. Needs no lab.
 # BUGS='--bug no-lease-wait' simulates only that one.

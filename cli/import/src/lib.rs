@@ -21,6 +21,10 @@ mod statement;
 mod tracks;
 mod units;
 
+// `make fuzz` instruments this test program too, which must then link with libFuzzer.
+#[cfg(test)]
+use bolero as _;
+
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;

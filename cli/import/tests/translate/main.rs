@@ -155,3 +155,21 @@ fn errors_of_ipvsadm_name_file_and_line() {
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
+
+#[test]
+fn no_bytes_panic_or_pass_for_a_valid_file() {
+    let path = write(&format!("fuzz-{}", std::process::id()), "");
+    fuzzing::bytes!(inputs: 100, |bytes: &[u8]| {
+        // An `include` line would read this machine's files.
+        if bytes.windows(7).any(|word| word == b"include") {
+            return;
+        }
+        fs::write(&path, bytes).unwrap();
+        for origin in [Origin::Keepalived, Origin::Ldirectord, Origin::Ipvsadm] {
+            if let Ok(imported) = import::translate(origin, &[&path]) {
+                let is_valid = conf::check("imported", &imported.source).config.is_some();
+                assert!(is_valid || imported.gaps > 0, "{}", imported.source);
+            }
+        }
+    });
+}

@@ -25,8 +25,10 @@ fn entry(index: u64) -> Change {
     Change::Entry(index, vec![7; 40])
 }
 
-/// Writes a journal of several segments, the first of which has been deleted.
-fn write_sample(path: &Path) -> LogContents {
+/// Writes a journal of several segments, the first of which has been deleted. Returns the contents
+/// after each change.
+fn write_sample(path: &Path) -> Vec<LogContents> {
+    let mut histories = Vec::new();
     let (mut journal, mut expected) = (create(path), LogContents::default());
     let mut changes = vec![Change::Vote(vec![1])];
     changes.extend((0..9).map(entry));
@@ -36,16 +38,17 @@ fn write_sample(path: &Path) -> LogContents {
     for change in changes {
         commit(&mut journal, std::slice::from_ref(&change));
         expected.apply(change);
+        histories.push(expected.clone());
     }
     let mut segments = numbers(path).unwrap();
     segments.sort_unstable();
     assert_eq!(segments, [1, 2, 3]);
-    expected
+    histories
 }
 
 fn check_damage(step: usize) {
     let dir = damage::directory();
-    let expected = write_sample(dir.path());
+    let expected = write_sample(dir.path()).pop().unwrap();
     let files = Files::read(dir.path());
     let mut noticed = 0;
     files.damage_each(step, |what| {
@@ -213,4 +216,40 @@ proptest! {
         }
         prop_assert_eq!(open(dir.path()).unwrap().1, expected);
     }
+}
+
+#[test]
+fn no_damage_yields_a_history_that_was_never_written() {
+    let dir = damage::directory();
+    let histories = write_sample(dir.path());
+    let files = [1, 2, 3].map(|number| {
+        let path = dir.path().join(segment::name(number));
+        (fs::read(&path).unwrap(), path)
+    });
+    fuzzing::bytes!(inputs: 300, len_max: 256, |bytes: &[u8]| {
+        let mut files = files.clone();
+        for &[kind, at, len, value] in bytes.as_chunks().0 {
+            let file = &mut files[usize::from(kind % 3)].0;
+            // Damage hits a mark or the records. The rest of a segment is padding.
+            let at = [0, 4096, 8192, 8192 + 256][usize::from(kind >> 2 & 3)] + usize::from(at);
+            let range = at.min(file.len())..(at + usize::from(len)).min(file.len());
+            match kind >> 4 & 3 {
+                0 => file[range].fill(value),
+                1 => file[range].iter_mut().for_each(|byte| *byte ^= value),
+                2 => file[range].reverse(),
+                _ => file.truncate(at),
+            }
+        }
+        for (bytes, path) in &files {
+            fs::write(path, bytes).unwrap();
+        }
+        match open(dir.path()) {
+            // Damage to both a mark and the records after the older mark looks like a torn write.
+            Ok((_, found)) => assert!(histories.contains(&found), "{found:?}"),
+            Err(error) => {
+                assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
+                assert!(files.iter().all(|(bytes, path)| fs::read(path).unwrap() == *bytes));
+            }
+        }
+    });
 }

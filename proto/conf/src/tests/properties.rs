@@ -359,9 +359,9 @@ fn mutated(mutations: &[(usize, usize, Vec<u8>)]) -> Vec<u8> {
     bytes
 }
 
-/// Checks `bytes`, and asserts that a rejected file has an error and that every diagnostic can be
-/// rendered.
-fn sound(bytes: &[u8]) -> CheckedFile {
+/// Checks `bytes`, and asserts that a rejected file has an error, and that an accepted one reads
+/// the same after printing.
+fn check_consistently(bytes: &[u8]) -> CheckedFile {
     let checked = check_bytes("any", bytes);
     let errors = checked
         .diagnostics
@@ -373,6 +373,18 @@ fn sound(bytes: &[u8]) -> CheckedFile {
         assert!(text.get(found.span.clone()).is_some(), "{found:?}");
         assert!(found.line >= 1 && found.column >= 1, "{found:?}");
     }
+    if let Some(config) = &checked.config {
+        assert_eq!(
+            check("printed", &print(config)).config.as_ref(),
+            Some(config)
+        );
+    }
+    checked
+}
+
+/// Like [`check_consistently`], but also asserts that every diagnostic can be rendered.
+fn sound(bytes: &[u8]) -> CheckedFile {
+    let (checked, text) = (check_consistently(bytes), String::from_utf8_lossy(bytes));
     let shown = render(&checked.diagnostics, "any", &text, false);
     assert_eq!(shown.is_empty(), checked.diagnostics.is_empty());
     // Rendering must also cope with spans beyond the end of the text.
@@ -381,12 +393,6 @@ fn sound(bytes: &[u8]) -> CheckedFile {
         render(&checked.diagnostics, "any", half, true).is_empty(),
         shown.is_empty()
     );
-    if let Some(config) = &checked.config {
-        assert_eq!(
-            check("printed", &print(config)).config.as_ref(),
-            Some(config)
-        );
-    }
     checked
 }
 
@@ -445,6 +451,12 @@ proptest! {
 /// A coverage-guided fuzzer can drive this test. Without one, the input is random.
 #[test]
 fn arbitrary_bytes_do_not_panic() {
+    fuzzing::bytes!(inputs: 100, |bytes: &[u8]| drop(check_consistently(bytes)));
+}
+
+/// Rendering is too slow for `make fuzz`, so it has a test of its own.
+#[test]
+fn the_diagnostics_of_arbitrary_bytes_can_be_rendered() {
     fuzzing::bytes!(inputs: 100, |bytes: &[u8]| {
         sound(bytes);
         let at = bytes.first().map_or(0, |first| usize::from(*first) * 7);

@@ -322,3 +322,24 @@ fn an_anycast_route_needs_a_server_that_takes_connections_has_some_or_opens_some
         assert_eq!(has_route(&state), is_kept, "{text}");
     }
 }
+
+#[test]
+fn no_messages_panic_or_depend_on_how_tcp_splits_them() {
+    let wanted = set(&["198.51.100.7", "2001:db8:7::7"]);
+    fuzzing::bytes!(inputs: 1000, |bytes: &[u8]| {
+        // Each piece gets a valid header, so that the fuzzer reaches the message's own parser.
+        let pieces = bytes.split(|byte| *byte == 0xfe).filter_map(<[u8]>::split_first);
+        let framed = pieces.flat_map(|(kind, body)| frame(kind % 6, body)).collect();
+        for stream in [bytes.to_vec(), framed] {
+            for start in [|| Session::new(CONFIG, at(0)), || established(CONFIG, PEER_OPEN)] {
+                let [whole, split] = [usize::MAX, 7].map(|len| {
+                    let mut session = start();
+                    let received = stream.chunks(len).try_for_each(|it| session.receive(it, at(1)));
+                    let outcome = received.and_then(|()| session.advance(&wanted, at(2)));
+                    (outcome.is_ok(), session.default_routes(), session.take_output())
+                });
+                assert_eq!(whole, split);
+            }
+        }
+    });
+}

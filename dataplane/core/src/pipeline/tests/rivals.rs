@@ -231,3 +231,36 @@ fn a_withheld_vip_is_neither_answered_for_nor_announced() {
         assert_eq!(vips.map(|vip| answers(&mut rig, vip)), [!is_withheld; 2]);
     }
 }
+
+#[test]
+fn no_beacons_panic_or_silence_a_vip_for_good() {
+    let member = beacon::MemberBeacon {
+        rank: Rank([2; 16]),
+        node: 2,
+        epoch: 7,
+        lease_ms: 900,
+        role: 0,
+        is_ready: true,
+        timestamp: 11,
+        acknowledges: None,
+    };
+    let member = member.frame(OTHER_ATM, Some(OTHER_ADDRESS), beacon::NOBODY);
+    let frames = [beacon_of(1), beacon_of(3), claim(OTHER_ATM), member];
+    fuzzing::bytes!(inputs: 200, len_max: 1024, |bytes: &[u8]| {
+        let mut rig = group(2, ATM, &[VIP.into(), VIP6.into()]);
+        // A step selects a frame and a pause, and overwrites the frame from some offset on.
+        for step in bytes.split(|byte| *byte == 0xfe).take(32) {
+            let [kind, at, patch @ ..] = step else { continue };
+            let mut frame = frames[usize::from(kind % 4)].clone();
+            let at = usize::from(*at).min(frame.len());
+            frame.splice(at..(at + patch.len()).min(frame.len()), patch.iter().copied());
+            frame.truncate(if kind & 4 == 0 { usize::MAX } else { at + patch.len() });
+            let _counted = rig.raw(&frame);
+            let beacons = rig.forwarder.take_heard().map(|it| it.beacons.len());
+            assert!(beacons.unwrap_or(0) <= 16, "forged senders are not bounded");
+            rig.sleep(SECOND / 10 * u32::from(kind >> 4));
+        }
+        connect(&mut [&mut rig], 10);
+        assert!(answers(&mut rig, VIP.into()));
+    });
+}
