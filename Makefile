@@ -390,6 +390,12 @@ matrix: tools bird keepalived build
 # Checks that nothing moves in any shape beside busy CPUs and with 1 % loss. TIME=2m is shorter.
 steady: tools bird build
 	$(CHAOS) steady --dir $(or $(CARGO_TARGET_DIR),target)/steady $(if $(TIME),--time $(TIME))
+
+# Runs the release build for two hours, with traffic, new versions and a fault each minute, and plots
+# what it uses. TIME=20m is shorter, and ATMS=2 runs a pair.
+soak: tools build release
+	$(CHAOS) soak --atmd $(RELEASE)/atmd $(if $(TIME),--time $(TIME)) $(if $(ATMS),--atms $(ATMS))
+
 # Coverage-guided fuzzing, ten minutes for each input format. FUZZ='--seconds 60 bgp' runs less.
 fuzz: rust python
 	$(call install,c++:g++)

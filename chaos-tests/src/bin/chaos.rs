@@ -48,6 +48,9 @@ enum Command {
     Matrix(matrix::Args),
     /// Check that no address moves while every CPU is busy and every link loses 1 % of the frames.
     Steady(steady::Args),
+    /// Run for hours with a fault each minute, and check that memory, descriptors, disk space and
+    /// outages stay level.
+    Soak(run::SoakArgs),
     /// Repeat the faults of an earlier run.
     Replay(replay::Args),
     /// Check the results of an earlier run again.
@@ -61,6 +64,7 @@ fn main() -> ExitCode {
         Command::Run(args) => run::main(&args),
         Command::Matrix(args) => matrix::main(&args),
         Command::Steady(args) => steady::main(&args),
+        Command::Soak(args) => run::main_soak(&args),
         Command::Replay(args) => replay::main(&args),
         Command::Check(args) => check::main(&args),
         Command::Bugs(args) => bugs::main(&args),

@@ -12,16 +12,21 @@ mod live;
 mod options;
 mod picture;
 mod progress;
+mod soak;
+mod usage;
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::thread;
 use std::time::Duration;
 
 pub use error::RunError;
 pub use interrupt::Interrupt;
 pub use judge::{HISTORY_FILE, Judgement, PICTURE_FILE, SCHEDULE_FILE, check, judge};
 pub use options::{Faults, Options, UnknownFault};
+pub use soak::{USAGE_PICTURE_FILE, soak};
 
 use crate::cluster::{Cluster, fast_configuration, only_lines};
 use crate::history::{Op, Recorder};
@@ -30,7 +35,7 @@ use crate::lab::{
     ATMD, Lab, LabError, RoutingDaemon, program, with_all_active, with_floating, with_routing,
     with_tie_breaker,
 };
-use crate::nemesis::{Family, Schedule};
+use crate::nemesis::{Family, Schedule, Stop};
 use crate::observer::Sender;
 use crate::workload::{self, LOG_FILTER, Workloads};
 use live::Live;
@@ -57,21 +62,22 @@ pub fn run(
     schedule: &Schedule,
     interrupt: &Interrupt,
 ) -> Result<Judgement, RunError> {
-    let report = &options.report;
-    fs::create_dir_all(report).map_err(RunError::file("create", report))?;
-    let file = report.join(SCHEDULE_FILE);
-    fs::write(&file, schedule.to_json()).map_err(RunError::file("write", &file))?;
-    let missing = play(options, schedule, interrupt)?;
-    judge(report, missing)
+    let missing = play(options, schedule, interrupt, |_, _| ())?;
+    judge(&options.report, missing)
 }
 
-/// Runs `schedule` and returns the failed expectations.
+/// Runs `schedule` and returns the failed expectations. `watch` runs beside the faults, and must
+/// return when it is stopped.
 fn play(
     options: &Options,
     schedule: &Schedule,
     interrupt: &Interrupt,
+    watch: impl FnOnce(&Cluster, &Stop) + Send,
 ) -> Result<Vec<String>, RunError> {
     let report = &options.report;
+    fs::create_dir_all(report).map_err(RunError::file("create", report))?;
+    let file = report.join(SCHEDULE_FILE);
+    fs::write(&file, schedule.to_json()).map_err(RunError::file("write", &file))?;
     let families: Vec<Family> = schedule
         .faults()
         .iter()
@@ -90,7 +96,14 @@ fn play(
     let _sender = (options.atms == 2).then(sender).transpose()?;
     let screen = Screen::new(time);
     let mut live = Live::new(workloads, screen, interrupt.clone());
-    faults::inject(schedule, &cluster, &recorder, &mut live);
+    let stop = Stop::new();
+    thread::scope(|scope| {
+        scope.spawn(|| watch(&cluster, &stop));
+        let inject = || faults::inject(schedule, &cluster, &recorder, &mut live);
+        let injected = catch_unwind(AssertUnwindSafe(inject));
+        stop.stop();
+        injected.unwrap_or_else(|panic| resume_unwind(panic));
+    });
     recorder.fact(Op::Mark {
         text: "all healed".to_owned(),
     });

@@ -1,4 +1,4 @@
-//! `chaos run`.
+//! `chaos run` and `chaos soak`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use chaos_tests::clock::realtime_ns;
 use chaos_tests::nemesis::Schedule;
-use chaos_tests::run::{Faults, Interrupt, Options, run};
+use chaos_tests::run::{
+    Faults, Interrupt, Judgement, Options, RunError, USAGE_PICTURE_FILE, run, soak,
+};
 
 use super::lasting::{self, Series};
 use super::output::{self, Output};
@@ -34,7 +36,21 @@ pub(crate) struct Args {
     setting: Setting,
 }
 
-/// Options shared by `run` and `replay`.
+/// Options of `chaos soak`.
+#[derive(clap::Args)]
+pub(crate) struct SoakArgs {
+    /// How long to run: 20m, 8h. Tables and logs take some minutes to fill, and count as growth in a
+    /// shorter run
+    #[arg(long, value_name = "TIME", default_value = "2h", value_parser = time)]
+    time: Duration,
+    /// The daemon to test [default: the one beside this program]
+    #[arg(long, value_name = "FILE")]
+    atmd: Option<PathBuf>,
+    #[command(flatten)]
+    setting: Setting,
+}
+
+/// Options shared by `run`, `soak` and `replay`.
 #[derive(clap::Args)]
 pub(crate) struct Setting {
     /// Number of ATMs; with two, the lab adds a tie-breaker and injects one fault at a time
@@ -44,7 +60,7 @@ pub(crate) struct Setting {
     /// Let all ATMs forward, behind a router with ECMP and BFD; needs BIRD and three ATMs or more
     #[arg(long)]
     routed: bool,
-    /// Directory of the report [default: target/chaos/run-SEED, or replay-SEED]
+    /// Directory of the report [default: target/chaos/COMMAND-SEED]
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
     /// Output format
@@ -69,6 +85,26 @@ pub(crate) fn main(args: &Args) -> ExitCode {
         Ok(schedule) => args.setting.run(&schedule, "run"),
         Err(error) => output::wrong_usage(&error),
     }
+}
+
+pub(crate) fn main_soak(args: &SoakArgs) -> ExitCode {
+    if let Err(code) = privileges::settle() {
+        return code;
+    }
+    let seed = realtime_ns();
+    args.setting.judge("soak", seed, |mut options, interrupt| {
+        if let Some(atmd) = &args.atmd {
+            let atmd = atmd.canonicalize().map_err(RunError::file("find", atmd))?;
+            options.daemon = Some((atmd, Vec::new()));
+        }
+        let plots = options.report.join(USAGE_PICTURE_FILE);
+        let seconds = args.time.as_secs();
+        eprintln!(
+            "a fault each minute for {seconds} s; the plots will be in {}",
+            plots.display()
+        );
+        soak(&options, seed, args.time, interrupt)
+    })
 }
 
 fn run_conf(args: &Args, file: &Path, seed: u64) -> ExitCode {
@@ -96,6 +132,24 @@ impl Setting {
 
     /// Runs `schedule` and checks the history. `what` is the prefix of the report's name.
     pub(crate) fn run(&self, schedule: &Schedule, what: &str) -> ExitCode {
+        self.judge(what, schedule.seed, |options, interrupt| {
+            eprintln!(
+                "{} faults in {} s; the report will be in {}",
+                schedule.faults().len(),
+                schedule.length_ms / 1000,
+                options.report.display()
+            );
+            run(&options, schedule, interrupt)
+        })
+    }
+
+    /// Calls `play` with the options of the run, and prints its result.
+    fn judge(
+        &self,
+        what: &str,
+        seed: u64,
+        play: impl FnOnce(Options, &Interrupt) -> Result<Judgement, RunError>,
+    ) -> ExitCode {
         if self.routed && self.atms < 3 {
             eprintln!("error: --routed needs at least three ATMs: a tie-breaker needs an Ethernet");
             return ExitCode::from(2);
@@ -110,16 +164,10 @@ impl Setting {
         let options = Options {
             atms: usize::from(self.atms),
             routed: self.routed,
-            report: self.report(what, schedule.seed),
+            report: self.report(what, seed),
             daemon: None,
         };
-        eprintln!(
-            "{} faults in {} s; the report will be in {}",
-            schedule.faults().len(),
-            schedule.length_ms / 1000,
-            options.report.display()
-        );
-        output::end(run(&options, schedule, &interrupt), self.output)
+        output::end(play(options, &interrupt), self.output)
     }
 }
 
