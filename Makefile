@@ -43,7 +43,7 @@ SEEDS ?= 100
 
 .PHONY: acceptance bench bench-ecmp bench-engine bench-failover bird bpf bpf-check buf bugs bugs-e2e build chaos \
   check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
-  ipvs-fixtures keepalived lint mail-packages matrix peers planted proxy release-api routing rpm rpm-tools sim test \
+  ipvs-fixtures keepalived lint mail-packages matrix peers planted proxy record-release routing rpm rpm-tools sim test \
   test-ansible test-capture test-clients test-console test-full test-guest test-import test-monitoring \
   test-notify test-offload-off test-package test-pnet test-setup test-slow tools \
   kubernetes-image lint-kubernetes test-kubernetes \
@@ -105,7 +105,7 @@ test: tools bird dns ftp mail-packages python build
 # Everything that has not yet passed for this source tree, also after a part has failed. It needs
 # root. PARTS='bugs matrix' runs only these parts.
 ACCEPTANCE = test-import test-clients test-notify test-console test-monitoring test-package \
-  test-setup test-ansible
+  test-setup test-ansible test-container test-upgrade test-systems
 PARTS = test test-scripts test-bench test-capture instructions bugs test-offload-off test-pnet \
   test-slow matrix steady test-guest $(ACCEPTANCE) test-kubernetes
 # A variable such as ONLY would let a fraction of a part count as the whole.
@@ -186,13 +186,14 @@ deny: rust
 	  if timeout 60 $(DENY) fetch db 2>/dev/null; then what="$$what advisories"; else echo "left out: security advisories (cannot fetch the database)"; fi; \
 	  $(DENY) check $$what && $(DENY) --manifest-path cli/kubernetes/Cargo.toml check --config deny.toml $$what
 
-# Lints the .proto files, and checks that the public API is compatible with the last release.
+# Lints the .proto files, and checks that they are compatible with the last release.
 contracts: buf
-	@! test -x $(BUF) || { cd proto && $(BUF) lint && $(BUF) breaking --path atm/admin --against released.binpb; }
+	@! test -x $(BUF) || { cd proto && $(BUF) lint && $(BUF) breaking --against released.binpb; }
 
-# Records the public API as released. Run this for each release.
-release-api: buf
-	cd proto && $(BUF) build --path atm/admin --exclude-source-info --output released.binpb
+# Records this version's protocols, names and data directories, which later builds must accept.
+record-release: buf tools bird python build
+	cd proto && $(BUF) build --exclude-source-info --output released.binpb
+	export RENEW=yes; $(call run_tests,--test e2e,released::)
 
 buf:
 	@test -x $(BUF) || { \

@@ -12,4 +12,5 @@ mod harness;
 mod operations;
 mod planted;
 mod promises;
+mod released;
 mod server_role;

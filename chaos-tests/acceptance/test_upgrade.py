@@ -1,0 +1,163 @@
+"""Upgrades clusters host by host under traffic, and goes back again: `make test-upgrade`.
+
+$ATM_FROM is a git revision, whose own Makefile builds the old package, or the path of a package.
+It defaults to the last release. machines.py says which package is the new one.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import unittest
+from pathlib import Path
+
+from lab import ROOT, TARGET, Lab, read_blocks, run, wait_for
+from machines import FILE, Machine, at_once, build_newer_package
+from traffic import PORT, Traffic, find_holders, serve_echo
+
+PAGE = "how-to/upgrade.md"
+VIP, FLOATING = "10.1.0.100", "10.1.0.80"
+
+
+def configuration(atms):
+    lines = "\n".join(f"  AddAtm 10.1.0.{n}" for n in range(1, atms + 1))
+    return f"""\
+Services
+  Service echo tcp:{PORT} none
+EndServices
+Servers
+  Server serv1 10.1.0.11 direct
+  Server serv2 10.1.0.12 tunnel
+EndServers
+ServerPool Farm
+  AddServer serv1 echo/1
+  AddServer serv2 echo/1
+EndServerPool
+AtmPool ATMs
+{lines}
+EndAtmPool
+VirtualHost {VIP}
+  AddServerPool Farm
+EndVirtualHost
+VirtualHost {FLOATING}/24
+EndVirtualHost
+"""
+
+
+def git(*argv, **options):
+    return run("git", "-C", ROOT, *argv, **options).stdout.strip()
+
+
+def build_old_package(wanted):
+    if wanted.endswith(".deb"):
+        return Path(wanted).resolve(strict=True)
+    # Until there is a release, the oldest build that counts is the one that froze the formats.
+    wanted = (wanted or git("describe", "--abbrev=0", "--match=v*", "HEAD^", check=False)
+              or git("log", "-1", "--format=%H", "--", "chaos-tests/released"))
+    commit = git("rev-parse", "--verify", f"{wanted}^{{commit}}")
+    package = TARGET / "upgrade" / f"{commit}.deb"
+    if not package.exists():
+        print(f"building the package of {wanted}", flush=True)
+        # Cargo would mistake one tree's build for the other's, so this tree has its own directory.
+        # Its files get the current time, so that nothing of another revision is reused.
+        source, target = package.with_name("source"), package.with_name("target")
+        for stale in source, target / "packages":
+            shutil.rmtree(stale, ignore_errors=True)
+        source.mkdir(parents=True)
+        run("sh", "-ec", f"git -C '{ROOT}' archive {commit} | tar -xm", cwd=source)
+        environment = os.environ | {"CARGO_TARGET_DIR": str(target), "MAKEFLAGS": ""}
+        subprocess.run(["make", "deb"], cwd=source, env=environment, check=True)
+        next(target.glob("packages/*.deb")).rename(package)
+    return package
+
+
+def setUpModule():
+    global OLD, NEW
+    if os.geteuid() != 0:
+        raise unittest.SkipTest("the acceptance tests need root")
+    OLD, NEW = build_old_package(os.environ.get("ATM_FROM", "")), build_newer_package()
+
+
+class Upgrade(unittest.TestCase):
+    def test_a_pair(self):
+        self.go_there_and_back(atms=2)
+
+    def test_three_atms(self):
+        self.go_there_and_back(atms=3)
+
+    def go_there_and_back(self, atms):
+        self.start(configuration(atms))
+        *others, last = self.active_last()
+        level = last.status()["format_level"]
+        # Until the last ATM is upgraded, there is always a way back.
+        for package in NEW, OLD:
+            for atm in others:
+                self.replace_on_atm(atm, package)
+        self.replace_everywhere(NEW)
+        if last.status()["format_level"] == level:
+            self.replace_everywhere(OLD)
+        else:
+            print("\nthe format level has risen, so there is no way back after the last ATM")
+        traffic = self.traffic
+        print(f"\n{atms} ATMs: {self.steps} installations, {traffic.opened} connections, none lost; "
+              f"the longest wait for a reply was {traffic.longest_wait:.2f} s", flush=True)
+
+    def start(self, conf):
+        lab = self.lab = self.enterContext(Lab(conf, "--no-daemons", "--gateway"))
+        self.atms, self.servers = (
+            [self.enterContext(Machine(lab, name, OLD)) for name in names]
+            for names in (lab.atms, ["serv1", "serv2"]))
+        at_once(self.atms + self.servers, "apt-get install --no-install-recommends ./*.deb")
+        first, self.steps = self.atms[0], 0
+        first.path(FILE).write_text(conf)
+        join_atm, join_server = re.findall("atmctl join .*", first.sh("atmctl init"))
+        for atm in self.atms[1:]:
+            atm.sh(join_atm)
+        for server in self.servers:
+            serve_echo(lab, server.name)
+            server.sh(join_server)
+        first.sh("atmctl wait ok")
+        self.traffic = self.enterContext(Traffic(lab, VIP))
+
+    def active_last(self):
+        active = self.atms[0].status()["active"]
+        return sorted(self.atms, key=lambda atm: self.lab.address(atm.name) == active)
+
+    def replace_everywhere(self, package):
+        self.traffic.is_holding = True
+        for atm in self.active_last():
+            self.replace_on_atm(atm, package)
+        # A drain waits for the connections, so they must end.
+        self.traffic.is_holding = False
+        drain, install, enable = read_blocks(PAGE, "The servers")
+        for server in self.servers:
+            self.atms[0].sh(drain.replace("serv2", server.name))
+            self.install(server, package, install)
+            self.atms[0].sh(enable.replace("serv2", server.name))
+            self.traffic.wait_for_replies()
+
+    def replace_on_atm(self, atm, package):
+        self.install(atm, package, *read_blocks(PAGE, "The ATMs"))
+        self.traffic.wait_for_replies()
+        # In a mixed cluster, each build must be able to lead, and to read the other's entries.
+        for host in self.atms[:2]:
+            host.sh(f"atmctl config show > changed.conf; echo '# step {self.steps}' >> changed.conf\n"
+                    "atmctl config apply changed.conf; atmctl switchover; atmctl wait ok")
+        self.traffic.wait_for_replies()
+        wait_for("one holder", lambda: len(find_holders(self.lab, FLOATING)) == 1)
+
+    def install(self, host, package, commands):
+        host.sh("rm *.deb")
+        shutil.copy(package, host.path("/root/atm_next.deb"))
+        program = "sha256sum < /proc/$(systemctl show --value --property MainPID atmd)/exe"
+        before = host.sh(program)
+        if package == OLD:
+            commands = commands.replace("apt-get install", "apt-get install --allow-downgrades")
+        host.sh(commands)
+        self.assertNotEqual(host.sh(program), before, f"{host.name} runs the same build as before")
+        self.assertEqual(host.sh("find /var/lib/atmd -name former"), "", "the data was set aside")
+        self.steps += 1
+
+
+if __name__ == "__main__":
+    unittest.main()

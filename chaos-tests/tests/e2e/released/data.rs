@@ -1,0 +1,187 @@
+//! Every later build opens the data directories that a release has left in a crash.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use chaos_tests::cluster::{
+    Cluster, SETTLE_MAX, only_lines, pair_configuration, steady_configuration,
+};
+use chaos_tests::lab::{
+    ATMD, Builder, Lab, RoutingDaemon, program, read_configuration, skipped, with_all_active,
+    with_floating, with_note, with_routing,
+};
+use chaos_tests::nemesis::Fault;
+use proto::admin::v1::{Event, GetConfigResponse};
+use sha2::{Digest as _, Sha256};
+
+use super::{missing, recordings};
+use crate::common::{
+    assert_success, atmctl_json, ensure, host_file, require_lab, retry, retry_atmctl,
+    wait_for_successor,
+};
+
+/// The files of a recording beside the data directories: the first configuration, and [`facts`].
+const FILES: [&str; 2] = ["recorded.conf", "facts.txt"];
+
+#[test]
+fn a_pair_of_which_one_served_alone() {
+    let text = only_lines(&pair_configuration(2).unwrap()).unwrap();
+    let text = with_floating(&text, &[[10, 1, 0, 80].into()]);
+    opens("pair", &text, || Lab::builder().gateway());
+}
+
+#[test]
+fn three_atms_by_tunnel() {
+    let text = only_lines(&steady_configuration(3, 2).unwrap()).unwrap();
+    opens("three", &text, Lab::builder);
+}
+
+#[test]
+fn two_atms_and_a_witness_by_nat() {
+    let text = only_lines(&steady_configuration(3, 2).unwrap()).unwrap();
+    let mut config = read_configuration("generated", &text).unwrap();
+    config.atm_pool.atms[2].witness = true;
+    let text = conf::print(&config).replace(" tunnel", " nat source=10.1.0.99");
+    opens("witness", &text, Lab::builder);
+}
+
+#[test]
+fn three_atms_behind_ecmp() {
+    if RoutingDaemon::Bird.require().map_err(skipped).is_ok() {
+        let text = only_lines(&steady_configuration(3, 2).unwrap()).unwrap();
+        let text = with_all_active(&with_routing(&text).unwrap());
+        opens("ecmp", &text, || {
+            Lab::builder().routed(Some(RoutingDaemon::Bird))
+        });
+    }
+}
+
+/// Starts a cluster from each recording of `shape`, which must then know all that it knew.
+fn opens(shape: &str, text: &str, builder: fn() -> Builder) {
+    require_lab!();
+    let record = |archive: &Path| record(builder(), text, archive);
+    for archive in recordings(&format!("{shape}.tar.gz"), record) {
+        let [text, recorded] = FILES.map(|name| tar(&archive, Path::new("/"), &["-xO", name]));
+        let cluster = Cluster::start_without_daemons(builder().conf(text)).unwrap();
+        tar(&archive, &cluster.lab().dir(), &["-x"]);
+        let expect_facts = |host: &str| {
+            retry("the recorded facts", || {
+                let lost = missing(&recorded, &facts(&cluster, host));
+                ensure(lost.is_empty(), format!("{}: {lost:#?}", archive.display()))
+            });
+        };
+        // An ATM reads what it changed alone only if it serves alone again.
+        let has = |host: &str, file| host_file(cluster.lab(), host, "data").join(file).exists();
+        let mut hosts = cluster.lab().hosts();
+        hosts.retain(|host| host.is_atm() || host.is_server());
+        hosts.sort_by_key(|host| !has(host.name(), "alone"));
+        for host in hosts {
+            let is_alone = has(host.name(), "alone");
+            let argv = [
+                program(ATMD).unwrap(),
+                "--config".into(),
+                host.dir().join("atmd.toml"),
+            ];
+            host.spawn(ATMD, argv.iter().map(|it| it.to_string_lossy()), &[])
+                .unwrap();
+            if is_alone {
+                expect_facts(&cluster.active().unwrap().0);
+            }
+        }
+        cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        expect_facts(&cluster.active().unwrap().0);
+        // An ATM that cannot read its files would have got the same facts from the others.
+        for atm in cluster.atms() {
+            assert!(!has(&atm, "former"), "{}", cluster.log(&atm).unwrap());
+        }
+    }
+}
+
+/// Fills a cluster with a snapshot and later entries, kills all daemons, and archives their data.
+fn record(builder: Builder, text: &str, archive: &Path) {
+    let cluster = Cluster::start_with(builder.conf(text)).unwrap();
+    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    let (lab, (mut active, _)) = (cluster.lab(), cluster.active().unwrap());
+    let data = |host: &str| host_file(lab, host, "data");
+    let _lines = cluster.lines(4).unwrap();
+    retry_atmctl(&cluster, &active, &["client", "block", "192.0.2.0/24"]);
+    // Large versions fill the log, and compress well.
+    let padding = format!("#{}\n", "-".repeat(200)).repeat(2500);
+    for number in 0.. {
+        let has_snapshot = |atm: &String| data(atm).join("snapshot").exists();
+        let padding = Some(&padding[..]).filter(|_| !cluster.atms().iter().all(has_snapshot));
+        let text = with_note(text, "number", &number.to_string()) + padding.unwrap_or("");
+        assert_success(cluster.apply(&active, &text, &[]).unwrap());
+        if padding.is_none() {
+            break;
+        }
+    }
+    if cluster.atms().len() == 2 {
+        lab.inject(Fault::KILL, &active).unwrap();
+        active = wait_for_successor(&cluster, &active);
+    }
+    let server = &cluster.status(&active).unwrap().servers[0].name;
+    retry_atmctl(&cluster, &active, &["server", "drain", server]);
+    let facts = retry("recorded connections", || {
+        let facts = facts(&cluster, &active);
+        let has_connection = facts.iter().any(|it| it.starts_with("connection"));
+        ensure(has_connection, format!("{facts:?}")).map(|()| facts)
+    });
+    let is_alone = cluster.atms().len() == 2;
+    retry("the state of an ATM that is alone", || {
+        ensure(
+            !is_alone || data(&active).join("alone").exists(),
+            String::new(),
+        )
+    });
+    let mut arguments = vec!["-c".to_owned(), "--sparse".to_owned()];
+    for host in lab.hosts().iter().filter(|it| data(it.name()).exists()) {
+        let _dead_already = lab.inject(Fault::KILL, host.name());
+        arguments.push(format!("{}/data", host.name()));
+    }
+    for (name, text) in FILES.into_iter().zip([text, &facts.join("\n")]) {
+        fs::write(lab.dir().join(name), text).unwrap();
+        arguments.push(name.to_owned());
+    }
+    tar(archive, &lab.dir(), &arguments);
+}
+
+/// Describes the replicated state in lines that a restart does not change.
+fn facts(cluster: &Cluster, host: &str) -> Vec<String> {
+    let config: GetConfigResponse = atmctl_json(cluster, host, &["config", "show"]);
+    let events = cluster.atmctl(host, &["events"]).unwrap().stdout;
+    let events = events
+        .lines()
+        .map(|line| serde_json::from_str::<Event>(line).unwrap());
+    let status = cluster.status(host).unwrap();
+    // ATMs of different versions compare their files by this hash.
+    let canonical = conf::print(&read_configuration("shown", &config.source).unwrap());
+    let mut facts = vec![format!(
+        "version {} {:x}",
+        config.version,
+        Sha256::digest(canonical)
+    )];
+    let is_lasting = |kind: &str| kind.starts_with("config") || kind.contains("block");
+    let events = events.filter(|it| is_lasting(&it.kind));
+    facts.extend(events.map(|it| format!("event {} {} {}", it.at_unix_ms, it.kind, it.text)));
+    let drained = status.servers.iter().filter(|it| it.admin_state.is_some());
+    facts.extend(drained.map(|it| format!("drained {}", it.name)));
+    let connections = cluster.connections(host).unwrap().into_iter();
+    facts.extend(connections.map(|(client, server)| format!("connection {client} {server}")));
+    facts
+}
+
+fn tar(archive: &Path, directory: &Path, arguments: &[impl AsRef<str>]) -> String {
+    let mut command = Command::new("tar");
+    command
+        .args(["--gzip", "--no-same-owner", "--file"])
+        .arg(archive);
+    command
+        .arg("-C")
+        .arg(directory)
+        .args(arguments.iter().map(AsRef::as_ref));
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
