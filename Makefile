@@ -12,6 +12,9 @@ BUF = $(BUF_DIR)/node_modules/.bin/buf
 DENY_VERSION = 0.19.0
 DENY_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/deny-$(DENY_VERSION)
 DENY = $(DENY_DIR)/bin/cargo-deny
+# mdBook builds the site of `make docs`. It is installed in the same way.
+MDBOOK_VERSION = 0.5.2
+MDBOOK_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/mdbook-$(MDBOOK_VERSION)
 # `make deb` and `make rpm` write here.
 PACKAGES = $(or $(CARGO_TARGET_DIR),target)/packages
 # They build for ARCH, amd64 or arm64. Zig links against the glibc of RHEL 8, on any machine.
@@ -252,8 +255,7 @@ test-container: tools deb-tools $(if $(ATM_PROGRAMS),,build)
 
 # Installs a package of the debug programs, or ATM_DEB=FILE, on bare Debian 12 hosts with systemd.
 test-package: tools deb-tools rpm-tools $(if $(ATM_PROGRAMS),,build)
-	$(call install,debootstrap:debootstrap prometheus:prometheus man:man-db podman:podman runc:runc \
-	  lintian:lintian)
+	$(call install,debootstrap:debootstrap prometheus:prometheus man:man-db lintian:lintian)
 	$(call install,chromium:chromium chromedriver:chromium-driver \
 	  $(PYTHON_LIB)/selenium:python3-selenium $(PYTHON_LIB)/aiosmtpd:python3-aiosmtpd)
 	/usr/bin/python3 chaos-tests/acceptance/test_package.py -v
@@ -328,6 +330,13 @@ kubernetes-image: rust
 	$(call install,podman:podman)
 	$(CONTROLLER_CARGO) build --locked --release
 	packaging/kubernetes/build-image $(CONTROLLER_DIR)/release/atm-kubernetes $(or $(IMAGE),atm-kubernetes)
+
+# The documents as a searchable site, in target/site.
+docs: python
+	@test -x $(MDBOOK_DIR)/bin/mdbook || \
+	  micromamba create -qy -p $(MDBOOK_DIR) -c conda-forge mdbook=$(MDBOOK_VERSION) 2>/dev/null || \
+	  cargo install --locked --debug --root $(MDBOOK_DIR) mdbook@$(MDBOOK_VERSION)
+	packaging/site $(MDBOOK_DIR)/bin/mdbook $(or $(CARGO_TARGET_DIR),target)/site
 
 # Everything that CI runs for a change.
 gate:
