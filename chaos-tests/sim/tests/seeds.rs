@@ -71,6 +71,13 @@ fn a_restarted_atm_accepts_a_member_that_only_its_log_lists() {
     ));
 }
 
+/// One of three ATMs is removed, and another exits before it is admitted again.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_node_lease_may_lapse_once_one_of_two_members_is_gone() {
+    summaries("run --seed 125");
+}
+
 #[test]
 fn clients_are_served_while_a_fault_stays() {
     succeed("matrix --shape two-networks --stays silent-outside");

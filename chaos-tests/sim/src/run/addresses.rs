@@ -104,7 +104,9 @@ impl Addresses {
     pub(super) fn check(&mut self, cluster: &Cluster, checker: &mut Checker, may_overlap: bool) {
         self.follow_mode(cluster);
         for (atm, history) in cluster.atms.iter().zip(&mut self.atms) {
-            if atm.machine.atm().is_none() || atm.stops_for.is_some() {
+            // An ATM that waits to be admitted is running, but cannot grant a lease.
+            let is_member = atm.machine.atm().is_some_and(|it| it.role().is_some());
+            if !is_member || atm.stops_for.is_some() {
                 history.down_at = cluster.now_ms;
             }
         }
