@@ -240,7 +240,7 @@ impl Running {
             .kill_on_drop(true);
         let group = Group(command.spawn().map_err(add_permission_hint)?);
         let pid = group.pid().ok_or_else(|| io::Error::other("no process"))?;
-        let pidfd = pidfd_open(pid, PidfdFlags::NONBLOCK)?;
+        let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
         Ok(Self {
             group,
             ended: watched(pidfd)?,
