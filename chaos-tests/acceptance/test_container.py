@@ -135,12 +135,14 @@ class Pair(unittest.TestCase):
         self.start()
         for host in self.first, self.second:
             self.assertNotIn("ATM1-", host.sh("podman logs atmd 2>&1"))
-        self.assertEqual(self.first.sh("podman exec atmd stat -c %U /proc/$(podman inspect "
-                                       "--format '{{.State.Pid}}' atmd)"), "atmd\n")
+        # https://github.com/hashicorp/docker-consul/issues/136
+        self.assertEqual(self.first.sh("podman exec atmd stat -c %U:%u /proc/$(podman inspect "
+                                       "--format '{{.State.Pid}}' atmd)"), "atmd:65410\n")
+        self.first.sh("podman exec atmd which curl jq vi")
         self.assertNotIn("BPF", self.first.atmctl("status"))
         # https://github.com/acassen/keepalived/issues/672, 2201 and 383
-        for ending in "podman kill atmd", "podman rm --force --time 0 atmd", "podman rm --force atmd", \
-                "docker compose down":
+        for ending in ["podman kill atmd", "podman rm --force --time 0 atmd",
+                       "podman rm --force atmd", "docker compose down"]:
             with self.subTest(ending):
                 active, backup = self.find_roles()
                 active.sh(ending)
@@ -167,7 +169,8 @@ class Pair(unittest.TestCase):
         with self.subTest("or says that it cannot"):
             _, backup = self.find_roles()
             backup.compose.write_text(backup.compose.read_text().replace("pid: host", ""))
-            backup.sh("docker compose up --detach")
+            # Compose 1 does not notice a change of this line.
+            backup.sh("docker compose up --detach --force-recreate")
             backup.expect_status("`pid: host`")
 
         with self.subTest("the clean-up removes the fence of a killed container"):
@@ -188,6 +191,33 @@ class Pair(unittest.TestCase):
         names = lambda: {fetch(self.lab, "10.1.0.100/name") for _ in range(20)}
         wait_for("both servers", lambda: names() == {"atm1", "atm2"})
         self.assertEqual(self.first.sh("podman stop atmd >&2; podman wait atmd"), "0\n")
+
+    def test_a_lost_host_is_replaced(self):
+        """https://github.com/etcd-io/etcd/issues/2780"""
+        self.start()
+        self.assertIn("down --volumes", self.second.sh("! podman exec atmd atmctl leave 2>&1"))
+        self.find_roles()
+        self.second.sh("podman rm --force --time 0 atmd; rm clusterserver/*")
+        refused = self.second.sh("! ATM_INIT=yes docker compose run -T --rm atmd 2>&1")
+        self.assertIn("down --volumes", refused)
+        self.second.sh("docker compose down --volumes")
+        wait_for("the removal", lambda: self.first.atmctl("atm forget 10.1.0.2 --force"))
+        self.second.sh(JOIN.replace("ATM1-atm-...", self.token))
+
+    def test_wrong_files_start_nothing(self):
+        host = self.first
+        start = "! timeout 30 docker compose run -T --rm atmd 2>&1"
+        init = f"export ATM_INIT=yes; {start}"
+        self.assertIn("clusterserver.conf: No such file", host.sh(init))
+        (host.dir / "clusterserver/clusterserver.conf").write_text(CONF)
+        # https://github.com/hashicorp/docker-consul/issues/20
+        self.assertIn("chown -R root:", host.sh(f"chown -R 1000 clusterserver; {init}"))
+        # A setup that was killed before its last step: https://github.com/etcd-io/etcd/issues/2877
+        host.sh("""chown -R root: clusterserver
+            docker compose run -T --rm --entrypoint atmctl atmd init --no-start
+            rm clusterserver/cluster.key""")
+        self.assertIn("set ATM_INIT=yes", host.sh(start))
+        self.assertIn("unmask=", host.sh(f"sed -i /systempaths/d compose.yaml; {init}"))
 
     def test_wrong_variables_start_nothing(self):
         self.start()

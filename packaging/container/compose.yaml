@@ -26,7 +26,8 @@ services:
               KILL]
     security_opt:
       - no-new-privileges
-      # atmd sets net.ipv4.conf of its own devices, so /proc/sys must be writable.
+      # atmd sets net.ipv4.conf of its own devices, so /proc/sys must be writable. podman may
+      # ignore this line, and needs `unmask=/proc/sys` instead.
       - systempaths=unconfined
       # podman's own profile allows bpf(2) only with CAP_SYS_ADMIN, so there would be no fence.
       - seccomp=unconfined

@@ -110,8 +110,9 @@ impl Host {
         let settings = String::from_utf8_lossy(&settings).into_owned();
         let paths: Paths = toml::from_str(&settings).map_err(invalid_settings)?;
         let (data, keys) = (paths.data_dir.clone(), paths.key_state_dir());
+        let [data, keys] = [data, keys].map(|path| entries(&path).map(|found| (path, found)));
         Ok(Self {
-            directories: [data, keys].map(|path| (path.clone(), entries(&path))),
+            directories: [data?, keys?],
             paths,
             settings,
             written: Vec::new(),
@@ -169,7 +170,7 @@ impl Host {
     /// another name. The daemon must have stopped.
     pub(super) fn forget_cluster(&self) -> Result<(), CliError> {
         for (directory, _) in &self.directories {
-            let found = entries(directory).into_iter().flatten();
+            let found = entries(directory)?.into_iter().flatten();
             for path in found.filter(|path| !path.ends_with("lost+found")) {
                 remove(&path).map_err(unwritable(&path))?;
             }
@@ -266,7 +267,8 @@ impl Host {
         let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
         for (directory, before) in self.directories.iter().filter(|_| !self.written.is_empty()) {
             let is_new = |path: &PathBuf| before.as_ref().is_none_or(|it| !it.contains(path));
-            for path in entries(directory).into_iter().flatten().filter(is_new) {
+            let found = entries(directory).map_err(|error| error.to_string())?;
+            for path in found.into_iter().flatten().filter(is_new) {
                 remove(&path).map_err(|error| failed(&path, error))?;
             }
             if before.is_none() {
@@ -400,9 +402,25 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, CliError> {
     }
 }
 
-fn entries(directory: &Path) -> Option<BTreeSet<PathBuf>> {
-    let entries = fs::read_dir(directory).ok()?.flatten();
-    Some(entries.map(|entry| entry.path()).collect())
+/// Returns `None` if the directory does not exist. An unreadable one may hold a member's data.
+fn entries(directory: &Path) -> Result<Option<BTreeSet<PathBuf>>, CliError> {
+    match fs::read_dir(directory) {
+        Ok(entries) => Ok(Some(entries.flatten().map(|it| it.path()).collect())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        // Root in a container lacks CAP_DAC_OVERRIDE.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Err(CliError::Setup(format!(
+                "cannot read atmd's data in {}; to remove a container from its cluster, delete its \
+                 line with `atmctl config edit`, then run `docker compose down --volumes` and \
+                 delete the directory clusterserver",
+                directory.display()
+            )))
+        }
+        Err(source) => Err(CliError::File {
+            path: directory.to_owned(),
+            source,
+        }),
+    }
 }
 
 fn unwritable(path: &Path) -> impl Fn(io::Error) -> CliError {
