@@ -173,6 +173,13 @@ class OneHost(unittest.TestCase):
         self.assertNotIn(host.unit("MainPID"), [pid, "0"])
         self.assertEqual(host.path(SETTINGS).read_text(), settings)
 
+        # Going back from a package that refuses to start must start atmd again.
+        # https://github.com/opensearch-project/opensearch-build/issues/3891
+        host.append(SETTINGS, "future = 1\n")
+        host.sh("dpkg -i atm_*.deb; systemctl is-failed atmd")
+        host.path(SETTINGS).write_text(settings)
+        host.sh("dpkg -i atm_*.deb; atmctl wait active")
+
         host.sh("systemctl stop atmd; dpkg -i atm_*.deb")
         self.assertEqual(host.unit("ActiveState"), "inactive")
         host.sh("systemctl start atmd; atmctl wait active")
