@@ -142,9 +142,14 @@ pub(super) fn no_majority<'a>(
             1 => "the only ATM with a vote".to_owned(),
             _ => format!("{} of {atms} ATMs", missing.len()),
         };
+        // A recovery would stop the only ATM that serves, and a pair does not need one.
+        let if_lost = match atms == 2 && node.serves_alone() {
+            true => "",
+            false => " (if their disks are lost, `atmd --recover` makes a new group)",
+        };
         format!(
-            "{who} cannot be reached: {}; start their atmd, or repair the network between the ATMs (if their disks are \
-             lost, `atmd --recover` makes a new group)",
+            "{who} cannot be reached: {}; start their atmd, or repair the network between the \
+             ATMs{if_lost}",
             missing.join(", ")
         )
     })

@@ -236,6 +236,8 @@ fn a_lone_atm_takes_drains_but_no_configuration_and_its_peer_learns_everything()
         assert!(code == 1 && said.contains("serves alone"), "{said}");
     }
     assert_eq!(pair.atmctl(&["config", "show"]).0, 0);
+    let (_, status) = pair.atmctl(&["status"]);
+    assert!(!status.contains("--recover"), "{status}");
 
     pair.inject(Fault::RESTART, &pair.backup);
     let status = pair.switch_to_backup();
