@@ -297,7 +297,7 @@ fn no_such_atm(node: &Node, name: &str) -> Status {
     let peers = peers.iter().map(|other| other.name.as_str());
     let all: Vec<&str> = peers.chain([node.local.name.as_str()]).collect();
     Status::not_found(format!(
-        "no ATM named {name} in the group (there are: {})",
+        "no ATM named {name} in the cluster (there are: {})",
         all.join(", ")
     ))
 }

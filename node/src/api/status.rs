@@ -169,9 +169,9 @@ impl StatusSources {
         let (name, latest) = (&self.node.local.name, view.state.leader_epoch()?);
         let was_active = latest.name == *name && has_served(&self.timeline.lock(), latest.epoch);
         let is_fenced = view.leads && !view.is_active() && view.heard_active.is_none();
-        let effect = "it is fenced, and another ATM may be active";
+        let effect = "it has stopped serving, and another ATM may be active";
         (was_active && is_fenced)
-            .then(|| format!("{name} was active and has lost quorum: {effect}"))
+            .then(|| format!("{name} was active and has lost its majority: {effect}"))
     }
 
     fn timeline(&self, state: &State) -> v1::FailoverTimeline {

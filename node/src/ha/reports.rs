@@ -131,13 +131,13 @@ impl Reporter {
         let suspicion = self.suspicion.clone();
         match (node.state_machine.predecessor(), self.silence) {
             _ if node.lease.standalone_report().serving.is_some() => {
-                "it served alone, and has a quorum again".to_owned()
+                "it served alone, and has a majority again".to_owned()
             }
-            (None, _) => "the first of this group".to_owned(),
+            (None, _) => "the first of this cluster".to_owned(),
             (Some(before), _) if before.ended => format!("{} switched over", before.name),
             (Some(_), _) if !suspicion.is_empty() => suspicion,
             (Some(before), _) if self.held == Some(before.epoch) => {
-                "it was active before, and lost quorum in between".to_owned()
+                "it was active before, and lost its majority in between".to_owned()
             }
             (Some(before), Some(silence)) if silence < node.timing.detection => {
                 format!(

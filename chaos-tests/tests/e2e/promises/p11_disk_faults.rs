@@ -250,7 +250,7 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
             ensure(is_new, events.clone()).map(|()| events)
         });
         takeovers = events.matches(" active  ").count();
-        let firsts = events.matches("the first of this group").count();
+        let firsts = events.matches("the first of this cluster").count();
         assert!(firsts <= 1, "{events}");
         for atm in cluster.atms() {
             let now = cluster.connections(&atm).unwrap();

@@ -118,11 +118,11 @@ export function judgeAtm(atm) {
   if (atm.name === leaseHolder()) {
     return condition(state.status.alone ? "alone" : "active", "accent");
   }
-  if (role === "active") return condition("no lease", "bad");
+  if (role === "active") return condition("not serving", "bad");
   if (atm.suspected) return condition("suspected", "warn", "Only this ATM sees all servers down.");
   if (atm.disabled_by) return condition("disabled", "warn", `by ${atm.disabled_by}`);
   if (role === "backup" && atm.node_lease && atm.node_lease !== "open") {
-    return condition("no lease", "warn");
+    return condition("not serving", "warn");
   }
   if (addressesOf(atm).length > 0) return condition("forwarding", "accent");
   return condition(role, ["backup", "witness"].includes(role) ? "plain" : "warn");
@@ -171,7 +171,7 @@ function judgeVip({ name, services, floating, place, atms }, problem) {
   const worst = problemsFirst(services).find(isProblem);
   // A VIP without a server loses its route, and the lack of servers is then the cause.
   if (atms.length === 0 && !(place?.shared && worst?.tone === "bad")) {
-    const why = leaseHolder() ? "No ATM serves the address." : "No ATM is known to hold the lease.";
+    const why = leaseHolder() ? "No ATM serves the address." : "No ATM is known to be active.";
     return condition("no ATM", "bad", why);
   }
   if (floating && !floating.holder) return condition("no holder", "bad", "No ATM has the address.");
