@@ -128,7 +128,7 @@ pub(crate) enum CliCommand {
         #[arg(long)]
         local: bool,
     },
-    /// Switch over to another ATM without breaking connections
+    /// Switch over to another ATM; balanced connections stay open
     Switchover {
         /// The ATM that takes over [default: the most up-to-date one]
         #[arg(long, value_name = "NAME")]

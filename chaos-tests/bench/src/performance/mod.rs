@@ -300,7 +300,7 @@ fn measure_outage_under_load(offload: &str, samples: &mut Samples) {
     let loaded = flows.open_more_during(|| outage_ms(&rig, Fault::KILL));
     samples.add(OUTAGE, &format!("under load, {name}"), loaded);
     let lost = flows.count_forgotten();
-    samples.add("Open connections that this failover lost", &name, lost);
+    samples.add("UDP flows that the successor opened anew", &name, lost);
 }
 
 fn measure_fast_profile(samples: &mut Samples) {
