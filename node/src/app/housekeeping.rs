@@ -75,7 +75,9 @@ async fn trim_log(node: &Node, room: LogLimits) {
     } else {
         limit
     };
-    if node.store.snapshot_due(limit)
+    // A snapshot during the replay would cover only a part of the log.
+    if !node.state_machine.is_replaying()
+        && node.store.snapshot_due(limit)
         && let Err(error) = node.raft.trigger().snapshot().await
     {
         warn!(%error, "cannot start a snapshot");

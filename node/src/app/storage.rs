@@ -109,6 +109,15 @@ mod tests {
         journal.unwrap().set_len(8704).unwrap();
     }
 
+    #[tokio::test]
+    async fn entries_from_before_a_restart_count_towards_the_next_snapshot() {
+        let dir = damage::directory();
+        write_member(dir.path()).await;
+        let (_data, store) = open(dir.path(), NAME, &Linux).unwrap();
+        let due = [1000, 500, 500].map(|limit| store.snapshot_due(limit));
+        assert_eq!(due, [false, true, false]);
+    }
+
     /// Formats the durable state that the cluster relies on: identity, vote, log and snapshot.
     async fn describe(data: &DataDir, store: &mut LogStore) -> String {
         let identity = (data.incarnation(), data.member(), data.next_start());

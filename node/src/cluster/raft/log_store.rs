@@ -76,7 +76,8 @@ struct LogShared {
     /// The start time of the current write in nanoseconds since boot, or 0 if the writer is idle.
     busy_since: AtomicU64,
     latency: Mutex<SyncLatency>,
-    /// The number of bytes appended since `snapshot_due` last returned true.
+    /// The number of bytes appended since `snapshot_due` last returned true. The stored log counts
+    /// too, or an ATM that restarts often would never take a snapshot.
     appended: AtomicU64,
     /// The lease keeper, which must learn of new voters before any other component.
     lease: OnceLock<LeaseKeeper>,
@@ -165,12 +166,13 @@ impl LogStore {
         };
         let (disk, contents) = host.open_log(path, may_create).map_err(open)?;
         let memory = LogCache::decode(contents).map_err(open)?;
+        let stored = memory.entries.values().map(entry_bytes).sum();
         let shared = Arc::new(LogShared {
             memory: Mutex::new(memory),
             clock: host.clock(),
             busy_since: AtomicU64::new(0),
             latency: Mutex::default(),
-            appended: AtomicU64::new(0),
+            appended: AtomicU64::new(stored),
             lease: OnceLock::new(),
         });
         let (jobs, queue) = mpsc::channel(QUEUE_MAX);
@@ -288,7 +290,7 @@ impl LogStore {
     pub(crate) fn last_beyond(&self, limit: u64) -> Option<u64> {
         let (memory, mut bytes) = (self.memory(), 0);
         let beyond = memory.entries.iter().rfind(|(_, entry)| {
-            bytes += ENTRY_BYTES + command_len(entry) as u64;
+            bytes += entry_bytes(entry);
             bytes > limit
         });
         beyond.map(|(index, _)| *index)
@@ -458,6 +460,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         self.submit_and_wait(job).await
     }
+}
+
+/// Returns the memory that an entry takes.
+fn entry_bytes(entry: &Entry) -> u64 {
+    ENTRY_BYTES + command_len(entry) as u64
 }
 
 fn command_len(entry: &Entry) -> usize {
