@@ -20,8 +20,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const FAULT_INTERVAL_MS: usize = 60_000;
 const FAULT_MS: u64 = 5_000;
 
-/// Runs for `time` with a fault each minute. Also fails unless the resources of every daemon and the
-/// outages stay level.
+/// Runs for `time` with a fault each minute. Also fails unless the resources of every daemon and
+/// the outages stay level.
 pub fn soak(
     options: &Options,
     seed: u64,

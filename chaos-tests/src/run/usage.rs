@@ -11,8 +11,8 @@ use crate::cluster::Cluster;
 use crate::history::History;
 use crate::svg::{Anchor, Svg};
 
-/// A quantity may grow by this factor, plus its slack, from the second quarter of a run to the last.
-/// The first quarter is left for tables and logs to fill.
+/// A quantity may grow by this factor, plus its slack, from the second quarter of a run to the
+/// last. The first quarter is left for tables and logs to fill.
 const GROWTH_MAX: f64 = 1.1;
 
 /// Colour-blind-safe colours (Okabe & Ito 2008).
@@ -38,10 +38,10 @@ impl Quantity {
     /// Returns the title, and the growth that noise alone can explain.
     const fn describe(self) -> (&'static str, f64) {
         match self {
-            Self::MemoryMib => ("resident memory in MiB", 2.0),
+            Self::MemoryMib => ("anonymous memory in MiB", 2.0),
             Self::Descriptors => ("open descriptors", 4.0),
-            // Whether the log has one segment or two depends on the moment.
-            Self::DiskMib => ("data directory in MiB", 8.0),
+            // Whether the log has one segment or two, of up to 10 MiB each, depends on the moment.
+            Self::DiskMib => ("data directory in MiB", 10.0),
             Self::OutageMs => ("outage for each fault in ms", 200.0),
         }
     }
@@ -62,7 +62,8 @@ impl Usage {
             let name = host.name();
             let pid = cluster.process_status(name, "Pid:").unwrap_or_default();
             let descriptors = fs::read_dir(format!("/proc/{pid}/fd"));
-            let (Some(memory), Ok(descriptors)) = (cluster.memory(name, "VmRSS"), descriptors)
+            // The kernel may evict the program's own pages, which would hide a leak in VmRSS.
+            let (Some(memory), Ok(descriptors)) = (cluster.memory(name, "RssAnon"), descriptors)
             else {
                 continue;
             };
@@ -199,7 +200,7 @@ mod tests {
         let found = usage.growth(Duration::from_hours(2));
         assert_eq!(
             found,
-            ["resident memory in MiB, leak: grew from 57.5 to 67.5"]
+            ["anonymous memory in MiB, leak: grew from 57.5 to 67.5"]
         );
     }
 }

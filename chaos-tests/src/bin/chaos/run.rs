@@ -39,8 +39,8 @@ pub(crate) struct Args {
 /// Options of `chaos soak`.
 #[derive(clap::Args)]
 pub(crate) struct SoakArgs {
-    /// How long to run: 20m, 8h. Tables and logs take some minutes to fill, and count as growth in a
-    /// shorter run
+    /// How long to run: 20m, 8h. Tables and logs take some minutes to fill, and count as growth in
+    /// a shorter run
     #[arg(long, value_name = "TIME", default_value = "2h", value_parser = time)]
     time: Duration,
     /// The daemon to test [default: the one beside this program]
