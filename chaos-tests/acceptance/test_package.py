@@ -87,7 +87,7 @@ def serve(lab, host, folder):
 class Contents(unittest.TestCase):
     def test_man_pages_have_their_text_and_no_roff_warning(self):
         for page, text in [("atmd", "--clean-up"), ("atmd.toml", "peer_listen"),
-                           ("clusterserver.conf", "EndVirtualHost"), ("atmctl", "failover"),
+                           ("clusterserver.conf", "EndVirtualHost"), ("atmctl", "switchover"),
                            ("smtpAgent", "--starttls")]:
             shown = run("man", "--warnings", "-M", FILES / "usr/share/man", page)
             self.assertIn(text, shown.stdout)

@@ -129,6 +129,7 @@ pub(crate) enum CliCommand {
         local: bool,
     },
     /// Switch over to another ATM; balanced connections stay open
+    #[command(alias = "failover")]
     Switchover {
         /// The ATM that takes over [default: the most up-to-date one]
         #[arg(long, value_name = "NAME")]
