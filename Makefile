@@ -46,7 +46,8 @@ SEEDS ?= 100
 
 .PHONY: acceptance bench bench-ecmp bench-engine bench-failover bird bpf bpf-check buf bugs bugs-e2e build chaos \
   check clang contracts databases deb deb-tools demo deny dns fresh ftp gate instructions \
-  ipvs-fixtures keepalived lint mail-packages matrix peers planted proxy record-release routing rpm rpm-tools sim test \
+  ipvs-fixtures keepalived lint mail-packages matrix peers planted proxy \
+  record-release routing rpm rpm-tools sim test \
   test-ansible test-capture test-clients test-console test-full test-guest test-import test-monitoring \
   test-notify test-offload-off test-package test-pnet test-setup test-slow tools \
   kubernetes-image lint-kubernetes test-kubernetes \
@@ -401,8 +402,8 @@ matrix: tools bird keepalived build
 steady: tools bird build
 	$(CHAOS) steady --dir $(or $(CARGO_TARGET_DIR),target)/steady $(if $(TIME),--time $(TIME))
 
-# Runs the release build for two hours, with traffic, new versions and a fault each minute, and plots
-# what it uses. TIME=20m is shorter, and ATMS=2 runs a pair.
+# Runs the release build for two hours, with traffic, new versions and a fault each minute, and
+# plots what it uses. TIME=20m is shorter, and ATMS=2 runs a pair.
 soak: tools build release
 	$(CHAOS) soak --atmd $(RELEASE)/atmd $(if $(TIME),--time $(TIME)) $(if $(ATMS),--atms $(ATMS))
 

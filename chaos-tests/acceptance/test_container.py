@@ -174,7 +174,7 @@ class Pair(unittest.TestCase):
             backup.expect_status("`pid: host`")
 
         with self.subTest("the clean-up removes the fence of a killed container"):
-            filters = lambda: self.lab.run(backup.name, "tc", "filter", "show", "dev", "eth0", "egress")
+            filters = lambda: self.lab.run(backup.name, *"tc filter show dev eth0 egress".split())
             # As PID 1, it always has the same process ID: keepalived#1527.
             backup.sh("podman kill atmd; podman start atmd; podman exec atmd atmctl wait active")
             backup.sh("podman kill atmd")
@@ -222,7 +222,7 @@ class Pair(unittest.TestCase):
     def test_wrong_variables_start_nothing(self):
         self.start()
         host = self.first
-        host.sh("docker compose down --volumes; rm clusterserver/cluster.key clusterserver/atmd.toml")
+        host.sh("docker compose down --volumes; cd clusterserver; rm cluster.key atmd.toml")
         for variables, complaint in [
             ("", "set ATM_INIT=yes on the first host"),
             ("ATM_INIT=true", "set it to yes"),

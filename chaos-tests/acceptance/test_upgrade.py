@@ -99,8 +99,8 @@ class Upgrade(unittest.TestCase):
         else:
             print("\nthe format level has risen, so there is no way back after the last ATM")
         traffic = self.traffic
-        print(f"\n{atms} ATMs: {self.steps} installations, {traffic.opened} connections, none lost; "
-              f"the longest wait for a reply was {traffic.longest_wait:.2f} s", flush=True)
+        print(f"\n{atms} ATMs: {self.steps} installations, {traffic.opened} connections, none "
+              f"lost; the longest wait for a reply was {traffic.longest_wait:.2f} s", flush=True)
 
     def start(self, conf):
         lab = self.lab = self.enterContext(Lab(conf, "--no-daemons", "--gateway"))
@@ -141,8 +141,8 @@ class Upgrade(unittest.TestCase):
         self.traffic.wait_for_replies()
         # In a mixed cluster, each build must be able to lead, and to read the other's entries.
         for host in self.atms[:2]:
-            host.sh(f"atmctl config show > changed.conf; echo '# step {self.steps}' >> changed.conf\n"
-                    "atmctl config apply changed.conf; atmctl switchover; atmctl wait ok")
+            host.sh(f"atmctl config show > new.conf; echo '# step {self.steps}' >> new.conf\n"
+                    "atmctl config apply new.conf; atmctl switchover; atmctl wait ok")
         self.traffic.wait_for_replies()
         wait_for("one holder", lambda: len(find_holders(self.lab, FLOATING)) == 1)
 

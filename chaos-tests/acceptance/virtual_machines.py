@@ -131,7 +131,8 @@ class VirtualMachine:
         while not (status := self._call("guest-exec-status", started))["exited"]:
             assert time.monotonic() < deadline, f"{script}: still running"
             time.sleep(0.2)
-        out, err = (base64.b64decode(status.get(f"{it}-data", "")).decode() for it in ("out", "err"))
+        out, err = (base64.b64decode(status.get(f"{it}-data", "")).decode()
+                    for it in ("out", "err"))
         if status.get("exitcode") != 0:
             raise CommandFailed(f"{self.name}: {script}: exit {status.get('exitcode')}\n{out}{err}")
         return out.strip()
