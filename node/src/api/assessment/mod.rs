@@ -186,14 +186,18 @@ impl Problems {
     fn check_tie_breaker(&mut self, status: &GetStatusResponse) {
         for atm in status.atms.iter().filter(|atm| atm.tie_breaker_silent) {
             let name = &atm.name;
+            let consequence = match status.alone && status.active.as_ref() == Some(name) {
+                true => "it serves only while a client or a server answers instead",
+                false => "it cannot serve alone",
+            };
             let text = match atm.tie_breaker.as_str() {
                 "" => format!(
-                    "{name} has no usable tie-breaker, so it cannot serve alone: give it a \
+                    "{name} has no usable tie-breaker, so {consequence}: give it a \
                      default route, or set `TieBreaker` to a host of its network \
                      that is neither an ATM nor a VIP"
                 ),
                 address => format!(
-                    "the tie-breaker {address} does not answer {name}, so it cannot serve alone: \
+                    "the tie-breaker {address} does not answer {name}, so {consequence}: \
                      repair it, or name another host with `TieBreaker`"
                 ),
             };

@@ -265,6 +265,20 @@ fn a_pair_is_ok_only_while_the_tie_breaker_answers_both() {
 }
 
 #[test]
+fn an_atm_that_outlasts_its_tie_breaker_is_not_said_to_be_unable_to_serve() {
+    let mut status = sound();
+    make_pair(&mut status);
+    status.alone = true;
+    status.atms[0].tie_breaker_silent = true;
+    status.atms[0].tie_breaker = "10.0.0.254".into();
+    let summary = assess(&status, &[]).summary;
+    assert!(
+        summary.contains("answers instead") && !summary.contains("cannot serve"),
+        "{summary}"
+    );
+}
+
+#[test]
 fn a_tie_breaker_is_no_successor() {
     expect(Level::Warning, &[Kind::NoSuccessor], |status| {
         make_pair(status);
