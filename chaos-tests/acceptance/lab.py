@@ -7,6 +7,7 @@
 Hosts are atm1.., serv1.. and client. The programs come from $ATM_PROGRAMS, or from target/debug.
 """
 
+import atexit
 import contextlib
 import ctypes
 import json
@@ -82,6 +83,8 @@ class Lab:
         self.scratch.chmod(0o755)
         self.dir = self.scratch / "lab"
         self._children = []
+        # unittest skips its clean-ups after Ctrl-C.
+        atexit.register(self.down)
         if conf is not None:
             (self.scratch / "first.conf").write_text(conf)
             options = ("--conf", self.scratch / "first.conf", *options)
@@ -102,6 +105,7 @@ class Lab:
         self.down()
 
     def down(self):
+        atexit.unregister(self.down)
         for child in self._children:
             self.stop(child)
         run(*self._command("down"), check=False)
