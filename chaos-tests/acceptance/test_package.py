@@ -198,6 +198,12 @@ class OneHost(unittest.TestCase):
         self.assertEqual(set(host.sh(traces).splitlines()), before)
         self.assertEqual(host.describe_network(), network)
 
+    # https://github.com/influxdata/telegraf/issues/2106
+    def test_it_installs_if_a_purge_has_left_its_groups(self):
+        self.host.sh("groupadd atmd; groupadd atm-script")
+        self.host.sh(documented("Install it"))
+        self.assertEqual(self.host.sh("id -gn atmd atm-script").split(), ["atmd", "atm-script"])
+
     def test_the_rpm_installs_upgrades_and_is_erased(self):
         """Debian's rpm runs the scriptlets. It does not know the packages that apt installs."""
         host = self.host
