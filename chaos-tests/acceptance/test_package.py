@@ -286,6 +286,12 @@ class OneHost(unittest.TestCase):
             host.sh("ip link set late name eth0 up; ip address add 10.1.0.1/24 dev eth0")
             host.sh("atmctl wait active")
 
+        # needrestart tries this after an update of a daemon that a Notify program has started.
+        with self.subTest("its helper cannot be restarted by itself"):
+            pid = host.unit("MainPID")
+            host.sh("! systemctl restart 'atmd-helper-*'")
+            self.assertEqual(host.unit("MainPID"), pid)
+
         with self.subTest("it comes back after a crash"):
             pid = host.unit("MainPID")
             host.sh(f"kill -9 {pid}")

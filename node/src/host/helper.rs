@@ -247,6 +247,8 @@ fn start_in_own_unit(invocation: &str) -> io::Result<OwnedFd> {
         .arg("--property=KillMode=process")
         // The helper is still needed while the host shuts down, and it exits with the daemon.
         .arg("--property=DefaultDependencies=no")
+        // needrestart would restart this unit for one of those daemons, and so end atmd.
+        .arg("--property=RefuseManualStop=yes")
         .arg(env::current_exe()?);
     start_with(command)
 }
