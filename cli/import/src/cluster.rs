@@ -237,7 +237,7 @@ fn write_atms(
         lines += &format!("  TieBreaker {gateway}  # a backup lacks the default route\n");
     } else if count > 2 {
         lines +=
-            "  TieBreaker gateway  # lets the last ATM serve; without it, a majority has to run\n";
+            "  TieBreaker gateway  # serves without a majority, at the risk of a split brain\n";
     }
     lines
 }

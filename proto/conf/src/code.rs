@@ -117,6 +117,8 @@ codes! {
     OnlyWitnesses = "only-witnesses",
     /// The cluster has two ATMs and neither a witness nor a tie-breaker, so it cannot survive a failure.
     TwoAtms = "two-atms",
+    /// A cluster with three or more votes has a tie-breaker, and so can have a split brain.
+    TieBreakerSplitBrain = "tie-breaker-split-brain",
     /// The tie-breaker is the default gateway, and a `Route` line sets the default route.
     TieBreakerRoute = "tie-breaker-route",
     /// The cluster relies on a tie-breaker, but its ATMs seem to be on different networks.

@@ -37,6 +37,14 @@ impl<'a> Reader {
                     .help("a single ATM never loses its majority; remove the line"),
             );
         }
+        // The line is easily left behind when a pair gets its third vote.
+        if atms > 2 && tie_breaker != TieBreaker::None {
+            let message = format!("`TieBreaker` allows a split brain, even with {atms} votes");
+            self.findings.push(
+                Finding::warning(Code::TieBreakerSplitBrain, word.span(), message)
+                    .help("remove the line, unless an ATM must serve without a majority"),
+            );
+        }
         tie_breaker
     }
 

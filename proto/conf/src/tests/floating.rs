@@ -144,10 +144,9 @@ fn only_a_pair_has_a_tie_breaker_by_default() {
     let tie_breaker = |lines| pair(lines, FLOATING).atm_pool.tie_breaker;
     assert_eq!(tie_breaker(""), TieBreaker::Gateway);
     assert_eq!(tie_breaker("AddAtm 10.1.0.3 witness"), TieBreaker::None);
-    assert_eq!(
-        tie_breaker("AddAtm 10.1.0.3\nTieBreaker gateway"),
-        TieBreaker::Gateway
-    );
+    let three = "AtmPool\nAddAtm a\nAddAtm b\nAddAtm c\nTieBreaker gateway\nEndAtmPool";
+    let config = check("three", &format!("{three}\n{FLOATING}")).config;
+    assert_eq!(config.unwrap().atm_pool.tie_breaker, TieBreaker::Gateway);
 }
 
 #[test]

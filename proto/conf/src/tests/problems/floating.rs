@@ -55,6 +55,8 @@ pub(super) const CASES: &[Case] = &[
         AddressConflict "10.1.0.80"
     ),
     in_pool!("TieBreaker 10.1.0.11"),
+    in_pool!("AddAtm 10.1.0.3\nTieBreaker 10.1.0.11", TieBreakerSplitBrain "10.1.0.11"),
+    in_pool!("AddAtm 10.1.0.3\nTieBreaker none"),
     in_pool!("TieBreaker 10.1.0.2", AddressConflict "10.1.0.2"),
     in_pool!("TieBreaker 10.1.0.100", AddressConflict "10.1.0.100"),
     in_pool!("TieBreaker 10.1.0.254", AddressConflict "10.1.0.254"),

@@ -37,7 +37,10 @@ pub(super) const CASES: &[Case] = &[
     (
         "EndAtmPool\nVirtualHost 10.1.0.100",
         "AddAtm 10.1.0.3\nTieBreaker gateway\nEndAtmPool\nVirtualHost 10.1.0.100 prefer=10.1.0.1",
-        &[(Code::PlacementConflict, "gateway")],
+        &[
+            (Code::PlacementConflict, "gateway"),
+            (Code::TieBreakerSplitBrain, "gateway"),
+        ],
     ),
 ];
 
