@@ -1,15 +1,16 @@
 //! Clusters in which no host has an IPv4 address, and the limits of mixing IP versions.
 
 use std::fs;
+use std::time::Duration;
 
 use chaos_tests::cluster::Cluster;
 use chaos_tests::forwarding::{
     Family, HTTP, Method, Path, Rig, Scenario, UDP, Vips, configuration, none_lost,
 };
-use chaos_tests::lab::{ATMD, Lab, LabError, format_mac, program};
+use chaos_tests::lab::{ATMD, LINES_PORT, Lab, LabError, format_mac, program};
 use chaos_tests::nemesis::Fault;
 
-use crate::common::{assert_survived, can_run, host_file, retry_atmctl, wait_for_check};
+use crate::common::{assert_survived, can_run, host_file, retry, retry_atmctl, wait_for_check};
 
 const EVERY_METHOD: Scenario = Scenario {
     servers: super::pnet::EVERY_METHOD.servers,
@@ -50,6 +51,46 @@ fn with_keys_and_two_networks_every_method_survives_a_failover() {
     let key = host_file(cluster.lab(), "atm1", "cluster.key");
     let key = key.to_str().unwrap();
     wait_until_ok(cluster, "client", &["--endpoint", &endpoint, "--key", key]);
+}
+
+const DUAL_STACK: &str = "\
+Services
+  Service lines tcp:7000 connect
+EndServices
+Servers
+  Server serv1 10.1.0.11 direct
+  Server serv1-v6 fd00:10:1::11 direct
+EndServers
+ServerPool V4
+  AddServer serv1 lines
+EndServerPool
+ServerPool V6
+  AddServer serv1-v6 lines
+EndServerPool
+AtmPool
+  AddAtm 10.1.0.1
+EndAtmPool
+VirtualHost 10.1.0.100
+  AddServerPool V4
+EndVirtualHost
+VirtualHost fd00:10:1::100
+  AddServerPool V6
+EndVirtualHost
+";
+
+#[test]
+fn a_direct_server_with_a_line_for_each_ip_version_serves_both() {
+    if !can_run(&EVERY_METHOD) {
+        return;
+    }
+    let builder = Lab::builder().conf(DUAL_STACK.to_owned());
+    let cluster = Cluster::start_prepared(builder, Lab::give_new_keys).unwrap();
+    for vip in ["10.1.0.100", "fd00:10:1::100"] {
+        retry(vip, || {
+            let opened = cluster.connect(vip.parse().unwrap(), LINES_PORT, Duration::from_secs(1));
+            opened.map_err(|error| error.to_string())
+        });
+    }
 }
 
 #[test]

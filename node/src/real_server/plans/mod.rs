@@ -17,7 +17,7 @@ use dataplane::Clock;
 use futures_util::{Stream, StreamExt, stream};
 use model::Instant;
 use model::ids::{ConfigNumber, ServerId};
-use model::server::{Draining, Names, NodePlan, Presence, Resolved, ServerSpec, draining};
+use model::server::{Names, NodePlan, Presence, Resolved, ServerSpec, draining};
 use model::state::{Current, ServerEntry, State};
 use parking_lot::{Mutex, MutexGuard};
 use prost::bytes::Bytes;
@@ -278,14 +278,18 @@ impl AgentSession {
     fn plan(&mut self) -> Option<NodePlan> {
         let in_force = self.versions.borrow_and_update().clone();
         let (current, draining) = (in_force.current?, in_force.draining);
-        let leaving = in_force.leaving.to_vec();
-        let plan = plan(
-            &self.servers.group,
-            (&current, in_force.generation),
-            &self.names,
-            &draining,
-            leaving,
-        );
+        let version = Resolved {
+            config: &current.config,
+            hosts: &current.hosts,
+        };
+        let leaving = in_force.leaving.iter().cloned();
+        let plan = NodePlan {
+            group: self.servers.group.to_vec(),
+            version: current.number,
+            generation: in_force.generation,
+            part: ServerSpec::for_host(&version, &self.names, &self.claimed.addresses, &draining),
+            atms: version.atms().into_iter().chain(leaving).collect(),
+        };
         let address = plan.part.as_ref().map(|part| part.address);
         if address != self.address {
             if let Some(address) = self.address.take() {
@@ -320,33 +324,6 @@ impl Drop for AgentSession {
                 .presence()
                 .disconnected(address, self.servers.clock.now());
         }
-    }
-}
-
-/// Computes the plan for the host identified by `names`.
-fn plan(
-    group: &[u8],
-    (current, generation): (&Current, u64),
-    names: &Names,
-    draining: &BTreeMap<IpAddr, Draining>,
-    leaving: Vec<(String, IpAddr)>,
-) -> NodePlan {
-    let version = Resolved {
-        config: &current.config,
-        hosts: &current.hosts,
-    };
-    let line = names.server(&version);
-    NodePlan {
-        group: group.to_vec(),
-        version: current.number,
-        generation,
-        part: ServerSpec::with_draining(
-            line.and_then(|line| ServerSpec::from_config(&version, &line.name)),
-            &current.config,
-            names,
-            draining,
-        ),
-        atms: version.atms().into_iter().chain(leaving).collect(),
     }
 }
 

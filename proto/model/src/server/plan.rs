@@ -195,6 +195,37 @@ fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
 }
 
 impl ServerSpec {
+    /// Returns the whole role of the host that `names` identifies, or `None` if it has none.
+    ///
+    /// `direct` cannot change the IP version, so a dual-stack host has a second `Server` line. It
+    /// is found among the host's `addresses`, and adds only its VIPs. They are no secret, so the
+    /// host need not prove that it has these addresses.
+    #[must_use]
+    pub fn for_host(
+        file: &Resolved<'_>,
+        names: &Names,
+        addresses: &[IpAddr],
+        draining: &BTreeMap<IpAddr, Draining>,
+    ) -> Option<Self> {
+        let find = |names: &Names| {
+            let line = names.server(file);
+            let current = line.and_then(|line| Self::from_config(file, &line.name));
+            Self::with_draining(current, file.config, names, draining)
+        };
+        let mut spec = find(names)?;
+        let others = addresses
+            .iter()
+            .filter(|it| !same_version(**it, spec.address));
+        let second = find(&Names {
+            addresses: others.copied().collect(),
+            ..Names::default()
+        });
+        if let Some(second) = second.filter(|it| it.method == Method::Direct) {
+            spec.add_vips(file.config, second.vips);
+        }
+        Some(spec)
+    }
+
     /// Extends `part` with the VIPs, ports and tunnel that a host's draining connections still
     /// need. If `part` is `None`, `names` identifies the host. `config` is the current one.
     #[must_use]
@@ -227,19 +258,25 @@ impl ServerSpec {
             method: Method::Direct,
             nat_gateway: None,
         });
-        part.vips.extend(&draining.vips);
-        part.vips.sort_unstable();
-        part.vips.dedup();
-        part.dnat_vips = dnat_vips(config, &part.vips);
+        part.add_vips(config, draining.vips.iter().copied());
         part.ports.add(Protocol::Tcp, &draining.ports.tcp);
         part.ports.add(Protocol::Udp, &draining.ports.udp);
-        // A host that is set up for `tunnel` also accepts `direct` packets.
-        part.method = match part.method {
-            _ if draining.tunnel => Method::Tunnel,
-            Method::Tunnel => Method::Tunnel,
-            Method::Direct | Method::Nat => Method::Direct,
-        };
+        if draining.tunnel {
+            part.method = Method::Tunnel;
+        }
         Some(part)
+    }
+
+    /// Makes the host accept `direct` packets for `vips`. One that is set up for `tunnel` does so
+    /// as well.
+    fn add_vips(&mut self, config: &Config, vips: impl IntoIterator<Item = IpAddr>) {
+        self.vips.extend(vips);
+        self.vips.sort_unstable();
+        self.vips.dedup();
+        self.dnat_vips = dnat_vips(config, &self.vips);
+        if self.method == Method::Nat {
+            self.method = Method::Direct;
+        }
     }
 }
 
