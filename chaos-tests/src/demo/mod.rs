@@ -63,7 +63,7 @@ const NOTICE: Duration = Duration::from_millis(50);
 const ROTATION_MAX: Duration = Duration::from_secs(180);
 
 const LEGEND: &str = "\
-Three ATMs share one virtual address, the VIP. The active ATM forwards connections to the servers.
+The ATMs share one virtual address, the VIP. The active ATM forwards connections to the servers.
 A check shows its limit and whether it held. Times depend on the machine, and are only reported.
 ";
 
