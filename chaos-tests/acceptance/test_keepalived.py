@@ -243,7 +243,7 @@ class Site:
         for n, address in self.addresses.items():
             (self.lab.dir / f"atm{n}/clusterserver.conf").write_text(source)
             file = self.lab.dir / f"atm{n}/atmd.toml"
-            text = re.sub(r"^(interface|programs) = .*\n", "", file.read_text(), flags=re.M)
+            text = re.sub(r"^(interfaces|programs) = .*\n", "", file.read_text(), flags=re.M)
             file.write_text("".join(settings) + text.replace(f"10.1.0.{n}", address))
         return imported
 
