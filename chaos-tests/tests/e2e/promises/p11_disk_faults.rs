@@ -246,10 +246,10 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
         // A restarted ATM is elected before it has replayed its log.
         let events = retry("the event of the takeover", || {
             let events = cluster.atmctl(&active, &["events"]).unwrap().stdout;
-            let is_new = events.matches(" active  ").count() > takeovers;
+            let is_new = events.matches(r#""kind":"active""#).count() > takeovers;
             ensure(is_new, events.clone()).map(|()| events)
         });
-        takeovers = events.matches(" active  ").count();
+        takeovers = events.matches(r#""kind":"active""#).count();
         let firsts = events.matches("the first of this cluster").count();
         assert!(firsts <= 1, "{events}");
         for atm in cluster.atms() {
