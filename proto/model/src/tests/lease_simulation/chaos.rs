@@ -83,13 +83,7 @@ impl World {
             return;
         }
         if members.is_joint() {
-            self.propose(me, Payload::Members(Members::fixed(members.new)));
-            if self.jitters(30) {
-                // Cut the departing voters off from the remaining ones.
-                let (candidate, until) = (self.any_process(), self.within(400 * MS));
-                self.net.split(members.old & !members.new | 1 << me, until);
-                self.campaign_soon(candidate);
-            }
+            self.complete_change(me, members);
         } else if self.is_healed() && self.net.is_pair() && members.new != 0b11 {
             self.change_voters(me, 0b11);
         } else if self.is_healed() && self.checker.is_disabled(me) {
@@ -273,7 +267,22 @@ impl World {
         let old = raft.members().new;
         if raft.is_settled() && !raft.members().is_joint() && old != new {
             self.checker.count("voter changes");
-            self.propose(me, Payload::Members(Members { old, new }));
+            let change = Members { old, new };
+            if change.needs_joint_consensus() {
+                self.propose(me, Payload::Members(change));
+            } else {
+                self.complete_change(me, change);
+            }
+        }
+    }
+
+    fn complete_change(&mut self, me: usize, change: Members) {
+        self.propose(me, Payload::Members(Members::fixed(change.new)));
+        if self.jitters(30) {
+            // Cut the departing voters off from the remaining ones.
+            let (candidate, until) = (self.any_process(), self.within(400 * MS));
+            self.net.split(change.old & !change.new | 1 << me, until);
+            self.campaign_soon(candidate);
         }
     }
 

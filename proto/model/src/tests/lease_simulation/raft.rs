@@ -29,6 +29,12 @@ impl Members {
         Self { old: set, new: set }
     }
 
+    /// Returns true if a majority of `old` can miss a majority of `new`. Otherwise, openraft
+    /// changes the voters with a single entry.
+    pub(crate) fn needs_joint_consensus(self) -> bool {
+        (0..1 << PROCESSES_MAX).any(|set| is_majority(set, self.old) && is_majority(!set, self.new))
+    }
+
     pub(crate) const fn is_joint(self) -> bool {
         self.old != self.new
     }
