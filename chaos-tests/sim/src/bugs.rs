@@ -45,10 +45,8 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::StaleFramesAfterPause => Passing(RAFT, "busy=yes,faults=stalled-engine"),
         Bug::PromotedTooEarly => Passing(RAFT, "busy=yes,faults=leaves+leaves+slow-disk+hung-disk"),
         Bug::NumberReused => Passing(RAFT, "busy=yes,faults=leaves+leaves+cut"),
-        Bug::HalfDoneChange => Passing(
-            RAFT,
-            "busy=yes,faults=leaves+leaves+crash-active+transfer+slow-disk",
-        ),
+        // Replacing one of three voters takes two entries. Adding or removing one takes only one.
+        Bug::HalfDoneChange => Passing(RAFT, "atms=4,busy=yes,faults=leaves"),
         // A witness hands over leadership unless no other ATM is fit.
         Bug::WitnessClaims => Passing(
             RAFT,

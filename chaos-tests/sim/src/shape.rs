@@ -239,7 +239,7 @@ impl Shape {
     }
 
     fn draw_any(draws: &mut Draws<'_>) -> Result<Self, String> {
-        let atms = draws.number("atms", "1 2 2 2 2 3 3 3 3 3 5 5")?;
+        let atms = draws.number("atms", "1 2 2 2 2 3 3 3 3 3 4 5")?;
         let hosts = 0..draws.number("hosts", "1 1 2 2 3")?;
         let hosts = hosts.map(|index| VirtualHost::draw(draws, index));
         let mut hosts = hosts.collect::<Result<Vec<_>, _>>()?;

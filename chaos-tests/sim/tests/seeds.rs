@@ -86,7 +86,7 @@ fn clients_are_served_while_a_fault_stays() {
 #[test]
 fn wrong_pins_are_refused_with_the_alternatives() {
     for (shape, advice) in [
-        ("atms=4", "use 1, 2, 3, 5"),
+        ("atms=6", "use 1, 2, 3, 4, 5"),
         ("colour=red", "colour is no feature"),
         ("trio", "nor one of simple, pair"),
         ("ecmp,method=nat", "allow no cluster"),
