@@ -84,8 +84,10 @@ impl LeaseKeeper {
     }
 
     /// See [`Leases::set_voters`].
-    pub(crate) fn set_voters(&self, at: u64, voters: Voters) {
-        self.leases.lock().set_voters(at, voters, self.clock.now());
+    pub(crate) fn set_voters(&self, term: Term, at: u64, voters: Voters) {
+        self.leases
+            .lock()
+            .set_voters(term, at, voters, self.clock.now());
     }
 
     /// See [`Leases::log_truncated`].

@@ -154,8 +154,9 @@ impl Driver {
         let (node, local) = (&self.node, &self.node.local);
         let role = node.raft.server_metrics().borrow_watched().clone();
         let membership = &role.membership_config;
-        let at = membership.log_id().map_or(0, |id| id.index());
-        node.lease.set_voters(at, voters(membership));
+        let id = membership.log_id();
+        let (term, at) = id.map_or((0, 0), |id| (id.committed_leader_id().term, id.index()));
+        node.lease.set_voters(term, at, voters(membership));
         let leads = role.state.is_leader() && role.vote.is_committed();
         let (fitness, members) = self.describe_members(membership);
         let last_index = node.raft.metrics().borrow_watched().last_log_index;

@@ -419,7 +419,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 if let EntryPayload::Membership(members) = &entry.payload
                     && let Some(lease) = self.shared.lease.get()
                 {
-                    lease.set_voters(index, joint_voters(members));
+                    let term = entry.log_id().committed_leader_id().term;
+                    lease.set_voters(term, index, joint_voters(members));
                 }
                 records.push((index, codec::entry_to(&entry).encode_to_vec()));
                 memory.entries.insert(index, entry);

@@ -71,8 +71,8 @@ pub struct LeaseRules {
     /// The latest known time at which this or another process may have helped extend a lease: the
     /// latest of (a) to (d) in ADR-0001. The age sent with a vote is measured from this instant.
     last_supported: Instant,
-    /// The highest term in which this process has voted. Leases of lower terms are never extended
-    /// again.
+    /// The highest term in which this process has voted or got new voters. Leases of lower terms
+    /// are never extended again.
     fence: Term,
     campaign: Option<Campaign>,
     leading: Option<Leading>,
@@ -119,9 +119,13 @@ impl LeaseRules {
         }
     }
 
-    /// Updates the set of voters. Call this before a membership entry is sent to any follower
-    /// (ADR-0001).
-    pub fn set_voters(&mut self, voters: Voters) {
+    /// Updates the voters from a membership entry of `term`. Call this before the entry is sent to
+    /// any follower (ADR-0001).
+    ///
+    /// Leases of older terms are not extended any more. These voters may have acknowledged such a
+    /// term as learners, after its successor was elected without them.
+    pub fn set_voters(&mut self, term: Term, voters: Voters) {
+        self.raise_fence(term);
         self.voters = voters;
     }
 
@@ -535,6 +539,16 @@ mod tests {
         rules.elected(1, ms(1010));
         rules.ownership_begun(1, Epoch(1), LEASE);
         assert_eq!(rules.lease(ms(1020)), lease_until(1120));
+    }
+
+    #[test]
+    fn the_voters_of_a_later_term_extend_no_lease() {
+        for (term, expected) in [(5, lease_until(3100)), (6, None)] {
+            let mut rules = leader();
+            rules.round_acknowledged(round(5, 3000), NodeId(4));
+            rules.set_voters(term, vec![[1, 2, 4].map(NodeId).into()]);
+            assert_eq!(rules.lease(ms(3010)), expected);
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::Instant;
-use crate::ha::lease::{Lease, LeaseRules, Voters};
+use crate::ha::lease::{Lease, LeaseRules, Term, Voters};
 use crate::ha::node_leases::rules::{ForwardingRules, Grantor, Progress, Renewal, Reply};
 use crate::ha::node_leases::supervisor::Supervisor;
 use crate::ids::{Epoch, NodeId};
@@ -129,9 +129,9 @@ impl Leases {
         self.leader_lease = None;
     }
 
-    /// Updates the voters to match the membership entry at log index `at`, unless a later entry is
-    /// known. Call this before the entry is sent or acknowledged.
-    pub fn set_voters(&mut self, at: u64, voters: Voters, now: Instant) {
+    /// Updates the voters to match the membership entry of `term` at log index `at`, unless a later
+    /// entry is known. Call this before the entry is sent or acknowledged.
+    pub fn set_voters(&mut self, term: Term, at: u64, voters: Voters, now: Instant) {
         if at < self.voters_at || voters.is_empty() {
             return;
         }
@@ -141,7 +141,7 @@ impl Leases {
         if self.memberships.len() > MEMBERSHIPS_MAX {
             self.memberships.pop_first();
         }
-        self.leader.set_voters(voters);
+        self.leader.set_voters(term, voters);
     }
 
     /// Discards the membership entries from index `from` onwards. If these include the latest

@@ -47,7 +47,7 @@ impl Rig {
         let version = Control::apply_text(file, BTreeMap::new(), None, "test");
         state.apply(Command::Control(version.unwrap()));
         let mut leases = Leases::new(me, String::new(), LEASE, LEASE, now);
-        leases.set_voters(0, vec![[1, 2, 3].map(NodeId).into()], now);
+        leases.set_voters(0, 0, vec![[1, 2, 3].map(NodeId).into()], now);
         let settings = Settings {
             me,
             name: name(1),
@@ -235,7 +235,8 @@ fn a_ready_beacon_stands_in_for_an_unanswered_status_query() {
 fn a_proposal_and_a_takeover_without_a_quorum_never_share_an_epoch() {
     for is_applied in [false, true] {
         let mut rig = Rig::new();
-        rig.leases.set_voters(1, vec![[NodeId(1)].into()], rig.now);
+        rig.leases
+            .set_voters(0, 1, vec![[NodeId(1)].into()], rig.now);
         let before = rig.state.clone();
         rig.link = Link {
             is_configured: true,

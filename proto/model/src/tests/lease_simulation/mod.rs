@@ -77,6 +77,8 @@ promises! {
         ["switchovers", "dead leaders"];
     single_owner_in_changing_groups_and_alone: 500, 7_500,
         plain(&[Changing, Changing, One], Rapid, PLAIN), ["voter changes"];
+    single_owner_while_the_voters_keep_changing: 100, 5_000,
+        plain(&[Changing], Rapid, &[&[Split, ChangeVoters, Drift]]), ["voter changes"];
     single_owner_in_pairs: 200, 3_000, plain(PAIRS, Moderate, PAIRED),
         ["takeovers", "merges", "switchovers", "voter changes"];
     single_owner_in_pairs_that_agree_by_beacons: 60, 3_000,
@@ -158,6 +160,12 @@ detected! {
 fn a_sole_voter_and_its_learner_never_use_the_same_epoch() {
     let scenario = plain(PAIRS, Moderate, PAIRED);
     World::new(1198, scenario, Planted::Nothing).run().unwrap();
+}
+
+#[test]
+fn a_deposed_leader_gets_no_lease_from_the_voters_of_its_successor() {
+    let scenario = plain(&[Changing], Rapid, &[&[Split, ChangeVoters, Drift]]);
+    World::new(1195, scenario, Planted::Nothing).run().unwrap();
 }
 
 fn plain(groups: &'static [Group], pace: Pace, faults: &'static [&[Fault]]) -> Scenario {

@@ -235,7 +235,8 @@ impl Process {
                     .supervisor
                     .set_voters(&members.voters(), Instant::BOOT);
             }
-            leases.set_voters(*at as u64, members.voters(), now);
+            let term = host.raft.log[..*at].last().map_or(0, |entry| entry.term);
+            leases.set_voters(term, *at as u64, members.voters(), now);
         }
         known.clone_from(all);
     }
