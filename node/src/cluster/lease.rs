@@ -90,6 +90,13 @@ impl LeaseKeeper {
             .set_voters(term, at, voters, self.clock.now());
     }
 
+    /// See [`Leases::voters_reported`].
+    pub(crate) fn voters_reported(&self, term: Term, at: u64, voters: Voters) {
+        self.leases
+            .lock()
+            .voters_reported(term, at, voters, self.clock.now());
+    }
+
     /// See [`Leases::log_truncated`].
     pub(crate) fn log_truncated(&self, from: u64) {
         self.leases.lock().log_truncated(from);

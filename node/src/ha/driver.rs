@@ -156,7 +156,7 @@ impl Driver {
         let membership = &role.membership_config;
         let id = membership.log_id();
         let (term, at) = id.map_or((0, 0), |id| (id.committed_leader_id().term, id.index()));
-        node.lease.set_voters(term, at, voters(membership));
+        node.lease.voters_reported(term, at, voters(membership));
         let leads = role.state.is_leader() && role.vote.is_committed();
         let (fitness, members) = self.describe_members(membership);
         let last_index = node.raft.metrics().borrow_watched().last_log_index;

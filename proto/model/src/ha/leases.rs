@@ -132,11 +132,19 @@ impl Leases {
     /// Updates the voters to match the membership entry of `term` at log index `at`, unless a later
     /// entry is known. Call this before the entry is sent or acknowledged.
     pub fn set_voters(&mut self, term: Term, at: u64, voters: Voters, now: Instant) {
+        self.voters_reported(term, at, voters, now);
+        self.voters_at = self.voters_at.max(at);
+    }
+
+    /// Like [`Self::set_voters`], for the membership that Raft reports. That covers a start, a
+    /// snapshot and a truncation. A late report may name a truncated entry, so the next report or
+    /// entry replaces it even if that has a lower index.
+    pub fn voters_reported(&mut self, term: Term, at: u64, voters: Voters, now: Instant) {
         if at < self.voters_at || voters.is_empty() {
             return;
         }
-        self.voters_at = at;
         self.supervisor.set_voters(&voters, now);
+        self.memberships.split_off(&at);
         self.memberships.insert(at, voters.clone());
         if self.memberships.len() > MEMBERSHIPS_MAX {
             self.memberships.pop_first();
@@ -264,5 +272,34 @@ impl Leases {
     /// Returns true once all node leases that this ATM granted to other ATMs have expired.
     pub(crate) fn have_grants_expired(&self, state: &State, now: Instant) -> bool {
         now >= self.grantor.expiry(self.me, state)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::ms;
+
+    #[test]
+    fn a_late_report_of_a_truncated_membership_does_not_last() {
+        let (length, now) = (Duration::from_millis(100), ms(1000));
+        let with = |third| vec![[1, 2, third].map(NodeId).into()];
+        for replace in [Leases::set_voters, Leases::voters_reported] {
+            let mut leases = Leases::new(NodeId(1), String::new(), length, length, now);
+            leases.set_voters(1, 110, with(3), now);
+            leases.log_truncated(100);
+            leases.voters_reported(1, 110, with(3), now);
+            replace(&mut leases, 2, 103, with(4), now);
+            assert_eq!(leases.memberships, BTreeMap::from([(103, with(4))]));
+
+            let rules = &mut leases.leader;
+            rules.elected(3, now);
+            rules.ownership_begun(3, Epoch(1), length);
+            let round = rules.start_round(3, now);
+            rules.round_acknowledged(round, NodeId(3));
+            assert_eq!(rules.lease(now), None);
+            rules.round_acknowledged(round, NodeId(4));
+            assert!(rules.lease(now).is_some());
+        }
     }
 }

@@ -226,7 +226,7 @@ impl MembershipView {
     }
 
     /// In a cluster with two voters, returns the other voter if it is shutting down and the leader
-    /// is not. That voter must still be reachable, because the membership change needs its vote.
+    /// is not. That voter must still be reachable, or else its stop counts as a crash.
     fn stopping_voter(&self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
         let other = *voters.iter().find(|id| **id != self.me)?;
         let (me, member) = (self.members.get(&self.me)?, self.members.get(&other)?);
