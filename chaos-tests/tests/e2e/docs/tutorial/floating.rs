@@ -43,8 +43,11 @@ impl Shape {
             if block.hosts.iter().any(|host| host == "atm2") {
                 block.hosts.push("atm3".to_owned());
             }
-            block.text = block
-                .text
+            // The gateway's page says to leave this line out with three machines.
+            let lines = block.text.split_inclusive('\n');
+            block.text = lines
+                .filter(|line| !line.trim_start().starts_with("TieBreaker "))
+                .collect::<String>()
                 .replace("AddAtm atm2", "AddAtm atm2\n  AddAtm atm3");
         }
         blocks
