@@ -20,6 +20,7 @@ use super::pace::Pace;
 use super::probe::{PROBE_TIMEOUT, ProbeOptions, ProbeResult, Probes, Transport};
 use super::versions::{self, Shared};
 use super::wire::WireMonitor;
+use crate::checkers::STEADY_PROBES;
 use crate::cluster::Cluster;
 use crate::history::Recorder;
 use crate::lab::{LINES_PORT, LabError, in_namespace};
@@ -343,13 +344,44 @@ fn tasks(shared: &Shared, host: &str, socket: &Path, paces: [Pace; 3]) -> Vec<Ta
 struct Outages {
     count: u64,
     now: bool,
+    /// The number of the probe that failed last.
+    last_failed: Option<u64>,
 }
 
 impl Outages {
     fn take(&mut self, result: &ProbeResult) {
-        if !result.answered && !self.now {
+        self.now = !result.answered;
+        if result.answered {
+            return;
+        }
+        // A probe times out after later ones have been answered, so compare their numbers.
+        let previous = self.last_failed.replace(result.number);
+        if previous.is_none_or(|it| it.abs_diff(result.number) > STEADY_PROBES as u64) {
             self.count += 1;
         }
-        self.now = !result.answered;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_between_later_replies_count_as_one_outage() {
+        let mut outages = Outages::default();
+        let mut count_after = |results: &[(u64, bool)]| {
+            for &(number, answered) in results {
+                outages.take(&ProbeResult {
+                    number,
+                    begun_ns: 0,
+                    ended_ns: 0,
+                    answered,
+                });
+            }
+            outages.count
+        };
+        let failover = [(1, false), (10, true), (2, false), (11, true), (3, false)];
+        assert_eq!(count_after(&failover), 1);
+        assert_eq!(count_after(&[(108, true), (100, false)]), 2);
     }
 }
