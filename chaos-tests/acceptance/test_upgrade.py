@@ -5,43 +5,17 @@ It defaults to the last release. machines.py says which package is the new one.
 """
 
 import os
-import re
 import shutil
 import subprocess
 import unittest
 from pathlib import Path
 
-from lab import ROOT, TARGET, Lab, read_blocks, run, wait_for
-from machines import FILE, Machine, at_once, build_newer_package
-from traffic import PORT, Traffic, find_holders, serve_echo
+from cluster_case import FLOATING, ClusterCase, configuration
+from lab import ROOT, TARGET, read_blocks, run, wait_for
+from machines import build_newer_package
+from traffic import find_holders
 
 PAGE = "how-to/upgrade.md"
-VIP, FLOATING = "10.1.0.100", "10.1.0.80"
-
-
-def configuration(atms):
-    lines = "\n".join(f"  AddAtm 10.1.0.{n}" for n in range(1, atms + 1))
-    return f"""\
-Services
-  Service echo tcp:{PORT} none
-EndServices
-Servers
-  Server serv1 10.1.0.11 direct
-  Server serv2 10.1.0.12 tunnel
-EndServers
-ServerPool Farm
-  AddServer serv1 echo/1
-  AddServer serv2 echo/1
-EndServerPool
-AtmPool ATMs
-{lines}
-EndAtmPool
-VirtualHost {VIP}
-  AddServerPool Farm
-EndVirtualHost
-VirtualHost {FLOATING}/24
-EndVirtualHost
-"""
 
 
 def git(*argv, **options):
@@ -78,7 +52,7 @@ def setUpModule():
     OLD, NEW = build_old_package(os.environ.get("ATM_FROM", "")), build_newer_package()
 
 
-class Upgrade(unittest.TestCase):
+class Upgrade(ClusterCase):
     def test_a_pair(self):
         self.go_there_and_back(atms=2)
 
@@ -86,7 +60,9 @@ class Upgrade(unittest.TestCase):
         self.go_there_and_back(atms=3)
 
     def go_there_and_back(self, atms):
-        self.start(configuration(atms))
+        self.boot(configuration(atms), OLD)
+        self.start()
+        self.steps = 0
         *others, last = self.active_last()
         level = last.status()["format_level"]
         # Until the last ATM is upgraded, there is always a way back.
@@ -101,27 +77,6 @@ class Upgrade(unittest.TestCase):
         traffic = self.traffic
         print(f"\n{atms} ATMs: {self.steps} installations, {traffic.opened} connections, none "
               f"lost; the longest wait for a reply was {traffic.longest_wait:.2f} s", flush=True)
-
-    def start(self, conf):
-        lab = self.lab = self.enterContext(Lab(conf, "--no-daemons", "--gateway"))
-        self.atms, self.servers = (
-            [self.enterContext(Machine(lab, name, OLD)) for name in names]
-            for names in (lab.atms, ["serv1", "serv2"]))
-        at_once(self.atms + self.servers, "apt-get install --no-install-recommends ./*.deb")
-        first, self.steps = self.atms[0], 0
-        first.path(FILE).write_text(conf)
-        join_atm, join_server = re.findall("atmctl join .*", first.sh("atmctl init"))
-        for atm in self.atms[1:]:
-            atm.sh(join_atm)
-        for server in self.servers:
-            serve_echo(lab, server.name)
-            server.sh(join_server)
-        first.sh("atmctl wait ok")
-        self.traffic = self.enterContext(Traffic(lab, VIP))
-
-    def active_last(self):
-        active = self.atms[0].status()["active"]
-        return sorted(self.atms, key=lambda atm: self.lab.address(atm.name) == active)
 
     def replace_everywhere(self, package):
         self.traffic.is_holding = True
