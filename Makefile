@@ -260,6 +260,7 @@ test-package: tools deb-tools rpm-tools $(if $(ATM_PROGRAMS),,build)
 	$(call install,chromium:chromium chromedriver:chromium-driver \
 	  $(PYTHON_LIB)/selenium:python3-selenium $(PYTHON_LIB)/aiosmtpd:python3-aiosmtpd)
 	/usr/bin/python3 chaos-tests/acceptance/test_package.py -v
+	/usr/bin/python3 chaos-tests/acceptance/test_host_updates.py -v
 
 # Sets up two clusters on such hosts as the documents say, and counts the commands and files.
 test-setup: tools deb-tools $(if $(ATM_PROGRAMS),,build)
