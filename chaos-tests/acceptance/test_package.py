@@ -204,6 +204,54 @@ class OneHost(unittest.TestCase):
         self.host.sh(documented("Install it"))
         self.assertEqual(self.host.sh("id -gn atmd atm-script").split(), ["atmd", "atm-script"])
 
+    # https://github.com/rqlite/rqlite/pull/2718
+    # https://github.com/Azure/iotedge/issues/7027
+    def test_it_is_installed_and_purged_in_an_image_without_systemd(self):
+        script = f"mount -t tmpfs tmpfs /run\n{documented('Install it')}{documented('Purge')}"
+        self.host.sh(f"unshare --mount sh -ec '{script}'; test ! -e /etc/clusterserver")
+
+    # https://github.com/rancher/rke2/issues/4313
+    # https://github.com/rancher/system-agent/issues/244
+    def test_it_starts_on_a_hardened_host(self):
+        host = self.host
+        host.path("/root/farm.conf").write_text(configuration(1))
+        host.sh(f"""umask 077
+            mkdir /var/lib/atmd
+            for path in /tmp /var/tmp; do mount -t tmpfs -o noexec tmpfs $path; done
+            mount -t tmpfs -o noexec,mode=755 tmpfs /var/lib/atmd
+            mkdir /var/lib/atmd/lost+found
+            {documented("Install it")}
+            atmctl init --config farm.conf
+            systemctl restart atmd; atmctl wait active; systemctl reload atmd""")
+        host.sh("runuser -u nobody -g atm atmctl status")
+        self.assertEqual(host.rights(), UNPRIVILEGED)
+        host.sh(documented("Purge"))
+        self.assertEqual(host.sh("ls /var/lib/atmd"), "")
+
+    def test_an_installation_keeps_the_operators_choices(self):
+        host = self.host
+        host.sh(documented("Install it"))
+        host.path(FILE).write_text(configuration(1))
+        host.sh("atmctl init")
+
+        # https://github.com/zabbly/incus/pull/127
+        with self.subTest("a masked unit is not restarted"):
+            pid = host.unit("MainPID")
+            host.sh("systemctl mask atmd; dpkg -i atm_*.deb; systemctl unmask atmd")
+            self.assertEqual(host.unit("MainPID"), pid)
+
+        # https://github.com/FoldingAtHome/fah-client-bastet/pull/218
+        with self.subTest("an enabled unit runs again after a removal"):
+            host.sh(documented("Remove") + documented("Install it"))
+            self.assertEqual(host.unit("ActiveState"), "active")
+
+        # https://github.com/rabbitmq/erlang-debian-package/issues/44
+        with self.subTest("a disabled unit stays so"):
+            host.sh("systemctl disable --now atmd; dpkg -i atm_*.deb")
+            host.sh(documented("Remove") + documented("Install it"))
+            self.assertEqual(host.unit("ActiveState"), "inactive")
+            self.assertEqual(host.unit("UnitFileState"), "disabled")
+
     def test_the_rpm_installs_upgrades_and_is_erased(self):
         """Debian's rpm runs the scriptlets. It does not know the packages that apt installs."""
         host = self.host
