@@ -84,8 +84,8 @@ pub(crate) struct TieBreakerStatus {
     /// ATM or a VIP, or is set to the default gateway and the host has none.
     pub(crate) address: Option<IpAddr>,
     pub(crate) answers: bool,
-    /// The other ATM whose recent beacon says that it is active.
-    pub(crate) heard_active: Option<NodeId>,
+    /// The other ATM whose recent beacon says that it is active, and that beacon's arrival time.
+    pub(crate) heard_active: Option<(NodeId, model::Instant)>,
     /// True if any other ATM's beacon has arrived recently.
     pub(crate) hears_peer: bool,
 }
@@ -164,10 +164,13 @@ impl Node {
     /// Returns the name of an ATM whose beacons say that it is active, but whose heartbeats do not
     /// reach this ATM.
     pub(crate) fn serving_peer(&self) -> Option<String> {
-        let silence = self.lease.silence();
-        let is_cut_off = silence.is_none_or(|silence| silence >= self.timing.detection);
-        let heard = self.tie_breaker()?.heard_active.filter(|_| is_cut_off)?;
-        Some(self.name_of(heard))
+        let (peer, heard_at) = self.tie_breaker()?.heard_active?;
+        // Only a beacon from after a missed heartbeat shows that its sender has not crashed.
+        let is_cut_off = self.lease.last_append().is_none_or(|appended| {
+            self.clock.now() >= appended + self.timing.detection
+                && heard_at > appended + self.timing.heartbeat
+        });
+        is_cut_off.then(|| self.name_of(peer))
     }
 
     /// Returns the wall-clock time in milliseconds since 1970.

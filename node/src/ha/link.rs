@@ -303,7 +303,7 @@ impl Driver {
         let status = survey.is_configured.then(|| TieBreakerStatus {
             address: survey.hop.map(|hop| hop.address),
             answers: rules.answers() && heard.substitute.is_none(),
-            heard_active: active.map(|(beacon, _)| beacon.node),
+            heard_active: active.map(|(beacon, at)| (beacon.node, *at)),
             hears_peer,
         });
         *self.node.local.tie_breaker.lock() = status;

@@ -86,6 +86,22 @@ fn about_the_other_atm() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn the_last_beacon_of_a_crashed_atm_does_not_count_as_service() {
+    require_lab!();
+    let (cluster, _) = start_pair();
+    let (active, backup) = active_and_backup(&cluster);
+    // Without its tie-breaker, the backup does not take over before that beacon has expired.
+    cluster.lab().inject(Fault::CUT, "gateway").unwrap();
+    wait_for_advice(&cluster, &backup, "cannot serve alone");
+    cluster.lab().inject(Fault::KILL, &active).unwrap();
+    wait_for_status(&cluster, "the beacon's expiry", &[&backup], |status| {
+        assert_eq!(find(status, "only hears its ARP frames"), None);
+        find(status, "cannot be reached").is_some() && find(status, "allow TCP port").is_none()
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn about_a_lost_data_directory() {
     require_lab!();
     let cluster = Cluster::start_patient().unwrap();
