@@ -126,7 +126,10 @@ impl Problems {
             let mut add = |kind, subject, text| self.add(kind, name, subject, text);
             if !atm.reachable {
                 let text = match atm.is_heard {
-                    true => format!("{name} runs, but cannot be reached: {}", open_port(atm)),
+                    true => format!(
+                        "{name} cannot be reached, but was running a moment ago: {}",
+                        open_port(atm)
+                    ),
                     false => format!("{name} cannot be reached"),
                 };
                 add(Kind::AtmUnreachable, "", text);
@@ -213,7 +216,7 @@ impl Problems {
         let active = status.active.as_deref().unwrap_or_default();
         if status.alone {
             let remedy = match status.atms.iter().find(|atm| !atm.reachable) {
-                None => "check the disks of the ATMs".to_owned(),
+                None => "wait for the ATMs to rejoin; if they do not, check their disks".to_owned(),
                 Some(other) if other.is_heard => "let the ATMs reach each other".to_owned(),
                 Some(AtmStatus { name, .. }) if status.atms.len() == 2 => format!(
                     "bring the other ATM back or, if it is gone for good, run `atmctl atm forget \
@@ -390,10 +393,10 @@ const fn level(kind: Kind) -> Level {
     }
 }
 
-/// Returns the remedy for an ATM that runs, but cannot be reached.
+/// Returns the remedy for an unreachable ATM with a recent beacon. It may have crashed since.
 fn open_port(atm: &AtmStatus) -> String {
     let port = atm.address.rsplit(':').next().unwrap_or_default();
-    format!("allow TCP port {port} between the ATMs in their firewalls")
+    format!("if this lasts, allow TCP port {port} between the ATMs in their firewalls")
 }
 
 fn voters(status: &GetStatusResponse) -> impl Iterator<Item = &AtmStatus> {

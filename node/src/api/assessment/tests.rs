@@ -583,6 +583,14 @@ fn a_tenant_whose_service_drops_probes_does_not_concern_the_operator() {
 }
 
 #[test]
+fn the_return_of_an_atm_is_not_reported_as_a_disk_fault() {
+    let mut status = sound();
+    status.alone = true;
+    let summary = assess(&status, &[]).summary;
+    assert!(summary.contains("wait for the ATMs to rejoin"), "{summary}");
+}
+
+#[test]
 fn an_atm_that_is_heard_is_not_told_to_start() {
     let mut status = sound();
     status.atms.pop();
@@ -590,7 +598,7 @@ fn an_atm_that_is_heard_is_not_told_to_start() {
     (backup.reachable, backup.without_vote, backup.is_heard) = (false, true, true);
     let summary = assess(&status, &[]).summary;
     assert!(
-        summary.contains("allow TCP port 7410") && !summary.contains("start"),
+        summary.contains("if this lasts, allow TCP port 7410") && !summary.contains("start"),
         "{summary}"
     );
 }
