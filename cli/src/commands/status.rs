@@ -263,11 +263,15 @@ fn atms(status: &v1::GetStatusResponse, verbose: bool) -> Table<7> {
             Role::Joining => ("joining", Tone::Warning),
             Role::Unspecified => ("unknown", Tone::Warning),
         };
+        let if_known = |number: u64| match atm.reachable {
+            true => Cell::from(number),
+            false => "-".into(),
+        };
         table.push([
             (&atm.name).into(),
             Cell::new(role, tone),
-            atm.applied_index.into(),
-            atm.lag.into(),
+            if_known(atm.applied_index),
+            if_known(atm.lag),
             yes_or_no(atm.reachable),
             (&atm.address).into(),
             Cell::new(problem(atm), Tone::Bad),

@@ -313,12 +313,12 @@ Unreplicated:     2
 Answered by:      atm2
 ",
         "\
-ATM   ROLE      APPLIED   LAG  REACHABLE  ADDRESS   PROBLEM
-atm1  active       1200     0  yes        10.0.0.1
-atm2  disabled     1199     1  yes        10.0.0.2
-atm3  witness         0  1200  no         10.0.0.3
-atm4  claiming     1200     0  yes        10.0.0.4  suspected
-atm5  unknown      1200     0  yes        10.0.0.5  fault
+ATM   ROLE      APPLIED  LAG  REACHABLE  ADDRESS   PROBLEM
+atm1  active       1200    0  yes        10.0.0.1
+atm2  disabled     1199    1  yes        10.0.0.2
+atm3  witness         -    -  no         10.0.0.3
+atm4  claiming     1200    0  yes        10.0.0.4  suspected
+atm5  unknown      1200    0  yes        10.0.0.5  fault
 ",
         "\
 VIRTUAL HOST  ADDRESS     SERVICE  PORT        SCHEDULER  REPLICATION  CONNECTIONS  IDLE
