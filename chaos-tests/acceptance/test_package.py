@@ -532,6 +532,8 @@ class FromKeepalived(unittest.TestCase):
         backup = backup.replace("state MASTER", "state BACKUP\npriority 50")
         for host, conf in zip(self.atms, [master, backup]):
             host.append("/etc/keepalived/keepalived.conf", conf)
+            # keepalived resolves the host's name when it starts, and the lab has no DNS server.
+            host.append("/etc/hosts", f"127.0.1.1 {host.name}\n")
             host.append("/etc/default/keepalived", "DAEMON_ARGS=--vrrp\n")
             host.append("/etc/keepalived/notify.sh",
                         '#!/bin/sh\necho "$3" | tr A-Z a-z > /root/state\n')
