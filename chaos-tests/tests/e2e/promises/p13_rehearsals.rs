@@ -54,7 +54,7 @@ fn a_switch_that_passes_only_the_idle_rate_of_arp_is_found() {
     require_lab!();
     let (cluster, backup) = start(Lab::builder().gateway().conf(floating("")));
     let nemesis = Nemesis::new(&cluster);
-    let fault = Fault::Gray(GrayFault::ArpLimited { per_second: 4 });
+    let fault = Fault::Gray(GrayFault::ArpLimited { per_second: 5 });
     let (_, mut undo) = nemesis.inject(Target::Host(backup), fault).unwrap();
     expect(&cluster, 1, "misses its requests at the rate of a takeover");
     undo.run(&nemesis).unwrap();

@@ -545,8 +545,8 @@ impl TieBreakerRules {
             *clear = 0;
         }
         let (role, epoch) = self.role(lease, now);
+        self.rehearsal.record_request(self.requests.is_open());
         self.requests.sent(role, is_in_touch, self.lease / 2, now);
-        self.rehearsal.record_request();
         let is_contested = lease
             .renewals()
             .any(|(_, it)| now < it.at + self.interval());
@@ -620,11 +620,13 @@ impl TieBreakerRules {
             || lease.renewals().any(|(_, it)| is_recent(it.at));
         let leads = lease.held(now).is_some() || lease.has_majority(self.lease, now);
         // A tie-breaker that has left requests unanswered may limit their rate.
-        let may_hurry = !self.requests.is_open() && self.missed_at <= self.quiet_since(lease, now);
+        let may_hurry = self.missed_at <= self.quiet_since(lease, now);
         let renews = lease.standalone_lease().is_some();
         let is_needed = renews || self.is_listening(lease, now) || self.rehearsal.is_running();
-        let is_probing = (self.is_probing() && !self.is_vip_taken) || self.rehearsal.is_probing();
-        let interval = if is_probing && may_hurry {
+        let interval = if self.is_probing() && self.requests.is_open() {
+            // The probes precede the request, and would take every token of a switch's rate limit.
+            self.slow_interval()
+        } else if self.is_probing() && !self.is_vip_taken && may_hurry {
             PROBE_INTERVAL.min(self.interval())
         } else if (is_needed && !self.requests.is_lossless())
             // Another ATM that runs must get many chances to hear a renewal.
@@ -635,6 +637,8 @@ impl TieBreakerRules {
             || self.recent_renewal(now).is_some()
         {
             self.interval()
+        } else if self.rehearsal.is_running() {
+            rehearsal::INTERVAL.clamp(self.interval(), self.slow_interval())
         } else if is_needed {
             self.slow_interval()
         } else {

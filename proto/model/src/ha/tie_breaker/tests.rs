@@ -13,14 +13,35 @@ const DEFAULT_LEASE: Duration = Duration::from_millis(450);
 const A: usize = 0;
 const B: usize = 1;
 
+/// The token bucket with which a switch limits the ARP of a port. The default passes everything.
+#[derive(Default)]
+struct RateLimit {
+    /// The time in which the bucket gains one token.
+    interval: Duration,
+    /// The number of tokens that it holds beyond the first.
+    spare: u32,
+    full_at: Instant,
+}
+
+impl RateLimit {
+    fn passes(&mut self, now: Instant) -> bool {
+        let has_token = self.full_at <= now + self.interval * self.spare;
+        if has_token {
+            self.full_at = self.full_at.max(now) + self.interval;
+        }
+        has_token
+    }
+}
+
 struct Atm {
     lease: LeaseRules,
     rules: TieBreakerRules,
     seen: Observation,
     is_running: bool,
     reaches_tie_breaker: bool,
-    /// The tie-breaker answers one request in this time, and the time of its last reply.
-    rate_limit: (Duration, Instant),
+    rate_limit: RateLimit,
+    /// The number of tokens that a probe for the VIPs takes. With 0, only replies are limited.
+    probe_tokens: usize,
     /// True if another host on the link would answer in place of the tie-breaker.
     has_neighbour: bool,
     hears_beacons: bool,
@@ -60,7 +81,8 @@ impl Atm {
             },
             is_running: true,
             reaches_tie_breaker: true,
-            rate_limit: (Duration::ZERO, now),
+            rate_limit: RateLimit::default(),
+            probe_tokens: 0,
             has_neighbour: false,
             hears_beacons: true,
             reply: None,
@@ -99,6 +121,20 @@ impl Pair {
         pair.is_connected = true;
         pair.run(1500);
         assert_eq!(pair.epochs(), [Some(1), None]);
+        pair
+    }
+
+    /// Returns a pair with the default timing, whose switch passes `rate` ARP packets a second from
+    /// the backup, with a burst of five.
+    fn rate_limited(rate: u32, vips: usize) -> Self {
+        let mut pair = Self::active_with(&[A, B], 2 * DEFAULT_LEASE);
+        for atm in &mut pair.atms {
+            atm.rules.heartbeat = 2 * HEARTBEAT;
+        }
+        let backup = &mut pair.atms[B];
+        backup.rate_limit.interval = Duration::from_secs(1) / rate;
+        backup.rate_limit.spare = 4;
+        backup.probe_tokens = vips.div_ceil(PROBES.into());
         pair
     }
 
@@ -190,10 +226,11 @@ impl Pair {
         let request = step.request?;
         let frames = 1 + usize::from(request.probes_vips);
         atm.frames.extend(std::iter::repeat_n(now, frames));
-        let (interval, last) = atm.rate_limit;
+        for _ in 0..atm.probe_tokens * usize::from(request.probes_vips) {
+            atm.rate_limit.passes(now);
+        }
         let is_heard = atm.reaches_tie_breaker || (atm.has_neighbour && request.accepts_substitute);
-        atm.reply = (is_heard && now >= last + interval).then_some(now);
-        atm.rate_limit = (interval, atm.reply.unwrap_or(last));
+        atm.reply = (is_heard && atm.rate_limit.passes(now)).then_some(now);
         if request.probes_vips && self.is_vip_taken {
             atm.rules.vip_claimed();
         }
@@ -237,9 +274,9 @@ fn requests_are_frequent_only_after_a_lost_reply_or_while_the_other_atm_is_heard
     pair.pause(A);
     assert!(pair.peak_frames(B) <= 10, "during the takeover");
     assert_eq!((pair.peak_frames(B), pair.epochs()), (4, [None, Some(3)]));
-    pair.atms[B].rate_limit.0 = 2 * HEARTBEAT;
+    pair.atms[B].rate_limit.interval = 2 * HEARTBEAT;
     assert_eq!(pair.peak_frames(B), 10);
-    pair.atms[B].rate_limit.0 = Duration::ZERO;
+    pair.atms[B].rate_limit.interval = Duration::ZERO;
     pair.run(500);
     assert_eq!(pair.peak_frames(B), 4);
     pair.atms[A].is_running = true;
@@ -251,12 +288,13 @@ fn lost_replies_only_delay_a_takeover() {
     // The first attempt, in epoch 3, ends when the replies to its probes are lost.
     for (interval_ms, epoch) in [(100, Some(5)), (200, None)] {
         let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
-        pair.atms[B].rate_limit.0 = Duration::from_millis(interval_ms);
+        pair.atms[B].rate_limit.interval = Duration::from_millis(interval_ms);
         pair.pause(A);
         pair.run(450);
         // Twenty replies are needed, which is twice as many as without a loss.
         pair.keeps(1400, [None, None]);
-        pair.run(1000);
+        // Each of the four lost replies while probing costs a third of the lease.
+        pair.run(1400);
         pair.keeps(5000, [None, epoch]);
     }
 }
@@ -266,7 +304,7 @@ fn a_rehearsal_fails_at_the_rate_limits_that_stop_a_takeover() {
     let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
     // These are the limits of the test above.
     for (interval_ms, has_failed) in [(0, false), (100, false), (200, true), (0, false)] {
-        pair.atms[B].rate_limit.0 = Duration::from_millis(interval_ms);
+        pair.atms[B].rate_limit.interval = Duration::from_millis(interval_ms);
         pair.keeps(30_000, [Some(1), None]);
         let found = [A, B].map(|at| pair.atms[at].rules.has_failed_rehearsal());
         assert_eq!(found, [false, has_failed], "at {interval_ms} ms");
@@ -274,9 +312,45 @@ fn a_rehearsal_fails_at_the_rate_limits_that_stop_a_takeover() {
 }
 
 #[test]
+fn probes_leave_room_for_the_request_under_a_rate_limit() {
+    for (rate, vips) in [(5, 3), (6, 3), (7, 3), (8, 3), (10, 3), (15, 3), (15, 9)] {
+        let mut pair = Pair::rate_limited(rate, vips);
+        pair.run(3000);
+        pair.pause(A);
+        pair.run(10_000);
+        assert!(pair.epochs()[B].is_some(), "{vips} VIPs at {rate} a second");
+    }
+}
+
+#[test]
+fn a_rehearsal_finds_a_token_bucket_that_drops_every_other_request() {
+    for (rate, has_failed) in [(3, true), (4, true), (5, true), (10, false), (15, false)] {
+        let mut pair = Pair::rate_limited(rate, 1);
+        pair.run(15_000);
+        for _ in 0..30 {
+            pair.keeps(1000, [Some(1), None]);
+            let found = pair.atms[B].rules.has_failed_rehearsal();
+            assert_eq!(found, has_failed, "at {rate} a second");
+        }
+        let mut spans = pair.atms[B].frames.windows(11);
+        assert!(spans.all(|it| it[10] >= it[0] + Duration::from_secs(1)));
+    }
+}
+
+#[test]
+fn one_lost_request_a_second_fails_no_rehearsal() {
+    let mut pair = Pair::rate_limited(1000, 1);
+    for tenth in 0..600 {
+        pair.atms[B].reaches_tie_breaker = tenth % 10 > 0;
+        pair.run(100);
+        assert!(!pair.atms[B].rules.has_failed_rehearsal());
+    }
+}
+
+#[test]
 fn replies_from_before_an_outage_do_not_shorten_the_wait() {
     let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
-    pair.atms[B].rate_limit.0 = Duration::from_millis(100);
+    pair.atms[B].rate_limit.interval = Duration::from_millis(100);
     pair.pause(A);
     pair.run(1900);
     pair.atms[B].reaches_tie_breaker = false;
