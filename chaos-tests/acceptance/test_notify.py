@@ -1,5 +1,6 @@
 """`Notify`, and the programs of packaging/notify. Run with `make test-notify`."""
 
+import contextlib
 import email
 import email.policy
 import http.server
@@ -132,8 +133,10 @@ class Notify(unittest.TestCase):
         lab.fault("restart", atm)
         wait_for("the ATM to catch up", lambda: lab.run(atm, "atmctl", "wait", "whole"))
         for pid in run("ip", "netns", "pids", lab.hosts[atm]["namespace"]).stdout.split():
-            if os.path.realpath(f"/proc/{pid}/exe").endswith("/atmd"):
-                os.kill(int(pid), signal.SIGTERM)
+            # The list includes short-lived programs.
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                if os.readlink(f"/proc/{pid}/exe").endswith("/atmd"):
+                    os.kill(int(pid), signal.SIGTERM)
         # Called twice at startup: https://github.com/acassen/keepalived/issues/157
         # Not called at shutdown: https://github.com/acassen/keepalived/issues/2239
         self.expect_states(atm, "MASTER", "BACKUP", "STOP")
