@@ -181,7 +181,9 @@ impl Successors {
             return (!planted::is(Bug::FaultKeepsRole)).then_some((to, Cause::Fault, why));
         }
         let why = "it preempts, as it comes earlier in AtmPool";
-        (cx.now >= self.preempts_at).then(|| (to, Cause::Preemption, why.to_owned()))
+        // Until the node leases are open, a switchover would move every group of addresses.
+        let is_ready = !cx.state().needs_node_leases() || cx.node_lease(to.id).is_some();
+        (is_ready && cx.now >= self.preempts_at).then(|| (to, Cause::Preemption, why.to_owned()))
     }
 }
 

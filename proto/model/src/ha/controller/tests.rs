@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::command::Command;
 use crate::ha::fitness::Need;
+use crate::ha::node_leases::LeaseChange;
 use crate::ha::tie_breaker::Role;
+use crate::state::MemberEntry;
 
 const LEASE: Duration = Duration::from_millis(900);
 const TICK: Duration = Duration::from_millis(10);
@@ -42,8 +44,13 @@ struct Rig {
 
 impl Rig {
     fn new() -> Self {
+        Self::with_file(
+            "AtmPool a\nAddAtm 10.0.0.1\nAddAtm 10.0.0.2\nAddAtm 10.0.0.3\nEndAtmPool\n",
+        )
+    }
+
+    fn with_file(file: &str) -> Self {
         let (me, now, mut state) = (NodeId(1), Instant::BOOT + LEASE * 9, State::default());
-        let file = "AtmPool a\nAddAtm 10.0.0.1\nAddAtm 10.0.0.2\nAddAtm 10.0.0.3\nEndAtmPool\n";
         let version = Control::apply_text(file, BTreeMap::new(), None, "test");
         state.apply(Command::Control(version.unwrap()));
         let mut leases = Leases::new(me, String::new(), LEASE, LEASE, now);
@@ -180,6 +187,36 @@ fn an_atm_that_is_elected_again_during_a_switchover_serves_again() {
     rig.term = 3;
     let transferred = Event::Done(Task::Leadership, Ok(Outcome::Done));
     assert_eq!(rig.run("+d+", Some(transferred)), Ok(1));
+}
+
+/// A pair has no node leases just after one ATM has served alone.
+#[test]
+fn preemption_waits_for_the_node_leases_that_keep_other_addresses_in_place() {
+    let mut rig = Rig::with_file(
+        "AtmPool a\nAddAtm 10.0.0.2\nAddAtm 10.0.0.1\nAddAtm 10.0.0.3\nPreempt\nEndAtmPool\n\
+         VirtualHost 10.0.0.100/24 prefer=10.0.0.1\nEndVirtualHost\n",
+    );
+    for node in [1, 2].map(NodeId) {
+        assert_eq!(rig.run("+++", None), Ok(1), "before {node} has a lease");
+        let member = MemberEntry {
+            name: name(node.0),
+            starts: 1,
+            ..MemberEntry::default()
+        };
+        let (epoch, start, length) = (Epoch(1), String::new(), 10 * LEASE);
+        let change = LeaseChange::Open {
+            node,
+            start,
+            length,
+        };
+        for control in [
+            Control::Register { node, member },
+            Control::Lease { epoch, change },
+        ] {
+            rig.state.apply(Command::Control(control));
+        }
+    }
+    assert_eq!(rig.run("+++", None), Ok(2));
 }
 
 #[test]
