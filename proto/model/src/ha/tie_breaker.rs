@@ -624,8 +624,7 @@ impl TieBreakerRules {
         let renews = lease.standalone_lease().is_some();
         let is_needed = renews || self.is_listening(lease, now) || self.rehearsal.is_running();
         let interval = if self.is_probing() && self.requests.is_open() {
-            // The probes precede the request, and would take every token of a switch's rate limit.
-            self.slow_interval()
+            self.probe_backoff()
         } else if self.is_probing() && !self.is_vip_taken && may_hurry {
             PROBE_INTERVAL.min(self.interval())
         } else if (is_needed && !self.requests.is_lossless())
@@ -722,5 +721,16 @@ impl TieBreakerRules {
     /// ATM is heard. It keeps a takeover within the ARP rate limit of a switch.
     fn slow_interval(&self) -> Duration {
         (self.lease / 3).min(IDLE_INTERVAL).max(self.interval())
+    }
+
+    /// Returns the pause after an unanswered request while probing. The probes precede the request,
+    /// and would otherwise take every token of a switch's rate limit. The first pause is shorter,
+    /// so that a single lost reply costs less.
+    fn probe_backoff(&self) -> Duration {
+        let (mean, step) = (self.slow_interval(), self.interval());
+        match self.requests.is_retry_open() {
+            true => mean + step,
+            false => mean.saturating_sub(step).max(step),
+        }
     }
 }

@@ -90,6 +90,11 @@ impl Requests {
         self.open.is_some()
     }
 
+    /// Returns true if neither of the last two requests has had a reply.
+    pub(super) const fn is_retry_open(&self) -> bool {
+        self.is_open() && self.misses > 0
+    }
+
     /// Returns true if the last request was sent at `since` or later, and has had no reply.
     pub(super) fn is_open_since(&self, since: Instant) -> bool {
         self.is_open() && self.last_sent() >= since

@@ -293,8 +293,7 @@ fn lost_replies_only_delay_a_takeover() {
         pair.run(450);
         // Twenty replies are needed, which is twice as many as without a loss.
         pair.keeps(1400, [None, None]);
-        // Each of the four lost replies while probing costs a third of the lease.
-        pair.run(1400);
+        pair.run(1000);
         pair.keeps(5000, [None, epoch]);
     }
 }
@@ -313,7 +312,8 @@ fn a_rehearsal_fails_at_the_rate_limits_that_stop_a_takeover() {
 
 #[test]
 fn probes_leave_room_for_the_request_under_a_rate_limit() {
-    for (rate, vips) in [(5, 3), (6, 3), (7, 3), (8, 3), (10, 3), (15, 3), (15, 9)] {
+    let few = [5, 6, 7, 8, 10, 15].map(|rate| (rate, 3));
+    for (rate, vips) in few.into_iter().chain([(7, 6), (10, 9), (15, 9)]) {
         let mut pair = Pair::rate_limited(rate, vips);
         pair.run(3000);
         pair.pause(A);
