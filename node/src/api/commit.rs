@@ -54,6 +54,14 @@ fn refused_alone() -> Status {
     Status::failed_precondition(ProposeError::Alone.to_string())
 }
 
+/// Makes the refusal of an ATM that serves alone retryable, and leaves other errors as they are.
+pub(super) fn retry_if_alone(status: Status) -> Status {
+    match status.message() == refused_alone().message() {
+        true => errors::try_again(status.message()),
+        false => status,
+    }
+}
+
 /// Checks the expected revision in advance, for changes that span several log entries and so cannot
 /// check it atomically. Revision 0 skips the check.
 pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Status> {

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use tracing::info;
 use trust::{Authority, Identity, Issued, JoinSerial, KeyError, Role, Stage, Token};
 
-use super::{AdminService, errors, rotation, tokens};
+use super::{AdminService, commit, errors, rotation, tokens};
 use crate::cluster::Node;
 use crate::cluster::rpc::access::{self, Access};
 use crate::host::{Caller, ConnectionInfo};
@@ -142,7 +142,8 @@ impl join_service_server::JoinService for JoinService {
         // because the token may have been revoked.
         let who = format!("{address} with the token {}", token.id());
         let admitted = access::on_behalf_of(&who, None, self.admin.admit_host(admission));
-        let admitted = admitted.await?.into_inner();
+        // The first ATM of a pair may serve alone for a moment while a slow second one starts.
+        let admitted = admitted.await.map_err(commit::retry_if_alone)?.into_inner();
         let serial = JoinSerial::new(token.id(), address);
         let key = (!request.dry_run).then(|| key_file(authority, role, &admitted, serial));
         let key = key.transpose();

@@ -324,6 +324,27 @@ fn a_join_that_is_killed_can_be_repeated() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn a_join_waits_while_the_active_atm_serves_alone() {
+    let Some(hosts) = Hosts::install() else {
+        return;
+    };
+    let pair = CONFIGURATION.replace("AddAtm 10.1.0.3", "TieBreaker 10.1.0.3");
+    hosts.init("atm1", &pair);
+    let [atm, server] = ["atm", "server"].map(|role| join(1, &hosts.token("atm1", role)));
+    hosts.run("atm2", &atm);
+    hosts.run("atm2", "kill -STOP $(pidof atmd)");
+    hosts.wait("atm1", "atmctl status | grep 'serves alone'");
+    let impatient = format!("{server} --timeout 2");
+    hosts.refuses("serv1", &impatient, "start the other ATMs");
+    thread::scope(|scope| {
+        scope.spawn(|| hosts.run("serv1", &format!("{server} 2> /run/join.log")));
+        hosts.wait("serv1", "grep 'serves alone' /run/join.log");
+        hosts.run("atm2", "kill -CONT $(pidof atmd)");
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn hosts_leave_and_join_again() {
     let Some(hosts) = Hosts::install() else {
         return;
