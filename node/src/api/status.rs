@@ -17,6 +17,7 @@ use super::limits::LimitUsage;
 use super::usage::{self, AtmUsage};
 use super::{clients, convert, members};
 use crate::cluster::Node;
+use crate::cluster::readiness::{STANDBY_TOPIC, Warning};
 use crate::forwarding::dataplane::Dataplane;
 use crate::ha::driver::Timeline;
 use crate::health::HealthView;
@@ -99,6 +100,7 @@ impl StatusSources {
         let mut warnings = self.servers.add_reports(&mut servers);
         notices.extend(warnings.iter().map(|warning| warning.text.clone()));
         warnings.extend(view.warnings());
+        warnings.extend(self.early_standby_warning(&warnings).filter(|_| is_active));
         let unconfirmed = unconfirmed(&self.node, state);
         notices.extend(unconfirmed.map(|it| unconfirmed_notice(it, is_alone)));
         let holder = |address| match state.leases().owner(address) {
@@ -172,6 +174,18 @@ impl StatusSources {
         let effect = "it has stopped serving, and another ATM may be active";
         (was_active && is_fenced)
             .then(|| format!("{name} was active and has lost its majority: {effect}"))
+    }
+
+    /// Returns a warning if this ATM stands by and none of `warnings` says so. A new active ATM
+    /// publishes its own only after it has probed the addresses.
+    fn early_standby_warning(&self, warnings: &[Warning]) -> Option<Warning> {
+        let name = &self.node.local.name;
+        let is_reported = warnings.iter().any(|it| it.topic == STANDBY_TOPIC);
+        (self.dataplane.is_standby() && !is_reported).then(|| Warning {
+            host: name.clone(),
+            topic: STANDBY_TOPIC.to_owned(),
+            text: format!("the cluster stands by until {name} finds the addresses unused"),
+        })
     }
 
     fn timeline(&self, state: &State) -> v1::FailoverTimeline {

@@ -1,8 +1,9 @@
 //! The move from another program to ATM, and the way back.
 
 use std::fs;
+use std::iter::repeat_with;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_for_text};
 use chaos_tests::lab::{ATMD, Lab, Signal, program, ready, write_program};
@@ -184,6 +185,29 @@ fn the_cluster_stands_by_until_another_program_gives_up_its_addresses() {
             ensure(rules.contains(BALANCED), rules)
         });
     }
+}
+
+/// A new active ATM needs 120 ms to probe the addresses, because only one of them is in use.
+#[test]
+#[ignore = "slow: make test-full"]
+fn the_first_status_of_an_active_atm_says_that_it_stands_by() {
+    let Some(cluster) = start_lab() else { return };
+    let add = format!("ip address add {ADDRESS}/24 dev eth0");
+    exec_line(&cluster, "serv1", &add);
+    let found = atmd_command(&cluster, "atm1").join(" ") + " --found";
+    exec_line(&cluster, "atm1", &found);
+    start_atmd(&cluster, "atm1");
+    // `retry` would pause for longer than the probe takes.
+    let deadline = Instant::now() + SETTLE_MAX;
+    let first = repeat_with(|| cluster.status("atm1"))
+        .take_while(|_| Instant::now() < deadline)
+        .flatten()
+        .find(|status| status.active.is_some());
+    let problems = first.unwrap().assessment.unwrap().problems;
+    assert!(
+        problems.iter().any(|it| it.subject == "standby"),
+        "{problems:?}"
+    );
 }
 
 /// The operator stops keepalived on its MASTER first, so its BACKUP takes over.
