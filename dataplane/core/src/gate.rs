@@ -6,7 +6,8 @@
 //! before the lease's deadline.
 //!
 //! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]), report
-//! its role to the cluster ([`broadcast`]), and pass packets to another ATM ([`relay`]).
+//! its role to the cluster ([`broadcast`]), [`ping`] another ATM from its own address, and pass
+//! packets to one ([`relay`]).
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -246,6 +247,19 @@ pub(crate) fn solicit<S: Sink>(
             out.transmit(iface, &solicitation, &[]);
             counters.count_event(Event::NeighbourSolicitation);
         }
+    }
+}
+
+/// Sends an ICMP echo request to another ATM. Like [`solicit`], this needs no lease.
+pub(crate) fn ping<S: Sink>(
+    iface: IfaceId,
+    interface: &Interface,
+    atm: (MacAddr, Ipv4Addr),
+    out: &mut S,
+) {
+    if let Some(source) = interface.address {
+        let request = dataplane_wire::ping::request((interface.mac, source), atm);
+        out.relay(iface, &request, &[]);
     }
 }
 

@@ -13,6 +13,7 @@ pub mod ipv4;
 pub mod ipv6;
 pub mod nd;
 pub mod peek;
+pub mod ping;
 pub mod summary;
 pub mod tcp;
 pub mod udp;

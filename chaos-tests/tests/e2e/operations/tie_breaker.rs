@@ -121,6 +121,22 @@ fn the_role_leaves_a_lossy_link_and_stays_away() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn an_arp_rate_limit_is_not_taken_for_a_lossy_link() {
+    let Some(cluster) = start(3) else { return };
+    let nemesis = Nemesis::new(&cluster);
+    let fault = Fault::Gray(GrayFault::ArpLimited { per_second: 5 });
+    let (_, mut undo) = nemesis.inject(Target::AllAtms, fault).unwrap();
+    // A lossy link is reported within 10 s.
+    thread::sleep(Duration::from_secs(25));
+    undo.run(&nemesis).unwrap();
+    for atm in cluster.atms() {
+        let log = cluster.log(&atm).unwrap();
+        assert!(!log.contains("loses many frames"), "{atm}");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn a_backup_has_no_vote_while_its_disk_is_slow() {
     let Some(cluster) = start(2) else { return };
     let (active, _) = cluster.active().unwrap();

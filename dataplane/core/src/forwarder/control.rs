@@ -304,6 +304,9 @@ impl Forwarder {
                 nic.neighbours
                     .solicit(link, is_offloaded, now, out, counters);
                 nic.atms.solicit(link, now, out, counters);
+                for atm in nic.loss.ping(nic.atms.resolved_ipv4(), now) {
+                    crate::gate::ping(iface, interface, atm, out);
+                }
                 for (address, mac) in nic.loss.step(now) {
                     nic.budget.spend(now);
                     crate::gate::solicit(iface, interface, address, mac, out, counters);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use dataplane_wire::ethernet::{self, Ethernet};
 use dataplane_wire::ip::Ip;
-use dataplane_wire::{ipv4, ipv6, nd};
+use dataplane_wire::{ipv4, ipv6, nd, ping};
 use model::Instant;
 use model::connections::ConnectionKey;
 use model::connections::handover::Handover;
@@ -265,7 +265,10 @@ impl Forwarder {
             return result.unwrap_or_else(Verdict::Drop);
         }
         if !for_vip || !(to_us || link.destination.is_group()) {
-            if to_us
+            if to_us && let Some(atm) = ping::reply_source(packet) {
+                let nic = pipeline.routing.ifaces.get_mut(iface);
+                nic.loss.record_ping_reply(atm);
+            } else if to_us
                 && pipeline.routing.learn_path_mtu(
                     &mut pipeline.counters,
                     source,

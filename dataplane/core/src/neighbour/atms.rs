@@ -5,7 +5,7 @@
 //! in flight.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use model::Instant;
@@ -220,6 +220,16 @@ impl AtmNeighbours {
         self.config.as_ref().map_or(&[], |config| &config.here)
     }
 
+    /// Returns those of the IPv4 [addresses](Self::addresses) whose MAC address is known.
+    pub(crate) fn resolved_ipv4(&self) -> impl Iterator<Item = (MacAddr, Ipv4Addr)> {
+        self.addresses()
+            .iter()
+            .filter_map(|&address| match address {
+                IpAddr::V4(v4) => Some((self.mac_of(address)?, v4)),
+                IpAddr::V6(_) => None,
+            })
+    }
+
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
         self.neighbours.poll_timeout()
     }
@@ -252,9 +262,9 @@ mod tests {
 
     use super::*;
 
-    const A: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
-    const B: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
-    const FAR: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 9, 0, 3));
+    const A: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
+    const B: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
+    const FAR: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 3));
 
     fn mac(last: u8) -> MacAddr {
         MacAddr([2, 0, 0, 0, 0, last])

@@ -5,10 +5,14 @@
 //! attributed to this interface only if both show it. Extra requests are sent only during a
 //! measurement, which starts when a neighbour is heard after a miss.
 //!
+//! A switch that limits the rate of ARP also causes misses, and extra requests would cause more. So
+//! a measurement first pings the other ATMs, and ends there if one of them answers every ping.
+//! Unanswered pings never count as loss, because a firewall may drop them.
+//!
 //! On a routed link without other ATMs, the router may be the only neighbour. Loss at either end of
 //! that link hurts this ATM's clients, so the router alone is measured there.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use model::Instant;
@@ -17,6 +21,9 @@ use crate::MacAddr;
 
 /// The interval between two requests to one neighbour during a measurement.
 const INTERVAL: Duration = Duration::from_millis(300);
+
+/// The interval between two pings to one ATM, which is also the time that it gets to reply.
+const PING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request that follows an unanswered one this closely does not show that the first was lost.
 const REPLY_TIME: Duration = Duration::from_millis(50);
@@ -58,8 +65,17 @@ pub(crate) struct LossMeter {
     router: Option<IpAddr>,
     /// The time of the next step, while a measurement runs.
     due: Option<Instant>,
+    /// Set from the start of a measurement until every ATM has missed a ping.
+    pings: Option<Pings>,
     paused_until: Instant,
     loss: Loss,
+}
+
+#[derive(Debug, Default)]
+struct Pings {
+    rounds: u32,
+    /// The ATMs that were pinged in the last round, and whether each has replied.
+    asked: Vec<(Ipv4Addr, bool)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -193,7 +209,7 @@ impl LossMeter {
 
     fn start(&mut self, now: Instant) {
         if self.due.is_none() && now >= self.paused_until {
-            self.due = Some(now);
+            (self.due, self.pings) = (Some(now), Some(Pings::default()));
             self.discard_results();
         }
     }
@@ -222,6 +238,40 @@ impl LossMeter {
     fn discard_results(&mut self) {
         for host in &mut self.hosts {
             *host = Host::new(host.address);
+        }
+    }
+
+    /// Returns those of the other `atms` to ping now. Call this before each [`Self::step`].
+    pub(crate) fn ping(
+        &mut self,
+        atms: impl Iterator<Item = (MacAddr, Ipv4Addr)>,
+        now: Instant,
+    ) -> Vec<(MacAddr, Ipv4Addr)> {
+        let is_due = self.due.is_some_and(|due| due <= now);
+        let Some(Pings { rounds, asked }) = self.pings.take_if(|_| is_due) else {
+            return Vec::new();
+        };
+        let lossless = atms.filter(|(_, atm)| rounds == 0 || asked.contains(&(*atm, true)));
+        let lossless = Vec::from_iter(lossless);
+        if lossless.is_empty() {
+            return Vec::new();
+        }
+        if rounds == WINDOW {
+            // No pause follows, because no ARP was sent.
+            self.due = None;
+            return Vec::new();
+        }
+        self.due = Some(now + PING_INTERVAL);
+        self.pings = Some(Pings {
+            rounds: rounds + 1,
+            asked: lossless.iter().map(|(_, atm)| (*atm, false)).collect(),
+        });
+        lossless
+    }
+
+    pub(crate) fn record_ping_reply(&mut self, from: Ipv4Addr) {
+        for (atm, has_replied) in self.pings.iter_mut().flat_map(|it| &mut it.asked) {
+            *has_replied |= *atm == from;
         }
     }
 
@@ -272,6 +322,13 @@ mod tests {
     /// repeating a pattern, in which `x` is a miss. Returns the worst result, the last result, and
     /// the number of extra requests.
     fn run(hosts: &[&str]) -> (Loss, Loss, usize) {
+        run_with_pings(hosts, &[])
+    }
+
+    /// Like [`run`], but the first hosts are ATMs that answer pings by the patterns in `pings`.
+    fn run_with_pings(hosts: &[&str], pings: &[&str]) -> (Loss, Loss, usize) {
+        let atms = (0..).map(|host| (MacAddr::ZERO, Ipv4Addr::new(10, 0, 0, host)));
+        let mut pings = Vec::from_iter(atms.zip(pings.iter().map(|it| it.chars().cycle())));
         let (mut meter, mut worst, mut extra) = (LossMeter::default(), Loss::Low, 0);
         let address = |host: u8| IpAddr::from([10, 0, 0, host]);
         let patterns = hosts.iter().map(|it| it.chars().cycle());
@@ -279,6 +336,12 @@ mod tests {
         meter.set_hosts(patterns.iter().map(|(address, _)| *address));
         for tick in 1..=600 {
             let now = Instant::BOOT + Duration::from_millis(100) * tick;
+            let pinged = meter.ping(pings.iter().map(|it| it.0), now);
+            for (atm, pattern) in pings.iter_mut().filter(|it| pinged.contains(&it.0)) {
+                if pattern.next() != Some('x') {
+                    meter.record_ping_reply(atm.1);
+                }
+            }
             let mut asked = Vec::from_iter(meter.step(now).into_iter().map(|it| it.0));
             extra += asked.len();
             if tick % 9 == 0 {
@@ -307,6 +370,22 @@ mod tests {
             (&[&outage, &outage], Loss::Suspected),
         ] {
             assert_eq!(run(hosts).0, worst, "{hosts:?}");
+        }
+    }
+
+    #[test]
+    fn lost_arp_causes_no_further_arp_while_one_atm_answers_every_ping() {
+        for pings in [[".", "."], ["x", "."], [".", "..x"]] {
+            let result = run_with_pings(&["x.", "x."], &pings);
+            assert_eq!(result, (Loss::Low, Loss::Low, 0), "{pings:?}");
+        }
+    }
+
+    #[test]
+    fn arp_decides_once_every_atm_has_missed_a_ping() {
+        for pings in [["x", "x"], ["x.", ".x"], ["........x", "x"]] {
+            assert_eq!(run_with_pings(&["x.", "x."], &pings).0, Loss::High);
+            assert_eq!(run_with_pings(&["x.", "."], &pings).0, Loss::Low);
         }
     }
 
@@ -370,10 +449,23 @@ mod tests {
         let (mut meter, mut state) = (LossMeter::default(), seed);
         let atms = [1, 2].map(|host| IpAddr::from([10, 0, 0, host]));
         meter.set_hosts(atms.into_iter());
+        let mut is_answered = || {
+            // Knuth's MMIX generator.
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
+            (state >> 32) % 9 < 4
+        };
+        let resolved = [1, 2].map(|host| (MacAddr::ZERO, Ipv4Addr::new(10, 0, 0, host)));
         let mut elapsed = Duration::ZERO;
         while meter.loss() != Loss::High {
             elapsed += Duration::from_millis(100);
             let now = Instant::BOOT + elapsed;
+            for (_, atm) in meter.ping(resolved.into_iter(), now) {
+                if is_answered() {
+                    meter.record_ping_reply(atm);
+                }
+            }
             let mut asked = Vec::from_iter(meter.step(now).into_iter().map(|it| it.0));
             for atm in atms
                 .into_iter()
@@ -383,11 +475,7 @@ mod tests {
                 asked.push(atm);
             }
             for atm in asked {
-                // Knuth's MMIX generator.
-                state = state
-                    .wrapping_mul(6_364_136_223_846_793_005)
-                    .wrapping_add(1_442_695_040_888_963_407);
-                if (state >> 32) % 9 < 4 {
+                if is_answered() {
                     meter.record_reply(atm, MacAddr([2, 0, 0, 0, 0, 1]), now);
                 }
             }
