@@ -226,8 +226,22 @@ fn host_settings_are_restored_and_files_are_reloaded() {
     let text = only_lines(&patient_configuration(3, 3).unwrap()).unwrap();
     let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
     a_server_keeps_its_vip_and_its_tunnel(&cluster);
+    a_changed_sysctl_leaves_the_tunnel_in_place(&cluster);
     a_changed_file_is_taken_in_once(&cluster);
     the_log_stands_still_while_an_atm_hears_nothing(&cluster);
+}
+
+/// An update runs `sysctl --system` on all servers at once, so the repair must not interrupt them.
+fn a_changed_sysctl_leaves_the_tunnel_in_place(cluster: &Cluster) {
+    let run = |line| exec_line(cluster, "serv1", line);
+    let index = || run("cat /sys/class/net/atmtun0/ifindex");
+    let before = index();
+    run("sysctl -w net.ipv4.conf.all.rp_filter=2");
+    retry("the repair", || {
+        let value = run("sysctl -n net.ipv4.conf.all.rp_filter");
+        ensure(value.trim() == "0", value)
+    });
+    assert_eq!(index(), before);
 }
 
 fn a_server_keeps_its_vip_and_its_tunnel(cluster: &Cluster) {

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use chaos_tests::lab::skipped;
 use node::real_server::role::{
-    Decapsulation, Method, Plan, ServerRole, ServerRoleError, ServicePorts, clean_up, start,
+    Decapsulation, Drift, Method, Plan, ServerRole, ServerRoleError, ServicePorts, clean_up, start,
 };
 
 use hosts::{CLIENT, EXISTING_VIP, EXISTING_VIP6, Hosts, SERVER, SERVER6, VIP, VIP2, VIP6};
@@ -155,9 +155,32 @@ fn a_tunnel_is_set_up_again_when_the_address_comes_late() {
         lab.server(&format!("ip addr add {SERVER}/24 dev eth0"));
         let gone = tokio::time::timeout(chaos_tests::cluster::SETTLE_MAX, role.keep()).await;
         let expected = format!("the tunnel's address, which is now {SERVER}");
-        assert_eq!(gone.unwrap(), expected);
+        assert_eq!(gone.unwrap(), Drift::NeedsRestart(expected));
         role.stop().await.unwrap();
     });
+}
+
+#[test]
+fn a_repaired_sysctl_gets_the_operators_new_value_at_the_end() {
+    let Some(lab) = Hosts::start() else { return };
+    let before = lab.snapshot();
+    lab.on_server(async || {
+        let Some(mut role) = start_or_skip(plan(&lab)).await else {
+            return;
+        };
+        lab.server("sysctl -w net.ipv4.conf.all.rp_filter=2");
+        let drift = tokio::time::timeout(chaos_tests::cluster::SETTLE_MAX, role.keep()).await;
+        assert_eq!(drift.unwrap(), Drift::Sysctls);
+        role.repair_sysctls().await.unwrap();
+        let filters = ["all", "lo", "atmtun0"].map(|it| lab.setting(it, "rp_filter"));
+        assert_eq!(filters, ["0", "2", "0"]);
+        // As after a kill, only the stored journal is left.
+        drop(role);
+        clean_up(&lab.state_dir()).await.unwrap();
+    });
+    assert_eq!(lab.setting("all", "rp_filter"), "2");
+    lab.server("sysctl -w net.ipv4.conf.all.rp_filter=1");
+    assert_eq!(lab.snapshot(), before);
 }
 
 #[test]

@@ -33,7 +33,9 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::host::Host;
 use crate::host::Keyring;
 use crate::host::client_watch::{self, ClientWatch};
-use crate::real_server::role::{self, Decapsulation, Method, Plan, ServerRole, ServerRoleError};
+use crate::real_server::role::{
+    self, Decapsulation, Drift, Method, Plan, ServerRole, ServerRoleError,
+};
 use crate::settings::Settings;
 use cache::PlanCache;
 use client::{AtmClient, AtmEvent, jittered};
@@ -255,10 +257,7 @@ impl AgentTask {
                     self.apply_plan().await;
                     retry_at = tokio::time::Instant::now() + jittered(RETRY_AFTER);
                 },
-                gone = keep(self.role.as_ref()) => {
-                    warn!(gone, "server setup was changed externally: beginning anew");
-                    self.restart_role().await;
-                }
+                drift = keep(self.role.as_ref()) => self.repair(drift).await,
                 () = tokio::time::sleep_until(retry_at), if !self.error.is_empty() => {
                     self.apply_plan().await;
                     retry_at = tokio::time::Instant::now() + jittered(RETRY_AFTER);
@@ -355,6 +354,20 @@ impl AgentTask {
             self.record_failure(&error);
         }
         self.report().await;
+    }
+
+    async fn repair(&mut self, drift: Drift) {
+        let Some(role) = &mut self.role else { return };
+        match drift {
+            Drift::Sysctls => match role.repair_sysctls().await {
+                Ok(()) => return,
+                Err(error) => warn!(%error, "cannot set the sysctls: restarting the server role"),
+            },
+            Drift::NeedsRestart(gone) => {
+                warn!(gone, "server setup was changed externally: beginning anew");
+            }
+        }
+        self.restart_role().await;
     }
 
     /// Configures the host for the selected plan. VIPs that are in both the old and the new plan
@@ -580,9 +593,8 @@ impl AgentTask {
     }
 }
 
-/// Repairs external changes to `role`. Returns the name of the first item that only a restart of
-/// the role can restore. Never returns if `role` is `None`.
-async fn keep(role: Option<&ServerRole>) -> String {
+/// Runs [`ServerRole::keep`]. Never returns if `role` is `None`.
+async fn keep(role: Option<&ServerRole>) -> Drift {
     match role {
         Some(role) => role.keep().await,
         None => std::future::pending().await,

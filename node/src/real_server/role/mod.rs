@@ -46,6 +46,7 @@ use tracing::{info, warn};
 pub use counters::TunnelCounters;
 pub use error::ServerRoleError;
 pub use model::server::{Method, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX};
+pub use watch::Drift;
 
 use crate::host::filter::NftTable;
 use crate::host::hairpin_routes::KeptHairpinRoutes;
@@ -314,16 +315,35 @@ impl ServerRole {
         Ok(())
     }
 
-    /// Repairs external changes to the VIPs, tunnel, sysctls, nftables table and hairpin routes
-    /// while this future is polled. Returns the name of the first item that can only be restored by
-    /// restarting the role.
-    pub async fn keep(&self) -> String {
-        tokio::select! {
-            gone = watch::watch(self) => gone,
-            () = self.tables.tunnel.keep() => "the packet filter".to_owned(),
-            () = self.tables.arp.keep() => "the ARP filter".to_owned(),
-            () = self.hairpin_routes.keep() => "the hairpin routes".to_owned(),
+    /// Repairs external changes to the VIPs, tunnel, nftables tables and hairpin routes while this
+    /// future is polled. Returns the first change that the caller must repair.
+    pub async fn keep(&self) -> Drift {
+        let item = tokio::select! {
+            drift = watch::watch(self) => return drift,
+            () = self.tables.tunnel.keep() => "the packet filter",
+            () = self.tables.arp.keep() => "the ARP filter",
+            () = self.hairpin_routes.keep() => "the hairpin routes",
+        };
+        Drift::NeedsRestart(item.to_owned())
+    }
+
+    /// Sets the sysctls again that another program has changed, while the VIPs and the tunnel stay.
+    /// [`stop`](Self::stop) then restores that program's values.
+    ///
+    /// # Errors
+    /// Fails if the journal cannot be written, or if a sysctl cannot be read or written.
+    pub async fn repair_sysctls(&mut self) -> Result<(), ServerRoleError> {
+        let settings = sysctl::plan(&self.plan, &self.journal.addresses)?;
+        for setting in &settings {
+            sysctl::record(&mut self.journal.sysctls, setting);
         }
+        self.journal_file.store(&self.journal).await?;
+        let paths = Vec::from_iter(settings.iter().map(sysctl::Setting::path));
+        warn!(
+            ?paths,
+            "sysctls were changed externally: setting them again"
+        );
+        settings.iter().try_for_each(sysctl::apply)
     }
 
     /// Updates the hairpin routes. Call this after changing the VIPs, because the routes require

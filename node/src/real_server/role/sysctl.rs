@@ -14,7 +14,7 @@ use model::server::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{LOOPBACK, Method, Plan, ServerRoleError, TUNNEL_DEVICE};
+use super::{LOOPBACK, Method, Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4};
 
 /// A change to one sysctl.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -165,9 +165,10 @@ fn open_reverse_path(mut values: Vec<(String, i32)>) -> Vec<Setting> {
         return Vec::new();
     }
     let key = SysctlKey::RpFilter;
+    let unfiltered = ["all", TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4];
     let mut settings: Vec<Setting> = values
         .into_iter()
-        .filter(|(name, value)| name != "all" && name != TUNNEL_DEVICE && *value < everywhere)
+        .filter(|(name, value)| !unfiltered.contains(&name.as_str()) && *value < everywhere)
         .map(|(interface, before)| Setting {
             interface,
             key,
@@ -220,6 +221,17 @@ pub(super) fn has_ipv6(interface: &str) -> bool {
 pub(super) fn is_tunnel_ready(device: &str) -> bool {
     let is = |key, wanted| read(device, key).is_ok_and(|value| value == wanted);
     is(SysctlKey::RpFilter, 0) && is(SysctlKey::AcceptLocal, 1)
+}
+
+/// Appends `setting` to the `journal`, which is undone in reverse. Drops the earlier changes of the
+/// same sysctl if another program has overridden them.
+pub(super) fn record(journal: &mut Vec<Setting>, setting: &Setting) {
+    let is_same = |it: &Setting| it.interface == setting.interface && it.key == setting.key;
+    let latest = journal.iter().rfind(|it| is_same(it));
+    if latest.is_some_and(|it| it.after != setting.before) {
+        journal.retain(|it| !is_same(it));
+    }
+    journal.push(setting.clone());
 }
 
 /// Writes the new value of `setting`.
@@ -332,6 +344,8 @@ mod tests {
             ("eth0", 2),
             ("default", 0),
             ("eth1", 1),
+            (TUNNEL_DEVICE, 0),
+            (TUNNEL_DEVICE_6IN4, 0),
         ]));
         let changes: Vec<_> = found
             .iter()
@@ -353,6 +367,18 @@ mod tests {
             ),
             (2, 1, 1)
         );
+    }
+
+    #[test]
+    fn repeated_repairs_do_not_grow_the_journal() {
+        let mut journal = Vec::new();
+        for (all, eth0) in [(1, 0), (1, 0), (2, 1), (2, 2)] {
+            for setting in open_reverse_path(values(&[("all", all), ("eth0", eth0)])) {
+                record(&mut journal, &setting);
+            }
+        }
+        let changes = Vec::from_iter(journal.iter().map(|it| (&*it.interface, it.before)));
+        assert_eq!(changes, [("eth0", 0), ("eth0", 1), ("all", 2)]);
     }
 
     #[test]

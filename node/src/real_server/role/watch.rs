@@ -16,7 +16,7 @@ use super::host::HostNetwork;
 use super::{LOOPBACK, Method, ServerRole, ServerRoleError, sysctl, tunnel};
 use crate::host::changes::subscribe;
 
-/// Polling interval, needed because the kernel sends no notification when a sysctl changes.
+/// Polling interval, needed because the kernel sends no notification for most sysctls.
 const POLL_EVERY: Duration = Duration::from_secs(5);
 
 /// Delay after a notification. A network manager often removes several addresses, and may restore
@@ -27,11 +27,23 @@ const SETTLE: Duration = Duration::from_millis(200);
 /// check.
 const NOTIFICATIONS_MAX: usize = 16_384;
 
-const GROUPS: [MulticastGroup; 3] = [
+const GROUPS: [MulticastGroup; 4] = [
     MulticastGroup::Link,
     MulticastGroup::Ipv4Ifaddr,
     MulticastGroup::Ipv6Ifaddr,
+    // A change of `rp_filter`, which can make the host drop every tunnel packet.
+    MulticastGroup::Ipv4Netconf,
 ];
+
+/// An external change that the owner of the role must repair, because the repair writes the journal
+/// and must not be cancelled.
+#[derive(Debug, Eq, PartialEq)]
+pub enum Drift {
+    /// Calls for [`ServerRole::repair_sysctls`].
+    Sysctls,
+    /// The named item can only be restored by restarting the role.
+    NeedsRestart(String),
+}
 
 /// Says when the next check is due. It outlives [`watch`], which every message from an ATM cancels.
 #[derive(Debug)]
@@ -67,9 +79,9 @@ impl Schedule {
     }
 }
 
-/// Watches the server setup and restores anything that goes missing. Returns the name of the first
-/// item that cannot be restored in place.
-pub(super) async fn watch(role: &ServerRole) -> String {
+/// Watches the server setup and restores anything that goes missing. Returns the first change
+/// that it cannot repair itself.
+pub(super) async fn watch(role: &ServerRole) -> Drift {
     if role.plan.method == Method::Nat {
         // The role makes no changes for NAT.
         return std::future::pending().await;
@@ -77,16 +89,15 @@ pub(super) async fn watch(role: &ServerRole) -> String {
     let mut failing = false;
     loop {
         role.schedule.wait().await;
-        let outcome = repair(role).await;
-        match &outcome {
-            Ok(None) => {}
-            Ok(Some(gone)) => return gone.clone(),
+        match repair(role).await {
+            Ok(None) => failing = false,
+            Ok(Some(drift)) => return drift,
             Err(error) if !failing => {
-                warn!(%error, "cannot repair the server setup")
+                warn!(%error, "cannot repair the server setup");
+                failing = true;
             }
             Err(_) => {}
         }
-        failing = outcome.is_err();
         *role.schedule.due.lock() = Instant::now() + POLL_EVERY;
     }
 }
@@ -107,15 +118,15 @@ fn discard(changes: Option<&UnixDatagram>) {
     }
 }
 
-/// Checks the server setup once and restores anything missing. Returns the name of an item that
-/// requires restarting the role, if any.
-async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
+/// Checks the server setup once and restores anything missing, up to the first [`Drift`].
+async fn repair(role: &ServerRole) -> Result<Option<Drift>, ServerRoleError> {
+    let restart = |item| Ok(Some(Drift::NeedsRestart(item)));
     let host = HostNetwork::read(&role.plan.interface).await?;
     host.filter_arp(&role.tables.arp, &role.plan.vips).await;
     if role.journal.table && host.mss(&role.plan).is_err() {
         // Request a restart of the role. The restart will fail, and its error is reported to the
         // ATMs.
-        return Ok(Some(format!("the MTU of {}", role.plan.interface)));
+        return restart(format!("the MTU of {}", role.plan.interface));
     }
     // Restart the role if the tunnel's local address has changed, because a kernel tunnel is bound
     // to one address. This happens if the address is assigned late during boot.
@@ -124,11 +135,11 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
         && let Some(local) = host.local(role.plan.address)
         && role.local != Some(local)
     {
-        return Ok(Some(format!("the tunnel's address, which is now {local}")));
+        return restart(format!("the tunnel's address, which is now {local}"));
     }
     for device in role.tunnel.names() {
         let Some(link) = host.link(device) else {
-            return Ok(Some(format!("the tunnel device {device}")));
+            return restart(format!("the tunnel device {device}"));
         };
         let is_ready = link.up
             && link.mtu == host.tunnel_mtu(&role.plan)
@@ -139,10 +150,8 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
             network::set_up(device).map_err(refused(format!("set the link {device} up")))?;
         }
     }
-    // A changed sysctl requires restarting the role, because the new value may affect the settings
-    // of every interface.
-    if let Some(setting) = sysctl::plan(&role.plan, &role.journal.addresses)?.first() {
-        return Ok(Some(format!("the setting {}", setting.path().display())));
+    if !sysctl::plan(&role.plan, &role.journal.addresses)?.is_empty() {
+        return Ok(Some(Drift::Sysctls));
     }
     if !host.loopback.up {
         warn!("loopback interface was set down externally: restoring it");
@@ -150,9 +159,9 @@ async fn repair(role: &ServerRole) -> Result<Option<String>, ServerRoleError> {
     }
     for vip in host.missing(&role.plan.local_vips())? {
         if !role.journal.addresses.contains(&vip) {
-            return Ok(Some(format!(
+            return restart(format!(
                 "the VIP {vip}, which was there before this server started"
-            )));
+            ));
         }
         warn!(%vip, "VIP was removed externally: restoring it");
         host.add_vip(vip).await?;
