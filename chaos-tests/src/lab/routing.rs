@@ -40,7 +40,7 @@ protocol kernel { merge paths; ipv4 { export where source = RTS_BGP; }; }
 protocol kernel { merge paths; ipv6 { export where source = RTS_BGP; }; }
 protocol static { ipv4; route 0.0.0.0/0 unreachable; }
 protocol static { ipv6; route ::/0 unreachable; }
-template bgp atm { local as 65001; passive; bfd on; error wait time 1, 2; }
+template bgp atm { local as 65001; passive; bfd on; error wait time 1, 2; startup hold time 9; }
 ";
 
 /// Hashes ECMP flows on custom fields (ip-sysctl.rst). Policy 1 would use the sending socket's
