@@ -159,12 +159,18 @@ fn add_rehashes_and_server_changes(schedule: &mut Schedule, rng: &mut Pcg64, bou
         }
         let out_from = (from + rng.random_range(0..200)).saturating_sub(150);
         let out = out_from..out_from + rng.random_range(CALM_MS.0 / 2..CALM_MS.0 - 200);
-        let is_apart = |other: &Range<u64>| {
-            other.end + RETURN_MS < out.start || out.end + RETURN_MS < other.start
+        let is_apart = |out: &Range<u64>| {
+            let mut others = absences.iter();
+            others.all(|it| it.end + RETURN_MS < out.start || out.end + RETURN_MS < it.start)
         };
-        if servers >= 2 && absences.iter().all(is_apart) {
-            let server = rng.random_range(1..=servers);
-            let absence = Absence::ALL[rng.random_range(0..Absence::ALL.len())];
+        if servers < 2 || !is_apart(&out) {
+            continue;
+        }
+        let server = rng.random_range(1..=servers);
+        let absence = Absence::ALL[rng.random_range(0..Absence::ALL.len())];
+        // Without this lead, a dead server would be back before the ATMs had noticed.
+        let lead = out.start.checked_sub(absence.detection_ms());
+        if let Some(out) = lead.map(|start| start..out.end).filter(is_apart) {
             let fault = Fault::Operation(OperationFault::ServerOut { server, absence });
             schedule.add(
                 out.start,
@@ -440,6 +446,19 @@ mod tests {
                 "seed {seed}"
             );
         }
+    }
+
+    #[test]
+    fn a_dead_server_stays_away_long_enough_to_be_noticed() {
+        let bounds = Bounds {
+            routed: true,
+            ..bounds(1)
+        };
+        let schedule = generate(1, &[Family::Host], &bounds, LENGTH_MS);
+        let faults = schedule.faults();
+        let dead = faults.iter().filter(|it| it.1.name() == "dead-server");
+        let shortest = dead.map(|(.., from, until)| until - from).min().unwrap();
+        assert!(shortest >= 3_500, "{shortest} ms");
     }
 
     #[test]

@@ -41,6 +41,15 @@ impl Absence {
         }
     }
 
+    /// Returns how long the ATMs may keep using the server after the injection.
+    pub(super) const fn detection_ms(self) -> u64 {
+        match self {
+            Self::Drained | Self::Removed => 0,
+            // The interval and the timeout in `PINGS`.
+            Self::Dead => 2_000,
+        }
+    }
+
     /// Takes server number `server` out of rotation. Servers are numbered from 1.
     pub(super) fn begin(
         self,
