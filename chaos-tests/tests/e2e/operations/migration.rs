@@ -189,7 +189,6 @@ fn the_cluster_stands_by_until_another_program_gives_up_its_addresses() {
 
 /// A new active ATM needs 120 ms to probe the addresses, because only one of them is in use.
 #[test]
-#[ignore = "slow: make test-full"]
 fn the_first_status_of_an_active_atm_says_that_it_stands_by() {
     let Some(cluster) = start_lab() else { return };
     let add = format!("ip address add {ADDRESS}/24 dev eth0");
