@@ -18,6 +18,10 @@ const RECOVERY_GRACE: Duration = Duration::from_millis(600);
 /// over several seconds, so the ATMs notice a recovery at different times.
 const DEGRADED_GRACE: Duration = Duration::from_secs(15);
 
+/// Minimum time from the end of a move to a preemption. Otherwise a brief fault would make two ATMs
+/// announce an address within milliseconds, and a neighbour might keep the wrong MAC address.
+const HOLD_DOWN: Duration = Duration::from_secs(1);
+
 /// The reason for a move.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Reason {
@@ -40,6 +44,8 @@ pub(super) enum Reason {
 pub(super) struct Placement {
     /// For each group's name, the record of each ATM that has owned the group.
     records: BTreeMap<String, BTreeMap<NodeId, Record>>,
+    /// For each group's name, the end of its [`HOLD_DOWN`].
+    held_until: BTreeMap<String, Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -98,7 +104,20 @@ impl Placement {
         let fit: Vec<String> = fit.map(|it| it.name.to_owned()).collect();
         let delay = pool.preempt.unwrap_or_default();
         let to = record.preemption.observe(&preferred, &fit, delay, now)?;
+        if self
+            .held_until
+            .get(group.name())
+            .is_some_and(|it| now < *it)
+        {
+            return None;
+        }
         Some((*ranked.iter().find(|it| it.name == to)?, Reason::Preferred))
+    }
+
+    /// Restarts the [`HOLD_DOWN`] of `group`. Call this for as long as the group is moving.
+    pub(super) fn hold_down(&mut self, group: &AddressGroup, now: Instant) {
+        self.held_until
+            .insert(group.name().to_owned(), now + HOLD_DOWN);
     }
 
     /// Records that the ATM `to` has preempted `from` as the owner of the group named `group`.
@@ -123,6 +142,8 @@ impl Placement {
     /// Drops the records of groups that are not in `groups`, and of ATMs that are not members.
     pub(super) fn retain(&mut self, groups: &[AddressGroup], is_member: impl Fn(NodeId) -> bool) {
         let names: BTreeSet<&str> = groups.iter().map(AddressGroup::name).collect();
+        self.held_until
+            .retain(|name, _| names.contains(name.as_str()));
         self.records.retain(|name, records| {
             records.retain(|id, _| is_member(*id));
             names.contains(name.as_str())

@@ -85,6 +85,11 @@ impl Moves {
         let mut leases = group.addresses.iter().filter_map(|it| target(it)?.0);
         let owner = leases.find_map(|lease| find(state.leases().node_lease(lease)?.node));
         let (from, mut proposed) = (owner.map(|it| it.id), Proposed::default());
+        // A former active ATM may have begun the move.
+        let mut ownerships = group.addresses.iter().filter_map(|it| state.ownership(*it));
+        if ownerships.any(|it| it.moving.is_some()) {
+            self.placement.hold_down(group, cx.now);
+        }
         let to = if group.is_default() || is_ecmp {
             // Keep an ECMP address with its current coordinator: any ATM can do that job, and a
             // move would create orphans.
@@ -94,6 +99,10 @@ impl Moves {
             .placement
             .choose(group, from, candidates, &cx.pool, cx.now)
         {
+            // A failover from a closed lease is never seen as pending.
+            if why != Reason::Preferred {
+                self.placement.hold_down(group, cx.now);
+            }
             proposed.report = Some(describe(group, owner, to, &why));
             let from = from.filter(|_| why == Reason::Preferred);
             proposed.preemption = from.map(|it| (group.name().to_owned(), it, to.name.to_owned()));

@@ -123,10 +123,39 @@ impl Rig {
             .step(events, &mut self.leases, seen, self.now)
     }
 
+    fn open_node_lease(&mut self, node: NodeId) {
+        let member = MemberEntry {
+            name: name(node.0),
+            starts: 1,
+            ..MemberEntry::default()
+        };
+        let (epoch, start, length) = (Epoch(1), String::new(), 10 * LEASE);
+        let change = LeaseChange::Open {
+            node,
+            start,
+            length,
+        };
+        for control in [
+            Control::Register { node, member },
+            Control::Lease { epoch, change },
+        ] {
+            self.state.apply(Command::Control(control));
+        }
+    }
+
     /// Runs for two seconds, or until a transfer or a refusal.
     fn run(&mut self, atms: &str, event: Option<Event>) -> Result<u64, SwitchoverError> {
+        self.run_for(200, atms, event)
+    }
+
+    fn run_for(
+        &mut self,
+        ticks: u32,
+        atms: &str,
+        event: Option<Event>,
+    ) -> Result<u64, SwitchoverError> {
         let mut events = Vec::from_iter(event);
-        for _ in 0..200 {
+        for _ in 0..ticks {
             let step = self.step(atms, events.split_off(0));
             if let Some(Report::Response(Err(error))) = step.reports.last() {
                 return Err(error.clone());
@@ -198,25 +227,39 @@ fn preemption_waits_for_the_node_leases_that_keep_other_addresses_in_place() {
     );
     for node in [1, 2].map(NodeId) {
         assert_eq!(rig.run("+++", None), Ok(1), "before {node} has a lease");
-        let member = MemberEntry {
-            name: name(node.0),
-            starts: 1,
-            ..MemberEntry::default()
-        };
-        let (epoch, start, length) = (Epoch(1), String::new(), 10 * LEASE);
-        let change = LeaseChange::Open {
-            node,
-            start,
-            length,
-        };
-        for control in [
-            Control::Register { node, member },
-            Control::Lease { epoch, change },
-        ] {
-            rig.state.apply(Command::Control(control));
-        }
+        rig.open_node_lease(node);
     }
     assert_eq!(rig.run("+++", None), Ok(2));
+}
+
+#[test]
+fn a_failback_waits_for_the_hold_down_after_a_move_but_a_failover_does_not() {
+    let mut rig = Rig::with_file(
+        "AtmPool a\nAddAtm 10.0.0.1\nAddAtm 10.0.0.2\nAddAtm 10.0.0.3\nEndAtmPool\n\
+         VirtualHost 10.0.0.100/24 prefer=10.0.0.2,10.0.0.3\nEndVirtualHost\n",
+    );
+    assert_eq!(rig.run("+++", None), Ok(1));
+    (1..=3).for_each(|id| rig.open_node_lease(NodeId(id)));
+    for (case, ticks, atms, target, is_released) in [
+        ("the first move", 10, "+++", 2, true),
+        ("a failover", 10, "+f+", 3, false),
+        ("a slow release", 150, "+++", 3, true),
+        ("the hold-down", 90, "+++", 3, false),
+        ("the failback", 20, "+++", 2, false),
+    ] {
+        assert_eq!(rig.run_for(ticks, atms, None), Ok(1));
+        let ownership = rig.state.ownership([10, 0, 0, 100].into()).unwrap().clone();
+        let lease = rig.state.leases().node_lease(ownership.target().0.unwrap());
+        assert_eq!(lease.unwrap().node, NodeId(target), "{case}");
+        if let Some(moving) = ownership.moving.filter(|_| is_released) {
+            let (epoch, last_epoch) = (Epoch(1), moving.since);
+            for lease in moving.waits_for {
+                let change = LeaseChange::Reached { lease, last_epoch };
+                rig.state
+                    .apply(Command::Control(Control::Lease { epoch, change }));
+            }
+        }
+    }
 }
 
 #[test]
