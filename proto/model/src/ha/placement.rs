@@ -7,12 +7,17 @@ use std::time::Duration;
 use super::rank::{Candidate, PoolOrder, rank};
 use crate::Instant;
 use crate::ha::address_groups::AddressGroup;
+use crate::ha::fitness::Need;
 use crate::ha::preemption::{self, Preemption};
 use crate::ids::NodeId;
 
 /// Grace period for the owner to detect its own recovery after a fault that affected all ATMs. An
 /// ATM checks itself every 500 ms.
 const RECOVERY_GRACE: Duration = Duration::from_millis(600);
+
+/// Grace period for an owner that answers again to notice that its peer port is open. Its first
+/// replies still report the fault, until it has queried the other ATMs and checked itself.
+const PEER_PORT_GRACE: Duration = Duration::from_secs(3);
 
 /// Replaces [`RECOVERY_GRACE`] for an owner that is only degraded. Loss and latency are measured
 /// over several seconds, so the ATMs notice a recovery at different times.
@@ -55,6 +60,8 @@ struct Record {
     is_stuck: bool,
     /// The time at which another ATM became fitter than a stuck owner.
     outranked_at: Option<Instant>,
+    /// The last time at which the owner's fitness was unknown.
+    silent_at: Option<Instant>,
 }
 
 impl Placement {
@@ -76,6 +83,9 @@ impl Placement {
             return Some((*ranked.first()?, Reason::NoOwner));
         };
         let record = records.entry(owner.id).or_default();
+        if record.has_stale_fault(owner, now) {
+            return None;
+        }
         let defect = find_defect(owner, group);
         let better = ranked.iter().find(|it| it.outranks(owner, group, true));
         let has_reply = ranked
@@ -152,6 +162,17 @@ impl Placement {
 }
 
 impl Record {
+    /// Records whether `owner` answers. Returns true during its [`PEER_PORT_GRACE`].
+    fn has_stale_fault(&mut self, owner: &Candidate<'_>, now: Instant) -> bool {
+        let Some(fitness) = owner.fitness else {
+            self.silent_at = Some(now);
+            return false;
+        };
+        !owner.is_leaving
+            && fitness.faults.keys().eq([&Need::PeerPort])
+            && self.silent_at.is_some_and(|at| now < at + PEER_PORT_GRACE)
+    }
+
     fn restart_delays(&mut self) {
         self.preemption.restart_delays();
         self.is_stuck = false;
@@ -177,7 +198,7 @@ fn find_defect(owner: &Candidate<'_>, group: &AddressGroup) -> Option<Reason> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ha::fitness::{Check, Fitness, Need};
+    use crate::ha::fitness::{Check, Fitness};
 
     fn names(letters: &str) -> Vec<String> {
         letters.chars().map(String::from).collect()
@@ -195,7 +216,7 @@ mod tests {
     /// Describes the ATMs `a`, `b` and `c`: `+` is fit, `c` fails the check, `n` has no verdict
     /// yet, `f` has a fault, `s` reaches no server, `F` is both `f` and `s`, `l` is leaving, `?` is
     /// silent and `-` has no lease. `x` loses frames and `y` may do so, `d` has a slow disk, `D` is
-    /// both `f` and `d`, and `m` misses a server of the VIP 10.0.0.100.
+    /// both `f` and `d`, `m` misses a server of the VIP 10.0.0.100, and `p` cannot be called.
     fn atms(states: &str) -> Vec<Candidate<'static>> {
         let all = (1..).zip(["a", "b", "c"]).zip(states.chars());
         let all = all.filter(|(_, state)| *state != '-');
@@ -204,6 +225,7 @@ mod tests {
                 ("fFD", Need::Tracked),
                 ("sF", Need::Servers),
                 ("x", Need::LowLoss),
+                ("p", Need::PeerPort),
                 ("m", Need::AllServers),
                 ("dD", Need::FastDisk),
             ];
@@ -372,6 +394,20 @@ mod tests {
             assert_eq!(rig.step("a", "xxx", 0), "a");
             assert_eq!(rig.step("a", "x+x", 5), "a");
             assert_eq!(rig.step("a", states, second), next, "{states} at {second}");
+        }
+    }
+
+    #[test]
+    fn an_owner_that_answers_again_has_time_to_notice_that_its_peer_port_is_open() {
+        for (before, states, second, next) in [
+            ("?++", "p++", 2, "a"),
+            ("?++", "p++", 3, "b"),
+            ("?++", "f++", 1, "b"),
+            ("+++", "p++", 1, "b"),
+        ] {
+            let mut rig = Rig(Placement::default(), group(""), None);
+            assert_eq!(rig.step("a", before, 0), "a");
+            assert_eq!(rig.step("a", states, second), next, "{before} {states}");
         }
     }
 
