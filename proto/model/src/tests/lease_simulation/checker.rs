@@ -59,7 +59,9 @@ pub(crate) struct Checker {
     /// The process that was active in each epoch, with its start count.
     epochs: BTreeMap<Epoch, (usize, u64)>,
     tokens: [Epoch; ADDRESSES.len()],
-    was_forwarding: [bool; PROCESSES_MAX],
+    /// The start count of each process that forwarded at the last check. An ATM can crash and
+    /// restart between two checks.
+    was_forwarding: [Option<u64>; PROCESSES_MAX],
     pub(crate) stats: Stats,
     pub(crate) is_changing_pair: bool,
     /// A violation in the log, which the next check returns.
@@ -126,7 +128,9 @@ impl Checker {
     pub(crate) fn check_continuity(&mut self, atms: Atms<'_>) -> Result<(), Violation> {
         for (me, process) in atms.processes.iter().enumerate() {
             let forwards = atms.valid(me, process.cell).is_some();
-            let did = std::mem::replace(&mut self.was_forwarding[me], forwards);
+            let starts = atms.hosts[me].starts;
+            let did = self.was_forwarding[me] == Some(starts);
+            self.was_forwarding[me] = forwards.then_some(starts);
             let is_needed = atms.active(me).is_some() || self.needs_node_leases();
             if did && !forwards && is_needed && atms.hosts[me].is_up && !process.is_stopping {
                 return Err(Violation::Interrupted(node_id(me)));
