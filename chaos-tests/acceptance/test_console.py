@@ -59,6 +59,7 @@ VIEWS = ("Overview", "Services", "Servers", "Connections", "Events", "Configurat
 MARKUP = "<img src=x onerror=alert>"
 ACTIONS = ".bar :not(#connection-pages) > button:not(.toggle), #summary button"
 FLOWING = r"^[1-9][\d.K]*/s"
+CONNECTIONS_PER_PAGE = 100
 
 
 class MailServer(socketserver.ThreadingTCPServer):
@@ -187,6 +188,14 @@ class Console(unittest.TestCase):
         self.servers[name].greeting = MailServer.greeting
         wait_for(f"{name} to be up", lambda: self.offer(name)["healthy"])
 
+    def expect_connection(self, pattern):
+        """Pages through the connections until one matches. Most of the entries are closed."""
+        for first in itertools.count(1, CONNECTIONS_PER_PAGE):
+            self.page.expect("#connection-pages", f"^{first:,} to ")
+            if re.search(pattern, self.page.texts("#connection-list")[0]):
+                return
+            self.page.click("#connection-pages", "Next")
+
     def restart(self, atm):
         self.lab.fault("restart", atm)
         self.lab.active(asking=atm)
@@ -243,7 +252,7 @@ class Console(unittest.TestCase):
         page.expect("#tree", r"(?s)smtp(?!.*serv2).*serv1")
         wait_for("a link", lambda: page.find("#tree .member [href^='#connections']").click() or 1,
                  ignoring=[WebDriverException])
-        page.expect("#connection-list", r"10.1.0.100:25\s+smtp \(tcp\)\s+serv1\s+established")
+        self.expect_connection(r"10.1.0.100:25\s+smtp \(tcp\)\s+serv1\s+established")
         self.assertNotIn("serv2", page.texts("#connection-list")[0])
         page.find("[name=client]").send_keys("nonsense", Keys.ENTER)
         page.expect("#connection-list .bad", "client")
