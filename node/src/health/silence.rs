@@ -31,6 +31,8 @@ pub(super) struct SilenceCheck {
     warned: u32,
     /// The number of consecutive self-checks in which each other ATM was running, by node ID.
     running: BTreeMap<u64, u32>,
+    /// The node IDs of the ATMs that had answered the latest Hello at the last self-check.
+    answering: Vec<u64>,
 }
 
 impl SilenceCheck {
@@ -42,7 +44,8 @@ impl SilenceCheck {
     ) -> (Option<String>, BTreeSet<String>) {
         let mut warnings = BTreeSet::new();
         // The Peer port may be on the silent interface, so a missing Hello proves nothing.
-        let mut running = beacon_senders(node, dataplane);
+        let mut heard = beacon_senders(node, dataplane);
+        let mut answering = Vec::new();
         let reached = node.local.peer_table.reached();
         let is_suspect = |(_, silence): &(&str, Silence)| {
             reached.iter().any(|atm| is_silent(node, silence, *atm))
@@ -52,7 +55,7 @@ impl SilenceCheck {
             // failed.
             let responses = node.query_peers().await;
             for atm in responses.iter().filter_map(|(_, it)| it.as_ref().ok()) {
-                running.push(atm.node);
+                answering.push(atm.node);
                 for (interface, silence) in dataplane.silences() {
                     if is_silent(node, &silence, atm.node)
                         && !silence.is_total
@@ -67,10 +70,10 @@ impl SilenceCheck {
                 }
             }
         } else {
-            running.extend(reached);
+            heard.extend(reached);
+            answering.extend(node.local.peer_table.statuses().iter().map(|it| it.node));
         }
-        let checks = |atm| self.running.get(&atm).map_or(1, |it| it.saturating_add(1));
-        self.running = running.into_iter().map(|atm| (atm, checks(atm))).collect();
+        self.count_running(&heard, answering);
         let is_down = |(_, silence): &(&str, Silence)| {
             let mut steady = self.running.iter().filter(|(_, it)| **it >= RUNNING_CHECKS);
             silence.is_total && steady.any(|(atm, _)| is_silent(node, silence, *atm))
@@ -89,6 +92,20 @@ impl SilenceCheck {
             warnings.clear();
         }
         (self.settle(fault, node.has_leader_lease()), warnings)
+    }
+
+    /// Counts one self-check for the ATMs that were `heard` recently or are `answering` now.
+    ///
+    /// The count restarts when an ATM answers again, because its last reply or beacon can outlast
+    /// a short partition.
+    fn count_running(&mut self, heard: &[u64], answering: Vec<u64>) {
+        for returned in answering.iter().filter(|it| !self.answering.contains(it)) {
+            self.running.remove(returned);
+        }
+        let checks = |atm| self.running.get(atm).map_or(1, |it| it.saturating_add(1));
+        let running = heard.iter().chain(&answering);
+        self.running = running.map(|atm| (*atm, checks(atm))).collect();
+        self.answering = answering;
     }
 
     /// Debounces the fault. The active ATM is the last to report it and the first to clear it, so
@@ -130,6 +147,16 @@ fn is_silent(node: &Node, silence: &Silence, atm: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_count_restarts_when_an_atm_answers_again_but_not_when_it_stops() {
+        let mut check = SilenceCheck::default();
+        let counts = [true, true, false, false, true, true].map(|answers| {
+            check.count_running(&[7], Vec::from_iter(answers.then_some(7)));
+            check.running[&7]
+        });
+        assert_eq!(counts, [1, 2, 3, 4, 1, 2]);
+    }
 
     #[test]
     fn the_active_atm_reports_a_fault_last_and_withdraws_it_first() {

@@ -88,8 +88,10 @@ fn an_atm_does_not_blame_its_interface_for_a_partition_that_has_healed() {
     require_lab!();
     let cluster = Cluster::start().unwrap();
     let (_, backup) = active_and_backup(&cluster);
-    // The result depends on when the link heals within a round of probes.
-    for cut_ms in [8000, 9300, 10_600] {
+    // The result depends on when the link heals within a round of probes. The short cuts lose
+    // three rounds, but may end while the other ATMs still count as running.
+    let short_cuts = (2050..2450).step_by(20);
+    for cut_ms in [8000, 9300, 10_600].into_iter().chain(short_cuts) {
         cluster.lab().inject(Fault::CUT, &backup).unwrap();
         thread::sleep(Duration::from_millis(cut_ms));
         cluster.lab().heal_link(&backup).unwrap();
