@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use model::server::AWAY_MAX;
 use proto::admin::v1::{self, LaggingHost, RotateAuthorityRequest, RotateAuthorityResponse};
 use tokio::time::sleep;
 
@@ -31,7 +32,7 @@ const STEPS: [&str; 3] = [
 pub(super) async fn run(global: &Global, skip_absent: bool) -> Result<(), CliError> {
     let mut request = RotateAuthorityRequest::default();
     let first = call(global, &request).await?;
-    let absent = Vec::from_iter(first.lagging.iter().filter(|it| it.is_absent).cloned());
+    let absent = wait_for_absent(global, first.lagging).await?;
     if !absent.is_empty() && !skip_absent {
         list("These hosts are absent:", &absent);
         let why = "they would be locked out: start them, or remove them from the configuration; \
@@ -73,6 +74,31 @@ pub(super) async fn run(global: &Global, skip_absent: bool) -> Result<(), CliErr
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Gives the absent ones among `hosts` time to reconnect, and returns those that did not.
+///
+/// A healthy server is absent for some seconds after this ATM has started, and skipping it would
+/// lock it out. For that reason, `--timeout` does not shorten the wait.
+async fn wait_for_absent(
+    global: &Global,
+    mut hosts: Vec<LaggingHost>,
+) -> Result<Vec<LaggingHost>, CliError> {
+    hosts.retain(|host| host.is_absent);
+    if !hosts.is_empty() {
+        let seconds = AWAY_MAX.as_secs();
+        list(&format!("Waiting up to {seconds} s for:"), &hosts);
+    }
+    let since = Instant::now();
+    while !hosts.is_empty() && since.elapsed() < AWAY_MAX {
+        sleep(POLL_INTERVAL).await;
+        let mut now = call(global, &RotateAuthorityRequest::default())
+            .await?
+            .lagging;
+        now.retain(|host| host.is_absent && hosts.iter().any(|it| it.name == host.name));
+        hosts = now;
+    }
+    Ok(hosts)
 }
 
 async fn call(

@@ -9,7 +9,9 @@ use chaos_tests::nemesis::Fault;
 use trust::{Authority, Role, Stage};
 
 use super::keys::{AccessOutcome, YEAR, call, key, with_channel};
-use crate::common::{assert_unbroken, ensure, retry, run_script, wait_for_notice, wait_for_status};
+use crate::common::{
+    assert_unbroken, ensure, retry, run_script, wait_for_notice, wait_for_output, wait_for_status,
+};
 
 const READ: &str = "/atm.admin.v1.AdminService/GetDigest";
 
@@ -109,8 +111,9 @@ fn a_rotation_waits_for_absent_hosts_and_continues_on_another_atm() {
     }
     cluster.active().unwrap();
     let error = rotate(&cluster, "atm1", &[]).unwrap_err();
+    let (_, absent) = error.split_once("These hosts are absent:").expect(&error);
     assert!(
-        error.contains("serv1: no agent") && error.contains("10.1.0.3: "),
+        absent.contains("serv1: no agent") && absent.contains("10.1.0.3: "),
         "{error}"
     );
     assert_eq!(["atm1", "atm2"].map(stage), [old.stage(); 2]);
@@ -147,6 +150,35 @@ fn a_rotation_waits_for_absent_hosts_and_continues_on_another_atm() {
     let output = rotate(&cluster, "atm2", &["--skip-absent"]).unwrap();
     assert!(output.contains("run atmd: serv1"), "{output}");
     assert_eq!(["atm1", "atm2"].map(stage), [Stage(6); 2]);
+}
+
+/// Begins a rotation while the server's agent is disconnected, and then lets the agent return.
+fn assert_waits_for_the_server(option: &str) {
+    let Some((cluster, _)) = start() else {
+        return;
+    };
+    let (lab, atmctl) = (cluster.lab(), program("atmctl").unwrap());
+    let atm = lab.host("atm2").unwrap();
+    lab.kill("serv1", ATMD).unwrap();
+    let script = format!("{} pki rotate {option}; echo exit $?", atmctl.display());
+    atm.spawn("rotate", ["sh", "-c", &script], &[]).unwrap();
+    let read = || fs::read_to_string(atm.log("rotate")).unwrap();
+    wait_for_output("serv1", read);
+    lab.restart("serv1", ATMD).unwrap();
+    let output = wait_for_output("exit ", read);
+    assert!(output.contains("exit 0"), "{output}");
+    assert!(!output.contains("Skipped"), "{output}");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_server_that_is_reconnecting_does_not_prevent_a_rotation() {
+    assert_waits_for_the_server("");
+}
+
+#[test]
+fn a_server_that_is_reconnecting_is_not_skipped() {
+    assert_waits_for_the_server("--skip-absent");
 }
 
 #[test]
