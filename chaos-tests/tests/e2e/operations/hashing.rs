@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::ops::Range;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{
@@ -27,6 +28,8 @@ const SERVERS: [&str; 3] = ["serv1", "serv2", "serv3"];
 const PLACES: u32 = 600;
 /// The interval between the lines of an idle connection. Longer than any scenario.
 const IDLE: Duration = Duration::from_secs(60);
+/// For this long, an ATM that takes over orphans sends SYNs to their old homes (ADR-0032).
+const REPEAT_WINDOW: Duration = Duration::from_secs(8);
 
 /// The way a client's connection ends.
 #[derive(Clone, Copy, Debug)]
@@ -289,8 +292,11 @@ fn play(method: &str, scheduler: Scheduler) {
 
     rig.ask_from(proxy.clone());
     rig.young_connections_survive_a_crash_and_a_switchback();
+    let switched_back = Instant::now();
     rig.a_reused_port_connects_at_its_first_syn(11_000..11_003);
     rig.reused_ports_leave_a_drained_server(&proxy);
+    // The old homes lack serv3 if they did not settle between its return and the crash.
+    sleep(REPEAT_WINDOW.saturating_sub(switched_back.elapsed()));
     rig.one_client_reaches_all_servers_that_have_a_weight(13_000..13_120);
     rig.udp_sockets_follow_the_servers();
     rig.idle_connections_outlast_a_table_of_short_ones();
