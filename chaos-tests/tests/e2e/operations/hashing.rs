@@ -130,6 +130,12 @@ impl Rig {
         client
     }
 
+    fn has_moving_homes(&self) -> bool {
+        let (_, status) = self.cluster.active().unwrap();
+        let mut services = status.virtual_hosts[0].services.iter();
+        services.any(|service| service.homes.as_ref().unwrap().moving)
+    }
+
     fn total(&self, atms: &[String], counter: &str) -> u64 {
         let count = |atm: &String| self.cluster.counter(atm, counter).unwrap();
         atms.iter().map(count).sum()
@@ -292,11 +298,13 @@ fn play(method: &str, scheduler: Scheduler) {
 
     rig.ask_from(proxy.clone());
     rig.young_connections_survive_a_crash_and_a_switchback();
-    let switched_back = Instant::now();
+    let (switched_back, is_unsettled) = (Instant::now(), rig.has_moving_homes());
     rig.a_reused_port_connects_at_its_first_syn(11_000..11_003);
     rig.reused_ports_leave_a_drained_server(&proxy);
     // The old homes lack serv3 if they did not settle between its return and the crash.
-    sleep(REPEAT_WINDOW.saturating_sub(switched_back.elapsed()));
+    if is_unsettled {
+        sleep(REPEAT_WINDOW.saturating_sub(switched_back.elapsed()));
+    }
     rig.one_client_reaches_all_servers_that_have_a_weight(13_000..13_120);
     rig.udp_sockets_follow_the_servers();
     rig.idle_connections_outlast_a_table_of_short_ones();
