@@ -304,6 +304,11 @@ impl Connection {
         self.state == FlowState::Established
     }
 
+    /// Returns whether the connection has been silent for `ConnectionTimeout`, without a close.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.state == FlowState::Idle
+    }
+
     /// Returns whether the connection has held packets. It may still have some just after its sync
     /// record is committed.
     pub(crate) const fn has_held(&self) -> bool {

@@ -67,31 +67,14 @@ impl NatState {
                 taken => Ok((binding, taken)),
             };
         }
-        let mut longest = None;
-        for step in 1..=PORT_TRIES_MAX {
-            self.next_port = port_after(self.next_port, step);
+        let candidates = self.next_ports().map(|port| {
             let binding = Binding {
                 server,
-                source_port: NonZeroU16::new(self.next_port),
+                source_port: NonZeroU16::new(port),
             };
-            let Some(id) = find_collision(table, connections, flow, binding) else {
-                return Ok((binding, None));
-            };
-            if let Some(silence) = connections.evictable_idle(id, now) {
-                if silence >= TIME_WAIT {
-                    return Ok((binding, Some(id)));
-                }
-                longest = longest.max(Some((silence, binding.source_port, id)));
-            }
-        }
-        let (_, source_port, id) = longest.ok_or(DropReason::NatPortsExhausted)?;
-        Ok((
-            Binding {
-                server,
-                source_port,
-            },
-            Some(id),
-        ))
+            (binding, find_collision(table, connections, flow, binding))
+        });
+        choose_port(candidates, connections, now)
     }
 
     /// Allocates a VIP port that is not in use for this remote endpoint. Prefers `own`, the
@@ -108,43 +91,63 @@ impl NatState {
     ) -> Result<(Flow, Option<u32>), DropReason> {
         let known = table.service_of(service)?;
         let (vip, protocol) = (known.vip, known.protocol);
-        let mut longest = None;
-        for step in 0..=PORT_TRIES_MAX {
-            let wanted = match step {
-                0 => own.max(PORT_MIN),
-                step => {
-                    self.next_port = port_after(self.next_port, step);
-                    self.next_port
-                }
-            };
+        let find = |service, wanted| connections.find(Flow::new(client, port, service, wanted));
+        let is_outbound_port = |&wanted: &u16| {
             let at = table.find_service(vip, protocol, wanted);
-            let is_free = at.and_then(|at| table.service(at));
-            if is_free.map_or(true, |known| known.id != service) {
-                continue;
-            }
             let mut former = table.former_services(vip, protocol, wanted);
-            let is_known = |it| {
-                connections
-                    .find(Flow::new(client, port, it, wanted))
-                    .is_some()
-            };
-            if former.any(is_known) {
-                continue;
-            }
-            let flow = Flow::new(client, port, service, wanted);
-            let Some(id) = connections.find(flow) else {
-                return Ok((flow, None));
-            };
-            if let Some(silence) = connections.evictable_idle(id, now) {
-                if silence >= TIME_WAIT {
-                    return Ok((flow, Some(id)));
-                }
-                longest = longest.max(Some((silence, wanted, id)));
-            }
-        }
-        let (_, wanted, id) = longest.ok_or(DropReason::NatPortsExhausted)?;
-        Ok((Flow::new(client, port, service, wanted), Some(id)))
+            at.and_then(|at| table.service(at))
+                .is_ok_and(|it| it.id == service)
+                && former.all(|it| find(it, wanted).is_none())
+        };
+        let candidates = std::iter::once(own.max(PORT_MIN))
+            .chain(self.next_ports())
+            .filter(is_outbound_port)
+            .map(|wanted| {
+                (
+                    Flow::new(client, port, service, wanted),
+                    find(service, wanted),
+                )
+            });
+        choose_port(candidates, connections, now)
     }
+
+    /// Returns the ports to try for one connection. The next search continues after the last one
+    /// that was read.
+    fn next_ports(&mut self) -> impl Iterator<Item = u16> {
+        (1..=PORT_TRIES_MAX).map(|step| {
+            self.next_port = port_after(self.next_port, step);
+            self.next_port
+        })
+    }
+}
+
+/// Chooses among ports, each paired with the connection that has it, if any.
+///
+/// The first port that is free, or whose connection ended [`TIME_WAIT`] ago, wins. Failing that, a
+/// connection that has ended is evicted before one that is only silent (P6).
+fn choose_port<T>(
+    candidates: impl Iterator<Item = (T, Option<u32>)>,
+    connections: &Connections,
+    now: Instant,
+) -> Result<(T, Option<u32>), DropReason> {
+    let (mut best, mut best_rank) = (None, None);
+    for (port, owner) in candidates {
+        let Some(id) = owner else {
+            return Ok((port, None));
+        };
+        let Some(silence) = connections.evictable_idle(id, now) else {
+            continue;
+        };
+        let has_ended = !connections[id].is_idle();
+        if has_ended && silence >= TIME_WAIT {
+            return Ok((port, owner));
+        }
+        let rank = Some((has_ended, silence));
+        if rank > best_rank {
+            (best, best_rank) = (Some((port, owner)), rank);
+        }
+    }
+    best.ok_or(DropReason::NatPortsExhausted)
 }
 
 /// Returns the rewrite for a server's packets, which makes them come from the VIP.

@@ -193,6 +193,24 @@ fn full_nat_gives_every_connection_a_port_of_its_own() {
     assert_eq!(rig.raw(&stray), drop(DropReason::NoService));
 }
 
+/// Cilium issue 36572.
+#[test]
+fn a_silent_connection_keeps_its_port_when_the_ports_wrap() {
+    let mut rig = rig();
+    let first = rig.forwarder.pipeline.affinity.exclusive.nat.next_port;
+    assert_eq!(rig.tcp(9, FULL, SYN), Verdict::Held);
+    let taken = rig.out.opened[0].1;
+    rig.record();
+    assert_eq!(rig.tcp(9, FULL, ACK), Verdict::Transmit);
+    rig.sleep(70 * SECOND);
+    rig.resolve_neighbours();
+    rig.forwarder.pipeline.affinity.exclusive.nat.next_port = first;
+    assert_eq!(rig.tcp(10, FULL, SYN), Verdict::Held);
+    assert_ne!(rig.out.opened[0].1, taken);
+    assert_eq!(rig.record(), []);
+    assert_eq!(rig.tcp(9, FULL, ACK), Verdict::Transmit);
+}
+
 #[test]
 fn a_successor_gives_out_no_port_twice() {
     let mut rig = Rig::backup();

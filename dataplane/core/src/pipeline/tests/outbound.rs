@@ -130,6 +130,17 @@ fn no_two_have_one_port_to_the_same_end() {
 }
 
 #[test]
+fn a_silent_connection_keeps_the_port_that_another_one_prefers() {
+    let mut rig = with_outbound(backup());
+    rig.commit(&[ConnectionChange::Open(key_of(4000), binding(7))]);
+    rig.lease(1, at(3_600_000));
+    rig.sleep(Duration::from_secs(70));
+    assert_eq!(connect_out(&mut rig, 4000), Verdict::Held);
+    assert_ne!(rig.out.opened[0].0, key_of(4000));
+    assert_eq!(rig.record(), []);
+}
+
+#[test]
 fn a_successor_goes_on_with_it() {
     let mut rig = with_outbound(backup());
     rig.commit(&[ConnectionChange::Open(key_of(4000), binding(4000))]);
