@@ -398,7 +398,14 @@ impl Startup {
         });
         store.set_lease(lease.clone());
         let channels = self.channels.clone();
-        let network = PeerNetwork::new(id, group.clone(), lease.clone(), channels.clone(), host);
+        let network = PeerNetwork::new(
+            id,
+            group.clone(),
+            lease.clone(),
+            store.clone(),
+            channels.clone(),
+            host,
+        );
         let pause = network.pause();
         let ended = |error: &dyn fmt::Display| ExitReason::ConsensusEnded(error.to_string());
         let config = timing.raft_config(host.log_limits()).validate();

@@ -166,6 +166,23 @@ fn slow_disks_at_all_backups_cause_no_failover() {
     });
 }
 
+/// Each sync takes longer than the election timeout.
+#[test]
+fn backups_with_slow_disks_elect_a_successor() {
+    require_lab!();
+    let cluster = cluster(&Injectors::for_disk_faults());
+    let lines = cluster.lines(20).unwrap();
+    let slow = Fault::Disk(DiskFault::SlowSync {
+        ms: 800,
+        jitter_ms: 0,
+    });
+    let nemesis = Nemesis::new(&cluster);
+    nemesis.inject(Target::BackupMajority, slow).unwrap();
+    cluster.fail_over(Fault::KILL).unwrap();
+    wait_for_flow(&cluster, &lines);
+    assert_unbroken(lines);
+}
+
 #[test]
 fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
     require_lab!();

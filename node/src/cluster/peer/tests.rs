@@ -697,7 +697,14 @@ impl Member {
         );
         let state_machine = state_machine.await.unwrap();
         let group = Bytes::from_static(GROUP);
-        let network = PeerNetwork::new(NodeId(id), group.clone(), lease.clone(), channels, &host);
+        let network = PeerNetwork::new(
+            NodeId(id),
+            group.clone(),
+            lease.clone(),
+            store.clone(),
+            channels,
+            &host,
+        );
         let config = Arc::new(timing.raft_config(host.log_limits()).validate().unwrap());
         let raft = Raft::new(id, config, network, store.clone(), state_machine.clone());
         let raft = seeded(id, raft).await.unwrap();

@@ -18,6 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dataplane::Clock;
+use model::ha::suspicion::ElectionBackoff;
 use model::planted::{self, Bug};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -88,6 +89,7 @@ struct LogCache {
     entries: BTreeMap<u64, Entry>,
     purged: Option<LogId>,
     vote: Option<Vote>,
+    backoff: ElectionBackoff,
 }
 
 impl LogCache {
@@ -214,6 +216,11 @@ impl LogStore {
     /// Returns the term of the vote on disk. This ATM has not sent a vote for any later term.
     pub(crate) fn stored_term(&self) -> u64 {
         self.memory().vote.map_or(0, |vote| vote.leader_id().term)
+    }
+
+    /// Returns the backoff that follows from the votes that this process has stored.
+    pub(super) fn election_backoff(&self) -> ElectionBackoff {
+        self.memory().backoff
     }
 
     /// Registers the lease keeper, which is then notified of each membership entry when it is
@@ -398,7 +405,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let bytes = codec::vote_to(vote).encode_to_vec();
         self.submit_and_wait(|done| Job::Vote(bytes, done)).await?;
-        self.memory().vote = Some(*vote);
+        let (mut memory, now) = (self.memory(), self.shared.clock.now());
+        memory.vote = Some(*vote);
+        memory.backoff.record_vote(vote.is_committed(), now);
         Ok(())
     }
 

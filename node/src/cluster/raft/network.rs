@@ -12,6 +12,7 @@ use dataplane::Clock;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use model::Instant;
 use model::ha::lease::Round;
+use model::ha::suspicion::ELECTION_WAIT_MAX;
 use model::ids::NodeId;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::entry::RaftEntry;
@@ -34,7 +35,7 @@ use tonic::transport::Channel;
 use super::codec::{self, Recipient};
 use super::plausible::{self, Implausible};
 use super::unanswered::HeartbeatPause;
-use super::{Atm, LogId, Snapshot, TypeConfig, Vote};
+use super::{Atm, LogId, LogStore, Snapshot, TypeConfig, Vote};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::replica::SnapshotImage;
 use crate::cluster::rpc::channels::{self, Channels};
@@ -61,6 +62,7 @@ pub(crate) struct PeerNetwork {
     me: NodeId,
     group: Bytes,
     lease: LeaseKeeper,
+    store: LogStore,
     channels: Channels,
     clock: Arc<dyn Clock>,
     pause: HeartbeatPause,
@@ -71,6 +73,7 @@ impl PeerNetwork {
         me: NodeId,
         group: Bytes,
         lease: LeaseKeeper,
+        store: LogStore,
         channels: Channels,
         host: &Arc<dyn Host>,
     ) -> Self {
@@ -78,6 +81,7 @@ impl PeerNetwork {
             me,
             group,
             lease,
+            store,
             channels,
             clock: host.clock(),
             pause: HeartbeatPause::default(),
@@ -333,7 +337,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(&request, option.soft_ttl()).await
+        // The voter syncs before it replies. A late vote counts until the next election begins.
+        let deadline = option.soft_ttl().max(ELECTION_WAIT_MAX);
+        self.ask_for_vote(&request, deadline).await
     }
 
     async fn pre_vote(
@@ -341,6 +347,11 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        // openraft's election timeout is fixed, but each election that it starts needs a pre-vote.
+        let backoff = self.from.store.election_backoff();
+        if !backoff.has_elapsed(option.soft_ttl(), self.from.now()) {
+            return Err(network(&AnyError::error("an election is in progress")));
+        }
         let mut client = self.client()?;
         let call = client.vote(v1::VoteRequest {
             pre_vote: true,

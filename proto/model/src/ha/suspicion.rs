@@ -167,6 +167,40 @@ impl FailureDetector {
     }
 }
 
+/// The longest time that a voter leaves an election undisturbed, and that a candidate waits for a
+/// vote. It bounds the disk sync that an election can contain.
+pub const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Exponential backoff for the elections that Raft's timeout starts.
+///
+/// An election contains a disk sync on each voter. With a fixed timeout, slow disks let each
+/// election be cancelled by the next one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ElectionBackoff {
+    last_vote: Option<Instant>,
+    /// The number of votes since this voter last had a leader.
+    undecided: u32,
+}
+
+impl ElectionBackoff {
+    /// Records that a vote has reached the disk: for an elected leader, or for a candidate.
+    pub fn record_vote(&mut self, is_for_leader: bool, now: Instant) {
+        self.last_vote = Some(now);
+        self.undecided = match is_for_leader {
+            true => 0,
+            false => self.undecided.saturating_add(1),
+        };
+    }
+
+    /// Returns true if the latest election has had its time. The first gets `timeout`, and each
+    /// further one twice as much, up to [`ELECTION_WAIT_MAX`].
+    pub fn has_elapsed(&self, timeout: Duration, now: Instant) -> bool {
+        let factor = 2_u32.saturating_pow(self.undecided.saturating_sub(1));
+        let wait = timeout.saturating_mul(factor).min(ELECTION_WAIT_MAX);
+        self.last_vote.is_none_or(|at| now >= at + wait)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -192,6 +226,18 @@ mod tests {
         let mut rules = FailureDetector::new(NodeId(me), VALIDITY);
         rules.follow(Some(7), voters(n));
         rules
+    }
+
+    #[test]
+    fn elections_back_off_until_there_is_a_leader() {
+        let (mut backoff, timeout) = (ElectionBackoff::default(), Duration::from_millis(400));
+        assert!(backoff.has_elapsed(timeout, ms(0)));
+        let waits = [400, 800, 1600, 3200].into_iter().chain([5000; 40]);
+        for (is_for_leader, wait) in waits.map(|it| (false, it)).chain([(true, 400)]) {
+            backoff.record_vote(is_for_leader, ms(0));
+            assert!(!backoff.has_elapsed(timeout, ms(wait - 1)));
+            assert!(backoff.has_elapsed(timeout, ms(wait)));
+        }
     }
 
     #[test]
