@@ -4,6 +4,8 @@ use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use trust::KeyError;
+
 use crate::cluster::peer::bootstrap::BootstrapError;
 use crate::cluster::peer::identity::DataDirError;
 use crate::cluster::raft::{SnapshotError, StoreError};
@@ -111,6 +113,18 @@ impl<E: Into<ExitReason>> From<E> for Failure {
 impl ExitReason {
     fn exit_code(&self) -> u8 {
         match self {
+            // systemd never restarts after 78, so that code must not cover a cause that can pass.
+            Self::Settings(SettingsError::Read { source, .. })
+            | Self::ClusterFile(ClusterFileError::Read { source, .. })
+            | Self::Store(StoreError::Open { source, .. })
+            | Self::Snapshot(SnapshotError::File { source, .. })
+            | Self::Key(
+                KeyringError::Invalid(_, KeyError::File { source, .. })
+                | KeyringError::State { error: source, .. },
+            ) if is_temporary(source) => 69,
+            // The name server may be down, and the next start sets a damaged snapshot aside.
+            Self::ClusterFile(ClusterFileError::Unresolved(_))
+            | Self::Snapshot(SnapshotError::Damaged { .. }) => 69,
             Self::Settings(_)
             | Self::ClusterFile(_)
             | Self::NoPart
@@ -153,6 +167,13 @@ impl ExitReason {
             Self::EngineEnded(_) | Self::ServerEnded(_) | Self::ConsensusEnded(_) => 70,
         }
     }
+}
+
+/// Returns true if the system failed, rather than the file's name, permissions or contents.
+fn is_temporary(error: &io::Error) -> bool {
+    use io::ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied};
+    let wrong_file = [NotFound, PermissionDenied, IsADirectory, NotADirectory];
+    error.raw_os_error().is_some() && !wrong_file.contains(&error.kind())
 }
 
 impl fmt::Display for ExitReason {
@@ -282,3 +303,36 @@ failure_from!(
     User(UserError),
     ServerRole(ServerRoleError),
 );
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn only_an_error_that_cannot_pass_is_final() {
+        let files: [fn(PathBuf, io::Error) -> Failure; 6] = [
+            |path, source| SettingsError::Read { path, source }.into(),
+            |path, source| ClusterFileError::Read { path, source }.into(),
+            |path, source| StoreError::Open { path, source }.into(),
+            |path, source| SnapshotError::File { path, source }.into(),
+            |path, error| KeyringError::State { path, error }.into(),
+            |path, source| {
+                KeyringError::Invalid("k".into(), KeyError::File { path, source }).into()
+            },
+        ];
+        for fail in files {
+            let code = |error| fail("file".into(), error).exit_code();
+            for errno in [Errno::IO, Errno::NOSPC, Errno::ROFS, Errno::STALE] {
+                assert_eq!(code(errno.into()), 69, "{errno}");
+            }
+            assert_eq!(code(Errno::NOENT.into()), 78);
+            assert_eq!(code(io::Error::other("a newer format")), 78);
+        }
+        let unresolved = ClusterFileError::Unresolved(vec!["atm2".into()]);
+        assert_eq!(Failure::from(unresolved).exit_code(), 69);
+    }
+}

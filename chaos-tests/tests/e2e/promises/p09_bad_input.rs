@@ -238,7 +238,7 @@ fn an_unresolvable_host_is_named() {
     });
     bench
         .run("atm1")
-        .is(CONFIG, &["nobody.example.invalid", "/etc/hosts"]);
+        .is(UNAVAILABLE, &["nobody.example.invalid", "/etc/hosts"]);
     bench.assert_nothing_left("atm1");
 }
 
