@@ -28,7 +28,7 @@ use super::reports::Reporter;
 use crate::cluster::Node;
 use crate::cluster::peer_table::read_fitness;
 use crate::cluster::raft::plausible::Known;
-use crate::cluster::raft::{StoredMembership, voters};
+use crate::cluster::raft::{RoleMetrics, StoredMembership, voters};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::health::HealthView;
@@ -106,7 +106,7 @@ impl Driver {
         );
         let (mut frames, mut heard) = (self.dataplane.engine().heard(), LinkReplies::default());
         let (mut running, mut events) = (FuturesUnordered::new(), Vec::new());
-        let mut reporter = Reporter::default();
+        let (mut reporter, mut role) = (Reporter::default(), read_role(&roles));
         loop {
             events.extend(std::iter::from_fn(|| running.next().now_or_never()?));
             let survey = *surveys.borrow_and_update();
@@ -137,7 +137,9 @@ impl Driver {
                 changed = roles.changed() => {
                     changed.ok()?;
                     // Refresh the peers' status: a new leader may need a successor immediately.
-                    node.local.peer_table.refresh();
+                    if std::mem::replace(&mut role, read_role(&roles)) != role {
+                        node.local.peer_table.refresh();
+                    }
                 }
                 Ok(()) = states.changed() => {}
                 Ok(()) = frames.changed() => {}
@@ -242,6 +244,13 @@ impl Driver {
         }
         Event::Done(task, result)
     }
+}
+
+/// Returns the role, the vote and the members, without the time of the last append.
+fn read_role(roles: &RoleMetrics) -> impl PartialEq + use<> {
+    let mut role = roles.borrow_watched().clone();
+    role.last_leader_contact = None;
+    role
 }
 
 /// Returns the index of the last entry that `member` has acknowledged to this leader.

@@ -2,6 +2,7 @@
 
 mod alone;
 mod commands;
+mod cost;
 mod drill;
 mod failover_time;
 mod failure_detection;

@@ -108,8 +108,8 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub(crate) type Metrics =
     openraft::type_config::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
 
-/// A watch receiver for the role, vote and membership. Unlike [`Metrics`], it does not wake for
-/// ordinary entries.
+/// A watch receiver for the role, vote and membership. On a follower, it also wakes for every
+/// append, so compare the value of interest before doing any work.
 pub(crate) type RoleMetrics = openraft::type_config::alias::WatchReceiverOf<
     TypeConfig,
     openraft::metrics::RaftServerMetrics<TypeConfig>,
