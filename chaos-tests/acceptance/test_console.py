@@ -264,7 +264,9 @@ class Console(unittest.TestCase):
         file = self.lab.scratch / "bob.p12"
         (command,) = read_blocks(PAGE, "Open it without a link")
         command = command.replace("/etc/clusterserver", str(self.lab.scratch))
-        password = run("sh", "-ec", f"PATH={PROGRAMS}\n{command}").stdout.strip()
+        password = "bobs-password"
+        command = command.replace("-export", f"-export -passout pass:{password}")
+        run("sh", "-ec", f"PATH={PROGRAMS}:$PATH\n{command}")
         with Browser(self.lab.scratch / "bob", (file, password)) as page:
             page.get(address)
             page.expect("#who", r"bob\s+operator")

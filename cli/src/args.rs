@@ -552,9 +552,6 @@ pub(crate) enum PkiCommand {
         /// The file to create; it must not exist [default: NAME.key]
         #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
         out: Option<PathBuf>,
-        /// Write NAME.p12 for a browser instead, and print its password
-        #[arg(long)]
-        p12: bool,
     },
     /// Replace a key with a new one for the same name and role
     Renew {

@@ -45,28 +45,13 @@ pub(super) async fn run(global: &Global, command: &PkiCommand) -> Result<(), Cli
             days,
             authority,
             out,
-            p12,
         } => {
             let who = Identity::new(*role, name).map_err(|bad| CliError::Usage(bad.to_string()))?;
-            if *p12 && *role < Role::Viewer {
-                return Err(CliError::Usage(
-                    "--p12 is for people: viewer, operator or admin".to_owned(),
-                ));
-            }
             let issuer = Authority::read(authority).map_err(|error| {
                 CliError::Usage(format!("{} (see --authority)", error.in_file(authority)))
             })?;
             let valid = Duration::from_hours(24) * *days;
-            let ending = if *p12 { "p12" } else { "key" };
-            let out = &out
-                .clone()
-                .unwrap_or_else(|| format!("{name}.{ending}").into());
-            if *p12 {
-                let pem = issuer
-                    .issue(&who, valid)
-                    .map_err(|error| failed(authority, &error))?;
-                return write_for_browser(global, out, &pem);
-            }
+            let out = &out.clone().unwrap_or_else(|| format!("{name}.key").into());
             let issued = issuer.issue_to(out, &who, valid);
             issued.map_err(|error| failed(out, &error))?;
             output::log(format_args!("{} is the key of {who}", out.display()));
@@ -89,29 +74,6 @@ pub(super) async fn run(global: &Global, command: &PkiCommand) -> Result<(), Cli
         PkiCommand::Revoke { revoked, comment } => revoke(global, revoked, comment.text()).await,
         PkiCommand::Show { files } => show(global, files),
     }
-}
-
-fn write_for_browser(global: &Global, file: &Path, pem: &str) -> Result<(), CliError> {
-    let mut random = [0; 16];
-    getrandom::fill(&mut random)
-        .map_err(|error| CliError::Runtime(io::Error::other(error.to_string())))?;
-    let password = format!("{:032x}", u128::from_be_bytes(random));
-    let serial = trust::write_p12(file, pem, &password)
-        .map_err(|error| failed(file, &error))?
-        .serial;
-    let file = file.display().to_string();
-    if global.output == Format::Json {
-        return output::print_json(
-            &serde_json::json!({ "file": file, "serial": serial, "password": password }),
-        );
-    }
-    output::log(format_args!(
-        "to revoke it later, run: atmctl pki revoke {serial}"
-    ));
-    output::log(format_args!(
-        "import {file} into the browser, with this password:"
-    ));
-    output::print(&format!("{password}\n"))
 }
 
 async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliError> {

@@ -47,9 +47,6 @@ pub enum KeyError {
     /// Generating a key or signing a certificate failed.
     #[error("{0}")]
     Issue(#[from] rcgen::Error),
-    /// Encoding the PKCS #12 file failed.
-    #[error("{0}")]
-    Browser(#[from] p12_keystore::error::Error),
     /// The TLS library rejected the keys.
     #[error("{0}")]
     Tls(#[from] rustls::Error),

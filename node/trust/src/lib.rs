@@ -6,7 +6,6 @@
 //! or addresses.
 
 mod authority;
-mod browser;
 mod file;
 mod https;
 mod identity;
@@ -18,7 +17,6 @@ mod token;
 mod verifier;
 
 pub use authority::Authority;
-pub use browser::write_p12;
 pub use file::{Issued, KeyError, parse_serial};
 pub use https::Https;
 pub use identity::{BadIdentity, Identity, Role};
