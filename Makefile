@@ -420,7 +420,7 @@ bugs: planted
 	$(SIM) bugs $(BUGS)
 	$(PLANTED_UNIT)
 	$(PLANTED_UNIT) -- --list | grep -q expiry_by_local_clock
-	cargo test -p model --features planted --lib planted_bug
+	cargo test -p failover --features planted --lib planted_bug
 
 # The same bugs in real daemons, in a lab.
 bugs-e2e: tools build planted

@@ -19,11 +19,12 @@ use dataplane_core::{
     Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms, Outlier, Rank,
     Replacement, Rival,
 };
+pub(crate) use homes::Reports;
 use model::Instant;
 use model::command::Control;
 use model::connections::handover::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
-use model::ha::tie_breaker::Request;
+use model::ha::beacon::Request;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -41,7 +42,6 @@ use crate::stats::{Count, Stats};
 use crate::trace::{TraceError, TraceSender, Traces};
 use crate::tx_queue::TxQueue;
 use crate::wake::{self, Waker};
-pub(crate) use homes::Reports;
 
 /// Limits the requests per batch, so that a busy node cannot delay frames.
 const CONTROL_PER_BATCH_MAX: usize = 64;

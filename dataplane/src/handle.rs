@@ -16,7 +16,7 @@ use model::Instant;
 use model::command::Control;
 use model::connections::handover::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
-use model::ha::tie_breaker::Request;
+use model::ha::beacon::Request;
 use model::ids::{ServerId, VirtualServiceId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conf::{Config, Diagnostic, PrefixLength, Severity};
+use failover::members::PeerAddr;
 use futures_util::future::join_all;
 use model::command::Control;
-use model::ha::members::PeerAddr;
 use model::ids::ConfigNumber;
 use model::server::{Names, Resolved};
 use model::state::{ConfigVersion, State};

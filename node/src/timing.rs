@@ -13,7 +13,7 @@ use crate::host::LogLimits;
 /// HeartBeatDelay, plus a fifth of a heartbeat up to this cap, before it suspects the leader.
 const ALLOWANCE_MAX: Duration = Duration::from_millis(50);
 
-/// Bounds on the head start that a backup's early election (`model::ha::suspicion`) gets over
+/// Bounds on the head start that a backup's early election (`failover::suspicion`) gets over
 /// openraft's election timeout. The head start is a quarter of the detection time, enough for two
 /// round trips and two syncs.
 const HEAD_START_MIN: Duration = Duration::from_millis(20);
@@ -128,8 +128,9 @@ pub(crate) fn unix_ms(clock: &dyn Clock) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use failover::lease::lease_wait;
+
     use super::*;
-    use model::ha::lease::lease_wait;
 
     #[test]
     fn polls_end_at_multiples_of_their_period_and_none_comes_twice() {

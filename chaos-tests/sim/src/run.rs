@@ -21,13 +21,24 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addresses::Addresses;
+use cluster::{Cluster, InjectedFaults};
 use dataplane_core::Interface;
-use model::ha::lease::Lease;
+use ethernet::Ethernet;
+use liveness::Probes;
+pub(crate) use liveness::Victim;
 use model::ha::ownership::AddressRole;
+use model::lease::Lease;
+use nemesis::Nemesis;
 use node::RaftRole;
+use notify::Promotions;
+use outages::{Outage, Outages};
+use promises::Promises;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
+use router::Router;
 use serde::Serialize;
+use tables::Tables;
 use turmoil::Sim;
 
 use crate::checker::{ABORTED, Checker, LIVENESS, REGISTER, Violation};
@@ -37,17 +48,6 @@ use crate::fault::{Kind, Schedule};
 use crate::machine::{Clock, Machine};
 use crate::operators::{self, Operators, Request};
 use crate::shape::{Draws, Pins, Placement, Shape};
-use addresses::Addresses;
-use cluster::{Cluster, InjectedFaults};
-use ethernet::Ethernet;
-use liveness::Probes;
-pub(crate) use liveness::Victim;
-use nemesis::Nemesis;
-use notify::Promotions;
-use outages::{Outage, Outages};
-use promises::Promises;
-use router::Router;
-use tables::Tables;
 
 /// The time allowed for the cluster to form before the first fault.
 const FORMING_MS: u64 = 3_000;

@@ -18,9 +18,9 @@ use model::Instant;
 use model::connections::ecmp::EcmpChange;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
-use model::ha::lease::Lease;
 use model::ha::ownership::AddressRole;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
+use model::lease::Lease;
 use model::planted::{self, Bug};
 
 use crate::neighbour::UNRESOLVED;

@@ -51,7 +51,7 @@ pub use forwarder::replacement::Replacement;
 pub use fragments::DatagramKey;
 pub use frame::{Checksum, FRAME_AGE_MAX, Frame, Gso, Offload, TsoParams};
 pub use hashing::HashSeed;
-pub use model::ha::lease::Lease;
+pub use model::lease::Lease;
 pub use nat::five_tuple::{FiveTuple, readdress};
 pub use neighbour::atms::{Claimant, OtherAtms, Owners};
 pub use neighbour::ifaces::{Hop, IfaceId};

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use conf::Config;
+use failover::members::{PeerAddr, describe_changes};
 use futures_util::future::join_all;
 use model::command::{Refusal, Response as Outcome};
-use model::ha::members::{PeerAddr, describe_changes};
 use model::ids::ConfigNumber;
 use model::state::{ConfigVersion, Ineligibility};
 use proto::admin::v1;

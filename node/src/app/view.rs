@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use dataplane::{EventSender, LeaseCell};
 use futures_util::FutureExt;
-use model::ha::lease::Lease;
 use model::ha::ownership::AddressRole;
+use model::lease::Lease;
 use model::state::{Ineligibility, State};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;

@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dataplane::{Clock, LeaseCell};
+use failover::lease::{LeaseRules, Round, StandaloneReport, Term, Voters};
+use failover::leases::{Leases, SentTable};
+use failover::node_leases::rules::Renewal;
 use model::Instant;
-use model::ha::lease::{Lease, LeaseRules, Round, StandaloneReport, Term, Voters};
-use model::ha::leases::{Leases, SentTable};
-use model::ha::node_leases::rules::Renewal;
 use model::ids::{Epoch, NodeId};
+use model::lease::Lease;
 use model::state::State;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};

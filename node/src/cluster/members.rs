@@ -1,4 +1,4 @@
-//! Executes the membership changes that [`model::ha::members`] plans. The leader moves the Raft
+//! Executes the membership changes that [`failover::members`] plans. The leader moves the Raft
 //! cluster towards the current configuration, one step at a time.
 //!
 //! Invariant: two leaders cannot both change the same membership, because each step is conditional
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::ha::members::{MemberStatus, MembershipStep, MembershipView, PeerAddr};
+use failover::members::{MemberStatus, MembershipStep, MembershipView, PeerAddr};
 use model::health::EventKind;
 use model::ids::NodeId;
 use model::planted::{self, Bug};

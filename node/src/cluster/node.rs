@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dataplane::Clock;
+use failover::serving::Serving;
 use model::command::{Command, Control, Response};
-use model::ha::serving::Serving;
 use model::health::EventKind;
 use model::ids::{Epoch, NodeId};
 use model::state::State;

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use failover::fitness::{Fitness, Need};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use model::ha::fitness::{Fitness, Need};
 use parking_lot::Mutex;
 use proto::peer::v1;
 use tokio::sync::{Notify, watch};

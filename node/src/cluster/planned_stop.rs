@@ -1,5 +1,5 @@
 //! Planned stops in a cluster of two voters (ADR-0019). The stopping ATM gives up its vote first,
-//! so that the other still has a quorum. [`model::ha::members`] plans the change.
+//! so that the other still has a quorum. [`failover::members`] plans the change.
 //!
 //! Invariant: the leader releases an ATM only from the task that changes the membership, and only
 //! after its plan has accounted for the stop. The ATM therefore cannot be promoted to voter during
@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use model::ha::lease::Voters;
-use model::ha::members::MembershipView;
+use failover::lease::Voters;
+use failover::members::MembershipView;
 use model::ids::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::{Mutex, MutexGuard};

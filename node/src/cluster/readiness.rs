@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use model::ha::fitness::Fitness;
-pub(crate) use model::ha::fitness::Need;
+use failover::fitness::Fitness;
+pub(crate) use failover::fitness::Need;
 use model::planted::{self, Bug};
 use parking_lot::{Mutex, MutexGuard};
 use proto::peer::v1::TrackedCheck;

@@ -4,10 +4,10 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use failover::controller::{Action, Outcome};
+use failover::lease::lease_wait;
 use model::Instant;
 use model::command::{Command, Control, Response};
-use model::ha::controller::{Action, Outcome};
-use model::ha::lease::lease_wait;
 use model::ids::ConfigNumber;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::timeout;

@@ -7,14 +7,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use dataplane_core::{Hop, LinkReplies};
+use failover::controller;
+use failover::controller::{Action, Controller, Event, Member, Observation, Settings, Step, Task};
+use failover::fitness::{Check, Fitness, Need};
+pub(crate) use failover::takeover::{SwitchedOver, SwitchoverError, Timeline};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use model::ha::controller::{
-    self, Action, Controller, Event, Member, Observation, Settings, Step, Task,
-};
-pub(crate) use model::ha::failover::{SwitchedOver, SwitchoverError, Timeline};
-use model::ha::fitness::{Check, Fitness, Need};
-use model::ha::tie_breaker::Request;
+use model::ha::beacon::Request;
 use model::ids::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;

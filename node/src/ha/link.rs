@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use conf::TieBreaker;
 use dataplane_core::{Hop, LinkReplies};
+use failover::controller::Link;
+use failover::tie_breaker::{BEACON_VALIDITY, Hearing, TieBreakerRules};
 use model::Instant;
-use model::ha::controller::Link;
-use model::ha::tie_breaker::{BEACON_VALIDITY, Hearing, Role, TieBreakerRules};
+use model::ha::beacon::Role;
 use model::ids::NodeId;
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use model::ha::controller::Report;
-use model::ha::failover::{StopReason, Timeline};
-use model::ha::leases::Leases;
-use model::ha::tie_breaker::Change;
+use failover::controller::Report;
+use failover::leases::Leases;
+use failover::takeover::{StopReason, Timeline};
+use failover::tie_breaker::Change;
 use model::health::EventKind;
 use model::ids::Epoch;
 use tracing::{info, trace, warn};

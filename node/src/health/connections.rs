@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use failover::members::PeerAddr;
 use futures_util::future::join_all;
-use model::ha::members::PeerAddr;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::Node;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dataplane_core::Silence;
-use model::ha::tie_breaker::BEACON_VALIDITY;
+use failover::tie_breaker::BEACON_VALIDITY;
 use model::ids::NodeId;
 
 use crate::cluster::Node;

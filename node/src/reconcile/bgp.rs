@@ -9,10 +9,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use failover::serving::Serving;
 use futures_util::FutureExt;
 use model::Instant;
 use model::bgp::{Addresses, Notification, Session, SessionError, SessionState};
-use model::ha::serving::Serving;
 use model::health::EventKind;
 use proto::peer::v1;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

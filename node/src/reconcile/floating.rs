@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use conf::VirtualHost;
 use dataplane::{FloatingAddress, FloatingReport, FloatingSpec};
+use failover::serving::{Serving, Status};
 use model::Instant;
-use model::ha::serving::{Serving, Status};
 use model::planted::{self, Bug};
 use model::server::ServicePorts;
 use model::state::State;

@@ -1,4 +1,4 @@
-//! Keeps the kernel and the routing daemon in sync with [`Serving`](model::ha::serving::Serving),
+//! Keeps the kernel and the routing daemon in sync with [`Serving`](failover::serving::Serving),
 //! and watches for other hosts that claim the same addresses.
 
 pub(crate) mod bgp;

@@ -1,4 +1,4 @@
-//! The cluster's replicated state, and the rules for leases, failover, membership and health.
+//! The cluster's replicated state, and the rules by which commands change it.
 //!
 //! This crate is pure: it uses no clock, socket, task, file or source of randomness. Callers pass
 //! the time as an [`Instant`].
@@ -15,10 +15,13 @@ pub mod connections;
 pub mod ha;
 pub mod health;
 pub mod ids;
+pub mod lease;
 pub mod planted;
 pub mod server;
 mod shared_list;
 pub mod state;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod time;

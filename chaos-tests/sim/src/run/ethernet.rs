@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use dataplane_core::MacAddr;
-use model::ha::lease::Lease;
 use model::ids::Epoch;
+use model::lease::Lease;
 use rand::prelude::*;
 
 use super::cluster::{STOP_RECEIVING, STOP_SENDING};

@@ -19,6 +19,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("store", &[]),
     ("conf", &[]),
     ("model", &["conf", "store"]),
+    ("failover", &["conf", "model"]),
     ("proto", &[]),
     ("dataplane-wire", &[]),
     ("dataplane-core", &["conf", "model", "dataplane-wire"]),
@@ -44,6 +45,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "conf",
             "model",
             "agents",
+            "failover",
             "atomic-file",
             "trust",
             "dataplane",
@@ -93,7 +95,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that each crate must not depend on, directly or transitively.
-const FORBIDDEN: [(&str, &[&str]); 4] = [
+const FORBIDDEN: [(&str, &[&str]); 5] = [
+    ("failover", &["tokio", "openraft", "rustix", "libc", "rand"]),
     (
         "model",
         &[
@@ -244,6 +247,7 @@ fn pure_crates_forbid_clocks_and_hash_order_by_lint() {
     for directory in [
         "proto/conf",
         "proto/model",
+        "node/failover",
         "dataplane/wire",
         "dataplane/core",
     ] {

@@ -1,4 +1,4 @@
-//! Sends and receives the frames for the tie-breaker lease (ADR-0031). `model::ha::tie_breaker`
+//! Sends and receives the frames for the tie-breaker lease (ADR-0031). `failover::tie_breaker`
 //! makes the decisions.
 //!
 //! Invariant: the query to the tie-breaker is the last frame of a request, so its reply arrives
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use dataplane_wire::beacon::{MemberBeacon, NOBODY, Rank};
 use model::Instant;
-use model::ha::tie_breaker::{Beacon, PROBES, Request, Role};
+use model::ha::beacon::{Beacon, PROBES, Request, Role};
 use model::ids::{Epoch, NodeId};
 use model::planted::{self, Bug};
 

@@ -7,7 +7,7 @@ use conf::Protocol;
 use model::Instant;
 use model::connections::ecmp::RefSet;
 use model::connections::{Binding, ConnectionKey};
-use model::ha::node_leases::supervisor::LAG_MAX;
+use model::ha::node_leases::LAG_MAX;
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::held::SlotId;

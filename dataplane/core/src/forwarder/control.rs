@@ -7,8 +7,8 @@ use model::Instant;
 use model::command::Control;
 use model::connections::handover::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
+use model::ha::beacon::Request;
 use model::ha::ownership::AddressRole;
-use model::ha::tie_breaker::Request;
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::Forwarder;

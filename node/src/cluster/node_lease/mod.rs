@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::Handle;
-use model::ha::lease::Lease;
 use model::ids::Epoch;
+use model::lease::Lease;
 use model::state::State;
 use tracing::warn;
 

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dataplane::Handle;
+use failover::leases::Leases;
+use failover::node_leases::rules::{Progress, Renewal, Reply};
 use futures_util::future::join_all;
 use model::command::Command;
-use model::ha::leases::Leases;
-use model::ha::node_leases::rules::{Progress, Renewal, Reply};
 use model::ha::node_leases::{SLOTS, is_at_least};
 use model::ids::{Epoch, NodeId};
 use openraft::async_runtime::WatchReceiver;

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use failover::members::PeerAddr;
 use futures_util::future::join_all;
-use model::ha::members::PeerAddr;
 use model::state::level::{Level, UnknownLevel};
 use prost::bytes::Bytes;
 use proto::peer::v1;

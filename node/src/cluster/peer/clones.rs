@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use model::ha::members::PeerAddr;
+use failover::members::PeerAddr;
 use proto::peer::v1;
 use tracing::warn;
 

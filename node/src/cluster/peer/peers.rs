@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use failover::members::PeerAddr;
 use futures_util::future::join_all;
-use model::ha::members::PeerAddr;
 use parking_lot::Mutex;
 use proto::peer::v1;
 use proto::peer::v1::peer_service_client::PeerServiceClient;

@@ -10,8 +10,8 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use failover::suspicion::Candidacy;
 use futures_util::{Stream, StreamExt, stream};
-use model::ha::suspicion::Candidacy;
 use model::ids::NodeId;
 use model::planted::{self, Bug};
 use openraft::async_runtime::WatchReceiver;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use failover::members::PeerAddr;
 use futures_util::stream;
 use model::command::{Command, Control};
-use model::ha::members::PeerAddr;
 use model::health::EventKind;
 use model::ids::NodeId;
 use model::state::State;
@@ -35,8 +35,7 @@ use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{Atm, LogStore, PeerNetwork, Raft, Vote, seeded};
 use crate::cluster::replica::{NoopApplied, StateMachine};
 use crate::cluster::rpc::channels::{self, Channels};
-use crate::host::{Caller, Keyring};
-use crate::host::{Host, Linux, RpcConnection};
+use crate::host::{Caller, Host, Keyring, Linux, RpcConnection};
 use crate::timing::Timing;
 
 const GROUP: &[u8] = b"a group";

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use model::ha::lease::StandaloneReport;
-use model::ha::suspicion::LogEnd;
+use failover::lease::StandaloneReport;
+use failover::suspicion::LogEnd;
 use model::ids::Epoch;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;

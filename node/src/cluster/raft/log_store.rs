@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dataplane::Clock;
-use model::ha::suspicion::ElectionBackoff;
+use failover::suspicion::ElectionBackoff;
 use model::planted::{self, Bug};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -590,10 +590,11 @@ impl Performed {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::host::Linux;
     use openraft::type_config::async_runtime::oneshot::Oneshot as _;
     use openraft::vote::leader_id_std::CommittedLeaderId;
+
+    use super::*;
+    use crate::host::Linux;
 
     fn open(path: &Path) -> Result<LogStore, StoreError> {
         LogStore::open(&Linux, path)

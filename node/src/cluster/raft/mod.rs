@@ -16,19 +16,19 @@ mod unanswered;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use failover::members::PeerAddr;
+pub(crate) use log_store::{LogStore, QUEUE_MAX, StoreError};
 use model::command::Response;
-use model::ha::members::PeerAddr;
 use model::ids::NodeId;
+pub(crate) use network::{APPEND_TIMEOUT, PeerNetwork, SNAPSHOT_TIMEOUT};
 use openraft::async_runtime::WatchReceiver;
 use openraft::entry::RaftEntry;
 use openraft_rt::deterministic_rng::DeterministicRng;
-
-use crate::cluster::replica::{SnapshotImage, StateMachine};
-pub(crate) use log_store::{LogStore, QUEUE_MAX, StoreError};
-pub(crate) use network::{APPEND_TIMEOUT, PeerNetwork, SNAPSHOT_TIMEOUT};
 pub(crate) use snapshot_file::{SnapshotError, snapshot_index};
 pub(crate) use suspicion::{LeaderMonitor, SUSPICIONS_MAX, Suspicion, WhyElected};
 pub(crate) use unanswered::HeartbeatPause;
+
+use crate::cluster::replica::{SnapshotImage, StateMachine};
 
 openraft::declare_raft_types!(
     /// The openraft type configuration. The standard leader ID allows at most one leader per term,
@@ -175,11 +175,11 @@ impl fmt::Display for StoredCommand {
 }
 
 /// Converts the voter sets of a membership to the model's type.
-pub(crate) fn voters(membership: &StoredMembership) -> model::ha::lease::Voters {
+pub(crate) fn voters(membership: &StoredMembership) -> failover::lease::Voters {
     joint_voters(membership.membership())
 }
 
-fn joint_voters(membership: &Membership) -> model::ha::lease::Voters {
+fn joint_voters(membership: &Membership) -> failover::lease::Voters {
     membership
         .get_joint_config()
         .iter()

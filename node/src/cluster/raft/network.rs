@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::Clock;
+use failover::lease::Round;
+use failover::suspicion::ELECTION_WAIT_MAX;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use model::Instant;
-use model::ha::lease::Round;
-use model::ha::suspicion::ELECTION_WAIT_MAX;
 use model::ids::NodeId;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::entry::RaftEntry;

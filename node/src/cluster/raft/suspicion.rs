@@ -1,7 +1,7 @@
 //! Leader failure detection (ADR-0007). A follower suspects the leader if its heartbeats stop or
 //! its host refuses connections. A quorum of suspicions starts an election.
 //!
-//! `model::ha::suspicion` makes the decisions. This module connects it to the clock, the network
+//! `failover::suspicion` makes the decisions. This module connects it to the clock, the network
 //! and openraft.
 
 use std::collections::BTreeMap;
@@ -9,8 +9,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use failover::suspicion::{Candidacy, FailureDetector, LogEnd};
 use model::Instant;
-use model::ha::suspicion::{Candidacy, FailureDetector, LogEnd};
 use model::ids::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
@@ -25,8 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tracing::{info, warn};
 
-use super::codec;
-use super::{Atm, TypeConfig, Vote, voters};
+use super::{Atm, TypeConfig, Vote, codec, voters};
 use crate::cluster::Node;
 use crate::cluster::rpc::channels;
 

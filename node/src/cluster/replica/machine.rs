@@ -21,14 +21,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::Clock;
+use failover::lease::Voters;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, TryStreamExt};
 use model::command::{Command, Control, Response};
 use model::connections::ConnectionChange;
-use model::ha::lease::Voters;
 use model::ids::{ConfigNumber, Epoch, NodeId};
+use model::lease::LeaderEpoch;
+use model::state::State;
 use model::state::fork::Fork;
-use model::state::{LeaderEpoch, State};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};

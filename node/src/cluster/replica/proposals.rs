@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use model::command::{Command, Control, Response};
-use model::ha::node_leases::supervisor::LAG_MAX;
+use model::ha::node_leases::LAG_MAX;
 use model::ids::{Epoch, NodeId};
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1;

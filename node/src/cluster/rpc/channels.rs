@@ -6,15 +6,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::ha::members::PeerAddr;
+use failover::members::PeerAddr;
 use parking_lot::{Mutex, MutexGuard};
 use proto::admin::v1::admin_service_client::AdminServiceClient;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use proto::server::v1::plan_service_client::PlanServiceClient;
 use tonic::transport::{Channel, Endpoint, Server};
 
-use crate::host::Host;
-use crate::host::Keyring;
+use crate::host::{Host, Keyring};
 
 /// The connect timeout between ATMs. It is short because they are one network hop apart.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);

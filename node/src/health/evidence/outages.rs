@@ -8,13 +8,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use failover::serving::Serving;
+use failover::tie_breaker::BEACON_VALIDITY;
 use model::Instant;
 use model::ha::assignment::Owner;
-use model::ha::serving::Serving;
-use model::ha::tie_breaker::{BEACON_VALIDITY, Role};
+use model::ha::beacon::Role;
 use model::health::EventKind;
 use model::ids::Epoch;
-use model::state::{LeaderEpoch, State};
+use model::lease::LeaderEpoch;
+use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use tracing::warn;
 

@@ -16,10 +16,12 @@ use std::time::Duration;
 
 use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
 use conf::{Config, NotifyState};
-use model::ha::demotion::RUN_MAX;
+use failover::demotion::RUN_MAX;
 use model::health::ClusterEvent;
 use model::ids::Epoch;
 use proto::admin::v1::Event;
+use queues::{QueueKey, Queues};
+use scope::{Scope, ScopeName};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -30,8 +32,6 @@ use tracing::warn;
 use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::host::Run;
-use queues::{QueueKey, Queues};
-use scope::{Scope, ScopeName};
 
 /// The interval for polling this ATM's registration and the disk probe, because neither signals its
 /// changes.

@@ -1,9 +1,9 @@
-//! Waits for the other ATMs to finish their demotions ([`model::ha::demotion`]).
+//! Waits for the other ATMs to finish their demotions ([`failover::demotion`]).
 
 use std::time::Duration;
 
+use failover::demotion::{Decision, DemotionWait, Reply};
 use futures_util::future::join_all;
-use model::ha::demotion::{Decision, DemotionWait, Reply};
 use proto::peer::v1;
 use tokio::time::{sleep, timeout};
 use tonic::Code;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conf::{HostAddr, NotifyState};
-use model::ha::serving::Serving;
+use failover::serving::Serving;
 use model::ids::Epoch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;

@@ -8,7 +8,7 @@ use crate::Instant;
 use crate::command::{Command, Control, Response};
 use crate::connections::{ConnectionChange, ConnectionKey};
 use crate::health::{AdminState, OverrideKey};
-use crate::tests::begin_epoch;
+use crate::testing::begin_epoch;
 
 const CONFIG: SessionConfig = SessionConfig {
     asn: 65000,

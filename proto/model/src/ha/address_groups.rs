@@ -61,7 +61,7 @@ impl State {
     }
 
     /// Returns the addresses of all address groups.
-    pub(crate) fn all_addresses(&self) -> BTreeSet<IpAddr> {
+    pub fn all_addresses(&self) -> BTreeSet<IpAddr> {
         let groups = self.address_groups().into_iter();
         groups.flat_map(|group| group.addresses).collect()
     }
@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
     use crate::command::{Command, Control, Response};
-    use crate::tests::begin_epoch;
+    use crate::testing::begin_epoch;
 
     const FARM: &str = "\
         NAT\n Gateway 10.0.1.1\nEndNAT\n\

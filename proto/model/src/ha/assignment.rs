@@ -11,7 +11,7 @@ use crate::command::{Refusal, Response};
 use crate::ha::node_leases::{LeaseEditor, LeaseTable};
 use crate::ha::ownership::AddressRole;
 use crate::ids::{Epoch, NodeId};
-use crate::state::LeaderEpoch;
+use crate::lease::LeaderEpoch;
 
 /// The ATMs that should serve an address. Epochs identify node leases, which may be revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

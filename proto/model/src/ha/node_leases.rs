@@ -3,9 +3,6 @@
 //!
 //! Invariant: each member has at most one open lease, and a lease belongs to one run of atmd.
 
-pub mod rules;
-pub mod supervisor;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,8 +14,13 @@ use crate::connections::homes::HomeTable;
 use crate::ha::ownership::Ownership;
 use crate::ha::roster::Roster;
 use crate::ids::{Epoch, NodeId};
+use crate::lease::LeaderEpoch;
 use crate::state::invariants::Violation;
-use crate::state::{Ineligibility, LeaderEpoch, State};
+use crate::state::{Ineligibility, State};
+
+/// Time allowed for an ATM to apply a state change before it loses its lease. Moves and new
+/// connections wait for that ATM in the meantime.
+pub const LAG_MAX: Duration = Duration::from_secs(3);
 
 /// Maximum number of open leases. A connection's record has one bit for each.
 pub const SLOTS: u8 = 7;
@@ -104,11 +106,11 @@ impl State {
         (self.catalog.connections_max() * tables).min(conf::NUM_CONNECTIONS_MAX as usize)
     }
 
-    pub(super) fn has_node_leases(&self) -> bool {
+    pub fn has_node_leases(&self) -> bool {
         self.leases.has_node_leases()
     }
 
-    pub(super) fn needs_node_leases(&self) -> bool {
+    pub fn needs_node_leases(&self) -> bool {
         self.current()
             .is_some_and(|it| it.config.needs_node_leases())
     }
@@ -156,6 +158,11 @@ impl State {
 }
 
 impl LeaseTable {
+    /// Returns the latest version of the homes that every ATM with a node lease has.
+    pub const fn known_version(&self) -> u32 {
+        self.known
+    }
+
     /// Returns true if any node lease is open. Otherwise the active ATM owns all addresses.
     pub(super) fn has_node_leases(&self) -> bool {
         !self.open.is_empty()

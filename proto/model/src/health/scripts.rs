@@ -8,11 +8,12 @@
 
 use std::net::IpAddr;
 
+use conf::{Agent, Program, Protocol};
+
 use super::{Availability, EventKind, HOST, Health};
 use crate::config::catalog::Catalog;
 use crate::ids::{Epoch, NodeId, ServerId};
-use crate::state::LeaderEpoch;
-use conf::{Agent, Program, Protocol};
+use crate::lease::LeaderEpoch;
 
 /// The maximum number of pending and running scripts. Each may be a process that restarts a
 /// service.

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use conf::{Config, ForwardingMethod, HostAddr, Protocol, Server, VirtualHost};
 use serde::{Deserialize, Serialize};
 
 use super::{Method, Names, Resolved, ServicePorts};
 use crate::ids::{ServerId, VirtualServiceId};
 use crate::state::State;
 use crate::{PerList, SharedList};
-use conf::{Config, ForwardingMethod, HostAddr, Protocol, Server, VirtualHost};
 
 /// The setup that a configuration requires of a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -375,7 +375,8 @@ mod tests {
     use crate::command::{Command, Control, Response};
     use crate::connections::{ConnectionChange, ConnectionKey};
     use crate::ids::{ConfigNumber, Epoch};
-    use crate::tests::{addresses, begin_epoch};
+    use crate::testing::begin_epoch;
+    use crate::tests::addresses;
 
     const FILE: &str = "\
 NAT

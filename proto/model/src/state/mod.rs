@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+
+use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol};
 
 use crate::Prefix;
 use crate::access::blocks::Block;
@@ -38,9 +39,9 @@ use crate::health::{
     Availability, CheckPlan, CheckTarget, Events, Health, Override, OverrideKey, ScriptRun,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::lease::LeaderEpoch;
 use crate::server::Resolved;
 use crate::state::level::Level;
-use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol};
 
 /// Number of configuration versions kept for `config show --version`. Each takes a few KiB, so the
 /// history adds little to a snapshot.
@@ -150,25 +151,6 @@ impl Current {
     pub fn reached_by(&self, method: ForwardingMethod, address: IpAddr) -> ForwardingMethod {
         self.config.reached_by(method, address, &self.hosts)
     }
-}
-
-/// The record of one epoch, during which one ATM owns the VIPs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaderEpoch {
-    pub epoch: Epoch,
-    pub node: NodeId,
-    /// The owner's name in `AtmPool`.
-    pub name: String,
-    /// The Raft term in which the owner was leader.
-    pub term: u64,
-    /// Duration of the owner's lease.
-    pub lease: Duration,
-    /// Whether the owner stopped forwarding and committed `EndEpoch`.
-    pub ended: bool,
-    /// Duration of the longest lease that an earlier owner may still have held when this epoch
-    /// began. The value carries over to later epochs until one ends cleanly, which proves that its
-    /// owner completed the lease wait.
-    pub longest_older_lease: Duration,
 }
 
 /// A real server. The entry is kept while the server is configured or may have connections.

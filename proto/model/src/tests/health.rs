@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use Response::{Applied, Changed, EpochBegun, Noted, Refused};
+
 use crate::command::{Command, Control, Refusal, Response};
 use crate::health::{
     AdminState, CheckTarget, EventKind, HOST, HealthVerdict, Mode, RUNS_MAX, ScriptStep,
 };
 use crate::ids::{Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::state::State;
-use crate::tests::{begin_epoch, set_admin_state};
-use Response::{Applied, Changed, EpochBegun, Noted, Refused};
+use crate::testing::begin_epoch;
+use crate::tests::set_admin_state;
 
 const FILE: &str = "\
 UserCheck mail\n  Check /usr/bin/smtpAgent\n  Up /etc/up\n  Down /etc/down\nEndUserCheck\n\

@@ -14,7 +14,8 @@ use crate::state::fork::Fork;
 use crate::state::invariants::Violation;
 use crate::state::merge::Merger;
 use crate::state::snapshot::BadSnapshot;
-use crate::tests::{begin_epoch, set_admin_state};
+use crate::testing::begin_epoch;
+use crate::tests::set_admin_state;
 
 const WEB: VirtualServiceId = VirtualServiceId(1);
 const OTHER: VirtualServiceId = VirtualServiceId(2);

@@ -13,7 +13,7 @@ use crate::health::{CheckTarget, HealthVerdict};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::server::{Resolved, ServerSpec, draining};
 use crate::state::State;
-use crate::tests::begin_epoch;
+use crate::testing::begin_epoch;
 
 const FILE: &str = "AtmPool\nAddAtm 10.1.0.1\nEndAtmPool\nNAT\nGateway 10.2.0.254\nEndNAT\n\
     Part k\nAddresses 10.64.0.0/20\nAddresses fd00::/112\nServerNetwork 10.2.0.0/24\n\

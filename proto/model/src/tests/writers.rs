@@ -8,7 +8,8 @@ use crate::health::Role::{Primary, Standby};
 use crate::health::{AdminState, CheckTarget, HealthVerdict, Role};
 use crate::ids::{Epoch, ServerId};
 use crate::state::State;
-use crate::tests::{begin_epoch, set_admin_state};
+use crate::testing::begin_epoch;
+use crate::tests::set_admin_state;
 
 const FILE: &str = "\
 Services\n  Service db tcp:6379 connect expect=master standby=slave check=server sticky\nEndServices\n\

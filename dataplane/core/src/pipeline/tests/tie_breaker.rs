@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use model::ha::tie_breaker::{Beacon, Request, Role};
+use model::ha::beacon::{Beacon, Request, Role};
 use model::ids::NodeId;
 
 use super::*;

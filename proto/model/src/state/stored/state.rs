@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conf::Config;
 use store::r#override::Mode as ModeForm;
 
 use super::command::{
@@ -28,13 +29,12 @@ use crate::health::{
     RoleEntry, ScriptRun,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
+use crate::lease::LeaderEpoch;
 use crate::state::level::Level;
 use crate::state::merge::Merge;
 use crate::state::{
-    Access, ConfigVersion, Current, IfaceEntry, LeaderEpoch, MemberEntry, ServerEntry,
-    ServiceEntry, State,
+    Access, ConfigVersion, Current, IfaceEntry, MemberEntry, ServerEntry, ServiceEntry, State,
 };
-use conf::Config;
 
 impl Stored for State {
     type Form = store::State;

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::script::{change, history};
 use crate::command::{BATCH_CHANGES_MAX, Command, Control};
 use crate::connections::{CHANGE_LEN, ConnectionChange};
 use crate::ids::Epoch;
 use crate::state::State;
 use crate::state::level::Level;
-use crate::tests::begin_epoch;
-use proptest::collection::vec;
-use proptest::prelude::*;
-
-use super::script::{change, history};
+use crate::testing::begin_epoch;
 
 pub(crate) const LARGEST_TABLE: &str = "\
 Services

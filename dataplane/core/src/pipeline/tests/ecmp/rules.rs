@@ -101,7 +101,7 @@ fn an_atm_that_lags_as_long_as_its_lease_allows_still_joins() {
     let (mut cluster, port) = changed();
     assert_eq!(cluster.receive(1, &segment(port, ACK)), Verdict::Held);
     cluster.sent(1);
-    cluster.pass(model::ha::node_leases::supervisor::LAG_MAX);
+    cluster.pass(model::ha::node_leases::LAG_MAX);
     cluster.serve(1);
     assert_eq!(cluster.sent(1), [0]);
     assert_eq!(cluster.at_once(1, &segment(port, ACK)), 0);

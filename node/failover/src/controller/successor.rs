@@ -1,0 +1,379 @@
+//! Decides when this ATM transfers leadership, and uses [`rank`] to choose the successor.
+//!
+//! Invariant: a switchover begins only once the successor has acknowledged a recent heartbeat with
+//! a synced log. The peer table is not enough, because it may list a dead ATM as fit.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use model::ha::address_groups::AddressGroup;
+use model::ids::NodeId;
+use model::planted::Bug;
+use model::{Instant, planted};
+
+use super::{Context, Member, Report, SwitchoverRequest};
+use crate::fitness::Fitness;
+use crate::lease::Term;
+use crate::placement::{Placement, Reason};
+use crate::preemption::preferred;
+use crate::rank::{Candidate, rank};
+use crate::takeover::{Failover, SwitchedOver, SwitchoverError};
+
+/// Hold-down time after a fault-triggered switchover or a failed preemption. It limits flapping
+/// between two ATMs with bad links.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// Replaces [`PAUSE`] after an attempt that failed before forwarding stopped. Over a lossy link, a
+/// switchover may need several.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Timeout for a new leader's successor to catch up, and again for the leadership transfer. It is
+/// short because no ATM serves in the meantime.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The initial interval at which a leader that is stepping down polls its successor's progress.
+const STEP_DOWN_POLL: Duration = Duration::from_millis(2);
+
+/// The fitness that a ready beacon stands for.
+static FAULTLESS: LazyLock<Fitness> = LazyLock::new(Fitness::default);
+
+/// Starts and tracks switchovers on the active ATM.
+#[derive(Debug, Default)]
+pub(super) struct Successors {
+    placement: Placement,
+    request: Option<SwitchoverRequest>,
+    /// The time at which a switchover started waiting for the successor's acknowledgement.
+    wanted_since: Option<Instant>,
+    /// The cause of the running switchover, and its report if not yet emitted.
+    running: Option<(Cause, Option<Report>)>,
+    paused_until: Instant,
+    /// The earliest time to retry a failed preemption. Fault-triggered switchovers ignore it.
+    preempts_at: Instant,
+    /// True once [`Report::Stuck`] has been emitted for the current disk stall.
+    is_stuck: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Request,
+    Fault,
+    Preemption,
+    StalledDisk,
+}
+
+impl Successors {
+    pub(super) fn request(&mut self, request: SwitchoverRequest) {
+        (self.request, self.wanted_since) = (Some(request), None);
+    }
+
+    /// Begins a switchover if one is due, and returns true if so. Call this while `failover` is
+    /// idle.
+    pub(super) fn step(&mut self, cx: &mut Context<'_>, failover: &mut Failover) -> bool {
+        self.is_stuck &= cx.seen.is_disk_stalled;
+        let since = self.wanted_since.take().unwrap_or(cx.now);
+        let is_active = failover.active().is_some();
+        let wanted = match &self.request {
+            None => self.choose(cx, is_active),
+            Some(request) => match choose_requested(cx, request.to.as_deref(), is_active, since) {
+                Ok(to) => Some((to, Cause::Request, request.why.clone())),
+                Err(error) => {
+                    self.request = None;
+                    cx.report(Report::Response(Err(error)));
+                    None
+                }
+            },
+        };
+        let Some((to, cause, why)) = wanted else {
+            return false;
+        };
+        if !cx.leases.has_synced(to.id, since) {
+            self.wanted_since = Some(since);
+            cx.wake_in(cx.settings.heartbeat / 8);
+            return false;
+        }
+        let (id, to) = (to.id, to.name.to_owned());
+        let has_begun = failover.switchover(id, to.clone(), cx.now).is_ok();
+        self.running = Some((cause, Some(Report::SwitchingOver { to, why })));
+        self.request = None;
+        has_begun
+    }
+
+    /// Begins a switchover to the best ATM that can write to its log, even if that ATM is unfit.
+    pub(super) fn leave_stalled_disk(&mut self, cx: &mut Context<'_>, failover: &mut Failover) {
+        self.running = Some((Cause::StalledDisk, None));
+        let best = successors(cx)
+            .into_iter()
+            .find(|it| is_reachable(cx, it.id));
+        let best = best.ok_or(SwitchoverError::NoSuccessor);
+        let begun = best.and_then(|to| failover.switchover(to.id, to.name.to_owned(), cx.now));
+        if let Err(error) = begun {
+            self.finish(cx, Err(error));
+        }
+    }
+
+    /// Reports the running switchover, once.
+    pub(super) fn announce(&mut self, cx: &mut Context<'_>) {
+        let report = self.running.as_mut().and_then(|(_, report)| report.take());
+        cx.step.reports.extend(report);
+    }
+
+    pub(super) fn finish(
+        &mut self,
+        cx: &mut Context<'_>,
+        outcome: Result<SwitchedOver, SwitchoverError>,
+    ) {
+        self.placement.restart_delays();
+        match (self.running.take().map(|(cause, _)| cause), &outcome) {
+            (Some(Cause::Request), _) => return cx.report(Report::Response(outcome)),
+            (Some(Cause::StalledDisk), Err(error)) => {
+                if !std::mem::replace(&mut self.is_stuck, true) {
+                    cx.report(Report::Stuck(error.clone()));
+                }
+                return;
+            }
+            (Some(Cause::Preemption), Ok(done)) => {
+                self.placement
+                    .record_preemption("", cx.settings.me, done.to.clone(), cx.now);
+            }
+            (Some(Cause::Preemption), Err(_)) => self.preempts_at = cx.now + PAUSE,
+            (Some(Cause::Fault), Err(SwitchoverError::NoQuorum | SwitchoverError::Behind(..))) => {
+                self.paused_until = cx.now + RETRY_DELAY;
+            }
+            (Some(Cause::Fault), _) => self.paused_until = cx.now + PAUSE,
+            (Some(Cause::StalledDisk) | None, _) => {}
+        }
+        cx.report(Report::SwitchedOver(outcome));
+    }
+
+    /// Returns the ATM that should replace this one, because it is fitter or `Preempt` prefers it.
+    fn choose<'a>(
+        &mut self,
+        cx: &Context<'a>,
+        is_active: bool,
+    ) -> Option<(Candidate<'a>, Cause, String)> {
+        let may_switch = is_active && cx.leader_epoch().is_some() && !cx.is_forked();
+        if !may_switch || cx.bypasses_disk() || cx.now < self.paused_until {
+            self.placement.restart_delays();
+            return None;
+        }
+        let (group, mut candidates) = (AddressGroup::default(), successors(cx));
+        candidates.retain(|it| is_reachable(cx, it.id));
+        if planted::is(Bug::SwitchoverForPeerFault) {
+            let fit = candidates.iter().filter(|it| it.is_fit_for(&group)).count();
+            if (2..cx.seen.members.len()).contains(&(fit + 1)) {
+                return Some((
+                    candidates[0],
+                    Cause::Fault,
+                    "another ATM is unfit".to_owned(),
+                ));
+            }
+        }
+        candidates.push(own_candidate(cx));
+        let me = Some(cx.settings.me);
+        let (to, why) = self
+            .placement
+            .choose(&group, me, &candidates, &cx.pool, cx.now)?;
+        let fault = match why {
+            Reason::Failed(why) | Reason::Degraded(why) => Some(why),
+            Reason::CheckFails(check) => Some(format!("the tracked check `{check}` fails")),
+            Reason::NoOwner | Reason::Leaving | Reason::Preferred => None,
+        };
+        if let Some(why) = fault {
+            return (!planted::is(Bug::FaultKeepsRole)).then_some((to, Cause::Fault, why));
+        }
+        let why = "it preempts, as it comes earlier in AtmPool";
+        // Until the node leases are open, a switchover would move every group of addresses.
+        let is_ready = !cx.state().needs_node_leases() || cx.node_lease(to.id).is_some();
+        (is_ready && cx.now >= self.preempts_at).then(|| (to, Cause::Preemption, why.to_owned()))
+    }
+}
+
+/// Chooses the successor for a request made at `since`. Skips ATMs that do not respond within the
+/// failure detection timeout.
+fn choose_requested<'a>(
+    cx: &Context<'a>,
+    to: Option<&str>,
+    is_active: bool,
+    since: Instant,
+) -> Result<Candidate<'a>, SwitchoverError> {
+    if cx.is_forked() && cx.leader_epoch().is_some() {
+        return Err(SwitchoverError::NoSuccessor);
+    } else if !is_active {
+        return Err(SwitchoverError::NotActive);
+    }
+    let may_answer = |it: &Candidate<'_>| {
+        cx.now < since + cx.settings.detection || cx.leases.has_synced(it.id, since)
+    };
+    let Some(name) = to.map(str::to_owned) else {
+        let best = successors(cx).into_iter().find(may_answer);
+        refuse_return(
+            cx,
+            best.filter(|it| it.is_fit_for(&AddressGroup::default())),
+        )?;
+        return best.ok_or(SwitchoverError::NoSuccessor);
+    };
+    if name == cx.settings.name {
+        return Err(SwitchoverError::AlreadyActive(name));
+    }
+    let Some(member) = cx.seen.members.iter().find(|it| it.name == name) else {
+        let all: Vec<&str> = cx.seen.members.iter().map(|it| it.name.as_str()).collect();
+        return Err(SwitchoverError::Unknown(name, all.join(", ")));
+    };
+    if let Some(why) = why_ineligible(cx, member) {
+        return Err(SwitchoverError::Ineligible(name, why));
+    }
+    let to = Some(cx.candidate(member));
+    refuse_return(cx, to)?;
+    to.filter(may_answer)
+        .ok_or(SwitchoverError::Unreachable(name))
+}
+
+/// Fails if the successor would immediately switch back because of `Track`, `Preempt` or its BGP
+/// session. A disabled, failed or stopping ATM may switch over to any successor.
+fn refuse_return(cx: &Context<'_>, to: Option<Candidate<'_>>) -> Result<(), SwitchoverError> {
+    let (own, fitness, preempts) = (
+        &cx.settings.name,
+        cx.seen.fitness,
+        cx.pool.preempt.is_some(),
+    );
+    let has_checks = fitness.checks.values().any(|it| it.is_of_pool)
+        || cx.state().current().is_some_and(|it| it.config.uses_bgp());
+    let must_go = cx.seen.is_stopping
+        || cx.state().ineligibility(own).is_some()
+        || fitness.failures().next().is_some();
+    let weight_down = |it: Candidate<'_>| it.weight_down(&AddressGroup::default());
+    let why = match to {
+        _ if must_go || !(preempts || has_checks) => return Ok(()),
+        None => "no other ATM can serve clients".to_owned(),
+        Some(Candidate { name, .. })
+            if preempts && preferred(&cx.pool.atms, name).contains(own) =>
+        {
+            format!("with `Preempt`, {own} would take the role back from {name}")
+        }
+        Some(to) if weight_down(to) > weight_down(own_candidate(cx)) => {
+            format!("the tracked checks that {} fails weigh more", to.name)
+        }
+        Some(to) => match to.fitness.and_then(|it| it.faults.values().next()) {
+            Some(fault) => format!("{} cannot serve clients: {fault}", to.name),
+            None => return Ok(()),
+        },
+    };
+    Err(SwitchoverError::WouldReturn(why, own.clone()))
+}
+
+/// A new leader's attempt to transfer leadership before claiming any address. Even a witness can
+/// win an election, because its log may be the longest.
+#[derive(Debug, Default)]
+pub(super) struct StepDown(Option<Attempt>);
+
+#[derive(Debug)]
+struct Attempt {
+    term: Term,
+    since: Instant,
+    /// The successor needs the log up to this index.
+    last_index: u64,
+    transferred_at: Option<Instant>,
+}
+
+impl StepDown {
+    pub(super) const fn is_under_way(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Returns the member to transfer leadership to. `bar` is the reason why this ATM must not
+    /// become active. A faulty but eligible ATM stays leader if no fitter ATM takes over in time.
+    pub(super) fn step(&mut self, cx: &mut Context<'_>, bar: Option<String>) -> Option<NodeId> {
+        let (earlier, now) = (self.0.take(), cx.now);
+        let term = cx.seen.leading.filter(|_| !cx.is_standalone())?;
+        let standalone = cx.standalone_member();
+        let bar = standalone
+            .map(|_| "that ATM serves alone".to_owned())
+            .or(bar);
+        let must_go = bar.is_some();
+        let fault = cx.seen.fitness.faults.values().next();
+        let why = bar.or_else(|| fault.filter(|_| !cx.bypasses_disk()).cloned())?;
+        let mut attempt = earlier.filter(|it| it.term == term).unwrap_or(Attempt {
+            term,
+            since: now,
+            last_index: cx.seen.last_index,
+            transferred_at: None,
+        });
+        if let Some(deadline) = attempt.transferred_at.map(|at| at + STEP_DOWN_TIMEOUT) {
+            cx.wake_at(deadline);
+            match now < deadline {
+                true => self.0 = Some(attempt),
+                false => cx.report(Report::StepDownTimedOut),
+            }
+            return None;
+        }
+        let (group, own) = (AddressGroup::default(), own_candidate(cx));
+        let ranked = standalone.map_or_else(
+            || successors(cx),
+            |id| {
+                Vec::from_iter(
+                    cx.member(id)
+                        .filter(|it| it.is_voter)
+                        .map(|it| cx.candidate(it)),
+                )
+            },
+        );
+        // Two ATMs that are equally degraded must not pass the leadership back and forth.
+        let is_broken = must_go || cx.seen.fitness.is_broken();
+        let is_fitter = |it: &Candidate<'_>| {
+            (is_broken && it.is_fit_for(&group)) || it.outranks(&own, &group, false)
+        };
+        let is_early = now < attempt.since + STEP_DOWN_TIMEOUT;
+        let awaits_fitter = is_early && ranked.iter().any(is_fitter);
+        // Check reachability: the top-ranked ATM may be the one whose failure caused the election.
+        let has_log =
+            |it: &Candidate<'_>| it.matched >= Some(attempt.last_index) && is_reachable(cx, it.id);
+        // An ineligible leader accepts even a faulty successor, which may still serve some clients.
+        let is_wanted = |it: &Candidate<'_>| is_fitter(it) || (must_go && !awaits_fitter);
+        let to = ranked.into_iter().filter(has_log).find(is_wanted);
+        if let Some(to) = to.map(|it| it.name.to_owned()) {
+            attempt.transferred_at = Some(now);
+            cx.report(Report::SteppingDown { to, why });
+        } else if !must_go && !awaits_fitter {
+            return None;
+        } else if is_early {
+            cx.wake_in(STEP_DOWN_POLL);
+        }
+        self.0 = Some(attempt);
+        to.map(|it| it.id)
+    }
+}
+
+/// Returns the other members that may become active, the best first.
+fn successors<'a>(cx: &Context<'a>) -> Vec<Candidate<'a>> {
+    let others = cx.seen.members.iter().filter(|it| it.id != cx.settings.me);
+    let eligible = others.filter(|it| why_ineligible(cx, it).is_none());
+    let mut candidates: Vec<_> = eligible.map(|it| cx.candidate(it)).collect();
+    // Over a lossy link, a beacon arrives long before a status query succeeds.
+    let ready = candidates
+        .iter_mut()
+        .filter(|it| Some(it.id) == cx.ready_peer);
+    ready.for_each(|it| it.fitness = it.fitness.or(Some(&FAULTLESS)));
+    rank(&AddressGroup::default(), &candidates, &cx.pool)
+}
+
+/// Returns this ATM as a candidate. It is never marked as leaving, because shutdown requests its
+/// own switchover, and being disabled counts as a fault.
+fn own_candidate<'a>(cx: &Context<'a>) -> Candidate<'a> {
+    Candidate {
+        id: cx.settings.me,
+        name: &cx.settings.name,
+        is_leaving: false,
+        matched: None,
+        fitness: Some(cx.seen.fitness),
+    }
+}
+
+fn why_ineligible(cx: &Context<'_>, member: &Member) -> Option<String> {
+    let learns = || (!member.is_voter).then(|| "it does not vote yet".to_owned());
+    cx.why_leaving(member).or_else(learns)
+}
+
+fn is_reachable(cx: &Context<'_>, id: NodeId) -> bool {
+    cx.leases
+        .has_synced(id, cx.now.saturating_sub(cx.settings.detection))
+}

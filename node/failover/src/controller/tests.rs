@@ -1,0 +1,359 @@
+//! Tests the controller's choice of successor. The lease simulation tests that every choice is
+//! safe.
+
+use std::collections::BTreeMap;
+
+use model::command::Command;
+use model::ha::beacon::Role;
+use model::ha::node_leases::LeaseChange;
+use model::state::MemberEntry;
+
+use super::*;
+use crate::fitness::Need;
+
+const LEASE: Duration = Duration::from_millis(900);
+const TICK: Duration = Duration::from_millis(10);
+
+fn name(id: u64) -> String {
+    format!("10.0.0.{id}")
+}
+
+fn ready_beacon(sender: u64, epoch: u64) -> Event {
+    Event::Beacon(Beacon {
+        node: NodeId(sender),
+        role: Role::Standby,
+        epoch: Epoch(epoch),
+        lease: LEASE,
+        is_ready: true,
+        sent: Instant::BOOT,
+        acknowledges: None,
+    })
+}
+
+/// The first of three ATMs, which has won an election. Its actions succeed by default.
+struct Rig {
+    controller: Controller,
+    leases: Leases,
+    state: State,
+    term: Term,
+    /// The number of test commits and proposals that will still fail.
+    lost_commits: u32,
+    link: Link,
+    fork: Option<State>,
+    now: Instant,
+}
+
+impl Rig {
+    fn new() -> Self {
+        Self::with_file(
+            "AtmPool a\nAddAtm 10.0.0.1\nAddAtm 10.0.0.2\nAddAtm 10.0.0.3\nEndAtmPool\n",
+        )
+    }
+
+    fn with_file(file: &str) -> Self {
+        let (me, now, mut state) = (NodeId(1), Instant::BOOT + LEASE * 9, State::default());
+        let version = Control::apply_text(file, BTreeMap::new(), None, "test");
+        state.apply(Command::Control(version.unwrap()));
+        let mut leases = Leases::new(me, String::new(), LEASE, LEASE, now);
+        leases.set_voters(0, 0, vec![[1, 2, 3].map(NodeId).into()], now);
+        let settings = Settings {
+            me,
+            name: name(1),
+            heartbeat: LEASE / 4,
+            lease: LEASE,
+            detection: LEASE,
+        };
+        let controller = Controller::new(settings, now);
+        Self {
+            controller,
+            leases,
+            state,
+            term: 1,
+            lost_commits: 0,
+            link: Link::default(),
+            fork: None,
+            now,
+        }
+    }
+
+    /// Advances by one tick. In `atms`, `+` is fit, `f` is faulty, `x` is degraded, `?` has not
+    /// reported its fitness, `l` is a learner, and `d` is dead but listed as fit in the peer table.
+    /// `L` is a dead learner.
+    fn step(&mut self, atms: &str, events: Vec<Event>) -> Step {
+        let fault = |atm| match atm {
+            'f' => Some((Need::Link, String::new())),
+            'x' => Some((Need::LowLoss, String::new())),
+            _ => None,
+        };
+        let members = Vec::from_iter((1..).zip(atms.chars()).map(|(id, atm)| Member {
+            id: NodeId(id),
+            name: name(id),
+            is_voter: !"lL".contains(atm),
+            is_stopping: false,
+            matched: Some(0),
+            fitness: (atm != '?').then(|| Fitness {
+                faults: BTreeMap::from_iter(fault(atm)),
+                ..Fitness::default()
+            }),
+        }));
+        self.now = self.now + TICK;
+        for (id, _) in (1..)
+            .zip(atms.chars())
+            .filter(|(_, it)| !"dL".contains(*it))
+        {
+            let round = self.leases.leader.start_round(self.term, self.now);
+            self.leases.leader.round_acknowledged(round, NodeId(id));
+            self.leases.round_synced(NodeId(id), self.now);
+        }
+        let seen = Observation {
+            replicated: &self.state,
+            applied: 0,
+            fork: self.fork.as_ref(),
+            last_index: 0,
+            leading: Some(self.term),
+            members: &members,
+            fitness: members[0].fitness.as_ref().unwrap(),
+            is_registered: true,
+            is_stopping: false,
+            is_enabling: false,
+            is_standby: false,
+            is_disk_stalled: false,
+            link: Some(self.link),
+        };
+        self.controller
+            .step(events, &mut self.leases, seen, self.now)
+    }
+
+    fn open_node_lease(&mut self, node: NodeId) {
+        let member = MemberEntry {
+            name: name(node.0),
+            starts: 1,
+            ..MemberEntry::default()
+        };
+        let (epoch, start, length) = (Epoch(1), String::new(), 10 * LEASE);
+        let change = LeaseChange::Open {
+            node,
+            start,
+            length,
+        };
+        for control in [
+            Control::Register { node, member },
+            Control::Lease { epoch, change },
+        ] {
+            self.state.apply(Command::Control(control));
+        }
+    }
+
+    /// Runs for two seconds, or until a transfer or a refusal.
+    fn run(&mut self, atms: &str, event: Option<Event>) -> Result<u64, SwitchoverError> {
+        self.run_for(200, atms, event)
+    }
+
+    fn run_for(
+        &mut self,
+        ticks: u32,
+        atms: &str,
+        event: Option<Event>,
+    ) -> Result<u64, SwitchoverError> {
+        let mut events = Vec::from_iter(event);
+        for _ in 0..ticks {
+            let step = self.step(atms, events.split_off(0));
+            if let Some(Report::Response(Err(error))) = step.reports.last() {
+                return Err(error.clone());
+            }
+            for (task, action) in step.actions {
+                let mut outcome = Outcome::Done;
+                if matches!(action, Action::TestCommit | Action::Propose(_))
+                    && self.lost_commits > 0
+                {
+                    self.lost_commits -= 1;
+                    events.push(Event::Done(task, Err(String::new())));
+                    continue;
+                } else if let Action::Transfer(to) = action {
+                    return Ok(to.0);
+                } else if let Action::Propose(control) = action {
+                    outcome = Outcome::Response(self.state.apply(Command::Control(control)));
+                }
+                events.push(Event::Done(task, Ok(outcome)));
+            }
+        }
+        assert!(self.controller.serving().leader_token.is_some());
+        Ok(1)
+    }
+}
+
+#[test]
+fn a_requested_switchover_goes_to_the_fittest_atm_or_changes_nothing() {
+    use SwitchoverError::*;
+    for (atms, to, expected) in [
+        ("+++", None, Ok(2)),
+        ("+f+", None, Ok(3)),
+        ("+df", None, Ok(3)),
+        ("+f+", Some(2), Ok(2)),
+        ("+dl", None, Err(NoSuccessor)),
+        ("+d+", Some(2), Err(Unreachable(name(2)))),
+        ("+++", Some(1), Err(AlreadyActive(name(1)))),
+        (
+            "+++",
+            Some(9),
+            Err(Unknown(name(9), [1, 2, 3].map(name).join(", "))),
+        ),
+    ] {
+        let (mut rig, to, why) = (Rig::new(), to.map(name), String::new());
+        assert_eq!(rig.run("+++", None), Ok(1));
+        let request = Event::Switchover(SwitchoverRequest { to, why });
+        assert_eq!(rig.run(atms, Some(request)), expected, "{atms}");
+        assert_eq!(rig.controller.active().is_some(), expected.is_err());
+    }
+}
+
+#[test]
+fn an_atm_that_is_elected_again_during_a_switchover_serves_again() {
+    let mut rig = Rig::new();
+    assert_eq!(rig.run("+++", None), Ok(1));
+    let (to, why) = (None, String::new());
+    let request = Event::Switchover(SwitchoverRequest { to, why });
+    assert_eq!(rig.run("+++", Some(request)), Ok(2));
+    rig.term = 3;
+    let transferred = Event::Done(Task::Leadership, Ok(Outcome::Done));
+    assert_eq!(rig.run("+d+", Some(transferred)), Ok(1));
+}
+
+/// A pair has no node leases just after one ATM has served alone.
+#[test]
+fn preemption_waits_for_the_node_leases_that_keep_other_addresses_in_place() {
+    let mut rig = Rig::with_file(
+        "AtmPool a\nAddAtm 10.0.0.2\nAddAtm 10.0.0.1\nAddAtm 10.0.0.3\nPreempt\nEndAtmPool\n\
+         VirtualHost 10.0.0.100/24 prefer=10.0.0.1\nEndVirtualHost\n",
+    );
+    for node in [1, 2].map(NodeId) {
+        assert_eq!(rig.run("+++", None), Ok(1), "before {node} has a lease");
+        rig.open_node_lease(node);
+    }
+    assert_eq!(rig.run("+++", None), Ok(2));
+}
+
+#[test]
+fn a_failback_waits_for_the_hold_down_after_a_move_but_a_failover_does_not() {
+    let mut rig = Rig::with_file(
+        "AtmPool a\nAddAtm 10.0.0.1\nAddAtm 10.0.0.2\nAddAtm 10.0.0.3\nEndAtmPool\n\
+         VirtualHost 10.0.0.100/24 prefer=10.0.0.2,10.0.0.3\nEndVirtualHost\n",
+    );
+    assert_eq!(rig.run("+++", None), Ok(1));
+    (1..=3).for_each(|id| rig.open_node_lease(NodeId(id)));
+    for (case, ticks, atms, target, is_released) in [
+        ("the first move", 10, "+++", 2, true),
+        ("a failover", 10, "+f+", 3, false),
+        ("a slow release", 150, "+++", 3, true),
+        ("the hold-down", 90, "+++", 3, false),
+        ("the failback", 20, "+++", 2, false),
+    ] {
+        assert_eq!(rig.run_for(ticks, atms, None), Ok(1));
+        let ownership = rig.state.ownership([10, 0, 0, 100].into()).unwrap().clone();
+        let lease = rig.state.leases().node_lease(ownership.target().0.unwrap());
+        assert_eq!(lease.unwrap().node, NodeId(target), "{case}");
+        if let Some(moving) = ownership.moving.filter(|_| is_released) {
+            let (epoch, last_epoch) = (Epoch(1), moving.since);
+            for lease in moving.waits_for {
+                let change = LeaseChange::Reached { lease, last_epoch };
+                rig.state
+                    .apply(Command::Control(Control::Lease { epoch, change }));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_lossy_atm_soon_repeats_a_switchover_that_changed_nothing() {
+    let mut rig = Rig::new();
+    assert_eq!(rig.run("+++", None), Ok(1));
+    rig.lost_commits = 2;
+    assert_eq!(rig.run("x++", None), Ok(2));
+}
+
+#[test]
+fn a_new_leader_and_an_active_atm_with_a_fault_choose_the_same_successor() {
+    for (atms, expected) in [
+        ("+ff", 1),
+        ("ff+", 3),
+        ("fd+", 3),
+        ("fdf", 1),
+        ("flf", 1),
+        ("xx+", 3),
+        ("xxx", 1),
+        ("ffx", 3),
+    ] {
+        assert_eq!(Rig::new().run(atms, None), Ok(expected), "new: {atms}");
+        let mut rig = Rig::new();
+        assert_eq!(rig.run("+++", None), Ok(1));
+        assert_eq!(rig.run(atms, None), Ok(expected), "active: {atms}");
+    }
+}
+
+#[test]
+fn without_a_tie_breaker_only_the_beacons_of_learners_count() {
+    for (sender, used) in [(2, 0), (3, 7), (9, 0)] {
+        let mut rig = Rig::new();
+        assert_eq!(rig.run("++l", Some(ready_beacon(sender, 7))), Ok(1));
+        assert_eq!(rig.leases.leader.used_epoch(), Epoch(used));
+    }
+}
+
+#[test]
+fn a_ready_beacon_stands_in_for_an_unanswered_status_query() {
+    for (beacon, expected) in [(None, 1), (Some(ready_beacon(3, 0)), 3)] {
+        let (mut new, mut active) = (Rig::new(), Rig::new());
+        (new.link.is_configured, active.link.is_configured) = (true, true);
+        assert_eq!(new.run("x??", beacon.clone()), Ok(expected), "new");
+        assert_eq!(active.run("+++", None), Ok(1));
+        assert_eq!(active.run("x??", beacon), Ok(expected), "active");
+    }
+}
+
+/// A sole voter without a lease claims one by both routes. Its fork is older than the proposal,
+/// which is either applied or still in flight.
+#[test]
+fn a_proposal_and_a_takeover_without_a_quorum_never_share_an_epoch() {
+    for is_applied in [false, true] {
+        let mut rig = Rig::new();
+        rig.leases
+            .set_voters(0, 1, vec![[NodeId(1)].into()], rig.now);
+        let before = rig.state.clone();
+        rig.link = Link {
+            is_configured: true,
+            tie_breaker: Some([10, 0, 0, 254].into()),
+            has_peer: true,
+            has_carrier: true,
+            is_deaf: false,
+        };
+        let (mut events, mut proposed, mut saved) = (Vec::new(), None, None);
+        for _ in 0..1000 {
+            let step = rig.step("+L", events.split_off(0));
+            events.extend(step.request.map(|_| Event::TieBreakerReply(rig.now + TICK)));
+            for (task, action) in step.actions {
+                if let Action::Propose(control @ Control::BeginEpoch { above, .. }) = action {
+                    (proposed, rig.fork) = (Some(Epoch(above.0 + 1)), Some(before.clone()));
+                    if is_applied {
+                        rig.state.apply(Command::Control(control));
+                    }
+                } else if let Action::SaveEpoch(epoch) = action {
+                    saved = Some(epoch);
+                } else {
+                    events.push(Event::Done(task, Ok(Outcome::Done)));
+                }
+            }
+        }
+        assert!(
+            saved.unwrap() > proposed.unwrap(),
+            "{saved:?}, {proposed:?}"
+        );
+    }
+}
+
+#[test]
+fn failed_proposals_use_up_no_epochs() {
+    let mut rig = Rig::new();
+    rig.lost_commits = 3;
+    assert_eq!(rig.run("+++", None), Ok(1));
+    assert_eq!(rig.controller.active(), Some(Epoch(1)));
+}

@@ -1,0 +1,457 @@
+//! Plans membership changes, one step at a time, until the cluster matches the ATMs in the current
+//! configuration.
+//!
+//! Only the leader plans. Each step depends only on the membership and the configuration, so a new
+//! leader resumes where the previous one stopped. A member is an ATM with one particular data
+//! directory. A new name or directory makes it a new member, with an ID that was never used before
+//! (ADR-0019).
+//!
+//! Invariants: a member becomes a voter only after it has caught up with the log, and no step
+//! produces a voter set without a reachable majority.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use model::ids::NodeId;
+use model::planted;
+use model::planted::Bug;
+
+/// The name and peer address of an ATM.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PeerAddr {
+    /// The ATM's name in `AtmPool`.
+    pub name: String,
+    /// The address and port of the ATM's Peer service.
+    pub address: String,
+}
+
+impl PeerAddr {
+    /// Returns true if `self` and `other` refer to the same host. A match of either the name or the
+    /// address suffices, since one of them may have changed.
+    fn is_same_host(&self, other: &Self) -> bool {
+        self.name == other.name || self.address == other.address
+    }
+}
+
+impl fmt::Display for PeerAddr {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {}", self.name, self.address)
+    }
+}
+
+/// The leader's view of one member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberStatus {
+    pub peer_addr: PeerAddr,
+    /// Whether the member has responded to the leader recently.
+    pub reachable: bool,
+    /// Whether the member has the whole log, except for entries in flight.
+    pub caught_up: bool,
+    /// Whether the member is shutting down, or has shut down and not started since.
+    pub is_stopping: bool,
+    /// Whether the member has a slow disk, while the leader is healthy and will keep running.
+    pub is_slow: bool,
+}
+
+/// The leader's view of the actual and the desired membership.
+#[derive(Clone, Debug, Default)]
+pub struct MembershipView {
+    /// The leader's own ID.
+    pub me: NodeId,
+    /// The ATMs in the current configuration, in file order.
+    pub wanted: Vec<PeerAddr>,
+    /// All members, both voters and learners.
+    pub members: BTreeMap<NodeId, MemberStatus>,
+    /// The voters: one set, or two during a membership change.
+    pub voters: Vec<BTreeSet<NodeId>>,
+    /// Names of the ATMs that have requested to join with a data directory that belongs to no
+    /// member.
+    pub waiting: BTreeSet<String>,
+    /// The waiting ATMs that abandoned their previous data directory because it was damaged.
+    pub damaged: BTreeSet<String>,
+}
+
+/// The next step of a membership change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MembershipStep {
+    /// The membership matches the configuration.
+    Idle,
+    /// No step is possible yet, for the given human-readable reason.
+    Wait(String),
+    /// Add this waiting ATM as a learner.
+    Admit(PeerAddr),
+    /// Replace the voters with this set.
+    SetVoters(BTreeSet<NodeId>),
+    /// Complete an interrupted change of voters by leaving joint consensus.
+    Finish,
+    /// Remove this learner from the cluster.
+    Remove(NodeId),
+}
+
+impl MembershipView {
+    /// Returns the next step towards the configured membership.
+    #[must_use]
+    pub fn next_step(&self) -> MembershipStep {
+        let voters = match self.voters.as_slice() {
+            [voters] => voters,
+            [] => return MembershipStep::Idle,
+            [_, ..] if planted::is(Bug::HalfDoneChange) => return MembershipStep::Idle,
+            [_, ..] => return MembershipStep::Finish,
+        };
+        if let Some(out) = self.stopping_voter(voters).or(self.slow_voter(voters)) {
+            return self.set_voters(voters.iter().copied().filter(|id| *id != out).collect());
+        }
+        let learners = || self.members.iter().filter(|(id, _)| !voters.contains(id));
+        let gone = learners().find(|(id, learner)| self.should_remove(**id, learner));
+        if let Some((id, _)) = gone {
+            return MembershipStep::Remove(*id);
+        }
+        let vacant = |peer_addr: &&PeerAddr| {
+            self.members
+                .values()
+                .all(|member| member.peer_addr != **peer_addr)
+        };
+        let vacant: Vec<&PeerAddr> = self.wanted.iter().filter(vacant).collect();
+        let admitted = vacant
+            .iter()
+            .find(|peer_addr| self.waiting.contains(&peer_addr.name));
+        if let Some(peer_addr) = admitted {
+            return MembershipStep::Admit((*peer_addr).clone());
+        }
+        // If a voter is no longer configured, replace it with a learner that has caught up.
+        let leaving = || {
+            let others = voters.iter().filter(|id| **id != self.me);
+            let known = others.filter_map(|id| Some((*id, self.members.get(id)?)));
+            let mut found: Vec<_> = known
+                .filter(|(_, member)| !self.is_wanted(member))
+                .collect();
+            // Remove unreachable voters first, since the reachable ones may be needed for a
+            // majority.
+            found.sort_by_key(|(_, member)| member.reachable);
+            found.into_iter()
+        };
+        let learning: Vec<_> = learners()
+            .filter(|(_, member)| self.is_wanted(member))
+            .collect();
+        let is_running = |member: &MemberStatus| member.reachable && !member.is_stopping;
+        // With two voters, every commit would wait for the slow one.
+        let is_held_back = |member: &MemberStatus| member.is_slow && self.wanted.len() == 2;
+        let ready = learning.iter().find(|(_, member)| {
+            is_running(member)
+                && !is_held_back(member)
+                && (member.caught_up || planted::is(Bug::PromotedTooEarly))
+        });
+        if let Some((id, member)) = ready {
+            let same = leaving().find(|(_, old)| old.peer_addr.is_same_host(&member.peer_addr));
+            let out = same.or_else(|| leaving().next()).map(|(id, _)| id);
+            let mut next = voters.clone();
+            next.insert(**id);
+            next.retain(|id| Some(*id) != out);
+            return self.set_voters(next);
+        }
+        let expected: Vec<&PeerAddr> = vacant
+            .iter()
+            .copied()
+            .chain(learning.iter().map(|(_, member)| &member.peer_addr))
+            .collect();
+        // A host whose name or address has changed cannot rejoin until its old member is removed.
+        // Remove one such member at a time, so that the others keep their votes while it rejoins.
+        let is_known = |peer_addr: &PeerAddr| {
+            let mut members = self.members.values();
+            members.any(|member| peer_addr.is_same_host(&member.peer_addr))
+        };
+        let is_one_away = vacant.iter().any(|peer_addr| !is_known(peer_addr));
+        let has_moved = |old: &MemberStatus| {
+            !old.reachable
+                && !is_one_away
+                && vacant
+                    .iter()
+                    .any(|peer_addr| peer_addr.is_same_host(&old.peer_addr))
+        };
+        let out = leaving().find(|(_, old)| expected.is_empty() || has_moved(old));
+        if let Some((out, _)) = out {
+            return self.set_voters(voters.iter().copied().filter(|id| *id != out).collect());
+        }
+        // A voter with a damaged data directory never returns. Demote it to a learner, so that the
+        // member with the new directory can replace it.
+        let damaged = self.members.iter().find(|(id, member)| {
+            voters.contains(id)
+                && !member.reachable
+                && self.damaged.contains(&member.peer_addr.name)
+        });
+        if let Some((out, _)) = damaged {
+            return self.set_voters(voters.iter().copied().filter(|id| id != out).collect());
+        }
+        if let Some((_, member)) = learning.iter().find(|(_, member)| is_held_back(member)) {
+            let name = &member.peer_addr.name;
+            return MembershipStep::Wait(format!("{name} has no vote while its disk is slow"));
+        }
+        if let Some((_, member)) = learning.iter().find(|(_, member)| is_running(member)) {
+            return MembershipStep::Wait(format!(
+                "{} is catching up with the log",
+                member.peer_addr.name
+            ));
+        }
+        if let Some(peer_addr) = vacant.first() {
+            return MembershipStep::Wait(format!(
+                "{peer_addr} has not joined yet: run `atmctl join` there, or start its atmd"
+            ));
+        }
+        if let Some(peer_addr) = expected.first() {
+            return MembershipStep::Wait(format!(
+                "{peer_addr} has no vote while it is stopped: start its atmd"
+            ));
+        }
+        match self.members.get(&self.me) {
+            Some(me) if !self.is_wanted(me) => MembershipStep::Wait(format!(
+                "{} must switch over before it leaves",
+                me.peer_addr.name
+            )),
+            Some(_) | None => MembershipStep::Idle,
+        }
+    }
+
+    /// Returns true if the member is in the current configuration.
+    #[must_use]
+    pub fn is_wanted(&self, member: &MemberStatus) -> bool {
+        self.wanted.contains(&member.peer_addr)
+    }
+
+    /// Returns true if member `id` has announced its shutdown and the others do not need its vote.
+    /// [`next_step`](Self::next_step) will then not promote it.
+    #[must_use]
+    pub fn may_stop(&self, id: NodeId) -> bool {
+        let is_needed = |voters: &BTreeSet<NodeId>| voters.len() <= 2 && voters.contains(&id);
+        let member = self.members.get(&id);
+        member.is_some_and(|member| member.is_stopping) && !self.voters.iter().any(is_needed)
+    }
+
+    /// In a cluster with two voters, returns the other voter if it is shutting down and the leader
+    /// is not. That voter must still be reachable, or else its stop counts as a crash.
+    fn stopping_voter(&self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let other = *voters.iter().find(|id| **id != self.me)?;
+        let (me, member) = (self.members.get(&self.me)?, self.members.get(&other)?);
+        let is_pair = voters.len() == 2 && voters.contains(&self.me);
+        (is_pair && member.is_stopping && member.reachable && !me.is_stopping).then_some(other)
+    }
+
+    /// In a pair, returns the other voter if its disk slows down every commit.
+    fn slow_voter(&self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let other = *voters.iter().find(|id| **id != self.me)?;
+        let is_pair = voters.len() == 2 && self.wanted.len() == 2 && voters.contains(&self.me);
+        (is_pair && self.members.get(&other)?.is_slow).then_some(other)
+    }
+
+    /// Returns true if a learner should be removed now.
+    ///
+    /// A demoted voter stays until it has replicated its own demotion, unless it is unreachable. A
+    /// configured learner is removed only if it is unreachable and the same ATM is waiting to join
+    /// with a new data directory.
+    fn should_remove(&self, id: NodeId, learner: &MemberStatus) -> bool {
+        if id == self.me {
+            return false;
+        }
+        if self.is_wanted(learner) {
+            return !learner.reachable && self.waiting.contains(&learner.peer_addr.name);
+        }
+        learner.caught_up || !learner.reachable
+    }
+
+    fn set_voters(&self, next: BTreeSet<NodeId>) -> MembershipStep {
+        let is_unreachable = |id: &&NodeId| {
+            let member = self.members.get(*id);
+            **id != self.me && !member.is_some_and(|member| member.reachable)
+        };
+        let unreachable: Vec<_> = next.iter().filter(is_unreachable).collect();
+        if unreachable.len() * 2 < next.len() {
+            return MembershipStep::SetVoters(next);
+        }
+        let names = unreachable.iter().filter_map(|id| self.members.get(id));
+        let names: Vec<&str> = names.map(|member| member.peer_addr.name.as_str()).collect();
+        MembershipStep::Wait(format!(
+            "the change would leave no quorum: {} cannot be reached",
+            names.join(", ")
+        ))
+    }
+}
+
+/// Describes how the membership differs between two configurations, in one sentence per ATM.
+#[must_use]
+pub fn describe_changes(before: &[PeerAddr], after: &[PeerAddr]) -> Vec<String> {
+    let leave = before.iter().filter(|peer_addr| !after.contains(peer_addr));
+    let join = after.iter().filter(|peer_addr| !before.contains(peer_addr));
+    let leave = leave.map(|peer_addr| {
+        let mut after = after.iter();
+        match after.find(|new| new.is_same_host(peer_addr)) {
+            Some(new) if new.name == peer_addr.name => {
+                format!("{peer_addr} moves to {}", new.address)
+            }
+            Some(new) => format!("{peer_addr} becomes {new}: it leaves, and joins again"),
+            None => format!("{peer_addr} leaves"),
+        }
+    });
+    let is_new = |peer_addr: &&PeerAddr| !before.iter().any(|old| old.is_same_host(peer_addr));
+    leave
+        .chain(
+            join.filter(is_new)
+                .map(|peer_addr| format!("{peer_addr} joins")),
+        )
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use MembershipStep::{Admit, Finish, Idle, Remove, SetVoters, Wait};
+
+    use super::*;
+
+    /// Builds a view from a compact notation. Each member is an ID, then `v` (voter) or `l`
+    /// (learner), then `+` (caught up), `~` (catching up) or `-` (unreachable). A trailing `M`
+    /// means that its address differs from the configured one, `S` that it is stopping, and `D`
+    /// that its disk is slow.
+    fn view(wanted: &[u64], members: &str, waiting: &[u64]) -> MembershipView {
+        let peer_addr = |id: u64, host: u64| PeerAddr {
+            name: format!("atm{id}"),
+            address: format!("10.1.0.{host}:7410"),
+        };
+        let mut view = MembershipView {
+            me: NodeId(1),
+            wanted: wanted.iter().map(|id| peer_addr(*id, *id)).collect(),
+            waiting: waiting.iter().map(|id| format!("atm{id}")).collect(),
+            voters: vec![BTreeSet::new()],
+            ..MembershipView::default()
+        };
+        for text in members.split_whitespace() {
+            let signs: Vec<char> = text.chars().collect();
+            let id = u64::from(signs[0].to_digit(10).unwrap());
+            if signs[1] == 'v' {
+                view.voters[0].insert(NodeId(id));
+            }
+            let host = if signs.contains(&'M') { 30 + id } else { id };
+            let member = MemberStatus {
+                peer_addr: peer_addr(id, host),
+                reachable: signs[2] != '-',
+                caught_up: signs[2] == '+',
+                is_stopping: signs.contains(&'S'),
+                is_slow: signs.contains(&'D'),
+            };
+            view.members.insert(NodeId(id), member);
+        }
+        view
+    }
+
+    fn votes(ids: &[u64]) -> MembershipStep {
+        SetVoters(ids.iter().copied().map(NodeId).collect())
+    }
+
+    #[test]
+    fn only_in_a_pair_a_slow_disk_costs_the_vote() {
+        let step = |wanted: &[u64], members| view(wanted, members, &[]).next_step();
+        assert_eq!(step(&[1, 2], "1v+ 2v~D"), votes(&[1]));
+        let why = "atm2 has no vote while its disk is slow".to_owned();
+        assert_eq!(step(&[1, 2], "1v+ 2l+D"), Wait(why));
+        assert_eq!(step(&[1, 2], "1v+ 2l+"), votes(&[1, 2]));
+        assert_eq!(step(&[1, 2, 3], "1v+ 2v+D 3v+"), Idle);
+    }
+
+    #[test]
+    fn one_step_leads_to_the_next() {
+        let step = |wanted: &[u64], members| view(wanted, members, &[]).next_step();
+        let third_waits = |members| view(&[1, 2, 3], members, &[3]).next_step();
+        let found = step(&[1, 2, 3], "1v+ 2v+ 3v+");
+        assert_eq!(found, Idle, "as it should be");
+        let found = step(&[1, 2, 3, 4], "1v+ 2v+ 3v+ 4l+");
+        assert_eq!(found, votes(&[1, 2, 3, 4]), "it has learned");
+        let found = step(&[1, 2, 4], "1v+ 2v+ 3v+ 4l+");
+        assert_eq!(found, votes(&[1, 2, 4]), "in place of another");
+        let found = step(&[2, 3, 4], "1v+ 2v+ 3v+ 4l+");
+        assert_eq!(found, votes(&[1, 2, 3, 4]), "in place of the leader");
+        let found = step(&[1, 2], "1v+ 2v+ 3v+");
+        assert_eq!(found, votes(&[1, 2]), "one goes");
+        let found = step(&[1, 2], "1v+ 2v+ 3l+");
+        assert_eq!(found, Remove(NodeId(3)), "it knows");
+        let found = step(&[1, 2], "1v+ 2v+ 3l-");
+        assert_eq!(found, Remove(NodeId(3)), "it cannot know");
+        let found = step(&[1, 2], "1v+ 2v+ 3v-");
+        assert_eq!(found, votes(&[1, 2]), "a dead one goes");
+        let found = step(&[1, 2, 3], "1v+ 2v+ 3v-M");
+        assert_eq!(found, votes(&[1, 2]), "it has moved");
+        let found = step(&[1, 2], "1v+ 2v+ 3v+ 4v- 5v-");
+        assert_eq!(found, votes(&[1, 2, 3, 5]), "the dead go first");
+        let found = third_waits("1v+ 2v+ 3l-");
+        assert_eq!(found, Remove(NodeId(3)), "its directory is lost");
+        let found = third_waits("1v+ 2v+ 3v-");
+        assert_eq!(found, Idle, "its voter's directory is lost");
+        for (what, found) in [
+            ("a new one is not there", step(&[1, 2, 3, 4], "1v+ 2v+ 3v+")),
+            (
+                "it is not there and another goes",
+                step(&[1, 2, 4], "1v+ 2v+ 3v+"),
+            ),
+            ("it learns", step(&[1, 2, 3, 4], "1v+ 2v+ 3v+ 4l~")),
+            ("the leader is to go", step(&[2, 3], "1v+ 2v+ 3v+")),
+            ("no majority would be left", step(&[1, 2], "1v+ 2v- 3v+")),
+            ("it has not yet", step(&[1, 2, 3], "1v+ 2v+ 3v+M")),
+            ("one after the other", step(&[1, 2, 3], "1v+ 2v-M")),
+            ("from one to three", third_waits("1v+ 2l+")),
+        ] {
+            assert!(matches!(found, Wait(_) | Admit(_)), "{what}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_voter_is_replaced_only_if_it_is_silent_and_a_majority_remains() {
+        let step = |members| {
+            let mut view = view(&[1, 2, 3], members, &[3]);
+            view.damaged.clone_from(&view.waiting);
+            view.next_step()
+        };
+        assert_eq!(step("1v+ 2v+ 3v-"), votes(&[1, 2]));
+        assert_eq!(step("1v+ 2v+ 3l-"), Remove(NodeId(3)));
+        assert!(matches!(step("1v+ 2v+"), Admit(_)));
+        assert_eq!(step("1v+ 2v+ 3v+"), Idle);
+        assert!(matches!(step("1v+ 2v- 3v-"), Wait(_)));
+    }
+
+    #[test]
+    fn one_of_two_voters_gives_up_its_vote_until_it_has_started_again() {
+        let step = |members| view(&[1, 2], members, &[]).next_step();
+        assert_eq!(step("1v+ 2v+S"), votes(&[1]));
+        for away in ["1v+ 2l+S", "1v+ 2l-S", "1v+ 2l-"] {
+            let why = "atm2 at 10.1.0.2:7410 has no vote while it is stopped: start its atmd";
+            assert_eq!(step(away), Wait(why.to_owned()), "{away}");
+        }
+        assert_eq!(step("1v+ 2l+"), votes(&[1, 2]));
+        // A leader that is shutting down still promotes the learner, because it needs a successor.
+        assert_eq!(step("1v+S 2l+"), votes(&[1, 2]));
+    }
+
+    #[test]
+    fn a_stop_changes_nothing_if_that_is_useless_or_impossible() {
+        for members in ["1v+S 2v+S", "1v+S 2v+", "1v+ 2v-S"] {
+            let step = view(&[1, 2], members, &[]).next_step();
+            assert_eq!(step, Idle, "{members}");
+        }
+        let three = view(&[1, 2, 3], "1v+ 2v+S 3v+", &[]);
+        assert_eq!(three.next_step(), Idle);
+    }
+
+    #[test]
+    fn an_atm_may_stop_only_once_its_vote_is_not_needed() {
+        let may_stop = |members| view(&[1, 2], members, &[]).may_stop(NodeId(2));
+        assert!(may_stop("1v+ 2l+S"));
+        assert!(!may_stop("1v+ 2v+S"));
+        // The leader has not seen the shutdown yet, and may be promoting the ATM.
+        assert!(!may_stop("1v+ 2l+"));
+        let mut joint = view(&[1, 2], "1v+ 2v+S", &[]);
+        joint.voters.push(BTreeSet::from([NodeId(1)]));
+        assert!(!joint.may_stop(NodeId(2)));
+    }
+
+    #[test]
+    fn a_change_that_was_left_half_done_comes_first() {
+        let mut view = view(&[1, 2], "1v+ 2v+ 3l+", &[]);
+        view.voters.push(BTreeSet::from([NodeId(1), NodeId(3)]));
+        assert_eq!(view.next_step(), Finish);
+    }
+}
