@@ -6,7 +6,6 @@ pub mod clock;
 pub mod cluster;
 pub mod demo;
 pub mod flood;
-pub mod forwarding;
 pub mod history;
 pub mod injectors;
 pub mod lab;

@@ -72,7 +72,7 @@ impl Network {
     }
 
     /// Returns both prefixes, such as `10.1.0.0/24` and `fd00:10:1::/64`.
-    pub(crate) fn prefixes(self) -> [String; 2] {
+    pub fn prefixes(self) -> [String; 2] {
         let first = self.host(0);
         [
             format!("{first}/24"),

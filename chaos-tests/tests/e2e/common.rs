@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, CommandOutput, SETTLE_MAX, Status, wait_until};
-use chaos_tests::forwarding::{Rig, Scenario};
 use chaos_tests::injectors::Injectors;
 use chaos_tests::lab::{
     ATMD, Builder, Lab, has_ipv6, program, ready, require_decapsulation, skipped,
@@ -12,6 +11,8 @@ use chaos_tests::lab::{
 use chaos_tests::lines::{Churn, Client, Report};
 use serde::de::DeserializeOwned;
 use trust::{Authority, Identity, Role};
+
+use crate::forwarding::scenarios::{Rig, Scenario};
 
 /// Returns from the test unless this process can build a lab; see [`chaos_tests::lab::ready`].
 macro_rules! require_lab {

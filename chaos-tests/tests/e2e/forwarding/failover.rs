@@ -1,11 +1,11 @@
 //! Open TCP connections and UDP flows keep their server when the active ATM is killed or switches
 //! over. Covers every forwarding method, with IPv4 and IPv6.
 
-use chaos_tests::forwarding::{Check, Method, Path, Rig, Scenario, none_lost, run};
 use chaos_tests::lab::ready;
 use chaos_tests::nemesis::Fault;
 
 use crate::common::slow_tests;
+use crate::forwarding::scenarios::{Check, Method, Path, Rig, Scenario, none_lost, run};
 
 const CHECKS: [(&str, Check); 2] = [
     ("kill -9 loses nothing", kill),

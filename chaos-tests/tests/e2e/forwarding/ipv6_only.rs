@@ -4,13 +4,13 @@ use std::fs;
 use std::time::Duration;
 
 use chaos_tests::cluster::Cluster;
-use chaos_tests::forwarding::{
-    Family, HTTP, Method, Path, Rig, Scenario, UDP, Vips, configuration, none_lost,
-};
 use chaos_tests::lab::{ATMD, LINES_PORT, Lab, LabError, format_mac, program};
 use chaos_tests::nemesis::Fault;
 
 use crate::common::{assert_survived, can_run, host_file, retry, retry_atmctl, wait_for_check};
+use crate::forwarding::scenarios::{
+    Family, HTTP, Method, Path, Rig, Scenario, UDP, Vips, configuration, none_lost,
+};
 
 const EVERY_METHOD: Scenario = Scenario {
     servers: super::pnet::EVERY_METHOD.servers,

@@ -2,15 +2,15 @@
 //! transfers over real TCP stacks with default offloads. They also cover UDP, real DNS and FTP
 //! servers, and the connection life cycle.
 //!
-//! The scenarios and checks are in `chaos_tests::forwarding`. Only one cluster runs at a time.
+//! The scenarios and checks are in `crate::forwarding::scenarios`. Only one cluster runs at a time.
 
-use chaos_tests::forwarding::{
-    CONVERSATION, Check, DNS, FALL_SILENT, FTP, HTTP, LIFE, Method, Path, Rig, Scenario, UDP, Vips,
-    run,
-};
 use chaos_tests::lab::{kernel_has_ipip, ready, skipped};
 
 use crate::common::{require_lab, slow_tests};
+use crate::forwarding::scenarios::{
+    CONVERSATION, Check, DNS, FALL_SILENT, FTP, HTTP, LIFE, Method, Path, Rig, Scenario, UDP, Vips,
+    run,
+};
 
 fn alone(method: Method) -> impl Fn(&Scenario) -> bool {
     move |row| row.path == Path::Flat && row.servers == [method, method]

@@ -15,6 +15,7 @@ mod nat_ports;
 mod path_mtu;
 mod pnet;
 mod replies;
+pub(crate) mod scenarios;
 mod stale_neighbours;
 mod two_networks;
 mod witness_on_server;

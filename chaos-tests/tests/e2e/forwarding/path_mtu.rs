@@ -2,9 +2,8 @@
 //! router and the ATM must let bulk transfers finish in both directions and update the client's
 //! route.
 
-use chaos_tests::forwarding::{Check, Method, Path, Scenario, content_passes_path_mtu, run};
-
 use crate::common::{require_lab, slow_tests};
+use crate::forwarding::scenarios::{Check, Method, Path, Scenario, content_passes_path_mtu, run};
 
 const CHECKS: [(&str, Check); 1] = [("bulk across a smaller path MTU", content_passes_path_mtu)];
 

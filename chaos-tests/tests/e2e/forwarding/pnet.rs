@@ -1,10 +1,12 @@
 //! Whole clusters on the pnet port. `make test-pnet` runs the other forwarding tests on it, too.
 
-use chaos_tests::forwarding::{Family, HTTP, Method, Path, Rig, Scenario, UDP, Vips, none_lost};
 use chaos_tests::lab::{Lab, PortKind, skipped};
 use chaos_tests::nemesis::Fault;
 
 use crate::common::{can_run, counter_total};
+use crate::forwarding::scenarios::{
+    Family, HTTP, Method, Path, Rig, Scenario, UDP, Vips, none_lost,
+};
 
 pub(super) const EVERY_METHOD: Scenario = Scenario {
     servers: &[

@@ -4,10 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually};
-use chaos_tests::forwarding::{Family, Method, Path, SCENARIOS, configuration};
 use chaos_tests::lab::Lab;
 
 use crate::common::{active_and_backup, exec, exec_line, lacks_ipv6, require_lab};
+use crate::forwarding::scenarios::{Family, Method, Path, SCENARIOS, configuration};
 
 /// A UDP service without a health check.
 const PORT: u16 = 53;

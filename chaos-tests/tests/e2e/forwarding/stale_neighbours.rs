@@ -4,7 +4,6 @@
 use std::net::IpAddr;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually};
-use chaos_tests::forwarding::{Family, Method, Path, SCENARIOS, Scenario, configuration};
 use chaos_tests::lab::{Lab, format_mac, has_ipv6, read_configuration, skipped};
 use chaos_tests::observer::{Kind, Observer, RawPort, gratuitous_arp};
 use serde_json::Value;
@@ -13,6 +12,7 @@ use crate::common::{
     assert_success, assert_unbroken, atmctl_json, ensure, exec_line, flowing_lines, require_lab,
     retry, wait_for_flow, wait_for_successor,
 };
+use crate::forwarding::scenarios::{Family, Method, Path, SCENARIOS, Scenario, configuration};
 
 /// Adds a permanent neighbour entry on `host` that maps `address` to the MAC address of ATM `at`.
 fn pin_neighbour(cluster: &Cluster, host: &str, address: IpAddr, at: &str) {

@@ -6,7 +6,6 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration_on};
-use chaos_tests::forwarding::{Family, Path, Rig, SCENARIOS, none_lost};
 use chaos_tests::lab::{Lab, has_ipv6, in_namespace, ready};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Observer, Prober, active_periods};
@@ -15,6 +14,7 @@ use crate::common::{
     assert_survived, assert_unbroken, exec_line, flowing_lines, has_notice, require_lab, retry,
     wait_for_flow, wait_for_notice, wait_for_status, wait_for_successor,
 };
+use crate::forwarding::scenarios::{Family, Path, Rig, SCENARIOS, none_lost};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 

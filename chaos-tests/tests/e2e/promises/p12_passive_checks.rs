@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use chaos_tests::cluster::{SETTLE_MAX, wait_until};
-use chaos_tests::forwarding::{Family, Method, Path, Rig, Scenario, Vips};
 
 use super::p02_homes::{wait_for_kernel, while_busy};
 use crate::common::{can_run, slow_tests};
+use crate::forwarding::scenarios::{Family, Method, Path, Rig, Scenario, Vips};
 
 /// Long enough for one retransmission of the SYN.
 const CONNECT_MAX: Duration = Duration::from_millis(1_800);

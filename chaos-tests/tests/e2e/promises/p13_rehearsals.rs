@@ -8,11 +8,11 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::time::Duration;
 
 use chaos_tests::cluster::{Cluster, only_lines, pair_configuration};
-use chaos_tests::forwarding::{Family, Method, Path, SCENARIOS, configuration};
 use chaos_tests::lab::{Builder, Lab};
 use chaos_tests::nemesis::{Fault, GrayFault, Nemesis, Target};
 
 use crate::common::{active_and_backup, exec_line, host_file, require_lab, wait_for_check};
+use crate::forwarding::scenarios::{Family, Method, Path, SCENARIOS, configuration};
 
 /// Returns the configuration of a pair with a floating address, whose block has these `lines`.
 fn floating(lines: &str) -> String {

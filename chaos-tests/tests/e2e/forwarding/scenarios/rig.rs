@@ -3,15 +3,16 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 
+use chaos_tests::cluster::{Cluster, ClusterError};
+use chaos_tests::lab::{Builder, Lab, LabError, has_ipv6, require_decapsulation};
+
 use super::configuration::configuration;
 use super::life::Silent;
 use super::programs::Programs;
 use super::scenario::{Method, Path, Scenario};
-use crate::cluster::{Cluster, ClusterError};
-use crate::lab::{Builder, Lab, LabError, has_ipv6, require_decapsulation};
 
 /// A running scenario.
-pub struct Rig {
+pub(crate) struct Rig {
     /// Declared before the cluster, so that the programs stop while their hosts still exist.
     _programs: Programs,
     cluster: Cluster,
@@ -21,7 +22,7 @@ pub struct Rig {
 
 /// An error in starting a scenario.
 #[derive(Debug, thiserror::Error)]
-pub enum RigError {
+pub(crate) enum RigError {
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     #[error("cannot {what}: {why}")]
@@ -36,7 +37,7 @@ impl From<LabError> for RigError {
 
 impl Rig {
     /// Returns the reason why this machine cannot run `scenario`, if any.
-    pub fn lacks(scenario: &Scenario) -> Option<String> {
+    pub(crate) fn lacks(scenario: &Scenario) -> Option<String> {
         if scenario.has_ipv6() && !has_ipv6() {
             return Some("this kernel has no IPv6".to_owned());
         }
@@ -45,17 +46,17 @@ impl Rig {
         reason.map(|reason| reason.to_string())
     }
 
-    pub fn start(scenario: &Scenario) -> Result<Self, RigError> {
+    pub(crate) fn start(scenario: &Scenario) -> Result<Self, RigError> {
         Self::start_with(Lab::builder(), scenario)
     }
 
     /// Starts `scenario` in a lab with the settings of `builder`.
-    pub fn start_with(builder: Builder, scenario: &Scenario) -> Result<Self, RigError> {
+    pub(crate) fn start_with(builder: Builder, scenario: &Scenario) -> Result<Self, RigError> {
         Self::start_prepared(builder, scenario, |_| Ok(()))
     }
 
     /// Like [`Self::start_with`], but first calls `prepare` to modify the hosts.
-    pub fn start_prepared(
+    pub(crate) fn start_prepared(
         builder: Builder,
         scenario: &Scenario,
         prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
@@ -83,20 +84,20 @@ impl Rig {
         })
     }
 
-    pub fn cluster(&self) -> &Cluster {
+    pub(crate) fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
-    pub fn scenario(&self) -> &Scenario {
+    pub(crate) fn scenario(&self) -> &Scenario {
         &self.scenario
     }
 
-    pub fn targets(&self) -> Vec<IpAddr> {
+    pub(crate) fn targets(&self) -> Vec<IpAddr> {
         self.cluster.lab().virtual_addresses()
     }
 
     /// Returns each VIP paired with `port`.
-    pub fn targets_at(&self, port: u16) -> Vec<SocketAddr> {
+    pub(crate) fn targets_at(&self, port: u16) -> Vec<SocketAddr> {
         let at = |address| SocketAddr::from((address, port));
         self.targets().into_iter().map(at).collect()
     }
@@ -108,11 +109,11 @@ impl Rig {
     }
 
     /// Copies the daemons' logs to a directory that outlives the lab, and prints its path.
-    pub fn keep_logs(&self) {
+    pub(crate) fn keep_logs(&self) {
         let lab = self.cluster.lab();
         let to = std::env::temp_dir().join(format!("atm-failed-{}", lab.prefix()));
         for host in lab.hosts() {
-            let from = host.log(crate::lab::ATMD);
+            let from = host.log(chaos_tests::lab::ATMD);
             let kept = to.join(format!("{}.log", host.name()));
             // Routers and clients have no atmd log.
             let _ = std::fs::create_dir_all(&to).and_then(|()| std::fs::copy(from, kept));

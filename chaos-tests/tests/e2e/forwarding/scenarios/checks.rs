@@ -5,32 +5,33 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use chaos_tests::cluster::{LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, wait_until};
+use chaos_tests::lab::{CLIENT_ROUTER_NAME, LINES_PORT, SERVER_ROUTER_NAME, in_namespace};
+use chaos_tests::lines::{Client, Options};
+use chaos_tests::nemesis::Fault;
+use chaos_tests::services::{Flow, Response, ask_txt, content, digest, get, put};
+
 use super::configuration::Ports;
 use super::programs::{DNS_ADDRESSES, DNS_NAME, dnsmasq};
 use super::quic::Sessions;
 use super::rig::Rig;
 use super::scenario::{Family, Method, Path};
-use crate::cluster::{LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, wait_until};
-use crate::lab::{CLIENT_ROUTER_NAME, LINES_PORT, SERVER_ROUTER_NAME, in_namespace};
-use crate::lines::{Client, Options};
-use crate::nemesis::Fault;
-use crate::services::{Flow, Response, ask_txt, content, digest, get, put};
 
 /// A check returns `Ok(None)` if it passes, and `Ok(Some(reason))` if it is skipped.
-pub type Check = fn(&Rig) -> Result<Option<String>, String>;
+pub(crate) type Check = fn(&Rig) -> Result<Option<String>, String>;
 
 /// The checks of the ordinary services.
-pub const HTTP: [(&str, Check); 3] = [
+pub(crate) const HTTP: [(&str, Check); 3] = [
     ("HTTP from every server", all_servers_serve),
     ("bulk to the servers", bulk_up),
     ("bulk from the servers", bulk_down),
 ];
 /// Checks that numbered lines arrive once and in order in both directions.
-pub const CONVERSATION: (&str, Check) = ("conversation", conversation);
+pub(crate) const CONVERSATION: (&str, Check) = ("conversation", conversation);
 /// The checks of UDP.
-pub const UDP: [(&str, Check); 2] = [("UDP", udp), ("UDP in fragments", udp_fragments)];
+pub(crate) const UDP: [(&str, Check); 2] = [("UDP", udp), ("UDP in fragments", udp_fragments)];
 /// Checks that every server answers DNS queries through the VIP.
-pub const DNS: (&str, Check) = ("DNS", dns);
+pub(crate) const DNS: (&str, Check) = ("DNS", dns);
 
 /// Size of a bulk transfer. It spans many TCP windows, but takes less than a second.
 const BULK_BYTES: usize = 4 << 20;
@@ -267,7 +268,7 @@ fn look_up(rig: &Rig, server: IpAddr) -> Result<(), String> {
 
 /// Checks that bulk data crosses a router with a smaller MTU both ways, and that the client learns
 /// the path MTU.
-pub fn content_passes_path_mtu(rig: &Rig) -> Result<Option<String>, String> {
+pub(crate) fn content_passes_path_mtu(rig: &Rig) -> Result<Option<String>, String> {
     let lab = rig.cluster().lab();
     let (router, beyond_the_atm) = match rig.scenario().path {
         Path::ClientRouter => (CLIENT_ROUTER_NAME, 0),
@@ -331,7 +332,7 @@ fn known_mtu(rig: &Rig, target: IpAddr) -> Result<Option<u16>, String> {
 
 /// Checks that TCP connections, UDP flows and QUIC connections keep their servers when `fault`
 /// causes a failover.
-pub fn none_lost(rig: &Rig, fault: Fault) -> Result<Option<String>, String> {
+pub(crate) fn none_lost(rig: &Rig, fault: Fault) -> Result<Option<String>, String> {
     let cluster = rig.cluster();
     let lines = cluster.lines(LINES).map_err(text)?;
     let mut flows = Vec::new();

@@ -4,14 +4,15 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use chaos_tests::cluster::{SETTLE_MAX, on_every_address, wait_until};
+use chaos_tests::lab::{Host, Lab, tool_path};
+use chaos_tests::services::{EchoServer, HttpServer};
+
 use super::configuration::Ports;
 use super::ftp;
 use super::quic::QuicServer;
 use super::rig::RigError;
 use super::scenario::{Family, Method, Scenario};
-use crate::cluster::{SETTLE_MAX, on_every_address, wait_until};
-use crate::lab::{Host, Lab, tool_path};
-use crate::services::{EchoServer, HttpServer};
 
 /// The test domain and its addresses. Its TXT record holds the responding server's name.
 pub(super) const DNS_NAME: &str = "id.my.org";

@@ -5,20 +5,21 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::thread::sleep;
 use std::time::Instant;
 
-use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
+use chaos_tests::cluster::OPEN_MAX;
+use chaos_tests::services::{get, towards};
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::UdpGsoSegment;
 
 use super::checks::{Check, inside, open, text, without_a_pause};
 use super::configuration::{CONNECTION_TIMEOUT, Ports};
 use super::rig::Rig;
-use crate::cluster::OPEN_MAX;
-use crate::services::{get, towards};
 
 /// Opens the connections that `silence` tests later. This step runs first, so that the connections
 /// stay idle during the other checks.
-pub const FALL_SILENT: (&str, Check) =
+pub(crate) const FALL_SILENT: (&str, Check) =
     ("connections to be silent", |rig| rig.silent().map(|_| None));
 
-pub const LIFE: [(&str, Check); 3] = [
+pub(crate) const LIFE: [(&str, Check); 3] = [
     ("a first flight in one frame", first_flight),
     ("a port without a service", refusal),
     ("silence", silence),

@@ -4,9 +4,10 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use chaos_tests::lab::{LINES_PORT, Network, twin};
+
 use super::ftp;
 use super::scenario::{Family, Method, Path, Scenario, Vips};
-use crate::lab::{LINES_PORT, Network, twin};
 
 /// The ports of all services except `lines`.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +40,7 @@ const GATEWAY: u8 = 1;
 const FIRST_SERVER: u8 = 11;
 
 /// Text of the configuration.
-pub fn configuration(scenario: &Scenario) -> String {
+pub(crate) fn configuration(scenario: &Scenario) -> String {
     let mut text = String::new();
     let family = scenario.family;
     if scenario.has(Method::Nat) {

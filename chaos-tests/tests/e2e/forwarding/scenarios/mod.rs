@@ -12,9 +12,9 @@ mod quic;
 mod rig;
 mod scenario;
 
-pub use checks::{CONVERSATION, Check, DNS, HTTP, UDP, content_passes_path_mtu, none_lost};
-pub use configuration::configuration;
-pub use ftp::FTP;
-pub use life::{FALL_SILENT, LIFE};
-pub use rig::{Rig, RigError};
-pub use scenario::{Family, Method, Path, SCENARIOS, Scenario, Vips, run};
+pub(crate) use checks::{CONVERSATION, Check, DNS, HTTP, UDP, content_passes_path_mtu, none_lost};
+pub(crate) use configuration::configuration;
+pub(crate) use ftp::FTP;
+pub(crate) use life::{FALL_SILENT, LIFE};
+pub(crate) use rig::Rig;
+pub(crate) use scenario::{Family, Method, Path, SCENARIOS, Scenario, Vips, run};

@@ -1,20 +1,20 @@
 //! FTP with a real server and clients. Each transfer uses a separate connection, which must reach
 //! the session's server.
 
-use std::fs;
-use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use chaos_tests::cluster::{SETTLE_MAX, wait_until};
+use chaos_tests::lab::{Host, tool_path};
+use chaos_tests::services::content;
 
 use super::checks::Check;
 use super::rig::{Rig, RigError};
 use super::scenario::{Method, Scenario};
-use crate::cluster::{SETTLE_MAX, wait_until};
-use crate::lab::{Host, tool_path};
-use crate::services::content;
 
 /// Transfers files both ways, in each mode that the forwarding method allows.
-pub const FTP: (&str, Check) = ("FTP", ftp);
+pub(crate) const FTP: (&str, Check) = ("FTP", ftp);
 
 /// The service's ports and agent, as written in the configuration.
 pub(super) const SERVICE: &str = "tcp:20,21,30000-30100 ftpAgent sticky";

@@ -2,13 +2,14 @@
 
 use std::fmt;
 
+use chaos_tests::lab::skipped;
+
 use super::checks::Check;
 use super::rig::Rig;
-use crate::lab::skipped;
 
 /// A forwarding method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Method {
+pub(crate) enum Method {
     /// IP-in-IP encapsulation.
     Tunnel,
     /// Direct server return: only the MAC address changes.
@@ -21,7 +22,7 @@ pub enum Method {
 
 /// An IP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Family {
+pub(crate) enum Family {
     V4,
     V6,
     /// IPv6 is also used between the ATMs. If the VIPs are IPv6 too, no host has an IPv4 address.
@@ -30,7 +31,7 @@ pub enum Family {
 
 /// The IP versions of a scenario's VIPs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Vips {
+pub(crate) enum Vips {
     V4,
     V6,
     /// One VIP of each IP version, for the same virtual host.
@@ -39,7 +40,7 @@ pub enum Vips {
 
 /// The topology between clients, cluster and servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Path {
+pub(crate) enum Path {
     Flat,
     /// A router between the client and the cluster.
     ClientRouter,
@@ -51,7 +52,7 @@ pub enum Path {
 
 /// One combination of forwarding methods, IP versions and topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Scenario {
+pub(crate) struct Scenario {
     /// The forwarding method of each server.
     pub servers: &'static [Method],
     pub vips: Vips,
@@ -64,7 +65,7 @@ use Method::{Direct, Nat, NatSource, Tunnel};
 use Path::{ClientRouter, Flat, ServerRouter, TwoNetworks};
 
 /// All scenarios. Single-method pools have two servers, so that scheduling is visible.
-pub const SCENARIOS: &[Scenario] = &[
+pub(crate) const SCENARIOS: &[Scenario] = &[
     row(&[Tunnel, Tunnel], Vips::V4, V4, Flat),
     row(&[Tunnel, Tunnel], Vips::V6, V6, Flat),
     row(&[Tunnel, Tunnel], Vips::V4, V6, Flat),
@@ -106,12 +107,12 @@ const fn row(servers: &'static [Method], vips: Vips, family: Family, path: Path)
 
 impl Scenario {
     /// Returns whether the scenario uses IPv6.
-    pub fn has_ipv6(&self) -> bool {
+    pub(crate) fn has_ipv6(&self) -> bool {
         self.family != V4 || self.vips != Vips::V4
     }
 
     /// Returns whether any server uses `method`.
-    pub fn has(&self, method: Method) -> bool {
+    pub(crate) fn has(&self, method: Method) -> bool {
         self.servers.contains(&method)
     }
 }
@@ -158,7 +159,7 @@ impl Method {
 /// # Panics
 ///
 /// Panics at the end if any check failed, or if no scenario was selected.
-pub fn run(wanted: impl Fn(&Scenario) -> bool, checks: &[(&str, Check)]) {
+pub(crate) fn run(wanted: impl Fn(&Scenario) -> bool, checks: &[(&str, Check)]) {
     let mut failures = Vec::new();
     let mut picked = 0;
     for scenario in SCENARIOS.iter().filter(|scenario| wanted(scenario)) {
@@ -191,9 +192,10 @@ pub fn run(wanted: impl Fn(&Scenario) -> bool, checks: &[(&str, Check)]) {
 
 #[cfg(test)]
 mod tests {
+    use chaos_tests::lab::{Plan, Router, Surroundings, read_configuration};
+
     use super::*;
-    use crate::forwarding::configuration;
-    use crate::lab::{Plan, Router, Surroundings, read_configuration};
+    use crate::forwarding::scenarios::configuration;
 
     #[test]
     fn no_scenario_is_there_twice_and_each_has_a_name_of_its_own() {
