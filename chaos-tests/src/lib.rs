@@ -1,7 +1,6 @@
 //! The harness for whole-cluster tests: a lab of network namespaces, a nemesis, an observer,
 //! workloads and checkers.
 
-pub mod checkers;
 pub mod clock;
 pub mod cluster;
 pub mod demo;

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use checkers;
+
 use super::Outcome;
 use super::rows::Row;
 use super::screen::Screen;
-use crate::checkers;
 use crate::cluster::{Cluster, ClusterError};
 use crate::lab::with_causes;
 use crate::lines::realtime_ns;

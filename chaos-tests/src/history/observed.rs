@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::facts::{ActivePeriod, SplitBrain};
-use super::op::Op;
+use super::{ActivePeriod, Op, SplitBrain};
 use crate::lab::format_mac;
 use crate::observer::{Detector, Mac};
 

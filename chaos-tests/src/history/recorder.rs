@@ -6,9 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::event::{Event, HARNESS, Kind};
-use super::file::{EVENTS_MAX, HistoryError, encode};
-use super::op::Op;
+use super::{EVENTS_MAX, Event, HARNESS, HistoryError, Kind, Op, encode};
 use crate::clock::monotonic_ns;
 use crate::worker::lock;
 

@@ -1,8 +1,9 @@
 //! Draws the matrix as SVG. Each cell's tooltip shows its findings.
 
+use checkers::Checker;
+
 use super::Cell;
 use super::table::{EXCUSED, Grid, MARKS, OUT, label, seconds};
-use crate::checkers::Checker;
 use crate::svg::{Anchor, Svg};
 use crate::trial::Report;
 

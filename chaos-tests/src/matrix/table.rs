@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
+use checkers::Checker;
 use serde::Serialize;
 
 use super::Cell;
-use crate::checkers::Checker;
 use crate::trial::{Product, Report, Row};
 
 /// The symbol shown in a cell for each failed check, and its legend text.

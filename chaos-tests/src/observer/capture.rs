@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use checkers::{Outcome, Verdict, check_single_owner};
 use nix::cmsg_space;
 use nix::errno::Errno;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
@@ -17,7 +18,6 @@ use nix::sys::time::{TimeSpec, TimeVal, TimeValLike as _};
 use super::event::{Event, SNAP_BYTES, Scope, classify};
 use super::raw::{RawPort, listen};
 use super::split_brain::{active_periods, detect};
-use crate::checkers::{Outcome, Verdict, check_single_owner};
 use crate::clock::realtime_ns;
 use crate::history::{self, HARNESS, Op, facts};
 use crate::lab::{Lab, LabError, OBSERVER_INTERFACE, in_namespace, twin_of};

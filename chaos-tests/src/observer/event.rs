@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+pub use checkers::history::FrameKind as Kind;
 use pnet_packet::Packet as _;
 use pnet_packet::arp::{ArpHardwareTypes, ArpOperations, ArpPacket};
 use pnet_packet::ethernet::{EtherTypes, EthernetPacket};
@@ -10,7 +11,6 @@ use pnet_packet::icmpv6::ndp::NeighborAdvertPacket;
 use pnet_packet::ip::IpNextHeaderProtocols as Protocols;
 use pnet_packet::ipv4::Ipv4Packet;
 use pnet_packet::ipv6::Ipv6Packet;
-use serde::{Deserialize, Serialize};
 
 use crate::lab::twin_of;
 
@@ -27,28 +27,6 @@ pub struct Event {
     pub kind: Kind,
     /// The connection of a forwarded packet; `None` for ARP and for transports without ports.
     pub flow: Option<Flow>,
-}
-
-/// The kind of a captured frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Kind {
-    /// Gratuitous ARP: the sender and target addresses are both the VIP (RFC 5227 §1.1, RFC 2002
-    /// §4.6).
-    GratuitousArp,
-    /// An ARP reply for the VIP.
-    ArpReply,
-    /// An ARP request sent from the VIP. Hosts learn from it as from a reply (RFC 826).
-    ArpRequest,
-    /// A packet for the VIP inside IPIP (RFC 2003), on its way to a server.
-    Tunnelled,
-    /// A packet for the VIP, not encapsulated, on its way to a server.
-    Direct,
-    /// A packet whose source is a floating address.
-    Sourced,
-    /// A packet for the VIP that implies no ownership. It is relayed to another ATM, or the ATM
-    /// itself is the client, as in a health check.
-    Relayed,
 }
 
 /// The connection of a forwarded packet.

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use serde::{Deserialize, Serialize};
+pub use checkers::history::Evidence;
 
 use super::event::{Event, Kind, Mac};
 
@@ -35,16 +35,6 @@ pub struct SplitBrain {
     pub holder: Mac,
     pub other: Mac,
     pub kind: Evidence,
-}
-
-/// The reason why a frame shows a split brain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Evidence {
-    /// A frame of this kind from an ATM that does not own the VIP.
-    Sent(Kind),
-    /// An announcement by an ATM that lost the VIP only this many nanoseconds earlier.
-    Alternated(u64),
 }
 
 /// A run of consecutive frames that one ATM sent for one VIP. Times are nanoseconds since 1970.

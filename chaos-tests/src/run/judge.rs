@@ -1,16 +1,15 @@
 //! Checks the history in a report directory.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
+use std::{fmt, fs};
 
+use checkers::{Distribution, Verdicts, answered_shares, check_all, outages_by_fault};
 use serde::{Deserialize, Serialize};
 
 use super::error::RunError;
 use super::picture;
-use crate::checkers::{Distribution, Verdicts, answered_shares, check_all, outages_by_fault};
 use crate::history::History;
 
 /// The name of the history file in a report directory.

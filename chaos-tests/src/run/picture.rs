@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::checkers::{fault_spans, outages};
+use checkers::{fault_spans, outages};
+
 use crate::history::{History, Op};
 use crate::svg::{Anchor, Svg};
 

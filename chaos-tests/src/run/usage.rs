@@ -6,7 +6,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::checkers::{fault_spans, outages};
+use checkers::{fault_spans, outages};
+
 use crate::cluster::Cluster;
 use crate::history::History;
 use crate::svg::{Anchor, Svg};

@@ -1,16 +1,15 @@
 //! The clients and observers of a trial, and a live view of their results.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
+use checkers::STEADY_PROBES;
 use conf::Protocol;
 
 use super::Options;
 use super::deployment::{Deployment, Product};
-use crate::checkers::STEADY_PROBES;
 use crate::cluster::ClusterError;
 use crate::history::Recorder;
 use crate::lab::LabError;

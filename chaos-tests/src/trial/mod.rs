@@ -5,7 +5,7 @@
 //! 3. While the status is OK, each ATM in turn crashes on top of the fault.
 //! 4. The fault ends, and the deployment has to recover, including any failback.
 //!
-//! A trial only records a history. The [checkers](crate::checkers) judge it. `chaos run --conf`,
+//! A trial only records a history. The [checkers] judge it. `chaos run --conf`,
 //! the [matrix](crate::matrix) and the failover benchmark all consist of trials.
 
 mod clients;
@@ -20,8 +20,10 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use clients::Clients;
 pub use deployment::{Deployment, Product, Setup};
 pub use faults::{FAULTS, FaultKind, On, Row, SLIGHT_LOSS};
+use report::Judged;
 pub use report::{Report, Survival};
 pub use shape::{Endpoint, Shape, ShapeError};
 
@@ -29,8 +31,6 @@ use crate::clock::monotonic_ns;
 use crate::history::{FaultStart, History, Lasting, Op, Recorder};
 use crate::nemesis::{Fault, Nemesis, Target, Undo};
 use crate::run::{HISTORY_FILE, Interrupt, RunError, judge, logged};
-use clients::Clients;
-use report::Judged;
 
 /// Time limit for a deployment to serve and report OK before the fault, on a busy machine.
 const READY_MAX: Duration = Duration::from_secs(90);

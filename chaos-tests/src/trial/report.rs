@@ -1,11 +1,11 @@
 //! Summarizes a trial in a few figures.
 
+use checkers::{
+    Checker, Outage, Outcome, charged, client_stall_ns, fault_spans, moves, outages, series,
+};
 use serde::{Deserialize, Serialize};
 
 use super::Seen;
-use crate::checkers::{
-    Checker, Outage, Outcome, charged, client_stall_ns, fault_spans, moves, outages, series,
-};
 use crate::history::{History, Op};
 use crate::lines;
 use crate::observer::SPLIT_BRAINS_MAX;
@@ -195,8 +195,10 @@ impl Survival {
 
 #[cfg(test)]
 mod tests {
+    use checkers::testing;
+    use checkers::testing::MS;
+
     use super::*;
-    use crate::checkers::testing::{self, MS};
 
     #[test]
     fn an_outage_that_no_atm_could_prevent_shows_with_its_length() {

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use checkers::STEADY_PROBES;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 
@@ -20,7 +21,6 @@ use super::pace::Pace;
 use super::probe::{PROBE_TIMEOUT, ProbeOptions, ProbeResult, Probes, Transport};
 use super::versions::{self, Shared};
 use super::wire::WireMonitor;
-use crate::checkers::STEADY_PROBES;
 use crate::cluster::Cluster;
 use crate::history::Recorder;
 use crate::lab::{LINES_PORT, LabError, in_namespace};

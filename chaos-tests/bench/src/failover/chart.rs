@@ -1,7 +1,7 @@
 //! Draws the trials as SVG, one dot each: outages on the left, split brains on the right.
 
-use chaos_tests::checkers::Distribution;
 use chaos_tests::svg::{Anchor, Svg};
+use checkers::Distribution;
 
 use super::contender::{CONTENDERS, Contender, Software};
 use super::{FAULTS, Trial, select};

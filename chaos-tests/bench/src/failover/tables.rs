@@ -1,6 +1,6 @@
 //! Summarises trials: one table for each fault, and one for ATM's goals.
 
-use chaos_tests::checkers::Distribution;
+use checkers::Distribution;
 
 use super::contender::{CONTENDERS, Contender};
 use super::{FAULTS, Trial, select};

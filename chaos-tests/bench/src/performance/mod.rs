@@ -22,13 +22,15 @@ use std::path::PathBuf;
 use std::time::Instant;
 use std::{fmt, fs};
 
-use chaos_tests::checkers::{STEADY_PROBES, failing_times};
 use chaos_tests::cluster::{OPEN_MAX, eventually};
 use chaos_tests::flood::Flood;
 use chaos_tests::lab::tool_path;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::workload::{PING_TIMEOUT, ProbeOptions, ProbeResult, Probes, Transport};
+use checkers::{STEADY_PROBES, failing_times};
 use clap::ValueEnum;
+use flows::Flows;
+use page::Page;
 use serde::Serialize;
 
 use crate::Result;
@@ -36,8 +38,6 @@ use crate::report::Samples;
 use crate::rig::{
     BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, REALTIME, ROUTING, Rig, Route, Setup, TUNNEL,
 };
-use flows::Flows;
-use page::Page;
 
 /// A debug build only shows that the benchmark works. It cannot keep up with every load.
 const IS_DEBUG: bool = cfg!(debug_assertions);

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use chaos_tests::checkers::Checker;
 use chaos_tests::lab::program;
 use chaos_tests::matrix::SHAPES;
 use chaos_tests::run::{self, Faults, Interrupt, Options};
 use chaos_tests::trial::{self, Deployment, On, Product, Row, Setup, Shape};
+use checkers::Checker;
 use model::planted::Bug;
 
 /// Length of the fault phase of one run.

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-use chaos_tests::checkers::Checker;
 use chaos_tests::injectors::Busy;
 use chaos_tests::lab::with_causes;
 use chaos_tests::matrix::SHAPES;
 use chaos_tests::run::{Interrupt, RunError};
 use chaos_tests::trial::{self, Deployment, On, Product, Report, Row, SLIGHT_LOSS, Setup, Shape};
+use checkers::Checker;
 use clap::builder::PossibleValuesParser;
 
 use super::output::{self, Output};

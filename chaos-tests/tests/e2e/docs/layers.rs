@@ -11,7 +11,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("faulty-disk", &[]),
     ("faulty-clock", &[]),
     ("fuzzing", &[]),
-    ("bench", &["chaos-tests", "trust"]),
+    ("checkers", &[]),
+    ("bench", &["chaos-tests", "checkers", "trust"]),
     ("agents", &[]),
     ("atomic-file", &[]),
     ("trust", &["atomic-file"]),
@@ -70,6 +71,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "chaos-tests",
         &[
+            "checkers",
             "cli",
             "dataplane",
             "dataplane-core",

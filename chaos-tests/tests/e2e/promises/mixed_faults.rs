@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use chaos_tests::checkers::{Checker, Outcome};
 use chaos_tests::lab::{RoutingDaemon, heavy_load_lock, skipped};
 use chaos_tests::run::{Faults, Interrupt, Options, run};
+use checkers::{Checker, Outcome};
 
 use crate::common::{require_lab, slow_tests};
 

@@ -1,17 +1,17 @@
 //! Tests the observer: it must detect split brain when the daemon's lease check or the kernel's
 //! fence is disabled.
 
-use crate::common::{ensure, flowing_lines, require_lab, retry, slow_tests};
-use crate::planted;
-
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chaos_tests::checkers::Outcome;
 use chaos_tests::cluster::{Cluster, steady_configuration};
 use chaos_tests::lab::{Lab, has_ipv6, with_floating};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Evidence, Kind, Observer, Prober, Sender, split_brains};
+use checkers::Outcome;
+
+use crate::common::{ensure, flowing_lines, require_lab, retry, slow_tests};
+use crate::planted;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 

@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use chaos_tests::checkers::Checker;
 use chaos_tests::cluster::SETTLE_MAX;
 use chaos_tests::lab::skipped;
 use chaos_tests::matrix;
 use chaos_tests::run::Interrupt;
 use chaos_tests::trial::{self, Deployment, On, Options, Product, Row, Setup, Shape};
+use checkers::Checker;
 
 use crate::common::require_lab;
 

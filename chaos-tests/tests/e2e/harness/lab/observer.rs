@@ -5,8 +5,6 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::harness::lab::probing::lab;
-use chaos_tests::checkers::Outcome;
 use chaos_tests::cluster::{SETTLE_MAX, eventually};
 use chaos_tests::lab::{Lab, OBSERVER_INTERFACE};
 use chaos_tests::nemesis::Fault;
@@ -14,7 +12,10 @@ use chaos_tests::observer::{
     Evidence, Kind, Mac, Observation, Observer, PROBER_MAC, Prober, RawPort, active_periods,
     gratuitous_arp, listen, split_brains,
 };
+use checkers::Outcome;
 use rustix::net::{RecvFlags, recv};
+
+use crate::harness::lab::probing::lab;
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 

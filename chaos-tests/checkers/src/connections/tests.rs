@@ -2,9 +2,9 @@
 
 use super::super::verdict::Outcome;
 use super::*;
-use crate::checkers::testing::{History, judged};
 use crate::history::FaultStart;
 use crate::history::Kind::{Info, Invoke, Ok};
+use crate::testing::{History, judged};
 
 fn link(port: u16) -> Link {
     Link {

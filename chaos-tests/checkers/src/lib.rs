@@ -8,23 +8,22 @@ mod catch_up_barrier;
 mod connections;
 mod digests;
 mod epochs;
+pub mod history;
 mod leases;
 mod liveness;
 mod outages;
 mod single_owner;
 mod status;
-#[cfg(test)]
-pub(crate) mod testing;
+pub mod testing;
 mod verdict;
 mod versions;
 
-pub(crate) use liveness::moves;
+pub use liveness::moves;
 pub use outages::{
-    Distribution, Outage, STEADY_PROBES, Sample, answered_shares, failing_times, outages,
-    outages_by_fault,
+    Distribution, FaultSpan, Outage, STEADY_PROBES, Sample, answered_shares, charged,
+    client_stall_ns, failing_times, fault_spans, outages, outages_by_fault, series,
 };
-pub(crate) use outages::{charged, client_stall_ns, fault_spans, series};
-pub(crate) use single_owner::check as check_single_owner;
+pub use single_owner::check as check_single_owner;
 pub use verdict::{Checker, FINDINGS_MAX, Finding, Moment, Outcome, Verdict, Verdicts};
 
 use crate::history::{History, pairs};

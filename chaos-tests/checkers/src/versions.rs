@@ -244,8 +244,8 @@ impl Placed<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::testing::{History, judged};
     use crate::history::Kind::{Fail, Info, Invoke, Ok};
+    use crate::testing::{History, judged};
 
     /// Parses a history with one process per operation. `9-10:read3=30` reads version 3 with value
     /// 30 between times 9 and 10. `3-4:from1=10` changes version 1 to value 10. A suffix `!` means

@@ -203,7 +203,7 @@ mod tests {
 
     use super::super::Outcome;
     use super::*;
-    use crate::checkers::testing::{self, History, judged};
+    use crate::testing::{self, History, judged};
 
     const MS: u64 = 1_000_000;
 

@@ -160,8 +160,8 @@ fn describe_epoch(epoch: u64, known: &Known<'_>) -> (u64, String) {
 mod tests {
     use super::super::Outcome;
     use super::*;
-    use crate::checkers::testing::{self, History, judged};
     use crate::history::Ownership;
+    use crate::testing::{self, History, judged};
 
     fn epoch(epoch: u64, atm: &str, index: u64, seen_by: &str) -> Op {
         Op::Epoch {

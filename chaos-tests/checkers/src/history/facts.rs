@@ -5,8 +5,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::observer::Evidence;
-
 /// The endpoints of a connection, as the client sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Link {
@@ -185,4 +183,36 @@ impl Lasting {
     pub const fn recovery_ns(&self) -> u64 {
         2 * self.bound_ns
     }
+}
+
+/// The reason why a frame shows a split brain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Evidence {
+    /// A frame of this kind from an ATM that does not own the VIP.
+    Sent(FrameKind),
+    /// An announcement by an ATM that lost the VIP only this many nanoseconds earlier.
+    Alternated(u64),
+}
+
+/// The kind of a captured frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FrameKind {
+    /// Gratuitous ARP: the sender and target addresses are both the VIP (RFC 5227 §1.1, RFC 2002
+    /// §4.6).
+    GratuitousArp,
+    /// An ARP reply for the VIP.
+    ArpReply,
+    /// An ARP request sent from the VIP. Hosts learn from it as from a reply (RFC 826).
+    ArpRequest,
+    /// A packet for the VIP inside IPIP (RFC 2003), on its way to a server.
+    Tunnelled,
+    /// A packet for the VIP, not encapsulated, on its way to a server.
+    Direct,
+    /// A packet whose source is a floating address.
+    Sourced,
+    /// A packet for the VIP that implies no ownership. It is relayed to another ATM, or the ATM
+    /// itself is the client, as in a health check.
+    Relayed,
 }

@@ -96,7 +96,7 @@ impl History {
 }
 
 /// Encodes `event` as one line, including the newline.
-pub(super) fn encode(event: &Event, line: u64) -> Result<Vec<u8>, HistoryError> {
+pub fn encode(event: &Event, line: u64) -> Result<Vec<u8>, HistoryError> {
     let mut text =
         serde_json::to_vec(event).map_err(|source| HistoryError::Malformed { line, source })?;
     if text.len() >= LINE_BYTES_MAX {

@@ -1,5 +1,5 @@
 //! Checks P1 from the capture: at most one ATM sends for a VIP at any time.
-//! [`split_brains`](crate::observer::split_brains) finds the candidates.
+//! `split_brains` finds the candidates.
 //!
 //! The capture alone cannot distinguish an ATM that quickly regains the VIP from two ATMs that
 //! announce alternately. The ATMs' leases, if known, resolve this ambiguity.
@@ -10,11 +10,10 @@ use std::net::Ipv4Addr;
 use super::CLOCK_TOLERANCE_NS;
 use super::leases::leases;
 use super::verdict::{Checker, Findings, Outcome, Verdict, seconds};
-use crate::history::{ActivePeriod, Event, Lease, Op, SplitBrain};
-use crate::observer::{Evidence, Kind};
+use crate::history::{ActivePeriod, Event, Evidence, FrameKind as Kind, Lease, Op, SplitBrain};
 
 /// Checks all active periods and split brains in `events`.
-pub(crate) fn check(events: &[Event]) -> Verdict {
+pub fn check(events: &[Event]) -> Verdict {
     let mut findings = Findings::default();
     let mut holes = Vec::new();
     let (mut frames, mut observations) = (0, 0_u64);
@@ -165,10 +164,11 @@ fn words(kind: Kind) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::checkers::testing::{History, VIP, judged, lease, period};
-    use crate::history::Observation;
     use Outcome::{Holds, Invalid, NothingToCheck, Violated};
+
+    use super::*;
+    use crate::history::Observation;
+    use crate::testing::{History, VIP, judged, lease, period};
 
     fn observation(missed: u64) -> Op {
         Op::Observation(Observation {

@@ -85,7 +85,7 @@ fn describe(held: &Held<'_>) -> (u64, String) {
 mod tests {
     use super::super::Outcome;
     use super::*;
-    use crate::checkers::testing::{History, judged};
+    use crate::testing::{History, judged};
 
     /// Parses leases such as `atm1/3:10-20` or `atm1/3:10-20x15` (revoked at 15).
     fn history(text: &str) -> History {

@@ -101,11 +101,7 @@ pub(super) fn stable(history: &History) -> Verdict {
 
 /// Returns each address's owner changes and route changes between `from_ns` and `to_ns`. Owner
 /// changes are omitted for an address with a split brain.
-pub(crate) fn moves(
-    history: &History,
-    from_ns: u64,
-    to_ns: u64,
-) -> BTreeMap<String, Vec<(u64, String)>> {
+pub fn moves(history: &History, from_ns: u64, to_ns: u64) -> BTreeMap<String, Vec<(u64, String)>> {
     let mut moves: BTreeMap<String, Vec<(u64, String)>> = BTreeMap::new();
     let mut routes: BTreeMap<IpAddr, &[String]> = BTreeMap::new();
     let (mut split, mut seen) = (BTreeSet::new(), BTreeSet::new());
@@ -165,8 +161,8 @@ mod tests {
 
     use super::super::Outcome;
     use super::*;
-    use crate::checkers::testing::{History, MS, judged};
     use crate::history::ActivePeriod;
+    use crate::testing::{History, MS, judged};
 
     /// Returns a one-minute history with a fault from 5 s to 25 s. `web` fails during `out`.
     fn trial(out: &[Range<u64>]) -> History {

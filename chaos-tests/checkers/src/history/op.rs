@@ -50,9 +50,9 @@ pub enum Op {
     /// Fact: the current or final state of one connection.
     ConnectionFlow(Box<Flow>),
     /// Fact: consecutive frames of one ATM for one VIP; see
-    /// [`active_periods`](crate::observer::active_periods).
+    /// `active_periods`.
     ActivePeriod(Box<ActivePeriod>),
-    /// Fact: a split brain; see [`split_brains`](crate::observer::split_brains).
+    /// Fact: a split brain; see `split_brains`.
     SplitBrain(Box<SplitBrain>),
     /// Fact: the router of a routed lab has a new route to a VIP.
     Route {

@@ -45,7 +45,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
 mod tests {
     use super::super::Outcome;
     use super::*;
-    use crate::checkers::testing::{History, judged};
+    use crate::testing::{History, judged};
 
     fn history(digests: &[(&str, u64, &str)]) -> History {
         let ops = digests.iter().map(|&(atm, applied, digest)| Op::Digest {

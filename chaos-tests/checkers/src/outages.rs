@@ -22,7 +22,7 @@ const STALL_NS_MIN: u64 = 150_000_000;
 
 /// A fault from its start to its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FaultSpan {
+pub struct FaultSpan {
     pub id: u64,
     pub fault: String,
     pub target: String,
@@ -89,7 +89,7 @@ impl Distribution {
 }
 
 /// Returns the faults of `history`, sorted by start.
-pub(crate) fn fault_spans(history: &History) -> Vec<FaultSpan> {
+pub fn fault_spans(history: &History) -> Vec<FaultSpan> {
     let Some((_, end)) = history.span() else {
         return Vec::new();
     };
@@ -120,7 +120,7 @@ pub(crate) fn fault_spans(history: &History) -> Vec<FaultSpan> {
 pub type Sample = (u64, bool);
 
 /// Returns the samples of each series of probes, sorted by send time.
-pub(crate) fn series(history: &History) -> BTreeMap<&str, Vec<Sample>> {
+pub fn series(history: &History) -> BTreeMap<&str, Vec<Sample>> {
     let mut all: BTreeMap<&str, Vec<Sample>> = BTreeMap::new();
     for event in &history.events {
         if let Op::Probe(probe) = &event.op {
@@ -135,7 +135,7 @@ pub(crate) fn series(history: &History) -> BTreeMap<&str, Vec<Sample>> {
 
 /// Returns the total length of the abnormally long gaps between probes, for the worst series. The
 /// stand-in servers run in the client's process, so they stalled too.
-pub(crate) fn client_stall_ns(history: &History) -> u64 {
+pub fn client_stall_ns(history: &History) -> u64 {
     let stall = |samples: Vec<Sample>| {
         // Ignore the end of the series. It has gaps, because probes still awaiting a reply were not
         // recorded.
@@ -212,7 +212,7 @@ fn cause(at: u64, spans: &[FaultSpan]) -> Option<u64> {
 }
 
 /// Returns each series' downtime caused by `fault` between `from_ns` and `to_ns`.
-pub(crate) fn charged(
+pub fn charged(
     outages: &[Outage],
     fault: u64,
     (from_ns, to_ns): (u64, u64),
@@ -256,7 +256,7 @@ pub fn answered_shares(history: &History) -> BTreeMap<String, f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::testing::{History, MS};
+    use crate::testing::{History, MS};
 
     /// Returns each outage as (start in ms, end in ms, fault).
     fn found(history: &History) -> Vec<(u64, u64, Option<u64>)> {

@@ -163,7 +163,7 @@ fn is_random_and_in_force(other: &FaultSpan, crash: &FaultSpan) -> bool {
 
 /// Returns whether `kill` can be checked. It must keep a single host down for long enough, and the
 /// cluster must have had time to report any other fault around that time. The
-/// [schedules](crate::nemesis::generate) deliberately contain such kills.
+/// schedules deliberately contain such kills.
 fn is_lone_kill(kill: &FaultSpan, all: &[FaultSpan]) -> bool {
     let (from, to) = (kill.from_ns, kill.from_ns + FAILOVER_NS_MAX);
     let is_harmless = |other: &FaultSpan| {
@@ -184,7 +184,7 @@ mod tests {
 
     use super::super::Outcome;
     use super::*;
-    use crate::checkers::testing::{History, judged};
+    use crate::testing::{History, judged};
 
     /// Returns a 70-second history without faults. The cluster reports OK except during `warned`,
     /// and answers probes except during `silent`. Both ranges are in seconds.

@@ -7,17 +7,17 @@ use super::{Checker, Outcome, check_all};
 use crate::history::{ActivePeriod, Event, FaultStart, HARNESS, Kind, Lasting, Lease, Op, Probe};
 
 /// A millisecond, in nanoseconds.
-pub(crate) const MS: u64 = 1_000_000;
-pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
+pub const MS: u64 = 1_000_000;
+pub const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 
 /// A builder for histories.
 #[derive(Clone, Default)]
-pub(crate) struct History {
+pub struct History {
     events: Vec<Event>,
 }
 
 impl History {
-    pub(crate) fn event(mut self, t_ns: u64, process: u64, kind: Kind, op: Op) -> Self {
+    pub fn event(mut self, t_ns: u64, process: u64, kind: Kind, op: Op) -> Self {
         self.events.push(Event {
             t_ns,
             process,
@@ -27,22 +27,17 @@ impl History {
         self
     }
 
-    pub(crate) fn fact(self, t_ns: u64, op: Op) -> Self {
+    pub fn fact(self, t_ns: u64, op: Op) -> Self {
         self.event(t_ns, HARNESS, Kind::Info, op)
     }
 
-    pub(crate) fn facts(self, ops: impl IntoIterator<Item = (u64, Op)>) -> Self {
+    pub fn facts(self, ops: impl IntoIterator<Item = (u64, Op)>) -> Self {
         ops.into_iter()
             .fold(self, |history, (t_ns, op)| history.fact(t_ns, op))
     }
 
     /// Adds a probe every 50 ms throughout the range `ms`.
-    pub(crate) fn probes(
-        self,
-        name: &str,
-        ms: Range<u64>,
-        is_answered: impl Fn(u64) -> bool,
-    ) -> Self {
+    pub fn probes(self, name: &str, ms: Range<u64>, is_answered: impl Fn(u64) -> bool) -> Self {
         ms.step_by(50).fold(self, |history, at| {
             let probe = Op::Probe(Probe {
                 probe: name.to_owned(),
@@ -58,12 +53,12 @@ impl History {
     }
 
     /// Adds a fault on atm1 that spans the time range `ms`.
-    pub(crate) fn fault(self, id: u64, name: &str, ms: Range<u64>) -> Self {
+    pub fn fault(self, id: u64, name: &str, ms: Range<u64>) -> Self {
         self.span(id, name, ms, None)
     }
 
     /// Adds a lasting fault on atm1 that may cause at most ten seconds of outage.
-    pub(crate) fn lasting(self, id: u64, name: &str, ms: Range<u64>, excused: &[&str]) -> Self {
+    pub fn lasting(self, id: u64, name: &str, ms: Range<u64>, excused: &[&str]) -> Self {
         let lasting = Lasting {
             bound_ns: 10_000 * MS,
             excused: excused.iter().map(|&probe| probe.to_owned()).collect(),
@@ -83,7 +78,7 @@ impl History {
             .fact(ms.end * MS, Op::FaultStop { id })
     }
 
-    pub(crate) fn build(&self) -> crate::history::History {
+    pub fn build(&self) -> crate::history::History {
         crate::history::History {
             events: self.events.clone(),
         }
@@ -91,14 +86,17 @@ impl History {
 }
 
 /// Returns the outcome and the findings of `checker` for `history`.
-pub(crate) fn judged(checker: Checker, history: &History) -> (Outcome, Vec<String>) {
+pub fn judged(checker: Checker, history: &History) -> (Outcome, Vec<String>) {
     let verdicts = check_all(&history.build());
-    let verdict = verdicts.by_checker(checker).unwrap().clone();
+    let verdict = verdicts
+        .by_checker(checker)
+        .expect("every checker has a verdict")
+        .clone();
     let findings = verdict.findings.into_iter().map(|finding| finding.what);
     (verdict.outcome, findings.collect())
 }
 
-pub(crate) fn period(atm: &str, first_ns: u64, last_ns: u64) -> Op {
+pub fn period(atm: &str, first_ns: u64, last_ns: u64) -> Op {
     Op::ActivePeriod(Box::new(ActivePeriod {
         vip: VIP,
         atm: atm.to_owned(),
@@ -108,7 +106,7 @@ pub(crate) fn period(atm: &str, first_ns: u64, last_ns: u64) -> Op {
     }))
 }
 
-pub(crate) fn lease(atm: &str, epoch: u64, from_ns: u64, until_ns: u64) -> Op {
+pub fn lease(atm: &str, epoch: u64, from_ns: u64, until_ns: u64) -> Op {
     Op::Lease(Lease {
         atm: atm.to_owned(),
         epoch,
