@@ -23,7 +23,7 @@ GLIBC = 2.28
 TRIPLE = $(or $(TRIPLE_$(ARCH)),$(error ARCH must be amd64 or arm64))
 TRIPLE_amd64 = x86_64-unknown-linux-gnu
 TRIPLE_arm64 = aarch64-unknown-linux-gnu
-RELEASE = $(or $(CARGO_TARGET_DIR),target)/$(TRIPLE)/release
+RELEASE = $(or $(CARGO_TARGET_DIR),target)/$(TRIPLE)/dist
 ZIG_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/zigbuild
 ZIG_VERSIONS = cargo-zigbuild==0.24.1 ziglang==0.17.1
 # The tests of the forwarding core write their frames here.
@@ -72,12 +72,9 @@ endef
 
 # The tutorial's mail cluster under a series of faults. KEEP=1 leaves it up, with its console.
 # DEMO='--output json' passes other options to `lab demo`.
-#
-# Cargo enables other features of the dependencies as soon as it builds a test. Naming the smallest
-# test program here selects those features, so that `make test` reuses all of this build.
 demo: rust tools mail-packages
-	cargo build $(CRATES) --bin atmd --bin atmctl --bin atm-agent --bin lab --test translate
-	$(LAB) demo --dir target/demo $(if $(KEEP),--keep) $(DEMO)
+	cargo build --profile demo $(CRATES) --bin atmd --bin atmctl --bin atm-agent --bin lab
+	$(or $(CARGO_TARGET_DIR),target)/demo/lab demo --dir target/demo-run $(if $(KEEP),--keep) $(DEMO)
 
 build: rust
 	cargo build $(CRATES) --lib --bins --tests
@@ -209,11 +206,11 @@ buf:
 # RENEW=yes records them again.
 instructions: rust
 	$(call install,valgrind:valgrind)
-	cargo bench -p dataplane-core --features testing --bench decide -- --instructions $(if $(RENEW),--renew)
+	cargo bench --profile dist -p dataplane-core --features testing --bench decide -- --instructions $(if $(RENEW),--renew)
 
 release: rust
 	@$(ZIG_DIR)/bin/pip freeze 2>/dev/null | xargs | grep -qxF '$(ZIG_VERSIONS)' || $(MAKE) zig
-	PATH="$(ZIG_DIR)/bin:$$PATH" cargo zigbuild --release --locked --target $(TRIPLE).$(GLIBC) \
+	PATH="$(ZIG_DIR)/bin:$$PATH" cargo zigbuild --profile dist --locked --target $(TRIPLE).$(GLIBC) \
 	  --workspace --bin atmd --bin atmctl --bin atm-agent
 
 zig:
@@ -353,12 +350,12 @@ fresh:
 # one part and only prints it. With `--write docs/PERFORMANCE.md`, it replaces that part's section.
 bench: rust tools clang routing keepalived
 	$(call install,haproxy:haproxy curl:curl ipvsadm:ipvsadm $(QEMU))
-	cargo build --release --workspace --bin atmd --bin atmctl --bin bench --example atmd-loaded
-	$(or $(CARGO_TARGET_DIR),target)/release/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
+	cargo build --profile dist --workspace --bin atmd --bin atmctl --bin bench --example atmd-loaded
+	$(or $(CARGO_TARGET_DIR),target)/dist/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
 
 # The time of one forwarding decision. JSON=decide.json also writes the table as JSON.
 bench-engine: rust
-	cargo bench -p dataplane-core --features testing --bench decide -- $(if $(JSON),--json $(abspath $(JSON)))
+	cargo bench --profile dist -p dataplane-core --features testing --bench decide -- $(if $(JSON),--json $(abspath $(JSON)))
 
 # Measures failover beside keepalived, conntrackd and ucarp. An interrupted run continues where it
 # stopped. BENCH='--trials 5' measures less.
