@@ -65,7 +65,7 @@ fn held(lines: &str) -> FloatingSpec {
     state.apply(model::command::Command::Control(version.unwrap()));
     let mut server_ports = ServicePorts::default();
     server_ports.add(Protocol::Udp, &SERVICE_PORT.into());
-    let addresses = model::ha::floating::addresses(&state).into_iter();
+    let addresses = model::floating::addresses(&state).into_iter();
     let addresses = addresses.map(|floating| FloatingAddress {
         address: floating.address,
         prefix_len: floating.prefix_len,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use model::ha::address_groups::AddressGroup;
+use model::state::address_groups::AddressGroup;
 
 /// The fitness of one ATM. A requirement or check can be undecided just after startup, or when it
 /// starts failing. The ATM then keeps its addresses but gets no new ones.

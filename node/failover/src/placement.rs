@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use model::Instant;
-use model::ha::address_groups::AddressGroup;
 use model::ids::NodeId;
+use model::state::address_groups::AddressGroup;
 
 use super::rank::{Candidate, PoolOrder, rank};
 use crate::fitness::Need;

@@ -7,8 +7,8 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use model::ha::address_groups::AddressGroup;
 use model::ids::NodeId;
+use model::state::address_groups::AddressGroup;
 
 use super::fitness::{Check, Fitness, Need};
 

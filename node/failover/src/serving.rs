@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::Instant;
-use model::ha::address_groups::AddressGroup;
 use model::ha::ownership::AddressRole;
 use model::ids::Epoch;
+use model::state::address_groups::AddressGroup;
 
 use super::controller::Context;
 

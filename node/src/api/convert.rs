@@ -216,7 +216,7 @@ pub(super) fn virtual_hosts(
         services.push(service);
     }
     let mut floating: BTreeMap<String, Vec<_>> = BTreeMap::new();
-    for it in model::ha::floating::addresses(state) {
+    for it in model::floating::addresses(state) {
         let status = v1::FloatingAddressStatus {
             address: it.address.to_string(),
             prefix_length: it.prefix_len.into(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::command::{Command, Control};
-use model::state::level::Level;
+use model::level::Level;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tracing::{info, warn};

@@ -64,7 +64,7 @@ mod tests {
     use std::fs;
     use std::sync::Arc;
 
-    use model::state::level::Level;
+    use model::level::Level;
     use openraft::RaftLogReader as _;
     use openraft::entry::RaftEntry as _;
     use openraft::storage::{

@@ -78,7 +78,7 @@ impl TableInputs {
     /// Returns the hop to a host on the network of a floating address. Only the owner of that
     /// address has a route to the network.
     fn beside_floating_address(&self, address: IpAddr) -> Option<Hop> {
-        let mut floating = model::ha::floating::addresses(&self.last.as_ref()?.state).into_iter();
+        let mut floating = model::floating::addresses(&self.last.as_ref()?.state).into_iter();
         let near = floating.find(|it| Prefix::new(it.address, it.prefix_len).contains(address))?;
         let (_, iface) = *self
             .announced
@@ -572,7 +572,7 @@ impl Dataplane {
             services: table.services.len(),
             servers: table.servers.len(),
         };
-        let floating = model::ha::floating::addresses(&last.state).into_iter();
+        let floating = model::floating::addresses(&last.state).into_iter();
         let mut spec = FirewallSpec {
             vips: table.vips.clone(),
             floating: floating.map(|it| (it.address, it.ports)).collect(),

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use model::ha::address_groups::AddressGroup;
 use model::ha::assignment::Owner;
 use model::state::State;
+use model::state::address_groups::AddressGroup;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{sleep, timeout};
 use tracing::warn;

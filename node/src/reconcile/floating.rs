@@ -115,7 +115,7 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: C
 
 /// Sets a fault, because floating addresses expire unless they are renewed.
 async fn report_overdue(node: &Node) {
-    while node.read(|state| model::ha::floating::addresses(state).is_empty()) {
+    while node.read(|state| model::floating::addresses(state).is_empty()) {
         sleep(POLL_INTERVAL).await;
     }
     let why = format!("its kernel takes more than {DEADLINE:?} to change addresses: see `dmesg`");
@@ -167,7 +167,7 @@ async fn reconcile(
 /// Returns the addresses whose firewall rules are missing. Without the rules, the kernel would
 /// reset connections to the balanced ports.
 fn find_awaiting(state: &State, firewall: &Coverage) -> BTreeSet<IpAddr> {
-    let all = model::ha::floating::addresses(state).into_iter();
+    let all = model::floating::addresses(state).into_iter();
     let balanced = all.filter(|it| it.ports != ServicePorts::default());
     let addresses = balanced.map(|it| it.address);
     addresses.filter(|it| !firewall.has_vip(*it)).collect()
@@ -181,7 +181,7 @@ fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> Floating
     let config = &current.config;
     let serving = &inputs.serving;
     let is_active = serving.lease.is_some() && !serving.drops_all;
-    let addresses = model::ha::floating::addresses(state).into_iter();
+    let addresses = model::floating::addresses(state).into_iter();
     let addresses = addresses.map(|floating| {
         // Include the check ports, because a server on this host also replies to other ATMs' health
         // checks.

@@ -9,14 +9,18 @@
 
 pub mod access;
 pub mod bgp;
-pub mod command;
 pub mod config;
 pub mod connections;
+mod events;
+pub mod floating;
 pub mod ha;
 pub mod health;
+pub mod homes;
 pub mod ids;
 pub mod lease;
+pub mod level;
 pub mod planted;
+mod response;
 pub mod server;
 mod shared_list;
 pub mod state;
@@ -25,8 +29,10 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 mod time;
+pub mod violation;
 
 pub use conf::{BadPrefix, Prefix};
 pub use config::offers::ServerGroup;
 pub use shared_list::{ListInterner, PerList, SharedList};
+pub use state::command;
 pub use time::Instant;

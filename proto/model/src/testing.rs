@@ -11,7 +11,7 @@ use crate::command::{Command, Control, Response};
 use crate::ha::node_leases::LeaseChange;
 use crate::ha::ownership::AddressRole;
 use crate::ids::{Epoch, NodeId};
-use crate::state::level::Level;
+use crate::level::Level;
 use crate::state::{MemberEntry, State};
 
 pub const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 0, 0, 100), Ipv4Addr::new(10, 0, 0, 101)];

@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use dataplane_core::HomeTable;
 use model::connections::ConnectionKey;
-use model::connections::homes::{HomeServer, Homes};
 use model::ha::ownership::AddressRole;
+use model::homes::{HomeServer, Homes};
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
 

@@ -9,7 +9,7 @@ use conf::ForwardingMethod::{self, Direct, Tunnel};
 use conf::Scheduler;
 use dataplane::Count;
 use dataplane_core::{Event, Verdict};
-use model::connections::homes::{HomeServer, Homes};
+use model::homes::{HomeServer, Homes};
 use model::ids::ServerId;
 
 use super::fast_path::{MODES, start};

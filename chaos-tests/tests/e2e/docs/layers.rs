@@ -184,26 +184,34 @@ fn pure_crates_reach_nothing_impure() {
 }
 
 #[test]
-fn modules_of_node_have_no_import_cycle() {
-    let source = metadata()
-        .workspace_root
-        .join("node/src")
-        .into_std_path_buf();
+fn modules_of_node_and_model_have_no_import_cycle() {
+    let root = metadata().workspace_root.into_std_path_buf();
+    assert_no_import_cycle(&root.join("node/src"));
+    assert_no_import_cycle(&root.join("proto/model/src"));
+}
+
+fn assert_no_import_cycle(source: &Path) {
     let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let mut todo = vec![source.clone()];
+    let mut todo = vec![source.to_owned()];
     while let Some(path) = todo.pop() {
         if path.is_dir() {
             let inside = fs::read_dir(&path).unwrap();
             todo.extend(inside.map(|entry| entry.unwrap().path()));
             continue;
         }
-        let below = path.strip_prefix(&source).unwrap();
+        let below = path.strip_prefix(source).unwrap();
         let name = |part: &Path| part.with_extension("").to_string_lossy().into_owned();
         let module = name(below.iter().next().unwrap().as_ref());
         let text = fs::read_to_string(&path).unwrap();
         // Unit tests may import anything.
         let product = text.split("#[cfg(test)]\nmod tests").next().unwrap();
-        let used = product.split("crate::").skip(1).map(|rest| {
+        if below.iter().any(|part| name(part.as_ref()) == "tests") {
+            continue;
+        }
+        let code = product.lines().filter(|it| !it.trim().starts_with("//"));
+        // `model` exports `state::command` at its root.
+        let code = String::from_iter(code).replace("crate::command", "crate::state");
+        let used = code.split("crate::").skip(1).map(|rest| {
             let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
             rest[..end.unwrap_or(rest.len())].to_owned()
         });

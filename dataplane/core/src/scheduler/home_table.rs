@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use model::connections::homes::HomeServer;
+use model::homes::HomeServer;
 use model::ids::ServerId;
 use model::state::State;
 

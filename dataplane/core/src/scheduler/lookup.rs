@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
-use model::connections::homes::HomeServer;
+use model::homes::HomeServer;
 use model::ids::ServerId;
 use model::{PerList, SharedList};
 

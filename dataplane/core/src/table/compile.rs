@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use conf::{ForwardingMethod, Ports, Protocol};
-use model::connections::homes::Homes;
+use model::homes::Homes;
 use model::ids::{Epoch, ServerId};
 use model::state::{ServiceEntry, State};
 
@@ -121,7 +121,7 @@ impl ForwardingTable {
             None => BTreeMap::new(),
         };
         vips.extend(gateways.keys());
-        let floating = model::ha::floating::addresses(state).into_iter();
+        let floating = model::floating::addresses(state).into_iter();
         let floating: Vec<IpAddr> = floating.map(|it| it.address).collect();
         vips.extend(&floating);
         let mut routed = model::bgp::Addresses::from_state(state);

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Scheduler};
-use model::connections::homes::{HomeServer, Homes};
 use model::ha::ownership::AddressRole;
+use model::homes::{HomeServer, Homes};
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, PerList, SharedList};
 

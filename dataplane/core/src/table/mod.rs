@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::connections::ecmp::RefSet;
-use model::connections::homes::Homes;
 use model::connections::sticky::StickyRules;
 use model::ha::ownership::AddressRole;
+use model::homes::Homes;
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Prefix, SharedList};
 

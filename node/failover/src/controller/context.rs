@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::Instant;
-use model::ha::address_groups::AddressGroup;
 use model::ids::{Epoch, NodeId};
 use model::state::State;
+use model::state::address_groups::AddressGroup;
 
 use super::{Action, Member, Observation, Report, Settings, Step, Task};
 use crate::fitness::Need;

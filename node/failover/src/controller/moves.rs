@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use model::Instant;
 use model::command::{Control, Response};
-use model::ha::address_groups::AddressGroup;
 use model::ha::ownership::Ownership;
 use model::ids::{Epoch, NodeId};
+use model::state::address_groups::AddressGroup;
 
 use super::{Action, Context, Outcome, Report, Task};
 use crate::placement::{Placement, Reason};

@@ -6,9 +6,9 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use model::ha::address_groups::AddressGroup;
 use model::ids::NodeId;
 use model::planted::Bug;
+use model::state::address_groups::AddressGroup;
 use model::{Instant, planted};
 
 use super::{Context, Member, Report, SwitchoverRequest};

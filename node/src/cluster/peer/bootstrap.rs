@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use failover::members::PeerAddr;
 use futures_util::future::join_all;
-use model::state::level::{Level, UnknownLevel};
+use model::level::{Level, UnknownLevel};
 use prost::bytes::Bytes;
 use proto::peer::v1;
 use proto::peer::v1::hello_response::MemberStatus;

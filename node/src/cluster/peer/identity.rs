@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use model::ids::{Epoch, NodeId};
-use model::state::level::{Level, UnknownLevel};
+use model::level::{Level, UnknownLevel};
 use prost::bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -587,8 +587,9 @@ fn store(directory: &Path, identity: &StoredIdentity) -> Result<(), DataDirError
 mod tests {
     use std::hash::{BuildHasher, RandomState};
 
-    use super::*;
     use DataDirError::{Busy, Damaged, Foreign, Io, Newer, Unreadable};
+
+    use super::*;
 
     fn open(path: &Path, name: &str) -> Result<DataDir, DataDirError> {
         DataDir::open(path, name, || RandomState::new().hash_one(()))

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use model::command::{Command, Control, Response as Applied};
 use model::ids::NodeId;
-use model::state::level::Level;
+use model::level::Level;
 use model::state::{IfaceEntry, MemberEntry};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::{Mutex, MutexGuard};

@@ -149,7 +149,7 @@ fn find_own_networks(state: &State) -> Vec<Prefix> {
         .into_iter()
         .flat_map(|it| &it.config.virtual_hosts);
     let routes = hosts.flat_map(|it| &it.routes).map(|it| it.to);
-    let floating = model::ha::floating::addresses(state).into_iter();
+    let floating = model::floating::addresses(state).into_iter();
     let networks = floating.map(|it| Prefix::new(it.address, it.prefix_len));
     routes.chain(networks).collect()
 }

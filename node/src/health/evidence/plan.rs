@@ -89,7 +89,7 @@ impl Plan {
             };
             Some((id, planned))
         });
-        let floating = model::ha::floating::addresses(state).into_iter();
+        let floating = model::floating::addresses(state).into_iter();
         let floating = floating.filter_map(|it| {
             let host = hosts.get(&it.virtual_host)?;
             let tracks = host.tracks.iter().chain(&config.atm_pool.tracks);

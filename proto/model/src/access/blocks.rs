@@ -4,9 +4,9 @@
 //! `EndBlocks` command once that time has passed.
 
 use crate::Prefix;
-use crate::command::{Refusal, Response};
-use crate::health::{EventKind, Events};
-use crate::state::Access;
+use crate::access::Access;
+use crate::events::{EventKind, Events};
+use crate::response::{Refusal, Response};
 
 /// Maximum number of blocked networks. Each takes about 50 bytes in a snapshot, and looking up a
 /// client among 4096 takes 12 comparisons per packet.
@@ -32,7 +32,7 @@ impl Access {
         block: Block,
     ) -> Result<Response, Refusal> {
         if self.blocks.len() >= BLOCKS_MAX && !self.blocks.contains_key(&clients) {
-            return Err(Refusal::TooManyBlocks);
+            return Err(Refusal::TooManyBlocks(BLOCKS_MAX));
         }
         let (at_ms, until_ms) = (block.at_ms, block.until_ms);
         let seconds = until_ms.saturating_sub(at_ms).div_ceil(1000);
@@ -164,7 +164,7 @@ mod tests {
             assert_eq!(block(&mut state, &clients, 9_000), Ok(CHANGED));
         }
         let refused = block(&mut state, "10.1.0.0", 9_000);
-        assert_eq!(refused, Err(Refusal::TooManyBlocks));
+        assert_eq!(refused, Err(Refusal::TooManyBlocks(BLOCKS_MAX)));
         assert_eq!(block(&mut state, "10.0.0.0", 9_001), Ok(CHANGED));
     }
 }

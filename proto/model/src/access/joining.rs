@@ -10,10 +10,10 @@ use std::str::FromStr;
 
 use conf::{Config, Document, HostAddr, NewServer};
 
-use crate::command::{Refusal, Response};
-use crate::health::{EventKind, Events};
-use crate::server::{Names, Resolved};
-use crate::state::Access;
+use crate::access::Access;
+use crate::config::names::{Names, Resolved};
+use crate::events::{EventKind, Events};
+use crate::response::{Refusal, Response};
 
 /// Maximum number of unexpired tokens: enough for one per server at the default `NumServers`.
 pub const TOKENS_MAX: usize = 1024;
@@ -80,7 +80,7 @@ impl Access {
         }
         self.tokens.retain(|_, old| old.until_ms > token.at_ms);
         if self.tokens.len() >= TOKENS_MAX {
-            return Err(Refusal::TooManyTokens);
+            return Err(Refusal::TooManyTokens(TOKENS_MAX));
         }
         let text = format!("{id} for the role {}, by {}", token.role, token.by);
         events.add(token.at_ms, EventKind::TokenCreated, ("", ""), text);
@@ -386,7 +386,7 @@ EndAtmPool
         }
         let mut more = token(HostRole::Server, "");
         let refused = access.add_token(events, "more".to_owned(), more.clone());
-        assert_eq!(refused, Err(Refusal::TooManyTokens));
+        assert_eq!(refused, Err(Refusal::TooManyTokens(TOKENS_MAX)));
         more.at_ms = 10;
         access.add_token(events, "more".to_owned(), more).unwrap();
         assert_eq!(access.tokens.len(), 1);

@@ -3,3 +3,18 @@
 pub mod blocks;
 pub mod joining;
 pub mod revoked;
+
+use std::collections::BTreeMap;
+
+use crate::Prefix;
+use blocks::Block;
+use joining::JoinToken;
+use revoked::RevokedKey;
+
+/// The blocked clients, the revoked certificates and the join tokens.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Access {
+    pub(crate) blocks: BTreeMap<Prefix, Block>,
+    pub(crate) revoked: BTreeMap<String, RevokedKey>,
+    pub(crate) tokens: BTreeMap<String, JoinToken>,
+}

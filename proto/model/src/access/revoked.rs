@@ -1,8 +1,8 @@
 //! Certificates that were revoked with `atmctl pki revoke`.
 
-use crate::command::{Refusal, Response};
-use crate::health::{EventKind, Events};
-use crate::state::Access;
+use crate::access::Access;
+use crate::events::{EventKind, Events};
+use crate::response::{Refusal, Response};
 
 /// Maximum number of revoked certificates that have not expired yet. A cluster that needs more
 /// should replace its certificate authority.
@@ -36,7 +36,7 @@ impl Access {
             self.revoked.retain(|_, old| old.until_ms > key.at_ms);
         }
         if self.revoked.len() >= REVOKED_MAX {
-            return Err(Refusal::TooManyRevoked);
+            return Err(Refusal::TooManyRevoked(REVOKED_MAX));
         }
         let text = format!("{serial} of {}, by {}", key.holder, key.by);
         events.add(key.at_ms, EventKind::KeyRevoked, ("", ""), text);
@@ -66,7 +66,10 @@ mod tests {
         for serial in 1..REVOKED_MAX {
             revoke(&serial.to_string(), 1, 20).unwrap();
         }
-        assert_eq!(revoke("b", 9, 20), Err(Refusal::TooManyRevoked));
+        assert_eq!(
+            revoke("b", 9, 20),
+            Err(Refusal::TooManyRevoked(REVOKED_MAX))
+        );
         assert_eq!(revoke("b", 10, 20), Ok(Response::Changed(true)));
         assert!(!access.revoked.contains_key("a"));
     }

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::config::confirmed_commit::ConfirmedCommit;
+use crate::config::entries::{
+    ConfigVersion, ConfirmedCommit, Current, ServerEntry, ServiceEntry, VERSIONS_MAX,
+};
 use crate::config::offers::Offers;
 use crate::config::parts::Parts;
 use crate::connections::sticky::{StickyRule, StickyRules};
-use crate::health::{EventKind, Events, HOST, OverrideKey};
+use crate::events::{EventKind, Events};
 use crate::ids::{ConfigNumber, ServerId, VirtualServiceId};
-use crate::state::{ConfigVersion, Current, ServerEntry, ServiceEntry, VERSIONS_MAX};
 
 /// The replicated state that is derived from the configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -32,30 +33,6 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Returns true if the key's server is configured and offers the key's service, if there is
-    /// one.
-    pub(crate) fn is_configured(&self, key: &OverrideKey) -> bool {
-        let Some(current) = &self.current else {
-            return false;
-        };
-        let config = &current.config;
-        let known = config
-            .servers
-            .iter()
-            .any(|server| server.name == key.server);
-        let offers = |service: &str| {
-            let pools = config.server_pools.iter().flat_map(|pool| &pool.servers);
-            let mut offers = pools
-                .filter(|added| added.server == key.server)
-                .flat_map(|added| &added.offers);
-            offers.any(|offer| offer.service == service)
-                || config.services.iter().any(|known| {
-                    known.name == service && known.fallback.as_deref() == Some(&key.server)
-                })
-        };
-        known && (key.service == HOST || offers(&key.service))
-    }
-
     /// Returns the servers that offer a virtual service, healthy or not, sorted.
     pub fn offering(&self, service: VirtualServiceId) -> Vec<ServerId> {
         let Some(entry) = self.services.get(&service) else {

@@ -2,7 +2,8 @@
 
 pub(crate) mod allow;
 pub mod catalog;
-pub mod confirmed_commit;
+pub mod entries;
+pub(crate) mod names;
 pub(crate) mod numbering;
 pub(crate) mod offers;
 pub mod parts;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::command::Refusal;
+use crate::config::entries::{ServerEntry, ServiceEntry};
 use crate::ids::{ServerId, VirtualServiceId};
-use crate::state::{ServerEntry, ServiceEntry};
+use crate::response::Refusal;
 
 /// A table entry that keeps its ID across configuration versions.
 pub(crate) trait Numbered: Clone {

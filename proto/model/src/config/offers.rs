@@ -12,9 +12,9 @@ use conf::{Config, ForwardingMethod, HostAddr, PooledService, Service};
 
 use crate::SharedList;
 use crate::config::catalog::Catalog;
+use crate::config::entries::{ServerEntry, ServiceEntry};
 use crate::config::parts::owner_of;
 use crate::ids::{ServerId, VirtualServiceId};
-use crate::state::{ServerEntry, ServiceEntry};
 
 /// An index of the services that each configured server offers. It is derived from the
 /// configuration, and is not stored in snapshots.

@@ -1,80 +1,13 @@
-//! Builds configuration commands, and derives the servers and virtual services of a configuration
-//! version.
+//! Derives the servers and virtual services of a configuration version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 
-use crate::command::Control;
+use conf::Ports;
+
+use crate::config::entries::{Current, ServerEntry, ServiceEntry};
 use crate::config::offers::{pool_offers, service_positions};
-use crate::ids::ConfigNumber;
-use crate::state::{ConfigVersion, Current, ServerEntry, ServiceEntry};
-use conf::{Diagnostic, Ports, Severity};
-
-impl Control {
-    /// Turns an `ApplyConfig` command into a confirmed commit with a timeout of `within_ms`
-    /// milliseconds. A timeout of 0 leaves the command unchanged.
-    #[must_use]
-    pub fn awaiting_confirmation(self, within_ms: u64) -> Self {
-        if within_ms > 0
-            && let Self::ApplyConfig {
-                version,
-                config,
-                expected,
-            } = self
-        {
-            return Self::TryConfig {
-                version,
-                config,
-                expected,
-                within_ms,
-            };
-        }
-        self
-    }
-
-    /// Makes the command conditional on `revision` being up to date. Revision 0 leaves it
-    /// unconditional.
-    #[must_use]
-    pub fn at_revision(self, revision: u64) -> Self {
-        match revision {
-            0 => self,
-            _ => Self::AtRevision(revision, Box::new(self)),
-        }
-    }
-
-    /// Parses and validates a configuration file, and returns the command that applies it. `hosts`
-    /// maps the file's host names to addresses.
-    ///
-    /// # Errors
-    ///
-    /// Returns all diagnostics, including warnings, if any of them is an error.
-    pub fn apply_text(
-        source: impl Into<String>,
-        hosts: BTreeMap<String, IpAddr>,
-        expected: Option<ConfigNumber>,
-        by: &str,
-    ) -> Result<Self, Vec<Diagnostic>> {
-        const FILE: &str = "clusterserver.conf";
-        let source = source.into();
-        let checked = conf::check(FILE, &source);
-        let mut found = checked.check_resolved(FILE, &source, &hosts);
-        found.extend(checked.diagnostics.iter().cloned());
-        let is_error = |found: &Diagnostic| found.severity == Severity::Error;
-        let config = checked.config.filter(|_| !found.iter().any(is_error));
-        Ok(Self::ApplyConfig {
-            config: Arc::new(config.ok_or(found)?),
-            version: ConfigVersion {
-                source,
-                hosts,
-                by: by.to_owned(),
-                at_ms: 0,
-            },
-            expected,
-        })
-    }
-}
 
 pub(crate) fn wanted_servers(current: &Current) -> Vec<ServerEntry> {
     current

@@ -3,10 +3,8 @@
 //!
 //! Invariant: a connection keeps its server and its source port from `Open` to `Close`.
 
-pub(crate) mod changes;
 pub mod ecmp;
 pub mod handover;
-pub mod homes;
 pub(crate) mod sharded;
 pub mod source_ports;
 pub mod sticky;

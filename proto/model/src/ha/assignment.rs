@@ -5,13 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
 
-use crate::command::{Refusal, Response};
-use crate::ha::node_leases::{LeaseEditor, LeaseTable};
+use crate::ha::node_leases::LeaseTable;
 use crate::ha::ownership::AddressRole;
-use crate::ids::{Epoch, NodeId};
+use crate::ids::Epoch;
 use crate::lease::LeaderEpoch;
+use crate::response::Refusal;
 
 /// The ATMs that should serve an address. Epochs identify node leases, which may be revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,51 +78,5 @@ impl LeaseTable {
         let current = last.map_or(Epoch(0), |it| it.epoch);
         last.filter(|it| it.epoch == given && !it.ended)
             .ok_or(Refusal::StaleEpoch { given, current })
-    }
-}
-
-impl LeaseEditor<'_> {
-    pub(crate) fn begin_epoch(
-        &mut self,
-        node: NodeId,
-        name: String,
-        term: u64,
-        lease: Duration,
-        above: Epoch,
-    ) -> Result<Response, Refusal> {
-        let longest_older_lease = match &self.leases.leader_epoch {
-            None => Duration::ZERO,
-            Some(last) if term < last.term => {
-                return Err(Refusal::StaleTerm {
-                    given: term,
-                    current: last.term,
-                });
-            }
-            Some(last) if last.ended => Duration::ZERO,
-            Some(last) => last.lease.max(last.longest_older_lease),
-        };
-        // With node leases, the addresses stay with their owners.
-        if !self.leases.has_node_leases() {
-            if self.leases.owning_leader().is_some() {
-                self.homes.add_orphans(|_, _| true);
-            }
-            for homes in self.homes.services.values_mut() {
-                homes.is_hashed &= homes.has_orphans;
-            }
-        }
-        let epoch = Epoch(self.leases.last_epoch().max(above).0.saturating_add(1));
-        self.leases.leader_epoch = Some(LeaderEpoch {
-            epoch,
-            node,
-            name,
-            term,
-            lease,
-            ended: false,
-            longest_older_lease,
-        });
-        Ok(Response::EpochBegun {
-            epoch,
-            longest_older_lease,
-        })
     }
 }

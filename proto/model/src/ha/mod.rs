@@ -1,10 +1,8 @@
 //! The replicated tables that say which ATM serves each address. The crate `failover` decides how
 //! they change, and docs/OWNERSHIP.md gives the rules.
 
-pub mod address_groups;
 pub mod assignment;
 pub mod beacon;
-pub mod floating;
 pub mod node_leases;
 pub mod ownership;
 pub mod roster;

@@ -1,5 +1,5 @@
-//! The per-ATM leases in the replicated state (ADR-0036). [`rules`] decides how long each is valid,
-//! and [`supervisor`] decides when the active ATM opens, revokes and closes them.
+//! The per-ATM leases in the replicated state (ADR-0036). `failover::node_leases` decides how long
+//! each is valid, and when the active ATM opens, revokes and closes them.
 //!
 //! Invariant: each member has at most one open lease, and a lease belongs to one run of atmd.
 
@@ -7,16 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::command::{Refusal, Response};
-use crate::config::catalog::Catalog;
 use crate::connections::ecmp::RefSet;
-use crate::connections::homes::HomeTable;
 use crate::ha::ownership::Ownership;
 use crate::ha::roster::Roster;
 use crate::ids::{Epoch, NodeId};
 use crate::lease::LeaderEpoch;
-use crate::state::invariants::Violation;
-use crate::state::{Ineligibility, State};
+use crate::response::Refusal;
+use crate::violation::Violation;
 
 /// Time allowed for an ATM to apply a state change before it loses its lease. Moves and new
 /// connections wait for that ATM in the meantime.
@@ -38,7 +35,7 @@ pub struct NodeLease {
     pub length: Duration,
     /// True once the voters stop renewing the lease. It may remain valid until it is closed.
     pub is_revoked: bool,
-    /// The start token of the atmd process that holds the lease; see [`crate::state::MemberEntry`].
+    /// The start token of the atmd process that holds the lease; see `MemberEntry`.
     pub start: String,
     /// The number of the last batch of connection changes that was accepted.
     pub last_batch: u64,
@@ -85,78 +82,6 @@ pub struct LeaseTable {
     pub(crate) known: u32,
 }
 
-/// Edits the leases, and marks the services that may have orphans as a result.
-pub(crate) struct LeaseEditor<'a> {
-    pub(crate) leases: &'a mut LeaseTable,
-    pub(crate) homes: &'a mut HomeTable,
-    pub(crate) catalog: &'a Catalog,
-}
-
-impl State {
-    /// Returns true if the configuration gives the ATM `name` a node lease.
-    pub fn is_lease_expected(&self, name: &str) -> bool {
-        self.needs_node_leases() && self.ineligibility(name) != Some(Ineligibility::Witness)
-    }
-
-    /// Returns the limit on the number of records. With an ECMP address, each forwarding ATM may
-    /// have `NumConnections` connections, and a change of the servers may need a record of each.
-    pub fn records_max(&self) -> usize {
-        let has_ecmp = self.leases.ownerships.values().any(|it| it.is_ecmp);
-        let tables = if has_ecmp { self.leases.open.len() } else { 1 };
-        (self.catalog.connections_max() * tables).min(conf::NUM_CONNECTIONS_MAX as usize)
-    }
-
-    pub fn has_node_leases(&self) -> bool {
-        self.leases.has_node_leases()
-    }
-
-    pub fn needs_node_leases(&self) -> bool {
-        self.current()
-            .is_some_and(|it| it.config.needs_node_leases())
-    }
-
-    /// Applies a change. Fails unless `epoch` is the current leader epoch.
-    pub(crate) fn change_leases(
-        &mut self,
-        epoch: Epoch,
-        change: LeaseChange,
-    ) -> Result<Response, Refusal> {
-        let owner = self.leases.current_ownership(epoch)?.node;
-        let is_changed = match change {
-            LeaseChange::Open {
-                node,
-                start,
-                length,
-            } => {
-                let is_first = !self.has_node_leases();
-                self.leases
-                    .open_lease(&self.roster, (owner, epoch), node, start, length)?;
-                if is_first {
-                    // The first node lease reuses the active ATM's epoch, so `epoch` identifies it.
-                    let addresses = self.all_addresses();
-                    self.edit_leases().own_all(epoch, addresses);
-                }
-                true
-            }
-            LeaseChange::Revoke(lease) => {
-                let lease = self.leases.open.get_mut(&lease);
-                lease.is_some_and(|lease| !std::mem::replace(&mut lease.is_revoked, true))
-            }
-            LeaseChange::Close(lease) => self.edit_leases().close_lease(lease),
-            LeaseChange::Reached { lease, last_epoch } => {
-                self.edit_leases().pass_barrier(lease, last_epoch)
-            }
-            LeaseChange::Release(addresses) => {
-                self.edit_leases().move_addresses(addresses, None, false)
-            }
-            LeaseChange::End { above } => {
-                self.has_node_leases() && self.edit_leases().end_leases(above)
-            }
-        };
-        Ok(Response::Changed(is_changed))
-    }
-}
-
 impl LeaseTable {
     /// Returns the latest version of the homes that every ATM with a node lease has.
     pub const fn known_version(&self) -> u32 {
@@ -164,7 +89,7 @@ impl LeaseTable {
     }
 
     /// Returns true if any node lease is open. Otherwise the active ATM owns all addresses.
-    pub(super) fn has_node_leases(&self) -> bool {
+    pub(crate) fn has_node_leases(&self) -> bool {
         !self.open.is_empty()
     }
 
@@ -227,7 +152,7 @@ impl LeaseTable {
         self.last_epoch
     }
 
-    fn open_lease(
+    pub(crate) fn open_lease(
         &mut self,
         roster: &Roster,
         (owner, owned): (NodeId, Epoch),
@@ -269,7 +194,7 @@ impl LeaseTable {
 
     /// Returns the addresses that the active ATM alone serves in its leader epoch. Its engine stays
     /// in that epoch when the node leases end, and so still knows their connections.
-    fn kept_by_leader(&self) -> BTreeSet<IpAddr> {
+    pub(crate) fn kept_by_leader(&self) -> BTreeSet<IpAddr> {
         let leader = self.leader_epoch.as_ref().filter(|it| !it.ended);
         let Some(lease) = leader.and_then(|it| self.usable_lease(it.epoch).ok()) else {
             return BTreeSet::new();
@@ -315,52 +240,6 @@ impl LeaseTable {
                 found.push(Violation::Ownership(address));
             }
         }
-    }
-}
-
-impl LeaseEditor<'_> {
-    /// Records that every ATM with an open lease has made its records for `version` of the homes.
-    /// Fails unless `epoch` is the current leader epoch.
-    pub(crate) fn set_homes_recorded(
-        &mut self,
-        epoch: Epoch,
-        version: u32,
-    ) -> Result<Response, Refusal> {
-        self.leases.current_ownership(epoch)?;
-        let is_new = !self.leases.are_homes_recorded(version)
-            && is_at_least(self.homes.last_version, version);
-        if is_new {
-            self.leases.known = version;
-        }
-        Ok(Response::Changed(is_new))
-    }
-
-    fn close_lease(&mut self, lease: Epoch) -> bool {
-        if self.leases.open.remove(&lease).is_none() {
-            return false;
-        }
-        if !self.leases.has_node_leases() {
-            return self.end_leases(Epoch(0));
-        }
-        self.drop_owner(lease);
-        true
-    }
-
-    fn end_leases(&mut self, above: Epoch) -> bool {
-        // After a fork, the ownerships of this state do not tell who has served.
-        let kept = match above {
-            Epoch(0) => self.leases.kept_by_leader(),
-            _ => BTreeSet::new(),
-        };
-        self.leases.open.clear();
-        self.leases.ownerships.clear();
-        self.leases.last_epoch = self.leases.last_epoch.max(above);
-        self.leases.take_epoch();
-        let services = &self.catalog.services;
-        let is_kept = |id| services.get(&id).is_some_and(|it| kept.contains(&it.vip));
-        self.homes.advance_versions(is_kept);
-        self.homes.add_orphans(|id, _| !is_kept(id));
-        true
     }
 }
 

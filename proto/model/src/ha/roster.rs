@@ -1,13 +1,58 @@
 //! The members' registrations, the format level that they agree on, and the disabled ATMs.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
 
-use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
-use crate::health::{EventKind, Events};
+use crate::events::{EventKind, Events};
 use crate::ids::NodeId;
-use crate::state::level::Level;
-use crate::state::{Ineligibility, MemberEntry};
+use crate::level::Level;
+use crate::response::{Refusal, Response};
+
+/// The information that a member registered when it last started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberEntry {
+    /// The start count stored in the member's data directory. An outdated copy of the directory has
+    /// a lower count.
+    pub starts: u64,
+    /// A random token that identifies this start of atmd. It detects a copied data directory that
+    /// has the same start count.
+    pub start: String,
+    /// The member's atmd version.
+    pub software: String,
+    /// The newest format level that the member can read.
+    pub reads: Level,
+    /// The member's name in `AtmPool`.
+    pub name: String,
+    pub ifaces: Vec<IfaceEntry>,
+}
+
+/// A network interface on which a member forwards packets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IfaceEntry {
+    pub interface: String,
+    /// The member's own IPv4 and IPv6 addresses on the interface.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// The reason why an ATM may not become active.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Ineligibility {
+    /// The ATM is configured as a witness.
+    Witness,
+    /// The named operator has disabled the ATM.
+    Disabled(String),
+}
+
+impl fmt::Display for Ineligibility {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Witness => f.write_str("it is a witness"),
+            Self::Disabled(by) => write!(f, "it is disabled, by {by}"),
+        }
+    }
+}
 
 /// The replicated state that describes the ATMs.
 #[derive(Clone, Debug, Default, PartialEq)]

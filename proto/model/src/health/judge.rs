@@ -15,10 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use super::{CheckTarget, bounded};
+use super::CheckTarget;
 use crate::Instant;
+use crate::events::bounded;
+use crate::health::AGENT_GONE_REASON;
 use crate::ids::NodeId;
-use crate::server::AGENT_GONE_REASON;
 
 /// The interval between an ATM's health reports. An ATM also reports whenever one of its results
 /// changes.

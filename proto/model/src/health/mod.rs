@@ -6,7 +6,6 @@
 //! up, but a new server gets clients only after its first verdict (`pending.rs`). [`judge`] derives
 //! verdicts from the ATMs' reports, which are not replicated.
 
-mod events;
 pub mod judge;
 mod overrides;
 mod pending;
@@ -20,7 +19,7 @@ mod writers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-pub use events::{ClusterEvent, EVENTS_MAX, EventKind, Events, TEXT_BYTES_MAX};
+pub use crate::events::{ClusterEvent, EVENTS_MAX, EventKind, Events, TEXT_BYTES_MAX};
 pub use overrides::{AdminState, Mode, Override, OverrideKey};
 pub use rotation::Rotation;
 pub use scripts::{Begun, RUNS_MAX, ScriptRun, ScriptStep};
@@ -31,6 +30,10 @@ pub(crate) use writers::{RoleEntry, Standing};
 
 use crate::config::catalog::Catalog;
 use crate::ids::ServerId;
+
+/// The reason shown to operators when a server is down because its agent is gone.
+pub const AGENT_GONE_REASON: &str =
+    "its atmd has disconnected, and nothing else decapsulates tunnel packets there: start atmd";
 
 /// The service name that stands for the whole server in a [`CheckTarget`].
 pub const HOST: &str = "";
@@ -107,15 +110,4 @@ impl Health {
             ..Self::default()
         }
     }
-}
-
-/// Truncates `text` to [`TEXT_BYTES_MAX`] bytes, at a character boundary.
-pub(crate) fn bounded(mut text: String) -> String {
-    if text.len() > TEXT_BYTES_MAX {
-        let cut = (0..=TEXT_BYTES_MAX)
-            .rev()
-            .find(|at| text.is_char_boundary(*at));
-        text.truncate(cut.unwrap_or(0));
-    }
-    text
 }

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{EventKind, HOST, Health};
-use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
+use crate::response::{Refusal, Response};
 
 /// The server, and optionally the service, that an admin state applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -195,5 +195,30 @@ impl Health {
         let known = &mut self.overrides;
         known.retain(|key, _| !servers.contains(&key.server));
         known.append(&mut overrides);
+    }
+}
+impl Catalog {
+    /// Returns true if the key's server is configured and offers the key's service, if there is
+    /// one.
+    pub(crate) fn is_configured(&self, key: &OverrideKey) -> bool {
+        let Some(current) = &self.current else {
+            return false;
+        };
+        let config = &current.config;
+        let known = config
+            .servers
+            .iter()
+            .any(|server| server.name == key.server);
+        let offers = |service: &str| {
+            let pools = config.server_pools.iter().flat_map(|pool| &pool.servers);
+            let mut offers = pools
+                .filter(|added| added.server == key.server)
+                .flat_map(|added| &added.offers);
+            offers.any(|offer| offer.service == service)
+                || config.services.iter().any(|known| {
+                    known.name == service && known.fallback.as_deref() == Some(&key.server)
+                })
+        };
+        known && (key.service == HOST || offers(&key.service))
     }
 }

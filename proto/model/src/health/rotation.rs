@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use super::Availability;
 use crate::SharedList;
+use crate::config::entries::ServiceEntry;
 use crate::ids::{ServerId, VirtualServiceId};
-use crate::state::ServiceEntry;
 
 /// The servers of a virtual service. Each field caches the result of the method with the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, ServerPool};
+
 use super::{CheckTarget, HOST};
 use crate::config::catalog::Catalog;
+use crate::config::entries::Current;
 use crate::config::offers::Offers;
 use crate::ids::ServerId;
-use crate::state::Current;
-use conf::{Agent, AgentOptions, CheckTls, ForwardingMethod, Program, Protocol, ServerPool};
 
 /// The kind of check for a target.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,11 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{Availability, CheckTarget, EventKind, HOST, Health, Mode, Outage, bounded};
-use crate::command::{Refusal, Response};
-use crate::config::catalog::Catalog;
-use crate::ids::{ServerId, VirtualServiceId};
 use conf::{OnDown, PooledService};
+
+use super::{Availability, CheckTarget, EventKind, HOST, Health, Mode, Outage};
+use crate::config::catalog::Catalog;
+use crate::events::bounded;
+use crate::ids::{ServerId, VirtualServiceId};
+use crate::response::{Refusal, Response};
 
 /// Identifies a virtual service for looking up its checks and admin states.
 #[derive(Clone, Copy)]

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use super::{Availability, EventKind, Health, Mode};
-use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
 use crate::ids::{ServerId, VirtualServiceId};
+use crate::response::{Refusal, Response};
 
 /// The role that a server reports to the check of a single-writer service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

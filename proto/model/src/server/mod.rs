@@ -2,7 +2,6 @@
 //! it follows, and the constants and rule sets that `atmd` and `atmctl server setup` share.
 
 mod following;
-mod names;
 pub mod nft;
 mod numbers;
 mod plan;
@@ -12,12 +11,12 @@ mod script;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::config::names::{Names, Resolved};
 pub use following::{NodePlan, PlanSelector};
-pub use names::{Names, Resolved};
 pub use numbers::*;
 pub use plan::{Draining, ServerSpec, draining, same_version, senders};
 pub use ports::ServicePorts;
-pub use presence::{AGENT_GONE_REASON, AWAY_MAX, Presence};
+pub use presence::{AWAY_MAX, Presence};
 pub use script::{SetupScript, SetupScriptError};
 
 /// The forwarding method that a server must be set up for.

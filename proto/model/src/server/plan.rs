@@ -166,7 +166,7 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     draining
 }
 
-/// Returns the (service, server) pairs from [`crate::connections::homes::Usage::in_use`] in which
+/// Returns the (service, server) pairs from [`crate::homes::Usage::in_use`] in which
 /// the server no longer offers the service.
 fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
     let none = SharedList::default();

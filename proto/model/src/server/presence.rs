@@ -19,10 +19,6 @@ use crate::Instant;
 /// longest backoff (6.25 s).
 pub const AWAY_MAX: Duration = Duration::from_secs(12);
 
-/// The reason shown to operators when a server is down because its agent is gone.
-pub const AGENT_GONE_REASON: &str =
-    "its atmd has disconnected, and nothing else decapsulates tunnel packets there: start atmd";
-
 /// The connection state of the server agents, keyed by server address.
 #[derive(Clone, Debug, Default)]
 pub struct Presence {

@@ -13,12 +13,12 @@ use crate::command::{Command, Control, Refusal, Response};
 use crate::config::allow::intersect;
 use crate::config::numbering::Numbered;
 use crate::connections::ecmp::{EcmpChange, RefSet};
-use crate::connections::homes::HomeServer;
 use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{
     CheckTarget, ClusterEvent, Outage, Override, OverrideKey, RUNS_MAX, RoleEntry, ScriptRun,
 };
+use crate::homes::HomeServer;
 use crate::ids::{ConfigNumber, Epoch, ServerId, VirtualServiceId};
 use crate::state::fork::Fork;
 use crate::state::{ServerEntry, ServiceEntry, State};

@@ -3,49 +3,53 @@
 //! Invariant: applying the same commands in the same order yields the same bytes
 //! ([`State::encode`]) on every ATM (P4).
 
+pub mod address_groups;
+pub mod command;
+mod confirmed_commit;
 pub mod fork;
 pub mod invariants;
-pub mod level;
+mod leases;
 pub mod merge;
+pub(crate) mod records;
 pub mod snapshot;
 pub mod stored;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol};
+use conf::Config;
 
 use crate::Prefix;
+use crate::access::Access;
 use crate::access::blocks::Block;
 use crate::access::joining::JoinToken;
 use crate::access::revoked::RevokedKey;
 use crate::command::{Command, Control, Refusal, Response};
 use crate::config::catalog::Catalog;
+pub use crate::config::entries::{ConfigVersion, Current, ServerEntry, ServiceEntry, VERSIONS_MAX};
+use crate::config::names::Resolved;
 use crate::config::numbering::{keeps_number, renumber};
 use crate::config::offers::Offers;
+use crate::config::parts::PartChange;
 use crate::config::version::{wanted_servers, wanted_services};
 use crate::connections::ConnectionTable;
-use crate::connections::changes::Records;
-use crate::connections::homes::{HomeTable, Homes, Usage};
 use crate::connections::source_ports::SourcePorts;
 use crate::connections::sticky::{StickyRules, StickyTable};
-use crate::ha::node_leases::{LeaseEditor, LeaseTable, NodeLease};
+use crate::ha::node_leases::{LeaseTable, NodeLease};
 use crate::ha::ownership::Ownership;
 use crate::ha::roster::Roster;
+pub use crate::ha::roster::{IfaceEntry, Ineligibility, MemberEntry};
 use crate::health::{
     Availability, CheckPlan, CheckTarget, Events, Health, Override, OverrideKey, ScriptRun,
 };
+use crate::homes::{HomeTable, Homes, Usage};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::lease::LeaderEpoch;
-use crate::server::Resolved;
-use crate::state::level::Level;
-
-/// Number of configuration versions kept for `config show --version`. Each takes a few KiB, so the
-/// history adds little to a snapshot.
-pub const VERSIONS_MAX: usize = 64;
+use crate::level::Level;
+use crate::state::leases::LeaseEditor;
+use crate::state::records::Records;
 
 /// The state that Raft replicates to all ATMs. It dispatches commands to its tables, and
 /// coordinates updates that span several tables.
@@ -58,165 +62,6 @@ pub struct State {
     pub(crate) homes: HomeTable,
     pub(crate) records: Records,
     pub(crate) access: Access,
-}
-
-/// The blocked clients, the revoked certificates and the join tokens.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Access {
-    pub(crate) blocks: BTreeMap<Prefix, Block>,
-    pub(crate) revoked: BTreeMap<String, RevokedKey>,
-    pub(crate) tokens: BTreeMap<String, JoinToken>,
-}
-
-/// The source text and metadata of a configuration version. The parsed form is kept separately, in
-/// [`Current`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConfigVersion {
-    /// The text of the file, including comments.
-    pub source: String,
-    /// The resolved addresses of the host names in the file.
-    pub hosts: BTreeMap<String, IpAddr>,
-    /// The requesting user (or the ATM's name if there is none), with an optional comment.
-    pub by: String,
-    /// Time of the proposal, in Unix milliseconds on the proposing ATM's wall clock. Zero if
-    /// unknown.
-    pub at_ms: u64,
-}
-
-/// The information that a member registered when it last started.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MemberEntry {
-    /// The start count stored in the member's data directory. An outdated copy of the directory has
-    /// a lower count.
-    pub starts: u64,
-    /// A random token that identifies this start of atmd. It detects a copied data directory that
-    /// has the same start count.
-    pub start: String,
-    /// The member's atmd version.
-    pub software: String,
-    /// The newest format level that the member can read.
-    pub reads: Level,
-    /// The member's name in `AtmPool`.
-    pub name: String,
-    pub ifaces: Vec<IfaceEntry>,
-}
-
-/// A network interface on which a member forwards packets.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct IfaceEntry {
-    pub interface: String,
-    /// The member's own IPv4 and IPv6 addresses on the interface.
-    pub addresses: Vec<IpAddr>,
-}
-
-/// The reason why an ATM may not become active.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ineligibility {
-    /// The ATM is configured as a witness.
-    Witness,
-    /// The named operator has disabled the ATM.
-    Disabled(String),
-}
-
-impl fmt::Display for Ineligibility {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Witness => f.write_str("it is a witness"),
-            Self::Disabled(by) => write!(f, "it is disabled, by {by}"),
-        }
-    }
-}
-
-/// The current configuration version, in parsed form.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Current {
-    pub number: ConfigNumber,
-    /// The operator's file.
-    pub file: Arc<Config>,
-    /// The configuration in effect: the file merged with the parts' objects. It is derived, and is
-    /// not stored in snapshots.
-    pub config: Arc<Config>,
-    /// The resolved addresses of the host names in the configuration.
-    pub hosts: Arc<BTreeMap<String, IpAddr>>,
-}
-
-impl Current {
-    /// Returns the address of `host` in this version.
-    pub fn address(&self, host: &HostAddr) -> Option<IpAddr> {
-        host.address(&self.hosts)
-    }
-
-    /// Returns the effective forwarding method for the server at `address`, given its configured
-    /// `method`.
-    pub fn reached_by(&self, method: ForwardingMethod, address: IpAddr) -> ForwardingMethod {
-        self.config.reached_by(method, address, &self.hosts)
-    }
-}
-
-/// A real server. The entry is kept while the server is configured or may have connections.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ServerEntry {
-    pub name: String,
-    pub address: IpAddr,
-    pub method: ForwardingMethod,
-    /// The source address for full NAT. If it is set, each connection to the server has a source
-    /// port.
-    pub source: Option<IpAddr>,
-    /// The port on which the server listens, if NAT replaces the port of the service.
-    pub port: Option<u16>,
-    /// Whether the server is in the current configuration.
-    pub configured: bool,
-}
-
-impl ServerEntry {
-    /// Returns the address and port at which the server gets connections to `vip_port`.
-    pub fn endpoint(&self, vip_port: u16) -> (IpAddr, u16) {
-        (self.address, self.port.unwrap_or(vip_port))
-    }
-}
-
-/// A virtual service. The entry is kept while the service is configured or may have connections.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ServiceEntry {
-    pub vip: IpAddr,
-    pub protocol: Protocol,
-    pub ports: Ports,
-    /// Ports that were removed from the service but may still have live connections.
-    pub former_ports: Ports,
-    /// The client networks that were allowed on all [removed ports](Self::removed_ports), up to
-    /// [`conf::ALLOWED_NETWORKS_MAX`]. An empty list allows every client.
-    pub former_allow: Vec<Prefix>,
-    /// The port on which `nat` servers without `port=` listen, if it differs from the service's
-    /// port.
-    pub server_port: Option<u16>,
-    /// The service's name in the configuration.
-    pub name: String,
-    /// The virtual host's name in the configuration.
-    pub virtual_host: String,
-    /// Whether the service is in the current configuration.
-    pub configured: bool,
-}
-
-impl ServiceEntry {
-    /// Returns true if this service holds the connections that servers open to outside hosts. The
-    /// outside host is recorded as the client.
-    pub const fn is_outbound(&self) -> bool {
-        self.virtual_host.is_empty()
-    }
-
-    /// Returns the ports that were removed from this service's configuration.
-    pub fn removed_ports(&self) -> Ports {
-        if self.configured {
-            self.former_ports.clone()
-        } else {
-            self.ports.with(&self.former_ports)
-        }
-    }
-
-    /// Returns true if `port` is a current or former port of the service.
-    pub fn had_port(&self, port: u16) -> bool {
-        self.ports.contains(port) || self.former_ports.contains(port)
-    }
 }
 
 impl State {
@@ -563,6 +408,21 @@ impl State {
     /// Returns the revoked certificates, keyed by hexadecimal serial number.
     pub fn revoked(&self) -> &BTreeMap<String, RevokedKey> {
         &self.access.revoked
+    }
+
+    pub(crate) fn change_part(&mut self, change: &PartChange) -> Result<Response, Refusal> {
+        let (version, next) = self.catalog.parts_after(change)?;
+        let (Some(parts), Some(current)) = (next, &self.catalog.current) else {
+            return Ok(Response::PartUnchanged(version));
+        };
+        let current = Current {
+            config: parts.effective(&current.file, Some((&self.catalog.parts, &current.config))),
+            ..current.clone()
+        };
+        debug_assert_eq!(current.config, parts.effective(&current.file, None));
+        self.set_current(current, None)?;
+        self.catalog.parts = parts;
+        Ok(Response::PartChanged(self.catalog.parts.last_version))
     }
 
     pub(crate) fn apply_config(

@@ -7,14 +7,14 @@
 use sha2::{Digest, Sha256};
 
 use crate::config::catalog::Catalog;
-use crate::connections::changes::Records;
 use crate::connections::ecmp::RefSet;
 use crate::connections::{BadRecord, CHANGE_LEN, SnapshotRecord};
+use crate::level::{Level, UnknownLevel};
 use crate::planted::{self, Bug};
 use crate::state::State;
-use crate::state::invariants::Violation;
-use crate::state::level::{Level, UnknownLevel};
+use crate::state::records::Records;
 use crate::state::stored::{MalformedRecord, Stored};
+use crate::violation::Violation;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BadSnapshot {

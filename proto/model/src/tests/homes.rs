@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::command::{Command, Control, Refusal, Response};
-use crate::connections::homes::HomeServer;
 use crate::connections::{ConnectionChange, ConnectionKey};
 use crate::health::{AdminState, HOST};
+use crate::homes::HomeServer;
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::server::draining;
 use crate::state::State;
 use crate::state::fork::Fork;
-use crate::state::invariants::Violation;
 use crate::state::merge::Merger;
 use crate::state::snapshot::BadSnapshot;
 use crate::testing::begin_epoch;
 use crate::tests::set_admin_state;
+use crate::violation::Violation;
 
 const WEB: VirtualServiceId = VirtualServiceId(1);
 const OTHER: VirtualServiceId = VirtualServiceId(2);

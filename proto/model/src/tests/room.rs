@@ -8,10 +8,11 @@ use conf::{ForwardingMethod, Protocol, Scheduler};
 
 use crate::SharedList;
 use crate::command::{Command, Control, Response};
+use crate::config::names::Resolved;
 use crate::config::parts::{PartChange, PartCheck, PartHost, PartServer, PartService};
 use crate::health::{CheckTarget, HealthVerdict};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
-use crate::server::{Resolved, ServerSpec, draining};
+use crate::server::{ServerSpec, draining};
 use crate::state::State;
 use crate::testing::begin_epoch;
 

@@ -16,7 +16,7 @@ use crate::health::{
     AdminState, CheckTarget, EventKind, HOST, HealthVerdict, OverrideKey, ScriptStep,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
-use crate::state::level::Level;
+use crate::level::Level;
 use crate::state::{IfaceEntry, MemberEntry, State};
 
 /// A configuration that uses every directive and option of a load balancer.

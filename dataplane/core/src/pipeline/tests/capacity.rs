@@ -1,7 +1,7 @@
 //! Tests that thousands of services share their server lists, even across updates (ADR-0042).
 
 use model::SharedList;
-use model::connections::homes::{HomeServer, Homes};
+use model::homes::{HomeServer, Homes};
 
 use super::*;
 use crate::offload::fast_path::{Direction, FlowSpec};

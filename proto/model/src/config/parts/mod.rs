@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Prefix, Protocol, Scheduler};
-
-use crate::command::{Refusal, Response};
-use crate::config::catalog::Catalog;
-use crate::server::Resolved;
-use crate::state::{Current, State};
 pub use effective::owner_of;
+
+use crate::config::catalog::Catalog;
+use crate::config::entries::Current;
+use crate::config::names::Resolved;
+use crate::response::Refusal;
 
 /// Limit on a part's removed services and servers that still have connections. They share the
 /// 65,535 IDs with the operator's file.
@@ -175,23 +175,6 @@ impl PartState {
     }
 }
 
-impl State {
-    pub(crate) fn change_part(&mut self, change: &PartChange) -> Result<Response, Refusal> {
-        let (version, next) = self.catalog.parts_after(change)?;
-        let (Some(parts), Some(current)) = (next, &self.catalog.current) else {
-            return Ok(Response::PartUnchanged(version));
-        };
-        let current = Current {
-            config: parts.effective(&current.file, Some((&self.catalog.parts, &current.config))),
-            ..current.clone()
-        };
-        debug_assert_eq!(current.config, parts.effective(&current.file, None));
-        self.set_current(current, None)?;
-        self.catalog.parts = parts;
-        Ok(Response::PartChanged(self.catalog.parts.last_version))
-    }
-}
-
 impl Catalog {
     /// Returns the named part's `Part` block and objects, or `None` if there is no such block.
     pub fn part(&self, name: &str) -> Option<(&conf::Part, Arc<PartState>)> {
@@ -252,7 +235,7 @@ impl Catalog {
     }
 
     /// Returns the part's current version, and the updated parts if `change` has any effect.
-    fn parts_after(&self, change: &PartChange) -> Result<(u64, Option<Parts>), Refusal> {
+    pub(crate) fn parts_after(&self, change: &PartChange) -> Result<(u64, Option<Parts>), Refusal> {
         let name = &change.part;
         let (Some(current), Some((_, before))) = (&self.current, self.part(name)) else {
             return Err(Refusal::UnknownPart(name.clone()));

@@ -10,7 +10,7 @@ use conf::{
 };
 
 use super::{PartChange, PartHost, PartPool, PartService, PartState, Parts};
-use crate::server::Resolved;
+use crate::config::names::Resolved;
 
 /// Maximum length of a name in bytes. It fits a Kubernetes namespace and the name of a Service.
 const NAME_BYTES_MAX: usize = 128;

@@ -2,12 +2,15 @@
 
 mod servers;
 
+use ForwardingMethod::{Direct, Nat, Tunnel};
+use Response::{Applied, PartChanged, PartUnchanged, Refused};
+
 use super::*;
 use crate::command::{Command, Control};
 use crate::ids::ConfigNumber;
+use crate::response::Response;
+use crate::state::State;
 use crate::state::fork::Fork;
-use ForwardingMethod::{Direct, Nat, Tunnel};
-use Response::{Applied, PartChanged, PartUnchanged, Refused};
 
 const FILE: &str = "\
 AtmPool\nAddAtm 10.1.0.1\nEndAtmPool

@@ -6,7 +6,7 @@ use super::{MalformedRecord, Stored, forms, from_forms, narrow};
 use crate::command::BATCH_CHANGES_MAX;
 use crate::connections::ConnectionChange;
 use crate::connections::handover::Handover;
-use crate::connections::homes::{HomeServer, Homes};
+use crate::homes::{HomeServer, Homes};
 use crate::ids::{ServerId, VirtualServiceId};
 
 impl Stored for HomeServer {

@@ -17,23 +17,24 @@ use super::{
     MalformedRecord, Named, Stored, address, forms, from_forms, nanos, narrow, port_ranges, ports,
     required, to_bytes,
 };
+use crate::access::Access;
 use crate::config::catalog::Catalog;
-use crate::config::confirmed_commit::ConfirmedCommit;
+use crate::config::entries::ConfirmedCommit;
 use crate::config::offers::Offers;
 use crate::config::parts::Parts;
-use crate::connections::homes::HomeTable;
 use crate::ha::node_leases::LeaseTable;
 use crate::ha::roster::Roster;
 use crate::health::{
     Begun, CheckTarget, ClusterEvent, Events, Health, Mode, Outage, Override, OverrideKey,
     RoleEntry, ScriptRun,
 };
+use crate::homes::HomeTable;
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::lease::LeaderEpoch;
-use crate::state::level::Level;
+use crate::level::Level;
 use crate::state::merge::Merge;
 use crate::state::{
-    Access, ConfigVersion, Current, IfaceEntry, MemberEntry, ServerEntry, ServiceEntry, State,
+    ConfigVersion, Current, IfaceEntry, MemberEntry, ServerEntry, ServiceEntry, State,
 };
 
 impl Stored for State {

@@ -3,18 +3,18 @@
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
+use Refusal::{
+    NeedlessSourcePort, NoSourcePort, OtherServer, OtherSourcePort, SourcePortTaken, Unknown,
+};
+
+use super::stored::{begin, config};
 use crate::command::{Command, Refusal, Response};
 use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::state::State;
-use crate::state::invariants::Violation;
 use crate::state::snapshot::BadSnapshot;
-
-use super::stored::{begin, config};
-use Refusal::{
-    NeedlessSourcePort, NoSourcePort, OtherServer, OtherSourcePort, SourcePortTaken, Unknown,
-};
+use crate::violation::Violation;
 
 /// Builds a configuration with one service on TCP port 25 of each VIP. serv1 and serv2 share a
 /// full-NAT source address, and serv3 uses a tunnel.

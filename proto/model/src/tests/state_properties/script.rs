@@ -5,6 +5,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 use std::time::Duration;
 
+use proptest::collection::vec;
+use proptest::option;
+use proptest::prelude::*;
+
 use crate::Prefix;
 use crate::access::blocks::Block;
 use crate::access::revoked::RevokedKey;
@@ -15,11 +19,8 @@ use crate::health::{
     AdminState, CheckTarget, EventKind, HOST, HealthVerdict, OverrideKey, ScriptStep,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
-use crate::state::level::Level;
+use crate::level::Level;
 use crate::state::{MemberEntry, State};
-use proptest::collection::vec;
-use proptest::option;
-use proptest::prelude::*;
 
 /// One step of a history. Its references are resolved against the current state, so that most of
 /// them are valid.

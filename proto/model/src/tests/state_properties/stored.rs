@@ -10,8 +10,8 @@ use super::script::{change, history};
 use crate::command::{BATCH_CHANGES_MAX, Command, Control};
 use crate::connections::{CHANGE_LEN, ConnectionChange};
 use crate::ids::Epoch;
+use crate::level::Level;
 use crate::state::State;
-use crate::state::level::Level;
 use crate::testing::begin_epoch;
 
 pub(crate) const LARGEST_TABLE: &str = "\

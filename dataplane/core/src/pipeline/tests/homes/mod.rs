@@ -8,7 +8,7 @@ mod orphans;
 mod settling;
 mod unknown;
 
-use model::connections::homes::{HomeServer, Homes};
+use model::homes::{HomeServer, Homes};
 
 use super::blind::numbered;
 use super::*;

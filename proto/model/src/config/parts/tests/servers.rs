@@ -1,9 +1,10 @@
 //! Tests which servers of a part get connections, and how they get its VIPs (ADR-0049).
 
 use super::*;
+use crate::config::names::Names;
 use crate::health::{AdminState, CheckTarget, HOST, OverrideKey};
 use crate::ids::ServerId;
-use crate::server::{Draining, Names, ServerSpec};
+use crate::server::{Draining, ServerSpec};
 
 const CHECK: &str = "web/nodes:http:10256/healthz";
 

@@ -1,17 +1,21 @@
 //! Applies batches of connection sync records to the replicated state.
 
+mod ecmp;
+mod handover;
+
 use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
-use crate::connections::ecmp::{EcmpChange, Proposer, RefSet};
-use crate::connections::homes::HomeTable;
+use crate::connections::ecmp::{EcmpChange, RefSet};
 use crate::connections::source_ports::{ServerTuple, SourcePorts};
 use crate::connections::sticky::{StickyKey, StickyTable};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey, ConnectionTable};
 use crate::ha::node_leases::LeaseTable;
 use crate::ha::ownership::AddressRole;
 use crate::health::Availability;
+use crate::homes::HomeTable;
 use crate::ids::{Epoch, ServerId};
 use crate::state::State;
+use crate::state::records::ecmp::Proposer;
 
 /// The records of connections and sticky clients.
 #[derive(Clone, Debug, Default, PartialEq)]

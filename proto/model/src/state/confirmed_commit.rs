@@ -3,30 +3,13 @@
 
 use std::sync::Arc;
 
+use conf::Config;
+
 use crate::command::{Refusal, Response};
+use crate::config::entries::ConfirmedCommit;
 use crate::health::EventKind;
 use crate::ids::ConfigNumber;
 use crate::state::{ConfigVersion, State};
-use conf::Config;
-
-/// A pending confirmed commit: the deadline, and the version to revert to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConfirmedCommit {
-    /// The deadline, in Unix milliseconds on the proposing ATM's wall clock.
-    pub until_ms: u64,
-    /// The latest version that was confirmed, or that needed no confirmation.
-    pub reverts_to: ConfigNumber,
-    /// The text and parsed form of `reverts_to`, kept so that a revert needs neither the parser nor
-    /// DNS.
-    pub(crate) before: (ConfigVersion, Arc<Config>),
-}
-
-impl ConfirmedCommit {
-    /// Returns the configuration of the version `reverts_to`.
-    pub const fn config_before(&self) -> &Arc<Config> {
-        &self.before.1
-    }
-}
 
 impl State {
     /// Returns the pending confirmed commit, if the current version awaits confirmation.

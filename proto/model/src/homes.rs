@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler, Service};
 
-use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
+use crate::config::entries::{ServerEntry, ServiceEntry};
 use crate::connections::ConnectionTable;
 use crate::ha::node_leases::LeaseTable;
 use crate::ha::ownership::AddressRole;
 use crate::health::{Availability, Rotation};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::planted::{self, Bug};
-use crate::state::{ServerEntry, ServiceEntry};
+use crate::response::{Refusal, Response};
 use crate::{ListInterner, PerList, SharedList};
 
 /// A server in one of the sets from which a service's homes are computed.

@@ -119,12 +119,23 @@ impl Events {
             kind,
             server: server.to_owned(),
             service: service.to_owned(),
-            text: super::bounded(text.into()),
+            text: bounded(text.into()),
         });
         while self.kept.len() > EVENTS_MAX {
             self.kept.pop_front();
         }
     }
+}
+
+/// Truncates `text` to [`TEXT_BYTES_MAX`] bytes, at a character boundary.
+pub(crate) fn bounded(mut text: String) -> String {
+    if text.len() > TEXT_BYTES_MAX {
+        let cut = (0..=TEXT_BYTES_MAX)
+            .rev()
+            .find(|at| text.is_char_boundary(*at));
+        text.truncate(cut.unwrap_or(0));
+    }
+    text
 }
 
 #[cfg(test)]

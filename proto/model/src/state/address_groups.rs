@@ -10,7 +10,7 @@ use conf::{Active, ForwardingMethod, VirtualHost};
 
 use crate::PerList;
 use crate::config::catalog::Catalog;
-use crate::connections::homes::Usage;
+use crate::homes::Usage;
 use crate::ids::ServerId;
 use crate::state::{ServiceEntry, State};
 
