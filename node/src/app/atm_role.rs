@@ -35,10 +35,6 @@ use crate::reconcile::notify::StopPhase;
 use crate::reconcile::{bgp, standby};
 use crate::settings::{PortSetting, Settings};
 
-/// The maximum number of connections that may wait for their sync record to commit. Each buffers
-/// one frame. The limit covers 250 ms at 40,000 new connections per second.
-const PENDING_MAX: usize = 10_000;
-
 /// The capacity of the queue of switchover requests.
 const SWITCHOVERS_MAX: usize = 4;
 
@@ -117,9 +113,7 @@ impl Prepared {
             host
         };
         let cell = Arc::new(LeaseCell::new());
-        let limits = Limits {
-            pending_max: PENDING_MAX,
-        };
+        let limits = Limits::default();
         let address = own_address(&file, name, &host.addresses());
         let interfaces = settings.interfaces.iter();
         let config = EngineConfig {

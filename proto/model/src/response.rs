@@ -52,6 +52,39 @@ pub enum Response {
     Refused(Refusal),
 }
 
+impl Response {
+    /// Returns the records that every dataplane must replay, before it gets any new table.
+    pub fn records(&self) -> &[ConnectionChange] {
+        if let Self::HandedOver(records)
+        | Self::Connections {
+            accepted: records, ..
+        } = self
+        {
+            return records;
+        }
+        &[]
+    }
+
+    /// Returns whether the forwarding table must be compiled again.
+    pub const fn changes_forwarding(&self) -> bool {
+        match self {
+            // A registration may change a member's interface addresses.
+            Self::Registered
+            | Self::EpochBegun { .. }
+            | Self::HandedOver(_)
+            | Self::Applied(_)
+            | Self::PartChanged(_)
+            | Self::Changed(true) => true,
+            Self::None
+            | Self::Changed(false)
+            | Self::PartUnchanged(_)
+            | Self::Noted(_)
+            | Self::Connections { .. }
+            | Self::Refused(_) => false,
+        }
+    }
+}
+
 /// The reason why a command, or one record in a batch, was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {

@@ -80,6 +80,15 @@ pub struct Limits {
     pub pending_max: usize,
 }
 
+impl Default for Limits {
+    /// Returns the daemon's limits, which cover 250 ms at 40,000 new connections per second.
+    fn default() -> Self {
+        Self {
+            pending_max: 10_000,
+        }
+    }
+}
+
 /// One version of the forwarding table.
 #[derive(Clone, Debug, Default)]
 pub struct ForwardingTable {

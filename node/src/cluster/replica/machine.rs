@@ -486,51 +486,29 @@ impl StateMachine {
 
     async fn deliver(&self, delivery: Delivery, index: u64) {
         let packets = &self.shared.packets;
-        match delivery {
-            Delivery::Nothing => {}
-            Delivery::Table(state) => packets.table(&state, index).await,
-            Delivery::Connections(changes) => packets.connections(changes).await,
-            Delivery::Both(changes, state) => {
-                packets.connections(changes).await;
-                packets.table(&state, index).await;
-            }
+        if !delivery.records.is_empty() {
+            packets.connections(delivery.records).await;
+        }
+        if let Some(state) = delivery.table {
+            packets.table(&state, index).await;
         }
     }
 }
 
 /// The part of a command's effect that the data plane needs.
-enum Delivery {
-    Nothing,
-    Table(Box<State>),
-    Connections(Vec<ConnectionChange>),
-    Both(Vec<ConnectionChange>, Box<State>),
+struct Delivery {
+    records: Vec<ConnectionChange>,
+    table: Option<Box<State>>,
 }
 
 impl Delivery {
     /// Derives the delivery from a command's response and the resulting state.
     fn after(response: &Response, state: &State) -> Self {
-        match response {
-            // A registration may change a member's interface addresses, which are part of the
-            // forwarding table.
-            Response::Registered if state.current().is_none() => Self::Nothing,
-            Response::Registered
-            | Response::EpochBegun { .. }
-            | Response::Applied(_)
-            | Response::PartChanged(_)
-            | Response::Changed(true) => Self::Table(Box::new(state.for_forwarding())),
-            Response::HandedOver(records) => {
-                Self::Both(records.clone(), Box::new(state.for_forwarding()))
-            }
-            Response::Connections { accepted, .. } if !accepted.is_empty() => {
-                Self::Connections(accepted.clone())
-            }
-            Response::None
-            | Response::Changed(false)
-            | Response::PartUnchanged(_)
-            | Response::Noted(_)
-            | Response::Connections { .. }
-            | Response::Refused(_) => Self::Nothing,
-        }
+        let records = response.records().to_vec();
+        let is_early = matches!(response, Response::Registered) && state.current().is_none();
+        let has_table = response.changes_forwarding() && !is_early;
+        let table = has_table.then(|| Box::new(state.for_forwarding()));
+        Self { records, table }
     }
 }
 

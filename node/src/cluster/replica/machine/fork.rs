@@ -111,7 +111,10 @@ impl StateMachine {
             info!("restored the admin states that were set while alone");
         }
         // Always deliver a table: a fork has orphans even if nothing else differs (ADR-0032).
-        deliveries.push(Delivery::Table(Box::new(fork.state().for_forwarding())));
+        deliveries.push(Delivery {
+            records: Vec::new(),
+            table: Some(Box::new(fork.state().for_forwarding())),
+        });
         if is_replaying {
             let packets = &self.shared.packets;
             packets.replaced(fork.state(), index(applied)).await;
