@@ -1,26 +1,18 @@
-//! The list of the cells in which ATM is known to fail. No I/O.
+//! A list of the cases in which ATM is known to fail.
 //!
 //! The list must be exact: a run fails if an unlisted check fails or a listed check passes.
 
 use std::collections::BTreeMap;
 
-use super::Cell;
-use crate::trial::Product;
-
-/// The path of the committed list in the repository, and its text.
-pub const KNOWN_FAILURES: (&str, &str) = (
-    "chaos-tests/matrix/known-failures.txt",
-    include_str!("../../matrix/known-failures.txt"),
-);
-
-/// The failing checks of each cell, by `SHAPE FAULT HOST`.
+/// The failing checks of each case.
 #[derive(Clone, Debug, Default)]
 pub struct KnownFailures(BTreeMap<String, Vec<String>>);
 
 impl KnownFailures {
-    /// Reads lines of the form `SHAPE FAULT HOST CHECK...`. A check that ends in `?` fails only in
-    /// some runs. `#` begins a comment. The error names the line.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Reads lines that have a word for each of `columns`, such as `SHAPE FAULT HOST`, and then the
+    /// checks. A check that ends in `?` fails only in some runs. `#` begins a comment. The error
+    /// names the line.
+    pub fn parse(text: &str, columns: &str) -> Result<Self, String> {
         let mut cells = BTreeMap::new();
         for (line, number) in text.lines().zip(1..) {
             let words = line
@@ -29,35 +21,38 @@ impl KnownFailures {
                 .unwrap_or_default()
                 .split_whitespace();
             let words: Vec<_> = words.map(str::to_owned).collect();
-            let is_new = match words.split_at_checked(3) {
+            let is_new = match words.split_at_checked(columns.split(' ').count()) {
                 _ if words.is_empty() => continue,
                 Some((cell, checks @ [_, ..])) => {
                     cells.insert(cell.join(" "), checks.to_vec()).is_none()
                 }
-                _ => return Err(format!("line {number}: write SHAPE FAULT HOST CHECK...")),
+                _ => return Err(format!("line {number}: write {columns} CHECK...")),
             };
             if !is_new {
-                return Err(format!("line {number}: the cell has a line already"));
+                return Err(format!("line {number}: the case has a line already"));
             }
         }
         Ok(Self(cells))
     }
 
-    /// Returns a sentence for each difference between the list and ATM's `cells`.
-    pub fn differences(&self, cells: &[Cell]) -> Vec<String> {
+    /// Returns the names of the listed cases.
+    pub fn cases(&self) -> impl Iterator<Item = &String> {
+        self.0.keys()
+    }
+
+    /// Returns a sentence for each difference between the list and the checks that have `failed` in
+    /// the case `name`.
+    pub fn differences(&self, name: &str, failed: &[String]) -> Vec<String> {
         let mut differences = Vec::new();
-        for cell in cells.iter().filter(|cell| cell.product == Product::Atm) {
-            let name = format!("{} {} {}", cell.shape, cell.fault, cell.on);
-            let listed = self.0.get(&name).map_or(&[][..], Vec::as_slice);
-            let is_listed =
-                |check: &&String| listed.iter().any(|it| it.trim_end_matches('?') == *check);
-            for check in cell.report.failed.iter().filter(|check| !is_listed(check)) {
-                differences.push(format!("{name} {check}: fails, and is not listed"));
-            }
-            for check in listed.iter().filter(|check| !check.ends_with('?')) {
-                if !cell.report.failed.contains(check) {
-                    differences.push(format!("{name} {check}: is listed, but passes now"));
-                }
+        let listed = self.0.get(name).map_or(&[][..], Vec::as_slice);
+        let is_listed =
+            |check: &&String| listed.iter().any(|it| it.trim_end_matches('?') == *check);
+        for check in failed.iter().filter(|check| !is_listed(check)) {
+            differences.push(format!("{name} {check}: fails, and is not listed"));
+        }
+        for check in listed.iter().filter(|check| !check.ends_with('?')) {
+            if !failed.contains(check) {
+                differences.push(format!("{name} {check}: is listed, but passes now"));
             }
         }
         differences
@@ -66,15 +61,19 @@ impl KnownFailures {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Job;
-    use super::super::tests::{all_shapes, cell};
     use super::*;
+
+    const COLUMNS: &str = "SHAPE FAULT HOST";
 
     #[test]
     fn the_list_must_name_exactly_the_checks_that_fail() {
         let known =
-            KnownFailures::parse("# why\npair lossy active served stable? # why\n").unwrap();
-        let differences = |fault, failed| known.differences(&[cell(fault, Product::Atm, failed)]);
+            KnownFailures::parse("# why\npair lossy active served stable? # why\n", COLUMNS)
+                .unwrap();
+        let differences = |fault, failed: &[&str]| {
+            let failed = Vec::from_iter(failed.iter().map(ToString::to_string));
+            known.differences(&format!("pair {fault} active"), &failed)
+        };
         assert!(differences("lossy", &["served"]).is_empty());
         assert!(differences("lossy", &["served", "stable"]).is_empty());
         assert_eq!(
@@ -86,11 +85,6 @@ mod tests {
             ["pair lossy active single-owner: fails, and is not listed"]
         );
         assert_eq!(differences("crash", &["served"]).len(), 1);
-        assert!(
-            known
-                .differences(&[cell("crash", Product::Keepalived, &["served"])])
-                .is_empty()
-        );
     }
 
     #[test]
@@ -100,20 +94,10 @@ mod tests {
             "pair crash all served\npair crash all stable",
         ] {
             assert!(
-                KnownFailures::parse(text)
+                KnownFailures::parse(text, COLUMNS)
                     .unwrap_err()
                     .starts_with("line 2")
             );
-        }
-    }
-
-    #[test]
-    fn every_line_of_the_committed_list_is_a_cell_of_the_matrix() {
-        let shapes = all_shapes();
-        let name = |job: &Job<'_>| format!("{} {}", job.shape.name(), job.row);
-        let cells: Vec<_> = Job::all(&shapes).iter().map(name).collect();
-        for listed in KnownFailures::parse(KNOWN_FAILURES.1).unwrap().0.keys() {
-            assert!(cells.contains(listed), "{listed}");
         }
     }
 }

@@ -9,15 +9,18 @@ mod connections;
 mod digests;
 mod epochs;
 pub mod history;
+mod known;
 mod leases;
 mod liveness;
 mod outages;
 mod single_owner;
 mod status;
 pub mod testing;
+mod traffic;
 mod verdict;
 mod versions;
 
+pub use known::KnownFailures;
 pub use liveness::moves;
 pub use outages::{
     Distribution, FaultSpan, Outage, STEADY_PROBES, Sample, answered_shares, charged,
@@ -48,7 +51,7 @@ pub fn check_all(history: &History) -> Verdicts {
             )
         }
     };
-    Verdicts(vec![
+    let mut verdicts = vec![
         single_owner::check(events),
         leases::check(events),
         epochs::check(events),
@@ -62,5 +65,7 @@ pub fn check_all(history: &History) -> Verdicts {
         status::is_true(history),
         status::recovers(history),
         status::survives_crash(history),
-    ])
+    ];
+    verdicts.extend(traffic::check(history));
+    Verdicts(verdicts)
 }

@@ -15,7 +15,7 @@ pub const STEADY_PROBES: usize = 40;
 const FLIGHT_NS: u64 = 500_000_000;
 
 /// An outage that begins within this time after a fault ends is attributed to that fault.
-const SETTLE_NS: u64 = 5_000_000_000;
+pub(super) const SETTLE_NS: u64 = 5_000_000_000;
 
 /// If two consecutive probes are further apart than this, the client was starved of CPU time.
 const STALL_NS_MIN: u64 = 150_000_000;

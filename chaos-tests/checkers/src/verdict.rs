@@ -40,6 +40,18 @@ pub enum Checker {
     StatusRecovers,
     /// A cluster that reports OK survives the loss of any one ATM (P13).
     SurvivesCrash,
+    /// Everyday traffic: no open connection is lost, however silent it is (P6, P15).
+    OpenKept,
+    /// Everyday traffic: outside faults, every new connection and lookup is served (P15).
+    NewServed,
+    /// Everyday traffic: outside faults, every datagram of a burst arrives (P15).
+    Bursts,
+    /// Everyday traffic: the ATM counts as many connections as the clients have open.
+    Counts,
+    /// Everyday traffic: `wlc` chooses a server with the fewest open connections.
+    Balanced,
+    /// Everyday traffic: no new connection goes to a drained or removed server.
+    Drained,
 }
 
 impl Checker {
@@ -59,6 +71,12 @@ impl Checker {
             Self::StatusTrue => "status-true",
             Self::StatusRecovers => "status-recovers",
             Self::SurvivesCrash => "survives-crash",
+            Self::OpenKept => "open-kept",
+            Self::NewServed => "new-served",
+            Self::Bursts => "bursts",
+            Self::Counts => "counts",
+            Self::Balanced => "balanced",
+            Self::Drained => "drained",
         }
     }
 }

@@ -3,7 +3,6 @@
 //! Each cell runs in its own lab. Results are saved as each trial ends, so an interrupted run can
 //! resume.
 
-mod known;
 mod picture;
 mod store;
 mod table;
@@ -16,7 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use known::{KNOWN_FAILURES, KnownFailures};
+pub use checkers::KnownFailures;
 pub use picture::draw;
 pub use table::{Totals, format_table, format_totals};
 
@@ -25,6 +24,15 @@ use crate::run::{Interrupt, RunError};
 use crate::trial::{self, Deployment, On, Product, Report, Row, Setup, Shape, ShapeError};
 use crate::worker::lock;
 use store::Store;
+
+/// The path of the committed list in the repository, and its text.
+pub const KNOWN_FAILURES: (&str, &str) = (
+    "chaos-tests/matrix/known-failures.txt",
+    include_str!("../../matrix/known-failures.txt"),
+);
+
+/// The columns that name a cell in that list.
+pub const CELL_COLUMNS: &str = "SHAPE FAULT HOST";
 
 /// The name and the file of each shape, in the order of the matrix.
 pub const SHAPES: [(&str, &str); 9] = [
@@ -120,6 +128,15 @@ impl Cell {
             product: job.product,
             build,
             report,
+        }
+    }
+
+    /// Returns a sentence for each difference from the `known` failures, which concern only ATM.
+    pub fn differences(&self, known: &KnownFailures) -> Vec<String> {
+        let name = format!("{} {} {}", self.shape, self.fault, self.on);
+        match self.product == Product::Atm {
+            true => known.differences(&name, &self.report.failed),
+            false => Vec::new(),
         }
     }
 
@@ -315,6 +332,27 @@ mod tests {
             .iter()
             .map(|it| shape(it.0).unwrap().unwrap())
             .collect()
+    }
+
+    #[test]
+    fn every_line_of_the_committed_list_is_a_cell_of_the_matrix() {
+        let shapes = all_shapes();
+        let name = |job: &Job<'_>| format!("{} {}", job.shape.name(), job.row);
+        let cells: Vec<_> = Job::all(&shapes).iter().map(name).collect();
+        for listed in KnownFailures::parse(KNOWN_FAILURES.1, CELL_COLUMNS)
+            .unwrap()
+            .cases()
+        {
+            assert!(cells.contains(listed), "{listed}");
+        }
+    }
+
+    #[test]
+    fn only_a_failure_of_atm_must_be_listed() {
+        for (product, count) in [(Product::Atm, 1), (Product::Keepalived, 0)] {
+            let failed = cell("crash", product, &["served"]);
+            assert_eq!(failed.differences(&KnownFailures::default()).len(), count);
+        }
     }
 
     #[test]

@@ -5,7 +5,6 @@ use std::fmt;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 use std::path::PathBuf;
-use std::slice;
 use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
@@ -81,7 +80,7 @@ impl<'a> Store<'a> {
 
     fn is_expected(&self, cell: &Cell) -> bool {
         let known = self.options.known.as_ref();
-        known.is_none_or(|known| known.differences(slice::from_ref(cell)).is_empty())
+        known.is_none_or(|known| cell.differences(known).is_empty())
     }
 
     fn build(&self, job: Job<'_>) -> String {

@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read as _};
 use std::path::Path;
 
-use super::event::Event;
+use super::event::{Event, HARNESS, Kind};
+use super::op::Op;
 
 /// The maximum line length for reading and writing. A listing of 100,000 connections takes 9 MB.
 pub const LINE_BYTES_MAX: usize = 16 << 20;
@@ -86,6 +87,21 @@ impl History {
             }
         }
         Ok(Self { events })
+    }
+
+    /// Adds a fact.
+    pub fn fact(&mut self, t_ns: u64, op: Op) {
+        self.record(t_ns, HARNESS, Kind::Info, op);
+    }
+
+    /// Adds any event.
+    pub fn record(&mut self, t_ns: u64, process: u64, kind: Kind, op: Op) {
+        self.events.push(Event {
+            t_ns,
+            process,
+            kind,
+            op,
+        });
     }
 
     /// Returns the times of the first and last events.

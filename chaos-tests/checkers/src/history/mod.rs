@@ -10,6 +10,7 @@ mod facts;
 mod file;
 mod op;
 mod pairs;
+mod tally;
 
 pub use event::{Event, HARNESS, Kind};
 pub use facts::{
@@ -19,3 +20,4 @@ pub use facts::{
 pub use file::{EVENTS_MAX, History, HistoryError, LINE_BYTES_MAX, encode};
 pub use op::Op;
 pub use pairs::{Operation, Outcome, PairError, pairs};
+pub use tally::{Failure, Tally};

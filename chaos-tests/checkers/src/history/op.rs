@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::facts::{
     ActivePeriod, FaultStart, Flow, Lease, Link, Listing, Observation, Ownership, Probe, SplitBrain,
 };
+use super::tally::Tally;
 
 /// An operation or a fact. It is stored as an object whose field `f` names the variant in
 /// kebab-case. Variants and fields are only ever added, and readers ignore unknown fields.
@@ -95,6 +96,8 @@ pub enum Op {
     /// Client operation without an invocation: one availability sample. [`Ok`](super::Kind::Ok) if
     /// it was answered, otherwise [`Fail`](super::Kind::Fail).
     Probe(Probe),
+    /// Fact: the results of everyday traffic since the last such fact.
+    Traffic(Box<Tally>),
     /// Fact: a fault begins.
     FaultStart(Box<FaultStart>),
     /// Fact: a fault is over.

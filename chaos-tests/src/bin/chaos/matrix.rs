@@ -114,7 +114,8 @@ fn measure(args: &Args, jobs: &[Job<'_>]) -> Result<bool, Box<dyn Error>> {
     }
     let (list, text) = KNOWN_FAILURES;
     let text = if args.conf.is_some() { "" } else { text };
-    let known = KnownFailures::parse(text).map_err(|why| format!("{list}: {why}"))?;
+    let known =
+        KnownFailures::parse(text, matrix::CELL_COLUMNS).map_err(|why| format!("{list}: {why}"))?;
     let cpus = thread::available_parallelism().map_or(1, usize::from);
     let options = matrix::Options {
         dir: args.dir.clone(),
@@ -124,7 +125,8 @@ fn measure(args: &Args, jobs: &[Job<'_>]) -> Result<bool, Box<dyn Error>> {
         hold: args.hold,
     };
     let outcome = matrix::run(jobs, &options, &Interrupt::listen()?)?;
-    let (cells, differences) = (&outcome.cells, known.differences(&outcome.cells));
+    let cells = &outcome.cells;
+    let differences = Vec::from_iter(cells.iter().flat_map(|it| it.differences(&known)));
     write(&args.dir.join("matrix.svg"), &matrix::draw(cells))?;
     match args.output {
         Output::Table => print!(

@@ -12,6 +12,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("faulty-clock", &[]),
     ("fuzzing", &[]),
     ("checkers", &[]),
+    ("everyday", &["checkers", "dataplane-core", "model"]),
     ("bench", &["chaos-tests", "checkers", "trust"]),
     ("agents", &[]),
     ("atomic-file", &[]),
