@@ -1,5 +1,5 @@
 //! Checks P13. The status must not be OK while clients fail, and must return to OK after a fault.
-//! It may be OK only if the cluster can survive the loss of any one ATM.
+//! Unless it says that a takeover would fail, the cluster must survive the loss of any one ATM.
 //!
 //! An operator may query any ATM, so the status counts as OK if any ATM reports OK.
 
@@ -31,6 +31,7 @@ struct Report<'a> {
     t_ns: u64,
     atm: &'a str,
     ok: bool,
+    promises_takeover: bool,
     summary: &'a str,
 }
 
@@ -43,12 +44,13 @@ impl Report<'_> {
 fn reports(history: &History) -> Vec<Report<'_>> {
     let mut reports = Vec::new();
     for event in &history.events {
-        if let Op::Assessment { atm, ok, summary } = &event.op {
+        if let Op::Assessment(said) = &event.op {
             reports.push(Report {
                 t_ns: event.t_ns,
-                atm,
-                ok: *ok,
-                summary,
+                atm: &said.atm,
+                ok: said.ok,
+                promises_takeover: said.promises_takeover(),
+                summary: &said.summary,
             });
         }
     }
@@ -116,7 +118,7 @@ pub(super) fn recovers(history: &History) -> Verdict {
     findings.verdict(Checker::StatusRecovers, format!("{} ATMs", latest.len()))
 }
 
-/// Checks that losing an ATM after an OK report causes no outage longer than the bound.
+/// Checks that losing an ATM causes no outage longer than the bound, unless the status said so.
 pub(super) fn survives_crash(history: &History) -> Verdict {
     let (spans, reports) = (fault_spans(history), reports(history));
     let outages = outages(history);
@@ -126,7 +128,10 @@ pub(super) fn survives_crash(history: &History) -> Verdict {
     for crash in spans.iter().filter(is_evidence) {
         let before = crash.from_ns.saturating_sub(OK_FOR_NS)..crash.from_ns;
         let said = || reports.iter().filter(|it| before.contains(&it.t_ns));
-        let warned: BTreeSet<_> = said().filter(|it| !it.ok).map(|it| it.atm).collect();
+        let warned: BTreeSet<_> = said()
+            .filter(|it| !it.promises_takeover)
+            .map(|it| it.atm)
+            .collect();
         // An OK from before another fault had to be noticed says nothing about that fault.
         let others = spans.iter().filter(|it| is_random_and_in_force(it, crash));
         let noticed = others.map(|it| it.from_ns + NOTICE_NS).max();
@@ -142,8 +147,9 @@ pub(super) fn survives_crash(history: &History) -> Verdict {
         for (probe, out_ns) in charged(&outages, crash.id, (0, u64::MAX)) {
             if out_ns >= bound_ns && !lasting.is_some_and(|lasting| lasting.excuses(probe)) {
                 let (out, target) = (seconds(out_ns), &crash.target);
-                let what =
-                    format!("the status was OK, but {probe} failed for {out} without {target}");
+                let what = format!(
+                    "no status warned of it, but {probe} failed for {out} without {target}"
+                );
                 let said = ok.iter().map(|report| report.moment());
                 findings.add(what, said.chain([(crash.from_ns, crash.fault.clone())]));
             }
@@ -184,17 +190,18 @@ mod tests {
 
     use super::super::Outcome;
     use super::*;
+    use crate::history::Assessment;
     use crate::testing::{History, judged};
 
     /// Returns a 70-second history without faults. The cluster reports OK except during `warned`,
     /// and answers probes except during `silent`. Both ranges are in seconds.
     fn history(warned: Range<u64>, silent: Range<u64>) -> History {
         let report = |second| {
-            let report = Op::Assessment {
+            let report = Op::Assessment(Assessment {
                 atm: "atm2".to_owned(),
                 ok: !warned.contains(&second),
-                summary: String::new(),
-            };
+                ..Assessment::default()
+            });
             (second * SECOND_NS, report)
         };
         History::default()
@@ -214,6 +221,33 @@ mod tests {
 
     fn crash_outcome(history: &History) -> Outcome {
         judged(Checker::SurvivesCrash, history).0
+    }
+
+    #[test]
+    fn a_warning_excuses_a_failed_takeover_only_if_it_predicted_it() {
+        for (kind, text, expected) in [
+            (
+                "KIND_NOTICE",
+                "its syncs take over 250 ms",
+                Outcome::Violated,
+            ),
+            (
+                "KIND_NOTICE",
+                "atm2 could not take over",
+                Outcome::NothingToCheck,
+            ),
+            ("KIND_NO_SUCCESSOR", "", Outcome::NothingToCheck),
+        ] {
+            let warning = Op::Assessment(Assessment {
+                problems: vec![(kind.to_owned(), text.to_owned())],
+                ..Assessment::default()
+            });
+            let history = history(10..60, 30..50)
+                .lasting(1, "slow-disk", 10_000..60_000, &[])
+                .fact(29 * SECOND_NS, warning)
+                .lasting(2, "crash", 30_000..50_000, &[]);
+            assert_eq!(judged(Checker::SurvivesCrash, &history).0, expected);
+        }
     }
 
     #[test]

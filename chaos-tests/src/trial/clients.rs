@@ -11,7 +11,7 @@ use conf::Protocol;
 use super::Options;
 use super::deployment::{Deployment, Product};
 use crate::cluster::ClusterError;
-use crate::history::Recorder;
+use crate::history::{Assessment, Recorder};
 use crate::lab::LabError;
 use crate::lines;
 use crate::run::{Interrupt, RunError};
@@ -54,6 +54,8 @@ struct ServiceView {
 #[derive(Debug, Default)]
 struct StatusView {
     ok_in_a_row: u32,
+    /// The number of consecutive reports that did not predict a failed takeover.
+    promises_in_a_row: u32,
     /// The number of consecutive reports with the same summary.
     repeats: u64,
     summary: String,
@@ -72,11 +74,11 @@ impl View {
         services.filter_map(|service| service.failing_since).min()
     }
 
-    /// Returns whether some ATM reports OK.
-    pub(super) fn has_ok_status(&self) -> bool {
+    /// Returns whether some ATM's status lets an operator expect a takeover to work.
+    pub(super) fn promises_takeover(&self) -> bool {
         self.statuses
             .values()
-            .any(|it| it.ok_in_a_row >= OK_REPORTS)
+            .any(|it| it.promises_in_a_row >= OK_REPORTS)
     }
 
     /// Returns whether all services answer and all ATMs report OK.
@@ -103,8 +105,13 @@ impl View {
         }
     }
 
-    fn take_status(&mut self, host: &str, is_ok: bool, summary: &str) {
-        let status = self.statuses.entry(host.to_owned()).or_default();
+    fn take_status(&mut self, said: &Assessment) {
+        let (is_ok, summary) = (said.ok, &said.summary);
+        let status = self.statuses.entry(said.atm.clone()).or_default();
+        status.promises_in_a_row = match said.promises_takeover() {
+            true => status.promises_in_a_row + 1,
+            false => 0,
+        };
         status.ok_in_a_row = if is_ok { status.ok_in_a_row + 1 } else { 0 };
         let summary = format!("{}: {summary}", if is_ok { "OK" } else { "not OK" });
         status.repeats = if summary == status.summary {
@@ -175,9 +182,7 @@ impl<'a> Clients<'a> {
             let atms = deployment.cluster().atms().into_iter();
             lock(&view).statuses = atms.map(|atm| (atm, StatusView::default())).collect();
             let view = Arc::clone(&view);
-            let on_result = move |host: &str, is_ok, summary: &str| {
-                lock(&view).take_status(host, is_ok, summary);
-            };
+            let on_result = move |said: &Assessment| lock(&view).take_status(said);
             assessments = Some(Assessments::start(lab, recorder, on_result)?);
         }
         Ok(Self {
@@ -288,7 +293,7 @@ impl<'a> Clients<'a> {
         let services = view.services.values_mut();
         services.for_each(|service| *service = ServiceView::default());
         let statuses = view.statuses.values_mut();
-        statuses.for_each(|status| status.ok_in_a_row = 0);
+        statuses.for_each(|it| (it.ok_in_a_row, it.promises_in_a_row) = (0, 0));
     }
 
     /// Returns the latest status of all ATMs as one line, or `None` if the product reports no

@@ -2,7 +2,7 @@
 //!
 //! 1. Clients probe every service and open connections, until all is well.
 //! 2. The fault begins, and stays for longer than its bound.
-//! 3. While the status is OK, each ATM in turn crashes on top of the fault.
+//! 3. Unless the status says that a takeover would fail, each ATM in turn crashes on top of it.
 //! 4. The fault ends, and the deployment has to recover, including any failback.
 //!
 //! A trial only records a history. The [checkers] judge it. `chaos run --conf`,
@@ -48,7 +48,7 @@ pub struct Options {
     pub hold: Duration,
     /// The delay between the deployment becoming healthy and the fault.
     pub delay: Duration,
-    /// Whether to also crash ATMs during the fault, while the status is OK.
+    /// Whether to also crash ATMs during the fault, while the status promises a takeover.
     pub crashes_on_top: bool,
     /// The interval between two probes of a service, and between two ARP requests for an address.
     pub interval: Duration,
@@ -170,7 +170,7 @@ impl Trial<'_> {
         })
     }
 
-    /// Crashes each ATM in turn, as long as the status returns to OK in between. The `faulty` ATM
+    /// Crashes each ATM in turn, as long as the status promises a takeover. The `faulty` ATM
     /// comes last, because losing it is least dangerous and it may fail to restart.
     ///
     /// Competing products report no status. Their master is crashed only if every host can still
@@ -182,7 +182,7 @@ impl Trial<'_> {
         );
         let is_latent = row.on == On::All || row.kind.is_latent;
         let is_ok = |view: &clients::View| {
-            view.is_served(&excused) && (view.has_ok_status() || !is_atm && is_latent)
+            view.is_served(&excused) && (view.promises_takeover() || !is_atm && is_latent)
         };
         if !self.clients.wait(Duration::ZERO, is_ok)? {
             return Ok(());

@@ -157,7 +157,7 @@ impl Workloads {
             connections,
             open: BTreeSet::new(),
             probes: Some(probes),
-            assessments: Some(Assessments::start(lab, recorder, |_, _, _| ())?),
+            assessments: Some(Assessments::start(lab, recorder, |_| ())?),
             outages,
             wire,
             leases,

@@ -8,7 +8,7 @@ use proto::admin::v1::assessment::Level;
 
 use super::client::{Atm, NoAnswer, Task, runtime};
 use super::versions::Shared;
-use crate::history::{Link, Listing, Op, Recorder};
+use crate::history::{Assessment, Link, Listing, Op, Recorder};
 use crate::lab::{Host, Lab, LabError};
 use crate::worker::Worker;
 
@@ -46,12 +46,11 @@ pub(crate) struct Assessments {
 }
 
 impl Assessments {
-    /// Starts polling. Records each assessment, and calls `on_result` with the host, an OK flag and
-    /// the summary. An ATM that does not respond counts as not OK.
+    /// Starts polling. Records each assessment, and passes it to `on_result`.
     pub(crate) fn start(
         lab: &Lab,
         recorder: &Recorder,
-        on_result: impl Fn(&str, bool, &str) + Clone + Send + 'static,
+        on_result: impl Fn(&Assessment) + Clone + Send + 'static,
     ) -> Result<Self, LabError> {
         let start = |host: Host<'_>| {
             let (name, socket) = (host.name().to_owned(), host.admin_socket());
@@ -62,13 +61,21 @@ impl Assessments {
             let client = client.map_err(LabError::io("use the admin socket"))?;
             let ask = move |stop: &AtomicBool| {
                 while !stop.load(Ordering::Relaxed) {
-                    let (ok, summary) = match runtime.block_on(client.assessment()) {
-                        Ok(found) => (found.level() == Level::Ok, found.summary),
-                        Err(error) => (false, error.why().to_owned()),
+                    let (ok, summary, problems) = match runtime.block_on(client.assessment()) {
+                        Ok(it) => (it.level() == Level::Ok, it.summary, it.problems),
+                        Err(error) => (false, error.why().to_owned(), Vec::new()),
                     };
-                    on_result(&name, ok, &summary);
-                    let atm = name.clone();
-                    recorder.fact(Op::Assessment { atm, ok, summary });
+                    let problems = problems
+                        .into_iter()
+                        .map(|it| (it.kind().as_str_name().to_owned(), it.text));
+                    let said = Assessment {
+                        atm: name.clone(),
+                        ok,
+                        summary,
+                        problems: problems.collect(),
+                    };
+                    on_result(&said);
+                    recorder.fact(Op::Assessment(said));
                     runtime.block_on(async { tokio::time::sleep(ASSESSMENT_INTERVAL).await });
                 }
             };

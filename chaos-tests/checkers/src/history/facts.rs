@@ -135,6 +135,39 @@ pub struct Ownership {
     pub claimed_ns: Option<u64>,
 }
 
+/// One ATM's assessment of the cluster. An ATM that does not respond is not OK, and has no
+/// problems.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assessment {
+    pub atm: String,
+    pub ok: bool,
+    pub summary: String,
+    /// Each problem's kind, as the API names it, and its text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<(String, String)>,
+}
+
+impl Assessment {
+    /// Returns whether an operator who reads this would expect a takeover to work. A warning about
+    /// something else, such as a slow disk or a server, does not excuse a failed one.
+    pub fn promises_takeover(&self) -> bool {
+        const OTHER_SUBJECTS: [&str; 7] = [
+            "KIND_NOTICE",
+            "KIND_UNVERIFIED",
+            "KIND_SERVER_DOWN",
+            "KIND_LAST_SERVER",
+            "KIND_SERVER_UNCHECKED",
+            "KIND_SERVER_SILENT",
+            "KIND_SECOND_PRIMARY",
+        ];
+        // A notice can be about anything, so its words decide.
+        let is_other = |(kind, text): &(String, String)| {
+            OTHER_SUBJECTS.contains(&kind.as_str()) && !text.contains("not take over")
+        };
+        self.ok || !self.problems.is_empty() && self.problems.iter().all(is_other)
+    }
+}
+
 /// One availability sample. The event's time is that of the response or the timeout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {

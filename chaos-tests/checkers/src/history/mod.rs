@@ -14,7 +14,7 @@ mod tally;
 
 pub use event::{Event, HARNESS, Kind};
 pub use facts::{
-    ActivePeriod, Evidence, FaultStart, Flow, FrameKind, Lasting, Lease, Link, Listing,
+    ActivePeriod, Assessment, Evidence, FaultStart, Flow, FrameKind, Lasting, Lease, Link, Listing,
     Observation, Ownership, Probe, SplitBrain,
 };
 pub use file::{EVENTS_MAX, History, HistoryError, LINE_BYTES_MAX, encode};

@@ -5,7 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use super::facts::{
-    ActivePeriod, FaultStart, Flow, Lease, Link, Listing, Observation, Ownership, Probe, SplitBrain,
+    ActivePeriod, Assessment, FaultStart, Flow, Lease, Link, Listing, Observation, Ownership,
+    Probe, SplitBrain,
 };
 use super::tally::Tally;
 
@@ -88,11 +89,7 @@ pub enum Op {
         digest: String,
     },
     /// Fact: the assessment of the cluster, as `atmctl status --check` would show it on an ATM.
-    Assessment {
-        atm: String,
-        ok: bool,
-        summary: String,
-    },
+    Assessment(Assessment),
     /// Client operation without an invocation: one availability sample. [`Ok`](super::Kind::Ok) if
     /// it was answered, otherwise [`Fail`](super::Kind::Fail).
     Probe(Probe),
