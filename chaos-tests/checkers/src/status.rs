@@ -57,7 +57,7 @@ fn reports(history: &History) -> Vec<Report<'_>> {
     reports
 }
 
-/// Checks that no ATM reports OK once an outage has reached half the time limit for its fault.
+/// Checks that no ATM reports OK once it has had the time to notice an outage.
 pub(super) fn is_true(history: &History) -> Verdict {
     let (spans, reports) = (fault_spans(history), reports(history));
     if first_faults(&spans).is_empty() || reports.is_empty() {
@@ -70,7 +70,7 @@ pub(super) fn is_true(history: &History) -> Verdict {
             continue;
         };
         // The cluster may detect the end of the outage just before a client is served again.
-        let noticed = outage.from_ns + lasting.bound_ns / 2..outage.to_ns.saturating_sub(SECOND_NS);
+        let noticed = outage.from_ns + lasting.notice_ns()..outage.to_ns.saturating_sub(SECOND_NS);
         let is_wrong = |report: &&Report<'_>| report.ok && noticed.contains(&report.t_ns);
         let wrong: Vec<_> = reports
             .iter()

@@ -62,6 +62,7 @@ impl History {
         let lasting = Lasting {
             bound_ns: 10_000 * MS,
             excused: excused.iter().map(|&probe| probe.to_owned()).collect(),
+            ..Lasting::default()
         };
         self.span(id, name, ms, Some(lasting))
     }

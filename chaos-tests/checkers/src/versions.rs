@@ -108,7 +108,9 @@ fn placed<'a>(operations: &'a [Operation<'a>]) -> Vec<Placed<'a>> {
                 (version, value, true)
             }
             Op::VersionChange {
-                expected, value, ..
+                expected: Some(expected),
+                value,
+                ..
             } if read(value) => (expected + 1, value, true),
             _ => return None,
         };
@@ -127,7 +129,10 @@ fn placed<'a>(operations: &'a [Operation<'a>]) -> Vec<Placed<'a>> {
 fn places(placed: &[Placed<'_>], findings: &mut Findings) {
     let mut first: BTreeMap<u64, &Placed<'_>> = BTreeMap::new();
     for this in placed {
-        if let Op::VersionChange { expected, .. } = *this.operation.invoked
+        if let Op::VersionChange {
+            expected: Some(expected),
+            ..
+        } = *this.operation.invoked
             && this.version != expected + 1
         {
             let what = format!(
@@ -157,7 +162,10 @@ fn values(placed: &[Placed<'_>], changes: &BTreeMap<u64, &Operation<'_>>, findin
             None => Some("nobody wrote it"),
             Some(change) => {
                 if let Op::VersionChange { expected, .. } = *change.invoked {
-                    made = expected + 1;
+                    // An unconditional change made the first version that has its value.
+                    let same = placed.iter().filter(|it| it.value == this.value);
+                    let first = || same.fold(this.version, |first, it| first.min(it.version));
+                    made = expected.map_or_else(first, |expected| expected + 1);
                 }
                 if change.outcome == Done::Fail {
                     Some("its change was refused")
@@ -271,7 +279,7 @@ mod tests {
                     _ => (Ok, number(digits)),
                 };
                 let done = Op::VersionChange {
-                    expected,
+                    expected: Some(expected),
                     value,
                     version,
                 };

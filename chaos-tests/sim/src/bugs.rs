@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
+use checkers::Checker;
 use model::planted::Bug;
 
-use crate::checker::{SERVED, STABLE, STATUS_RECOVERS, STATUS_TRUE, SURVIVES_CRASH};
 use crate::fault::Kind;
 use crate::processes::in_parallel;
 use crate::run::Victim;
@@ -16,7 +16,7 @@ enum Exposure {
     /// the bug.
     Passing(&'static str, &'static str),
     /// A lasting fault in a shape, and the check that must detect the bug.
-    Lasting(&'static str, Kind, Victim, &'static str),
+    Lasting(&'static str, Kind, Victim, Checker),
     /// No simulated run exposes the bug. Simulated connections never time out, are never short and
     /// never fill the table, and the fence is part of the kernel, which the simulator replaces.
     Elsewhere,
@@ -87,13 +87,33 @@ const fn exposure(bug: Bug) -> Exposure {
         // These bugs involve records, and `wrr` creates one for every connection.
         Bug::AnyUserCloses => Passing(ECMP, "scheduler=wrr,timeout=short"),
         Bug::ForwardWithoutJoin => Passing(ECMP, "scheduler=wrr,faults=cut-from-active"),
-        Bug::FaultKeepsRole => Lasting("nat", Kind::NoCarrierInside, Victim::Active, SERVED),
-        Bug::SwitchoverForPeerFault => Lasting("tunnel", Kind::Crash, Victim::Backup, STABLE),
-        Bug::StatusAlwaysOk => Lasting("tunnel", Kind::DeadServers, Victim::Active, STATUS_TRUE),
-        Bug::FaultNeverCleared => {
-            Lasting("tunnel", Kind::NoCarrier, Victim::Backup, STATUS_RECOVERS)
+        Bug::FaultKeepsRole => Lasting(
+            "nat",
+            Kind::NoCarrierInside,
+            Victim::Active,
+            Checker::Served,
+        ),
+        Bug::SwitchoverForPeerFault => {
+            Lasting("tunnel", Kind::Crash, Victim::Backup, Checker::Stable)
         }
-        Bug::UnreachableIgnored => Lasting("tunnel", Kind::Crash, Victim::Backup, SURVIVES_CRASH),
+        Bug::StatusAlwaysOk => Lasting(
+            "tunnel",
+            Kind::DeadServers,
+            Victim::Active,
+            Checker::StatusTrue,
+        ),
+        Bug::FaultNeverCleared => Lasting(
+            "tunnel",
+            Kind::NoCarrier,
+            Victim::Backup,
+            Checker::StatusRecovers,
+        ),
+        Bug::UnreachableIgnored => Lasting(
+            "tunnel",
+            Kind::Crash,
+            Victim::Backup,
+            Checker::SurvivesCrash,
+        ),
         Bug::ExpiryByLocalClock
         | Bug::ShortRecorded
         | Bug::OverflowRefused
@@ -135,7 +155,7 @@ fn detect(options: &Options, seeds: u64, bug: Bug) -> Result<Option<String>> {
         Exposure::Lasting(shape, kind, victim, check) => {
             run.shape = format!("{shape},{},{own}", crate::matrix::PINS);
             (run.stays, run.on) = (Some(kind), victim);
-            Some(check)
+            Some(check.name())
         }
         Exposure::Elsewhere => return Err(format!("the simulator cannot detect {bug}").into()),
     };

@@ -1,4 +1,4 @@
-//! Safety checks that run after every simulated millisecond, and the names of all checkers.
+//! Safety checks that run after every simulated millisecond, and their names.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,8 +33,6 @@ pub(crate) const IFACES_TOGETHER: &str = "interfaces-together";
 pub(crate) const CONNECTIONS: &str = "connections";
 /// A new connection goes to a server that is drained, down or removed.
 pub(crate) const ROTATION: &str = "rotation";
-/// Reads and writes of the configuration are not linearizable (P7).
-pub(crate) const REGISTER: &str = "register";
 /// Two data directories share a node ID, or an ATM becomes a voter before it has caught up.
 pub(crate) const MEMBERS: &str = "members";
 /// The cluster does not form, or does not recover after all faults are healed.
@@ -49,16 +47,6 @@ pub(crate) const TAKEOVER: &str = "takeover";
 pub(crate) const NOTIFY: &str = "notify";
 /// A sticky client is sent to another server, although no fault affected its previous one.
 pub(crate) const STICKY: &str = "sticky";
-/// Clients of an address fail, although an ATM could serve it (P11).
-pub(crate) const SERVED: &str = "served";
-/// An address keeps moving under one lasting fault (P11).
-pub(crate) const STABLE: &str = "stable";
-/// The status is OK while clients fail (P13).
-pub(crate) const STATUS_TRUE: &str = "status-true";
-/// The status is not OK again soon after a fault has ended (P13).
-pub(crate) const STATUS_RECOVERS: &str = "status-recovers";
-/// The status is OK, but crashing one ATM causes an outage (P13).
-pub(crate) const SURVIVES_CRASH: &str = "survives-crash";
 /// Code on a simulated host panicked.
 pub(crate) const PANIC: &str = "panic";
 /// turmoil returned an error.

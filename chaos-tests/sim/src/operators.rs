@@ -1,19 +1,11 @@
-//! Simulated operators that read and write the configuration, and a linearizability check of their
-//! history.
-//!
-//! Version numbers define the order of all writes. The history is therefore linearizable if and
-//! only if these rules hold:
-//! - An operation that starts after another has ended sees at least the same version. If it is a
-//!   write, it gets a higher one.
-//! - Each version has only one value.
-//! - A conditional write directly follows the version that it expected.
+//! Simulated operators, who read and write the configuration and ask for the status.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use proto::admin::v1::Assessment;
+use checkers::history::{Assessment, History, Kind, Op};
+use proto::admin::v1::assessment::Level;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 use tokio::sync::Notify;
@@ -25,38 +17,20 @@ use crate::configuration::{self, Pool};
 const DEADLINE: Duration = Duration::from_secs(3);
 /// The number of attempts after which an operator abandons a change.
 const ATTEMPTS_MAX: usize = 10;
-
-/// One call by an operator. Times are simulated time.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Operation {
-    pub(crate) operator: usize,
-    pub(crate) started: Duration,
-    /// `None` if the outcome is unknown.
-    pub(crate) ended: Option<Duration>,
-    pub(crate) kind: OperationKind,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum OperationKind {
-    /// A write of the configuration. `version` is set if the write was acknowledged.
-    Write {
-        value: u64,
-        expected: Option<u64>,
-        version: Option<u64>,
-    },
-    /// A read of the current configuration.
-    Read { version: u64, value: u64 },
-}
+/// The step between the values of [`Request::Reconfigure`]. No operator writes a multiple of it,
+/// and all multiples give the same preferred ATMs.
+const VALUE_STEP: u64 = 4_200_000;
 
 /// The state that the operators share with each other and with the simulation.
 pub(crate) struct Operators {
     /// The configuration that the next write applies.
     pub(crate) pool: RefCell<Pool>,
-    pub(crate) history: RefCell<Vec<Operation>>,
+    /// The history of the run.
+    pub(crate) history: RefCell<History>,
+    /// The number of writes for [`Request::Reconfigure`].
+    reconfigurations: Cell<u64>,
     /// Whether an ATM serves alone, and so may report a version that the cluster lacks.
     pub(crate) may_be_stale: Cell<bool>,
-    /// The results of [`Request::Status`], each with the millisecond in which it arrived.
-    pub(crate) assessments: RefCell<Vec<(u64, Assessment)>>,
     /// The pending requests, each with the ATM to try first.
     requests: RefCell<Vec<(usize, Request)>>,
     requested: Notify,
@@ -83,7 +57,7 @@ impl Operators {
             pool: RefCell::new(pool),
             history: RefCell::default(),
             may_be_stale: Cell::default(),
-            assessments: RefCell::default(),
+            reconfigurations: Cell::default(),
             requests: RefCell::default(),
             requested: Notify::new(),
         }
@@ -111,7 +85,11 @@ impl Operators {
             let outcome = match request {
                 Request::Drain(server) => client.drain(&format!("serv{server}"), true).await,
                 Request::Enable(server) => client.drain(&format!("serv{server}"), false).await,
-                Request::Reconfigure => client.apply(pool.text(0), None).await.map(drop),
+                Request::Reconfigure => {
+                    self.reconfigurations.update(|count| count + 1);
+                    let value = self.reconfigurations.get() * VALUE_STEP;
+                    self.write(&mut client, value, None).await
+                }
                 Request::ChangePart => match pool.part() {
                     Some(part) => client.change_part(part).await,
                     None => Ok(()),
@@ -122,11 +100,21 @@ impl Operators {
                     client.switchover(&to).await.or(Ok(()))
                 }
                 Request::Status => {
-                    let result = client.assessment().await.ok();
-                    let at_ms = u64::try_from(now().as_millis()).unwrap_or(u64::MAX);
-                    self.assessments
-                        .borrow_mut()
-                        .extend(result.map(|it| (at_ms, it)));
+                    if let Ok(found) = client.assessment().await {
+                        let problems = found
+                            .problems
+                            .iter()
+                            .map(|it| (it.kind().as_str_name().to_owned(), it.text.clone()));
+                        let said = Assessment {
+                            atm: format!("atm{}", atm + 1),
+                            ok: found.level() == Level::Ok,
+                            problems: problems.collect(),
+                            summary: found.summary,
+                        };
+                        self.history
+                            .borrow_mut()
+                            .fact(now_ns(), Op::Assessment(said));
+                    }
                     Ok(())
                 }
             };
@@ -135,6 +123,41 @@ impl Operators {
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
+    }
+
+    /// Applies the configuration with a `value` that no other write has.
+    async fn write(
+        &self,
+        client: &mut Client,
+        value: u64,
+        expected: Option<u64>,
+    ) -> Result<(), CallError> {
+        let change = |version| Op::VersionChange {
+            expected,
+            value,
+            version,
+        };
+        let (process, text) = (self.invoke(change(0)), self.pool.borrow().text(value));
+        let outcome = client.apply(text, expected).await;
+        match outcome {
+            Ok(version) => self.record(process, Kind::Ok, change(version)),
+            Err(CallError::Refused(_)) => self.record(process, Kind::Fail, change(0)),
+            Err(CallError::Unknown(_)) => self.record(process, Kind::Info, change(0)),
+        }
+        outcome.map(drop)
+    }
+
+    /// Records the beginning of an operation, and returns a process number of its own.
+    fn invoke(&self, op: Op) -> u64 {
+        let process = self.history.borrow().events.len() as u64 + 1;
+        self.record(process, Kind::Invoke, op);
+        process
+    }
+
+    fn record(&self, process: u64, kind: Kind, op: Op) {
+        self.history
+            .borrow_mut()
+            .record(now_ns(), process, kind, op);
     }
 
     /// Connects to an ATM. The index wraps around.
@@ -153,109 +176,27 @@ pub(crate) async fn run_operator(shared: Rc<Operators>, index: usize, seed: u64,
     loop {
         tokio::time::sleep(Duration::from_millis(rng.random_range(20..=pause_ms))).await;
         let mut client = shared.client(rng.random_range(0..atms));
-        let started = now();
-        let (kind, certain) = if rng.random_ratio(1, 2) {
+        if rng.random_ratio(1, 2) {
             count += 1;
             let value = (index as u64 + 1) * 1_000_000 + count;
             let expected = known.filter(|_| rng.random_ratio(1, 2));
-            let text = shared.pool.borrow().text(value);
-            let (version, certain) = match client.apply(text, expected).await {
-                Ok(version) => (Some(version), true),
-                Err(CallError::Refused(_)) => continue,
-                Err(CallError::Unknown(_)) => (None, false),
-            };
-            let kind = OperationKind::Write {
-                value,
-                expected,
-                version,
-            };
-            (kind, certain)
-        } else {
-            let was_stale = shared.may_be_stale.get();
-            let Ok(read) = client.read().await else {
-                continue;
-            };
-            if was_stale || shared.may_be_stale.get() {
-                continue;
-            }
+            let _recorded = shared.write(&mut client, value, expected).await;
+            continue;
+        }
+        let (process, was_stale) = (shared.invoke(Op::read()), shared.may_be_stale.get());
+        if let Ok(read) = client.read().await
+            && !was_stale
+            && !shared.may_be_stale.get()
+        {
             known = Some(read.version);
             let value = configuration::value(&read.source).unwrap_or(u64::MAX);
             let version = read.version;
-            (OperationKind::Read { version, value }, true)
-        };
-        shared.history.borrow_mut().push(Operation {
-            operator: index,
-            started,
-            ended: certain.then(now),
-            kind,
-        });
+            shared.record(process, Kind::Ok, Op::VersionRead { version, value });
+        }
     }
 }
 
-/// Checks that `history` is linearizable, and describes the first violation.
-pub(crate) fn check_history(history: &[Operation]) -> Result<(), String> {
-    let mut values: BTreeMap<u64, u64> = BTreeMap::new();
-    for operation in history {
-        let (version, value) = match operation.kind {
-            OperationKind::Write {
-                version: Some(version),
-                expected: Some(expected),
-                ..
-            } if version != expected + 1 => {
-                return Err(format!(
-                    "{operation:?} did not replace the version that it expected"
-                ));
-            }
-            OperationKind::Write { version: None, .. } => continue,
-            OperationKind::Write {
-                version: Some(version),
-                value,
-                ..
-            }
-            | OperationKind::Read { version, value } => (version, value),
-        };
-        if *values.entry(version).or_insert(value) != value {
-            return Err(format!("version {version} has two values: {operation:?}"));
-        }
-    }
-    let mut by_start: Vec<_> = history.iter().collect();
-    by_start.sort_by_key(|operation| operation.started);
-    let mut by_end: Vec<_> = history
-        .iter()
-        .filter_map(|operation| Some((operation.ended?, operation)))
-        .collect();
-    by_end.sort_by_key(|(ended, _)| *ended);
-    let mut ended = by_end.into_iter().peekable();
-    let mut seen: Option<(u64, &Operation)> = None;
-    for operation in by_start {
-        while let Some((_, earlier)) = ended.next_if(|(ended, _)| *ended < operation.started) {
-            if let Some(version) = version(earlier)
-                && seen.is_none_or(|(seen, _)| version > seen)
-            {
-                seen = Some((version, earlier));
-            }
-        }
-        let (Some((seen, earlier)), Some(version)) = (seen, version(operation)) else {
-            continue;
-        };
-        let enough = match operation.kind {
-            OperationKind::Write { .. } => version > seen,
-            OperationKind::Read { .. } => version >= seen,
-        };
-        if !enough {
-            return Err(format!("{operation:?} began after the end of {earlier:?}"));
-        }
-    }
-    Ok(())
-}
-
-fn version(operation: &Operation) -> Option<u64> {
-    match operation.kind {
-        OperationKind::Write { version, .. } => version,
-        OperationKind::Read { version, .. } => Some(version),
-    }
-}
-
-fn now() -> Duration {
-    turmoil::sim_elapsed().unwrap_or_default()
+fn now_ns() -> u64 {
+    let now = turmoil::sim_elapsed().unwrap_or_default();
+    u64::try_from(now.as_nanos()).unwrap_or(u64::MAX)
 }

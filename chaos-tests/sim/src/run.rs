@@ -41,7 +41,7 @@ use serde::Serialize;
 use tables::Tables;
 use turmoil::Sim;
 
-use crate::checker::{ABORTED, Checker, LIVENESS, REGISTER, Violation};
+use crate::checker::{ABORTED, Checker, LIVENESS, Violation};
 use crate::configuration::{self, Pool, SHORT_TIMEOUT_MS};
 use crate::connections::Connections;
 use crate::fault::{Kind, Schedule};
@@ -49,6 +49,8 @@ use crate::machine::{Clock, Machine};
 use crate::operators::{self, Operators, Request};
 use crate::shape::{Draws, Pins, Placement, Shape};
 
+/// A millisecond, in the nanoseconds of a history.
+const MS: u64 = 1_000_000;
 /// The time allowed for the cluster to form before the first fault.
 const FORMING_MS: u64 = 3_000;
 /// The time at which the clients start and the part is configured.
@@ -155,7 +157,7 @@ pub(crate) struct Summary {
     mode_changes: u64,
     /// The number of `Notify` runs for `MASTER`.
     promotions: u64,
-    /// The number of operator calls that succeeded or may have had an effect.
+    /// The number of operator calls that succeeded.
     operations: usize,
     /// The highest applied log index.
     applied: u64,
@@ -373,7 +375,7 @@ impl<'a> World<'a> {
         }
         self.run_until(healed_ms)?;
         self.heal();
-        let answered = self.operators.history.borrow().len();
+        let answered = self.operators.history.borrow().events.len();
         self.run_until(healed_ms + HEALING_MS.0)?;
         while let Err(message) = self.recovered(healed_ms, answered) {
             if self.cluster.now_ms >= healed_ms + HEALING_MS.1 {
@@ -441,14 +443,19 @@ impl<'a> World<'a> {
 
     fn summary(mut self) -> Summary {
         let history = self.operators.history.take();
-        if let Err(message) = operators::check_history(&history) {
-            self.checker.report(REGISTER, message);
+        for event in &history.events {
+            mix(&mut self.fingerprint, event.t_ns);
         }
-        for operation in &history {
-            let started = u64::try_from(operation.started.as_nanos());
-            mix(&mut self.fingerprint, started.unwrap_or(0));
+        for verdict in checkers::check_all(&history).0 {
+            if let Some(finding) = verdict.findings.into_iter().next() {
+                self.checker.violations.push(Violation {
+                    checker: verdict.checker.name(),
+                    at_ms: finding.moments.last().map_or(0, |it| it.t_ns / MS),
+                    message: finding.what,
+                });
+            }
         }
-        self.checker.violations.extend(self.probes.violations);
+        let calls = history.events.iter().filter(|it| it.op.is_invoked());
         let applied = self.cluster.atms.iter().filter_map(Atm::role);
         Summary {
             seed: self.plan.seed,
@@ -467,7 +474,9 @@ impl<'a> World<'a> {
             holders: self.addresses.holders,
             mode_changes: self.addresses.mode_changes,
             promotions: self.promotions.count,
-            operations: history.len(),
+            operations: calls
+                .filter(|it| it.kind == checkers::history::Kind::Ok)
+                .count(),
             applied: applied.map(|role| role.applied).max().unwrap_or(0),
             fingerprint: self.fingerprint,
             violations: self.checker.violations,

@@ -100,6 +100,7 @@ pub fn run(
         lasting: Lasting {
             bound_ns: nanoseconds(options.bound),
             excused: row.excused(deployment.shape()),
+            ..Lasting::default()
         },
         recorder: recorder.clone(),
         clients,

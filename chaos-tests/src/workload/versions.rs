@@ -97,7 +97,7 @@ async fn change(shared: &Shared, atm: &Atm, process: u64, found: &Version) -> bo
     match atm.apply(text, expected).await {
         Ok(version) => {
             let done = Op::VersionChange {
-                expected,
+                expected: Some(expected),
                 value,
                 version,
             };

@@ -196,13 +196,17 @@ pub struct FaultStart {
 }
 
 /// The requirements that a cluster must meet during a lasting fault.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lasting {
     /// The longest total outage that the fault may cause in one series of probes.
     pub bound_ns: u64,
     /// The probe series that may fail, because no ATM could serve them during the fault.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub excused: Vec<String>,
+    /// Replaces the usual [time to notice](Self::notice_ns).
+    pub notice_ns: Option<u64>,
+    /// Replaces the usual [time to recover](Self::recovery_ns).
+    pub recovery_ns: Option<u64>,
 }
 
 impl Lasting {
@@ -211,10 +215,15 @@ impl Lasting {
         self.excused.iter().any(|excused| excused == probe)
     }
 
-    /// Returns the time limit for full recovery after the fault. It is twice the bound, because a
-    /// returning ATM has to start and catch up.
-    pub const fn recovery_ns(&self) -> u64 {
-        2 * self.bound_ns
+    /// Returns how long the status may stay OK while clients fail: by default, half the bound.
+    pub fn notice_ns(&self) -> u64 {
+        self.notice_ns.unwrap_or(self.bound_ns / 2)
+    }
+
+    /// Returns the time limit for full recovery after the fault. By default it is twice the bound,
+    /// because a returning ATM has to start and catch up.
+    pub fn recovery_ns(&self) -> u64 {
+        self.recovery_ns.unwrap_or(2 * self.bound_ns)
     }
 }
 

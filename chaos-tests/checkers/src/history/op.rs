@@ -30,7 +30,8 @@ pub enum Op {
     /// Client operation: writes a new value to the configuration if the expected version is
     /// current.
     VersionChange {
-        expected: u64,
+        /// `None` for an unconditional change.
+        expected: Option<u64>,
         /// The value to write, unique within a run.
         value: u64,
         /// Result: the number of the new version.
@@ -156,7 +157,7 @@ impl Op {
     /// An invocation of a change.
     pub const fn change(expected: u64, value: u64) -> Self {
         Self::VersionChange {
-            expected,
+            expected: Some(expected),
             value,
             version: 0,
         }

@@ -158,8 +158,8 @@ impl World<'_> {
             return Err("an ATM is still alone, or has no vote".into());
         }
         let history = self.operators.history.borrow();
-        let mut since = history.iter().skip(answered_before);
-        if !since.any(|operation| operation.ended.is_some()) {
+        let mut since = history.events.iter().skip(answered_before);
+        if !since.any(|event| event.kind == checkers::history::Kind::Ok) {
             return Err("no operator got a response after healing".into());
         }
         Ok(())

@@ -87,6 +87,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "sim",
         &[
             "agents",
+            "checkers",
             "dataplane",
             "dataplane-core",
             "conf",
