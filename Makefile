@@ -350,7 +350,7 @@ fresh:
 # one part and only prints it. With `--write docs/PERFORMANCE.md`, it replaces that part's section.
 bench: rust tools clang routing keepalived
 	$(call install,haproxy:haproxy curl:curl ipvsadm:ipvsadm $(QEMU))
-	cargo build --profile dist --workspace --bin atmd --bin atmctl --bin bench --example atmd-loaded
+	cargo build --profile dist --workspace --bin atmd --bin atmctl --bin bench
 	$(or $(CARGO_TARGET_DIR),target)/dist/bench performance $(or $(BENCH),--write docs/PERFORMANCE.md)
 
 # The time of one forwarding decision. JSON=decide.json also writes the table as JSON.
@@ -479,4 +479,3 @@ keepalived:
 	$(call install,keepalived:keepalived conntrackd:conntrackd conntrack:conntrack)
 
 peers: keepalived
-	$(call install,ucarp:ucarp)

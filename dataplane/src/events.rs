@@ -40,7 +40,6 @@ pub enum SyncEvent {
 #[derive(Debug)]
 pub struct SyncEvents {
     queue: mpsc::Receiver<SyncEvent>,
-    sender: mpsc::WeakSender<SyncEvent>,
 }
 
 /// A sending end of the event queue.
@@ -50,11 +49,7 @@ pub struct EventSender(mpsc::Sender<SyncEvent>);
 /// Creates a queue for up to `capacity` events.
 pub fn queue(capacity: usize) -> (EventSender, SyncEvents) {
     let (sender, queue) = mpsc::channel(capacity);
-    let events = SyncEvents {
-        queue,
-        sender: sender.downgrade(),
-    };
-    (EventSender(sender), events)
+    (EventSender(sender), SyncEvents { queue })
 }
 
 impl SyncEvents {
@@ -67,11 +62,6 @@ impl SyncEvents {
     /// number, which is 0 once all senders are gone.
     pub async fn recv_many(&mut self, batch: &mut Vec<SyncEvent>, limit: usize) -> usize {
         self.queue.recv_many(batch, limit).await
-    }
-
-    /// Returns another sender, unless the engine has stopped.
-    pub fn sender(&self) -> Option<EventSender> {
-        self.sender.upgrade().map(EventSender)
     }
 }
 

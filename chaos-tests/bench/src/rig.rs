@@ -2,15 +2,14 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use chaos_tests::cluster::{
     Cluster, OPEN_MAX, SETTLE_MAX, eventually, wait_until, with_heartbeats,
 };
-use chaos_tests::lab::{
-    ATMD, CLIENT_ROUTER_NAME, Lab, PortKind, RoutingDaemon, bridge_port, program,
-};
+use chaos_tests::lab::{CLIENT_ROUTER_NAME, Lab, PortKind, RoutingDaemon, bridge_port};
 use trust::Authority;
 
 use crate::Result;
@@ -203,8 +202,6 @@ pub(crate) struct Setup<'a> {
     pub(crate) conf: &'a str,
     pub(crate) port: PortKind,
     pub(crate) tls: bool,
-    /// The program that runs as atmd.
-    pub(crate) daemon: &'a str,
     /// Builds every [`Route`] and turns the observer off. If false, uses the standard test lab.
     pub(crate) routes: bool,
 }
@@ -221,7 +218,6 @@ impl Setup<'_> {
         conf: "",
         port: PortKind::Ring,
         tls: true,
-        daemon: ATMD,
         routes: true,
     };
 
@@ -272,7 +268,7 @@ impl Rig {
             let heartbeat = Duration::from_millis(setup.heartbeat_ms);
             lab = lab.conf(with_heartbeats(3, 3, heartbeat, setup.lost)?);
         }
-        let cluster = Cluster::start_prepared_running(lab, &program(setup.daemon)?, |lab| {
+        let cluster = Cluster::start_prepared(lab, |lab| {
             if setup.routes {
                 build_routes(lab, setup.toml.contains("xdp"));
             }

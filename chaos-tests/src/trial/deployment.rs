@@ -40,9 +40,6 @@ pub enum Product {
     /// keepalived. If the shape has servers, nftables forwards to them by DNAT and conntrackd
     /// replicates the connections.
     Keepalived,
-    /// ucarp, for one floating address.
-    #[value(skip)]
-    Ucarp,
 }
 
 impl Product {
@@ -54,7 +51,6 @@ impl Product {
         match self {
             Self::Atm => true,
             Self::Keepalived => is_plain && !shape.is_routed(),
-            Self::Ucarp => is_plain && !shape.is_routed() && shape.config().servers.is_empty(),
         }
     }
 
@@ -71,7 +67,6 @@ impl Product {
                 ("conntrackd", "conntrackd"),
                 ("conntrack", "conntrack"),
             ],
-            Self::Ucarp => &[("ucarp", "ucarp")],
         };
         let missing = needed.iter().find(|(it, _)| tool_path(it).is_none());
         missing.map(|(_, package)| *package)
@@ -83,7 +78,6 @@ impl fmt::Display for Product {
         f.pad(match self {
             Self::Atm => "atm",
             Self::Keepalived => "keepalived",
-            Self::Ucarp => "ucarp",
         })
     }
 }
@@ -236,7 +230,7 @@ impl Deployment {
     pub(super) fn active(&self) -> Result<String, ClusterError> {
         match self.product {
             Product::Atm => Ok(self.cluster.active()?.0),
-            Product::Keepalived | Product::Ucarp => vrrp::master(self.lab(), &self.shape),
+            Product::Keepalived => vrrp::master(self.lab(), &self.shape),
         }
     }
 

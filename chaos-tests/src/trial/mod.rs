@@ -114,7 +114,7 @@ pub fn run(
     let history = History::read(&dir.join(HISTORY_FILE))?;
     let judged = match deployment.product() {
         Product::Atm => Judged::Atm,
-        Product::Keepalived | Product::Ucarp => Judged::Peer {
+        Product::Keepalived => Judged::Peer {
             is_isolated: row.kind.isolates,
         },
     };

@@ -1,19 +1,18 @@
-//! Runs a shape with keepalived or ucarp in place of ATM.
+//! Runs a shape with keepalived in place of ATM.
 //!
 //! Each address group becomes a VRRP instance. If the shape has servers, nftables forwards to them
 //! by DNAT and conntrackd replicates the connections, because many test kernels lack IPVS. In that
 //! case only the first two ATM hosts are used, because conntrackd is designed for two.
 
 use std::fmt::Write as _;
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use conf::{AtmPool, VirtualHost};
 
-use super::deployment::{Product, Setup};
+use super::deployment::Setup;
 use super::shape::{Shape, vips};
 use crate::cluster::{ClusterError, SETTLE_MAX, wait_until};
 use crate::injectors::StandIn;
@@ -154,14 +153,12 @@ impl Router<'_> {
         fs::write(self.dir.join("conntrackd.conf"), conntrackd).map_err(cannot())?;
         fs::write(self.dir.join("keepalived.conf"), self.keepalived_conf()).map_err(cannot())?;
         fs::write(self.dir.join("dnat.nft"), self.dnat_rules()).map_err(cannot())?;
-        let mut programs = vec![
+        let remove = |it: &Instance| self.remove_addresses(it);
+        let programs = [
             ("start", self.start_script()),
             ("notify", self.notify_script()),
+            ("del", instances(self.shape).iter().map(remove).collect()),
         ];
-        for verb in ["add", "del"] {
-            let change = |it: &Instance| self.change_addresses(verb, it);
-            programs.push((verb, instances(self.shape).iter().map(change).collect()));
-        }
         for (name, commands) in programs {
             let text = format!("#!/bin/sh\ncd '{}'\n{commands}", self.dir.display());
             write_program(&self.dir.join(name), text.as_bytes()).map_err(cannot())?;
@@ -179,29 +176,14 @@ impl Router<'_> {
                 for it in /proc/sys/net/ipv4/conf/*/send_redirects; do echo 0 >$it; done\n\
                 conntrackd -C \"$PWD/conntrackd.conf\" &\n";
         }
-        let vip = self.shape.addresses().first().map(ToString::to_string);
         script
-            + &match self.setup.product {
-                Product::Atm | Product::Keepalived => "exec keepalived --dont-fork --log-console --vrrp \
-                    --use-file \"$PWD/keepalived.conf\" --pid \"$PWD/main.pid\" --vrrp_pid \"$PWD/vrrp.pid\"\n"
-                    .to_owned(),
-                Product::Ucarp => format!(
-                    "exec ucarp --interface=eth0 --vhid=1 --pass=failover --advbase={} --srcip={} \
-                     --addr={} --advskew={} --upscript=\"$PWD/add\" --downscript=\"$PWD/del\"\n",
-                    self.timers().0.as_secs().max(1),
-                    self.host.address,
-                    vip.unwrap_or_default(),
-                    self.rank * 100,
-                ),
-            }
+            + "exec keepalived --dont-fork --log-console --vrrp --use-file \"$PWD/keepalived.conf\" \
+               --pid \"$PWD/main.pid\" --vrrp_pid \"$PWD/vrrp.pid\"\n"
     }
 
-    fn change_addresses(&self, verb: &str, instance: &Instance) -> String {
+    fn remove_addresses(&self, instance: &Instance) -> String {
         let change = |(address, on): &(IpAddr, Segment)| {
-            format!(
-                "ip address {verb} {address}/32 dev {}\n",
-                self.interface(*on)
-            )
+            format!("ip address del {address}/32 dev {}\n", self.interface(*on))
         };
         instance.addresses.iter().map(change).collect()
     }

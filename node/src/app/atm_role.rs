@@ -163,7 +163,7 @@ impl Prepared {
             listed_atms,
             keyring,
             store,
-            view: AtmView::new(Arc::clone(&cell), events.sender()),
+            view: AtmView::new(Arc::clone(&cell)),
             cell,
             state_machine,
             dataplane,

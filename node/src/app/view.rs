@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 
-use dataplane::{EventSender, LeaseCell};
+use dataplane::LeaseCell;
 use futures_util::FutureExt;
 use model::ha::ownership::AddressRole;
 use model::lease::Lease;
@@ -23,7 +23,6 @@ use crate::cluster::replica::StateMachine;
 pub struct AtmView {
     forwarding_lease: Arc<LeaseCell>,
     leases: Arc<OnceLock<LeaseKeeper>>,
-    events: Option<EventSender>,
     consensus: Arc<OnceLock<(Raft, StateMachine)>>,
     node: Arc<OnceLock<Weak<Node>>>,
 }
@@ -51,12 +50,11 @@ pub struct GroupMember {
 }
 
 impl AtmView {
-    pub(super) fn new(forwarding_lease: Arc<LeaseCell>, events: Option<EventSender>) -> Self {
+    pub(super) fn new(forwarding_lease: Arc<LeaseCell>) -> Self {
         let consensus = Arc::default();
         Self {
             forwarding_lease,
             leases: Arc::default(),
-            events,
             consensus,
             node: Arc::default(),
         }
@@ -97,11 +95,6 @@ impl AtmView {
         let fault = node.fault().map(|why| format!("; fault: {why}"));
         let fault = fault.unwrap_or_default();
         format!("ATM {name}: {role}, configuration version {version}{fault}")
-    }
-
-    /// Returns the queue on which the engine submits sync records for replication.
-    pub fn events(&self) -> Option<EventSender> {
-        self.events.clone()
     }
 
     /// Returns the dataplane's current lease, which may have expired.

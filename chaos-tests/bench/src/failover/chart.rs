@@ -33,7 +33,6 @@ fn colour(software: Software) -> &'static str {
         Software::Atm => BLUE,
         Software::Keepalived => ORANGE,
         Software::Conntrackd => "#009E73",
-        Software::Ucarp => "#8A4F7D",
     }
 }
 

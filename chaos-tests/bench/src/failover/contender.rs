@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use chaos_tests::trial::{Options, Product, Setup, Shape};
 
-use Software::{Atm, Conntrackd, Keepalived, Ucarp};
+use Software::{Atm, Conntrackd, Keepalived};
 
 /// The number of connections on which the client sends. The server sends on as many others.
 const CONNECTIONS: usize = 50;
@@ -27,7 +27,6 @@ pub(super) enum Software {
     Keepalived,
     /// keepalived with nftables DNAT and conntrackd.
     Conntrackd,
-    Ucarp,
 }
 
 /// A router and its timing.
@@ -36,12 +35,12 @@ pub(super) struct Contender {
     pub(super) software: Software,
     /// `HeartBeatDelay`, or the advertisement interval.
     pub(super) heartbeat_ms: u64,
-    /// `MaxLostHeartbeats`, or keepalived's `down_timer_adverts`. ucarp uses its default of 3.
+    /// `MaxLostHeartbeats`, or keepalived's `down_timer_adverts`.
     pub(super) lost: u32,
 }
 
 /// All contenders in table order, with equal settings next to each other.
-pub(super) static CONTENDERS: [Contender; 9] = [
+pub(super) static CONTENDERS: [Contender; 8] = [
     Contender::new("atmd-100ms", Atm, 100, 2),
     Contender::new("keepalived-100ms", Keepalived, 100, 2),
     Contender::new("conntrackd-100ms", Conntrackd, 100, 2),
@@ -50,7 +49,6 @@ pub(super) static CONTENDERS: [Contender; 9] = [
     Contender::new("keepalived-20ms", Keepalived, 20, 4),
     Contender::new("keepalived-10ms", Keepalived, 10, 3),
     Contender::new("keepalived-1s", Keepalived, 1000, 3),
-    Contender::new("ucarp-1s", Ucarp, 1000, 3),
 ];
 
 impl Contender {
@@ -81,7 +79,6 @@ impl Contender {
         let product = match self.software {
             Atm => Product::Atm,
             Keepalived | Conntrackd => Product::Keepalived,
-            Ucarp => Product::Ucarp,
         };
         Setup {
             is_realtime: self.is_realtime(),
@@ -135,7 +132,6 @@ impl fmt::Display for Contender {
             Atm => "atmd",
             Keepalived => "keepalived",
             Conntrackd => "keepalived + conntrackd",
-            Ucarp => "ucarp",
         };
         let realtime = if self.is_realtime() {
             ", real-time"

@@ -1,4 +1,4 @@
-//! Compares failover with keepalived, conntrackd and ucarp, using the matrix's trials at a finer
+//! Compares failover with keepalived and conntrackd, using the matrix's trials at a finer
 //! resolution.
 //!
 //! Each trial is saved when it ends, so an interrupted run continues where it stopped.
@@ -123,7 +123,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let tables = skipped + &tables::format_all(&trials);
     print!("\n{tables}");
     if let Some(dir) = &args.write {
-        let machine = report::machine(&["keepalived", "conntrackd", "ucarp"]);
+        let machine = report::machine(&["keepalived", "conntrackd"]);
         let path = dir.join("FAILOVER.md");
         let page = fs::read_to_string(&path)?;
         let lacks = || format!("{} lacks the lines {RESULTS:?}", path.display());

@@ -1,9 +1,7 @@
 //! Measures the replicated connection table: the cost per connection, and a million connections.
 
 use std::fs;
-use std::io::{Read, Write};
 use std::net::UdpSocket;
-use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
@@ -43,36 +41,6 @@ pub(crate) fn measure_replication(samples: &mut Samples) {
         // At the lowest rate, the measured flows provide the whole load.
         let delays = delays_during(&rig, || (rate > 1000).then(|| send(rate)));
         add_delays(samples, &name, &delays);
-    }
-}
-
-/// Has the active ATM generate sync records and feed them straight to its replicator.
-pub(crate) fn measure_replicator(samples: &mut Samples) {
-    for rate in [100_000_u32, 200_000, 400_000] {
-        let rig = Rig::start(Setup {
-            daemon: "examples/atmd-loaded",
-            ..RECORDING
-        });
-        let active = rig.lab().host(&rig.active()).unwrap().dir();
-        let load = || {
-            let mut atm = UnixStream::connect(active.join("load")).unwrap();
-            let mut committed = [0; 8];
-            atm.write_all(&rate.to_be_bytes()).unwrap();
-            atm.read_exact(&mut committed).unwrap();
-            f64::from_be_bytes(committed)
-        };
-        let (name, mut committed) = (format!("{rate} a second, without packets"), 0.0);
-        load();
-        let busy = CpuTimes::during(|| committed = load()).of_atms(&rig);
-        samples.add(
-            "Connections a second that a quorum records",
-            &name,
-            committed,
-        );
-        samples.add(CPU_TIME, &name, busy / committed);
-        if rate == 100_000 {
-            add_delays(samples, &name, &delays_during(&rig, load));
-        }
     }
 }
 

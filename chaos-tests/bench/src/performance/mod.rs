@@ -11,7 +11,6 @@ mod idle;
 mod ipvs;
 mod load;
 mod page;
-mod ports;
 mod room;
 mod scaling;
 pub(crate) mod sockets;
@@ -23,7 +22,6 @@ use std::time::Instant;
 use std::{fmt, fs};
 
 use chaos_tests::cluster::{OPEN_MAX, eventually};
-use chaos_tests::flood::Flood;
 use chaos_tests::lab::tool_path;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::workload::{PING_TIMEOUT, ProbeOptions, ProbeResult, Probes, Transport};
@@ -49,7 +47,7 @@ pub(crate) struct Args {
     /// The parts to measure [default: all]
     #[arg(value_enum)]
     parts: Vec<Part>,
-    /// Measure the parts from `connections` to `ports` (17 minutes)
+    /// Measure the parts from `connections` to `host`
     #[arg(long, conflicts_with = "parts")]
     main: bool,
     /// How often to measure each figure; each round measures all of them
@@ -79,8 +77,6 @@ enum Part {
     Bulk,
     /// HAProxy on an ATM's host
     Host,
-    /// The pnet port beside the ring port
-    Ports,
     /// The services that record each connection first
     Recorded,
     /// New UDP flows beside nftables
@@ -101,12 +97,8 @@ enum Part {
     Outage,
     /// The outage with 10 ms heartbeats and real-time scheduling
     FastProfile,
-    /// The cost of TLS, and of a flood of the Peer port
-    Trust,
     /// The cost of recording a connection, and the delay of its first packet
     Replication,
-    /// Replication at high rates, with generated sync records instead of packets
-    Replicator,
     /// Memory, CPU time and the join of a new ATM with a million connections
     Million,
     /// The longest calls into the forwarding core with a million connections
@@ -142,7 +134,6 @@ impl Part {
             Self::IpvsSyns | Self::Ipvs => ipvs::measure(self, rounds, samples),
             Self::Bulk => measure_bulk(samples),
             Self::Host => connections::measure_host(samples),
-            Self::Ports => ports::measure(samples),
             Self::Recorded => connections::measure_recorded(samples),
             Self::UdpFlows => connections::measure_udp_flows(samples),
             Self::Thread => load::measure_thread(samples),
@@ -155,9 +146,7 @@ impl Part {
                 measure_outage_under_load("off", samples);
             }
             Self::FastProfile => measure_fast_profile(samples),
-            Self::Trust => measure_trust(samples),
             Self::Replication => conntrack::measure_replication(samples),
-            Self::Replicator => conntrack::measure_replicator(samples),
             Self::Million => conntrack::measure_million(samples),
             Self::Calls => conntrack::measure_calls(samples),
             Self::Api => api::measure(samples),
@@ -195,7 +184,7 @@ impl fmt::Display for Part {
 /// Measures the parts and reports them. Fails at the end if a round could not be measured.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let is_wanted = |part: &Part| match args.main {
-        true => *part <= Part::Ports,
+        true => *part <= Part::Host,
         false => args.parts.is_empty() || args.parts.contains(part),
     };
     let parts = Part::value_variants().iter().copied().filter(is_wanted);
@@ -314,32 +303,6 @@ fn measure_fast_profile(samples: &mut Samples) {
     for _ in 0..3 {
         samples.add(OUTAGE, "kill -9", outage_ms(&rig, Fault::KILL));
         samples.add(OUTAGE, "silent cut", outage_ms(&rig, Fault::CUT));
-    }
-}
-
-fn measure_trust(samples: &mut Samples) {
-    for (name, tls, floods) in [
-        ("without keys", false, false),
-        ("TLS", true, false),
-        ("TLS, port flooded", true, true),
-    ] {
-        let rig = Rig::start(Setup {
-            tls,
-            ..Setup::LARGE
-        });
-        let _flood = floods.then(|| Flood::start(rig.lab(), None).unwrap());
-        let mut add = |figure, sample| samples.add(figure, name, sample);
-        add(
-            "Keys: new connections a second",
-            clients::rate(&rig, DIRECT, clients::CLIENTS).per_second,
-        );
-        add("Keys: round trip, µs", sockets::round_trip(&rig, DIRECT));
-        for _ in 0..3 {
-            add(
-                "Keys: outage after kill -9, ms",
-                outage_ms(&rig, Fault::KILL),
-            );
-        }
     }
 }
 
