@@ -276,7 +276,8 @@ impl Rig {
                 true => lab.give_keys(&Authority::create().unwrap()),
                 false => Ok(()),
             }
-        })?;
+        })?
+        .unchecked();
         let _services = setup.routes.then(|| Services::start(cluster.lab()));
         let status = cluster.active()?.1;
         let rig = Self {
@@ -307,7 +308,8 @@ impl Rig {
         let cluster = Cluster::start_prepared(lab, |lab| {
             prepare_routed(lab);
             lab.give_keys(&Authority::create().unwrap())
-        })?;
+        })?
+        .unchecked();
         let rig = Self {
             _services: Some(Services::start(cluster.lab())),
             first_epoch: cluster.active()?.1.epoch,

@@ -9,6 +9,7 @@ mod editing;
 mod error;
 mod fault;
 mod running;
+mod safety;
 mod status;
 mod traffic;
 mod wait;

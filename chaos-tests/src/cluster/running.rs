@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use checkers::Checker;
 use proto::admin::v1::ListConnectionsResponse;
 use serde::de::DeserializeOwned;
 
@@ -15,6 +16,7 @@ use super::configuration::{pair_configuration, patient_configuration, steady_con
 use super::editing::Edits;
 use super::error::ClusterError;
 use super::fault::SETTLE_MAX;
+use super::safety::Safety;
 use super::status::{AtmStatus, Status};
 use super::wait::wait_until;
 use crate::injectors::Injectors;
@@ -28,7 +30,12 @@ const START_MAX: Duration = Duration::from_secs(60);
 const ATMCTL_MAX: Duration = Duration::from_secs(20);
 
 /// A running cluster: ATMs, servers with `lines` behind the VIP, and a client.
+///
+/// Dropping it panics after a split brain, or after a client of [`Self::lines`] has lost a balanced
+/// connection. A test that causes either on purpose says so with [`Self::waive`].
 pub struct Cluster {
+    /// Declared first, so that the lab keeps its logs if a check fails.
+    pub(super) safety: Safety,
     /// Declared before the lab, so that the servers stop while their hosts still exist.
     _servers: Vec<Server>,
     lab: Lab,
@@ -106,6 +113,7 @@ impl Cluster {
         let atmctl = program("atmctl")?;
         let lab = builder.client().without_daemons().start()?;
         Ok(Self {
+            safety: Safety::default(),
             _servers: serve_lines(&lab, |host| host.is_server())?,
             lab,
             atmctl,
@@ -124,6 +132,7 @@ impl Cluster {
         let atmctl = program("atmctl")?;
         let lab = builder.client().without_daemons().start()?;
         prepare(&lab)?;
+        let safety = Safety::start(&lab)?;
         let servers = serve_lines(&lab, |host| host.is_server())?;
         for host in lab
             .hosts()
@@ -144,8 +153,22 @@ impl Cluster {
             lab,
             atmctl,
             edits: Edits::default(),
+            safety,
             _servers: servers,
         })
+    }
+
+    /// Allows [`Checker::SingleOwner`] or [`Checker::Connections`] to fail.
+    pub fn waive(&self, checker: Checker) {
+        self.safety.waive(checker);
+    }
+
+    /// Waives all checks, for a run that judges a history of its own, or that measures CPU time.
+    #[must_use]
+    pub fn unchecked(self) -> Self {
+        self.waive(Checker::SingleOwner);
+        self.waive(Checker::Connections);
+        self
     }
 
     pub fn edits(&self) -> &Edits {

@@ -37,10 +37,15 @@ impl Cluster {
             SocketAddr::from((to, LINES_PORT)),
             OPEN_MAX,
         );
-        let client = Client::open(options, connect).map_err(|source| ClusterError::Workload {
-            what: "open connections".to_owned(),
-            source,
-        })?;
+        let mut client =
+            Client::open(options, connect).map_err(|source| ClusterError::Workload {
+                what: "open connections".to_owned(),
+                source,
+            })?;
+        // A connection to a floating address ends with its host.
+        if !self.lab().record().floating.contains(&to) {
+            client.report_to(self.safety.collector());
+        }
         // The connections open sequentially, so allow more time than for a single one.
         if client.wait_open(SETTLE_MAX) {
             return Ok(client);

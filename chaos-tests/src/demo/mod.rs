@@ -197,7 +197,7 @@ pub fn play(args: &DemoArgs, dir: &Path, screen: &mut Screen) -> Result<Outcome,
     ));
     let mail_left_out = mail_lacks();
     let builder = builder(args.combined).port(args.port).dir(dir);
-    let cluster = Cluster::start_with(builder)?;
+    let cluster = Cluster::start_with(builder)?.unchecked();
     let servers = match &mail_left_out {
         None => Some(MailServers::start(cluster.lab(), args.combined)?),
         Some(reason) => {

@@ -60,8 +60,8 @@ pub fn tcp_connector(
 
 /// Connections that send and check numbered lines in the background. They close immediately on
 /// drop.
-#[derive(Debug)]
 pub struct Client {
+    on_end: Option<Box<dyn FnOnce(Report) + Send + Sync>>,
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -104,6 +104,7 @@ impl Client {
         let mut client = Self {
             shared: Arc::clone(&shared),
             threads: Vec::new(),
+            on_end: None,
         };
         let opener = move || {
             for number in 0..count {
@@ -149,6 +150,11 @@ impl Client {
         }
     }
 
+    /// Passes the last report to `receiver` when this client is finished or dropped.
+    pub(crate) fn report_to(&mut self, receiver: impl FnOnce(Report) + Send + Sync + 'static) {
+        self.on_end = Some(Box::new(receiver));
+    }
+
     /// Returns the report so far.
     pub fn snapshot(&self) -> Report {
         lock(&self.shared.run).report(Instant::now())
@@ -184,6 +190,9 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
+        if let Some(receiver) = self.on_end.take() {
+            receiver(self.snapshot());
+        }
         let mut run = lock(&self.shared.run);
         let now = Instant::now();
         run.finish_by = Some(run.finish_by.map_or(now, |by| by.min(now)));

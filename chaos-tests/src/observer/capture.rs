@@ -63,6 +63,8 @@ struct Recording {
     events: Vec<Event>,
     overflow: u64,
     missed: u64,
+    /// The number of events before the kernel first dropped a frame.
+    gapless: usize,
 }
 
 /// The result of a capture.
@@ -162,6 +164,14 @@ impl Observer {
         std::mem::take(&mut lock(&self.shared.recording).events)
     }
 
+    /// Ends the capture at once, and returns the events before its first gap. An announcement may
+    /// be missing from the later ones.
+    pub(crate) fn take_until_first_loss(self) -> Vec<Event> {
+        let mut events = self.take();
+        events.truncate(lock(&self.shared.recording).gapless);
+        events
+    }
+
     /// Ends the observation once everything sent before this call has arrived.
     pub fn stop(self) -> Observation {
         let give_up = Instant::now() + MARKER_WAIT;
@@ -238,6 +248,7 @@ fn record_all(socket: &OwnedFd, scope: &Scope, shared: &Shared, stop: &AtomicBoo
         };
         if recording.events.len() < EVENTS_MAX {
             recording.events.push(event);
+            recording.gapless += usize::from(recording.missed == 0);
         } else {
             recording.overflow += 1;
         }

@@ -164,7 +164,8 @@ fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<
         false => Ok(()),
     };
     let cluster =
-        Cluster::start_prepared_with_injectors(builder, &daemon, &env, &injectors, prepare)?;
+        Cluster::start_prepared_with_injectors(builder, &daemon, &env, &injectors, prepare)?
+            .unchecked();
     retransmit_often(cluster.lab())?;
     Ok(cluster)
 }

@@ -96,7 +96,7 @@ impl Balancers {
             kind,
             cluster: match kind {
                 Kind::Nftables => Cluster::start_without_daemons(builder)?,
-                Kind::Atm | Kind::AtmWrr => Cluster::start_with(builder)?,
+                Kind::Atm | Kind::AtmWrr => Cluster::start_with(builder)?.unchecked(),
             },
             crash: Mutex::default(),
             in_rotation: Mutex::new(SERVERS.into()),

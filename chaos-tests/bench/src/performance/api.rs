@@ -30,7 +30,7 @@ const COMMANDS: [&str; 14] = [
 ];
 
 pub(crate) fn measure(samples: &mut Samples) {
-    let cluster = Cluster::start().unwrap();
+    let cluster = Cluster::start().unwrap().unchecked();
     let (active, before) = cluster.active().unwrap();
     let mut time = |name: &str, work: &dyn Fn()| {
         let begun = Instant::now();

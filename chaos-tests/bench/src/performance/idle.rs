@@ -26,7 +26,9 @@ const KEEPALIVED: &str = "global_defs {\n vrrp_version 3\n}\nvrrp_instance a {\n
 
 pub(super) fn measure_pair(samples: &mut Samples) {
     let lab = Lab::builder().gateway().conf(PAIR.to_owned());
-    let cluster = Cluster::start_with(lab.further_host("peer").further_host("proxy")).unwrap();
+    let cluster = Cluster::start_with(lab.further_host("peer").further_host("proxy"))
+        .unwrap()
+        .unchecked();
     let lab = cluster.lab();
     let pairs = [("keepalived", ["peer", "proxy"]), (ATMD, ["atm1", "atm2"])];
     for host in pairs[0].1.map(|name| lab.host(name).unwrap()) {

@@ -21,6 +21,7 @@ type Add<'a> = &'a mut dyn FnMut(&str, f64);
 
 pub(super) fn measure(samples: &mut Samples) {
     let mut room = Room::start().unwrap();
+    room.cluster.waive(checkers::Checker::SingleOwner);
     let epoch = room.status().unwrap().epoch;
     for vips in SIZES {
         let name = format!("{vips} VIPs");

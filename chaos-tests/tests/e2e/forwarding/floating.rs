@@ -12,6 +12,7 @@ use chaos_tests::lab::{LINES_PORT, Lab, connector, ready};
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{HttpServer, get};
+use checkers::Checker;
 
 use crate::common::{
     assert_success, exec, lacks_decapsulation, lacks_ipv6, retry, wait_for_flow, wait_for_status,
@@ -184,6 +185,8 @@ fn the_atms_balance_one_port_among_themselves_and_the_active_one_gets_the_others
     let Some(rig) = Rig::start(configuration(&pool, " AddServerPool pool\n")) else {
         return;
     };
+    // A backup replies from the address as a server, which the observer takes for an owner.
+    rig.cluster.waive(Checker::SingleOwner);
     let cluster = &rig.cluster;
     let mut clients = Vec::new();
     for address in ADDRESSES.map(|address| address.parse::<IpAddr>().unwrap()) {

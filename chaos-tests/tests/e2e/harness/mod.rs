@@ -3,3 +3,4 @@
 mod lab;
 mod lines;
 mod owner_killed;
+mod safety;

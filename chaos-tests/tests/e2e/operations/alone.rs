@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, only_lines, pair_configuration};
 use chaos_tests::lab::{Lab, heavy_load_lock, read_configuration, ready};
 use chaos_tests::nemesis::{Fault, HostFault, Nemesis, Target};
+use checkers::Checker;
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
 
@@ -161,6 +162,8 @@ slow_tests! {
 /// The forgotten ATM was only cut off, and may have forgotten the other one, too.
 fn a_pair_reunites_after_a_forced_removal(is_mutual: bool) {
     let Some(pair) = Pair::start() else { return };
+    // Both ATMs of a partitioned pair serve (ADR-0031).
+    pair.cluster.waive(Checker::SingleOwner);
     let (cluster, active) = (&pair.cluster, Target::Host(pair.active.clone()));
     let nemesis = Nemesis::new(cluster);
     let (_, mut undo) = nemesis.inject(active, Fault::CUT_PEERS).unwrap();

@@ -11,6 +11,7 @@ use chaos_tests::injectors::{DiskKind, Injectors};
 use chaos_tests::lab::{Lab, ready, with_tie_breaker};
 use chaos_tests::nemesis::{DiskFault, Fault, GrayFault, HostFault, Nemesis, Target};
 use chaos_tests::observer::Observer;
+use checkers::Checker;
 
 use crate::common::{
     assert_success, assert_survived, ensure, flowing_lines, has_notice, retry, start_injectable,
@@ -319,6 +320,8 @@ fn a_peer_port_that_stays_blocked_causes_no_elections() {
 #[ignore = "slow: make test-full"]
 fn a_lone_atm_stops_when_it_learns_that_the_tie_breaker_is_off() {
     let Some(cluster) = start(3) else { return };
+    // Until the stale ATM learns it, it serves beside the majority (docs/limits.md).
+    cluster.waive(Checker::SingleOwner);
     let (first, _) = cluster.active().unwrap();
     let others = cluster.others(&first);
     let (stale, group) = (&others[0], [first.clone(), others[1].clone()]);

@@ -1,13 +1,12 @@
 //! The promises P1 to P13 of docs/PROMISES.md, on real daemons.
 
 mod mixed_faults;
-mod p01_no_split_brain;
 mod p01_node_leases;
+mod p01_p02_failover;
 mod p01_pairs_and_floating;
 mod p01_planted_bug;
 mod p01_two_groups;
 mod p02_busy_cluster;
-mod p02_connections_survive;
 mod p02_homes;
 mod p03_catch_up_first;
 mod p04_same_state;

@@ -12,6 +12,7 @@ use chaos_tests::lab::{GATEWAY_NAME, Lab, has_ipv6, ready, twin, with_floating};
 use chaos_tests::lines::{Client, Server};
 use chaos_tests::nemesis::{Fault, Nemesis, Target};
 use chaos_tests::observer::{Event, Kind, Observer, Prober, Sender};
+use checkers::Checker;
 
 use crate::common::{
     active_and_backup, assert_unbroken, retry, slow_tests, wait_for_check, wait_for_flow,
@@ -294,6 +295,7 @@ fn of_two_atms_that_both_serve_one_stops_when_they_hear_each_other() {
     let Some(mut rig) = Rig::start(2) else {
         return;
     };
+    rig.cluster.waive(Checker::SingleOwner);
     let (active, backup) = active_and_backup(&rig.cluster);
     rig.cluster.lab().inject(Fault::CUT_PEERS, &active).unwrap();
     rig.wait_until_active(&backup);

@@ -8,7 +8,7 @@ use chaos_tests::cluster::{Cluster, steady_configuration};
 use chaos_tests::lab::{Lab, has_ipv6, with_floating};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Evidence, Kind, Observer, Prober, Sender, split_brains};
-use checkers::Outcome;
+use checkers::{Checker, Outcome};
 
 use crate::common::{ensure, flowing_lines, require_lab, retry, slow_tests};
 use crate::planted;
@@ -25,6 +25,7 @@ fn split_brain_under(fault: Fault) {
         &[("ATM_PLANTED".into(), "lease-off".into())],
     )
     .unwrap();
+    cluster.waive(Checker::SingleOwner);
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
     let _lines = flowing_lines(&cluster, 20);
@@ -74,6 +75,7 @@ fn without_the_fence_the_kernel_of_a_stopped_atm_causes_split_brain() {
     {
         let text = with_floating(&steady_configuration(3, 3).unwrap(), &[address]);
         let cluster = Cluster::start_running(Lab::builder().conf(text), &daemon, &env).unwrap();
+        cluster.waive(Checker::SingleOwner);
         let observer = Observer::start(cluster.lab()).unwrap();
         let _sender = Sender::start(cluster.lab(), address, PROBE_INTERVAL).unwrap();
         let injected = cluster.fail_over(Fault::STOP).unwrap();

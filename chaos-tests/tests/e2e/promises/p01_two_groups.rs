@@ -2,14 +2,14 @@
 //! serves it.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status};
 use chaos_tests::lab::GATEWAY_NAME;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober};
+use checkers::Checker;
 
 use super::p08_members::{become_these, with};
 use crate::common::{exec_line, require_lab, retry, wait_for_notice, wait_for_status};
@@ -69,6 +69,7 @@ fn new_hosts_wait_for_a_group_that_does_not_answer() {
 fn the_younger_of_two_groups_yields_the_vip_and_both_say_so() {
     require_lab!();
     let cluster = one_atm();
+    cluster.waive(Checker::SingleOwner);
     let (lab, young) = (cluster.lab(), ["atm2", "atm3"]);
     lab.inject(Fault::CUT, "atm1").unwrap();
     start_anew(&cluster, &young, &["2", "3"]);
