@@ -52,6 +52,8 @@ pub enum Checker {
     Balanced,
     /// Everyday traffic: no new connection goes to a drained or removed server.
     Drained,
+    /// Everyday traffic: without a fault, the status stays OK.
+    StaysOk,
 }
 
 impl Checker {
@@ -77,6 +79,7 @@ impl Checker {
             Self::Counts => "counts",
             Self::Balanced => "balanced",
             Self::Drained => "drained",
+            Self::StaysOk => "stays-ok",
         }
     }
 }

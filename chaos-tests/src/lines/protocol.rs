@@ -8,7 +8,7 @@ pub(super) const LINE_BYTES_MAX: usize = 128;
 /// Maximum length of a token or a server name.
 const NAME_BYTES_MAX: usize = 64;
 /// The range of allowed intervals. A shorter interval would only measure scheduling delays.
-const INTERVAL_MS: std::ops::RangeInclusive<u64> = 1..=60_000;
+const INTERVAL_MS: std::ops::RangeInclusive<u64> = 1..=86_400_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FromClient {

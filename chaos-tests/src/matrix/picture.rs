@@ -93,12 +93,12 @@ pub fn draw(cells: &[Cell]) -> String {
     let marks = MARKS.map(|(_, mark, meaning)| (mark.to_string(), meaning));
     let marks = marks.into_iter().chain([(EXCUSED.0.to_owned(), EXCUSED.1)]);
     for (at, (mark, meaning)) in marks.enumerate() {
-        let x = LABELS + if at < 4 { 440.0 } else { 760.0 };
-        let y = top_of(legend + at % 4) + 13.0;
+        let x = LABELS + if at < 6 { 440.0 } else { 760.0 };
+        let y = top_of(legend + at % 6) + 13.0;
         svg.text((x, y), Anchor::Middle, "#000", &mark);
         svg.text((x + 14.0, y), Anchor::Start, "#000", meaning);
     }
-    svg.finish(x.max(LABELS + 980.0), top_of(legend + 5))
+    svg.finish(x.max(LABELS + 980.0), top_of(legend + 7))
 }
 
 fn colour(report: &Report) -> &'static str {

@@ -9,14 +9,21 @@ use super::Cell;
 use crate::trial::{Product, Report, Row};
 
 /// The symbol shown in a cell for each failed check, and its legend text.
-pub(super) const MARKS: [(Checker, char, &str); 7] = [
+pub(super) const MARKS: [(Checker, char, &str); 10] = [
     (Checker::SingleOwner, 'S', "split brain"),
     (Checker::Connections, 'L', "balanced connections lost"),
+    (Checker::OpenKept, 'Q', "everyday connections lost"),
+    (
+        Checker::NewServed,
+        'N',
+        "everyday clients failed without a fault",
+    ),
+    (Checker::Bursts, 'B', "datagrams lost without a fault"),
     (Checker::StatusTrue, '!', "status OK while clients failed"),
     (
         Checker::SurvivesCrash,
         'C',
-        "status OK, but a crash on top was an outage",
+        "a crash on top was an unannounced outage",
     ),
     (Checker::Stable, 'F', "flapping"),
     (Checker::Recovery, 'R', "not served after the fault"),
@@ -163,7 +170,7 @@ impl Totals {
         self.passed += usize::from(report.failed.is_empty());
         self.outage += failed(&[Checker::Served]);
         self.split_brain += failed(&[Checker::SingleOwner]);
-        self.lost_connections += failed(&[Checker::Connections]);
+        self.lost_connections += failed(&[Checker::Connections, Checker::OpenKept]);
         self.wrong_status += failed(&[
             Checker::StatusTrue,
             Checker::SurvivesCrash,

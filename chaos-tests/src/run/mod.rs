@@ -62,7 +62,7 @@ pub fn run(
     schedule: &Schedule,
     interrupt: &Interrupt,
 ) -> Result<Judgement, RunError> {
-    let missing = play(options, schedule, interrupt, |_, _| ())?;
+    let missing = play(options, schedule, interrupt, |_, _, _| ())?;
     judge(&options.report, missing)
 }
 
@@ -72,7 +72,7 @@ fn play(
     options: &Options,
     schedule: &Schedule,
     interrupt: &Interrupt,
-    watch: impl FnOnce(&Cluster, &Stop) + Send,
+    watch: impl FnOnce(&Cluster, &Recorder, &Stop) + Send,
 ) -> Result<Vec<String>, RunError> {
     let report = &options.report;
     fs::create_dir_all(report).map_err(RunError::file("create", report))?;
@@ -98,7 +98,7 @@ fn play(
     let mut live = Live::new(workloads, screen, interrupt.clone());
     let stop = Stop::new();
     thread::scope(|scope| {
-        scope.spawn(|| watch(&cluster, &stop));
+        scope.spawn(|| watch(&cluster, &recorder, &stop));
         let inject = || faults::inject(schedule, &cluster, &recorder, &mut live);
         let injected = catch_unwind(AssertUnwindSafe(inject));
         stop.stop();

@@ -1,12 +1,18 @@
 //! A soak test: a long chaos run in which most daemons never end, so that a leak can show.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
+
+use conf::Protocol;
 
 use super::usage::Usage;
 use super::{HISTORY_FILE, Interrupt, Judgement, Options, RunError, judge, play};
-use crate::history::History;
+use crate::cluster::Cluster;
+use crate::history::{History, Recorder};
+use crate::lab::{LINES_PORT, LabError};
 use crate::nemesis::{Fault, Schedule, Target, TargetedFault};
+use crate::workload::{Endpoint, Everyday};
 
 /// The name of the plots in a report directory.
 pub const USAGE_PICTURE_FILE: &str = "usage.svg";
@@ -30,12 +36,16 @@ pub fn soak(
 ) -> Result<Judgement, RunError> {
     let (report, mut usage) = (&options.report, Usage::default());
     let schedule = schedule(seed, options.atms, time);
-    let mut missing = play(options, &schedule, interrupt, |cluster, stop| {
+    let mut failure = None;
+    let mut missing = play(options, &schedule, interrupt, |cluster, recorder, stop| {
+        let traffic = start_traffic(cluster, seed, recorder);
         let begun = Instant::now();
         while !stop.sleep_until(Instant::now() + SAMPLE_INTERVAL) {
             usage.sample(cluster, begun.elapsed());
         }
+        failure = traffic.err();
     })?;
+    missing.extend(failure.map(|error| format!("no everyday traffic: {error}")));
     usage.add_outages(&History::read(&report.join(HISTORY_FILE))?);
     missing.extend(usage.growth(time));
     // Serializing numbers, strings and maps with string keys cannot fail.
@@ -45,6 +55,18 @@ pub fn soak(
         fs::write(&file, text).map_err(RunError::file("write", &file))?;
     }
     judge(report, missing)
+}
+
+fn start_traffic(cluster: &Cluster, seed: u64, recorder: &Recorder) -> Result<Everyday, LabError> {
+    let lines = Endpoint {
+        name: "lines".to_owned(),
+        address: SocketAddr::new(cluster.target(), LINES_PORT),
+        protocol: Protocol::Tcp,
+        servers: Vec::new(),
+        keeps_connections: true,
+    };
+    Everyday::add_routes(cluster.lab())?;
+    Everyday::start(cluster.lab(), &[lines], seed, recorder)
 }
 
 /// Repeats the same faults, so that early and late outages compare. Only the last ATM's process is

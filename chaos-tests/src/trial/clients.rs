@@ -17,8 +17,8 @@ use crate::lines;
 use crate::run::{Interrupt, RunError};
 use crate::worker::lock;
 use crate::workload::{
-    Assessments, Group, Maker, PING_TIMEOUT, PROBE_TIMEOUT, ProbeOptions, ProbeResult, Probes,
-    Routes, Transport, WireMonitor,
+    Assessments, Everyday, Group, Maker, PING_TIMEOUT, PROBE_TIMEOUT, ProbeOptions, ProbeResult,
+    Probes, Routes, Transport, WireMonitor,
 };
 
 /// The interval between lines from a connection's sending side, as a multiple of the probe
@@ -134,6 +134,7 @@ pub(super) struct Clients<'a> {
     assessments: Option<Assessments>,
     wire: WireMonitor,
     routes: Routes,
+    everyday: Option<Everyday>,
     /// Two groups of connections per TCP service. The client sends on the first, and the server on
     /// the second.
     connections: Vec<[Group; 2]>,
@@ -195,6 +196,7 @@ impl<'a> Clients<'a> {
             assessments,
             wire: WireMonitor::start(lab, &shape.exclusive_addresses(), options.interval)?,
             routes: Routes::default(),
+            everyday: None,
             connections: Vec::new(),
             started: Instant::now(),
             followed: Instant::now(),
@@ -233,7 +235,7 @@ impl<'a> Clients<'a> {
         }))
     }
 
-    /// Opens the connections that stay open throughout the trial.
+    /// Opens the connections that stay open throughout the trial, and starts the everyday traffic.
     pub(super) fn connect(&mut self) -> Result<(), ClusterError> {
         let client = self.deployment.lab().host("client")?;
         let endpoints = self.deployment.shape().endpoints().iter();
@@ -262,6 +264,9 @@ impl<'a> Clients<'a> {
             let groups = [open(interval, SILENT)?, open(SILENT, interval)?];
             self.connections.push(groups);
         }
+        let (lab, services) = (self.deployment.lab(), self.deployment.shape().endpoints());
+        let start = |seed| Everyday::start(lab, services, seed, &self.recorder);
+        self.everyday = self.options.everyday_seed.map(start).transpose()?;
         Ok(())
     }
 
@@ -318,6 +323,7 @@ impl<'a> Clients<'a> {
         // waited.
         let limit = self.started.elapsed().min(2 * self.options.bound) + Duration::from_secs(1);
         thread::scope(|scope| {
+            scope.spawn(|| drop(self.everyday));
             let end = |groups: [Group; 2]| groups.map(|it| scope.spawn(move || it.end(limit)));
             let ending: Vec<_> = self.connections.into_iter().map(end).collect();
             let join = |thread: thread::ScopedJoinHandle<'_, lines::Report>| {

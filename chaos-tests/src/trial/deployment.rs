@@ -3,12 +3,10 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::fmt;
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fmt, fs, io};
 
 use conf::Protocol;
 use serde::{Deserialize, Serialize};
@@ -22,6 +20,7 @@ use crate::lines::{Server, ServerArgs};
 use crate::nemesis::Nemesis;
 use crate::run::{RunError, retransmit_often};
 use crate::services::EchoServer;
+use crate::workload::Everyday;
 
 /// The lines of `atmd.toml` that short heartbeats need.
 const REALTIME: &str = "realtime = 20\nlock_memory = true\n";
@@ -196,6 +195,7 @@ impl Deployment {
             vrrp::start(cluster.lab(), shape, setup)?;
             cluster
         };
+        Everyday::add_routes(cluster.lab())?;
         Ok(Self {
             _stand_ins: stand_ins,
             cluster,

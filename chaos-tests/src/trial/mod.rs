@@ -8,6 +8,7 @@
 //! A trial only records a history. The [checkers] judge it. `chaos run --conf`,
 //! the [matrix](crate::matrix) and the failover benchmark all consist of trials.
 
+mod calm;
 mod clients;
 mod deployment;
 mod faults;
@@ -20,12 +21,13 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+pub use calm::run_without_fault;
 use clients::Clients;
 pub use deployment::{Deployment, Product, Setup};
 pub use faults::{FAULTS, FaultKind, On, Row, SLIGHT_LOSS};
 use report::Judged;
 pub use report::{Report, Survival};
-pub use shape::{Endpoint, Shape, ShapeError};
+pub use shape::{Shape, ShapeError};
 
 use crate::clock::monotonic_ns;
 use crate::history::{FaultStart, History, Lasting, Op, Recorder};
@@ -57,6 +59,8 @@ pub struct Options {
     /// The number of connections per TCP service on which the client sends. The server sends on as
     /// many others.
     pub connections: usize,
+    /// The seed of the everyday traffic, or `None` to run without it.
+    pub everyday_seed: Option<u64>,
 }
 
 impl Options {
@@ -71,6 +75,7 @@ impl Options {
             interval: Duration::from_millis(50),
             pings: false,
             connections: 3,
+            everyday_seed: Some(1),
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::lab::{
     Builder, LINES_PORT, Lab, PlanError, RoutingDaemon, SERVERS_MAX, Segment, note,
     read_configuration, twin,
 };
+use crate::workload::Endpoint;
 
 /// Maximum number of services probed. Each takes a thread and twenty connections a second.
 const ENDPOINTS_MAX: usize = 8;
@@ -48,20 +49,6 @@ pub enum ShapeError {
     NoService(String),
     #[error("{file}: `# {FAILING_NOTE} {name}` must name a host as its AddAtm line does")]
     UnknownAtm { file: String, name: String },
-}
-
-/// A service at one address, as a client sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Endpoint {
-    /// The address as written in the file, and the port, such as `www.example.com tcp:80`.
-    pub name: String,
-    /// The address in the lab.
-    pub address: SocketAddr,
-    pub protocol: Protocol,
-    /// The servers in the lab. Empty for a floating address, which the ATM's own host serves.
-    pub servers: Vec<SocketAddr>,
-    /// Whether P2 covers the service's connections.
-    pub keeps_connections: bool,
 }
 
 /// A configuration adapted to run in a lab.

@@ -5,6 +5,7 @@
 //!   linearizability.
 //! - Connections opens connections continuously and just before each fault, to test that they
 //!   survive.
+//! - Everyday plays the clients of an ordinary site, to test that ATM does them no harm.
 //! - Wire captures the ATMs' frames, to detect split brain.
 //! - Leases reads each ATM's log, to test that leases never overlap and epochs increase.
 //! - Members reads the digest of each ATM's state, to test that equal indexes mean equal states.
@@ -18,6 +19,7 @@
 mod all;
 mod client;
 mod connections;
+mod everyday;
 mod leases;
 mod members;
 mod pace;
@@ -28,6 +30,8 @@ mod wire;
 
 pub use all::{Options, Progress, Workloads};
 pub(crate) use connections::{Group, Maker};
+pub use everyday::Endpoint;
+pub(crate) use everyday::Everyday;
 pub(crate) use leases::LOG_FILTER;
 pub(crate) use members::Assessments;
 pub use probe::{PING_TIMEOUT, PROBE_TIMEOUT, ProbeOptions, ProbeResult, Probes, Transport};

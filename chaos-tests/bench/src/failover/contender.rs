@@ -117,6 +117,7 @@ impl Contender {
             crashes_on_top: false,
             interval: Duration::from_millis(1),
             pings: true,
+            everyday_seed: None,
             connections: if self.carries_connections() {
                 CONNECTIONS
             } else {

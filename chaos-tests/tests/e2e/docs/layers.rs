@@ -74,6 +74,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &[
             "checkers",
             "cli",
+            "everyday",
             "dataplane",
             "dataplane-core",
             "conf",

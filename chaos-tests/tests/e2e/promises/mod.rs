@@ -31,3 +31,4 @@ mod p13_advice;
 mod p13_evidence;
 mod p13_ok_means_ok;
 mod p13_rehearsals;
+mod p15_everyday_traffic;
