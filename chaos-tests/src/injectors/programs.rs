@@ -57,9 +57,9 @@ impl StandIn {
         set_flag(lab, host, &self.hang_flag(), hangs)
     }
 
-    /// Makes the script fail on `host` from now on.
-    pub fn fail_script(lab: &Lab, host: &str) -> Result<(), LabError> {
-        set_flag(lab, host, FAILS, true)
+    /// Makes the script fail on `host`, or succeed again.
+    pub fn set_failing(lab: &Lab, host: &str, fails: bool) -> Result<(), LabError> {
+        set_flag(lab, host, FAILS, fails)
     }
 
     const fn name(self) -> &'static str {

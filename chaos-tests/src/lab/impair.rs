@@ -183,6 +183,19 @@ impl Lab {
         })
     }
 
+    /// Limits a switch port to `kbit` kbit/s towards its host, with a queue of ten frames. `None`
+    /// removes the limit.
+    pub(crate) fn limit_port(&self, port: &str, kbit: Option<u32>) -> Result<(), LabError> {
+        let script = match kbit {
+            Some(kbit) => format!(
+                "tc qdisc add dev {port} root handle 1: tbf rate {kbit}kbit burst 3k latency 30ms\n\
+                 tc qdisc add dev {port} parent 1:1 pfifo limit 10"
+            ),
+            None => format!("tc qdisc replace dev {port} root noqueue"),
+        };
+        network::in_namespace(&self.record().switch(), "sh", &["-ec", &script]).map(drop)
+    }
+
     /// Sets whether the client network's bridge answers ARP requests on behalf of `hosts`. The
     /// bridge learns the VIPs first by ARP request, and later from gratuitous ARP.
     pub(crate) fn set_arp_cache(&self, hosts: &[String], is_on: bool) -> Result<(), LabError> {

@@ -35,8 +35,12 @@ pub const KNOWN_FAILURES: (&str, &str) = (
 pub const CELL_COLUMNS: &str = "SHAPE FAULT HOST";
 
 /// The name and the file of each shape, in the order of the matrix.
-pub const SHAPES: [(&str, &str); 9] = [
+pub const SHAPES: [(&str, &str); 10] = [
     ("pair", include_str!("../../matrix/pair.conf")),
+    (
+        "pair-witness",
+        include_str!("../../matrix/pair-witness.conf"),
+    ),
     ("pair-uplink", include_str!("../../matrix/pair-uplink.conf")),
     (
         "pair-management",

@@ -3,14 +3,21 @@
 //! They matter only if they persist, so [trials](crate::trial) inject them and random schedules do
 //! not. They need a lab with bridges.
 
+use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use rand::prelude::*;
+use rand_pcg::Pcg64;
 use serde::{Deserialize, Serialize};
 
 use super::host::shell;
 use super::inject::{Impact, Inject, Injection, Undo};
 use crate::cluster::ClusterError;
 use crate::injectors::StandIn;
-use crate::lab::{PEER_PORT, format_mac};
+use crate::lab::{LINES_PORT, PEER_PORT, format_mac};
 use crate::observer::PROBER_MAC;
+use crate::worker::Worker;
 
 /// IP protocol number of VRRP (RFC 5798 §5.1.1.4), keepalived's equivalent of the Peer port.
 const VRRP: u8 = 112;
@@ -48,6 +55,10 @@ pub enum GrayFault {
     UplinkSessionLost,
     /// Each run of a program on the host hangs. The lab needs [`StandIn::install_all`].
     Hang { program: StandIn },
+    /// The service behind the floating addresses refuses its clients, and its tracked check fails.
+    ServiceDown,
+    /// Traffic to `vip` exceeds the link of whichever target owns it by half.
+    FullLink { vip: Ipv4Addr, interface: usize },
 }
 
 impl Inject for GrayFault {
@@ -64,6 +75,8 @@ impl Inject for GrayFault {
             Self::ArpLimited { .. } => "arp-limited",
             Self::UplinkSessionLost => "uplink-session-lost",
             Self::Hang { .. } => "hanging-program",
+            Self::ServiceDown => "service-down",
+            Self::FullLink { .. } => "full-link",
         };
         (name, Impact::Tolerated)
     }
@@ -120,6 +133,16 @@ impl Inject for GrayFault {
                 undo.push(move |nemesis| Ok(nemesis.lab().set_sessions(&name, true)?));
                 Ok(lab.set_sessions(host, false)?)
             }),
+            Self::ServiceDown => {
+                for host in hosts {
+                    let name = host.clone();
+                    undo.push(move |it| Ok(StandIn::set_failing(it.lab(), &name, false)?));
+                    StandIn::set_failing(lab, host, true)?;
+                }
+                let refuse = format!("tcp dport {LINES_PORT} reject with tcp reset");
+                add_firewall(injection, &["input"], &refuse, undo)
+            }
+            Self::FullLink { vip, interface } => fill_link(injection, vip, interface, undo),
             Self::Hang { program } => hosts.iter().try_for_each(|host| {
                 let name = host.clone();
                 undo.push(move |nemesis| Ok(program.set_hanging(nemesis.lab(), &name, false)?));
@@ -127,6 +150,42 @@ impl Inject for GrayFault {
             }),
         }
     }
+}
+
+/// Slows the targets' links to 4 Mbit/s, which keeps the fault cheap, and sends 6 Mbit/s to `vip`.
+fn fill_link(
+    injection: &Injection<'_>,
+    vip: Ipv4Addr,
+    interface: usize,
+    undo: &mut Undo,
+) -> Result<(), ClusterError> {
+    /// The mean gap between frames of 1,442 bytes.
+    const GAP: Duration = Duration::from_micros(1923);
+    const DISCARD_PORT: u16 = 9;
+    let lab = injection.nemesis.lab();
+    for host in injection.hosts(0) {
+        let port = lab.switch_port(host, interface)?;
+        lab.limit_port(&port, Some(4000))?;
+        undo.push(move |nemesis| Ok(nemesis.lab().limit_port(&port, None)?));
+    }
+    let socket = lab.in_netns("client", || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+    let socket = socket.map_err(ClusterError::io("open a UDP socket"))?;
+    let (mut rng, mut due) = (Pcg64::seed_from_u64(injection.seed), Instant::now());
+    let send = move |stop: &AtomicBool| {
+        while !stop.load(Ordering::Relaxed) {
+            let _may_be_lost = socket.send_to(&[0; 1400], (vip, DISCARD_PORT));
+            // Even gaps would always leave a place in the queue for other frames.
+            due += GAP.mul_f64(-(1.0 - rng.random::<f64>()).ln());
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+        }
+    };
+    let sender = Worker::start("full-link", send).map_err(ClusterError::io("start a thread"));
+    let mut sender = Some(sender?);
+    undo.push(move |_| {
+        drop(sender.take());
+        Ok(())
+    });
+    Ok(())
 }
 
 /// Makes the switch drop the `frames` that each target sends, with one rule for each interface.

@@ -182,7 +182,7 @@ impl Deployment {
             retransmit_often(lab)?;
             StandIn::install_all(lab)?;
             if let Some(host) = shape.failing_host() {
-                StandIn::fail_script(lab, &host)?;
+                StandIn::set_failing(lab, &host, true)?;
             }
             stand_ins.start(lab, shape)
         };
@@ -232,6 +232,13 @@ impl Deployment {
             Product::Atm => Ok(self.cluster.active()?.0),
             Product::Keepalived => vrrp::master(self.lab(), &self.shape),
         }
+    }
+
+    /// Returns the host of the active ATM, without waiting for one.
+    pub(super) fn active_now(&self) -> Option<String> {
+        let mut atms = self.cluster.atms().into_iter();
+        let name = atms.find_map(|atm| self.cluster.quick_status(&atm).ok()?.active)?;
+        self.cluster.host_of(&name).ok()
     }
 
     /// Returns the first other host that could take over.

@@ -1,6 +1,7 @@
 //! The faults that a trial can leave in place, and the shapes and hosts that each applies to.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +20,8 @@ pub enum On {
     Active,
     /// The first backup that is not a witness.
     Backup,
+    /// The first witness.
+    Witness,
     /// All ATMs, or the network that they share.
     All,
 }
@@ -28,6 +31,7 @@ impl fmt::Display for On {
         f.pad(match self {
             Self::Active => "active",
             Self::Backup => "backup",
+            Self::Witness => "witness",
             Self::All => "all",
         })
     }
@@ -49,12 +53,27 @@ pub struct FaultKind {
     pub(super) isolates: bool,
     /// Whether the fault has an effect only when the host crashes.
     pub(super) is_latent: bool,
-    /// Whether the fault has an effect only when the operator adds a VIP.
-    pub(super) needs_change: bool,
+    pub(super) sequel: Sequel,
+}
+
+/// The event that follows the injection of a fault, and is judged as a part of it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sequel {
+    None,
+    /// The operator adds a VIP.
+    Change,
+    /// The active ATM crashes, whatever the status says.
+    Crash,
+    /// The active ATM's service and its tracked check fail.
+    ServiceDown,
+    /// The fault moves to whichever ATM is active, as the load that causes it does.
+    FollowsOwner,
+    /// Traffic overloads whichever ATM is active, so no ATM could serve every client.
+    Overload,
 }
 
 /// All faults, in the order of the matrix.
-pub static FAULTS: [FaultKind; 27] = [
+pub static FAULTS: &[FaultKind] = &[
     kind("crash", "the host loses power", |_| Fault::CRASH).isolating(),
     kind("kill", "the daemon gets SIGKILL, and stays dead", |_| {
         Fault::KILL
@@ -129,34 +148,46 @@ pub static FAULTS: [FaultKind; 27] = [
     )
     .only_if(Shape::has_tunnels)
     .atm_only(),
-    kind("slow-disk", "each sync takes 1.5 s", |_| {
-        Fault::Disk(DiskFault::SlowSync {
-            ms: 1500,
-            jitter_ms: 0,
-        })
-    })
+    disk("busy-disk", "each sync takes 700 ms", slow_disk::<700>).on(&[On::Witness, On::All]),
+    disk("slow-disk", "each sync takes 1.5 s", slow_disk::<1500>),
+    disk("hung-disk", "no sync returns", hung_disk),
+    disk("full-disk", "no byte is free", full_disk),
+    disk("read-only-disk", "every write fails", read_only_disk),
+    disks_and_crash("slow-disk+crash", slow_disk::<1500>),
+    disks_and_crash("hung-disk+crash", hung_disk),
+    disks_and_crash("full-disk+crash", full_disk),
+    disks_and_crash("read-only-disk+crash", read_only_disk),
+    disks_and_check("slow-disk+check", slow_disk::<1500>),
+    disks_and_check("hung-disk+check", hung_disk),
+    disks_and_check("full-disk+check", full_disk),
+    disks_and_check("read-only-disk+check", read_only_disk),
+    disk(
+        "loaded-disk",
+        "syncs take 700 ms on whichever ATM is active",
+        slow_disk::<700>,
+    )
+    .on(&[On::Active])
+    .then(Sequel::FollowsOwner)
+    .only_if(Shape::is_basic),
+    kind(
+        "full-link",
+        "traffic to a VIP exceeds its owner's link by half",
+        full_link,
+    )
+    .on(&[On::All])
+    .then(Sequel::Overload)
+    .only_if(Shape::is_basic),
+    kind(
+        "hanging-nft",
+        "nft hangs, and the operator adds a VIP",
+        |_| {
+            Fault::Gray(GrayFault::Hang {
+                program: StandIn::Nft,
+            })
+        },
+    )
+    .then(Sequel::Change)
     .atm_only(),
-    kind("full-disk", "no byte is free", |_| {
-        Fault::Disk(DiskFault::Full { left_kib: 0 })
-    })
-    .atm_only(),
-    kind("read-only-disk", "every write fails", |_| {
-        Fault::Disk(DiskFault::ReadOnly)
-    })
-    .atm_only(),
-    FaultKind {
-        needs_change: true,
-        ..kind(
-            "hanging-nft",
-            "nft hangs, and the operator adds a VIP",
-            |_| {
-                Fault::Gray(GrayFault::Hang {
-                    program: StandIn::Nft,
-                })
-            },
-        )
-        .atm_only()
-    },
     kind(
         "hanging-script",
         "tracked checks and Notify programs hang",
@@ -228,8 +259,28 @@ const fn kind(
         is_atm_only: false,
         isolates: false,
         is_latent: false,
-        needs_change: false,
+        sequel: Sequel::None,
     }
+}
+
+const fn disk(
+    name: &'static str,
+    about: &'static str,
+    make: fn(&Deployment) -> Fault,
+) -> FaultKind {
+    let everywhere = &[On::Active, On::Backup, On::Witness, On::All];
+    kind(name, about, make).on(everywhere).atm_only()
+}
+
+const fn disks_and_crash(name: &'static str, make: fn(&Deployment) -> Fault) -> FaultKind {
+    let all = disk(name, "that fault, and the active ATM crashes", make).on(&[On::All]);
+    all.then(Sequel::Crash).only_if(Shape::is_basic)
+}
+
+const fn disks_and_check(name: &'static str, make: fn(&Deployment) -> Fault) -> FaultKind {
+    let all = disk(name, "that fault, and the tracked service dies", make).on(&[On::All]);
+    all.then(Sequel::ServiceDown)
+        .only_if(Shape::tracks_its_service)
 }
 
 impl FaultKind {
@@ -252,6 +303,10 @@ impl FaultKind {
         Self { fits, ..self }
     }
 
+    const fn then(self, sequel: Sequel) -> Self {
+        Self { sequel, ..self }
+    }
+
     const fn atm_only(self) -> Self {
         Self {
             is_atm_only: true,
@@ -272,6 +327,33 @@ impl FaultKind {
             ..self
         }
     }
+}
+
+const fn slow_disk<const MS: u32>(_: &Deployment) -> Fault {
+    Fault::Disk(DiskFault::SlowSync {
+        ms: MS,
+        jitter_ms: 0,
+    })
+}
+
+const fn hung_disk(_: &Deployment) -> Fault {
+    Fault::Disk(DiskFault::HangSync)
+}
+
+const fn full_disk(_: &Deployment) -> Fault {
+    Fault::Disk(DiskFault::Full { left_kib: 0 })
+}
+
+const fn read_only_disk(_: &Deployment) -> Fault {
+    Fault::Disk(DiskFault::ReadOnly)
+}
+
+fn full_link(deployment: &Deployment) -> Fault {
+    let vip = deployment.shape().last_arp_address();
+    Fault::Gray(GrayFault::FullLink {
+        vip: vip.unwrap_or(Ipv4Addr::UNSPECIFIED),
+        interface: interface(deployment, 0),
+    })
 }
 
 fn silent_port<const NETWORK: usize>(deployment: &Deployment) -> Fault {
@@ -328,7 +410,11 @@ impl Row {
     /// Returns whether this fault applies to `product` in `shape`.
     pub fn fits(self, shape: &Shape, product: Product) -> bool {
         let is_used = product == Product::Atm || !self.kind.is_atm_only;
-        let has_target = self.on != On::Backup || shape.forwarders().len() > 1;
+        let has_target = match self.on {
+            On::Active | On::All => true,
+            On::Backup => shape.forwarders().len() > 1,
+            On::Witness => shape.witness().is_some(),
+        };
         is_used && has_target && product.has(shape) && (self.kind.fits)(shape)
     }
 
@@ -336,10 +422,14 @@ impl Row {
     pub(super) fn excused(self, shape: &Shape) -> Vec<String> {
         let is_disputed = self.kind.host == Some(ROGUE_NAME);
         let disputed = shape.last_arp_address().filter(|_| is_disputed);
-        let has_no_successor = self.on == On::Active && shape.forwarders().len() == 1;
+        let sequel = self.kind.sequel;
+        let hits_active =
+            self.on == On::Active || matches!(sequel, Sequel::Crash | Sequel::ServiceDown);
+        let is_hopeless =
+            sequel == Sequel::Overload || hits_active && shape.forwarders().len() == 1;
         let endpoints = shape.endpoints().iter();
         endpoints
-            .filter(|it| has_no_successor || disputed.is_some_and(|vip| it.address.ip() == vip))
+            .filter(|it| is_hopeless || disputed.is_some_and(|vip| it.address.ip() == vip))
             .map(|endpoint| endpoint.name.clone())
             .collect()
     }
@@ -350,6 +440,7 @@ impl Row {
             (On::All, Some(host)) => Target::Host(host.to_owned()),
             (On::Active, _) => Target::Host(deployment.active()?),
             (On::Backup, _) => Target::Host(deployment.backup()?),
+            (On::Witness, _) => Target::Host(deployment.shape().witness().unwrap_or_default()),
         })
     }
 }

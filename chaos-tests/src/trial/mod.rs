@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 pub use calm::run_without_fault;
 use clients::Clients;
 pub use deployment::{Deployment, Product, Setup};
+use faults::Sequel;
 pub use faults::{FAULTS, FaultKind, On, Row, SLIGHT_LOSS};
 use report::Judged;
 pub use report::{Report, Survival};
@@ -31,7 +32,7 @@ pub use shape::{Shape, ShapeError};
 
 use crate::clock::monotonic_ns;
 use crate::history::{FaultStart, History, Lasting, Op, Recorder};
-use crate::nemesis::{Fault, Nemesis, Target, Undo};
+use crate::nemesis::{Fault, GrayFault, Nemesis, Target, Undo};
 use crate::run::{HISTORY_FILE, Interrupt, RunError, judge, logged};
 
 /// Time limit for a deployment to serve and report OK before the fault, on a busy machine.
@@ -149,13 +150,11 @@ impl Trial<'_> {
     fn play(&mut self, row: Row, standing_warning: Option<String>) -> Result<Seen, RunError> {
         let fault = row.kind.fault(self.deployment);
         let target = row.target(self.deployment)?;
-        let (id, undo) = self.begin(row.kind.name, target.clone(), fault)?;
-        if row.kind.needs_change {
-            self.deployment.change_configuration()?;
-        }
-        self.hold(self.options.hold)?;
+        let active = self.deployment.active()?;
+        let (id, mut undo) = self.begin(row.kind.name, target.clone(), fault)?;
+        self.play_sequel(row, active, &mut undo)?;
         let status = self.clients.status();
-        if self.options.crashes_on_top {
+        if self.options.crashes_on_top && matches!(row.kind.sequel, Sequel::None | Sequel::Change) {
             self.crash_on_top(row, &target)?;
         }
         self.end(id, undo)?;
@@ -174,6 +173,47 @@ impl Trial<'_> {
             status,
             has_recovered,
         })
+    }
+
+    /// Holds the fault, and adds its sequel. `active` was active before the fault.
+    fn play_sequel(
+        &mut self,
+        row: Row,
+        mut active: String,
+        undo: &mut Undo,
+    ) -> Result<(), RunError> {
+        let mut time = self.options.hold;
+        match row.kind.sequel {
+            Sequel::None => {}
+            Sequel::Change => self.deployment.change_configuration()?,
+            Sequel::Crash | Sequel::ServiceDown => {
+                // Give the ATMs the time to notice the first fault, and to react.
+                self.clients
+                    .wait(Duration::from_nanos(self.lasting.notice_ns()), |_| false)?;
+                let second = match row.kind.sequel == Sequel::Crash {
+                    true => Fault::CRASH,
+                    false => Fault::Gray(GrayFault::ServiceDown),
+                };
+                let host = self.deployment.active_now().unwrap_or(active);
+                let (_, mut second) = self.nemesis.inject(Target::Host(host), second)?;
+                undo.push(move |nemesis| second.run(nemesis));
+            }
+            // A move takes several seconds to decide, and `stable` allows two.
+            Sequel::Overload => time *= 3,
+            Sequel::FollowsOwner => {
+                let end = Instant::now() + 2 * std::mem::take(&mut time);
+                while Instant::now() < end {
+                    self.clients.wait(Duration::from_secs(1), |_| false)?;
+                    if let Some(next) = self.deployment.active_now().filter(|it| *it != active) {
+                        undo.run(&self.nemesis)?;
+                        let fault = row.kind.fault(self.deployment);
+                        (_, *undo) = self.nemesis.inject(Target::Host(next.clone()), fault)?;
+                        active = next;
+                    }
+                }
+            }
+        }
+        self.hold(time)
     }
 
     /// Crashes each ATM in turn, as long as the status promises a takeover. The `faulty` ATM

@@ -185,6 +185,31 @@ impl Shape {
             .collect()
     }
 
+    /// Returns the host of the first witness.
+    pub(super) fn witness(&self) -> Option<String> {
+        let at = self
+            .config
+            .atm_pool
+            .atms
+            .iter()
+            .position(|atm| atm.witness)?;
+        Some(format!("atm{}", at + 1))
+    }
+
+    /// Returns whether the active ATM owns all addresses by ARP, and the gateway is on their
+    /// network. Combined faults need a known owner, and a further network adds nothing to them.
+    pub(super) fn is_basic(&self) -> bool {
+        let mut hosts = self.config.virtual_hosts.iter();
+        self.uses_arp() && !self.has_gateway_network() && !hosts.any(VirtualHost::has_own_placement)
+    }
+
+    /// Returns whether the shape [is basic](Self::is_basic), and a tracked check watches the
+    /// service behind its floating addresses.
+    pub(super) fn tracks_its_service(&self) -> bool {
+        let is_floating = self.config.virtual_hosts.iter().any(|it| it.is_floating);
+        self.is_basic() && is_floating && !self.config.atm_pool.tracks.is_empty()
+    }
+
     /// Returns the host of the ATM on which the tracked checks fail.
     pub(crate) fn failing_host(&self) -> Option<String> {
         let failing = HostAddr::Address(self.failing_atm?);

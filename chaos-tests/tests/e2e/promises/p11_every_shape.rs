@@ -65,6 +65,7 @@ macro_rules! shapes {
 
 shapes! {
     a_pair: "pair", Active;
+    a_pair_with_a_witness: "pair-witness", Active;
     a_pair_with_an_uplink: "pair-uplink", Active;
     a_pair_with_a_management_network: "pair-management", Active;
     a_pair_with_two_owners: "pair-two-owners", Active;
