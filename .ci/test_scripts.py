@@ -219,6 +219,10 @@ class RunFull(Scratch):
         self.assertRegex(self.finish(first, 0), r"all +2 of 2")
         self.assertEqual(self.take_started(), ["hangs", "good"])
 
+    def test_a_part_can_be_a_target_with_only(self):
+        self.write("Makefile", "suite:\n\t@echo total: $(ONLY)\n")
+        self.assertRegex(self.finish(self.start("run-full", "suite:two"), 0), r"passed .* two\n")
+
     def test_a_pass_counts_for_one_tree_only(self):
         for source, expected in [("1", ["good"]), ("1", []), ("2", ["good"]), ("1", [])]:
             self.write("source", source)
@@ -245,6 +249,30 @@ class NeedRust(Scratch):
         old = self.need_rust("1.63.0")
         self.assertEqual(old.returncode, 69)
         self.assertRegex(old.stderr, r"has 1.63.0. Run:\n    rustup toolchain install 1\.\d+ ")
+
+
+class Install(Scratch):
+    def install(self, user, *needs):
+        """Runs on a machine that has a program named busybox, and only the package kmod."""
+        for program, line in {
+            "busybox": "",
+            "dpkg-query": 'case "$*" in *kmod) echo installed ;; *) echo not-installed ;; esac',
+            "apt-get": 'echo "apt-get $*" >&2',
+            "id": f"echo {user}",
+        }.items():
+            self.write(program, f"#!/bin/sh\n{line}\n")
+        env = {"PATH": f"{self.dir}:{os.environ['PATH']}"}
+        return subprocess.check_output(
+            [HERE / "install", *needs], env=env, stderr=subprocess.STDOUT, text=True
+        )
+
+    def test_a_program_of_the_same_name_does_not_replace_a_package(self):
+        self.assertRegex(self.install(0, "guest"), r"apt-get install .* busybox-static python3 ")
+        self.assertEqual(self.install(0, "kmod"), "")
+
+    def test_without_root_it_only_names_the_packages(self):
+        said = "left out: jq (as root: apt-get install jq)\n"
+        self.assertEqual(self.install(1000, "jq", "kmod"), said)
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ jobs:
         # Every push and pull request gets the gate. The slow tests run at night, or on request.
         targets: >-
           ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name)
-          && '["lint", "demo test test-scripts"]' || '["test-full"]') }}
+          && '["lint", "demo test", "test-extra ONLY=scripts"]' || '["test-full"]') }}
     container:
       image: rust:1.95-bookworm
       # The lab creates network namespaces, mounts file systems and loads BPF programs.

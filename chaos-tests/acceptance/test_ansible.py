@@ -1,4 +1,4 @@
-"""The Ansible role, as docs/how-to/ansible.md uses it, over ssh: `make test-ansible`."""
+"""The Ansible role, as docs/how-to/ansible.md uses it, over ssh: `make acceptance ONLY=ansible`."""
 
 import json
 import os

@@ -1,4 +1,7 @@
-"""The clients of docs/examples, built and run as docs/API.md says. Run with `make test-clients`."""
+"""The clients of docs/examples, built and run as docs/API.md says.
+
+Run with `make acceptance ONLY=clients`.
+"""
 
 import collections
 import json

@@ -1,4 +1,6 @@
-"""Follows docs/how-to/container.md with the real image under podman: `make test-container`.
+"""Follows docs/how-to/container.md with the real image under podman.
+
+Run with `make acceptance ONLY=container`.
 
 Each host has its own podman, which serves Docker's API to Compose.
 """

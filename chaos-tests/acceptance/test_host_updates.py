@@ -1,4 +1,6 @@
-"""A pair under traffic, while other packages are updated on all hosts: `make test-package`.
+"""A pair under traffic, while other packages are updated on all hosts.
+
+Run with `make acceptance ONLY=package`.
 
 Automatic updates restart system services on many hosts at the same time. Users of other products
 have reported outages after most of the commands below.

@@ -86,7 +86,7 @@ class RealPods(unittest.TestCase):
                    "timeout": 2 * PATIENCE}
         run(ROOT / "packaging/kubernetes/build-image", CONTROLLER, IMAGE, **options)
         (into / "busybox").mkdir()
-        shutil.copy(shutil.which("busybox"), into / "busybox")
+        shutil.copy("/bin/busybox", into / "busybox")
         (into / "busybox/Containerfile").write_text(
             'FROM scratch\nCOPY busybox /\nENTRYPOINT ["/busybox", "sleep", "3600"]\n')
         run("podman", "build", "--tag", BUSYBOX, into / "busybox", **options)

@@ -1,4 +1,4 @@
-"""Metrics, probes, alert rules and the dashboard. Run with `make test-monitoring`.
+"""Metrics, probes, alert rules and the dashboard. Run with `make acceptance ONLY=monitoring`.
 
 Each test runs a scenario in a lab and scrapes all ATMs in real time. promtool evaluates the
 rules against the scraped series.

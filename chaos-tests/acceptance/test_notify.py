@@ -1,4 +1,4 @@
-"""`Notify`, and the programs of packaging/notify. Run with `make test-notify`."""
+"""`Notify`, and the programs of packaging/notify. Run with `make acceptance ONLY=notify`."""
 
 import contextlib
 import email

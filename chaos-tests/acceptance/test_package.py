@@ -1,4 +1,6 @@
-"""The Debian package on bare Debian 12 hosts that boot a real systemd: `make test-package`.
+"""The Debian package on bare Debian 12 hosts that boot a real systemd.
+
+Run with `make acceptance ONLY=package`.
 
 The commands are taken from the pages in docs. machines.py says which package is tested.
 """

@@ -1,4 +1,6 @@
-"""From bare Debian 12 hosts to a cluster with keys, by the documents alone: `make test-setup`.
+"""From bare Debian 12 hosts to a cluster with keys, by the documents alone.
+
+Run with `make acceptance ONLY=setup`.
 
 The goal is the installation and one more command for each host, and one file in all.
 """

@@ -1,4 +1,6 @@
-"""The release package on each supported Debian, with that system's own kernel: `make test-systems`.
+"""The release package on each supported Debian, with that system's own kernel.
+
+Run with `make acceptance ONLY=systems`.
 
 $ATM_DEB names the package, and its architecture selects that of the systems. The results are in
 docs/how-to/install.md.

@@ -1,4 +1,6 @@
-"""Upgrades clusters host by host under traffic, and goes back again: `make test-upgrade`.
+"""Upgrades clusters host by host under traffic, and goes back again.
+
+Run with `make acceptance ONLY=upgrade`.
 
 $ATM_FROM is a git revision, whose own Makefile builds the old package, or the path of a package.
 It defaults to the last release. machines.py says which package is the new one.

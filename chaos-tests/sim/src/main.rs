@@ -235,7 +235,7 @@ fn plant(bug: Bug) -> Result<()> {
 
 #[cfg(not(feature = "planted"))]
 fn plant(bug: Bug) -> Result<()> {
-    Err(format!("cannot plant {bug}: this build lacks the planted bugs; run `make planted`").into())
+    Err(format!("cannot plant {bug}: this build lacks the planted bugs; run `make bugs`").into())
 }
 
 /// Reports a panic as a violation and exits at once. Unwinding in the middle of a simulation step

@@ -55,7 +55,7 @@ enum Command {
     Replay(replay::Args),
     /// Check the results of an earlier run again.
     Check(check::Args),
-    /// Check that the lab detects each planted bug. `make bugs-e2e` builds what this needs.
+    /// Check that the lab detects each planted bug. `make bugs LAB=1` builds what this needs.
     Bugs(bugs::Args),
 }
 

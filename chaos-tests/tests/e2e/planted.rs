@@ -22,7 +22,7 @@ pub(crate) fn daemon() -> PathBuf {
         "--example",
         PLANTED,
     ]);
-    // Use the same features as `make planted`, to avoid a full rebuild.
+    // Use the same features as `make bugs`, to avoid a full rebuild.
     cargo.args(["--features", "node/planted,sim/planted"]);
     // Match a shell's environment: some libraries are rebuilt when these variables change.
     for (name, _) in env::vars_os() {

@@ -9,7 +9,7 @@
 //! `cargo bench -p dataplane-core --features testing --bench decide [-- --json FILE] [--way
 //! NAME]` prints a table in half a minute. `--way` runs one row alone, which is more exact, because
 //! freed memory affects the next row. `-- --instructions` counts instructions instead, and compares
-//! them with the baseline (`make instructions`).
+//! them with the baseline (`make test-extra ONLY=instructions`).
 #![expect(
     clippy::unwrap_used,
     clippy::disallowed_methods,

@@ -108,7 +108,7 @@ fn first_violation(
 ) -> Result<Option<String>, Box<dyn Error>> {
     let daemon = program("atmd")?.with_file_name("examples/atmd-planted");
     if !daemon.is_file() {
-        return Err(format!("{} is missing; run `make planted`", daemon.display()).into());
+        return Err(format!("{} is missing; run `make bugs`", daemon.display()).into());
     }
     let environment = vec![("ATM_PLANTED".to_owned(), bug.name().to_owned())];
     if let Some(&(_, shape, fault, on, checker)) = TRIALS.iter().find(|trial| trial.0 == bug) {

@@ -1,4 +1,5 @@
-//! Whole clusters on the pnet port. `make test-pnet` runs the other forwarding tests on it, too.
+//! Whole clusters on the pnet port. `make test-extra ONLY=pnet` runs the other forwarding tests on
+//! it, too.
 
 use chaos_tests::lab::{Lab, PortKind, skipped};
 use chaos_tests::nemesis::Fault;

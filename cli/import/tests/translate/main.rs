@@ -1,5 +1,5 @@
-//! Translates whole files and compares the results. `make test-import` also validates and runs
-//! them.
+//! Translates whole files and compares the results. `make acceptance ONLY=import` also validates
+//! and runs them.
 #![cfg(test)]
 
 mod setups;

@@ -39,7 +39,7 @@ pub(crate) fn compare(renew: bool) -> ExitCode {
     let known_compiler = known.lines().next().unwrap_or_default();
     if !renew && compiler != known_compiler {
         println!(
-            "skipped: instructions are known of {known_compiler}, and this is {compiler}: `make instructions RENEW=yes` at a \
+            "skipped: instructions are known of {known_compiler}, and this is {compiler}: `make test-extra ONLY=instructions RENEW=yes` at a \
              commit that is known to be good"
         );
         return ExitCode::SUCCESS;
@@ -65,7 +65,9 @@ pub(crate) fn compare(renew: bool) -> ExitCode {
     if renew {
         std::fs::write(FILE, found).unwrap();
     } else if differences > 0 {
-        println!("If that is right: `make instructions RENEW=yes`, and the commit says why.");
+        println!(
+            "If that is right: `make test-extra ONLY=instructions RENEW=yes`, and the commit says why."
+        );
         return ExitCode::FAILURE;
     } else {
         println!(

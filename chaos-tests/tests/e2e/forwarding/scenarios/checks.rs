@@ -226,7 +226,7 @@ done | wc -l
 fn dns(rig: &Rig) -> Result<Option<String>, String> {
     if dnsmasq().is_none() {
         return Ok(Some(
-            "dnsmasq is not installed; `make dns` installs it".to_owned(),
+            "dnsmasq is not installed; `.ci/install dnsmasq-base` installs it".to_owned(),
         ));
     }
     for target in rig.targets_at(Ports::DNS) {

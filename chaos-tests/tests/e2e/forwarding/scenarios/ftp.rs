@@ -112,7 +112,7 @@ pub(super) fn start(host: &Host<'_>, method: Method, vips: &[IpAddr]) -> Result<
 fn ftp(rig: &Rig) -> Result<Option<String>, String> {
     if vsftpd().is_none() {
         return Ok(Some(
-            "vsftpd is not installed; `make ftp` installs it".to_owned(),
+            "vsftpd is not installed; `.ci/install vsftpd` installs it".to_owned(),
         ));
     }
     let sent = content(3, FILE_BYTES);
