@@ -200,6 +200,13 @@ impl ElectionBackoff {
         let wait = timeout.saturating_mul(factor).min(ELECTION_WAIT_MAX);
         self.last_vote.is_none_or(|at| now >= at + wait)
     }
+
+    /// Returns how long the winner waits for its claim to be committed, which needs the same disks.
+    /// The first attempt gets `timeout`, and later ones twice the time since the election.
+    pub fn claim_timeout(&self, timeout: Duration, now: Instant) -> Duration {
+        let elapsed = now.saturating_since(self.last_vote.unwrap_or(now));
+        (2 * elapsed).min(ELECTION_WAIT_MAX).max(timeout)
+    }
 }
 
 #[cfg(test)]

@@ -109,12 +109,15 @@ impl Driver {
     }
 
     async fn propose(&self, control: Control) -> Result<Response, Failure> {
+        let (node, mut limit) = (&self.node, COMMIT_TIMEOUT);
+        if matches!(control, Control::BeginEpoch { .. }) {
+            limit = node
+                .store
+                .election_backoff()
+                .claim_timeout(limit, node.clock.now());
+        }
         let command = Command::Control(control);
-        Ok(self
-            .node
-            .propose_to_group(&command, COMMIT_TIMEOUT)
-            .await?
-            .0)
+        Ok(node.propose_to_group(&command, limit).await?.0)
     }
 
     async fn await_commit(&self) -> Result<(), Failure> {

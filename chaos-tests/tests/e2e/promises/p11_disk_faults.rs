@@ -7,7 +7,7 @@ use std::path::Path;
 
 use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration, steady_configuration};
 use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
-use chaos_tests::lab::{ATMD, Condition, Lab};
+use chaos_tests::lab::{ATMD, Condition, Lab, read_configuration};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, PowerFault, Target, heal_all};
 
 use crate::common::{
@@ -166,8 +166,28 @@ fn slow_disks_at_all_backups_cause_no_failover() {
     });
 }
 
+/// Each sync takes longer than the first timeouts of the election and of the claim.
+#[test]
+fn a_witness_with_a_slow_disk_elects_a_successor() {
+    require_lab!();
+    let mut config = read_configuration("generated", &steady_configuration(3, 3).unwrap()).unwrap();
+    config.atm_pool.atms[2].witness = true;
+    let cluster = cluster_of(conf::print(&config), &Injectors::for_disk_faults());
+    let lines = cluster.lines(20).unwrap();
+    let slow = Fault::Disk(DiskFault::SlowSync {
+        ms: 1200,
+        jitter_ms: 0,
+    });
+    let nemesis = Nemesis::new(&cluster);
+    nemesis.inject(Target::Atm(3), slow).unwrap();
+    cluster.fail_over(Fault::KILL).unwrap();
+    wait_for_flow(&cluster, &lines);
+    assert_unbroken(lines);
+}
+
 /// Each sync takes longer than the election timeout.
 #[test]
+#[ignore = "slow: make test-full"]
 fn backups_with_slow_disks_elect_a_successor() {
     require_lab!();
     let cluster = cluster(&Injectors::for_disk_faults());

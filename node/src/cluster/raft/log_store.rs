@@ -219,7 +219,7 @@ impl LogStore {
     }
 
     /// Returns the backoff that follows from the votes that this process has stored.
-    pub(super) fn election_backoff(&self) -> ElectionBackoff {
+    pub(crate) fn election_backoff(&self) -> ElectionBackoff {
         self.memory().backoff
     }
 
