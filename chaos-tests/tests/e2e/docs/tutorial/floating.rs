@@ -7,7 +7,7 @@ use chaos_tests::lab::{Lab, LabError, skipped, tool_path, twin};
 
 use super::document::{Block, blocks};
 use super::{can_play, machines, pages, play};
-use crate::common::lacks_ipv6;
+use crate::common::{lacks_ipv6, slow_tests};
 
 /// The page that runs before each of the other pages.
 const PREPARATION: &str = "address";
@@ -119,26 +119,21 @@ impl Shape {
     }
 }
 
-/// Defines a module for each page, with a test for each shape. A page is skipped if the program it
-/// needs is missing.
-macro_rules! in_every_shape {
-    ($($page:ident needs $program:literal),*) => {$(
-        mod $page {
-            in_every_shape!($page, $program: two_machines_ipv4 2 false, two_machines_ipv6 2 true,
-                three_machines_ipv4 3 false, three_machines_ipv6 3 true);
-        }
-    )*};
-    ($page:ident, $program:literal: $($test:ident $atms:literal $ipv6:literal),*) => {$(
-        #[test]
-        #[ignore = "slow: make test-full"]
-        fn $test() {
-            super::Shape { atms: $atms, ipv6: $ipv6 }.play(stringify!($page), $program);
-        }
-    )*};
-}
+const AS_WRITTEN: Shape = Shape {
+    atms: 2,
+    ipv6: false,
+};
 
-in_every_shape!(haproxy needs "haproxy", dnsmasq needs "dnsmasq", redis needs "redis-server",
-    gateway needs "ping");
+// The gateway's page differs most between the shapes, so it runs in all four.
+slow_tests! {
+    haproxy: AS_WRITTEN.play("haproxy", "haproxy");
+    dnsmasq: AS_WRITTEN.play("dnsmasq", "dnsmasq");
+    redis: AS_WRITTEN.play("redis", "redis-server");
+    gateway: AS_WRITTEN.play("gateway", "ping");
+    gateway_by_ipv6: Shape { atms: 2, ipv6: true }.play("gateway", "ping");
+    gateway_on_three_machines: Shape { atms: 3, ipv6: false }.play("gateway", "ping");
+    gateway_on_three_machines_by_ipv6: Shape { atms: 3, ipv6: true }.play("gateway", "ping");
+}
 
 #[test]
 #[ignore = "slow: make test-full"]
