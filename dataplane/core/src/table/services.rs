@@ -158,93 +158,7 @@ impl ServiceTable {
             let here = next_hops.filter(|next_hop| next_hop.iface == iface);
             nic.neighbours.install(here.map(|hop| hop.address), now);
         }
-        let before: ConfigMap<VirtualServiceId, &CompiledService> = previous
-            .services
-            .iter()
-            .map(|service| (service.id, service))
-            .collect();
-        let mut tables =
-            LookupTables::from_pickers(previous.services.iter().map(|service| &service.picker));
-        for service in &previous.services {
-            service.homes.keep_tables(&mut tables);
-        }
-        tables.set_addresses(
-            table
-                .servers
-                .iter()
-                .map(|server| (server.id, (server.address, server.port))),
-        );
-        let mut lists = ServerLists::new(previous);
-        // Lookup tables depend on server addresses, and a snapshot may reassign a server's ID.
-        let keeps_addresses = table.servers.iter().all(|new| {
-            let old = previous.server(new.id).ok();
-            old.is_none_or(|old| (old.address, old.port) == (new.address, new.port))
-        });
-        let services: Vec<CompiledService> = table
-            .services
-            .iter()
-            .map(|service| {
-                let listed = lists.shares.intern(&service.share);
-                let (share, weighted_count) = lists.sort_share(&listed);
-                let old = before.get(&service.id).copied();
-                let unchanged = old.filter(|old| {
-                    keeps_addresses && old.scheduler == service.scheduler && old.listed == listed
-                });
-                let picker = match unchanged {
-                    Some(old) => old.picker.clone(),
-                    None => Picker::new(
-                        service.scheduler,
-                        &listed,
-                        old.map(|old| &old.picker),
-                        &mut tables,
-                    ),
-                };
-                let awaiting_firewall = table.awaiting_firewall.servers.get(&service.id);
-                // By then each entry was reused or has expired, also one from before a failover.
-                let reschedules_until =
-                    old.map_or(Instant::BOOT, |old| match old.listed == listed {
-                        true => old.reschedules_until,
-                        false => now + OVER_MAX + table.connection_timeout,
-                    });
-                let compiled = CompiledService {
-                    reschedules_until,
-                    id: service.id,
-                    vip: service.vip,
-                    protocol: service.protocol,
-                    ports: service.ports.clone(),
-                    server_port: service.server_port,
-                    scheduler: service.scheduler,
-                    listed,
-                    share,
-                    weighted_count,
-                    offering: lists.sort(&service.offering),
-                    serving: lists.sort(&service.serving),
-                    reset: lists.sort(&service.reset),
-                    awaiting_firewall: awaiting_firewall.cloned().unwrap_or_default(),
-                    replication: service.replication,
-                    outbound: service.outbound,
-                    per_packet: service.per_packet,
-                    silent: service.silent
-                        || (service.outbound && table.silent_vips.contains(&service.vip)),
-                    max_per_client: service.max_per_client,
-                    allow: NetworkSet::new(service.allow.clone()),
-                    former_allow: NetworkSet::new(service.former_allow.clone()),
-                    picker,
-                    homes: ServiceHomes::new(
-                        service,
-                        &table,
-                        old.map(|old| &old.homes),
-                        &mut tables,
-                        now,
-                    ),
-                    slow_start: SlowStart::default(),
-                    passive_checks: service.passive_checks,
-                    outliers: Outliers::default(),
-                    activity: old.map(|old| old.activity.clone()).unwrap_or_default(),
-                };
-                compiled.resume(service, old, now)
-            })
-            .collect();
+        let services = compile_services(&table, previous, now);
         let mut by_port = ConfigMap::default();
         let mut by_range = Vec::new();
         let mut former: ConfigMap<ServiceKey, Vec<_>> = ConfigMap::default();
@@ -273,17 +187,7 @@ impl ServiceTable {
         };
         let (mut behind_nat, tunnel_ends): (ConfigSet<AddressKey>, _) =
             (by(ForwardingMethod::Nat), by(ForwardingMethod::Tunnel));
-        let mut outbound = ConfigMap::default();
-        for service in table.services.iter().filter(|service| service.outbound) {
-            for id in &service.offering {
-                let server = table.servers.iter().find(|server| server.id == *id);
-                let here = server.filter(|it| it.address.is_ipv4() == service.vip.is_ipv4());
-                if let Some(RealServer { address, .. }) = here {
-                    let end = ServiceKey::new(*address, service.protocol, 0);
-                    outbound.insert(end, (*id, service.id));
-                }
-            }
-        }
+        let outbound = outbound_services(&table);
         let nat_ports = nat_ports(&table, &servers_at);
         for server in &table.servers {
             if table.snat_servers.contains(&server.id) {
@@ -303,6 +207,7 @@ impl ServiceTable {
         let elsewhere = elsewhere.map(|(vip, iface)| (AddressKey::from(vip), iface));
         let floating: ConfigSet<AddressKey> =
             table.floating.iter().map(|it| (*it).into()).collect();
+        let servers = compile_servers(&table, ifaces);
         let with_services = table.services.iter().map(|it| AddressKey::from(it.vip));
         Self {
             reply_sources: ReplySources::new(&table),
@@ -335,34 +240,7 @@ impl ServiceTable {
             tunnel_ends,
             next_hop: table.next_hop,
             blocked: NetworkSet::new(table.blocked),
-            servers: table
-                .servers
-                .into_iter()
-                .map(|server| {
-                    let RealServer {
-                        id,
-                        address,
-                        next_hop,
-                        here,
-                        method,
-                        source,
-                        port,
-                    } = server;
-                    CompiledServer {
-                        address,
-                        method,
-                        source,
-                        port,
-                        next_hop,
-                        iface: next_hop.map_or(IfaceId::FIRST, |next_hop| next_hop.iface),
-                        neighbour: next_hop.and_then(|Hop { iface, address }| {
-                            ifaces.get(iface).neighbours.position(address)
-                        }),
-                        here,
-                        uses_snat: table.snat_servers.contains(&id),
-                    }
-                })
-                .collect(),
+            servers,
         }
     }
 
@@ -862,4 +740,130 @@ fn sorted<T: Ord>(all: impl Iterator<Item = T>) -> Vec<T> {
     let mut all: Vec<_> = all.collect();
     all.sort_unstable();
     all
+}
+/// Carries over the schedulers' state and the lookup tables of `previous`.
+fn compile_services(
+    table: &ForwardingTable,
+    previous: &ServiceTable,
+    now: Instant,
+) -> Vec<CompiledService> {
+    let before: ConfigMap<VirtualServiceId, &CompiledService> = previous
+        .services
+        .iter()
+        .map(|service| (service.id, service))
+        .collect();
+    let mut tables =
+        LookupTables::from_pickers(previous.services.iter().map(|service| &service.picker));
+    for service in &previous.services {
+        service.homes.keep_tables(&mut tables);
+    }
+    tables.set_addresses(
+        table
+            .servers
+            .iter()
+            .map(|server| (server.id, (server.address, server.port))),
+    );
+    let mut lists = ServerLists::new(previous);
+    // Lookup tables depend on server addresses, and a snapshot may reassign a server's ID.
+    let keeps_addresses = table.servers.iter().all(|new| {
+        let old = previous.server(new.id).ok();
+        old.is_none_or(|old| (old.address, old.port) == (new.address, new.port))
+    });
+    table
+        .services
+        .iter()
+        .map(|service| {
+            let listed = lists.shares.intern(&service.share);
+            let (share, weighted_count) = lists.sort_share(&listed);
+            let old = before.get(&service.id).copied();
+            let unchanged = old.filter(|old| {
+                keeps_addresses && old.scheduler == service.scheduler && old.listed == listed
+            });
+            let picker = match unchanged {
+                Some(old) => old.picker.clone(),
+                None => Picker::new(
+                    service.scheduler,
+                    &listed,
+                    old.map(|old| &old.picker),
+                    &mut tables,
+                ),
+            };
+            let awaiting_firewall = table.awaiting_firewall.servers.get(&service.id);
+            // By then each entry was reused or has expired, also one from before a failover.
+            let reschedules_until = old.map_or(Instant::BOOT, |old| match old.listed == listed {
+                true => old.reschedules_until,
+                false => now + OVER_MAX + table.connection_timeout,
+            });
+            let compiled = CompiledService {
+                reschedules_until,
+                id: service.id,
+                vip: service.vip,
+                protocol: service.protocol,
+                ports: service.ports.clone(),
+                server_port: service.server_port,
+                scheduler: service.scheduler,
+                listed,
+                share,
+                weighted_count,
+                offering: lists.sort(&service.offering),
+                serving: lists.sort(&service.serving),
+                reset: lists.sort(&service.reset),
+                awaiting_firewall: awaiting_firewall.cloned().unwrap_or_default(),
+                replication: service.replication,
+                outbound: service.outbound,
+                per_packet: service.per_packet,
+                silent: service.silent
+                    || (service.outbound && table.silent_vips.contains(&service.vip)),
+                max_per_client: service.max_per_client,
+                allow: NetworkSet::new(service.allow.clone()),
+                former_allow: NetworkSet::new(service.former_allow.clone()),
+                picker,
+                homes: ServiceHomes::new(
+                    service,
+                    table,
+                    old.map(|old| &old.homes),
+                    &mut tables,
+                    now,
+                ),
+                slow_start: SlowStart::default(),
+                passive_checks: service.passive_checks,
+                outliers: Outliers::default(),
+                activity: old.map(|old| old.activity.clone()).unwrap_or_default(),
+            };
+            compiled.resume(service, old, now)
+        })
+        .collect()
+}
+
+fn compile_servers(table: &ForwardingTable, ifaces: &Ifaces) -> Vec<CompiledServer> {
+    let position = |hop: Hop| ifaces.get(hop.iface).neighbours.position(hop.address);
+    Vec::from_iter(table.servers.iter().map(|server| CompiledServer {
+        address: server.address,
+        method: server.method,
+        source: server.source,
+        port: server.port,
+        next_hop: server.next_hop,
+        iface: server.next_hop.map_or(IfaceId::FIRST, |hop| hop.iface),
+        neighbour: server.next_hop.and_then(position),
+        here: server.here,
+        uses_snat: table.snat_servers.contains(&server.id),
+    }))
+}
+
+/// Indexes the `Outbound` services by their servers' addresses.
+fn outbound_services(
+    table: &ForwardingTable,
+) -> ConfigMap<ServiceKey, (ServerId, VirtualServiceId)> {
+    let mut outbound = ConfigMap::default();
+    for service in table.services.iter().filter(|service| service.outbound) {
+        for id in &service.offering {
+            let server = table.servers.iter().find(|server| server.id == *id);
+            let here = server.filter(|it| it.address.is_ipv4() == service.vip.is_ipv4());
+            if let Some(RealServer { address, .. }) = here {
+                let end = ServiceKey::new(*address, service.protocol, 0);
+                outbound.insert(end, (*id, service.id));
+            }
+        }
+    }
+    outbound
 }
