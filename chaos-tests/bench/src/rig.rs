@@ -176,9 +176,6 @@ clang-14 -target bpfel -O2 -idirafter /usr/include/$(gcc -print-multiarch) -c de
 tc qdisc add dev eth0 clsact
 tc filter add dev eth0 ingress bpf direct-action object-file decapsulate.bpf.o section classifier";
 
-/// The lines of `atmd.toml` that short heartbeats need.
-pub(crate) const REALTIME: &str = "realtime = 20\nlock_memory = true\n";
-
 /// The `atmd.toml` line that forces every packet through user space.
 pub(crate) const NO_OFFLOAD: &str = "offload = \"off\"\n";
 

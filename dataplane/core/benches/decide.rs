@@ -16,8 +16,6 @@
     reason = "a bench measures time, and one that cannot has nothing else to do than to say so and end"
 )]
 
-#[path = "decide/calls.rs"]
-mod calls;
 #[path = "decide/instructions.rs"]
 mod instructions;
 
@@ -108,10 +106,6 @@ fn main() -> ExitCode {
     }
     if has("--decide") {
         instructions::decide();
-        return ExitCode::SUCCESS;
-    }
-    if has("--calls") {
-        calls::print();
         return ExitCode::SUCCESS;
     }
     if has("--instructions") {

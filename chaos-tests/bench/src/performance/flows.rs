@@ -146,13 +146,6 @@ impl<'a> Flows<'a> {
         })
     }
 
-    /// Returns the number of open flows that the active ATM treats as new.
-    pub(crate) fn count_forgotten(&self) -> f64 {
-        let before = self.rig.counter("connection-opened");
-        self.sender(0..self.count)(self.rate);
-        self.rig.counter("connection-opened") - before
-    }
-
     /// Returns a function that sends one packet of each flow, at a given rate per second.
     pub(crate) fn sender<I: Iterator<Item = u32>>(&self, flows: I) -> impl Fn(u32) + use<I> {
         self.packet_sender(flows.map(|flow| self.packet(flow)).collect())

@@ -1,6 +1,5 @@
 //! Benchmarks an ATM cluster against kernel routing, nftables, HAProxy and IPVS.
 
-mod api;
 mod chart;
 pub(crate) mod clients;
 mod connections;
@@ -21,11 +20,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 use std::{fmt, fs};
 
-use chaos_tests::cluster::{OPEN_MAX, eventually};
 use chaos_tests::lab::tool_path;
-use chaos_tests::nemesis::Fault;
-use chaos_tests::workload::{PING_TIMEOUT, ProbeOptions, ProbeResult, Probes, Transport};
-use checkers::{STEADY_PROBES, failing_times};
 use clap::ValueEnum;
 use flows::Flows;
 use page::Page;
@@ -33,9 +28,7 @@ use serde::Serialize;
 
 use crate::Result;
 use crate::report::Samples;
-use crate::rig::{
-    BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, REALTIME, ROUTING, Rig, Route, Setup, TUNNEL,
-};
+use crate::rig::{BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, ROUTING, Rig, Route, Setup, TUNNEL};
 
 /// A debug build only shows that the benchmark works. It cannot keep up with every load.
 const IS_DEBUG: bool = cfg!(debug_assertions);
@@ -93,37 +86,16 @@ enum Part {
     Scaling,
     /// Instructions per small packet beside IPVS, in the qemu guest
     Ipvs,
-    /// The outage when the active ATM is killed, idle and under load
-    Outage,
-    /// The outage with 10 ms heartbeats and real-time scheduling
-    FastProfile,
-    /// The cost of recording a connection, and the delay of its first packet
-    Replication,
     /// Memory, CPU time and the join of a new ATM with a million connections
     Million,
-    /// The longest calls into the forwarding core with a million connections
-    Calls,
-    /// The calls of the Admin service with 1,000 servers and 256 VIPs
-    Api,
     /// Changes of a part with 20, 200 and 2,000 VIPs on 100 nodes
     Room,
-    /// Memory while millions of connections come and go (one round)
-    Churn,
-    /// Elections during ten minutes of overload (one round)
-    Saturation,
 }
 
 impl Part {
     /// Returns whether the part runs only once, after the rounds of the others.
     fn runs_once(self) -> bool {
-        [
-            Self::IpvsSyns,
-            Self::Disk,
-            Self::Ipvs,
-            Self::Churn,
-            Self::Saturation,
-        ]
-        .contains(&self)
+        [Self::IpvsSyns, Self::Disk, Self::Ipvs].contains(&self)
     }
 
     /// Measures one round. Parts that run in the guest measure all `rounds` in a single boot.
@@ -141,18 +113,8 @@ impl Part {
             Self::Disk => idle::measure_disk(samples),
             Self::Packets => measure_packets(samples),
             Self::Scaling => scaling::measure(samples),
-            Self::Outage => {
-                measure_outage_under_load("auto", samples);
-                measure_outage_under_load("off", samples);
-            }
-            Self::FastProfile => measure_fast_profile(samples),
-            Self::Replication => conntrack::measure_replication(samples),
             Self::Million => conntrack::measure_million(samples),
-            Self::Calls => conntrack::measure_calls(samples),
-            Self::Api => api::measure(samples),
             Self::Room => room::measure(samples),
-            Self::Churn => conntrack::measure_churn(samples),
-            Self::Saturation => load::measure_saturation(samples),
         }
     }
 
@@ -274,66 +236,4 @@ fn measure_packets(samples: &mut Samples) {
         let (name, failovers) = (format!("offload {offload}"), rig.failovers());
         samples.add("Failovers that the load caused", &name, failovers as f64);
     }
-}
-
-fn measure_outage_under_load(offload: &str, samples: &mut Samples) {
-    const OUTAGE: &str = "Outage after kill -9, ms";
-    let rig = Rig::with_offload(offload, Setup::LARGE);
-    let name = format!("offload {offload}");
-    samples.add(
-        OUTAGE,
-        &format!("idle, {name}"),
-        outage_ms(&rig, Fault::KILL),
-    );
-    let flows = Flows::open(&rig, TUNNEL);
-    let loaded = flows.open_more_during(|| outage_ms(&rig, Fault::KILL));
-    samples.add(OUTAGE, &format!("under load, {name}"), loaded);
-    let lost = flows.count_forgotten();
-    samples.add("UDP flows that the successor opened anew", &name, lost);
-}
-
-fn measure_fast_profile(samples: &mut Samples) {
-    const OUTAGE: &str = "Outage with 10 ms heartbeats, 6 lost, real-time, ms";
-    let rig = Rig::start(Setup {
-        heartbeat_ms: 10,
-        lost: 6,
-        toml: REALTIME,
-        ..Setup::LARGE
-    });
-    for _ in 0..3 {
-        samples.add(OUTAGE, "kill -9", outage_ms(&rig, Fault::KILL));
-        samples.add(OUTAGE, "silent cut", outage_ms(&rig, Fault::CUT));
-    }
-}
-
-/// Injects `fault` into the active ATM, and heals it after the failover.
-fn outage_ms(rig: &Rig, fault: Fault) -> f64 {
-    let options = ProbeOptions {
-        address: (DIRECT.address, 0).into(),
-        transport: Transport::Ping,
-        interval: std::time::Duration::from_millis(1),
-        timeout: PING_TIMEOUT,
-    };
-    let (results, received) = std::sync::mpsc::channel();
-    let on_result = move |it: ProbeResult| _ = results.send((it.begun_ns, it.answered));
-    let client = rig.lab().host("client").unwrap();
-    let _probes = Probes::start(client.namespace(), options, on_result).unwrap();
-    // Wait for enough consecutive replies that any earlier unanswered ping has timed out.
-    let mut samples = Vec::new();
-    let mut wait_for_replies = || {
-        let is_steady = || {
-            samples.extend(received.try_iter());
-            samples.iter().rev().take_while(|it| it.1).count() >= 5 * STEADY_PROBES
-        };
-        eventually("replies", OPEN_MAX, is_steady).unwrap();
-    };
-    wait_for_replies();
-    let start = chaos_tests::clock::monotonic_ns();
-    let injected = rig.cluster.fail_over(fault).unwrap();
-    wait_for_replies();
-    rig.cluster.heal(&injected).unwrap();
-    samples.retain(|sample| sample.0 >= start);
-    samples.sort_unstable();
-    let outages = failing_times(&samples, &[]).into_iter();
-    outages.map(|(from, to)| to - from).max().unwrap_or(0) as f64 / 1e6
 }
