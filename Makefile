@@ -74,7 +74,7 @@ check: ## before each commit: format, clippy, and the tests that need no root
 	@$(INSTALL) rust linters python
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
-	$(call run_tests,--lib --bins --test atmctl --test atmd --test agents --test translate)
+	$(call run_tests,--lib --bins --test atmctl --test atmd --test checks --test translate)
 
 # RENEW=yes records the times by which later runs are scheduled.
 test: build ## all but the slow tests; ONLY=p01 runs those with that in their name

@@ -7,8 +7,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
-use agents::{Cause, Options, Tls, Transport};
+use checks::program::{Call, Privileges, ProgramExit, ProgramLimits};
+use checks::{Cause, Options, Tls, Transport};
 use conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
 use dataplane::ProbePath;
 use model::health::{Check, CheckSpec, Role};
@@ -132,7 +132,7 @@ pub(super) struct History {
     reason = "never stored, and usually an agent"
 )]
 enum Runner<'t> {
-    Agent(agents::BuiltInAgent, Options),
+    Agent(checks::BuiltInAgent, Options),
     Program(&'t Program),
 }
 
@@ -396,7 +396,7 @@ impl Checks {
                 }
                 options.known_as = vip.map(|(vip, _)| vip);
                 options.standby_text = standby;
-                let check = agents::check_within(agent, &at, &options, time);
+                let check = checks::check_within(agent, &at, &options, time);
                 let done = self.own.within(time, is_slow, check).await;
                 let Err(failure) = done else {
                     return Ok(passed);
@@ -428,7 +428,7 @@ impl Checks {
                     ProgramExit::NotStarted(error) => {
                         // A memory or descriptor shortage is temporary, but a bad file must be
                         // fixed.
-                        let is_shortage = agents::is_local_error(error)
+                        let is_shortage = checks::is_local_error(error)
                             && error.kind() != io::ErrorKind::PermissionDenied;
                         let error = error.to_string();
                         let reason = Reason::ProgramNotStarted { path, error };
@@ -457,8 +457,8 @@ fn not_at_vip(spec: &CheckSpec, vip: IpAddr, why: Reason) -> CheckError {
 }
 
 /// Builds the arguments that agents and scripts receive.
-pub(super) fn agent_target(address: IpAddr, port: u16, protocol: Protocol) -> agents::Target {
-    agents::Target {
+pub(super) fn agent_target(address: IpAddr, port: u16, protocol: Protocol) -> checks::Target {
+    checks::Target {
         address,
         port,
         transport: transport(protocol),
@@ -485,7 +485,7 @@ pub(super) fn built_in(
     config: &conf::Config,
     service: &conf::Service,
     port: u16,
-) -> Option<(agents::BuiltInAgent, Options)> {
+) -> Option<(checks::BuiltInAgent, Options)> {
     let mut blocks = config.user_checks.iter();
     let block = blocks.find(|it| matches!(&service.agent, Agent::User(name) if *name == it.name));
     let check = Check::Agent {
@@ -517,15 +517,15 @@ fn runner(check: &Check) -> Runner<'_> {
     } = check
     else {
         // Callers handle pings themselves. A plain connect is a harmless default.
-        return Runner::Agent(agents::BuiltInAgent::Connect, Options::default());
+        return Runner::Agent(checks::BuiltInAgent::Connect, Options::default());
     };
     let ours = match agent {
-        Agent::Http => Some(agents::BuiltInAgent::Http),
-        Agent::Connect | Agent::None => Some(agents::BuiltInAgent::Connect),
+        Agent::Http => Some(checks::BuiltInAgent::Http),
+        Agent::Connect | Agent::None => Some(checks::BuiltInAgent::Connect),
         Agent::User(name) => match program {
-            None => agents::BuiltInAgent::by_program(name),
+            None => checks::BuiltInAgent::by_program(name),
             Some(Program { path, .. }) => {
-                agents::BuiltInAgent::by_program(path).filter(|_| is_built_in_program(path))
+                checks::BuiltInAgent::by_program(path).filter(|_| is_built_in_program(path))
             }
         },
     };
@@ -555,7 +555,7 @@ fn runner(check: &Check) -> Runner<'_> {
             }
             let bytes = |text: &Option<String>| text.as_deref().and_then(conf::text_bytes);
             options.send = bytes(&configured.send);
-            options.expect_text = match agent == agents::BuiltInAgent::Connect {
+            options.expect_text = match agent == checks::BuiltInAgent::Connect {
                 true => bytes(&configured.expect),
                 false => bytes(&configured.expect_body),
             };
@@ -563,7 +563,7 @@ fn runner(check: &Check) -> Runner<'_> {
         }
         (None, Some(program)) => Runner::Program(program),
         // Unreachable in practice, because validation rejects unknown agent names.
-        (None, None) => Runner::Agent(agents::BuiltInAgent::Connect, Options::default()),
+        (None, None) => Runner::Agent(checks::BuiltInAgent::Connect, Options::default()),
     }
 }
 
@@ -647,7 +647,7 @@ mod tests {
 
     #[test]
     fn our_agents_are_known_by_name_and_by_path() {
-        use agents::BuiltInAgent::{Connect, Http, Imap, Smtp};
+        use checks::BuiltInAgent::{Connect, Http, Imap, Smtp};
         let user = |name: &str| Agent::User(name.to_owned());
         let (smtp, imap) = (user("smtpAgent"), user("imapAgent"));
         let (path, starttls) = (Some("/usr/bin/smtpAgent"), Some(CheckTls::StartTls));
@@ -674,12 +674,12 @@ mod tests {
     /// The configuration validator has its own list of the built-in agents, which must match.
     #[test]
     fn the_model_knows_our_agents() {
-        let programs = agents::BuiltInAgent::PROGRAMS;
+        let programs = checks::BuiltInAgent::PROGRAMS;
         assert_eq!(programs.map(|(name, _)| name), Agent::KNOWN_PROGRAMS);
         let programs = programs.map(|(name, ours)| (Agent::User(name.to_owned()), ours));
         let built_in = [
-            (Agent::Http, agents::BuiltInAgent::Http),
-            (Agent::Connect, agents::BuiltInAgent::Connect),
+            (Agent::Http, checks::BuiltInAgent::Http),
+            (Agent::Connect, checks::BuiltInAgent::Connect),
         ];
         for (configured, ours) in programs.into_iter().chain(built_in) {
             assert_eq!(
@@ -703,7 +703,7 @@ mod tests {
                 *protocol = over;
             }
             match runner(&check) {
-                Runner::Agent(agents::BuiltInAgent::Dns, options) => {
+                Runner::Agent(checks::BuiltInAgent::Dns, options) => {
                     assert_eq!(options.tls, expected)
                 }
                 Runner::Agent(agent, _) => panic!("{agent:?}"),

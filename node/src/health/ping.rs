@@ -96,7 +96,7 @@ impl Pinger {
             Err(SurgeError::Timeout { .. }) => {
                 Err(CheckError::Failed(Reason::PingTimeout(timeout)))
             }
-            Err(SurgeError::IOError(error)) if agents::is_local_error(&error) => {
+            Err(SurgeError::IOError(error)) if checks::is_local_error(&error) => {
                 Err(CheckError::Local(Reason::Ping(error.to_string())))
             }
             Err(error) => Err(CheckError::Failed(Reason::Ping(error.to_string()))),

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use agents::program::{Call, Privileges, ProgramLimits};
+use checks::program::{Call, Privileges, ProgramLimits};
 use model::Instant;
 use model::health::ScriptRun;
 use model::health::judge::GRACE;

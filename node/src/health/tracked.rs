@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agents::program::{Call, Privileges, ProgramLimits};
-use agents::{BuiltInAgent, Options, Tls};
+use checks::program::{Call, Privileges, ProgramLimits};
+use checks::{BuiltInAgent, Options, Tls};
 use conf::{Config, Protocol, Track, TrackedCheck};
 use dataplane::Handle;
 use model::command::{Command, Control};
@@ -212,7 +212,7 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
     let time = track.timeout;
     let ask = |agent, at: SocketAddr, options: Options| async move {
         let target = agent_target(at.ip(), at.port(), Protocol::Tcp);
-        let result = agents::check_within(agent, &target, &options, time).await;
+        let result = checks::check_within(agent, &target, &options, time).await;
         result.map_err(|failure| failure.to_string())
     };
     match &track.check {

@@ -18,8 +18,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use std::{env, process, thread};
 
-use agents::Login;
-use agents::program::ProgramExit;
+use checks::Login;
+use checks::program::ProgramExit;
 use rustix::io::retry_on_intr;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
@@ -439,7 +439,7 @@ fn closed() -> io::Error {
 mod tests {
     use std::fs;
 
-    use agents::program::{Call, Privileges, ProgramLimits};
+    use checks::program::{Call, Privileges, ProgramLimits};
 
     use super::*;
 

@@ -41,7 +41,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agents::program::{self, ProgramExit};
+use checks::program::{self, ProgramExit};
 use dataplane::network::{Network, default_routers};
 use dataplane::{
     Clock, EngineConfig, FirewallSpec, FloatingReport, FloatingSpec, Handle, LeaseCell, MacAddr,

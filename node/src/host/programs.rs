@@ -9,8 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use agents::Login;
-use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
+use checks::Login;
+use checks::program::{Call, Privileges, ProgramExit, ProgramLimits};
 use conf::{Config, Program, TrackedCheck, is_built_in_program};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use agents::program::ProgramExit;
+use checks::program::ProgramExit;
 use dataplane::network::RouteTable;
 use dataplane::{EngineConfig, Handle, LeaseCell, Port, StartError, SyncEvents};
 use dataplane_core::Interface;

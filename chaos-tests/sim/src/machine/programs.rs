@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use agents::program::{Output, ProgramExit};
+use checks::program::{Output, ProgramExit};
 use dataplane::FirewallSpec;
 use futures_util::future::BoxFuture;
 use node::{HostFirewall, Run};

@@ -14,7 +14,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("checkers", &[]),
     ("everyday", &["checkers", "dataplane-core", "model"]),
     ("bench", &["chaos-tests", "checkers", "trust"]),
-    ("agents", &[]),
+    ("checks", &[]),
     ("atomic-file", &[]),
     ("trust", &["atomic-file"]),
     ("import", &["conf"]),
@@ -46,7 +46,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "proto",
             "conf",
             "model",
-            "agents",
+            "checks",
             "failover",
             "atomic-file",
             "trust",
@@ -87,7 +87,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "sim",
         &[
-            "agents",
+            "checks",
             "checkers",
             "dataplane",
             "dataplane-core",

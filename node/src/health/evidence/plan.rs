@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use agents::{BuiltInAgent, Options};
+use checks::{BuiltInAgent, Options};
 use conf::{Agent, Config, Protocol, Service, TrackedCheck, Verify};
 use model::ids::VirtualServiceId;
 use model::state::{ServiceEntry, State};

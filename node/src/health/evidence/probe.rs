@@ -76,11 +76,11 @@ impl Sender {
                 return replies.then_some(()).ok_or_else(|| NO_REPLY.to_owned());
             }
             Method::Check(agent, options) => {
-                let mut options = agents::Options::clone(options);
+                let mut options = checks::Options::clone(options);
                 (options.source_port, options.interface) =
                     (PROBE_PORT, interface.map(str::to_owned));
                 let target = agent_target(address, port, Protocol::Udp);
-                let result = agents::check_within(*agent, &target, &options, TIMEOUT).await;
+                let result = checks::check_within(*agent, &target, &options, TIMEOUT).await;
                 return result.map_err(|failure| failure.to_string());
             }
         };

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use agents::program::{Call, Privileges, ProgramExit, ProgramLimits};
+use checks::program::{Call, Privileges, ProgramExit, ProgramLimits};
 use conf::{Config, NotifyState};
 use failover::demotion::RUN_MAX;
 use model::health::ClusterEvent;

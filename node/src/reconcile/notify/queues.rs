@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use agents::program::Call;
+use checks::program::Call;
 use conf::{Notify, NotifyState, Program};
 use model::health::EventKind;
 

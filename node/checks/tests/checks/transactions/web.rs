@@ -1,6 +1,6 @@
 //! Tests the HTTP agent.
 
-use agents::{BuiltInAgent, Options};
+use checks::{BuiltInAgent, Options};
 
 use super::server::{Act, SILENCE, Scripted, check_error, failing, healthy, play_all, recv, send};
 
@@ -112,7 +112,7 @@ async fn path_and_name_stand_in_the_request() {
         server_name: Some("www.example".to_owned()),
         ..Options::default()
     };
-    agents::check(BuiltInAgent::Http, &server.target, &options)
+    checks::check(BuiltInAgent::Http, &server.target, &options)
         .await
         .unwrap();
     let received = server.received().await;

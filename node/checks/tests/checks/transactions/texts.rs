@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agents::{BuiltInAgent, Login, Options, Tls, Transport, check_within};
+use checks::{BuiltInAgent, Login, Options, Tls, Transport, check_within};
 use tokio::net::UdpSocket;
 
 use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send, target};

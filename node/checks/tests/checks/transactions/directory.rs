@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use agents::{BuiltInAgent, CheckFailure, Options, Tls, Transport, check_within};
+use checks::{BuiltInAgent, CheckFailure, Options, Tls, Transport, check_within};
 use tokio::net::UdpSocket;
 
 use super::server::{
@@ -186,7 +186,7 @@ async fn a_lost_question_is_asked_again() {
         }
     };
     let (outcome, ()) = tokio::join!(
-        agents::check(BuiltInAgent::Dns, &target, &options),
+        checks::check(BuiltInAgent::Dns, &target, &options),
         answering
     );
     outcome.unwrap();

@@ -1,5 +1,5 @@
 //! `atm-agent`: all agents in one program. `smtpAgent` and the others are links to it.
 
 fn main() -> std::process::ExitCode {
-    agents::command_line::run(std::env::args_os().collect())
+    checks::command_line::run(std::env::args_os().collect())
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agents::{BuiltInAgent, Options, Tls, check_within};
+use checks::{BuiltInAgent, Options, Tls, check_within};
 
 use super::server::{
     Act, Case, SILENCE, Scripted, failing, healthy, play_all, recv, send, transcript,

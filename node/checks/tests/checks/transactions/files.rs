@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use agents::{BuiltInAgent, Options, Transport, check_within};
+use checks::{BuiltInAgent, Options, Transport, check_within};
 use tokio::net::TcpSocket;
 
 use super::server::{
@@ -146,7 +146,7 @@ async fn nobody_there() {
 async fn ipv6() {
     let acts = transcript("S: 220 | C: EHLO [IPv6:::1] | S: 250 | C: QUIT | S: 221");
     let server = Scripted::start_at(IpAddr::V6(Ipv6Addr::LOCALHOST), acts).await;
-    agents::check(Smtp, &server.target, &Options::default())
+    checks::check(Smtp, &server.target, &Options::default())
         .await
         .unwrap();
     assert_eq!(server.received().await, ["EHLO [IPv6:::1]", "QUIT"]);
@@ -169,7 +169,7 @@ async fn protocols_of_tcp_say_so() {
 async fn a_transaction_that_is_dropped_closes_its_connection() {
     let server = Scripted::start(transcript("S: 220 | C: EHLO")).await;
     let options = Options::default();
-    let transaction = agents::check(Smtp, &server.target, &options);
+    let transaction = checks::check(Smtp, &server.target, &options);
     let dropped = tokio::time::timeout(Duration::from_secs(1), transaction).await;
     assert!(dropped.is_err(), "{dropped:?}");
     assert_eq!(server.received().await, ["EHLO [127.0.0.1]"]);

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use agents::program::{self, Privileges, ProgramExit, ProgramLimits};
-use agents::{Target, Transport};
+use checks::program::{self, Privileges, ProgramExit, ProgramLimits};
+use checks::{Target, Transport};
 use rustix::process::{Pid, geteuid, test_kill_process};
 
 const TARGET: Target = Target {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agents::{BuiltInAgent, CheckFailure, Options, Target, Tls, Transport, check_within};
+use checks::{BuiltInAgent, CheckFailure, Options, Target, Tls, Transport, check_within};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -305,6 +305,6 @@ pub(crate) fn with_tls(tls: Tls) -> Options {
 
 /// Runs a check that must fail, and returns its error message.
 pub(crate) async fn check_error(agent: BuiltInAgent, target: &Target, options: &Options) -> String {
-    let outcome = agents::check(agent, target, options).await;
+    let outcome = checks::check(agent, target, options).await;
     outcome.unwrap_err().to_string()
 }

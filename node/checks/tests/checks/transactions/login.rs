@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use agents::{BuiltInAgent, Login, Options, check_within};
+use checks::{BuiltInAgent, Login, Options, check_within};
 
 use super::server::{Act, Scripted, recv, send, transcript};
 use BuiltInAgent::{Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};

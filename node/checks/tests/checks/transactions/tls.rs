@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use agents::{BuiltInAgent, Options, Tls, Transport, check_within};
+use checks::{BuiltInAgent, Options, Tls, Transport, check_within};
 
 use super::directory::{message, result};
 use super::server::{Act, Scripted, check_error, recv, send, target, transcript, with_tls};
