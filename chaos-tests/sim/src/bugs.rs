@@ -34,14 +34,14 @@ const ECMP: &str = "ecmp,programs=no,pings=yes,churn=yes,onset=early,pace=overla
 const fn exposure(bug: Bug) -> Exposure {
     use Exposure::{Elsewhere, Lasting, Passing};
     match bug {
-        Bug::LeaseOff | Bug::GatewayAlone => Passing(RAFT, "faults=isolate"),
+        Bug::LeaseOff | Bug::GatewayAlone => Passing(RAFT, "faults=partition"),
         Bug::ClaimBeforeApply | Bug::ConnectionNotReplicated | Bug::SnapshotMissingAnEntry => {
-            Passing(RAFT, "busy=yes,faults=crash+isolate+slow-disk")
+            Passing(RAFT, "busy=yes,faults=crash+partition+slow-disk")
         }
         Bug::NoLeaseWait => Passing(RAFT, "faults=transfer+election"),
         Bug::LateStamp => Passing(RAFT, "witness=no,busy=no,faults=election"),
         Bug::LogNotSynced => Passing(RAFT, "busy=yes,faults=power-cut"),
-        Bug::StaleRead => Passing(RAFT, "busy=yes,faults=isolate+cut"),
+        Bug::StaleRead => Passing(RAFT, "busy=yes,faults=partition+cut"),
         Bug::StaleFramesAfterPause => Passing(RAFT, "busy=yes,faults=stalled-engine"),
         Bug::PromotedTooEarly => Passing(RAFT, "busy=yes,faults=leaves+leaves+slow-disk+hung-disk"),
         Bug::NumberReused => Passing(RAFT, "busy=yes,faults=leaves+leaves+cut"),
@@ -53,17 +53,19 @@ const fn exposure(bug: Bug) -> Exposure {
             "witness=yes,programs=yes,faults=transfer+failing-checks",
         ),
         Bug::PromotedBeforeDemotion => Passing(RAFT, "programs=yes,faults=switchover"),
-        Bug::NoTieBreaker | Bug::RenewalAfterLapse => Passing(PAIR, "faults=silent+silent+isolate"),
-        Bug::RenewalsIgnored => Passing(PAIR, "faults=isolate-and-silence"),
-        Bug::NoAddressProbe => Passing(PAIR, "hosts=1,faults=foreign-owner"),
+        Bug::NoTieBreaker | Bug::RenewalAfterLapse => {
+            Passing(PAIR, "faults=silent+silent+partition")
+        }
+        Bug::RenewalsIgnored => Passing(PAIR, "faults=partition-and-silence"),
+        Bug::NoAddressProbe => Passing(PAIR, "hosts=1,faults=foreign-host"),
         Bug::RunningAtmIgnored => Passing(PAIR, "hosts=1,pace=serial,faults=short-arp"),
         Bug::NoYield => Passing(PAIR, "faults=split"),
-        Bug::LoneVoterIgnored => Passing(PAIR, "pace=serial,faults=pause+silent"),
+        Bug::LoneVoterIgnored => Passing(PAIR, "pace=serial,faults=stop+silent"),
         Bug::EpochReused => Passing(PAIR, "faults=restart-alone"),
-        Bug::SoleVoterUnchecked => Passing(PAIR, "pace=serial,faults=stop-and-silence"),
+        Bug::SoleVoterUnchecked => Passing(PAIR, "pace=serial,faults=terminate-and-silence"),
         Bug::ForkWithoutTail => Passing(PAIR, "busy=yes,pace=serial,faults=start-alone"),
         Bug::MergeSkipped => Passing(PAIR, "busy=yes,faults=crash"),
-        Bug::AddressKept => Passing(PAIR, "atms=3,tie-breaker=no,faults=isolate"),
+        Bug::AddressKept => Passing(PAIR, "atms=3,tie-breaker=no,faults=partition"),
         Bug::NodeLeaseNoWait | Bug::GrantAfterRevoke => Passing(HOLDERS, "faults=cut-from-active"),
         Bug::MoveWithoutBarrier => Passing(HOLDERS, "faults=stalled-engine+hold"),
         Bug::HomeIgnoresNext
@@ -87,12 +89,7 @@ const fn exposure(bug: Bug) -> Exposure {
         // These bugs involve records, and `wrr` creates one for every connection.
         Bug::AnyUserCloses => Passing(ECMP, "scheduler=wrr,timeout=short"),
         Bug::ForwardWithoutJoin => Passing(ECMP, "scheduler=wrr,faults=cut-from-active"),
-        Bug::FaultKeepsRole => Lasting(
-            "nat",
-            Kind::NoCarrierInside,
-            Victim::Active,
-            Checker::Served,
-        ),
+        Bug::FaultKeepsRole => Lasting("nat", Kind::PortDown2, Victim::Active, Checker::Served),
         Bug::SwitchoverForPeerFault => {
             Lasting("tunnel", Kind::Crash, Victim::Backup, Checker::Stable)
         }
@@ -104,7 +101,7 @@ const fn exposure(bug: Bug) -> Exposure {
         ),
         Bug::FaultNeverCleared => Lasting(
             "tunnel",
-            Kind::NoCarrier,
+            Kind::LinkDown,
             Victim::Backup,
             Checker::StatusRecovers,
         ),

@@ -3,15 +3,12 @@
 use std::net::Ipv4Addr;
 
 use dataplane_core::MacAddr;
+use dataplane_core::testing::{Packet, RST, arp};
 
 use crate::configuration::{self, PORT, ROUTER_MAC};
 use crate::shape::Method;
 
-/// TCP flags (RFC 9293 section 3.1).
-pub(crate) const FIN: u8 = 0x01;
-pub(crate) const SYN: u8 = 0x02;
-const RST: u8 = 0x04;
-pub(crate) const ACK: u8 = 0x10;
+pub(crate) use dataplane_core::testing::{ACK, FIN, SYN};
 
 /// IP protocol numbers.
 const IPIP: u8 = 4;
@@ -93,28 +90,14 @@ fn build(macs: [MacAddr; 2], [from, to]: [Endpoint; 2], data: Segment, is_udp: b
         segment[11] = u8::from(data.flags == SYN | ACK);
         (TCP, 16)
     };
-    let addresses = [from.0.octets(), to.0.octets()].concat();
-    let checksum = !sum(&[&addresses[..], &[0, protocol, 0, 20], &segment].concat());
-    segment[checksum_at..checksum_at + 2].copy_from_slice(&checksum.to_be_bytes());
-    let mut header = vec![0x45, 0, 0, 40, 0, 1, 0x40, 0, 61, protocol, 0, 0];
-    header.extend(addresses);
-    let checksum = !sum(&header);
-    header[10..12].copy_from_slice(&checksum.to_be_bytes());
-    [&macs[0].0[..], &macs[1].0, &[8, 0], &header, &segment].concat()
+    Packet::new(from.0, to.0, protocol, segment)
+        .with(|packet| packet.seal(checksum_at))
+        .frame(macs[1], macs[0])
 }
 
 /// Builds an ARP reply (RFC 826).
 pub(crate) fn arp_reply(sender: (MacAddr, Ipv4Addr), target: (MacAddr, Ipv4Addr)) -> Vec<u8> {
-    [
-        &target.0.0[..],
-        &sender.0.0,
-        &[8, 6, 0, 1, 8, 0, 6, 4, 0, 2],
-        &sender.0.0,
-        &sender.1.octets(),
-        &target.0.0,
-        &target.1.octets(),
-    ]
-    .concat()
+    arp((sender.0, target.0), 2, sender, target)
 }
 
 /// Builds a broadcast ARP request.
@@ -200,13 +183,4 @@ fn bytes<const N: usize>(packet: &[u8], at: usize) -> Option<[u8; N]> {
 
 fn address(packet: &[u8], at: usize) -> Option<Ipv4Addr> {
     bytes::<4>(packet, at).map(Ipv4Addr::from)
-}
-
-/// Computes the one's complement sum (RFC 1071 section 4.1) of an even number of bytes.
-fn sum(bytes: &[u8]) -> u16 {
-    let fold = |sum: u32| (sum & 0xffff) + (sum >> 16);
-    let total = bytes.chunks_exact(2).fold(0, |total, pair| {
-        fold(total + u32::from(u16::from_be_bytes([pair[0], pair[1]])))
-    });
-    u16::try_from(fold(total)).unwrap_or(u16::MAX)
 }

@@ -1,8 +1,6 @@
 //! Runs each lasting fault in each named shape, and compares the failures with the known ones.
 
-use std::collections::BTreeSet;
-
-use clap::ValueEnum;
+use checkers::KnownFailures;
 
 use crate::fault::Kind;
 use crate::processes::in_parallel;
@@ -16,30 +14,30 @@ const SHAPES: [&str; 6] = ["pair", "two-networks", "two-owners", "nat", "bgp", "
 
 const KINDS: [Kind; 27] = [
     Kind::Crash,
-    Kind::Pause,
+    Kind::Stop,
     Kind::StalledEngine,
-    Kind::Isolate,
+    Kind::Partition,
     Kind::OneWay,
     Kind::NoNewConnections,
-    Kind::NoCarrier,
-    Kind::NoCarrierInside,
-    Kind::SilentOutside,
-    Kind::SilentInside,
-    Kind::Deaf,
-    Kind::Mute,
+    Kind::LinkDown,
+    Kind::PortDown2,
+    Kind::SilentPort,
+    Kind::SilentPort2,
+    Kind::SendOnly,
+    Kind::ReceiveOnly,
     Kind::Lossy,
-    Kind::NoTunnels,
-    Kind::NoUplink,
+    Kind::TunnelsDropped,
+    Kind::UplinkSessionLost,
     Kind::DeadGateway,
-    Kind::LimitedArp,
-    Kind::CachedArp,
-    Kind::ForeignOwner,
+    Kind::ArpLimited,
+    Kind::ArpCached,
+    Kind::ForeignHost,
     Kind::SlowDisk,
     Kind::HungDisk,
     Kind::FullDisk,
-    Kind::BrokenDisk,
-    Kind::HungFirewall,
-    Kind::HungPrograms,
+    Kind::ReadOnlyDisk,
+    Kind::HangingNft,
+    Kind::HangingScript,
     Kind::HungNetlink,
     Kind::DeadServers,
 ];
@@ -54,7 +52,11 @@ type Cell = (&'static str, Kind, Victim);
 /// exactly match the known ones.
 pub(crate) fn run(shapes: &[String], kinds: &[Kind], jobs: usize) -> Result<bool> {
     let mut cells = cells();
-    let known = parse_known(KNOWN, &cells)?;
+    let known = KnownFailures::parse(KNOWN, "SHAPE FAULT VICTIM")?;
+    let names = Vec::from_iter(cells.iter().map(name));
+    if let Some(case) = known.cases().find(|it| !names.contains(it)) {
+        return Err(format!("{KNOWN_FILE}: there is no cell {case}").into());
+    }
     cells.retain(|(shape, kind, _)| {
         (shapes.is_empty() || shapes.iter().any(|it| it == shape))
             && (kinds.is_empty() || kinds.contains(kind))
@@ -69,9 +71,8 @@ pub(crate) fn run(shapes: &[String], kinds: &[Kind], jobs: usize) -> Result<bool
     let outcomes = in_parallel(jobs, cells.into_iter(), |cell| {
         let (run, (shape, kind, victim)) = (options(cell), cell);
         let outcome = run.run_process(None)?;
-        let failed = BTreeSet::from_iter(outcome.violations.iter().map(|it| it.0.as_str()));
-        let expected = BTreeSet::from_iter(known.iter().filter(|it| it.0 == cell).map(|it| it.1));
-        let checks = Vec::from_iter(failed.iter().copied()).join(",");
+        let failed = Vec::from_iter(outcome.violations.iter().map(|it| it.0.clone()));
+        let (differences, checks) = (known.differences(&name(&cell), &failed), failed.join(","));
         let outages = outcome.summary["outages"].as_array().into_iter().flatten();
         let longest = outages
             .filter_map(|it| it["for_ms"].as_u64())
@@ -79,24 +80,21 @@ pub(crate) fn run(shapes: &[String], kinds: &[Kind], jobs: usize) -> Result<bool
             .unwrap_or(0);
         let mut lines =
             format!("{shape:12} {kind:18} {victim:6} longest outage {longest:5} ms  {checks}");
-        for (check, message) in outcome
-            .violations
-            .iter()
-            .filter(|it| !expected.contains(&*it.0))
-        {
-            lines += &format!("\n  NEW FAILURE {check}: {message}");
-        }
-        for check in expected.difference(&failed) {
-            lines += &format!("\n  NOW PASSES {check}: remove it from {KNOWN_FILE}");
-        }
-        if failed != expected {
+        if !differences.is_empty() {
+            let findings = outcome.violations.iter().map(|it| &it.1);
+            lines.extend(
+                differences
+                    .iter()
+                    .chain(findings)
+                    .map(|it| format!("\n  {it}")),
+            );
             lines += &format!(
                 "\n  to reproduce: sim {} --verbose",
                 run.arguments(None).join(" ")
             );
         }
         println!("{}", lines.trim_end());
-        Ok((failed.is_empty(), failed == expected))
+        Ok((failed.is_empty(), differences.is_empty()))
     })?;
     let (all, passed) = (outcomes.len(), outcomes.iter().filter(|it| it.0).count());
     let unexpected = outcomes.iter().filter(|it| !it.1).count();
@@ -123,25 +121,6 @@ fn options((shape, kind, victim): Cell) -> Options {
     }
 }
 
-/// Parses the list of known failures into pairs of cell and failing check.
-fn parse_known<'a>(text: &'a str, cells: &[Cell]) -> Result<Vec<(Cell, &'a str)>> {
-    let mut known = Vec::new();
-    let lines = (1..).zip(text.lines());
-    for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
-        let wrong = |what: &str| format!("{KNOWN_FILE}:{number}: {what}");
-        let [kind, victim, checks, shapes] = Vec::from_iter(line.split_whitespace())[..] else {
-            return Err(wrong("expected FAULT VICTIM CHECKS SHAPES").into());
-        };
-        let (kind, victim) = (Kind::from_str(kind, false), Victim::from_str(victim, false));
-        let (kind, victim) = (
-            kind.map_err(|it| wrong(&it))?,
-            victim.map_err(|it| wrong(&it))?,
-        );
-        for shape in shapes.split(',') {
-            let cell = cells.iter().find(|cell| **cell == (shape, kind, victim));
-            let cell = cell.ok_or_else(|| wrong(&format!("{shape} has no such cell")))?;
-            known.extend(checks.split(',').map(|check| (*cell, check)));
-        }
-    }
-    Ok(known)
+fn name((shape, kind, victim): &Cell) -> String {
+    format!("{shape} {kind} {victim}")
 }

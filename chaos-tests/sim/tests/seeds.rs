@@ -15,13 +15,13 @@ fn the_same_seed_gives_the_same_run() {
 
 #[test]
 fn promises_hold_for_a_pair() {
-    let shape = "pair,faults=crash+silent+isolate";
+    let shape = "pair,faults=crash+silent+partition";
     check(shape, 1, 6000, &[("ownerships", 2), ("alone_ms", 1)]);
 }
 
 #[test]
 fn promises_hold_for_a_pair_with_node_leases() {
-    let shape = "two-owners,faults=crash+isolate+switchover";
+    let shape = "two-owners,faults=crash+partition+switchover";
     check(shape, 1, 6000, &[("holders", 2), ("alone_ms", 1)]);
 }
 
@@ -45,7 +45,7 @@ fn connections_and_leases_survive_crashes_behind_ecmp() {
 
 #[test]
 fn promises_hold_while_the_mode_changes() {
-    let shape = "atms=3,tie-breaker=no,hosts=1,part=no,redraw=yes,churn=no,faults=redraw+isolate";
+    let shape = "atms=3,tie-breaker=no,hosts=1,part=no,redraw=yes,churn=no,faults=redraw+partition";
     check(shape, 1, 6000, &[("mode_changes", 2)]);
 }
 
@@ -80,7 +80,7 @@ fn a_node_lease_may_lapse_once_one_of_two_members_is_gone() {
 
 #[test]
 fn clients_are_served_while_a_fault_stays() {
-    succeed("matrix --shape two-networks --stays silent-outside");
+    succeed("matrix --shape two-networks --stays silent-port");
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn wrong_pins_are_refused_with_the_alternatives() {
         ("colour=red", "colour is no feature"),
         ("trio", "nor one of simple, pair"),
         ("ecmp,method=nat", "allow no cluster"),
-        ("nat,faults=no-uplink", "no fault of this shape"),
+        ("nat,faults=uplink-session-lost", "no fault of this shape"),
     ] {
         let output = sim(&format!("run --shape {shape}"));
         let error = String::from_utf8_lossy(&output.stderr);

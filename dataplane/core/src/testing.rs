@@ -269,7 +269,8 @@ impl Packet {
         ethernet(source, destination, EtherTypes::Ipv4.0, &self.bytes())
     }
 
-    fn seal(&mut self, at: usize) {
+    /// Writes the transport checksum at this offset of the payload.
+    pub fn seal(&mut self, at: usize) {
         let checksum = self.checksum(&self.payload, at);
         set_word(&mut self.payload, at, checksum);
     }

@@ -91,7 +91,12 @@ fn draw_kinds(draws: &mut Draws<'_>, shape: &Shape) -> Result<Vec<Kind>, String>
         .flat_map(|_| all.choose(&mut draws.rng).copied())
         .collect();
     // These kinds trigger failovers and mode changes for the other kinds to disrupt.
-    let common = [Kind::Crash, Kind::Isolate, Kind::Switchover, Kind::Transfer];
+    let common = [
+        Kind::Crash,
+        Kind::Partition,
+        Kind::Switchover,
+        Kind::Transfer,
+    ];
     kinds.extend(
         common
             .choose(&mut draws.rng)

@@ -12,7 +12,7 @@ use crate::configuration;
 use crate::machine::DiskFault;
 use crate::shape::{Method, Placement, Shape};
 
-/// A kind of fault. Each undocumented variant maps to one [`Fault`] with a similar name.
+/// A kind of fault. One that the lab's matrix has as well goes by the same name there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Kind {
     Crash,
@@ -27,53 +27,55 @@ pub(crate) enum Kind {
     /// After a power cut, one machine starts long before the others.
     StartAlone,
     Kill,
-    Stop,
+    Terminate,
     /// An ATM restarts after a planned stop, and the only voter is unreachable.
-    StopAndSilence,
-    Pause,
+    TerminateAndSilence,
+    Stop,
     StalledEngine,
     Cut,
     CutFromActive,
     OneWay,
-    Isolate,
+    Partition,
     /// An ATM falls silent while its Peer port is blocked.
-    IsolateAndSilence,
+    PartitionAndSilence,
     Bridge,
     Hold,
     Latency,
     Loss,
     NoNewConnections,
     /// Both interfaces lose their carrier.
-    NoCarrier,
-    NoCarrierOutside,
-    NoCarrierInside,
+    LinkDown,
+    PortDown,
+    #[value(name = "port-down-2")]
+    PortDown2,
     /// Both interfaces drop all frames, but their carrier stays up.
     Silent,
-    SilentOutside,
-    SilentInside,
-    Deaf,
-    Mute,
+    SilentPort,
+    #[value(name = "silent-port-2")]
+    SilentPort2,
+    SendOnly,
+    ReceiveOnly,
     Lossy,
     Split,
-    NoTunnels,
-    NoUplink,
+    TunnelsDropped,
+    UplinkSessionLost,
     /// The tie-breaker stops replying to some or all ATMs.
     DeadGateway,
     SlowGateway,
-    LimitedArp,
-    CachedArp,
+    ArpLimited,
+    ArpCached,
     /// The beacons and the Peer port fail at once, so that only the probe prevents a split brain.
     ShortArp,
-    ForeignOwner,
+    ForeignHost,
     SlowDisk,
     HungDisk,
     FullDisk,
-    BrokenDisk,
+    ReadOnlyDisk,
     /// An address is added while firewall updates are slow.
     SlowFirewall,
-    HungFirewall,
+    HangingNft,
     FailingChecks,
-    HungPrograms,
+    HangingScript,
     HungNetlink,
     Transfer,
     Election,
@@ -110,12 +112,12 @@ impl Kind {
             CrashOthers,
             RestartAlone,
             StartAlone,
-            StopAndSilence,
+            TerminateAndSilence,
             Cut,
             CutFromActive,
             OneWay,
-            Isolate,
-            IsolateAndSilence,
+            Partition,
+            PartitionAndSilence,
             Hold,
             NoNewConnections,
             Split,
@@ -131,15 +133,15 @@ impl Kind {
             (&[Bridge], shape.atms > 2),
             // The checkers do not model tie-breaker guarantees during membership changes.
             (&[Leaves], shape.atms > 2 && !shape.has_tie_breaker),
-            (&[NoCarrierInside, SilentInside], uses_inside),
+            (&[PortDown2, SilentPort2], uses_inside),
             (
-                &[DeadGateway, SlowGateway, LimitedArp],
+                &[DeadGateway, SlowGateway, ArpLimited],
                 shape.has_tie_breaker,
             ),
-            (&[CachedArp, ShortArp, ForeignOwner], is_probed),
-            (&[NoTunnels], hosts().any(|it| it.uses(Method::Tunnel))),
-            (&[NoUplink], hosts().any(|it| it.is_routed())),
-            (&[FailingChecks, HungPrograms], has_checks),
+            (&[ArpCached, ShortArp, ForeignHost], is_probed),
+            (&[TunnelsDropped], hosts().any(|it| it.uses(Method::Tunnel))),
+            (&[UplinkSessionLost], hosts().any(|it| it.is_routed())),
+            (&[FailingChecks, HangingScript], has_checks),
             (&[HungNetlink], hosts().any(|it| it.is_floating)),
             (&[Redraw], shape.redraws),
             (
@@ -157,7 +159,7 @@ impl Kind {
         use Kind::*;
         matches!(
             self,
-            NoNewConnections | DeadGateway | LimitedArp | CachedArp | ForeignOwner | DeadServers
+            NoNewConnections | DeadGateway | ArpLimited | ArpCached | ForeignHost | DeadServers
         )
     }
 
@@ -184,13 +186,13 @@ impl Kind {
             Self::PowerCut => return vec![Fault::PowerCut.lasting(for_ms.min(500))],
             Self::StartAlone => return crashes.chain([Fault::Crash { atm }.lasting(20)]).collect(),
             Self::Kill => Fault::Kill { atm },
-            Self::Stop => Fault::Stop { atm },
-            Self::StopAndSilence => {
+            Self::Terminate => Fault::Stop { atm },
+            Self::TerminateAndSilence => {
                 let (down_ms, second) = (for_ms / 4, silence(other, 2));
                 let second = second.lasting(for_ms - down_ms).after(down_ms);
                 return vec![Fault::Stop { atm }.lasting(down_ms), second];
             }
-            Self::Pause => Fault::Pause { atm },
+            Self::Stop => Fault::Pause { atm },
             Self::StalledEngine => Fault::StalledEngine { atm },
             Self::Cut => Fault::Cut { a: atm, b: other },
             Self::CutFromActive => Fault::CutFromActive { backup: atm },
@@ -198,8 +200,8 @@ impl Kind {
                 from: atm,
                 to: other,
             },
-            Self::Isolate => Fault::Isolate { atm },
-            Self::IsolateAndSilence => {
+            Self::Partition => Fault::Isolate { atm },
+            Self::PartitionAndSilence => {
                 let second = silence(atm, dice.rng.random_range(0..4));
                 let second = second.lasting(dice.amount(1..=(for_ms / 2).clamp(1, 700)));
                 let first = Fault::Isolate { atm }.lasting(for_ms);
@@ -214,32 +216,32 @@ impl Kind {
                 permille: dice.amount(1..=30),
             },
             Self::NoNewConnections => Fault::NoNewConnections,
-            Self::NoCarrier => link(None, LinkFault::NoCarrier),
-            Self::NoCarrierOutside => link(Some(0), LinkFault::NoCarrier),
-            Self::NoCarrierInside => link(Some(1), LinkFault::NoCarrier),
+            Self::LinkDown => link(None, LinkFault::NoCarrier),
+            Self::PortDown => link(Some(0), LinkFault::NoCarrier),
+            Self::PortDown2 => link(Some(1), LinkFault::NoCarrier),
             Self::Silent => link(None, LinkFault::Silent),
-            Self::SilentOutside => link(Some(0), LinkFault::Silent),
-            Self::SilentInside => link(Some(1), LinkFault::Silent),
-            Self::Deaf => link(Some(0), LinkFault::Deaf),
-            Self::Mute => link(Some(0), LinkFault::Mute),
+            Self::SilentPort => link(Some(0), LinkFault::Silent),
+            Self::SilentPort2 => link(Some(1), LinkFault::Silent),
+            Self::SendOnly => link(Some(0), LinkFault::Deaf),
+            Self::ReceiveOnly => link(Some(0), LinkFault::Mute),
             Self::Lossy => link(Some(0), LinkFault::Lossy),
             Self::Split => Fault::Split { atm },
-            Self::NoTunnels => Fault::NoTunnels { atm },
-            Self::NoUplink => Fault::NoUplink { atm },
+            Self::TunnelsDropped => Fault::NoTunnels { atm },
+            Self::UplinkSessionLost => Fault::NoUplink { atm },
             Self::DeadGateway => Fault::TieBreakerDown { atms: dice.atms() },
             // ADR-0031 assumes that a reply takes less than half a heartbeat.
             Self::SlowGateway => Fault::SlowTieBreaker {
                 delay_ms: dice.amount(2..=40),
             },
-            Self::LimitedArp => Fault::LimitedArp {
+            Self::ArpLimited => Fault::LimitedArp {
                 interval_ms: dice.amount(60..=200),
             },
-            Self::CachedArp => Fault::CachedArp,
+            Self::ArpCached => Fault::CachedArp,
             Self::ShortArp => {
                 let faults = [Fault::ShortArp, Fault::Isolate { atm }];
                 return faults.map(|fault| fault.lasting(for_ms)).into();
             }
-            Self::ForeignOwner => Fault::ForeignOwner,
+            Self::ForeignHost => Fault::ForeignOwner,
             Self::SlowDisk => disk(DiskFault::Slow(dice.amount(20..=900))),
             Self::HungDisk if dice.stays || dice.rng.random() => disk(DiskFault::Hung),
             Self::HungDisk => Fault::Disk {
@@ -247,8 +249,8 @@ impl Kind {
                 fault: DiskFault::Hung,
             },
             Self::FullDisk => disk(DiskFault::Full),
-            Self::BrokenDisk => disk(DiskFault::Error),
-            Self::SlowFirewall | Self::HungFirewall => {
+            Self::ReadOnlyDisk => disk(DiskFault::Error),
+            Self::SlowFirewall | Self::HangingNft => {
                 let is_slow = self == Self::SlowFirewall;
                 let delay_ms = if is_slow {
                     dice.amount(20..=900)
@@ -259,7 +261,7 @@ impl Kind {
                 return faults.map(|fault| fault.lasting(for_ms)).into();
             }
             Self::FailingChecks => Fault::FailingChecks { atm },
-            Self::HungPrograms => Fault::HungPrograms { atm },
+            Self::HangingScript => Fault::HungPrograms { atm },
             Self::HungNetlink => Fault::HungNetlink { atm },
             Self::Transfer => Fault::Transfer { to: atm },
             Self::Election => Fault::Election { atm },
