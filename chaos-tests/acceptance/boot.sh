@@ -1,5 +1,6 @@
 # boot.sh IMAGE DISK HOSTNAME: boots the systemd of IMAGE in the caller's network, and ends with it.
 # Run it in a mount namespace of its own. DISK keeps the changed files, and systemd's pid.
+# If DISK has a prepare.sh, it runs in the new root directory just before the boot.
 set -eu
 image=$1 disk=$2 name=$3
 cd "$disk"
@@ -40,6 +41,7 @@ for device in null zero full random urandom tty net/tun; do
     cp -a "/dev/$device" "dev/$device"
 done
 chmod 666 dev/net/tun # As udev does.
+[ ! -e ../prepare.sh ] || sh -eu ../prepare.sh
 
 pivot_root . mnt
 cd /

@@ -10,7 +10,7 @@ use chaos_tests::lab::{program, skipped, write_program};
 use rustix::process::geteuid;
 
 const UNIT: &str = include_str!("../../../../../packaging/atmd.service");
-const MACHINE: &str = include_str!("machine.sh");
+const BOOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/acceptance/boot.sh");
 
 /// An ATM that is also a server, and so needs every privilege that `atmd` can need.
 const CLUSTER: &str = "\
@@ -109,9 +109,7 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
     }
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
-    for folder in ["bin", "groups", "root"] {
-        fs::create_dir(at(folder)).unwrap();
-    }
+    fs::create_dir(at("bin")).unwrap();
     for (name, text) in [
         ("check", CHECK),
         ("down", DOWN),
@@ -127,7 +125,7 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
         ("proof.target", PROOF_TARGET),
         ("clusterserver.conf", CLUSTER),
         ("atmd.toml", SETTINGS),
-        ("machine.sh", MACHINE),
+        ("prepare.sh", include_str!("prepare.sh")),
         ("said", ""),
     ] {
         fs::write(at(name), text).unwrap();
@@ -135,8 +133,10 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
     let programs = program("atmd").unwrap();
     let ended = Command::new("timeout")
         .args(["--signal=KILL", TIME_MAX])
-        .args(["unshare", "--mount", "--propagation", "private", "sh"])
-        .args([&at("machine.sh"), dir.path(), programs.parent().unwrap()])
+        .args(["unshare", "--mount", "--net", "sh", BOOT, "/"])
+        .arg(dir.path())
+        .arg("atm1")
+        .env("PROGRAMS", programs.parent().unwrap())
         .output()
         .unwrap();
     let output = fs::read_to_string(at("said")).unwrap();
