@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use conf::Scheduler;
 
-use crate::lab::{LabError, default_configuration, read_configuration, with_tie_breaker};
+use crate::lab::{LabError, default_configuration, read_configuration};
 
 /// HeartBeatDelay and MaxLostHeartbeats that tolerate the pauses of a busy machine, so that several
 /// clusters can run in parallel.
@@ -19,12 +19,6 @@ pub fn steady_configuration(atms: usize, servers: usize) -> Result<String, LabEr
 /// failover would break.
 pub fn patient_configuration(atms: usize, servers: usize) -> Result<String, LabError> {
     with_heartbeats(atms, servers, STEADY.0, 5 * STEADY.1)
-}
-
-/// Returns [`steady_configuration`] for two ATMs whose tie-breaker is the default gateway. The lab
-/// needs [`Builder::gateway`](crate::lab::Builder::gateway).
-pub fn pair_configuration(servers: usize) -> Result<String, LabError> {
-    Ok(with_tie_breaker(&steady_configuration(2, servers)?)?)
 }
 
 /// Returns [`steady_configuration`] for a lab with `networks` networks.

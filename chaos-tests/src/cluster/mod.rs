@@ -15,8 +15,8 @@ mod traffic;
 mod wait;
 
 pub use configuration::{
-    enlarged, fast_configuration, only_lines, pair_configuration, patient_configuration,
-    steady_configuration, steady_configuration_on, with_heartbeats, with_scheduler,
+    enlarged, fast_configuration, only_lines, patient_configuration, steady_configuration,
+    steady_configuration_on, with_heartbeats, with_scheduler,
 };
 pub use editing::Edits;
 pub use error::ClusterError;

@@ -12,7 +12,6 @@ use checkers::Checker;
 use proto::admin::v1::ListConnectionsResponse;
 use serde::de::DeserializeOwned;
 
-use super::configuration::{pair_configuration, patient_configuration, steady_configuration};
 use super::editing::Edits;
 use super::error::ClusterError;
 use super::fault::SETTLE_MAX;
@@ -44,49 +43,10 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts three ATMs, three servers and a client with [`steady_configuration`]. Returns once
-    /// one ATM is active and the others have caught up.
-    pub fn start() -> Result<Self, ClusterError> {
-        let text = steady_configuration(3, 3)?;
-        Self::start_with(Lab::builder().conf(text))
-    }
-
-    /// Like [`Self::start`], with [`patient_configuration`].
-    pub fn start_patient() -> Result<Self, ClusterError> {
-        Self::start_with(Lab::builder().conf(patient_configuration(3, 3)?))
-    }
-
-    /// Like [`Self::start`], with two ATMs and the host `gateway` as their tie-breaker.
-    pub fn start_pair() -> Result<Self, ClusterError> {
-        Self::start_with(Lab::builder().gateway().conf(pair_configuration(3)?))
-    }
-
-    /// Like [`Self::start`], with a custom lab. A client and the daemons are always added.
+    /// Starts a lab with a client and the daemons. Returns once one ATM is active and the others
+    /// have caught up.
     pub fn start_with(builder: Builder) -> Result<Self, ClusterError> {
-        Self::start_running(builder, &program(ATMD)?, &[])
-    }
-
-    /// Like [`Self::start_with`], with another atmd binary and extra environment variables.
-    pub fn start_running(
-        builder: Builder,
-        daemon: &Path,
-        env: &[(String, String)],
-    ) -> Result<Self, ClusterError> {
-        Self::start_prepared_with_injectors(builder, daemon, env, &Injectors::default(), |_| Ok(()))
-    }
-
-    /// Like [`Self::start_running`], with the injectors that disk and clock faults need, and after
-    /// `prepare` has changed the hosts.
-    pub fn start_prepared_with_injectors(
-        builder: Builder,
-        daemon: &Path,
-        env: &[(String, String)],
-        injectors: &Injectors,
-        prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
-    ) -> Result<Self, ClusterError> {
-        let cluster = Self::begin(builder, daemon, env, injectors, prepare)?;
-        cluster.wait_until_whole(START_MAX)?;
-        Ok(cluster)
+        Self::start_prepared(builder, |_| Ok(()))
     }
 
     /// Like [`Self::start_with`], but first calls `prepare` to modify the hosts' interfaces or
@@ -95,16 +55,13 @@ impl Cluster {
         builder: Builder,
         prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
     ) -> Result<Self, ClusterError> {
-        Self::start_prepared_running(builder, &program(ATMD)?, prepare)
-    }
-
-    /// Like [`Self::start_prepared`], but runs another program in place of atmd.
-    pub fn start_prepared_running(
-        builder: Builder,
-        daemon: &Path,
-        prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
-    ) -> Result<Self, ClusterError> {
-        Self::start_prepared_with_injectors(builder, daemon, &[], &Injectors::default(), prepare)
+        Self::start_running(
+            builder,
+            &program(ATMD)?,
+            &[],
+            &Injectors::default(),
+            prepare,
+        )
     }
 
     /// Builds the lab and serves `lines`, but starts no `atmd`, so that another balancer can take
@@ -121,7 +78,9 @@ impl Cluster {
         })
     }
 
-    fn begin(
+    /// Like [`Self::start_prepared`], with another atmd, its environment variables, and the
+    /// injectors that disk and clock faults need.
+    pub fn start_running(
         builder: Builder,
         daemon: &Path,
         env: &[(String, String)],
@@ -149,13 +108,15 @@ impl Cluster {
             argv.extend(command.map(str::to_owned));
             host.spawn(ATMD, argv, env)?;
         }
-        Ok(Self {
+        let cluster = Self {
             lab,
             atmctl,
             edits: Edits::default(),
             safety,
             _servers: servers,
-        })
+        };
+        cluster.wait_until_whole(START_MAX)?;
+        Ok(cluster)
     }
 
     /// Allows [`Checker::SingleOwner`] or [`Checker::Connections`] to fail.

@@ -91,8 +91,15 @@ impl Fault {
     pub const BLOCK_PEER_PORT: Self = Self::Host(HostFault::PeerPortBlocked);
     pub const CRASH: Self = Self::Host(HostFault::Crash);
     pub const LINK_DOWN: Self = Self::Host(HostFault::LinkDown);
+    pub const HUNG_DISK: Self = Self::Disk(DiskFault::HangSync);
+    pub const FULL_DISK: Self = Self::Disk(DiskFault::Full { left_kib: 0 });
     pub const REHASH: Self = Self::Network(NetworkFault::Rehash);
     pub const SWITCHOVER: Self = Self::Operation(OperationFault::Failover { to: None });
+
+    /// Makes each sync take `ms` milliseconds.
+    pub const fn slow_disk(ms: u32) -> Self {
+        Self::Disk(DiskFault::SlowSync { ms, jitter_ms: 0 })
+    }
 
     fn by_family(&self) -> (Family, &dyn Inject) {
         match self {

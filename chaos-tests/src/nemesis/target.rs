@@ -251,3 +251,8 @@ impl From<Target> for String {
         target.to_string()
     }
 }
+impl<S: AsRef<str> + ?Sized> From<&S> for Target {
+    fn from(host: &S) -> Self {
+        Self::Host(host.as_ref().to_owned())
+    }
+}

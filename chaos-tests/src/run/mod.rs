@@ -163,9 +163,7 @@ fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<
         true => lab.give_new_keys(),
         false => Ok(()),
     };
-    let cluster =
-        Cluster::start_prepared_with_injectors(builder, &daemon, &env, &injectors, prepare)?
-            .unchecked();
+    let cluster = Cluster::start_running(builder, &daemon, &env, &injectors, prepare)?.unchecked();
     retransmit_often(cluster.lab())?;
     Ok(cluster)
 }

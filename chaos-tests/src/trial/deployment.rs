@@ -295,9 +295,7 @@ fn start_atms(
     };
     let settings = if setup.is_realtime { REALTIME } else { "" };
     let builder = shape.builder(dir).settings(settings);
-    let cluster =
-        Cluster::start_prepared_with_injectors(builder, &daemon, &env, &injectors, prepare)?
-            .unchecked();
+    let cluster = Cluster::start_running(builder, &daemon, &env, &injectors, prepare)?.unchecked();
     if let Some(first) = shape.forwarders().first() {
         cluster.switchover(first)?;
     }

@@ -330,10 +330,7 @@ impl FaultKind {
 }
 
 const fn slow_disk<const MS: u32>(_: &Deployment) -> Fault {
-    Fault::Disk(DiskFault::SlowSync {
-        ms: MS,
-        jitter_ms: 0,
-    })
+    Fault::slow_disk(MS)
 }
 
 const fn hung_disk(_: &Deployment) -> Fault {

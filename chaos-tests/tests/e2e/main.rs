@@ -7,6 +7,7 @@ mod bgp;
 mod common;
 mod dataplane;
 mod docs;
+mod fixture;
 mod forwarding;
 mod harness;
 mod operations;

@@ -2,68 +2,23 @@
 
 use chaos_tests::lab::RoutingDaemon::{self, Bird, Frr};
 use chaos_tests::lab::Signal;
-use chaos_tests::nemesis::{Fault, HostFault, Nemesis, Target};
 
-use super::{birdc, start, wait_for_routes_to_active, wait_until_complete};
-use crate::common::{ensure, exec_line, retry, slow_tests, wait_for_check, wait_for_status};
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_routes_leave_an_atm_that_misses_one_server() {
-    let Some(cluster) = start(Bird) else { return };
-    let (active, before) = cluster.active().unwrap();
-    let server = cluster.lab().host("serv1").unwrap().address();
-    exec_line(
-        &cluster,
-        &active,
-        &format!("ip route add blackhole {server}"),
-    );
-    wait_for_status(&cluster, "another active ATM", &[&active], |status| {
-        status.active.is_some() && status.active != before.active
-    });
-    wait_for_check(&cluster, &active, "a warning", |code, text| {
-        code == 1 && text.contains("serv1 fails the checks of")
-    });
-    let successor = wait_for_routes_to_active(&cluster);
-    exec_line(
-        &cluster,
-        &active,
-        &format!("ip route del blackhole {server}"),
-    );
-    assert_eq!(wait_until_complete(&cluster), successor);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn the_routes_leave_an_atm_whose_link_to_its_router_is_lossy() {
-    let Some(cluster) = start(Bird) else { return };
-    let (lossy, before) = cluster.active().unwrap();
-    let (nemesis, fault) = (Nemesis::new(&cluster), Fault::Host(HostFault::Lossy));
-    let (_, mut undo) = nemesis.inject(Target::Host(lossy.clone()), fault).unwrap();
-    cluster.wait_for_log(&lossy, "loses many frames").unwrap();
-    wait_for_status(
-        &cluster,
-        "another active ATM",
-        &cluster.others(&lossy),
-        |status| status.active.is_some() && status.active != before.active,
-    );
-    undo.run(&nemesis).unwrap();
-    assert_ne!(wait_until_complete(&cluster), lossy);
-}
+use super::{birdc, spec, wait_for_routes_to_active, wait_until_complete};
+use crate::common::{ensure, retry, slow_tests};
+use crate::fixture::start;
 
 /// MetalLB kept announcing from a node whose session was down:
 /// <https://github.com/metallb/metallb/issues/148>
 fn the_routes_leave_an_atm_without_an_uplink(daemon: RoutingDaemon, family: &str) {
-    let Some(cluster) = start(daemon) else { return };
-    let (active, before) = cluster.active().unwrap();
+    let cluster = start!(spec(daemon));
+    wait_until_complete(&cluster);
+    let (active, before) = cluster.active();
     birdc(&cluster, "router", &format!("disable {active}_{family}"));
-    wait_for_status(&cluster, "another active ATM", &[&active], |status| {
+    cluster.wait_for_status("another active ATM", &[&active], |status| {
         status.active.is_some() && status.active != before.active
     });
     let successor = wait_for_routes_to_active(&cluster);
-    wait_for_check(&cluster, &active, "a warning", |code, text| {
-        code == 1 && text.contains("default route from the routers")
-    });
+    cluster.wait_for_verdict(&active, 1, "default route from the routers");
     birdc(&cluster, "router", &format!("enable {active}_{family}"));
     assert_eq!(wait_until_complete(&cluster), successor);
 }
@@ -71,8 +26,9 @@ fn the_routes_leave_an_atm_without_an_uplink(daemon: RoutingDaemon, family: &str
 /// The router's kernel acknowledges an OPEN, and the reset that follows is lost. TCP then has
 /// nothing to retransmit, so only the hold timer ends the state OpenSent (RFC 4271 §8.2.2).
 fn an_uplink_returns_after_a_lost_reset(daemon: RoutingDaemon) {
-    let Some(cluster) = start(daemon) else { return };
-    let (lab, run) = (cluster.lab(), |line| exec_line(&cluster, "router", line));
+    let cluster = start!(spec(daemon));
+    wait_until_complete(&cluster);
+    let (lab, run) = (cluster.lab(), |line| cluster.exec_line("router", line));
     lab.signal("router", Bird.name(), Signal::STOP).unwrap();
     retry("an OPEN in a connection that was not accepted", || {
         let sockets = run("ss -Htne state established sport = :179");

@@ -3,20 +3,21 @@
 use std::fs;
 use std::net::IpAddr;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, patient_configuration};
-use chaos_tests::lab::{ATMD, RoutingDaemon::Bird, Signal};
+use chaos_tests::lab::RoutingDaemon::Bird;
+use chaos_tests::lab::{ATMD, Signal};
 use serde_json::{Value, json};
 
-use super::{Traffic, birdc, start, start_with, wait_for_routes_to_active, wait_until_complete};
-use crate::common::{assert_success, atmctl_json, ensure, retry, wait_for_check};
+use super::{birdc, spec, wait_for_routes_to_active, wait_until_complete};
+use crate::common::{assert_success, ensure, retry, wait};
+use crate::fixture::{TestCluster, start};
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn status_shows_the_routes_and_names_an_atm_without_a_session() {
-    let Some(cluster) = start(Bird) else { return };
+    let cluster = start!(spec(Bird));
     let active = wait_until_complete(&cluster);
-    let name = cluster.name_of(&active).unwrap();
-    let status: Value = atmctl_json(&cluster, &active, &["status"]);
+    let name = cluster.name_of(&active);
+    let status: Value = cluster.atmctl_json(&active, &["status"]);
     let atms = status["atms"].as_array().unwrap();
     assert_eq!(atms.len(), 3);
     for atm in atms {
@@ -38,27 +39,23 @@ fn status_shows_the_routes_and_names_an_atm_without_a_session() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn bird_passes_on_only_the_listed_networks_and_takes_a_new_list_without_a_new_session() {
-    let text = patient_configuration(3, 2).unwrap();
-    let Some(cluster) = start_with(Bird, &text) else {
-        return;
-    };
+    let cluster = start!(spec(Bird).patient());
     let active = wait_until_complete(&cluster);
-    let dir = cluster.lab().host(&active).unwrap().dir();
+    let dir = cluster.host(&active).dir();
     let unlisted: IpAddr = "10.7.0.100".parse().unwrap();
     let text = fs::read_to_string(dir.join("clusterserver.conf")).unwrap();
     let text = text.replace("EndVirtualHost", "  Address 10.7.0.100\nEndVirtualHost");
-    assert_success(cluster.apply(&active, &text, &[]).unwrap());
+    assert_success(cluster.apply(&active, &text, &[]));
     let command = "show route import table atmd.ipv4";
-    eventually("the new route in BIRD", SETTLE_MAX, || {
+    wait("the new route in BIRD", || {
         birdc(&cluster, &active, command).contains("10.7.0.100/32")
-    })
-    .unwrap();
+    });
     let exported = birdc(&cluster, &active, "show route export uplink4");
     assert!(exported.contains("10.1.0.100/32"), "{exported}");
     assert!(!exported.contains("10.7.0.100"), "{exported}");
 
     let count_sessions = || {
-        let log = cluster.log(&active).unwrap();
+        let log = cluster.log(&active);
         log.matches("BGP session established").count()
     };
     let sessions = count_sessions();
@@ -66,11 +63,10 @@ fn bird_passes_on_only_the_listed_networks_and_takes_a_new_list_without_a_new_se
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace("10.1.0.0/24{", "10.0.0.0/8{")).unwrap();
     birdc(&cluster, &active, "configure");
-    eventually("the new route in the router", SETTLE_MAX, || {
+    wait("the new route in the router", || {
         cluster.lab().next_hops(unlisted).unwrap() == [active.as_str()]
-    })
-    .unwrap();
-    cluster.lines_to(unlisted, 1).unwrap();
+    });
+    cluster.lines_to(unlisted, 1);
     assert_eq!(count_sessions(), sessions);
 }
 
@@ -78,8 +74,9 @@ fn bird_passes_on_only_the_listed_networks_and_takes_a_new_list_without_a_new_se
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_routes_return_after_a_restart_of_bird() {
-    let Some(cluster) = start(Bird) else { return };
-    let traffic = Traffic::start(&cluster);
+    let cluster = start!(spec(Bird));
+    wait_until_complete(&cluster);
+    cluster.assert_serves();
     let active = wait_until_complete(&cluster);
     let everywhere = [cluster.atms(), vec!["router".to_owned()]].concat();
     for hosts in [vec![active], everywhere] {
@@ -87,43 +84,44 @@ fn the_routes_return_after_a_restart_of_bird() {
             cluster.lab().restart(&host, Bird.name()).unwrap();
         }
         wait_until_complete(&cluster);
-        traffic.wait_until_it_flows();
+        cluster.wait_for_all_flows();
     }
-    traffic.finish();
+    cluster.close_all();
 }
 
 /// metallb#777: a session whose peer no longer answered stayed up for a quarter of an hour.
 #[test]
 #[ignore = "slow: make test-full"]
 fn an_active_atm_whose_bird_hangs_or_dies_switches_over() {
-    let Some(cluster) = start(Bird) else { return };
-    let traffic = Traffic::start(&cluster);
+    let cluster = start!(spec(Bird));
+    wait_until_complete(&cluster);
+    cluster.assert_serves();
     for signal in [Signal::STOP, Signal::KILL] {
         let active = wait_until_complete(&cluster);
         cluster.lab().signal(&active, Bird.name(), signal).unwrap();
         wait_for_missing_session(&cluster, &active);
         assert_ne!(wait_for_routes_to_active(&cluster), active);
-        traffic.wait_until_it_flows();
+        cluster.wait_for_all_flows();
         cluster.lab().restart(&active, Bird.name()).unwrap();
     }
     wait_until_complete(&cluster);
-    traffic.finish();
+    cluster.close_all();
 }
 
 /// metallb#1114: a wrong AS number flooded the log.
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_wrong_as_number_is_named_and_does_not_flood_the_log() {
-    let Some(cluster) = start(Bird) else { return };
+    let cluster = start!(spec(Bird));
     let backup = &cluster.others(&wait_until_complete(&cluster))[0];
-    let host = cluster.lab().host(backup).unwrap();
+    let host = cluster.host(backup);
     let file = host.dir().join("atmd.toml");
     let settings = fs::read_to_string(&file).unwrap();
     fs::write(&file, format!("{settings}[bgp]\nasn = 64999\n")).unwrap();
-    let earlier = cluster.log(backup).unwrap().len();
+    let earlier = cluster.log(backup).len();
     cluster.lab().restart(backup, ATMD).unwrap();
 
-    wait_for_check(&cluster, backup, "the wrong AS", |code, output| {
+    cluster.wait_for_check(backup, "the wrong AS", |code, output| {
         code == 1 && output.contains("BGP") && output.contains(" AS")
     });
     retry("five refused sessions", || {
@@ -131,7 +129,7 @@ fn a_wrong_as_number_is_named_and_does_not_flood_the_log() {
         let refusals = log.matches("Bad peer AS").count();
         ensure(refusals >= 5, log)
     });
-    let log = cluster.log(backup).unwrap();
+    let log = cluster.log(backup);
     let lines = log[earlier..].lines().filter(|line| line.contains("BGP"));
     assert!(lines.count() < 5, "{log}");
 
@@ -144,9 +142,9 @@ fn a_wrong_as_number_is_named_and_does_not_flood_the_log() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn no_atm_answers_arp_or_neighbour_discovery_for_a_bgp_address() {
-    let Some(cluster) = start(Bird) else { return };
+    let cluster = start!(spec(Bird));
     let active = wait_until_complete(&cluster);
-    let host = cluster.lab().host(&active).unwrap();
+    let host = cluster.host(&active);
     let check = || {
         for own in [host.address().into(), host.address6().into()] {
             assert!(answers_for(&cluster, &active, own), "{own}");
@@ -156,16 +154,16 @@ fn no_atm_answers_arp_or_neighbour_discovery_for_a_bgp_address() {
         }
     };
     check();
-    cluster.end(&active).unwrap();
+    cluster.end(&active);
     check();
 }
 
 /// Makes the router resolve `address` on the network of `host`, and returns whether it succeeded.
-fn answers_for(cluster: &Cluster, host: &str, address: IpAddr) -> bool {
+fn answers_for(cluster: &TestCluster, host: &str, address: IpAddr) -> bool {
     // The ATMs are on the router's first interfaces, in order.
     let number = cluster.atms().iter().position(|atm| atm == host).unwrap();
     let entry = format!("{address} dev eth{number}");
-    let router = cluster.lab().host("router").unwrap();
+    let router = cluster.host("router");
     let run = |script: String| router.capture_stdout(["sh", "-c", &script]).unwrap();
     run(format!(
         "ip neigh del {entry}; ip neigh replace {entry} use"
@@ -181,10 +179,10 @@ fn answers_for(cluster: &Cluster, host: &str, address: IpAddr) -> bool {
 }
 
 /// Waits until `status --check` on another ATM warns about the session on `host`.
-fn wait_for_missing_session(cluster: &Cluster, host: &str) {
-    let name = cluster.name_of(host).unwrap();
+fn wait_for_missing_session(cluster: &TestCluster, host: &str) {
+    let name = cluster.name_of(host);
     let other = &cluster.others(host)[0];
-    wait_for_check(cluster, other, "a missing session", |code, output| {
+    cluster.wait_for_check(other, "a missing session", |code, output| {
         code == 1 && output.contains(&name) && output.contains("BGP")
     });
 }

@@ -3,51 +3,51 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, eventually};
-use chaos_tests::lab::{ATMD, RoutingDaemon::Bird, Signal, read_configuration, with_all_active};
+use chaos_tests::cluster::Status;
+use chaos_tests::lab::RoutingDaemon::Bird;
+use chaos_tests::lab::{ATMD, Signal, read_configuration, with_all_active};
 use proto::admin::v1::{
     ExplainServerResponse, GetCountersResponse, ListConnectionsResponse, SetServerStateResponse,
     TracedFrame,
 };
 
-use super::{birdc, start};
-use crate::common::{
-    active_and_backup, assert_success, assert_unbroken, atmctl_json, retry, wait_for_check,
-    wait_for_flow, wait_for_status,
-};
+use super::{birdc, spec, wait_until_complete};
+use crate::common::{assert_success, assert_unbroken, retry, wait};
+use crate::fixture::{TestCluster, start};
 
 /// With this many connections, the chance that one of three ATMs gets none is below 1e-10.
 const CONNECTIONS: usize = 60;
 
-fn configuration(cluster: &Cluster) -> String {
-    let dir = cluster.lab().host("atm1").unwrap().dir();
+fn configuration(cluster: &TestCluster) -> String {
+    let dir = cluster.host("atm1").dir();
     fs::read_to_string(dir.join("clusterserver.conf")).unwrap()
 }
 
-fn start_all_active() -> Option<Cluster> {
-    let cluster = start(Bird)?;
-    let status = cluster.status("atm1").unwrap();
+fn start_all_active() -> Option<TestCluster> {
+    let cluster = spec(Bird).try_start()?;
+    wait_until_complete(&cluster);
+    let status = cluster.status("atm1");
     assert_eq!(status.shares.len(), 1);
     assert_eq!(status.virtual_hosts[0].services[0].auto_mode, "wrr");
     let text = with_all_active(&configuration(&cluster));
-    assert_success(cluster.apply("atm1", &text, &[]).unwrap());
+    assert_success(cluster.apply("atm1", &text, &[]));
     wait_for_all_routes(&cluster);
     Some(cluster)
 }
 
-fn wait_for_all_routes(cluster: &Cluster) {
+fn wait_for_all_routes(cluster: &TestCluster) {
     let has_all = || cluster.lab().next_hops(cluster.target()).unwrap().len() == 3;
-    eventually("routes to all ATMs", SETTLE_MAX, has_all).unwrap();
-    wait_for_check(cluster, "atm1", "OK", |code, _| code == 0);
+    wait("routes to all ATMs", has_all);
+    cluster.wait_until_ok("atm1");
 }
 
-fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Status) -> bool) -> Status {
-    wait_for_status(cluster, what, &["atm2"], holds)
+fn until(cluster: &TestCluster, what: &str, holds: impl Fn(&Status) -> bool) -> Status {
+    cluster.wait_for_status(what, &["atm2"], holds)
 }
 
-fn listed(cluster: &Cluster, filter: &[&str]) -> ListConnectionsResponse {
+fn listed(cluster: &TestCluster, filter: &[&str]) -> ListConnectionsResponse {
     let output = cluster.atmctl("atm3", &[&["connections"], filter].concat());
-    output.unwrap().json().unwrap()
+    output.json().unwrap()
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
     let Some(cluster) = start_all_active() else {
         return;
     };
-    let client = cluster.lines(CONNECTIONS).unwrap();
+    let client = cluster.lines(CONNECTIONS);
     let status = until(&cluster, "a share for each ATM", |status| {
         let mut shares = status.shares.iter();
         status.shares.len() == 3
@@ -69,7 +69,7 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
     assert_eq!(live.sum::<u64>(), CONNECTIONS as u64);
 
     let in_metrics = cluster.atms().into_iter().map(|atm| {
-        let (host, url) = (cluster.lab().host(&atm).unwrap(), "127.0.0.1:9410/metrics");
+        let (host, url) = (cluster.host(&atm), "127.0.0.1:9410/metrics");
         let text = host.capture_stdout(["curl", "-s", url]).unwrap();
         assert!(text.contains("atm_service_bytes_total{"), "{text}");
         let live = |line: &str| {
@@ -81,12 +81,12 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
     });
     assert_eq!(in_metrics.sum::<usize>(), CONNECTIONS);
 
-    let counters: GetCountersResponse = atmctl_json(&cluster, "atm2", &["counters"]);
+    let counters: GetCountersResponse = cluster.atmctl_json("atm2", &["counters"]);
     assert_eq!(counters.shares.len(), 3);
     assert!(counters.counters["connection-opened"] >= CONNECTIONS as u64);
 
     let explained = cluster.atmctl("atm2", &["server", "explain", "serv1"]);
-    let explained: ExplainServerResponse = explained.unwrap().json().unwrap();
+    let explained: ExplainServerResponse = explained.json().unwrap();
     let routes = explained.facts.iter().filter(|fact| fact.topic == "route");
     assert_eq!(routes.count(), 3, "{explained:#?}");
 
@@ -107,10 +107,11 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
         0
     );
 
-    let churn = cluster.churn(50, 1).unwrap();
+    let churn = cluster.churn(50, 1);
     let vip = cluster.target().to_string();
-    let traced = cluster.atmctl("atm1", &["trace", "--vip", &vip, "--count", "300"]);
-    let traced = traced.unwrap().stdout;
+    let traced = cluster
+        .atmctl("atm1", &["trace", "--vip", &vip, "--count", "300"])
+        .stdout;
     let frames = traced.lines().map(serde_json::from_str::<TracedFrame>);
     let atms = BTreeSet::from_iter(frames.flatten().map(|frame| frame.atm));
     assert_eq!(atms.len(), 3, "{traced}");
@@ -121,22 +122,23 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_unreplicated_connections_of_a_backup_are_counted() {
-    let Some(cluster) = start(Bird) else { return };
-    let holder = cluster.others(&cluster.active().unwrap().0).remove(0);
-    let name = cluster.name_of(&holder).unwrap();
+    let cluster = start!(spec(Bird));
+    wait_until_complete(&cluster);
+    let holder = cluster.others(&cluster.active().0).remove(0);
+    let name = cluster.name_of(&holder);
     let mut config = read_configuration("current", &configuration(&cluster)).unwrap();
     config.services[0].replication = conf::Replication::None;
     let text = conf::print(&config).replace("announce=bgp", &format!("announce=bgp prefer={name}"));
-    assert_success(cluster.apply("atm1", &text, &[]).unwrap());
+    assert_success(cluster.apply("atm1", &text, &[]));
     let is_routed = || cluster.lab().next_hops(cluster.target()).unwrap() == [holder.as_str()];
-    eventually("a route to the holder", SETTLE_MAX, is_routed).unwrap();
-    let _client = cluster.lines(5).unwrap();
+    wait("a route to the holder", is_routed);
+    let _client = cluster.lines(5);
     until(&cluster, "five at risk", |it| {
         it.unreplicated_connections == 5
     });
     let metrics = ["curl", "-s", "127.0.0.1:9410/metrics"];
     for atm in cluster.atms() {
-        let text = cluster.lab().host(&atm).unwrap().capture_stdout(metrics);
+        let text = cluster.host(&atm).capture_stdout(metrics);
         let count = if atm == holder { 5 } else { 0 };
         let line = format!("\natm_unreplicated_connections {count}\n");
         assert!(text.unwrap().contains(&line), "{atm} lacks {line}");
@@ -146,21 +148,22 @@ fn the_unreplicated_connections_of_a_backup_are_counted() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_failover_ends_without_a_gratuitous_arp() {
-    let Some(cluster) = start(Bird) else { return };
+    let cluster = start!(spec(Bird));
+    wait_until_complete(&cluster);
     let switch_over = || {
-        let successor = cluster.others(&cluster.active().unwrap().0).remove(0);
-        cluster.switchover(&successor).unwrap();
+        let successor = cluster.others(&cluster.active().0).remove(0);
+        cluster.switchover(&successor);
         until(&cluster, "the end of the failover", |status| {
             let mut timeline = status.last_failover.iter();
             timeline.any(|it| it.announced_at_ns >= it.claimed_at_ns.max(1))
         });
-        let host = cluster.lab().host(&cluster.active().unwrap().0).unwrap();
+        let host = cluster.host(&cluster.active().0);
         let metrics = host.capture_stdout(["curl", "-s", "127.0.0.1:9410/metrics"]);
         assert!(metrics.unwrap().contains("{phase=\"announcement\"}"));
     };
     switch_over();
     let text = with_all_active(&configuration(&cluster));
-    assert_success(cluster.apply("atm1", &text, &[]).unwrap());
+    assert_success(cluster.apply("atm1", &text, &[]));
     wait_for_all_routes(&cluster);
     switch_over();
 }
@@ -171,15 +174,15 @@ fn a_disabled_atm_drains_and_a_silent_one_keeps_a_drain_waiting() {
     let Some(cluster) = start_all_active() else {
         return;
     };
-    let client = cluster.lines(CONNECTIONS).unwrap();
-    let (active, other) = active_and_backup(&cluster);
-    let name = cluster.name_of(&other).unwrap();
-    let atmctl = |args: &[&str]| cluster.atmctl(&active, args).unwrap();
+    let client = cluster.lines(CONNECTIONS);
+    let (active, other) = cluster.active_and_backup();
+    let name = cluster.name_of(&other);
+    let atmctl = |args: &[&str]| cluster.atmctl(&active, args);
 
     assert_success(atmctl(&["atm", "disable", &name]));
-    let forwarded = cluster.counter(&other, "transmit").unwrap();
-    wait_for_flow(&cluster, &client);
-    assert_eq!(cluster.counter(&other, "transmit").unwrap(), forwarded);
+    let forwarded = cluster.counter(&other, "transmit");
+    cluster.wait_for_flow(&client);
+    assert_eq!(cluster.counter(&other, "transmit"), forwarded);
     assert_eq!(atmctl(&["atm", "enable", &name]).code, Some(0));
     wait_for_all_routes(&cluster);
     assert_unbroken(client);
@@ -197,10 +200,11 @@ fn a_disabled_atm_drains_and_a_silent_one_keeps_a_drain_waiting() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_failed_session_gives_events_and_a_forgotten_option_a_warning() {
-    let Some(cluster) = start(Bird) else { return };
+    let cluster = start!(spec(Bird));
+    wait_until_complete(&cluster);
     let has_event = |parts: &[&str]| {
         retry(parts[0], || {
-            let events = cluster.atmctl("atm1", &["events"]).unwrap().stdout;
+            let events = cluster.events("atm1");
             let is_meant = |line: &str| parts.iter().all(|part| line.contains(part));
             events
                 .lines()
@@ -209,18 +213,16 @@ fn a_failed_session_gives_events_and_a_forgotten_option_a_warning() {
                 .ok_or(events.clone())
         });
     };
-    let (active, backup) = active_and_backup(&cluster);
-    let name = cluster.name_of(&backup).unwrap();
+    let (active, backup) = cluster.active_and_backup();
+    let name = cluster.name_of(&backup);
     birdc(&cluster, &backup, "disable atmd");
     has_event(&["bgp-down", &name, "enable this session there"]);
     birdc(&cluster, &backup, "enable atmd");
-    wait_for_check(&cluster, "atm1", "OK", |code, _| code == 0);
+    cluster.wait_until_ok("atm1");
     has_event(&["bgp-up", &name]);
 
     let text = configuration(&cluster).replace(" announce=bgp", "");
-    let applied = cluster.apply(&active, &text, &[]).unwrap();
+    let applied = cluster.apply(&active, &text, &[]);
     assert!(applied.stdout.contains("vip-off-link"), "{applied:?}");
-    wait_for_check(&cluster, "atm1", "a warning", |code, output| {
-        code == 1 && output.contains("add announce=bgp")
-    });
+    cluster.wait_for_verdict("atm1", 1, "add announce=bgp");
 }

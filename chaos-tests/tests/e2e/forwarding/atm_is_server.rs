@@ -3,23 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::io::ErrorKind;
-use std::net::{IpAddr, TcpStream};
+use std::net::IpAddr;
 use std::time::Duration;
 
-use chaos_tests::cluster::{
-    Cluster, ClusterError, InjectedFault, OPEN_MAX, SETTLE_MAX, eventually, on_every_address,
-};
-use chaos_tests::lab::{LINES_PORT, Lab, format_mac, ready};
+use chaos_tests::cluster::{InjectedFault, OPEN_MAX, SETTLE_MAX};
+use chaos_tests::lab::{LINES_PORT, format_mac, ready};
 use chaos_tests::lines::Report;
 use chaos_tests::nemesis::Fault;
-use chaos_tests::observer::Observer;
-use chaos_tests::services::{HttpServer, Response, content, digest, get, put};
 
 use crate::common::{
-    active_and_backup, assert_survived, assert_unbroken, ensure, exec, lacks_decapsulation,
-    lacks_ipv6, retry, wait_for_flow, wait_for_output,
+    assert_unbroken, ensure, lacks_decapsulation, lines_of, retry, slow_tests, tests, wait,
+    wait_for_output,
 };
+use crate::fixture::{HTTP_PORT, Spec, TestCluster};
+use crate::forwarding::scenarios::{all_servers_serve, bulk_down, bulk_up};
+use crate::operations::server_agents::until_agent_follows_all;
 
 /// The server hosts: three that are also ATMs, and one that is not.
 const SERVERS: [&str; 4] = ["atm1", "atm2", "atm3", "serv4"];
@@ -32,11 +30,9 @@ const LINES_MISSED: usize = 6;
 const SERVED_MAX: Duration = Duration::from_secs(90);
 /// After a 30 s outage, TCP's next retransmission comes at about 51 s (RFC 6298 section 5.5).
 const REPEATED_WITHIN: Duration = Duration::from_secs(150);
-const HTTP_PORT: u16 = 80;
+
 /// A configured service port without a listener, so the server's kernel sends a reset.
 const CLOSED_PORT: u16 = 9;
-/// Large enough to fill the TCP window hundreds of times.
-const BULK_BYTES: usize = 4 << 20;
 
 /// The server addresses, VIPs and forwarding method of a test.
 struct Layout {
@@ -96,167 +92,80 @@ fn configuration(layout: &Layout) -> String {
     text + " AddAtmPool ATMs\n AddServerPool pool\nEndVirtualHost\n"
 }
 
-/// A running cluster with HTTP servers, and a reset counter on the client.
-struct Rig {
-    _http: Vec<HttpServer>,
-    cluster: Cluster,
+/// Starts a cluster with HTTP servers, and a reset counter on the client.
+fn start(layout: &Layout) -> Option<TestCluster> {
+    (ready() && !lacks_decapsulation()).then_some(())?;
+    let cluster = Spec::file(configuration(layout)).http().try_start()?;
+    watch_resets(&cluster);
+    Some(cluster)
 }
 
-/// Starts the rig. Prints the reason and returns `None` if this machine cannot run it.
-fn rig(layout: &Layout) -> Option<Rig> {
-    if !ready() || lacks_decapsulation() {
-        return None;
+/// Starts counting the TCP resets that the client receives from a VIP.
+fn watch_resets(cluster: &TestCluster) {
+    let mut rules = String::new();
+    for vip in cluster.lab().virtual_addresses() {
+        let ip = if vip.is_ipv4() { "ip" } else { "ip6" };
+        writeln!(rules, "{ip} saddr {vip} tcp flags & rst == rst counter").unwrap();
     }
-    if layout.vips.iter().any(|vip| vip.contains(':')) && lacks_ipv6() {
-        return None;
-    }
-    // The services start before the daemons, or the first health check could mark them down.
-    let mut http = Vec::new();
-    let cluster = Cluster::start_prepared(Lab::builder().conf(configuration(layout)), |lab| {
-        for name in SERVERS {
-            let start = || HttpServer::start(on_every_address(HTTP_PORT), name);
-            http.push(lab.in_netns(name, start)?.unwrap());
-        }
-        Ok(())
-    });
-    let cluster = cluster.unwrap();
-    let hosts = cluster.lab().hosts();
-    let names: Vec<&str> = hosts
-        .iter()
-        .filter(|host| host.is_server())
-        .map(|host| host.name())
-        .collect();
-    assert_eq!(names, SERVERS);
-    let rig = Rig {
-        _http: http,
-        cluster,
-    };
-    rig.watch_resets();
-    Some(rig)
-}
-
-impl Rig {
-    fn targets(&self) -> Vec<IpAddr> {
-        self.cluster.lab().virtual_addresses()
-    }
-
-    fn on_client(&self, script: &str) -> String {
-        exec(&self.cluster, "client", &["sh", "-c", script])
-    }
-
-    /// Starts counting the TCP resets that the client receives from a VIP.
-    fn watch_resets(&self) {
-        let mut rules = String::new();
-        for vip in self.targets() {
-            let ip = if vip.is_ipv4() { "ip" } else { "ip6" };
-            writeln!(rules, "{ip} saddr {vip} tcp flags & rst == rst counter").unwrap();
-        }
-        self.on_client(&format!(
+    cluster.shell("client", &format!(
             "nft 'table inet watch {{\nchain in {{\ntype filter hook prerouting priority raw\n{rules}}}\n}}'"
         ));
-    }
-
-    /// Returns the number of resets received from each VIP.
-    fn resets(&self) -> BTreeMap<IpAddr, u64> {
-        let listed = self.on_client("nft list table inet watch");
-        let after = |line: &str, word| {
-            let mut words = line.split_whitespace();
-            words.find(|found| *found == word)?;
-            words.next().map(str::to_owned)
-        };
-        let rules = listed.lines().filter_map(|line| {
-            let (vip, packets) = (after(line, "saddr")?, after(line, "packets")?);
-            Some((vip.parse().unwrap(), packets.parse().unwrap()))
-        });
-        let resets = rules.collect::<BTreeMap<IpAddr, u64>>();
-        assert!(
-            resets.keys().copied().eq(sorted(self.targets())),
-            "{listed}"
-        );
-        resets
-    }
-
-    fn no_resets(&self, when: &str) {
-        let resets = self.resets();
-        assert!(
-            resets.values().all(|count| *count == 0),
-            "a kernel has answered for a virtual address {when}: {resets:?}"
-        );
-    }
-
-    fn http(&self, target: IpAddr, talk: &impl Fn(&TcpStream) -> Response) -> Response {
-        talk(&self.cluster.connect(target, HTTP_PORT, OPEN_MAX).unwrap())
-    }
-
-    /// Checks that new connections reach every server through every VIP and get a correct response.
-    fn meet_all(&self, talk: impl Fn(&TcpStream) -> Response, right: impl Fn(&Response) -> bool) {
-        for target in self.targets() {
-            let mut met = BTreeSet::new();
-            // Retry, because a slow log makes the service schedule by hash, and one round of
-            // connections may then miss a server.
-            retry(&format!("every server at {target}"), || {
-                for _ in SERVERS {
-                    let reply = self.http(target, &talk);
-                    assert!(right(&reply), "{} at {target}", reply.server);
-                    met.insert(reply.server);
-                }
-                let is_complete = met == BTreeSet::from(SERVERS.map(str::to_owned));
-                ensure(is_complete, format!("{met:?}"))
-            });
-        }
-    }
-
-    fn all_servers_serve(&self) {
-        let name = |stream: &TcpStream| get(stream, "/name").unwrap();
-        self.meet_all(name, |reply| reply.body == reply.server.as_bytes());
-    }
-
-    /// Waits until the server on the faulted host is healthy (`served`) or down.
-    fn until_served(&self, injected: &InjectedFault, served: bool) {
-        let own = format!("on-{}", injected.before);
-        let others = self.cluster.others(&injected.before);
-        let what = format!("{own} is served: {served}");
-        let waited = self.cluster.wait_for(&what, &others, SERVED_MAX, |status| {
-            let service = status.server(&own).unwrap().service("lines").unwrap();
-            status.active.is_some() && service.healthy == served
-        });
-        waited.unwrap();
-    }
-
-    /// Checks a bulk upload to, and a bulk download from, every server.
-    fn bulk(&self) {
-        let up = content(1, BULK_BYTES);
-        let expected = digest(&up).into_bytes();
-        let send = |stream: &TcpStream| put(stream, &up).unwrap();
-        self.meet_all(send, |reply| reply.body == expected);
-        let path = format!("/content/2/{BULK_BYTES}");
-        let expected = content(2, BULK_BYTES);
-        let fetch = |stream: &TcpStream| get(stream, &path).unwrap();
-        self.meet_all(fetch, |reply| reply.body == expected);
-    }
-
-    fn delivered(&self, host: &str) -> u64 {
-        self.cluster.counter(host, "deliver").unwrap()
-    }
-
-    /// Checks that no reset was seen, then proves that the counter works by connecting to a closed
-    /// port on every VIP.
-    fn resets_would_have_been_seen(&self) {
-        self.no_resets("until the end");
-        for target in self.targets() {
-            let refused = self.cluster.connect(target, CLOSED_PORT, OPEN_MAX);
-            let refused = refused.unwrap_err();
-            let reset = matches!(&refused, ClusterError::Workload { source, .. } if source.kind() == ErrorKind::ConnectionRefused);
-            assert!(reset, "{refused}");
-        }
-        let resets = self.resets();
-        assert!(resets.values().all(|count| *count > 0), "{resets:?}");
-    }
 }
 
-fn sorted(mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
-    addresses.sort();
-    addresses
+/// Returns the number of resets received from each VIP.
+fn resets(cluster: &TestCluster) -> BTreeMap<IpAddr, u64> {
+    let listed = cluster.shell("client", "nft list table inet watch");
+    let after = |line: &str, word| {
+        let mut words = line.split_whitespace();
+        words.find(|found| *found == word)?;
+        words.next().map(str::to_owned)
+    };
+    let rules = listed.lines().filter_map(|line| {
+        let (vip, packets) = (after(line, "saddr")?, after(line, "packets")?);
+        Some((vip.parse().unwrap(), packets.parse().unwrap()))
+    });
+    let resets = rules.collect::<BTreeMap<IpAddr, u64>>();
+    let vips = BTreeSet::from_iter(cluster.lab().virtual_addresses());
+    assert!(resets.keys().eq(&vips), "{listed}");
+    resets
+}
+
+fn no_resets(cluster: &TestCluster, when: &str) {
+    let resets = resets(cluster);
+    assert!(
+        resets.values().all(|count| *count == 0),
+        "a kernel has answered for a virtual address {when}: {resets:?}"
+    );
+}
+
+/// Waits until the server on the faulted host is healthy (`served`) or down.
+fn until_served(cluster: &TestCluster, injected: &InjectedFault, served: bool) {
+    let own = format!("on-{}", injected.before);
+    let others = cluster.others(&injected.before);
+    let what = format!("{own} is served: {served}");
+    cluster
+        .wait_for(&what, &others, SERVED_MAX, |status| {
+            let service = lines_of(status, &own);
+            status.active.is_some() && service.healthy == served
+        })
+        .unwrap();
+}
+
+fn delivered(cluster: &TestCluster, host: &str) -> u64 {
+    cluster.counter(host, "deliver")
+}
+
+/// Checks that no reset was seen, then proves that the counter works by connecting to a closed
+/// port on every VIP.
+fn resets_would_have_been_seen(cluster: &TestCluster) {
+    no_resets(cluster, "until the end");
+    for target in cluster.lab().virtual_addresses() {
+        let refused = cluster.connect(target, CLOSED_PORT, OPEN_MAX);
+        let refused = refused.unwrap_err();
+        assert!(refused.to_string().contains("refused"), "{refused}");
+    }
+    let resets = resets(cluster);
+    assert!(resets.values().all(|count| *count > 0), "{resets:?}");
 }
 
 fn on_every_server(report: &Report) {
@@ -266,67 +175,50 @@ fn on_every_server(report: &Report) {
 
 /// Keeps connections open to every server while each ATM in turn becomes active.
 fn roles_swap(layout: &Layout) {
-    let Some(rig) = rig(layout) else { return };
-    let cluster = &rig.cluster;
-    let observer = Observer::start(cluster.lab()).unwrap();
-    rig.all_servers_serve();
-    let (first, _) = cluster.active().unwrap();
-    let lines = cluster.lines(LINES).unwrap();
+    let Some(cluster) = start(layout) else { return };
+    cluster.watch();
+    all_servers_serve(&cluster);
+    let (first, _) = cluster.active();
+    let lines = cluster.lines(LINES);
     on_every_server(&lines.snapshot());
-    wait_for_flow(cluster, &lines);
+    cluster.wait_for_flow(&lines);
     assert!(
-        rig.delivered(&first) > 0,
+        delivered(&cluster, &first) > 0,
         "nothing came to the active ATM's own server"
     );
 
     let mut order = cluster.others(&first);
     order.push(first);
     for next in &order {
-        let before = rig.delivered(next);
-        cluster.switchover(next).unwrap();
-        wait_for_flow(cluster, &lines);
-        rig.all_servers_serve();
-        let delivered = rig.delivered(next) - before;
+        let before = delivered(&cluster, next);
+        cluster.switchover(next);
+        cluster.wait_for_flow(&lines);
+        all_servers_serve(&cluster);
+        let delivered = delivered(&cluster, next) - before;
         assert!(delivered > 0, "{next} gave nothing to its own server");
     }
-    rig.bulk();
+    bulk_up(&cluster);
+    bulk_down(&cluster);
 
     assert_unbroken(lines);
-    rig.resets_would_have_been_seen();
-    observer.stop().assert_single_owner();
+    resets_would_have_been_seen(&cluster);
 
     for host in cluster.atms() {
         for refused in ["send-deliver-failed", "send-deliver-too-long"] {
-            assert_eq!(
-                cluster.counter(&host, refused).unwrap(),
-                0,
-                "{host} {refused}"
-            );
+            assert_eq!(cluster.counter(&host, refused), 0, "{host} {refused}");
         }
     }
 }
 
-#[test]
-fn roles_swap_by_tunnel() {
-    roles_swap(&V4);
+tests! {
+    roles_swap_by_tunnel: roles_swap(&V4);
+    roles_swap_with_both_versions_inside_of_ipv6: roles_swap(&BOTH_IN_V6);
 }
 
-/// For a server on an ATM, both the active ATM and the server role treat `direct` as `tunnel`.
-#[test]
-#[ignore = "slow: make test-full"]
-fn roles_swap_where_the_file_says_direct() {
-    roles_swap(&DIRECT);
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn roles_swap_with_both_versions_inside_of_ipv4() {
-    roles_swap(&BOTH_IN_V4);
-}
-
-#[test]
-fn roles_swap_with_both_versions_inside_of_ipv6() {
-    roles_swap(&BOTH_IN_V6);
+slow_tests! {
+    // For a server on an ATM, both the active ATM and the server role treat `direct` as `tunnel`.
+    roles_swap_where_the_file_says_direct: roles_swap(&DIRECT);
+    roles_swap_with_both_versions_inside_of_ipv4: roles_swap(&BOTH_IN_V4);
 }
 
 /// Connections to the other servers continue at once. Those to the killed daemon's local server
@@ -334,48 +226,38 @@ fn roles_swap_with_both_versions_inside_of_ipv6() {
 /// restarts. New connections avoid that server once the other ATMs have marked it down.
 #[test]
 fn a_killed_atm_keeps_the_connections_of_its_own_server() {
-    let Some(rig) = rig(&V4) else { return };
-    let cluster = &rig.cluster;
-    let observer = Observer::start(cluster.lab()).unwrap();
-    let lines = cluster.lines(LINES).unwrap();
+    let Some(cluster) = start(&V4) else { return };
+    cluster.watch();
+    let lines = cluster.lines(LINES);
     on_every_server(&lines.snapshot());
-    wait_for_flow(cluster, &lines);
-    // An ATM only notices a lost server agent if that agent has connected before.
-    retry("servers that follow every ATM", || {
-        for host in SERVERS {
-            let log = cluster.log(host).unwrap();
-            if log.matches("server agent connected to ATM").count() < cluster.atms().len() {
-                return Err(log);
-            }
-        }
-        Ok(())
-    });
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    cluster.wait_for_flow(&lines);
+    for host in SERVERS {
+        until_agent_follows_all(&cluster, host);
+    }
+    let injected = cluster.fail_over(Fault::KILL);
     cluster
         .wait_until_flow(&lines, Some(&injected.before), SETTLE_MAX)
         .unwrap();
     if cluster
         .log(&injected.before)
-        .unwrap()
         .contains("decapsulation=Process")
     {
-        rig.until_served(&injected, false);
-        let report = assert_unbroken(cluster.lines(LINES_MISSED).unwrap());
+        until_served(&cluster, &injected, false);
+        let report = assert_unbroken(cluster.lines(LINES_MISSED));
         let mut servers = report.per_connection.iter();
         assert!(
             servers.all(|line| line.server.as_ref() != Some(&injected.before)),
             "{report:#?}"
         );
     }
-    cluster.heal(&injected).unwrap();
-    rig.until_served(&injected, true);
+    cluster.heal(&injected);
+    until_served(&cluster, &injected, true);
     cluster
         .wait_until_all_flow(&lines, REPEATED_WITHIN)
         .unwrap();
-    rig.all_servers_serve();
+    all_servers_serve(&cluster);
     assert_unbroken(lines);
-    rig.resets_would_have_been_seen();
-    observer.stop().assert_single_owner();
+    resets_would_have_been_seen(&cluster);
 }
 
 /// Normalizes an nftables ruleset: sorts the tables and masks the counter values.
@@ -404,14 +286,13 @@ fn without_counts(ruleset: &str) -> String {
 /// kernel must not reply, neither while the daemon runs nor while it shuts down.
 #[test]
 fn a_backups_kernel_does_not_answer_stale_arp_frames() {
-    let Some(rig) = rig(&V4) else { return };
-    let cluster = &rig.cluster;
-    let (_, backup) = active_and_backup(cluster);
-    let mac = format_mac(cluster.lab().host(&backup).unwrap().mac());
+    let Some(cluster) = start(&V4) else { return };
+    let (_, backup) = cluster.active_and_backup();
+    let mac = format_mac(cluster.host(&backup).mac());
     let vip = cluster.vip();
-    let lines = cluster.lines(LINES).unwrap();
+    let lines = cluster.lines(LINES);
     // Reloading a firewall usually starts by flushing the ruleset.
-    let on_backup = |argv: &[&str]| exec(cluster, &backup, argv);
+    let on_backup = |argv: &[&str]| cluster.exec(&backup, argv);
     let tables = || on_backup(&["nft", "list", "ruleset"]);
     // Wait until the ruleset is complete. The first health check adds its last item, the probe path
     // address 247.84.0.1.
@@ -425,25 +306,26 @@ fn a_backups_kernel_does_not_answer_stale_arp_frames() {
         let now = without_counts(&tables());
         ensure(now == before, now)
     });
-    rig.on_client(&format!(
-        "ip neigh replace {vip} lladdr {mac} nud permanent dev eth0"
-    ));
-    wait_for_flow(cluster, &lines);
-    rig.all_servers_serve();
-    let relays = || cluster.counter(&backup, "relayed").unwrap() > 100;
-    eventually("100 relayed packets", SETTLE_MAX, relays).unwrap();
-    rig.no_resets("while its daemon ran");
+    cluster.shell(
+        "client",
+        &format!("ip neigh replace {vip} lladdr {mac} nud permanent dev eth0"),
+    );
+    cluster.wait_for_flow(&lines);
+    all_servers_serve(&cluster);
+    let relays = || cluster.counter(&backup, "relayed") > 100;
+    wait("100 relayed packets", relays);
+    no_resets(&cluster, "while its daemon ran");
 
     // Shut the backup down gracefully while the client keeps sending to it.
-    cluster.end(&backup).unwrap();
-    let log = cluster.log(&backup).unwrap();
+    cluster.end(&backup);
+    let log = cluster.log(&backup);
     assert!(log.contains("out of the server role"), "{log}");
-    rig.no_resets("while its daemon ended");
-    rig.on_client(&format!("ip neigh del {vip} dev eth0"));
+    no_resets(&cluster, "while its daemon ended");
+    cluster.shell("client", &format!("ip neigh del {vip} dev eth0"));
     cluster
         .wait_until_flow(&lines, Some(&backup), SETTLE_MAX)
         .unwrap();
-    cluster.lab().inject(Fault::RESTART, &backup).unwrap();
-    assert_survived(cluster, lines);
-    rig.resets_would_have_been_seen();
+    cluster.inject(Fault::RESTART, &backup);
+    cluster.assert_survived(lines);
+    resets_would_have_been_seen(&cluster);
 }

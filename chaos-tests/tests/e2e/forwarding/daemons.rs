@@ -6,15 +6,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::thread;
 
-use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, on_every_address};
-use chaos_tests::lab::{Host, Lab, has_ipv6, ready, skipped, tool_path, twin};
+use chaos_tests::cluster::{OPEN_MAX, SETTLE_MAX, on_every_address};
+use chaos_tests::lab::{Host, has_ipv6, ready, skipped, tool_path, twin};
 use chaos_tests::services::{ask_txt, towards};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
     sockopt,
 };
 
-use crate::common::{lacks_decapsulation, retry, wait_for_status};
+use crate::common::{lacks_decapsulation, retry};
+use crate::fixture::{Spec, TestCluster};
 
 /// The servers, each with a port that no other server offers. The first server is also the ATM.
 const SERVERS: [(Ipv4Addr, &str, u16); 3] = [
@@ -35,7 +36,7 @@ fn versions() -> Vec<fn(Ipv4Addr) -> IpAddr> {
 
 /// Starts a cluster in which each server offers its port over TCP and UDP. `agent` is the health
 /// check for UDP.
-fn start(at: fn(Ipv4Addr) -> IpAddr, agent: &str) -> Option<Cluster> {
+fn start(at: fn(Ipv4Addr) -> IpAddr, agent: &str) -> Option<TestCluster> {
     if !ready() || lacks_decapsulation() {
         return None;
     }
@@ -53,12 +54,12 @@ fn start(at: fn(Ipv4Addr) -> IpAddr, agent: &str) -> Option<Cluster> {
          EndVirtualHost\n",
         at(VIP)
     );
-    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
-    cluster.active().unwrap();
+    let cluster = Spec::file(text).start();
+    cluster.active();
     Some(cluster)
 }
 
-fn server(cluster: &Cluster, address: Ipv4Addr) -> Host<'_> {
+fn server(cluster: &TestCluster, address: Ipv4Addr) -> Host<'_> {
     let mut hosts = cluster.lab().hosts().into_iter();
     hosts.find(|host| host.address() == address).unwrap()
 }
@@ -98,7 +99,7 @@ fn udp_replies_through_the_receiving_device_reach_the_client() {
         let Some(cluster) = start(at, "none") else {
             return;
         };
-        let client = cluster.lab().host("client").unwrap();
+        let client = cluster.host("client");
         for (address, _, port) in SERVERS {
             let socket = listen(&server(&cluster, address), at(VIP), port);
             match at(VIP) {
@@ -131,7 +132,7 @@ fn dnsmasq_with_its_default_settings_serves_udp_and_tcp() {
         let Some(cluster) = start(at, "none") else {
             return;
         };
-        let client = cluster.lab().host("client").unwrap();
+        let client = cluster.host("client");
         for (address, _, port) in SERVERS {
             let command = format!(
                 "{} --keep-in-foreground --conf-file=/dev/null --pid-file --user=root \
@@ -175,7 +176,7 @@ fn a_check_finds_a_daemon_that_replies_from_its_own_address() {
     }
     for (address, _, port) in SERVERS {
         let expected = format!("replies from {address} instead of {VIP}: make it listen");
-        wait_for_status(&cluster, &expected, &cluster.atms(), |status| {
+        cluster.wait_for_status(&expected, &cluster.atms(), |status| {
             let offers = status.servers.iter().flat_map(|server| &server.services);
             let offers = offers.filter(|it| it.name == format!("udp{port}") && !it.healthy);
             let mut failures = offers.filter_map(|offer| offer.down.as_ref());

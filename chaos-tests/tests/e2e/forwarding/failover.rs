@@ -1,30 +1,18 @@
 //! Open TCP connections and UDP flows keep their server when the active ATM is killed or switches
 //! over. Covers every forwarding method, with IPv4 and IPv6.
 
-use chaos_tests::lab::ready;
 use chaos_tests::nemesis::Fault;
 
 use crate::common::slow_tests;
-use crate::forwarding::scenarios::{Check, Method, Path, Rig, Scenario, none_lost, run};
-
-const CHECKS: [(&str, Check); 2] = [
-    ("kill -9 loses nothing", kill),
-    ("a switchover loses nothing", switchover),
-];
-
-fn kill(rig: &Rig) -> Result<Option<String>, String> {
-    none_lost(rig, Fault::KILL)
-}
-
-fn switchover(rig: &Rig) -> Result<Option<String>, String> {
-    none_lost(rig, Fault::SWITCHOVER)
-}
+use crate::forwarding::scenarios::{Family, Method, Path, Scenario, none_lost, run};
 
 fn survives(wanted: impl Fn(&Scenario) -> bool) {
-    if ready() {
-        let without_router = |row: &Scenario| matches!(row.path, Path::Flat | Path::TwoNetworks);
-        run(|row| without_router(row) && wanted(row), &CHECKS);
-    }
+    let is_wanted =
+        |row: &Scenario| matches!(row.path, Path::Flat | Path::TwoNetworks) && wanted(row);
+    run(is_wanted, |cluster, _| {
+        none_lost(cluster, Fault::KILL);
+        none_lost(cluster, Fault::SWITCHOVER);
+    });
 }
 
 #[test]
@@ -44,5 +32,5 @@ slow_tests! {
 
 /// Selects two rows that together cover every method, both IP versions and both paths.
 fn is_main_mixed_pool(row: &Scenario) -> bool {
-    row.servers.len() == 4 && row.has_ipv6() == (row.path == Path::TwoNetworks)
+    row.servers.len() == 4 && (row.family == Family::V6) == (row.path == Path::TwoNetworks)
 }

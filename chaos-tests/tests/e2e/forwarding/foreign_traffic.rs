@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, TcpListener, TcpStream};
 
-use chaos_tests::cluster::{Cluster, OPEN_MAX, on_every_address, steady_configuration_on};
-use chaos_tests::lab::{LINES_PORT, Lab, skipped};
+use chaos_tests::cluster::{OPEN_MAX, on_every_address};
+use chaos_tests::lab::{Builder, LINES_PORT, Lab, skipped};
 use rustix::net::{Shutdown, shutdown};
 
-use crate::common::{assert_unbroken, flowing_lines, require_lab};
+use crate::common::{assert_unbroken, require_lab};
+use crate::fixture::Spec;
 
 /// One kind of foreign traffic: a connection to the port of a service, but not through the cluster.
 struct Traffic {
@@ -135,24 +136,22 @@ fn failing(lab: &Lab, mix: &[&Traffic]) -> Vec<&'static str> {
 fn foreign_traffic_works_as_it_did_before_atmd_started() {
     require_lab!();
     for (networks, all) in [(1, BESIDE_TUNNELS), (2, BESIDE_NAT)] {
-        let text = steady_configuration_on(networks, 1, 2).unwrap();
-        let builder = Lab::builder().conf(text).networks(networks);
         let hosts = ["box", "peer", "tagged"].into_iter();
-        let builder = hosts.fold(builder, |builder, host| builder.further_host(host));
+        let spec =
+            Spec::on_networks(networks, 1, 2).lab(|lab| hosts.fold(lab, Builder::further_host));
         let mut mix = Vec::new();
-        let cluster = Cluster::start_prepared(builder, |lab| {
+        let cluster = spec.start_after(|lab| {
             let router =
                 "cd /proc/sys/net/ipv4; echo 1 > ip_forward; echo 0 | tee conf/*/send_redirects";
             lab.host("atm1")?.capture_stdout(["sh", "-ec", router])?;
             mix.extend(all.iter().filter(|traffic| traffic.set_up(lab)));
             assert_eq!(failing(lab, &mix), [""; 0], "without atmd");
             Ok(())
-        })
-        .unwrap();
+        });
         let lab = cluster.lab();
-        let lines = flowing_lines(&cluster, 10);
+        let lines = cluster.flowing_lines(10);
         for server in ["serv1", "serv2"] {
-            cluster.wait_for_log(server, "in the server role").unwrap();
+            cluster.wait_for_log(server, "in the server role");
         }
         assert_eq!(failing(lab, &mix), [""; 0], "with atmd");
         // The administrator's own tools still work, too.

@@ -8,16 +8,17 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, on_every_address};
+use chaos_tests::cluster::{LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, on_every_address};
 use chaos_tests::demo::{MailServers, builder, mail_lacks};
-use chaos_tests::lab::{Host, LINES_PORT, Lab, connector, in_namespace, ready, skipped, twin};
+use chaos_tests::lab::{Host, LINES_PORT, connector, in_namespace, skipped, twin};
 use chaos_tests::lines::{Client, Options};
-use chaos_tests::observer::Observer;
 use chaos_tests::services::{HttpServer, content, digest, get, put};
-use nix::sys::socket::{getsockopt, sockopt::TcpMaxSeg};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::TcpMaxSeg;
 
 use super::container::Container;
-use crate::common::{exec, lacks_decapsulation, lacks_ipv6, require_lab, slow_tests};
+use crate::common::{lacks_decapsulation, lacks_ipv6, require_lab, slow_tests};
+use crate::fixture::Spec;
 
 /// One server per forwarding method, each with a port that no other server offers. The first server
 /// runs on an ATM.
@@ -114,15 +115,13 @@ fn uses_every_service(host: &Host<'_>, namespace: &str, vip: IpAddr) {
 }
 
 fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Containers) {
-    if !ready() || lacks_decapsulation() {
-        return;
-    }
+    require_lab!(lacks_decapsulation());
     if at(VIP).is_ipv6() && lacks_ipv6() {
         return;
     }
     // The services start before the daemons, or the first health check could mark them down.
     let (mut http, mut boxes) = (Vec::new(), BTreeMap::new());
-    let cluster = Cluster::start_prepared(Lab::builder().conf(configuration(at)), |lab| {
+    let cluster = Spec::file(configuration(at)).start_after(|lab| {
         let hosts = lab.hosts();
         for host in hosts
             .iter()
@@ -143,7 +142,6 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Contain
         }
         Ok(())
     });
-    let cluster = cluster.unwrap();
     let hosts = cluster.lab().hosts();
     for (address, _, _) in SERVERS {
         let host = hosts.iter().find(|host| host.address() == address).unwrap();
@@ -158,7 +156,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Contain
             host.capture_stdout(route).unwrap();
         }
     }
-    let observer = Observer::start(cluster.lab()).unwrap();
+    cluster.watch();
     let namespace_of = |host: &Host<'_>| match boxes.get(host.name()) {
         Some(container) if containers == Containers::Clients => container.namespace().to_owned(),
         _ => host.namespace().to_owned(),
@@ -177,7 +175,7 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Contain
         .collect();
     // The last ATM is also a server.
     for active in ["atm1", "atm2", "atm3"] {
-        cluster.switchover(active).unwrap();
+        cluster.switchover(active);
         for (host, lines) in hosts.iter().zip(&lines) {
             let flow = cluster.wait_until_all_flow(lines, SETTLE_MAX);
             flow.unwrap_or_else(|error| panic!("{active} is active, {}: {error}", host.name()));
@@ -188,10 +186,9 @@ fn every_host_uses_every_service(at: fn(Ipv4Addr) -> IpAddr, containers: Contain
         let report = lines.finish(SETTLE_MAX);
         assert!(report.is_unbroken(), "{}: {report:#?}", host.name());
     }
-    observer.stop().assert_single_owner();
 
     for host in hosts.iter().filter(|host| host.is_atm()) {
-        cluster.end(host.name()).unwrap();
+        cluster.end(host.name());
         for version in ["-4", "-6"] {
             let rules = host.capture_stdout(["ip", version, "rule"]).unwrap();
             let ours = rules.contains("lookup 741");
@@ -255,10 +252,10 @@ fn mail_servers_send_mail_to_their_own_virtual_host() {
     let text = include_str!("../../../../docs/examples/mail-cluster.conf")
         .replace("CheckPortFrequency 30", "CheckPortFrequency 5")
         .replace("CheckPortTimeout 10", "CheckPortTimeout 5");
-    let cluster = Cluster::start_with(builder(false).conf(text)).unwrap();
+    let cluster = Spec::file(text).lab(|_| builder(false)).start();
     let _servers = MailServers::start(cluster.lab(), false).unwrap();
     let servers = [("serv1", "u1"), ("serv2", "u2"), ("serv3", "u3")];
-    let run = |script, server, user| exec(&cluster, server, &["sh", "-c", script, "sh", user]);
+    let run = |script, server, user| cluster.exec(server, &["sh", "-c", script, "sh", user]);
     for (server, user) in servers {
         run(SET_UP_SH, server, user);
     }

@@ -3,11 +3,11 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, steady_configuration_on};
 use chaos_tests::lab::{Lab, LabError, skipped};
 use dataplane::{firewall_table, nat_table};
 
-use crate::common::{assert_unbroken, ensure, require_lab, retry, wait_for_flow};
+use crate::common::{assert_unbroken, ensure, require_lab, retry};
+use crate::fixture::{Spec, TestCluster};
 
 const CONNECTIONS: usize = 40;
 
@@ -95,15 +95,15 @@ impl Kind {
 }
 
 /// Returns the reason why `atm` cannot serve, as reported by the active ATM.
-fn not_ready(cluster: &Cluster, atm: &str) -> Option<String> {
-    let (_, status) = cluster.active().unwrap();
-    let name = cluster.name_of(atm).unwrap();
+fn not_ready(cluster: &TestCluster, atm: &str) -> Option<String> {
+    let (_, status) = cluster.active();
+    let name = cluster.name_of(atm);
     Some(status.atm(&name).unwrap().fault.clone()).filter(|fault| !fault.is_empty())
 }
 
 /// Succeeds if the host firewall on `interface` has dropped a packet, which proves it is in effect.
-fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), String> {
-    let host = cluster.lab().host(atm).unwrap();
+fn is_guarded(cluster: &TestCluster, atm: &str, interface: &str) -> Result<(), String> {
+    let host = cluster.host(atm);
     let [vips, rules] = [firewall_table(interface), nat_table(interface)].map(|table| {
         let list = ["nft", "list", "table"].into_iter();
         let listed = host.capture_stdout(list.chain(table.split(' ')));
@@ -125,8 +125,7 @@ fn is_guarded(cluster: &Cluster, atm: &str, interface: &str) -> Result<(), Strin
 fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
     require_lab!();
     let mut interfaces = Vec::new();
-    let text = steady_configuration_on(2, KINDS.len(), 3).unwrap();
-    let cluster = Cluster::start_prepared(Lab::builder().conf(text).networks(2), |lab| {
+    let cluster = Spec::on_networks(2, KINDS.len(), 3).start_after(|lab| {
         for (number, kind) in (1..).zip(&KINDS) {
             let atm = format!("atm{number}");
             if kind.install(lab, &atm)? {
@@ -139,25 +138,24 @@ fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
             }
         }
         Ok(())
-    })
-    .unwrap();
+    });
     let lab = cluster.lab();
-    let lines = cluster.lines(CONNECTIONS).unwrap();
-    let flow = || wait_for_flow(&cluster, &lines);
+    let lines = cluster.lines(CONNECTIONS);
+    let flow = || cluster.wait_for_flow(&lines);
     for (atm, kind) in &interfaces {
-        cluster.switchover(atm).unwrap();
+        cluster.switchover(atm);
         flow();
         if kind.name == "bond0" {
             lab.set_carrier_of(atm, "eth1", false).unwrap();
             flow();
-            assert_eq!(cluster.active().unwrap().0, *atm, "the other member serves");
+            assert_eq!(cluster.active().0, *atm, "the other member serves");
             lab.set_carrier_of(atm, "eth1", true).unwrap();
         }
         let host = lab.host(atm).unwrap();
         host.capture_stdout(["ip", "link", "del", kind.name])
             .unwrap();
         retry("another active ATM", || {
-            let (active, _) = cluster.active().unwrap();
+            let (active, _) = cluster.active();
             let why = not_ready(&cluster, atm).unwrap_or_default();
             if active != *atm && why.contains(kind.name) {
                 return Ok(());
@@ -170,7 +168,7 @@ fn an_interface_of_any_kind_can_be_deleted_and_recreated() {
     for (atm, kind) in &interfaces {
         let fit = || not_ready(&cluster, atm).map_or(Ok(()), Err);
         retry("a fit ATM", fit);
-        cluster.switchover(atm).unwrap();
+        cluster.switchover(atm);
         flow();
         let guarded = || is_guarded(&cluster, atm, kind.name);
         retry("a host firewall on the new interface", guarded);

@@ -9,14 +9,15 @@ use std::net::IpAddr;
 
 use dataplane::IfaceId;
 use dataplane_replay::{Capture, Captured, Replay, Setup};
-use pnet_packet::Packet as _;
 use pnet_packet::ip::IpNextHeaderProtocol;
 use pnet_packet::ip::IpNextHeaderProtocols::{
     Icmp as ICMP, Icmpv6 as ICMPV6, Ipv4, Ipv6, Ipv6Frag, Tcp as TCP, Udp as UDP,
 };
 use pnet_packet::ipv4::{self, Ipv4Flags, Ipv4Packet, MutableIpv4Packet};
 use pnet_packet::ipv6::{FragmentPacket, Ipv6Packet};
-use pnet_packet::util;
+use pnet_packet::{Packet as _, util};
+
+use crate::common::tests;
 
 /// The services of `guest/record_ipvs.py`: VIP, server, forwarding method and port.
 const SERVICES: [(&str, &str, &str, u16); 7] = [
@@ -51,19 +52,10 @@ const DIFFERENT_OUTCOMES: [(&str, Outcome, Outcome); 4] = [
     ),
 ];
 
-#[test]
-fn tunnels_match_ipvs() {
-    replay(&["tunnel-4in4", "tunnel-6in6", "tunnel-4in6", "tunnel-6in4"]);
-}
-
-#[test]
-fn direct_server_return_matches_ipvs() {
-    replay(&["direct-v4", "direct-v6"]);
-}
-
-#[test]
-fn nat_matches_ipvs() {
-    replay(&["nat-v4"]);
+tests! {
+    tunnels_match_ipvs: replay(&["tunnel-4in4", "tunnel-6in6", "tunnel-4in6", "tunnel-6in4"]);
+    direct_server_return_matches_ipvs: replay(&["direct-v4", "direct-v6"]);
+    nat_matches_ipvs: replay(&["nat-v4"]);
 }
 
 fn replay(captures: &[&str]) {

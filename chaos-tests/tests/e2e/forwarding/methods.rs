@@ -4,12 +4,12 @@
 //!
 //! The scenarios and checks are in `crate::forwarding::scenarios`. Only one cluster runs at a time.
 
-use chaos_tests::lab::{kernel_has_ipip, ready, skipped};
+use chaos_tests::lab::{kernel_has_ipip, skipped};
 
-use crate::common::{require_lab, slow_tests};
+use crate::common::{require_lab, slow_tests, tests};
+use crate::fixture::TestCluster;
 use crate::forwarding::scenarios::{
-    CONVERSATION, Check, DNS, FALL_SILENT, FTP, HTTP, LIFE, Method, Path, Rig, Scenario, UDP, Vips,
-    run,
+    Method, Path, Scenario, Vips, all_servers_serve, bulk_up, run, serves_every_client,
 };
 
 fn alone(method: Method) -> impl Fn(&Scenario) -> bool {
@@ -17,40 +17,14 @@ fn alone(method: Method) -> impl Fn(&Scenario) -> bool {
 }
 
 fn holds(wanted: impl Fn(&Scenario) -> bool) {
-    if ready() {
-        run(
-            wanted,
-            &[
-                &[FALL_SILENT],
-                &HTTP[..],
-                &[CONVERSATION],
-                &UDP,
-                &[DNS, FTP],
-                &LIFE,
-            ]
-            .concat(),
-        );
-    }
+    run(wanted, serves_every_client);
 }
 
-#[test]
-fn tunnel_serves_every_client() {
-    holds(|row| alone(Method::Tunnel)(row) && row.vips == Vips::Both);
-}
-
-#[test]
-fn direct_serves_every_client() {
-    holds(alone(Method::Direct));
-}
-
-#[test]
-fn nat_serves_every_client() {
-    holds(alone(Method::Nat));
-}
-
-#[test]
-fn full_nat_serves_every_client() {
-    holds(alone(Method::NatSource));
+tests! {
+    tunnel_serves_every_client: holds(|row| alone(Method::Tunnel)(row) && row.vips == Vips::Both);
+    direct_serves_every_client: holds(alone(Method::Direct));
+    nat_serves_every_client: holds(alone(Method::Nat));
+    full_nat_serves_every_client: holds(alone(Method::NatSource));
 }
 
 slow_tests! {
@@ -70,38 +44,21 @@ fn the_kernel_of_a_server_decapsulates_every_tunnel() {
     if !kernel_has_ipip() {
         return skipped("this kernel has no ipip devices: make test-guest");
     }
-    let counted: (&str, Check) = ("kernel devices", kernel_devices_received_packets);
     let wanted = |row: &Scenario| alone(Method::Tunnel)(row) && row.vips != Vips::Both;
-    run(wanted, &[HTTP[0], HTTP[1], counted]);
+    run(wanted, kernel_devices_received_packets);
 }
 
-fn kernel_devices_received_packets(rig: &Rig) -> Result<Option<String>, String> {
-    for host in rig
-        .cluster()
-        .lab()
-        .hosts()
-        .iter()
-        .filter(|host| host.is_server())
-    {
-        let links = host
-            .capture_stdout(["ip", "-json", "-details", "-statistics", "link"])
-            .unwrap();
-        let is_busy_tunnel = |link: &serde_json::Value| {
-            matches!(
-                link["linkinfo"]["info_kind"].as_str(),
-                Some("ipip" | "sit" | "ip6tnl")
-            ) && link["stats64"]["rx"]["packets"].as_u64() > Some(0)
-        };
-        if !serde_json::from_str::<Vec<_>>(&links)
-            .unwrap()
-            .iter()
-            .any(is_busy_tunnel)
-        {
-            return Err(format!(
-                "no tunnel of {} received a packet: {links}",
-                host.name()
-            ));
-        }
+fn kernel_devices_received_packets(cluster: &TestCluster, _: &Scenario) {
+    all_servers_serve(cluster);
+    bulk_up(cluster);
+    let is_busy_tunnel = |link: &serde_json::Value| {
+        let kind = link["linkinfo"]["info_kind"].as_str();
+        matches!(kind, Some("ipip" | "sit" | "ip6tnl"))
+            && link["stats64"]["rx"]["packets"].as_u64() > Some(0)
+    };
+    for host in ["serv1", "serv2"] {
+        let links = cluster.exec_line(host, "ip -json -details -statistics link");
+        let links: Vec<_> = serde_json::from_str(&links).unwrap();
+        assert!(links.iter().any(is_busy_tunnel), "{host}: {links:?}");
     }
-    Ok(None)
 }

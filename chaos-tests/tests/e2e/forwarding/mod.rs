@@ -14,7 +14,7 @@ mod methods;
 mod nat_ports;
 mod path_mtu;
 mod pnet;
-mod replies;
+pub(crate) mod replies;
 pub(crate) mod scenarios;
 mod stale_neighbours;
 mod two_networks;

@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, on_every_address};
-use chaos_tests::lab::{Lab, has_ipv6, program, ready, skipped, twin};
+use chaos_tests::cluster::{SETTLE_MAX, on_every_address};
+use chaos_tests::lab::twin;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{EchoServer, Flow, HttpServer, content, get};
 
-use crate::common::{ensure, retry};
+use crate::common::{ensure, lacks_ipv6, require_lab, retry};
+use crate::fixture::{Spec, TestCluster};
 
 const WEB: u16 = 80;
 const ECHO: u16 = 7;
@@ -61,25 +62,21 @@ fn reach<T>(
 }
 
 /// Runs `atmctl` on the active ATM, and looks for a row with all of `words` in its tables.
-fn find_row(cluster: &Cluster, args: &[&str], words: &[&str]) -> Result<(), String> {
-    let (active, _) = cluster.active().map_err(|error| error.to_string())?;
-    let atmctl = program("atmctl").unwrap();
-    let argv = [&[atmctl.to_str().unwrap()], args].concat();
-    let output = cluster.lab().host(&active).unwrap().exec(argv).unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+fn find_row(cluster: &TestCluster, command: &str, words: &[&str]) -> Result<(), String> {
+    let text = cluster.run_script(&cluster.active().0, &format!("atmctl {command}"));
     let has_words = |row: &str| words.iter().all(|word| row.contains(word));
     ensure(text.lines().any(has_words), text)
 }
 
-fn wait_for_row(cluster: &Cluster, args: &[&str], words: &[&str]) {
+fn wait_for_row(cluster: &TestCluster, command: &str, words: &[&str]) {
     let what = format!("a row with {words:?}");
-    retry(&what, || find_row(cluster, args, words));
+    retry(&what, || find_row(cluster, command, words));
 }
 
 fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr) {
     let text = configuration(address);
     let (mut web, mut echo) = (Vec::new(), Vec::new());
-    let cluster = Cluster::start_prepared(Lab::builder().conf(&text), |lab| {
+    let cluster = Spec::file(&text).start_after(|lab| {
         for (host, port) in PROGRAMS {
             let (name, host) = (name((host, port)), lab.host(host)?);
             let own = SocketAddr::new(address(host.address()), port);
@@ -88,8 +85,7 @@ fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr
             echo.push(host.in_netns(|| EchoServer::start(own, &name))?.unwrap());
         }
         Ok(())
-    })
-    .unwrap();
+    });
     let vip = cluster.target();
     let connect = || {
         let stream = cluster.connect(vip, WEB, SETTLE_MAX);
@@ -99,11 +95,10 @@ fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr
         let response = get(&connect()?, "/").map_err(|error| error.to_string())?;
         Ok((response.server, ()))
     };
-    let (active, _) = cluster.active().unwrap();
     reach(&PROGRAMS[..3], ask);
     let mut flows = reach(&PROGRAMS[..3], || {
         let open = || Flow::open((vip, ECHO).into());
-        let mut flow = cluster.lab().in_netns("client", open).unwrap().unwrap();
+        let mut flow = cluster.inside("client", open).unwrap();
         Ok((flow.exchange(DATAGRAM_BYTES, SETTLE_MAX)?, flow))
     });
     // Open connections until one goes to the port that will change.
@@ -112,18 +107,13 @@ fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr
         let stream = connect()?;
         let client = stream.local_addr().unwrap().to_string();
         streams.push(stream);
-        find_row(&cluster, &["connections"], &[&client, "app2:8081"])
+        find_row(&cluster, "connections", &[&client, "app2:8081"])
     });
 
-    let moved = text.replace("port=8081", "port=8082");
-    retry("the new port is applied", || {
-        let applied = cluster.apply(&active, &moved, &[]).unwrap();
-        ensure(applied.code == Some(0), format!("{applied:?}"))
-    });
+    cluster.put_in_force(&text.replace("port=8081", "port=8082"));
     reach(&PROGRAMS[3..], ask);
-    let explain = ["server", "explain", "app2"];
-    wait_for_row(&cluster, &explain, &["port 8082"]);
-    cluster.fail_over(Fault::KILL).unwrap();
+    wait_for_row(&cluster, "server explain app2", &["port 8082"]);
+    cluster.fail_over(Fault::KILL);
 
     let download = |stream| {
         let response = get(stream, "/content/1/200000").unwrap();
@@ -140,31 +130,19 @@ fn connections_survive_a_new_port_and_a_failover(address: fn(Ipv4Addr) -> IpAddr
 
     // Each port of serv1 has a check of its own.
     drop(web.remove(0));
-    wait_for_row(
-        &cluster,
-        &["status", "web"],
-        &["app1", ":8080", "nat", "down"],
-    );
-    wait_for_row(
-        &cluster,
-        &["server", "list"],
-        &["app2", ":8082", "web", "up"],
-    );
+    wait_for_row(&cluster, "status web", &["app1", ":8080", "nat", "down"]);
+    wait_for_row(&cluster, "server list", &["app2", ":8082", "web", "up"]);
 }
 
 #[test]
 fn a_host_serves_on_several_ports() {
-    if ready() {
-        connections_survive_a_new_port_and_a_failover(IpAddr::V4);
-    }
+    require_lab!();
+    connections_survive_a_new_port_and_a_failover(IpAddr::V4);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_host_serves_on_several_ports_over_ipv6() {
-    if !has_ipv6() {
-        skipped("this kernel has no IPv6");
-    } else if ready() {
-        connections_survive_a_new_port_and_a_failover(|v4| twin(v4).into());
-    }
+    require_lab!(lacks_ipv6());
+    connections_survive_a_new_port_and_a_failover(|v4| twin(v4).into());
 }

@@ -2,20 +2,18 @@
 //! router and the ATM must let bulk transfers finish in both directions and update the client's
 //! route.
 
-use crate::common::{require_lab, slow_tests};
-use crate::forwarding::scenarios::{Check, Method, Path, Scenario, content_passes_path_mtu, run};
-
-const CHECKS: [(&str, Check); 1] = [("bulk across a smaller path MTU", content_passes_path_mtu)];
+use crate::common::{slow_tests, tests};
+use crate::forwarding::scenarios::{Method, Path, Scenario, content_passes_path_mtu, run};
 
 fn behind_router(path: Path, method: Method) {
-    require_lab!();
     let is_wanted = |row: &Scenario| row.path == path && row.servers == [method, method];
-    run(is_wanted, &CHECKS);
+    run(is_wanted, content_passes_path_mtu);
 }
 
-#[test]
-fn tunnel_learns_the_path_mtu_of_clients() {
-    behind_router(Path::ClientRouter, Method::Tunnel);
+tests! {
+    tunnel_learns_the_path_mtu_of_clients: behind_router(Path::ClientRouter, Method::Tunnel);
+    clients_learn_the_path_mtu_of_tunnel_servers_behind_a_router:
+        behind_router(Path::ServerRouter, Method::Tunnel);
 }
 
 slow_tests! {
@@ -24,9 +22,4 @@ slow_tests! {
     full_nat_learns_the_path_mtu_of_clients: behind_router(Path::ClientRouter, Method::NatSource);
     clients_learn_the_path_mtu_of_full_nat_servers_behind_a_router:
         behind_router(Path::ServerRouter, Method::NatSource);
-}
-
-#[test]
-fn clients_learn_the_path_mtu_of_tunnel_servers_behind_a_router() {
-    behind_router(Path::ServerRouter, Method::Tunnel);
 }

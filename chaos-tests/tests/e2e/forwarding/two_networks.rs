@@ -5,54 +5,38 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration_on};
-use chaos_tests::lab::{Lab, has_ipv6, in_namespace, ready};
+use chaos_tests::cluster::{SETTLE_MAX, steady_configuration_on};
+use chaos_tests::lab::in_namespace;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Observer, Prober, active_periods};
 
-use crate::common::{
-    assert_survived, assert_unbroken, exec_line, flowing_lines, has_notice, require_lab, retry,
-    wait_for_flow, wait_for_notice, wait_for_status, wait_for_successor,
-};
-use crate::forwarding::scenarios::{Family, Path, Rig, SCENARIOS, none_lost};
+use crate::common::{assert_unbroken, has_notice, require_lab, tests, wait_for_output};
+use crate::fixture::{Spec, TestCluster, start};
+use crate::forwarding::scenarios::{Family, Path, Scenario, none_lost, run};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 const CONNECTIONS: usize = 40;
 
-/// Starts three ATMs, each attached to `networks` networks.
-fn cluster(networks: usize) -> Cluster {
-    let text = steady_configuration_on(networks, 3, 3).unwrap();
-    Cluster::start_with(Lab::builder().conf(text).networks(networks)).unwrap()
-}
-
-/// Like [`cluster`], for tests that an extra failover would break.
-fn patient_cluster(networks: usize) -> Cluster {
-    let steady = steady_configuration_on(networks, 3, 3).unwrap();
-    let text = steady.replace("MaxLostHeartbeats 5", "MaxLostHeartbeats 25");
-    Cluster::start_with(Lab::builder().conf(text).networks(networks)).unwrap()
-}
-
 /// Injects `fault` on the active ATM and heals it. Connections must survive, with no split brain on
 /// any network.
 fn single_owner_on_both_sides(networks: usize, fault: Fault) {
-    require_lab!();
-    let cluster = cluster(networks);
+    let cluster = start!(Spec::on_networks(networks, 3, 3));
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
-    let lines = flowing_lines(&cluster, CONNECTIONS);
+    let lines = cluster.flowing_lines(CONNECTIONS);
 
-    let injected = cluster.fail_over(fault).unwrap();
-    wait_for_flow(&cluster, &lines);
-    cluster.heal(&injected).unwrap();
-    wait_for_flow(&cluster, &lines);
+    let injected = cluster.fail_over(fault);
+    cluster.wait_for_flow(&lines);
+    cluster.heal(&injected);
+    cluster.wait_for_flow(&lines);
 
     drop(prober);
     let observation = observer.stop();
     let periods = active_periods(&observation.events);
     observation.assert_single_owner();
     // The gateway address must move together with the VIP.
-    let new = cluster.lab().host(&injected.after).unwrap().mac();
+    let new = cluster.host(&injected.after).mac();
     let claimed = |address| {
         periods
             .iter()
@@ -63,9 +47,11 @@ fn single_owner_on_both_sides(networks: usize, fault: Fault) {
     assert_unbroken(lines);
 }
 
-#[test]
-fn connections_between_two_networks_survive_the_loss_of_the_active_atm() {
-    single_owner_on_both_sides(2, Fault::KILL);
+tests! {
+    connections_between_two_networks_survive_the_loss_of_the_active_atm:
+        single_owner_on_both_sides(2, Fault::KILL);
+    atms_with_a_network_of_their_own_are_cut_off_from_one_another:
+        single_owner_on_both_sides(3, Fault::CUT);
 }
 
 #[test]
@@ -75,48 +61,33 @@ fn connections_between_two_networks_survive_a_switchover() {
 }
 
 #[test]
-fn atms_with_a_network_of_their_own_are_cut_off_from_one_another() {
-    single_owner_on_both_sides(3, Fault::CUT);
-}
-
-#[test]
 fn an_atm_that_loses_either_interface_switches_over() {
     require_lab!();
-    loses_either_interface(&cluster(2));
+    loses_either_interface(&Spec::on_networks(2, 3, 3).start());
 }
 
 #[test]
 fn no_fault_causes_split_brain_with_ipv6() {
-    if !ready() || !has_ipv6() {
-        return;
-    }
-    let mut all = SCENARIOS.iter();
-    let scenario = all.find(|row| row.path == Path::TwoNetworks && row.family == Family::V6);
-    let rig = Rig::start(scenario.unwrap()).unwrap();
-    let observer = Observer::start(rig.cluster().lab()).unwrap();
-    for fault in [Fault::KILL, Fault::SWITCHOVER] {
-        none_lost(&rig, fault).unwrap();
-    }
-    observer.stop().assert_single_owner();
-    loses_either_interface(rig.cluster());
+    let is_wanted = |row: &Scenario| row.path == Path::TwoNetworks && row.family == Family::V6;
+    run(is_wanted, |cluster, _| {
+        cluster.watch();
+        none_lost(cluster, Fault::KILL);
+        none_lost(cluster, Fault::SWITCHOVER);
+        loses_either_interface(cluster);
+    });
 }
 
-fn loses_either_interface(cluster: &Cluster) {
+fn loses_either_interface(cluster: &TestCluster) {
     let observer = Observer::start(cluster.lab()).unwrap();
-    let lines = cluster.lines(CONNECTIONS).unwrap();
+    let lines = cluster.lines(CONNECTIONS);
     for interface in ["eth0", "eth1"] {
-        cluster.wait_until_whole(SETTLE_MAX).unwrap();
-        let (active, _) = cluster.active().unwrap();
-        cluster
-            .lab()
-            .set_carrier_of(&active, interface, false)
-            .unwrap();
-        wait_for_successor(cluster, &active);
-        wait_for_flow(cluster, &lines);
-        cluster
-            .lab()
-            .set_carrier_of(&active, interface, true)
-            .unwrap();
+        cluster.wait_until_whole();
+        let (active, _) = cluster.active();
+        let set_carrier = |is_on| cluster.lab().set_carrier_of(&active, interface, is_on);
+        set_carrier(false).unwrap();
+        cluster.wait_for_successor(&active);
+        cluster.wait_for_flow(&lines);
+        set_carrier(true).unwrap();
     }
     let observation = observer.stop();
     let periods = active_periods(&observation.events);
@@ -130,9 +101,8 @@ fn loses_either_interface(cluster: &Cluster) {
 /// fault.
 #[test]
 fn an_atm_switches_over_when_its_public_interface_fails_with_carrier_up() {
-    require_lab!();
-    let cluster = cluster(3);
-    let lines = cluster.lines(CONNECTIONS).unwrap();
+    let cluster = start!(Spec::on_networks(3, 3, 3));
+    let lines = cluster.lines(CONNECTIONS);
     let switch = cluster.lab().record().switch();
     for (command, reason) in [
         (
@@ -141,23 +111,23 @@ fn an_atm_switches_over_when_its_public_interface_fails_with_carrier_up() {
         ),
         ("-4 address flush dev eth1", "it has lost 10.1.0."),
     ] {
-        let (active, before) = cluster.active().unwrap();
+        let (active, before) = cluster.active();
         ip(
             &cluster,
             &active,
             &command.replace("SWITCH", &switch).replace("HOST", &active),
         );
-        wait_for_status(&cluster, reason, &cluster.atms(), |status| {
+        cluster.wait_for_status(reason, &cluster.atms(), |status| {
             let is_reported = has_notice(status, reason);
             is_reported && status.active.is_some() && status.active != before.active
         });
-        wait_for_flow(&cluster, &lines);
+        cluster.wait_for_flow(&lines);
     }
     assert_unbroken(lines);
 }
 
 /// Puts the public interfaces of `hosts` into another VLAN, where a host sends broadcasts.
-fn move_to_another_vlan(cluster: &Cluster, hosts: &[String]) {
+fn move_to_another_vlan(cluster: &TestCluster, hosts: &[String]) {
     let switch = cluster.lab().record().switch();
     let mut commands = format!(
         "-n {switch} link add other up type bridge forward_delay 0\n\
@@ -180,56 +150,49 @@ fn move_to_another_vlan(cluster: &Cluster, hosts: &[String]) {
 
 #[test]
 fn an_atm_in_the_wrong_vlan_switches_over() {
-    require_lab!();
-    let cluster = cluster(3);
-    let lines = cluster.lines(CONNECTIONS).unwrap();
-    let (active, before) = cluster.active().unwrap();
+    let cluster = start!(Spec::on_networks(3, 3, 3));
+    let lines = cluster.lines(CONNECTIONS);
+    let (active, before) = cluster.active();
     move_to_another_vlan(&cluster, &[active]);
-    wait_for_status(&cluster, "a switchover", &cluster.atms(), |status| {
+    cluster.wait_for_status("a switchover", &cluster.atms(), |status| {
         let faulty = status.atms.iter().filter(|atm| !atm.fault.is_empty());
         faulty.count() == 1 && status.active.is_some() && status.active != before.active
     });
-    assert_survived(&cluster, lines);
+    cluster.assert_survived(lines);
 }
 
 /// The backups still reach each other, so only the client's replies show which side is at fault.
 #[test]
 fn the_active_atm_stays_when_its_backups_are_in_the_wrong_vlan() {
-    require_lab!();
-    let cluster = patient_cluster(3);
-    let lines = cluster.lines(CONNECTIONS).unwrap();
-    let (active, before) = cluster.active().unwrap();
+    let cluster = start!(Spec::on_networks(3, 3, 3).patient());
+    let lines = cluster.lines(CONNECTIONS);
+    let (active, before) = cluster.active();
     move_to_another_vlan(&cluster, &cluster.others(&active));
-    let warning = format!("{} gets no reply from", cluster.name_of(&active).unwrap());
-    let warned = wait_for_notice(&cluster, &cluster.atms(), &warning);
+    let warning = format!("{} gets no reply from", cluster.name_of(&active));
+    let warned = cluster.wait_for_notice(&cluster.atms(), &warning);
     assert_eq!(warned.epoch, before.epoch);
-    assert_survived(&cluster, lines);
+    cluster.assert_survived(lines);
 }
 
 /// Runs ip(8) commands on a host, one per line.
-fn ip(cluster: &Cluster, host: &str, commands: &str) {
+fn ip(cluster: &TestCluster, host: &str, commands: &str) {
     for command in commands.lines() {
-        exec_line(cluster, host, &format!("ip {command}"));
+        cluster.exec_line(host, &format!("ip {command}"));
     }
 }
 
-/// Returns the gateway's MAC address from the neighbour table of `server`.
-fn gateway_of(cluster: &Cluster, server: &str) -> String {
+/// Returns the gateway's entry in the neighbour table of `server`.
+fn gateway_of(cluster: &TestCluster, server: &str) -> String {
     let gateway = cluster.lab().record().gateway.unwrap();
-    let known = exec_line(cluster, server, &format!("ip neigh show {gateway}"));
-    let mut words = known
-        .split_whitespace()
-        .skip_while(|word| *word != "lladdr");
-    words.nth(1).unwrap_or_default().to_owned()
+    cluster.exec_line(server, &format!("ip neigh show {gateway}"))
 }
 
 /// A bond may change its MAC address, and a network manager may briefly remove IP addresses.
 #[test]
 fn an_interface_may_change_under_a_running_atm() {
-    require_lab!();
-    let cluster = cluster(2);
-    let lines = cluster.lines(CONNECTIONS).unwrap();
-    let (active, _) = cluster.active().unwrap();
+    let cluster = start!(Spec::on_networks(2, 3, 3));
+    let lines = cluster.lines(CONNECTIONS);
+    let (active, _) = cluster.active();
 
     let mac = "02:00:00:00:99:01";
     ip(
@@ -237,20 +200,15 @@ fn an_interface_may_change_under_a_running_atm() {
         &active,
         &format!("link set dev eth1 address {mac}"),
     );
-    retry("the gateway at its new MAC address", || {
-        match gateway_of(&cluster, "serv1") {
-            known if known == mac => Ok(()),
-            other => Err(other),
-        }
-    });
-    wait_for_flow(&cluster, &lines);
+    wait_for_output(mac, || gateway_of(&cluster, "serv1"));
+    cluster.wait_for_flow(&lines);
 
     let observer = Observer::start(cluster.lab()).unwrap();
     let foot = cluster.lab().record().host(&active).unwrap().place.others[0].1;
     ip(&cluster, &active, &format!("addr del {foot}/24 dev eth1"));
     std::thread::sleep(Duration::from_secs(1));
     ip(&cluster, &active, &format!("addr add {foot}/24 dev eth1"));
-    wait_for_flow(&cluster, &lines);
+    cluster.wait_for_flow(&lines);
 
     // An ATM cannot forward on an interface that was removed or renamed.
     ip(
@@ -258,10 +216,10 @@ fn an_interface_may_change_under_a_running_atm() {
         &active,
         "link set eth1 down\nlink set eth1 name lan1\nlink set lan1 up",
     );
-    wait_for_successor(&cluster, &active);
-    wait_for_flow(&cluster, &lines);
+    cluster.wait_for_successor(&active);
+    cluster.wait_for_flow(&lines);
     let periods = observer.stop();
-    let own = cluster.lab().host(&active).unwrap().mac();
+    let own = cluster.host(&active).mac();
     let gateway = cluster.lab().record().gateway.unwrap();
     // The ATM's MAC address on the client network did not change.
     let astray = periods
@@ -302,9 +260,9 @@ fn outbound_connections_of_servers_use_the_vip_as_source() {
     let mixed = text.replace("serv2 172.16.0.12 nat", "serv2 172.16.0.12 tunnel");
     let mixed = mixed.replace("serv4 172.16.0.14 nat", "serv4 172.16.0.14 direct");
     assert_ne!(mixed, text);
-    let cluster = Cluster::start_with(Lab::builder().conf(mixed).networks(2)).unwrap();
+    let cluster = Spec::file(mixed).lab(|lab| lab.networks(2)).start();
     // Replies to clients also pass through the gateway.
-    let lines = flowing_lines(&cluster, 12);
+    let lines = cluster.flowing_lines(12);
     let lab = cluster.lab();
     let client = lab.host("client").unwrap();
     let outside = SocketAddr::from((client.address(), PORT));
@@ -326,12 +284,12 @@ fn outbound_connections_of_servers_use_the_vip_as_source() {
         talk(&seen, &mut inside, "before");
         pairs.push((seen, inside));
     }
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    let injected = cluster.fail_over(Fault::KILL);
     for (seen, inside) in &mut pairs {
         talk(seen, inside, "after the loss of the active ATM");
     }
-    cluster.heal(&injected).unwrap();
-    assert_survived(&cluster, lines);
+    cluster.heal(&injected);
+    cluster.assert_survived(lines);
     let nobody_lets_it_out = call("serv3", Duration::from_secs(1));
     assert!(nobody_lets_it_out.is_err(), "{nobody_lets_it_out:?}");
 }

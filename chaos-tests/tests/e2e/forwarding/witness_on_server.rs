@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use chaos_tests::cluster::Cluster;
 use chaos_tests::lab::{LINES_PORT, Lab, LabError};
 use chaos_tests::nemesis::Fault;
 
-use crate::common::{assert_unbroken, flowing_lines, require_lab, wait_for_check, wait_for_flow};
+use crate::common::{assert_unbroken, require_lab};
+use crate::fixture::Spec;
 
 const GATEWAY: &str = "10.1.0.99";
 
@@ -39,14 +39,13 @@ fn prepare(lab: &Lab) -> Result<(), LabError> {
 #[ignore = "slow: make test-full"]
 fn the_server_serves_and_its_vote_elects_the_backup() {
     require_lab!();
-    let lab = Lab::builder()
-        .client_behind_router(None)
-        .conf(configuration());
-    let cluster = Cluster::start_prepared(lab, prepare).unwrap();
-    let lines = flowing_lines(&cluster, 10);
-    let injected = cluster.fail_over(Fault::CUT).unwrap();
-    wait_for_flow(&cluster, &lines);
-    cluster.heal(&injected).unwrap();
-    wait_for_check(&cluster, "atm3", "OK", |code, _| code == 0);
+    let cluster = Spec::file(configuration())
+        .lab(|lab| lab.client_behind_router(None))
+        .start_after(prepare);
+    let lines = cluster.flowing_lines(10);
+    let injected = cluster.fail_over(Fault::CUT);
+    cluster.wait_for_flow(&lines);
+    cluster.heal(&injected);
+    cluster.wait_until_ok("atm3");
     assert_unbroken(lines);
 }

@@ -4,81 +4,41 @@ use std::net::UdpSocket;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, only_lines, pair_configuration};
-use chaos_tests::lab::{Lab, heavy_load_lock, read_configuration, ready};
-use chaos_tests::nemesis::{Fault, HostFault, Nemesis, Target};
+use chaos_tests::cluster::{CommandOutput, SETTLE_MAX, Status};
+use chaos_tests::lab::{heavy_load_lock, read_configuration};
+use chaos_tests::nemesis::Fault;
 use checkers::Checker;
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
 
-use crate::common::{
-    active_and_backup, assert_success, assert_survived, ensure, exec_line, flowing_lines,
-    require_lab, retry, slow_tests, wait_for_status,
-};
+use crate::common::{assert_success, ensure, require_lab, retry, slow_tests};
+use crate::fixture::{Spec, TestCluster};
 
-struct Pair {
-    cluster: Cluster,
-    text: String,
-    active: String,
-    backup: String,
+fn start() -> (TestCluster, String, String) {
+    start_with(|text| text)
 }
 
-impl Pair {
-    fn start() -> Option<Self> {
-        Self::start_with(|text| text)
-    }
-
-    fn start_with(edit: impl FnOnce(String) -> String) -> Option<Self> {
-        if !ready() {
-            return None;
-        }
-        let text = edit(only_lines(&pair_configuration(3).unwrap()).unwrap());
-        let cluster = Cluster::start_with(Lab::builder().gateway().conf(text.clone())).unwrap();
-        let (active, _) = cluster.active().unwrap();
-        wait_for_level(&cluster, &active, Level::Ok);
-        let (active, backup) = active_and_backup(&cluster);
-        Some(Self {
-            cluster,
-            text,
-            active,
-            backup,
-        })
-    }
-
-    fn inject(&self, fault: Fault, host: &str) {
-        self.cluster.lab().inject(fault, host).unwrap();
-    }
-
-    fn wait_for(&self, what: &str, host: &str, holds: impl Fn(&Status) -> bool) -> Status {
-        wait_for_status(&self.cluster, what, &[host], holds)
-    }
-
-    fn wait_until_alone(&self) -> Status {
-        self.wait_for("alone", &self.active, |status| status.alone)
-    }
-
-    /// Runs `atmctl` on the initially active ATM, and returns the exit code and stderr.
-    fn atmctl(&self, arguments: &[&str]) -> (i32, String) {
-        let output = self.cluster.atmctl(&self.active, arguments).unwrap();
-        (output.code.unwrap(), output.stderr)
-    }
-
-    /// Waits until the backup has caught up, and lets it take over.
-    fn switch_to_backup(&self) -> Status {
-        let is_merged = |status: &Status| status.active.is_some() && !status.alone;
-        self.wait_for("the merge", &self.active, is_merged);
-        self.cluster.wait_until_whole(SETTLE_MAX).unwrap();
-        self.cluster.switchover(&self.backup).unwrap();
-        self.cluster.status(&self.backup).unwrap()
-    }
+/// Starts a pair, and returns it with its active ATM and its backup once the status is OK.
+fn start_with(edit: impl FnOnce(String) -> String) -> (TestCluster, String, String) {
+    let spec = Spec::healthy(2, 3).map(|text| edit(text.to_owned()));
+    let cluster = spec.start();
+    cluster.wait_until_ok("atm1");
+    let (active, backup) = cluster.active_and_backup();
+    (cluster, active, backup)
 }
 
-fn wait_for_level(cluster: &Cluster, host: &str, level: Level) {
-    retry(level.word(), || {
-        let status = cluster.status(host).map_err(|error| error.to_string())?;
-        let found = status.assessment.unwrap();
-        ensure(found.level() == level, found.line())
-    });
+#[track_caller]
+fn assert_refused(output: &CommandOutput, why: &str) {
+    let is_refused = output.code == Some(1) && output.stderr.contains(why);
+    assert!(is_refused, "{output:?}");
+}
+
+/// Waits until `backup` has caught up, and lets it take over.
+fn switch_to(cluster: &TestCluster, backup: &str) -> Status {
+    cluster.until("the merge", |status| !status.alone);
+    cluster.wait_until_whole();
+    cluster.switchover(backup);
+    cluster.status(backup)
 }
 
 fn has_problem(status: &Status, kind: Kind) -> bool {
@@ -93,65 +53,61 @@ fn mode<'a>(status: &'a Status, server: &str) -> &'a str {
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_backup_needs_no_route_to_a_tie_breaker_beside_a_floating_address() {
-    let Some(pair) = Pair::start() else { return };
-    exec_line(
-        &pair.cluster,
-        "gateway",
-        "ip address add 203.0.113.1/24 dev eth0",
-    );
-    let mut config = read_configuration("generated", &pair.text).unwrap();
+    require_lab!();
+    let (cluster, active, backup) = start();
+    cluster.exec_line("gateway", "ip address add 203.0.113.1/24 dev eth0");
+    let mut config = read_configuration("generated", &cluster.text).unwrap();
     config.atm_pool.tie_breaker = conf::TieBreaker::Address([203, 0, 113, 1].into());
     let uplink = "VirtualHost uplink\n Address 203.0.113.9/24 dev eth0\nEndVirtualHost\n";
-    pair.cluster
-        .put_in_force(&(conf::print(&config) + uplink))
-        .unwrap();
-    pair.wait_for("the new tie-breaker", &pair.backup, |status| {
+    cluster.put_in_force(&(conf::print(&config) + uplink));
+    cluster.wait_for_status("the new tie-breaker", &[&backup], |status| {
         status
             .tie_breaker
             .as_ref()
             .is_some_and(|it| it.address == "203.0.113.1")
     });
-    wait_for_level(&pair.cluster, &pair.active, Level::Ok);
-    pair.inject(Fault::KILL, &pair.active);
-    pair.wait_for("alone", &pair.backup, |status| status.alone);
+    cluster.wait_until_ok(&active);
+    cluster.inject(Fault::KILL, &active);
+    cluster.wait_until_alone(&backup);
 }
 
 /// `was_sole_voter` first stops the survivor as planned, so that the lost ATM has the only vote.
 fn the_survivor_forgets_the_other_atm(was_sole_voter: bool) {
-    let Some(pair) = Pair::start() else { return };
-    let (cluster, survivor) = (&pair.cluster, pair.backup.as_str());
-    let name = cluster.name_of(&pair.active).unwrap();
+    require_lab!();
+    let (cluster, active, backup) = start();
+    let survivor = backup.as_str();
+    let name = cluster.name_of(&active);
     let forget = |force: &[&str]| {
         let arguments = [&["atm", "forget", &name], force].concat();
-        cluster.atmctl(survivor, &arguments).unwrap()
+        cluster.atmctl(survivor, &arguments)
     };
     assert_eq!(forget(&["--force"]).code, Some(1), "it is running");
     if was_sole_voter {
-        pair.inject(Fault::TERMINATE, survivor);
-        pair.wait_for("one voter", &pair.active, |it| {
+        cluster.inject(Fault::TERMINATE, survivor);
+        cluster.wait_for_status("one voter", &[&active], |it| {
             has_problem(it, Kind::OneVoter)
         });
     }
-    pair.inject(Fault::KILL, &pair.active);
+    cluster.inject(Fault::KILL, &active);
     if was_sole_voter {
-        pair.inject(Fault::RESTART, survivor);
+        cluster.inject(Fault::RESTART, survivor);
     }
-    pair.wait_for("alone", survivor, |status| status.alone);
-    let lines = flowing_lines(cluster, 6);
+    cluster.wait_until_alone(survivor);
+    let lines = cluster.flowing_lines(6);
     retry("the advice to use force", || {
         let said = forget(&[]).stderr;
         ensure(said.contains("--force"), said)
     });
     assert_success(forget(&["--force"]));
-    let changed = format!("{}# changed\n", pair.text);
-    assert_success(cluster.apply(survivor, &changed, &[]).unwrap());
+    let changed = format!("{}# changed\n", cluster.text);
+    assert_success(cluster.apply(survivor, &changed, &[]));
 
     // The old machine returns with its data directory.
-    pair.inject(Fault::RESTART, &pair.active);
-    wait_for_level(cluster, survivor, Level::Ok);
-    cluster.switchover(&pair.active).unwrap();
-    assert_eq!(cluster.status(&pair.active).unwrap().config_version, 2);
-    assert_survived(cluster, lines);
+    cluster.inject(Fault::RESTART, &active);
+    cluster.wait_until_ok(survivor);
+    cluster.switchover(&active);
+    assert_eq!(cluster.status(&active).config_version, 2);
+    cluster.assert_survived(lines);
 }
 
 slow_tests! {
@@ -161,25 +117,22 @@ slow_tests! {
 
 /// The forgotten ATM was only cut off, and may have forgotten the other one, too.
 fn a_pair_reunites_after_a_forced_removal(is_mutual: bool) {
-    let Some(pair) = Pair::start() else { return };
+    require_lab!();
+    let (cluster, active, backup) = start();
     // Both ATMs of a partitioned pair serve (ADR-0031).
-    pair.cluster.waive(Checker::SingleOwner);
-    let (cluster, active) = (&pair.cluster, Target::Host(pair.active.clone()));
-    let nemesis = Nemesis::new(cluster);
-    let (_, mut undo) = nemesis.inject(active, Fault::CUT_PEERS).unwrap();
-    let sides = [(&pair.backup, &pair.active), (&pair.active, &pair.backup)];
+    cluster.waive(Checker::SingleOwner);
+    let ongoing = cluster.begin(Fault::CUT_PEERS, &active);
+    let sides = [(&backup, &active), (&active, &backup)];
     for (host, other) in &sides[..=usize::from(is_mutual)] {
-        let name = cluster.name_of(other).unwrap();
+        let name = cluster.name_of(other);
         retry("the removal", || {
-            let output = cluster
-                .atmctl(host, &["atm", "forget", &name, "--force"])
-                .unwrap();
+            let output = cluster.atmctl(host, &["atm", "forget", &name, "--force"]);
             ensure(output.code == Some(0), output.stderr)
         });
     }
-    undo.run(&nemesis).unwrap();
+    ongoing.end();
     for (host, _) in sides {
-        pair.wait_for("one cluster", host, |status| {
+        cluster.wait_for_status("one cluster", &[host], |status| {
             status.atms.len() == 2 && status.all_caught_up() && status.membership_change.is_empty()
         });
     }
@@ -193,19 +146,15 @@ slow_tests! {
 #[test]
 #[ignore = "slow: make test-full"]
 fn an_atm_whose_beacons_arrive_cannot_be_forgotten() {
-    let Some(pair) = Pair::start() else { return };
-    let (nemesis, backup) = (
-        Nemesis::new(&pair.cluster),
-        Target::Host(pair.backup.clone()),
-    );
-    let blocked = Fault::Host(HostFault::PeerPortBlocked);
-    let (_, mut undo) = nemesis.inject(backup, blocked).unwrap();
-    pair.wait_until_alone();
-    let name = pair.cluster.name_of(&pair.backup).unwrap();
-    let (code, said) = pair.atmctl(&["atm", "forget", &name, "--force"]);
-    assert!(code == 1 && said.contains("ARP frames arrive"), "{said}");
-    undo.run(&nemesis).unwrap();
-    pair.switch_to_backup();
+    require_lab!();
+    let (cluster, active, backup) = start();
+    let ongoing = cluster.begin(Fault::BLOCK_PEER_PORT, &backup);
+    cluster.wait_until_alone(&active);
+    let name = cluster.name_of(&backup);
+    let output = cluster.atmctl(&active, &["atm", "forget", &name, "--force"]);
+    assert_refused(&output, "ARP frames arrive");
+    ongoing.end();
+    switch_to(&cluster, &backup);
 }
 
 /// With IPVS, a director never learns the connections that were opened while it was down:
@@ -214,69 +163,64 @@ fn an_atm_whose_beacons_arrive_cannot_be_forgotten() {
 fn a_lone_atm_takes_drains_but_no_configuration_and_its_peer_learns_everything() {
     // Use a long lease: if a pause made it expire, changes would fail for the wrong reason.
     let patient = |text: String| text.replace("MaxLostHeartbeats 5", "MaxLostHeartbeats 25");
-    let Some(pair) = Pair::start_with(patient) else {
-        return;
-    };
-    let cluster = &pair.cluster;
-    let before = cluster.lines(6).unwrap();
-    pair.inject(Fault::KILL, &pair.backup);
-    let status = pair.wait_until_alone();
+    require_lab!();
+    let (cluster, active, backup) = start_with(patient);
+    let before = cluster.lines(6);
+    cluster.inject(Fault::KILL, &backup);
+    let status = cluster.wait_until_alone(&active);
     assert!(has_problem(&status, Kind::Alone), "{status:?}");
 
-    assert_eq!(pair.atmctl(&["server", "drain", "serv1"]).0, 0);
-    let meanwhile = cluster.lines(6).unwrap();
+    assert_success(cluster.atmctl(&active, &["server", "drain", "serv1"]));
+    let meanwhile = cluster.lines(6);
     assert!(!meanwhile.snapshot().servers.contains_key("serv1"));
-    let changed = format!("{}# changed\n", pair.text);
-    let refused = cluster.apply(&pair.active, &changed, &[]).unwrap();
+    let changed = format!("{}# changed\n", cluster.text);
+    let refused = cluster.apply(&active, &changed, &[]);
     let said = format!("{}{}", refused.stdout, refused.stderr);
     assert!(
         refused.code == Some(1) && said.contains("serves alone"),
         "{said}"
     );
-    let peer = cluster.name_of(&pair.backup).unwrap();
+    let peer = cluster.name_of(&backup);
     for arguments in [&["switchover"][..], &["atm", "disable", &peer]] {
-        let (code, said) = pair.atmctl(arguments);
-        assert!(code == 1 && said.contains("serves alone"), "{said}");
+        let output = cluster.atmctl(&active, arguments);
+        assert_refused(&output, "serves alone");
     }
-    assert_eq!(pair.atmctl(&["config", "show"]).0, 0);
-    let (_, status) = pair.atmctl(&["status"]);
+    assert_success(cluster.atmctl(&active, &["config", "show"]));
+    let status = cluster.atmctl(&active, &["status"]).stderr;
     assert!(!status.contains("--recover"), "{status}");
 
-    pair.inject(Fault::RESTART, &pair.backup);
-    let status = pair.switch_to_backup();
+    cluster.inject(Fault::RESTART, &backup);
+    let status = switch_to(&cluster, &backup);
     assert_eq!(
         (mode(&status, "serv1"), status.config_version),
         ("draining", 1)
     );
     for lines in [before, meanwhile] {
-        assert_survived(cluster, lines);
+        cluster.assert_survived(lines);
     }
 }
 
 #[test]
 fn a_disabled_survivor_takes_over_when_it_is_enabled_on_its_own_host() {
-    let Some(pair) = Pair::start() else { return };
-    let (cluster, name) = (&pair.cluster, pair.cluster.name_of(&pair.backup).unwrap());
-    assert_eq!(pair.atmctl(&["atm", "disable", &name]).0, 0);
+    require_lab!();
+    let (cluster, active, backup) = start();
+    let name = cluster.name_of(&backup);
+    assert_success(cluster.atmctl(&active, &["atm", "disable", &name]));
     let is_disabled = |status: &Status| status.atms.iter().any(|it| !it.disabled_by.is_empty());
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    let lines = cluster.lines(6).unwrap();
-    pair.inject(Fault::KILL, &pair.active);
-    pair.wait_for("an outage", &pair.backup, |it| {
+    cluster.wait_until_whole();
+    let lines = cluster.lines(6);
+    cluster.inject(Fault::KILL, &active);
+    cluster.wait_for_status("an outage", &[&backup], |it| {
         it.active.is_none() && is_disabled(it)
     });
 
-    assert_success(
-        cluster
-            .atmctl(&pair.backup, &["atm", "enable", &name])
-            .unwrap(),
-    );
-    assert!(cluster.status(&pair.backup).unwrap().alone);
-    pair.inject(Fault::RESTART, &pair.active);
-    wait_for_level(cluster, &pair.active, Level::Ok);
-    assert!(!is_disabled(&cluster.status(&pair.active).unwrap()));
-    assert_eq!(cluster.active().unwrap().0, pair.backup);
-    assert_survived(cluster, lines);
+    assert_success(cluster.atmctl(&backup, &["atm", "enable", &name]));
+    assert!(cluster.status(&backup).alone);
+    cluster.inject(Fault::RESTART, &active);
+    cluster.wait_until_ok(&active);
+    assert!(!is_disabled(&cluster.status(&active)));
+    assert_eq!(cluster.active().0, backup);
+    cluster.assert_survived(lines);
 }
 
 /// Redpanda forgets the maintenance mode of a node that stops:
@@ -288,25 +232,27 @@ fn a_drain_survives_the_restart_of_a_lone_atm_which_still_checks_its_servers() {
         text.replace("Frequency 30", "Frequency 1")
             .replace("Timeout 10", "Timeout 1")
     };
-    let Some(pair) = Pair::start_with(often) else {
-        return;
-    };
-    pair.inject(Fault::KILL, &pair.backup);
-    pair.wait_until_alone();
-    assert_eq!(pair.atmctl(&["server", "drain", "serv1"]).0, 0);
-    pair.inject(Fault::KILL, &pair.active);
-    pair.inject(Fault::RESTART, &pair.active);
-    assert_eq!(mode(&pair.wait_until_alone(), "serv1"), "draining");
+    require_lab!();
+    let (cluster, active, backup) = start_with(often);
+    cluster.inject(Fault::KILL, &backup);
+    cluster.wait_until_alone(&active);
+    assert_success(cluster.atmctl(&active, &["server", "drain", "serv1"]));
+    cluster.inject(Fault::KILL, &active);
+    cluster.inject(Fault::RESTART, &active);
+    assert_eq!(
+        mode(&cluster.wait_until_alone(&active), "serv1"),
+        "draining"
+    );
 
-    pair.inject(Fault::CUT, "serv2");
+    cluster.inject(Fault::CUT, "serv2");
     let is_down = |status: &Status| !status.server("serv2").unwrap().services[0].healthy;
-    pair.wait_for("serv2 down", &pair.active, is_down);
+    cluster.wait_for_status("serv2 down", &[&active], is_down);
 
-    pair.inject(Fault::RESTART, &pair.backup);
-    let status = pair.switch_to_backup();
+    cluster.inject(Fault::RESTART, &backup);
+    let status = switch_to(&cluster, &backup);
     assert_eq!(mode(&status, "serv1"), "draining");
     assert!(is_down(&status), "{status:?}");
-    let events = pair.cluster.atmctl(&pair.backup, &["events"]).unwrap();
+    let events = cluster.atmctl(&backup, &["events"]);
     let drains = events.stdout.matches("drain, sticky clients stay");
     assert_eq!(drains.count(), 1, "{}", events.stdout);
 }
@@ -314,67 +260,65 @@ fn a_drain_survives_the_restart_of_a_lone_atm_which_still_checks_its_servers() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_backup_behind_a_blocked_peer_port_says_that_it_hears_the_beacon() {
-    let Some(pair) = Pair::start() else { return };
-    let nemesis = Nemesis::new(&pair.cluster);
-    let target = Target::Host(pair.backup.clone());
-    let (_, mut undo) = nemesis.inject(target, Fault::BLOCK_PEER_PORT).unwrap();
-    pair.wait_until_alone();
+    require_lab!();
+    let (cluster, active, backup) = start();
+    let ongoing = cluster.begin(Fault::BLOCK_PEER_PORT, &backup);
+    cluster.wait_until_alone(&active);
     let hears = |status: &Status| has_problem(status, Kind::BeaconOnly);
-    let status = pair.wait_for("the beacon", &pair.backup, hears);
-    let active = pair.cluster.name_of(&pair.active).unwrap();
+    let status = cluster.wait_for_status("the beacon", &[&backup], hears);
+    let active = cluster.name_of(&active);
     assert_eq!(status.heard_active, active);
     assert_eq!(status.assessment.unwrap().level(), Level::Warning);
-    undo.run(&nemesis).unwrap();
-    wait_for_level(&pair.cluster, &pair.backup, Level::Ok);
+    ongoing.end();
+    cluster.wait_until_ok(&backup);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn an_unconfirmed_route_that_cuts_off_the_peer_is_reverted() {
-    let Some(pair) = Pair::start() else { return };
-    let (cluster, text) = (&pair.cluster, &pair.text);
-    let peer = cluster.name_of(&pair.backup).unwrap();
+    require_lab!();
+    let (cluster, active, backup) = start();
+    let text = &cluster.text;
+    let peer = cluster.name_of(&backup);
     let text = format!(
         "{text}VirtualHost front floating\n Address 10.1.0.177/24\n Route blackhole {peer}\n\
          EndVirtualHost\n"
     );
-    let applied = cluster.apply(&pair.active, &text, &["--confirm-within", "10s"]);
-    println!("{}", applied.unwrap().stderr);
-    assert_eq!(pair.wait_until_alone().config_version, 2);
+    let applied = cluster.apply(&active, &text, &["--confirm-within", "10s"]);
+    println!("{}", applied.stderr);
+    assert_eq!(cluster.wait_until_alone(&active).config_version, 2);
     let is_reverted = |status: &Status| status.config_version == 3 && !status.alone;
-    pair.wait_for("the revert", &pair.active, is_reverted);
-    wait_for_level(cluster, &pair.active, Level::Ok);
+    cluster.wait_for_status("the revert", &[&active], is_reverted);
+    cluster.wait_until_ok(&active);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn source_ports_and_sticky_clients_of_the_time_alone_survive() {
-    let Some(pair) = Pair::start_with(|text| {
+    require_lab!();
+    let (cluster, active, backup) = start_with(|text| {
         let text = text.replace(" tunnel", " nat source=10.1.0.50");
         text.replace(" connect", " connect sticky")
-    }) else {
-        return;
-    };
-    let cluster = &pair.cluster;
-    pair.inject(Fault::KILL, &pair.backup);
-    pair.wait_until_alone();
+    });
+    cluster.inject(Fault::KILL, &backup);
+    cluster.wait_until_alone(&active);
     // Make the client sticky to serv3 while its open connections stay on the other servers.
     let mut open = Vec::new();
     for server in ["serv1", "serv2"] {
-        open.push(cluster.lines(3).unwrap());
-        assert_eq!(pair.atmctl(&["server", "disable", server]).0, 0);
+        open.push(cluster.lines(3));
+        assert_success(cluster.atmctl(&active, &["server", "disable", server]));
     }
-    let last = cluster.lines(1).unwrap().finish(SETTLE_MAX).servers;
+    let last = cluster.lines(1).finish(SETTLE_MAX).servers;
     for server in ["serv1", "serv2"] {
-        assert_eq!(pair.atmctl(&["server", "enable", server]).0, 0);
+        assert_success(cluster.atmctl(&active, &["server", "enable", server]));
     }
 
-    pair.inject(Fault::RESTART, &pair.backup);
-    pair.switch_to_backup();
-    let next = cluster.lines(1).unwrap();
+    cluster.inject(Fault::RESTART, &backup);
+    switch_to(&cluster, &backup);
+    let next = cluster.lines(1);
     assert_eq!(next.snapshot().servers, last);
     for lines in open {
-        assert_survived(cluster, lines);
+        cluster.assert_survived(lines);
     }
 }
 
@@ -383,26 +327,25 @@ fn source_ports_and_sticky_clients_of_the_time_alone_survive() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn connections_survive_a_version_that_the_lone_atm_never_had() {
-    let Some(mut pair) = Pair::start() else {
-        return;
-    };
+    require_lab!();
+    let (cluster, mut active, mut backup) = start();
     // Renaming the server gives it a new ID and frees its old ID.
-    let renamed = pair.text.replace("serv1", "renamed");
-    pair.inject(Fault::KILL, &pair.backup);
-    let _late = pair.cluster.apply(&pair.active, &renamed, &[]);
-    if pair.wait_until_alone().config_version == 1 {
+    let renamed = cluster.text.replace("serv1", "renamed");
+    cluster.inject(Fault::KILL, &backup);
+    let _late = cluster.fallible().apply(&active, &renamed, &[]);
+    if cluster.wait_until_alone(&active).config_version == 1 {
         return println!("skipped: the ATM was alone before it got the version");
     }
-    pair.inject(Fault::KILL, &pair.active);
-    std::mem::swap(&mut pair.active, &mut pair.backup);
-    pair.inject(Fault::RESTART, &pair.active);
-    assert_eq!(pair.wait_until_alone().config_version, 1);
-    let lines = pair.cluster.lines(9).unwrap();
+    cluster.inject(Fault::KILL, &active);
+    std::mem::swap(&mut active, &mut backup);
+    cluster.inject(Fault::RESTART, &active);
+    assert_eq!(cluster.wait_until_alone(&active).config_version, 1);
+    let lines = cluster.lines(9);
     assert!(lines.snapshot().servers.contains_key("serv1"));
 
-    pair.inject(Fault::RESTART, &pair.backup);
-    assert_eq!(pair.switch_to_backup().config_version, 2);
-    assert_survived(&pair.cluster, lines);
+    cluster.inject(Fault::RESTART, &backup);
+    assert_eq!(switch_to(&cluster, &backup).config_version, 2);
+    cluster.assert_survived(lines);
 }
 
 #[test]
@@ -411,7 +354,7 @@ fn a_large_table_is_merged_while_new_connections_come() {
     const FLOWS: u64 = 250_000;
     require_lab!();
     let _lock = heavy_load_lock();
-    let Some(pair) = Pair::start_with(|text| {
+    let (cluster, active, backup) = start_with(|text| {
         let text = text.replace(
             "EndServices",
             "  Service many udp:1000-5999 none scheduler=wrr\nEndServices",
@@ -422,14 +365,11 @@ fn a_large_table_is_merged_while_new_connections_come() {
         config.atm_pool.num_connections = 4 * 300_000;
         config.virtual_hosts[0].verify = conf::Verify::Possible;
         conf::print(config)
-    }) else {
-        return;
-    };
-    let cluster = &pair.cluster;
-    pair.inject(Fault::KILL, &pair.backup);
-    pair.wait_until_alone();
+    });
+    cluster.inject(Fault::KILL, &backup);
+    cluster.wait_until_alone(&active);
     let known = |status: Status| status.connections + status.idle_connections;
-    let (client, began) = (cluster.lab().host("client").unwrap(), Instant::now());
+    let (client, began) = (cluster.host("client"), Instant::now());
     // Limit the time, because single-datagram flows expire after two minutes. A busy machine may
     // therefore create fewer than `FLOWS`.
     let mut flows = 0;
@@ -444,24 +384,24 @@ fn a_large_table_is_merged_while_new_connections_come() {
                 }
             }
         }
-        flows = known(cluster.status(&pair.active).unwrap());
+        flows = known(cluster.status(&active));
     }
     println!("{flows} flows");
 
     // The backup fails halfway through the first merge.
-    let churn = cluster.churn(100, 5).unwrap();
-    let first = cluster.status(&pair.active).unwrap().applied_index;
-    pair.inject(Fault::RESTART, &pair.backup);
-    pair.wait_for("records", &pair.active, |it| it.applied_index > first + 10);
-    pair.inject(Fault::KILL, &pair.backup);
-    pair.wait_until_alone();
-    cluster.lines(3).unwrap();
-    pair.inject(Fault::RESTART, &pair.backup);
-    let merged = known(pair.switch_to_backup());
+    let churn = cluster.churn(100, 5);
+    let first = cluster.status(&active).applied_index;
+    cluster.inject(Fault::RESTART, &backup);
+    cluster.wait_for_status("records", &[&active], |it| it.applied_index > first + 10);
+    cluster.inject(Fault::KILL, &backup);
+    cluster.wait_until_alone(&active);
+    cluster.lines(3);
+    cluster.inject(Fault::RESTART, &backup);
+    let merged = known(switch_to(&cluster, &backup));
     assert!(merged >= flows, "{merged} of {flows}");
     let churned = churn.finish();
     assert_eq!(churned.talks_ok, churned.opened, "{churned:?}");
-    let log = cluster.log(&pair.active).unwrap();
+    let log = cluster.log(&active);
     println!(
         "{:?}",
         log.lines().find(|line| line.contains("merged the changes"))

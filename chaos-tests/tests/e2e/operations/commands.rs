@@ -2,24 +2,20 @@
 
 use std::thread;
 
-use chaos_tests::cluster::Cluster;
-
 use super::monitoring::expect;
-use crate::common::{
-    assert_unbroken, atmctl_json, exec, flowing_lines, require_lab, run_script, wait_for_status,
-};
+use crate::common::assert_unbroken;
+use crate::fixture::{Spec, start};
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn concurrent_writers_lose_no_server_and_no_comment() {
-    require_lab!();
-    let cluster = Cluster::start_patient().unwrap();
+    let cluster = start!(Spec::new(3, 3).patient());
     let succeeds = |host: &str, command: &str| {
-        let output = run_script(&cluster, host, &format!("{command} 2>&1 && echo DONE"));
+        let output = cluster.run_script(host, &format!("{command} 2>&1 && echo DONE"));
         assert!(output.ends_with("DONE\n"), "{output}");
     };
     succeeds("atm1", "VISUAL=\"sed -i '1i# mine'\" atmctl config edit");
-    let before = run_script(&cluster, "atm1", "atmctl config show");
+    let before = cluster.run_script("atm1", "atmctl config show");
     assert!(before.starts_with("# mine\n"), "{before}");
     thread::scope(|scope| {
         for n in 0..6 {
@@ -31,21 +27,16 @@ fn concurrent_writers_lose_no_server_and_no_comment() {
         "atm2",
         "atmctl server remove new0 new1 new2 new3 new4 10.1.0.205",
     );
-    assert_eq!(run_script(&cluster, "atm3", "atmctl config show"), before);
+    assert_eq!(cluster.run_script("atm3", "atmctl config show"), before);
     succeeds("atm3", "atmctl config rollback");
-    let listed = run_script(
-        &cluster,
-        "atm1",
-        "atmctl config show | grep -c ' Server new'",
-    );
+    let listed = cluster.run_script("atm1", "atmctl config show | grep -c ' Server new'");
     assert_eq!(listed, "6\n");
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
-    require_lab!();
-    let cluster = Cluster::start_patient().unwrap();
+    let cluster = start!(Spec::new(3, 3).patient());
     let sees = |host, script: &str, text| expect(&cluster, host, script, text);
     sees("serv1", "atmctl status --check", "OK: server serv1");
     sees(
@@ -53,7 +44,7 @@ fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
         "atmctl events 2>&1",
         "only `atmctl status` works here",
     );
-    let lines = flowing_lines(&cluster, 9);
+    let lines = cluster.flowing_lines(9);
     sees(
         "atm2",
         "atmctl connections --state established --limit 2 2>&1",
@@ -65,7 +56,7 @@ fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
         "0 shown",
     );
     // A backup fetches this data from the VIP's owner, so its JSON output must name the owner.
-    let (active, status) = cluster.active().unwrap();
+    let (active, status) = cluster.active();
     let backup = &cluster.others(&active)[0];
     for (command, field) in [
         ("status", "/shares/0/atm"),
@@ -73,20 +64,20 @@ fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
         ("counters", "/by_interface/0/atm"),
         ("connections", "/connections/0/atms/0"),
     ] {
-        let json: serde_json::Value = atmctl_json(&cluster, backup, &[command]);
+        let json: serde_json::Value = cluster.atmctl_json(backup, &[command]);
         let named = json.pointer(field).and_then(|it| it.as_str());
         assert_eq!(named, status.active.as_deref(), "{field} of {json}");
     }
 
     for refused in ["serv1 serv2 serv3", "serv1 serv9"] {
-        let output = run_script(
-            &cluster,
-            "atm2",
-            &format!("atmctl server drain {refused} 2>&1"),
-        );
+        let output = cluster.run_script("atm2", &format!("atmctl server drain {refused} 2>&1"));
         assert!(output.starts_with("error: refused"), "{output}");
     }
-    assert!(!run_script(&cluster, "atm2", "atmctl server list").contains("draining"));
+    assert!(
+        !cluster
+            .run_script("atm2", "atmctl server list")
+            .contains("draining")
+    );
 
     let drain = "atmctl server drain serv1 serv2 --all --wait --for 2s 2>&1";
     sees("atm2", drain, "the drain stays in force");
@@ -98,12 +89,11 @@ fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn an_icmp_error_is_no_reply_to_a_ping() {
-    require_lab!();
-    let cluster = Cluster::start().unwrap();
+    let cluster = start!(Spec::new(3, 3));
     let rules = "add table ip t; add chain ip t input { type filter hook input priority 0; }; \
                  add rule ip t input icmp type echo-request reject with icmp type host-unreachable";
-    exec(&cluster, "serv1", &["nft", rules]);
-    wait_for_status(&cluster, "serv1 to be down", &["atm1"], |status| {
+    cluster.exec("serv1", &["nft", rules]);
+    cluster.wait_for_status("serv1 to be down", &["atm1"], |status| {
         let down = status.servers[0].down.as_ref();
         down.is_some_and(|it| it.reason.contains("ICMP type 3, code 1"))
     });

@@ -2,10 +2,8 @@
 
 use std::time::Instant;
 
-use chaos_tests::cluster::{Cluster, patient_configuration, with_scheduler};
-use chaos_tests::lab::Lab;
-
-use crate::common::{exec, exec_line, require_lab, wait_for_openings};
+use crate::common::wait_for_openings;
+use crate::fixture::{Spec, start};
 
 /// Two backups ask each other for their status once a second. Idle ones send up to 35 segments a
 /// second, and 200 if each entry causes a query.
@@ -13,18 +11,16 @@ const SEGMENTS_PER_SECOND_MAX: u64 = 60;
 
 #[test]
 fn log_entries_cause_no_traffic_between_backups() {
-    require_lab!();
-    let text = with_scheduler(&patient_configuration(3, 1).unwrap(), conf::Scheduler::Wrr).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
-    let backups = cluster.others(&cluster.active().unwrap().0);
-    let other = cluster.lab().host(&backups[1]).unwrap().address();
+    let cluster = start!(Spec::new(3, 1).patient().scheduler(conf::Scheduler::Wrr));
+    let backups = cluster.others(&cluster.active().0);
+    let other = cluster.host(&backups[1]).address();
     let rule = format!("type filter hook output priority 0; ip daddr {other} ip protocol tcp");
     let table = format!("table ip sent {{ chain out {{ {rule} counter; }}; }}");
 
     let began = Instant::now();
-    exec(&cluster, &backups[0], &["nft", &table]);
-    wait_for_openings(&cluster.churn(25, 1).unwrap(), 100);
-    let listed = exec_line(&cluster, &backups[0], "nft list table ip sent");
+    cluster.exec(&backups[0], &["nft", &table]);
+    wait_for_openings(&cluster.churn(25, 1), 100);
+    let listed = cluster.exec_line(&backups[0], "nft list table ip sent");
     let mut words = listed.split_whitespace().skip_while(|it| *it != "packets");
     let sent: u64 = words.nth(1).unwrap().parse().unwrap();
     let allowed = SEGMENTS_PER_SECOND_MAX * (began.elapsed().as_secs() + 1);

@@ -6,12 +6,12 @@
 use std::time::{Duration, Instant};
 
 use chaos_tests::clock::realtime_ns;
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, fast_configuration, wait_until, with_scheduler};
-use chaos_tests::lab::Lab;
+use chaos_tests::cluster::{SETTLE_MAX, fast_configuration, wait_until};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer};
 
-use crate::common::{assert_unbroken, require_lab, wait_for_flow};
+use crate::common::{assert_unbroken, require_lab};
+use crate::fixture::{Spec, TestCluster, start};
 
 const KILLS: usize = 10;
 
@@ -40,19 +40,18 @@ const PHASES: [&str; 6] = [
 #[ignore = "slow: make test-full"]
 fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
     require_lab!();
-    let cluster =
-        Cluster::start_with(Lab::builder().conf(fast_configuration(3, 3).unwrap())).unwrap();
-    let lines = cluster.lines(40).unwrap();
-    let churn = cluster.churn(OPENINGS, 1).unwrap();
+    let cluster = Spec::file(fast_configuration(3, 3).unwrap()).start();
+    let lines = cluster.lines(40);
+    let churn = cluster.churn(OPENINGS, 1);
     let mut totals = Vec::new();
     let mut phases = PHASES.map(|_| Vec::new());
     for _ in 0..KILLS {
-        wait_for_flow(&cluster, &lines);
+        cluster.wait_for_flow(&lines);
         let observer = Observer::start(cluster.lab()).unwrap();
         let killed = realtime_ns();
-        let injected = cluster.fail_over(Fault::KILL).unwrap();
-        wait_for_flow(&cluster, &lines);
-        let mac = cluster.lab().host(&injected.after).unwrap().mac();
+        let injected = cluster.fail_over(Fault::KILL);
+        cluster.wait_for_flow(&lines);
+        let mac = cluster.host(&injected.after).mac();
         let events = observer.stop().events;
         let first = events
             .iter()
@@ -77,7 +76,7 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
             before = end;
         }
         totals.push(ms(first.at - killed));
-        cluster.heal(&injected).unwrap();
+        cluster.heal(&injected);
     }
     drop(churn);
     assert_unbroken(lines);
@@ -95,10 +94,9 @@ fn a_failover_after_kill_takes_at_most_600_ms_at_the_median() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_connect_takes_at_most_5_ms_at_the_median() {
-    require_lab!();
     // With `wrr`, every connection waits for a commit.
-    let text = with_scheduler(&fast_configuration(3, 3).unwrap(), conf::Scheduler::Wrr).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
+    let cluster =
+        start!(Spec::file(fast_configuration(3, 3).unwrap()).scheduler(conf::Scheduler::Wrr));
     // Retry until one series is fast. A busy machine slows only some series, whereas a fixed delay
     // in the daemon would slow all of them.
     wait_until("a series of quick connects", 3 * SETTLE_MAX, || {
@@ -110,7 +108,7 @@ fn a_connect_takes_at_most_5_ms_at_the_median() {
     .unwrap();
 }
 
-fn median_connect_ms(cluster: &Cluster) -> f64 {
+fn median_connect_ms(cluster: &TestCluster) -> f64 {
     let connect = cluster.connector().unwrap();
     let connects = std::thread::spawn(move || {
         let mut took = Vec::new();

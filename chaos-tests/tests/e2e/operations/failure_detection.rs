@@ -4,11 +4,12 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, steady_configuration, with_heartbeats};
-use chaos_tests::lab::{Impairment, Lab};
+use chaos_tests::cluster::with_heartbeats;
+use chaos_tests::lab::Impairment;
 use chaos_tests::nemesis::Fault;
 
 use crate::common::{ensure, require_lab, retry};
+use crate::fixture::{Spec, start};
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const LOST: u32 = 10;
@@ -21,14 +22,12 @@ const BY_REFUSAL_MAX: Duration = BY_SILENCE_MIN;
 
 #[test]
 fn a_killed_leader_is_replaced_at_once_and_a_stopped_one_after_the_timeout() {
-    require_lab!();
-    let conf = with_heartbeats(3, 1, HEARTBEAT, LOST).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
+    let cluster = start!(Spec::file(with_heartbeats(3, 1, HEARTBEAT, LOST).unwrap()));
     let elected_after = |fault| {
-        let injected = cluster.fail_over(fault).unwrap();
+        let injected = cluster.fail_over(fault);
         let timeline = injected.status.last_failover.unwrap();
         let elected = timeline.unix_ns(timeline.elected_at_ns);
-        cluster.heal(&injected).unwrap();
+        cluster.heal(&injected);
         Duration::from_nanos(elected.saturating_sub(injected.injected_at))
     };
     let killed = elected_after(Fault::KILL);
@@ -47,23 +46,18 @@ fn a_killed_leader_is_replaced_at_once_and_a_stopped_one_after_the_timeout() {
 fn a_pause_within_the_allowed_silence_is_no_failover() {
     require_lab!();
     let (heartbeat, lost) = (Duration::from_millis(200), 25);
-    let conf = with_heartbeats(3, 1, heartbeat, lost).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
-    let (active, before) = cluster.active().unwrap();
+    let cluster = Spec::file(with_heartbeats(3, 1, heartbeat, lost).unwrap()).start();
+    let (active, before) = cluster.active();
     for paused in [vec![active.clone()], cluster.others(&active)] {
         for host in &paused {
-            cluster.lab().inject(Fault::STOP, host).unwrap();
+            cluster.inject(Fault::STOP, host);
         }
         sleep(heartbeat * (lost * 3 / 4));
         for host in &paused {
             cluster.lab().resume(host).unwrap();
         }
         sleep(heartbeat * (lost + 5));
-        assert_eq!(
-            cluster.active().unwrap().1.epoch,
-            before.epoch,
-            "{paused:?}"
-        );
+        assert_eq!(cluster.active().1.epoch, before.epoch, "{paused:?}");
     }
 }
 
@@ -72,12 +66,10 @@ fn a_pause_within_the_allowed_silence_is_no_failover() {
 /// because each read triggers an extra heartbeat.
 #[test]
 fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
-    require_lab!();
-    let conf = steady_configuration(5, 1).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(conf)).unwrap();
-    let (leader, before) = cluster.active().unwrap();
+    let cluster = start!(Spec::new(5, 1));
+    let (leader, before) = cluster.active();
     let backups = cluster.others(&leader);
-    cluster.lab().inject(Fault::CUT, &backups[3]).unwrap();
+    cluster.inject(Fault::CUT, &backups[3]);
     let cut = Impairment::cut(std::slice::from_ref(&leader), &backups[1..]);
     let cuts = [cut.reversed(), cut];
     cluster.lab().impair("bridge", &cuts).unwrap();
@@ -89,8 +81,8 @@ fn a_leader_that_reaches_only_one_of_four_backups_makes_way() {
     };
     retry("another one is active", || {
         let read = ["--timeout", "0.1", "config", "show"];
-        cluster.atmctl(&leader, &read).unwrap();
-        let logs = backups.iter().map(|host| cluster.log(host).unwrap());
+        cluster.atmctl(&leader, &read);
+        let logs = backups.iter().map(|host| cluster.log(host));
         let logs: String = logs.collect();
         let has_begun = logs.split("lease acquired epoch=").skip(1).any(is_later);
         ensure(has_begun, logs)

@@ -5,16 +5,15 @@ use std::io::{BufRead, BufReader, Write};
 use std::thread::sleep;
 use std::time::Duration;
 
-use chaos_tests::cluster::{
-    Cluster, OPEN_MAX, Status, only_lines, steady_configuration, with_scheduler,
-};
-use chaos_tests::lab::{LINES_PORT, Lab};
+use chaos_tests::cluster::{OPEN_MAX, Status, only_lines, steady_configuration, with_scheduler};
+use chaos_tests::lab::LINES_PORT;
 use chaos_tests::nemesis::Fault;
 use conf::Scheduler;
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::{HomesStatus, SetServerStateResponse};
 
-use crate::common::{assert_survived, exec, require_lab, retry, wait_for_status};
+use crate::common::require_lab;
+use crate::fixture::{Spec, TestCluster, start};
 
 /// Returns a configuration whose only service always schedules by hash.
 fn configuration() -> String {
@@ -26,42 +25,32 @@ fn homes(status: &Status) -> &HomesStatus {
     status.virtual_hosts[0].services[0].homes.as_ref().unwrap()
 }
 
-/// Waits until the active ATM's status satisfies `holds`.
-fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Status) -> bool) -> Status {
-    let holds = |status: &Status| status.active.is_some() && holds(status);
-    wait_for_status(cluster, what, &cluster.atms(), holds)
-}
-
 fn is_ok(status: &Status) -> bool {
     let assessment = status.assessment.as_ref();
     assessment.is_some_and(|assessment| assessment.level() == Level::Ok)
 }
 
-fn start() -> Cluster {
-    let cluster = Cluster::start_with(Lab::builder().conf(configuration())).unwrap();
-    until(&cluster, "OK", is_ok);
+fn start() -> TestCluster {
+    let cluster = Spec::file(configuration()).start();
+    cluster.until("OK", is_ok);
     cluster
 }
 
-fn drain(cluster: &Cluster, server: &str) -> SetServerStateResponse {
-    retry("the drain", || {
-        let (active, _) = cluster.active().map_err(|error| error.to_string())?;
-        let output = cluster.atmctl(&active, &["server", "drain", server]);
-        let response = output.and_then(|output| output.json());
-        response.map_err(|error| error.to_string())
-    })
+fn drain(cluster: &TestCluster, server: &str) -> SetServerStateResponse {
+    let output = cluster.admin(&format!("server drain {server}"));
+    output.json().unwrap()
 }
 
 #[test]
 fn after_a_crash_homes_wait_for_orphans_and_the_cluster_is_ok() {
     require_lab!();
     let cluster = start();
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    let injected = cluster.fail_over(Fault::KILL);
     assert!(homes(&injected.status).orphans);
-    cluster.heal(&injected).unwrap();
+    cluster.heal(&injected);
 
     assert!(drain(&cluster, "serv3").orphans);
-    let status = until(&cluster, "OK while the homes wait", |status| {
+    let status = cluster.until("OK while the homes wait", |status| {
         is_ok(status) && homes(status).leaving.len() == 1
     });
     let homes = homes(&status);
@@ -75,8 +64,8 @@ fn after_a_switchover_homes_settle_at_once() {
     require_lab!();
     let cluster = start();
     let is_settled = |status: &Status| *homes(status) == HomesStatus::default();
-    until(&cluster, "settled homes", is_settled);
-    let lines = cluster.lines(30).unwrap();
+    cluster.until("settled homes", is_settled);
+    let lines = cluster.lines(30);
     // The connections are less than a second old, so most have no record yet.
     let drained = drain(&cluster, "serv3");
     let report = lines.snapshot();
@@ -84,29 +73,25 @@ fn after_a_switchover_homes_settle_at_once() {
     let on_serv3 = servers.filter(|it| it.server.as_deref() == Some("serv3"));
     assert_eq!(drained.connections, on_serv3.count() as u64);
     assert!(!drained.orphans);
-    let before = until(&cluster, "records and settled homes", |status| {
+    let before = cluster.until("records and settled homes", |status| {
         status.unrecorded_connections == 0 && is_settled(status)
     });
     assert_eq!(before.unreplicated_connections, 0);
 
-    let (active, _) = cluster.active().unwrap();
-    cluster.switchover(&cluster.others(&active)[0]).unwrap();
+    cluster.switch_to_backup();
     assert!(!drain(&cluster, "serv2").orphans);
-    until(&cluster, "settled homes", is_settled);
-    assert_survived(&cluster, lines);
+    cluster.until("settled homes", is_settled);
+    cluster.assert_survived(lines);
 }
 
 /// The successor cannot know that the earlier connections on these ports have closed.
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_client_that_reuses_its_ports_leaves_a_server_that_is_drained_after_a_switchover() {
-    require_lab!();
-    let text = with_scheduler(&configuration(), Scheduler::Wrr).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
-    until(&cluster, "OK", is_ok);
+    let cluster = start!(Spec::file(configuration()).scheduler(Scheduler::Wrr));
+    cluster.until("OK", is_ok);
     let ports = "net.ipv4.ip_local_port_range=40000 40011";
-    exec(
-        &cluster,
+    cluster.exec(
         "client",
         &["sysctl", ports, "net.ipv4.tcp_max_tw_buckets=0"],
     );
@@ -120,8 +105,7 @@ fn a_client_that_reuses_its_ports_leaves_a_server_that_is_drained_after_a_switch
         }))
     };
     assert!(greetings().contains("WELCOME serv1"));
-    let (active, _) = cluster.active().unwrap();
-    cluster.switchover(&cluster.others(&active)[0]).unwrap();
+    cluster.switch_to_backup();
     drain(&cluster, "serv1");
     // Until then, a SYN may be a retransmission of one that the predecessor has forwarded.
     sleep(Duration::from_secs(8));

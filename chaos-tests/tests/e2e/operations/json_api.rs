@@ -3,50 +3,25 @@
 use std::fs;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, steady_configuration};
-use chaos_tests::lab::{Lab, ready};
 use chaos_tests::nemesis::Fault;
 use proto::admin::JSON_METHODS;
 use serde_json::Value;
-use trust::{Authority, Role};
+use trust::Role;
 
-use crate::common::{issue_key, run_script, wait_for_output};
+use crate::fixture::{Spec, TestCluster};
 
 const API: &str = "https://10.1.0.1:910/api/v1";
 
-/// A cluster with keys. atm1's directory has the keys of alice (operator), eve (viewer), ada
-/// (admin) and serv1.
-struct Site(Cluster);
-
-impl Site {
-    fn start() -> Option<Self> {
-        if !ready() {
-            return None;
-        }
-        let authority = Authority::create().unwrap();
-        let lab = Lab::builder().conf(steady_configuration(3, 2).unwrap());
-        let site = Self(Cluster::start_prepared(lab, |lab| lab.give_keys(&authority)).unwrap());
-        for (role, name) in [
-            (Role::Operator, "alice"),
-            (Role::Viewer, "eve"),
-            (Role::Admin, "ada"),
-            (Role::Server, "serv1"),
-        ] {
-            issue_key(&site.0, &authority, role, name);
-        }
-        site.expect(&curl("eve", "GetStatus", ""), r#""active":""#);
-        Some(site)
-    }
-
-    /// Runs a script in the directory of atm1, and returns its stdout and stderr.
-    fn run(&self, script: &str) -> String {
-        run_script(&self.0, "atm1", &format!("exec 2>&1; {script}"))
-    }
-
-    /// Repeats a script until it prints `text`, and returns that output.
-    fn expect(&self, script: &str, text: &str) -> String {
-        wait_for_output(text, || self.run(script))
-    }
+fn start() -> Option<TestCluster> {
+    let users = &[
+        (Role::Operator, "alice"),
+        (Role::Viewer, "eve"),
+        (Role::Admin, "ada"),
+        (Role::Server, "serv1"),
+    ];
+    let cluster = Spec::new(3, 2).keys(users).try_start()?;
+    cluster.expect(&curl("eve", "GetStatus", ""), r#""active":""#);
+    Some(cluster)
 }
 
 /// Returns a command that prints the headers and the body of a response.
@@ -56,7 +31,7 @@ fn curl(who: &str, method: &str, options: &str) -> String {
 
 #[test]
 fn the_curl_examples_of_the_documentation_work() {
-    let Some(site) = Site::start() else { return };
+    let Some(cluster) = start() else { return };
     let page = include_str!("../../../../docs/API.md");
     let section = page.split("\n## ").find(|it| it.starts_with("curl\n"));
     let blocks = section.unwrap().split("```sh\n").skip(1);
@@ -64,29 +39,29 @@ fn the_curl_examples_of_the_documentation_work() {
     let [status, drain, follow, token] = blocks[..] else {
         panic!("{blocks:?}");
     };
-    let status: Value = serde_json::from_str(&site.expect(status, r#""atms""#)).unwrap();
+    let status: Value = serde_json::from_str(&cluster.expect(status, r#""atms""#)).unwrap();
     assert_eq!(status["servers"].as_array().unwrap().len(), 2);
-    site.expect(drain, r#""changed":"#);
-    site.expect("atmctl --output json status", "draining");
+    cluster.expect(drain, r#""changed":"#);
+    cluster.expect("atmctl --output json status", "draining");
     let audit = "grep 'alice (operator) at 10.1.0.1' atmd.log";
-    site.expect(audit, "SetServerStateRequest");
-    site.expect(&format!("timeout 2 {follow}"), "by alice (operator)");
-    site.expect(token, "EndServers");
+    cluster.expect(audit, "SetServerStateRequest");
+    cluster.expect(&format!("timeout 2 {follow}"), "by alice (operator)");
+    cluster.expect(token, "EndServers");
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn every_method_is_served_and_every_mistake_has_its_status() {
-    let Some(site) = Site::start() else { return };
+    let Some(cluster) = start() else { return };
     for method in JSON_METHODS {
         let unknown = curl("ada", method.name, r#"--json '{"typo": 1}'"#);
-        site.expect(&unknown, "unknown field `typo`");
-        site.expect(&curl("serv1", method.name, "--json {}"), "HTTP/1.1 403");
+        cluster.expect(&unknown, "unknown field `typo`");
+        cluster.expect(&curl("serv1", method.name, "--json {}"), "HTTP/1.1 403");
         if !method.is_read_only {
-            site.expect(&curl("ada", method.name, ""), "HTTP/1.1 405");
+            cluster.expect(&curl("ada", method.name, ""), "HTTP/1.1 405");
         }
     }
-    site.run("head -c 5000000 /dev/zero >large");
+    cluster.run_script("atm1", "head -c 5000000 /dev/zero >large");
     let drain = r#"--json '{"server": "serv1", "action": "drain"}'"#;
     let with = |header: &str| format!("{drain} -H '{header}'");
     for (who, method, options, status) in [
@@ -133,82 +108,87 @@ fn every_method_is_served_and_every_mistake_has_its_status() {
         ),
         ("ada", "GetStatus", "-H 'Sec-Fetch-Site: same-site'", "403"),
     ] {
-        site.expect(&curl(who, method, options), &format!("HTTP/1.1 {status}"));
+        cluster.expect(&curl(who, method, options), &format!("HTTP/1.1 {status}"));
     }
-    assert!(!site.run("atmctl events").contains("drain"));
-    site.expect(&format!("curl -ski {API}/GetStatus"), "HTTP/1.1 401");
+    assert!(
+        !cluster
+            .run_script("atm1", "atmctl events")
+            .contains("drain")
+    );
+    cluster.expect(&format!("curl -ski {API}/GetStatus"), "HTTP/1.1 401");
     let invalid = curl("ada", "ApplyConfig", r#"--json '{"source": "Servces"}'"#);
-    site.expect(&invalid, r#""field":"source:1:1""#);
-    site.expect(
+    cluster.expect(&invalid, r#""field":"source:1:1""#);
+    cluster.expect(
         &curl("alice", "SetServerState", &with("atm-relayed: root")),
         "200 OK",
     );
-    site.expect("atmctl events", "by alice (operator)");
+    cluster.expect("atmctl events", "by alice (operator)");
 
     let bearer = format!("curl -ski -H \"Authorization: Bearer $(cat token)\" {API}");
-    site.run("atmctl console --token >token");
+    cluster.run_script("atm1", "atmctl console --token >token");
     for call in ["OpenConsole -d {}", r#"CreateToken -d '{"role": "atm"}'"#] {
-        site.expect(&format!("{bearer}/{call}"), "cannot create another");
+        cluster.expect(&format!("{bearer}/{call}"), "cannot create another");
     }
     let sign_out = bearer.replace("/api/v1", "/session -X DELETE");
-    site.expect(&sign_out, "200 OK");
-    site.expect(&format!("{bearer}/GetStatus"), "HTTP/1.1 401");
+    cluster.expect(&sign_out, "200 OK");
+    cluster.expect(&format!("{bearer}/GetStatus"), "HTTP/1.1 401");
 }
 
 /// In etcd-io/etcd#10008, a stream stalled silently once its client lost authorisation.
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_stream_outlasts_the_connection_limit_and_ends_with_its_client_or_its_key() {
-    let Some(site) = Site::start() else { return };
+    let Some(cluster) = start() else { return };
     let follow = curl(
         "eve",
         "ListEvents",
         r#"-N -m 300 --json '{"follow": true}'"#,
     );
-    site.run(&format!("{follow} >stream 2>&1 &"));
+    cluster.run_script("atm1", &format!("{follow} >stream 2>&1 &"));
     // Each key may run two traces at once, so a third starts only if an earlier one was released.
     let trace = curl("eve", "Trace", r#"-N -m 1 --json '{"vip": "10.1.0.100"}'"#);
     for _ in 0..3 {
-        site.expect(&trace, r#"{"event":{"started""#);
+        cluster.expect(&trace, r#"{"event":{"started""#);
     }
     // Wait past the two-minute limit that applies to connections without a stream.
     std::thread::sleep(Duration::from_secs(125));
-    site.run("atmctl server drain serv2");
-    site.expect("cat stream", "serv2");
-    site.run("atmctl pki revoke eve.key");
-    site.expect("tail -1 stream", r#"{"error":{"code":"UNAUTHENTICATED""#);
+    cluster.run_script("atm1", "atmctl server drain serv2");
+    cluster.expect("cat stream", "serv2");
+    cluster.run_script("atm1", "atmctl pki revoke eve.key");
+    cluster.expect("tail -1 stream", r#"{"error":{"code":"UNAUTHENTICATED""#);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_certificate_survives_a_restart_and_may_be_the_operators() {
-    let Some(site) = Site::start() else { return };
+    let Some(cluster) = start() else { return };
     let fingerprint = || {
-        let output = site.expect("atmctl --output json console", "fingerprint");
+        let output = cluster.expect("atmctl --output json console", "fingerprint");
         serde_json::from_str::<Value>(&output).unwrap()["fingerprint"].clone()
     };
-    let restart = || site.0.lab().inject(Fault::RESTART, "atm1").unwrap();
+    let restart = || cluster.inject(Fault::RESTART, "atm1");
     let before = fingerprint();
     restart();
     assert_eq!(fingerprint(), before);
 
-    let dir = site.0.lab().host("atm1").unwrap().dir();
+    let dir = cluster.host("atm1").dir();
     let settings = fs::read_to_string(dir.join("atmd.toml")).unwrap();
     let [certificate, key] = ["own.crt", "own.key"].map(|name| dir.join(name));
     let own = format!("console_certificate = {certificate:?}\nconsole_key = {key:?}\n");
     fs::write(dir.join("atmd.toml"), own + &settings).unwrap();
     restart();
-    site.expect("atmctl status --check", "console_certificate");
-    site.expect(&curl("eve", "GetStatus", ""), "200 OK");
+    cluster.expect("atmctl status --check", "console_certificate");
+    cluster.expect(&curl("eve", "GetStatus", ""), "200 OK");
     for _renewal in 0..2 {
-        site.run(
+        cluster.run_script(
+            "atm1",
             "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=lb -keyout own.key -out own.crt \
              -addext subjectAltName=DNS:lb.example.org",
         );
         let by_name = "curl -sSi --cert eve.key --cacert own.crt --connect-to ::10.1.0.1: \
                        https://lb.example.org:910/api/v1/GetStatus";
-        site.expect(by_name, "200 OK");
+        cluster.expect(by_name, "200 OK");
     }
     let status = curl("eve", "GetStatus", "-k | grep -c console_certificate");
-    site.expect(&status, "0\n");
+    cluster.expect(&status, "0\n");
 }

@@ -5,11 +5,12 @@ use std::iter::repeat_with;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, wait_for_text};
-use chaos_tests::lab::{ATMD, Lab, Signal, program, ready, write_program};
+use chaos_tests::cluster::{SETTLE_MAX, wait_for_text};
+use chaos_tests::lab::{ATMD, Signal, write_program};
 use chaos_tests::nemesis::Fault;
 
-use crate::common::{ensure, exec, exec_line, host_file, retry, run_script, wait_for_check};
+use crate::common::{ensure, retry};
+use crate::fixture::{Spec, TestCluster};
 
 const ADDRESS: &str = "10.1.0.100";
 const BALANCED: &str = "10.1.0.101";
@@ -43,47 +44,35 @@ EndVirtualHost
 /// Long enough for the cluster to take addresses that it wrongly thinks are free.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// Builds the lab, but starts no daemon.
-fn start_lab() -> Option<Cluster> {
-    let builder = Lab::builder().gateway().conf(PAIR);
-    ready().then(|| Cluster::start_without_daemons(builder).unwrap())
+fn start_lab() -> Option<TestCluster> {
+    Spec::file(PAIR).gateway().daemon(None).try_start()
 }
 
-fn atmd_command(cluster: &Cluster, host: &str) -> [String; 3] {
-    let atmd = program(ATMD).unwrap().display().to_string();
-    let settings = host_file(cluster.lab(), host, "atmd.toml");
-    [atmd, "--config".to_owned(), settings.display().to_string()]
-}
-
-fn start_atmd(cluster: &Cluster, host: &str) {
-    let (lab, command) = (cluster.lab(), atmd_command(cluster, host));
+fn start_atmd(cluster: &TestCluster, host: &str) {
+    let (lab, command) = (cluster.lab(), cluster.atmd_command(host));
     lab.host(host).unwrap().spawn(ATMD, command, &[]).unwrap();
 }
 
 /// Returns all network settings of a host that atmd may change.
-fn describe_network(cluster: &Cluster, host: &str) -> String {
+fn describe_network(cluster: &TestCluster, host: &str) -> String {
     let script = "ip -o -4 address; ip -o link; ip route show table all | grep -v :; ip rule; \
                   ip -6 rule; nft list ruleset; tc qdisc; grep -r . /proc/sys/net/ipv4/conf";
-    exec(cluster, host, &["sh", "-c", script])
+    cluster.exec(host, &["sh", "-c", script])
 }
 
 #[test]
 fn the_host_is_as_before_after_a_stop_and_after_a_kill_with_a_clean_up() {
     let Some(cluster) = start_lab() else { return };
     let before = ["atm1", "atm2"].map(|host| {
-        exec_line(
-            &cluster,
-            host,
-            "sysctl net.ipv4.conf.eth0.promote_secondaries=0",
-        );
+        cluster.exec_line(host, "sysctl net.ipv4.conf.eth0.promote_secondaries=0");
         (host, describe_network(&cluster, host))
     });
     start_atmd(&cluster, "atm1");
     start_atmd(&cluster, "atm2");
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    cluster.switchover("atm1").unwrap();
-    let clean_up = atmd_command(&cluster, "atm2").join(" ") + " --clean-up 2>&1";
-    let refusal = run_script(&cluster, "atm2", &clean_up);
+    cluster.wait_until_whole();
+    cluster.switchover("atm1");
+    let clean_up = cluster.atmd_command("atm2").join(" ") + " --clean-up 2>&1";
+    let refusal = cluster.run_script("atm2", &clean_up);
     assert!(refusal.contains("atmd is running"), "{refusal}");
 
     for ((host, before), fault) in before.into_iter().zip([Fault::TERMINATE, Fault::KILL]) {
@@ -93,10 +82,10 @@ fn the_host_is_as_before_after_a_stop_and_after_a_kill_with_a_clean_up() {
             ensure(has_route && now.contains(&format!("inet {ADDRESS}/")), now)
         });
         let is_killed = fault == Fault::KILL;
-        cluster.lab().inject(fault, host).unwrap();
+        cluster.inject(fault, host);
         if is_killed {
             retry("the clean-up", || {
-                let output = run_script(&cluster, host, &clean_up);
+                let output = cluster.run_script(host, &clean_up);
                 ensure(output.contains("atm_guard_eth0 removed"), output)
             });
         }
@@ -109,32 +98,29 @@ fn the_host_is_as_before_after_a_stop_and_after_a_kill_with_a_clean_up() {
 }
 
 /// Starts the pair with a `Notify` program that writes each host's states into the file `calls`.
-fn start_beside_another_program(cluster: &Cluster, holder: &str) {
+fn start_beside_another_program(cluster: &TestCluster, holder: &str) {
     let script = cluster.lab().dir().join("notify");
     let text = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\necho $3 >> calls\n";
     write_program(&script, text.as_bytes()).unwrap();
     for host in ["atm1", "atm2"] {
-        let file = host_file(cluster.lab(), host, "clusterserver.conf");
+        let file = cluster.file(host, "clusterserver.conf");
         fs::write(file, format!("Notify {}\n{PAIR}", script.display())).unwrap();
         start_atmd(cluster, host);
     }
     expect_standby(cluster, holder);
 }
 
-fn has_address(cluster: &Cluster, host: &str) -> bool {
-    exec_line(cluster, host, "ip -o address").contains(&format!("inet {ADDRESS}/"))
+fn has_address(cluster: &TestCluster, host: &str) -> bool {
+    cluster
+        .exec_line(host, "ip -o address")
+        .contains(&format!("inet {ADDRESS}/"))
 }
 
 /// Checks that the cluster waits for the ATM `holder`, and leaves both hosts as they were.
 #[track_caller]
-fn expect_standby(cluster: &Cluster, holder: &str) {
-    let notice = format!(
-        "another program on {} has",
-        cluster.name_of(holder).unwrap()
-    );
-    wait_for_check(cluster, holder, &notice, |code, line| {
-        code == 1 && line.contains(&notice)
-    });
+fn expect_standby(cluster: &TestCluster, holder: &str) {
+    let notice = format!("another program on {} has", cluster.name_of(holder));
+    cluster.wait_for_verdict(holder, 1, &notice);
     sleep(QUIET);
     for host in ["atm1", "atm2"] {
         let settings = describe_network(cluster, host);
@@ -146,7 +132,7 @@ fn expect_standby(cluster: &Cluster, holder: &str) {
 }
 
 #[track_caller]
-fn expect_takeover(cluster: &Cluster) {
+fn expect_takeover(cluster: &TestCluster) {
     let calls = cluster.lab().dir().join("calls");
     wait_for_text(&calls, "MASTER", SETTLE_MAX).unwrap();
     wait_for_text(&calls, "BACKUP", SETTLE_MAX).unwrap();
@@ -160,28 +146,28 @@ fn the_cluster_stands_by_until_another_program_gives_up_its_addresses() {
     let change = |verb: &str| {
         for address in [BALANCED, ADDRESS] {
             let command = format!("ip address {verb} {address}/24 dev eth0");
-            exec_line(&cluster, "atm1", &command);
+            cluster.exec_line("atm1", &command);
         }
     };
     change("add");
     start_beside_another_program(&cluster, "atm1");
 
     // Neither a change of the active ATM nor a restart of both ends the wait.
-    cluster.switchover("atm2").unwrap();
+    cluster.switchover("atm2");
     expect_standby(&cluster, "atm1");
     for fault in [Fault::TERMINATE, Fault::RESTART] {
         for host in ["atm1", "atm2"] {
-            cluster.lab().inject(fault.clone(), host).unwrap();
+            cluster.inject(fault.clone(), host);
         }
     }
     expect_standby(&cluster, "atm1");
 
     change("delete");
     expect_takeover(&cluster);
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.wait_until_whole();
     for host in ["atm1", "atm2"] {
         retry("the firewall", || {
-            let rules = exec_line(&cluster, host, "nft list ruleset");
+            let rules = cluster.exec_line(host, "nft list ruleset");
             ensure(rules.contains(BALANCED), rules)
         });
     }
@@ -192,13 +178,13 @@ fn the_cluster_stands_by_until_another_program_gives_up_its_addresses() {
 fn the_first_status_of_an_active_atm_says_that_it_stands_by() {
     let Some(cluster) = start_lab() else { return };
     let add = format!("ip address add {ADDRESS}/24 dev eth0");
-    exec_line(&cluster, "serv1", &add);
-    let found = atmd_command(&cluster, "atm1").join(" ") + " --found";
-    exec_line(&cluster, "atm1", &found);
+    cluster.exec_line("serv1", &add);
+    let found = cluster.atmd_command("atm1").join(" ") + " --found";
+    cluster.exec_line("atm1", &found);
     start_atmd(&cluster, "atm1");
     // `retry` would pause for longer than the probe takes.
     let deadline = Instant::now() + SETTLE_MAX;
-    let first = repeat_with(|| cluster.status("atm1"))
+    let first = repeat_with(|| cluster.fallible().status("atm1"))
         .take_while(|_| Instant::now() < deadline)
         .flatten()
         .find(|status| status.active.is_some());
@@ -215,7 +201,7 @@ fn the_first_status_of_an_active_atm_says_that_it_stands_by() {
 fn the_cluster_does_not_race_a_failover_of_keepalived() {
     let Some(cluster) = start_lab() else { return };
     for (host, priority) in [("atm2", 150), ("atm1", 100)] {
-        let file = |name| host_file(cluster.lab(), host, name).display().to_string();
+        let file = |name| cluster.file(host, name).display().to_string();
         let text = format!(
             "vrrp_instance main {{\ninterface eth0\nvirtual_router_id 7\npriority {priority}\n\
              virtual_ipaddress {{\n{ADDRESS}/24\n}}\n}}\n"
@@ -232,7 +218,7 @@ fn the_cluster_does_not_race_a_failover_of_keepalived() {
             "-r",
             &child,
         ];
-        let host = cluster.lab().host(host).unwrap();
+        let host = cluster.host(host);
         host.spawn("keepalived", command, &[]).unwrap();
     }
     retry("keepalived's MASTER", || {

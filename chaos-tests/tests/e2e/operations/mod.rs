@@ -20,7 +20,7 @@ mod replacement;
 mod restart;
 mod room;
 mod sandbox;
-mod server_agents;
+pub(crate) mod server_agents;
 mod tie_breaker;
 mod tracking;
 mod traffic;

@@ -4,31 +4,28 @@
 use std::fs;
 use std::net::TcpListener;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration};
-use chaos_tests::lab::{Lab, ready, write_program};
+use chaos_tests::cluster::patient_configuration;
+use chaos_tests::lab::write_program;
 use chaos_tests::nemesis::Fault;
 use serde_json::Value;
 use trust::{Authority, Role};
 
-use crate::common::{assert_success, issue_key, require_lab, run_script, wait_for_output};
+use crate::common::{assert_success, issue_key, require_lab, wait_for_output};
+use crate::fixture::{Spec, TestCluster, start};
 
 fn configuration() -> String {
     patient_configuration(3, 2).unwrap()
 }
 
-fn start() -> Option<Cluster> {
-    ready().then(|| Cluster::start_with(Lab::builder().conf(configuration())).unwrap())
-}
-
 /// Waits until a script prints `text`.
-pub(super) fn expect(cluster: &Cluster, host: &str, script: &str, text: &str) {
-    wait_for_output(text, || run_script(cluster, host, script));
+pub(super) fn expect(cluster: &TestCluster, host: &str, script: &str, text: &str) {
+    wait_for_output(text, || cluster.run_script(host, script));
 }
 
 #[test]
 fn an_unconfirmed_version_is_reverted_although_its_atm_has_died() {
-    let Some(cluster) = start() else { return };
-    let (active, _) = cluster.active().unwrap();
+    let cluster = start!(Spec::file(configuration()));
+    let (active, _) = cluster.active();
     let apply = |mark, time| {
         cluster
             .apply(
@@ -36,7 +33,6 @@ fn an_unconfirmed_version_is_reverted_although_its_atm_has_died() {
                 &(configuration() + mark),
                 &["--confirm-within", time],
             )
-            .unwrap()
             .code
     };
     assert_ne!(apply("# too short", "0s"), Some(0));
@@ -48,7 +44,7 @@ fn an_unconfirmed_version_is_reverted_although_its_atm_has_died() {
         "version 2 is confirmed",
     );
     assert_eq!(apply("# mistake", "4s"), Some(0));
-    let successor = cluster.fail_over(Fault::KILL).unwrap().after;
+    let successor = cluster.fail_over(Fault::KILL).after;
     let sees = |script, text| expect(&cluster, &successor, script, text);
     sees("atmctl config show", "# kept");
     sees("atmctl config confirm 3 2>&1", "version 4 is current");
@@ -56,8 +52,8 @@ fn an_unconfirmed_version_is_reverted_although_its_atm_has_died() {
 
 #[test]
 fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
-    let Some(cluster) = start() else { return };
-    let (active, _) = cluster.active().unwrap();
+    let cluster = start!(Spec::file(configuration()));
+    let (active, _) = cluster.active();
     let [notify_script, hang] = ["tell", "hang"].map(|name| cluster.lab().dir().join(name));
     write_program(
         &notify_script,
@@ -70,28 +66,24 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
         hang.display(),
         notify_script.display()
     );
-    assert_success(
-        cluster
-            .apply(&active, &(lines + &configuration()), &[])
-            .unwrap(),
-    );
+    assert_success(cluster.apply(&active, &(lines + &configuration()), &[]));
     let is_reported = |host: &str, state| {
         let line = format!(
             r#"INSTANCE {state} 100 {{"atm":"{}""#,
-            cluster.name_of(host).unwrap()
+            cluster.name_of(host)
         );
         expect(&cluster, "client", "cat ../tell.log", &line);
     };
     is_reported(&active, "MASTER");
-    run_script(&cluster, &active, "atmctl server disable serv1 --force");
+    cluster.run_script(&active, "atmctl server disable serv1 --force");
     is_reported(&active, "EVENT");
     // Let the backups catch up, or the successor would report the event again.
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    cluster.wait_until_whole();
+    let injected = cluster.fail_over(Fault::KILL);
     is_reported(&injected.after, "MASTER");
-    cluster.heal(&injected).unwrap();
+    cluster.heal(&injected);
     is_reported(&active, "BACKUP");
-    cluster.end(&active).unwrap();
+    cluster.end(&active);
     is_reported(&active, "STOP");
     let notifications = fs::read_to_string(notify_script.with_extension("log")).unwrap();
     assert_eq!(
@@ -103,12 +95,12 @@ fn a_notify_program_hears_of_roles_and_events_while_another_one_hangs() {
 
 #[test]
 fn metrics_probes_top_and_the_report_follow_the_cluster() {
-    let Some(cluster) = start() else { return };
-    let (active, _) = cluster.active().unwrap();
+    let cluster = start!(Spec::file(configuration()));
+    let (active, _) = cluster.active();
     let sees = |script, text| expect(&cluster, &active, script, text);
     let small = configuration().replace("NumConnections", "NumConnections 100 #");
-    assert_success(cluster.apply(&active, &small, &[]).unwrap());
-    let _lines: Vec<_> = (0..6).map(|_| cluster.lines(15).unwrap()).collect();
+    assert_success(cluster.apply(&active, &small, &[]));
+    let _lines: Vec<_> = (0..6).map(|_| cluster.lines(15)).collect();
     sees(
         "curl -s 127.0.0.1:9410/metrics",
         "atm_connections{state=\"live\"} 90\n",
@@ -125,7 +117,7 @@ fn metrics_probes_top_and_the_report_follow_the_cluster() {
     let report = "rm -f *.tar; atmctl report >/dev/null; tar -tf atm-report.tar | grep -c atmd.log";
     sees(report, "3");
     for other in cluster.others(&active) {
-        cluster.end(&other).unwrap();
+        cluster.end(&other);
     }
     sees("curl -s 127.0.0.1:9410/metrics", "atm_active 0\n");
     sees("curl -si 127.0.0.1:9410/readyz", "503 Service");
@@ -137,25 +129,23 @@ fn metrics_probes_top_and_the_report_follow_the_cluster() {
 fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
     require_lab!();
     let (authority, mut squatter) = (Authority::create().unwrap(), None);
-    let cluster = Cluster::start_prepared(Lab::builder().conf(configuration()), |lab| {
+    let cluster = Spec::file(configuration()).start_after(|lab| {
         squatter = lab.in_netns("atm1", || TcpListener::bind("0.0.0.0:910").ok())?;
         lab.give_keys(&authority)
     });
-    let cluster = cluster.unwrap();
     let sees = |script: &str, text| expect(&cluster, "atm1", script, text);
     sees("atmctl status", "see `console_listen`");
     drop(squatter);
     sees("atmctl console", "https://");
 
-    issue_key(&cluster, &authority, Role::Viewer, "eve");
-    let link = run_script(
-        &cluster,
+    issue_key(cluster.lab(), &authority, Role::Viewer, "eve");
+    let link = cluster.run_script(
         "atm1",
         "atmctl --endpoint 10.1.0.1:7410 --key eve.key console",
     );
     let (site, ticket) = link.trim().split_once("/#ticket=").unwrap();
     let log_in = format!(r#"curl -sk {site}/session -d '{{"ticket":"{ticket}"}}'"#);
-    let session: Value = serde_json::from_str(&run_script(&cluster, "atm1", &log_in)).unwrap();
+    let session: Value = serde_json::from_str(&cluster.run_script("atm1", &log_in)).unwrap();
     let token = format!(
         "-H 'Authorization: Bearer {}'",
         session["token"].as_str().unwrap()
@@ -163,7 +153,7 @@ fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
     let code = |path, further: &str| {
         let curl =
             format!("curl -sk -o /dev/null -w '%{{http_code}}' {site}/{path} -d {{}} {further}");
-        run_script(&cluster, "atm1", &curl)
+        cluster.run_script("atm1", &curl)
     };
     sees(&log_in, "each works once");
     assert_eq!(code("api/v1/GetStatus", &token), "200");
@@ -176,7 +166,7 @@ fn the_console_gives_the_role_of_a_key_until_it_is_revoked() {
         "403"
     );
     assert_eq!(code("session", "--cert eve.key -H Host:example.org"), "401");
-    run_script(&cluster, "atm1", "atmctl pki revoke eve.key");
+    cluster.run_script("atm1", "atmctl pki revoke eve.key");
     sees("atmctl events", "key-revoked");
     assert_eq!(code("api/v1/GetStatus", &token), "401");
     assert_eq!(code("session", "--cert eve.key"), "401");

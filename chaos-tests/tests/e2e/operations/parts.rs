@@ -3,17 +3,13 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, only_lines, pair_configuration, steady_configuration,
-};
-use chaos_tests::lab::{LINES_PORT, Lab, Signal, ready};
+use chaos_tests::lab::{LINES_PORT, Signal};
 use chaos_tests::nemesis::Fault;
 use serde_json::{Value, json};
-use trust::{Authority, Role};
+use trust::Role;
 
-use crate::common::{
-    assert_survived, assert_unbroken, issue_key, retry, run_script, wait_for_flow, wait_for_output,
-};
+use crate::common::{assert_unbroken, retry};
+use crate::fixture::{Spec, TestCluster};
 
 const PARTS: &str = "
 Part web
@@ -28,51 +24,26 @@ EndPart
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 128));
 const EXAMPLE: &str = include_str!("../../../../docs/examples/discover.py");
 
-/// A cluster with keys and two parts. atm1's directory contains the key for the part `web`, and the
-/// example program.
-struct Site {
-    cluster: Cluster,
-    /// The configuration without the parts.
-    plain: String,
+/// Starts a cluster with two parts. atm1 has the key of the part `web`, and the example program.
+fn start(atms: usize) -> Option<TestCluster> {
+    let spec = Spec::healthy(atms, 2).map(|text| format!("{text}{PARTS}"));
+    let cluster = spec.keys(&[(Role::Part, "web")]).try_start()?;
+    std::fs::write(cluster.file("atm1", "discover.py"), EXAMPLE).unwrap();
+    Some(cluster)
 }
 
-impl Site {
-    fn start(atms: usize) -> Option<Self> {
-        let authority = ready().then(Authority::create)?.unwrap();
-        let (plain, lab) = match atms {
-            2 => (pair_configuration(2).unwrap(), Lab::builder().gateway()),
-            _ => (steady_configuration(atms, 2).unwrap(), Lab::builder()),
-        };
-        // The mail services have no programs here, and would make the status CRITICAL.
-        let plain = only_lines(&plain).unwrap();
-        let lab = lab.conf(format!("{plain}{PARTS}"));
-        let cluster = Cluster::start_prepared(lab, |lab| lab.give_keys(&authority)).unwrap();
-        let dir = cluster.lab().host("atm1").unwrap().dir();
-        issue_key(&cluster, &authority, Role::Part, "web");
-        std::fs::write(dir.join("discover.py"), EXAMPLE).unwrap();
-        Some(Self { cluster, plain })
-    }
+/// Waits until the client can connect to a port of the part's VIP.
+fn await_service(cluster: &TestCluster, port: u16) {
+    let connect = || {
+        let opened = cluster.connect(VIP, port, Duration::from_secs(1));
+        opened.map_err(|error| error.to_string())
+    };
+    retry("the part's service", connect);
+}
 
-    /// Repeats a script in the directory of atm1 until it prints `text`, and returns that output.
-    #[track_caller]
-    fn expect(&self, script: &str, text: &str) -> String {
-        let script = format!("exec 2>&1; {script}");
-        wait_for_output(text, || run_script(&self.cluster, "atm1", &script))
-    }
-
-    /// Waits until the client can connect to a port of the part's VIP.
-    fn await_service(&self, port: u16) {
-        let connect = || {
-            let opened = self.cluster.connect(VIP, port, Duration::from_secs(1));
-            opened.map_err(|error| error.to_string())
-        };
-        retry("the part's service", connect);
-    }
-
-    /// Applies [`shop`] through the ATM with this number.
-    fn put_shop(&self, atm: u8, allow: &str) {
-        self.expect(&curl(atm, "ChangePart", &shop(allow)), r#""unchanged""#);
-    }
+/// Applies [`shop`] through the ATM with this number.
+fn put_shop(cluster: &TestCluster, atm: u8, allow: &str) {
+    cluster.expect(&curl(atm, "ChangePart", &shop(allow)), r#""unchanged""#);
 }
 
 /// Returns a command that calls a method with the key of `web`, at the ATM with this number.
@@ -110,60 +81,59 @@ fn shop(allow: &str) -> Value {
 #[test]
 #[ignore = "slow: make test-full"]
 fn the_example_program_keeps_a_service_through_changes_and_restarts() {
-    let Some(site) = Site::start(3) else { return };
-    let cluster = &site.cluster;
-    site.expect(&discover("10.1.0.11"), "done");
-    site.await_service(LINES_PORT);
-    let lines = cluster.lines_to(VIP, 5).unwrap();
-    site.expect(&discover("10.1.0.12"), "done");
-    site.expect(&discover("10.9.0.1"), "in no ServerNetwork");
-    site.expect(
+    let Some(cluster) = start(3) else { return };
+    cluster.expect(&discover("10.1.0.11"), "done");
+    await_service(&cluster, LINES_PORT);
+    let lines = cluster.lines_to(VIP, 5);
+    cluster.expect(&discover("10.1.0.12"), "done");
+    cluster.expect(&discover("10.9.0.1"), "in no ServerNetwork");
+    cluster.expect(
         &format!("{} || echo failed", discover("nowhere.invalid")),
         "failed",
     );
-    site.expect(
+    cluster.expect(
         "atmctl status --all | grep web/10.1.0.128/10.1.0.12",
         " up ",
     );
-    site.expect("atmctl config show", "the part web owns 1 virtual host");
-    site.expect("grep 'web (part) at' atmd.log", "put_pools");
-    site.await_service(LINES_PORT);
+    cluster.expect("atmctl config show", "the part web owns 1 virtual host");
+    cluster.expect("grep 'web (part) at' atmd.log", "put_pools");
+    await_service(&cluster, LINES_PORT);
 
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
-    wait_for_flow(cluster, &lines);
-    cluster.heal(&injected).unwrap();
-    let saved = site.expect("atmctl -o json part show web | tee web.json", "10.1.0.12");
+    let injected = cluster.fail_over(Fault::KILL);
+    cluster.wait_for_flow(&lines);
+    cluster.heal(&injected);
+    let saved = cluster.expect("atmctl -o json part show web | tee web.json", "10.1.0.12");
     for atm in cluster.atms() {
-        let host = cluster.lab().host(&atm).unwrap();
+        let host = cluster.host(&atm);
         host.signal(Signal::KILL).unwrap();
     }
     for atm in cluster.atms() {
-        cluster.lab().inject(Fault::RESTART, &atm).unwrap();
+        cluster.inject(Fault::RESTART, &atm);
     }
-    site.expect("atmctl -o json part show web", &saved);
-    site.await_service(LINES_PORT);
-    assert_survived(cluster, lines);
+    cluster.expect("atmctl -o json part show web", &saved);
+    await_service(&cluster, LINES_PORT);
+    cluster.assert_survived(lines);
 
-    site.expect("atmctl part clear web", "the part web");
-    site.expect("atmctl part list | grep ^web", " 0/100 ");
-    site.expect("atmctl part restore web.json", "the part web");
-    site.await_service(LINES_PORT);
-    assert_eq!(cluster.active().unwrap().1.config_version, 1);
+    cluster.expect("atmctl part clear web", "the part web");
+    cluster.expect("atmctl part list | grep ^web", " 0/100 ");
+    cluster.expect("atmctl part restore web.json", "the part web");
+    await_service(&cluster, LINES_PORT);
+    assert_eq!(cluster.active().1.config_version, 1);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_key_is_confined_to_its_part_and_a_version_cannot_take_the_part_away() {
-    let Some(site) = Site::start(3) else { return };
+    let Some(cluster) = start(3) else { return };
     // At least two of the ATMs relay the calls.
     for atm in 1..=3 {
-        site.put_shop(atm, "10.1.0.0/24");
-        site.expect(&curl(atm, "GetPart", &json!({})), r#""name":"shop""#);
+        put_shop(&cluster, atm, "10.1.0.0/24");
+        cluster.expect(&curl(atm, "GetPart", &json!({})), r#""name":"shop""#);
         for method in ["GetPart", "ChangePart"] {
             let other = curl(atm, method, &json!({ "part": "mail" }));
-            site.expect(&other, "valid for no other part");
+            cluster.expect(&other, "valid for no other part");
         }
-        site.expect(&curl(atm, "GetConfig", &json!({})), "may not do that");
+        cluster.expect(&curl(atm, "GetConfig", &json!({})), "may not do that");
     }
     let token = "atmctl --key web.key --endpoint 10.1.0.1 console --token";
     let bearer = |method| {
@@ -172,35 +142,35 @@ fn a_key_is_confined_to_its_part_and_a_version_cannot_take_the_part_away() {
              https://10.1.0.1:910/api/v1/{method}"
         )
     };
-    site.expect(&bearer("GetPart"), r#""name":"shop""#);
-    site.expect(&bearer("GetStatus"), "may not do that");
+    cluster.expect(&bearer("GetPart"), r#""name":"shop""#);
+    cluster.expect(&bearer("GetStatus"), "may not do that");
 
-    let refused = site.cluster.apply("atm1", &site.plain, &["--dry-run"]);
-    let refused = refused.unwrap();
+    let plain = cluster.text.replace(PARTS, "");
+    let refused = cluster.apply("atm1", &plain, &["--dry-run"]);
     assert!(refused.stderr.contains("in part web"), "{refused:?}");
-    site.expect("atmctl pki revoke web.key", "revoked");
-    site.expect(&curl(2, "GetPart", &json!({})), "is revoked");
-    site.await_service(80);
-    site.expect("atmctl part clear web", "the part web");
-    site.cluster.put_in_force(&site.plain).unwrap();
+    cluster.expect("atmctl pki revoke web.key", "revoked");
+    cluster.expect(&curl(2, "GetPart", &json!({})), "is revoked");
+    await_service(&cluster, 80);
+    cluster.expect("atmctl part clear web", "the part web");
+    cluster.put_in_force(&plain);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_service_without_a_server_is_critical_only_for_its_part() {
-    let Some(site) = Site::start(3) else { return };
+    let Some(cluster) = start(3) else { return };
     let mut change = shop("10.1.0.0/24");
     change["put_virtual_hosts"][0]["services"][1]["server_port"] = json!(9);
-    site.expect(&curl(1, "ChangePart", &change), r#""unchanged""#);
-    site.expect("atmctl part list | grep ^web", "CRITICAL");
-    let status = site.expect("atmctl status", "OK: any one ATM may fail, but a part");
+    cluster.expect(&curl(1, "ChangePart", &change), r#""unchanged""#);
+    cluster.expect("atmctl part list | grep ^web", "CRITICAL");
+    let status = cluster.expect("atmctl status", "OK: any one ATM may fail, but a part");
     assert!(
         status.contains("no server of web/shop/http is up"),
         "{status}"
     );
-    site.expect("atmctl wait serving --for 1s", "timed out");
-    site.cluster.switchover("atm1").unwrap();
-    site.expect(
+    cluster.expect("atmctl wait serving --for 1s", "timed out");
+    cluster.switchover("atm1");
+    cluster.expect(
         "curl -s 127.0.0.1:9410/metrics",
         "atm_part_status{part=\"web\"} 2",
     );
@@ -209,41 +179,39 @@ fn a_service_without_a_server_is_critical_only_for_its_part() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn narrower_ranges_keep_open_connections_and_admit_no_new_one() {
-    let Some(site) = Site::start(3) else { return };
-    let cluster = &site.cluster;
-    site.put_shop(1, "10.1.0.200");
-    site.await_service(LINES_PORT);
-    let lines = cluster.lines_to(VIP, 5).unwrap();
-    site.put_shop(1, "192.0.2.0/24");
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
-    wait_for_flow(cluster, &lines);
-    site.await_service(80);
+    let Some(cluster) = start(3) else { return };
+    put_shop(&cluster, 1, "10.1.0.200");
+    await_service(&cluster, LINES_PORT);
+    let lines = cluster.lines_to(VIP, 5);
+    put_shop(&cluster, 1, "192.0.2.0/24");
+    let injected = cluster.fail_over(Fault::KILL);
+    cluster.wait_for_flow(&lines);
+    await_service(&cluster, 80);
     assert!(
         cluster
             .connect(VIP, LINES_PORT, Duration::from_secs(2))
             .is_err()
     );
-    let (active, _) = cluster.active().unwrap();
-    assert!(cluster.counter(&active, "client-not-allowed").unwrap() > 0);
-    cluster.heal(&injected).unwrap();
+    let (active, _) = cluster.active();
+    assert!(cluster.counter(&active, "client-not-allowed") > 0);
+    cluster.heal(&injected);
     assert_unbroken(lines);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn an_atm_that_serves_alone_keeps_a_part_and_refuses_to_change_it() {
-    let Some(site) = Site::start(2) else { return };
-    let cluster = &site.cluster;
-    site.put_shop(1, "10.1.0.200");
-    site.await_service(LINES_PORT);
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    cluster.lab().inject(Fault::KILL, "atm2").unwrap();
-    site.expect("atmctl status", "(alone)");
-    site.await_service(LINES_PORT);
-    let lines = cluster.lines_to(VIP, 5).unwrap();
+    let Some(cluster) = start(2) else { return };
+    put_shop(&cluster, 1, "10.1.0.200");
+    await_service(&cluster, LINES_PORT);
+    cluster.wait_until_whole();
+    cluster.inject(Fault::KILL, "atm2");
+    cluster.expect("atmctl status", "(alone)");
+    await_service(&cluster, LINES_PORT);
+    let lines = cluster.lines_to(VIP, 5);
     let wider = curl(1, "ChangePart", &shop("10.1.0.0/24"));
-    site.expect(&wider, "FAILED_PRECONDITION");
-    cluster.lab().inject(Fault::RESTART, "atm2").unwrap();
-    site.expect(&wider, r#""unchanged""#);
-    assert_survived(cluster, lines);
+    cluster.expect(&wider, "FAILED_PRECONDITION");
+    cluster.inject(Fault::RESTART, "atm2");
+    cluster.expect(&wider, r#""unchanged""#);
+    cluster.assert_survived(lines);
 }

@@ -3,22 +3,22 @@
 
 use std::{fs, thread};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration};
+use chaos_tests::cluster::patient_configuration;
 use chaos_tests::lab::{ATMD, Lab, program};
 use chaos_tests::nemesis::Fault;
 
-use crate::common::{assert_success, has_notice, host_file, require_lab, wait_for_status};
+use crate::common::{assert_success, has_notice, require_lab};
+use crate::fixture::{Spec, start};
 
 const ATMS: [&str; 3] = ["atm1", "atm2", "atm3"];
 
 /// As in acassen/keepalived#1029, where a reload succeeded and changed nothing.
 #[test]
 fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
-    require_lab!();
-    let cluster = Cluster::start_patient().unwrap();
+    let cluster = start!(Spec::new(3, 3).patient());
     let copy = |hosts: &[&str], number| {
         for host in hosts {
-            let directory = cluster.lab().host(host).unwrap().dir();
+            let directory = cluster.host(host).dir();
             // Replace the file atomically. An ATM that read a partial file would discard the edit
             // that it found at startup.
             let new = directory.join("clusterserver.new");
@@ -29,13 +29,13 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     let reload = |host: &str| atmd(cluster.lab(), host, "--reload");
     let wait_for = |version, is_noted| {
         let what = format!("version {version}, notice {is_noted}");
-        wait_for_status(&cluster, &what, &ATMS, |status| {
+        cluster.wait_for_status(&what, &ATMS, |status| {
             status.config_version == version && has_notice(status, "clusterserver.conf") == is_noted
         });
     };
     let restart = |host| {
-        cluster.lab().inject(Fault::RESTART, host).unwrap();
-        cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        cluster.inject(Fault::RESTART, host);
+        cluster.wait_until_whole();
     };
 
     // A restart applies an edit only once all ATMs have it.
@@ -55,7 +55,7 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
 
     // `config apply` raises no notice, and neither a restart nor a reload reapplies an outdated
     // file.
-    assert_success(cluster.apply("atm1", &file(4), &[]).unwrap());
+    assert_success(cluster.apply("atm1", &file(4), &[]));
     restart("atm2");
     let refusal = reload("atm2").unwrap_err();
     assert!(refusal.contains("not based on the version"), "{refusal}");
@@ -72,7 +72,7 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     assert!(reload("atm1").unwrap().contains("already in force"));
     reload("serv1").unwrap();
 
-    let settings = host_file(cluster.lab(), "atm1", "atmd.toml");
+    let settings = cluster.file("atm1", "atmd.toml");
     let changed = "lock_memory = true\n".to_owned() + &fs::read_to_string(&settings).unwrap();
     fs::write(settings, changed).unwrap();
     let refusal = reload("atm1").unwrap_err();

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, eventually, only_lines, steady_configuration};
 use chaos_tests::lab::RoutingDaemon::Bird;
-use chaos_tests::lab::{Lab, read_configuration, ready, skipped, with_all_active, with_routing};
-use chaos_tests::nemesis::{Fault, Nemesis, Target};
+use chaos_tests::lab::with_all_active;
+use chaos_tests::nemesis::Fault;
 
-use crate::common::{lacks_ipv6, retry_atmctl, slow_tests, wait_for_check, wait_for_status};
+use crate::common::{slow_tests, wait, with_host_option};
+use crate::fixture::{Spec, TestCluster};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum After {
@@ -17,31 +17,18 @@ enum After {
     Crash,
 }
 
-fn start(is_ecmp: bool, after: After) -> Option<Cluster> {
-    if !ready() || (is_ecmp && (Bird.require().map_err(skipped).is_err() || lacks_ipv6())) {
-        return None;
-    }
-    let text = only_lines(&steady_configuration(3, 4).unwrap()).unwrap();
-    let mut config = read_configuration("generated", &text).unwrap();
+fn start(is_ecmp: bool, after: After) -> Option<TestCluster> {
     // After a crash, a drain waits this long for connections that may be idle.
-    config.atm_pool.connection_timeout = Duration::from_secs(10);
-    let mut text = conf::print(&config);
+    let timeout = Duration::from_secs(10);
+    let mut spec = Spec::healthy(3, 4).edit(|it| it.atm_pool.connection_timeout = timeout);
     if after == After::Move {
-        let line = text
-            .lines()
-            .find(|it| it.starts_with("VirtualHost"))
-            .unwrap();
-        text = text.replace(line, &format!("{line} prefer=10.1.0.2"));
+        spec = spec.map(|text| with_host_option(text, "prefer=10.1.0.2"));
     }
-    let builder = match is_ecmp {
-        true => {
-            let text = with_all_active(&with_routing(&text).unwrap());
-            Lab::builder().routed(Some(Bird)).conf(text)
-        }
-        false => Lab::builder().conf(text),
-    };
-    let cluster = Cluster::start_with(builder).unwrap();
-    wait_for_check(&cluster, "atm1", "OK", |code, _| code == 0);
+    if is_ecmp {
+        spec = spec.routed(Bird).map(with_all_active);
+    }
+    let cluster = spec.try_start()?;
+    cluster.wait_until_ok("atm1");
     Some(cluster)
 }
 
@@ -50,35 +37,32 @@ fn replace_all(is_ecmp: bool, after: After) {
     let Some(cluster) = start(is_ecmp, after) else {
         return;
     };
-    retry_atmctl(&cluster, "atm1", &["server", "disable", "serv3", "serv4"]);
+    cluster.retry_atmctl("atm1", &["server", "disable", "serv3", "serv4"]);
     // The rate makes the service go by hash, and most connections end before they are recorded.
-    let loads = [(80, 5), (8, 100)].map(|(rate, lines)| cluster.churn(rate, lines).unwrap());
+    let loads = [(80, 5), (8, 100)].map(|(rate, lines)| cluster.churn(rate, lines));
     let go_on = || {
         let before = loads[0].snapshot().talks_ok;
         let has_talked = || loads[0].snapshot().talks_ok > before + 160;
-        eventually("further connections", SETTLE_MAX, has_talked).unwrap();
+        wait("further connections", has_talked);
     };
     go_on();
-    let (old, _) = cluster.active().unwrap();
-    let atm = cluster.others(&old).remove(0);
+    let (_, atm) = cluster.active_and_backup();
     match after {
-        After::Switchover => cluster.switchover(&atm).unwrap(),
+        After::Switchover => cluster.switchover(&atm),
         After::Move => {
-            let owner = &cluster.status(&atm).unwrap().addresses[0].holder;
-            retry_atmctl(&cluster, &atm, &["atm", "disable", owner]);
+            let owner = &cluster.status(&atm).addresses[0].holder;
+            cluster.retry_atmctl(&atm, &["atm", "disable", owner]);
         }
-        After::Crash => drop(cluster.fail_over(Fault::KILL).unwrap()),
+        After::Crash => drop(cluster.fail_over(Fault::KILL)),
     }
-    let nemesis = Nemesis::new(&cluster);
-    let mut cuts = Vec::new();
+
     for (old, new) in [("serv1", "serv3"), ("serv2", "serv4")] {
-        retry_atmctl(&cluster, &atm, &["server", "enable", new]);
-        retry_atmctl(&cluster, &atm, &["server", "drain", old, "--wait"]);
-        let target = Target::Host(old.to_owned());
-        cuts.push(nemesis.inject(target, Fault::CUT).unwrap());
+        cluster.retry_atmctl(&atm, &["server", "enable", new]);
+        cluster.retry_atmctl(&atm, &["server", "drain", old, "--wait"]);
+        cluster.begin(Fault::CUT, old);
         go_on();
     }
-    let status = wait_for_status(&cluster, "connections at the new servers", &[&atm], |it| {
+    let status = cluster.wait_for_status("connections at the new servers", &[&atm], |it| {
         let new = it
             .servers
             .iter()

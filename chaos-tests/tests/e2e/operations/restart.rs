@@ -2,67 +2,61 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{
-    Applied, Cluster, SETTLE_MAX, eventually, patient_configuration, steady_configuration,
-};
-use chaos_tests::lab::{ATMD, Lab, OBSERVER_INTERFACE, Signal};
+use chaos_tests::cluster::{Applied, patient_configuration, steady_configuration};
+use chaos_tests::lab::{ATMD, OBSERVER_INTERFACE, Signal};
 use chaos_tests::nemesis::Fault;
 
-use crate::common::{
-    assert_survived, assert_unbroken, ensure, exec, require_lab, retry, retry_atmctl,
-    wait_for_flow, wait_for_status,
-};
+use crate::common::{assert_unbroken, ensure, retry, wait};
+use crate::fixture::{Spec, TestCluster, start};
 
 #[test]
 fn nothing_committed_is_lost_when_all_atms_are_killed_at_once() {
-    require_lab!();
-    let cluster = Cluster::start_patient().unwrap();
-    let lines = cluster.lines(40).unwrap();
-    let (active, status) = cluster.active().unwrap();
+    let cluster = start!(Spec::new(3, 3).patient());
+    let lines = cluster.lines(40);
+    let (active, status) = cluster.active();
     let second = patient_configuration(3, 3).unwrap();
     let second = format!("# the second version\n{second}");
-    let response = cluster.apply(&active, &second, &[]).unwrap();
+    let response = cluster.apply(&active, &second, &[]);
     let applied: Applied = response.json().unwrap();
     assert_eq!(applied.version, Some(status.config_version + 1));
-    let before = cluster.wait_for_records(&active, 40).unwrap();
+    let before = cluster.wait_for_records(&active, 40);
 
     let atms = cluster.atms();
     for atm in &atms {
         cluster.lab().signal(atm, ATMD, Signal::KILL).unwrap();
     }
     // A member uses the replicated configuration even if its local file is damaged.
-    let first = cluster.lab().host(&atms[0]).unwrap();
+    let first = cluster.host(&atms[0]);
     fs::write(first.dir().join("clusterserver.conf"), "Services\n").unwrap();
-    let second = cluster.lab().host(&atms[1]).unwrap();
+    let second = cluster.host(&atms[1]);
     let file = second.dir().join("clusterserver.conf");
-    let line = format!("AddAtm {}\n", cluster.name_of(&atms[1]).unwrap());
+    let line = format!("AddAtm {}\n", cluster.name_of(&atms[1]));
     let text = fs::read_to_string(&file).unwrap();
     assert!(text.contains(&line), "{text}");
     fs::write(&file, text.replace(&line, "")).unwrap();
     for atm in &atms {
-        cluster.lab().inject(Fault::RESTART, atm).unwrap();
+        cluster.inject(Fault::RESTART, atm);
     }
-    let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    let after = cluster.wait_until_whole();
     assert_eq!(Some(after.config_version), applied.version);
     assert!(after.epoch > status.epoch, "{after:?}");
     assert!(after.applied_index > status.applied_index, "{after:?}");
     for atm in &atms {
-        assert_eq!(cluster.wait_for_records(atm, 40).unwrap(), before, "{atm}");
+        assert_eq!(cluster.wait_for_records(atm, 40), before, "{atm}");
     }
-    assert_survived(&cluster, lines);
+    cluster.assert_survived(lines);
 }
 
 #[test]
 fn a_restarted_atm_catches_up_without_preempting() {
-    require_lab!();
-    let cluster = Cluster::start_patient().unwrap();
-    let (active, status) = cluster.active().unwrap();
+    let cluster = start!(Spec::new(3, 3).patient());
+    let (active, status) = cluster.active();
     let absent = cluster.others(&active).remove(0);
-    cluster.lab().inject(Fault::KILL, &absent).unwrap();
-    let lines = cluster.lines(40).unwrap();
-    let known = cluster.wait_for_records(&active, 40).unwrap();
-    cluster.lab().inject(Fault::RESTART, &absent).unwrap();
-    let after = wait_for_status(&cluster, "the absent ATM is back", &[&active], |status| {
+    cluster.inject(Fault::KILL, &absent);
+    let lines = cluster.lines(40);
+    let known = cluster.wait_for_records(&active, 40);
+    cluster.inject(Fault::RESTART, &absent);
+    let after = cluster.wait_for_status("the absent ATM is back", &[&active], |status| {
         status.all_caught_up()
     });
     assert_eq!(
@@ -73,12 +67,12 @@ fn a_restarted_atm_catches_up_without_preempting() {
     assert_eq!(cluster.connections(&absent).unwrap(), known);
 
     // The restarted ATM can take over connections that were opened while it was down.
-    let name = cluster.name_of(&absent).unwrap();
+    let name = cluster.name_of(&absent);
     // A switchover is refused while the successor is not ready, or is slow to answer.
-    let response = retry_atmctl(&cluster, &active, &["switchover", "--to", &name]);
+    let response = cluster.retry_atmctl(&active, &["switchover", "--to", &name]);
     let printed: serde_json::Value = response.json().unwrap();
-    wait_for_flow(&cluster, &lines);
-    let (active, status) = cluster.active().unwrap();
+    cluster.wait_for_flow(&lines);
+    let (active, status) = cluster.active();
     assert_eq!(active, absent);
     assert_eq!(printed["to"], name, "{response:?}");
     assert_eq!(printed["epoch"], status.epoch, "{response:?}");
@@ -93,14 +87,10 @@ const SETTINGS: &str = "ip -o -4 addr show | sed 's/^[0-9]*: //; s/ valid_lft.*/
 /// Prints the packet filter rules of a host.
 const RULES: &str = "nft list ruleset";
 
-fn state_of(cluster: &Cluster, host: &str, script: &str) -> String {
-    exec(cluster, host, &["sh", "-c", script])
-}
-
 /// Waits until `serv1` has these settings and rules.
-fn wait_for_state(cluster: &Cluster, what: &str, [settings, rules]: [&str; 2]) {
+fn wait_for_state(cluster: &TestCluster, what: &str, [settings, rules]: [&str; 2]) {
     retry(what, || {
-        let now = [SETTINGS, RULES].map(|script| state_of(cluster, "serv1", script));
+        let now = [SETTINGS, RULES].map(|script| cluster.shell("serv1", script));
         ensure(
             now == [settings, rules],
             format!("{now:#?}\ninstead of\n{settings}\n{rules}"),
@@ -110,29 +100,22 @@ fn wait_for_state(cluster: &Cluster, what: &str, [settings, rules]: [&str; 2]) {
 
 /// Waits for the new process to take the server role, because the killed process's leftovers can
 /// look like a running role.
-fn kill_and_restart(cluster: &Cluster, host: &str) {
-    let starts = || {
-        cluster
-            .log(host)
-            .unwrap()
-            .matches("in the server role")
-            .count()
-    };
-    cluster.lab().inject(Fault::KILL, host).unwrap();
+fn kill_and_restart(cluster: &TestCluster, host: &str) {
+    let starts = || cluster.log(host).matches("in the server role").count();
+    cluster.inject(Fault::KILL, host);
     let before = starts();
-    cluster.lab().inject(Fault::RESTART, host).unwrap();
-    eventually("the server role", SETTLE_MAX, || starts() > before).unwrap();
+    cluster.inject(Fault::RESTART, host);
+    wait("the server role", || starts() > before);
 }
 
 #[test]
 fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orderly_end() {
-    require_lab!();
-    let cluster = Cluster::start_patient().unwrap();
+    let cluster = start!(Spec::new(3, 3).patient());
     let vip = cluster.vip().to_string();
     // The cluster can be ready before its servers have applied their plans.
     let applied = "configuration applied on this server version=1";
-    cluster.wait_for_log("serv1", applied).unwrap();
-    let running = [SETTINGS, RULES].map(|script| state_of(&cluster, "serv1", script));
+    cluster.wait_for_log("serv1", applied);
+    let running = [SETTINGS, RULES].map(|script| cluster.shell("serv1", script));
     let running = running.each_ref().map(String::as_str);
     assert!(running[0].contains(&format!("{vip}/32")), "{running:#?}");
 
@@ -140,12 +123,12 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     wait_for_state(&cluster, "the server role as it was", running);
     // The ATMs may have taken the server out of rotation while its daemon was gone.
     let lines = retry("a third of the connections on serv1", || {
-        let lines = cluster.lines(30).unwrap();
+        let lines = cluster.lines(30);
         let servers = lines.snapshot().servers;
         let has_share = servers.get("serv1") == Some(&10);
         has_share.then_some(lines).ok_or(format!("{servers:?}"))
     });
-    wait_for_flow(&cluster, &lines);
+    cluster.wait_for_flow(&lines);
     drop(lines);
 
     // Kill the daemon again, so that the graceful shutdown must undo an earlier process's changes.
@@ -154,9 +137,9 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
     cluster.lab().signal("serv1", ATMD, Signal::TERM).unwrap();
     // Compare with the client host, which never had the server role. It differs only in its address
     // and the observer's interface.
-    let client = cluster.lab().host("client").unwrap().address().to_string();
-    let server = cluster.lab().host("serv1").unwrap().address().to_string();
-    let fresh = state_of(&cluster, "client", SETTINGS);
+    let client = cluster.host("client").address().to_string();
+    let server = cluster.host("serv1").address().to_string();
+    let fresh = cluster.shell("client", SETTINGS);
     let fresh = fresh
         .lines()
         .filter(|line| !line.contains(OBSERVER_INTERFACE));
@@ -168,20 +151,17 @@ fn a_server_role_that_was_killed_is_cleaned_up_by_the_next_start_and_by_its_orde
 
 #[test]
 fn a_restarted_atm_installs_only_the_last_version() {
-    require_lab!();
     let text = steady_configuration(1, 1).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(&text)).unwrap();
+    let cluster = start!(Spec::file(&text));
     for version in 2..=5 {
-        cluster
-            .put_in_force(&format!("{text}# {version}\n"))
-            .unwrap();
+        cluster.put_in_force(&format!("{text}# {version}\n"));
     }
-    cluster.lab().inject(Fault::KILL, "atm1").unwrap();
-    let before = cluster.log("atm1").unwrap().len();
-    cluster.lab().inject(Fault::RESTART, "atm1").unwrap();
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    assert_unbroken(cluster.lines(2).unwrap());
-    let log = cluster.log("atm1").unwrap();
+    cluster.inject(Fault::KILL, "atm1");
+    let before = cluster.log("atm1").len();
+    cluster.inject(Fault::RESTART, "atm1");
+    cluster.wait_until_whole();
+    assert_unbroken(cluster.lines(2));
+    let log = cluster.log("atm1");
     let was_compiled = |it: &u8| log[before..].contains(&format!("table compiled version={it} "));
     assert_eq!(Vec::from_iter((1..=5).filter(was_compiled)), [5], "{log}");
 }

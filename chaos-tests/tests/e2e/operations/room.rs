@@ -3,12 +3,12 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use chaos_tests::cluster::OPEN_MAX;
+use chaos_tests::cluster::{OPEN_MAX, SETTLE_MAX};
 use chaos_tests::lab::heavy_load_lock;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::room::{NODES, OWN_CHECK_EVERY, Room};
 
-use crate::common::{ensure, require_lab, retry, wait_for_flow};
+use crate::common::{ensure, require_lab, retry};
 
 const VIPS: u16 = 2000;
 /// This is longer than any pause within a burst of announcements.
@@ -74,7 +74,7 @@ fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
     let injected = cluster.fail_over(Fault::KILL).unwrap();
     cluster.heal(&injected).unwrap();
     for client in clients {
-        wait_for_flow(cluster, &client);
+        cluster.wait_until_all_flow(&client, SETTLE_MAX).unwrap();
         let report = client.finish(OPEN_MAX);
         assert!(report.is_unbroken(), "{report:?}");
     }

@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, eventually, only_lines, steady_configuration_on, with_scheduler,
-};
-use chaos_tests::lab::{Lab, read_configuration};
+use chaos_tests::cluster::{SETTLE_MAX, only_lines, steady_configuration_on, with_scheduler};
+use chaos_tests::lab::read_configuration;
 use conf::Scheduler;
 use proto::admin::v1::{GetCountersResponse, Traffic};
 
-use crate::common::{atmctl_json, require_lab};
+use crate::common::{require_lab, wait};
+use crate::fixture::{Spec, TestCluster};
 
 const PORT: u16 = 9000;
 
@@ -27,18 +26,22 @@ const MSS: u64 = 1448;
 const TIMESTAMPS: u64 = 12;
 
 /// Starts one ATM and one server, whose service `lines` is on [`PORT`] and has no check.
-fn start(networks: usize, offload: &str) -> Cluster {
+fn start(networks: usize, offload: &str) -> TestCluster {
     let text = only_lines(&steady_configuration_on(networks, 1, 1).unwrap()).unwrap();
     let text = with_scheduler(&text, Scheduler::Maglev).unwrap();
     let config = read_configuration("generated", &text).unwrap();
     let port = config.services[0].ports.first();
     let text = text.replace(&format!("tcp:{port}"), &format!("tcp:{port},{PORT}"));
-    let builder = Lab::builder().conf(text).networks(networks);
-    Cluster::start_with(builder.settings(format!("offload = \"{offload}\""))).unwrap()
+    Spec::file(text)
+        .lab(|lab| {
+            lab.networks(networks)
+                .settings(format!("offload = \"{offload}\""))
+        })
+        .start()
 }
 
 /// Opens `count` connections in turn. Each sends `upload` bytes, and then gets `download` bytes.
-fn transfer(cluster: &Cluster, count: u64, upload: u64, download: u64) {
+fn transfer(cluster: &TestCluster, count: u64, upload: u64, download: u64) {
     let (lab, vip) = (cluster.lab(), cluster.vip());
     let listener = lab.in_netns("serv1", || TcpListener::bind(("0.0.0.0", PORT)));
     let (listener, is_over) = (listener.unwrap().unwrap(), AtomicBool::new(false));
@@ -78,8 +81,8 @@ fn transfer(cluster: &Cluster, count: u64, upload: u64, download: u64) {
 }
 
 /// Returns the named counters of a host's TCP stack.
-fn tcp_counters<const N: usize>(cluster: &Cluster, host: &str, names: [&str; N]) -> [u64; N] {
-    let host = cluster.lab().host(host).unwrap();
+fn tcp_counters<const N: usize>(cluster: &TestCluster, host: &str, names: [&str; N]) -> [u64; N] {
+    let host = cluster.host(host);
     let text = host.capture_stdout(["cat", "/proc/net/snmp"]).unwrap();
     let lines = Vec::from_iter(text.lines().filter(|line| line.starts_with("Tcp:")));
     names.map(|name| {
@@ -88,17 +91,17 @@ fn tcp_counters<const N: usize>(cluster: &Cluster, host: &str, names: [&str; N])
     })
 }
 
-fn counted(cluster: &Cluster) -> Traffic {
-    let response: GetCountersResponse = atmctl_json(cluster, "atm1", &["counters"]);
+fn counted(cluster: &TestCluster) -> Traffic {
+    let response: GetCountersResponse = cluster.atmctl_json("atm1", &["counters"]);
     let path = response.by_path.first();
     path.and_then(|path| path.traffic).unwrap_or_default()
 }
 
 /// Checks a transfer, and returns the increase of the `offloaded` counter.
-fn check(cluster: &Cluster, count: u64, upload: u64, download: u64) -> u64 {
+fn check(cluster: &TestCluster, count: u64, upload: u64, download: u64) -> u64 {
     let client = || tcp_counters(cluster, "client", ["OutSegs", "RetransSegs"]);
     let server = || tcp_counters(cluster, "serv1", ["RetransSegs"])[0];
-    let offloaded = || cluster.counter("atm1", "offloaded").unwrap();
+    let offloaded = || cluster.counter("atm1", "offloaded");
     let (before, [sent, repeated], repeated_out) = (counted(cluster), client(), server());
     let resets = || ["client", "serv1"].map(|host| tcp_counters(cluster, host, ["OutRsts"])[0]);
     let (offloaded_before, resets_before) = (offloaded(), resets());
@@ -142,16 +145,15 @@ fn transfers_of_known_size_are_counted_on_every_path() {
         let cluster = start(networks, offload);
         let is_served = || cluster.connect(cluster.vip().into(), PORT, SETTLE_MAX);
         // Nothing listens yet, so a refusal comes from the server.
-        eventually("a packet at the server", SETTLE_MAX, || {
+        wait("a packet at the server", || {
             is_served().is_err() && counted(&cluster).packets_in > 0
-        })
-        .unwrap();
+        });
         let offloaded = check(&cluster, 1, 20_000_000, 10_000_000);
         assert_eq!(offloaded > 0, offload == "auto");
         // Short connections of a busy tunnel service are forwarded by the kernel's home maps.
         println!("offloaded: {}", check(&cluster, 1500, 100, 3000));
 
-        let (traffic, status) = (counted(&cluster), cluster.status("atm1").unwrap());
+        let (traffic, status) = (counted(&cluster), cluster.status("atm1"));
         assert_eq!(traffic.replies_bypass, networks == 1);
         assert_eq!(status.virtual_hosts[0].services[0].traffic, Some(traffic));
         assert_eq!(status.servers[0].services[0].traffic, Some(traffic));

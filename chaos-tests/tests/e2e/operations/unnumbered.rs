@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, only_lines, pair_configuration};
 use chaos_tests::lab::{Lab, ready};
 use chaos_tests::nemesis::Fault;
 
-use crate::common::{ensure, exec_line, flowing_lines, host_file, retry, wait_for_check};
+use crate::common::{ensure, host_file, require_lab, retry};
+use crate::fixture::{Spec, TestCluster};
 
 fn configuration() -> String {
-    only_lines(&pair_configuration(2).unwrap()).unwrap()
+    Spec::healthy(2, 2).text
 }
 
 /// Adds the interface `wan` to the settings of `host`.
@@ -29,20 +29,19 @@ fn use_uplink(lab: &Lab, host: &str) {
 
 /// Starts a pair, runs `change` on the backup while its daemon is
 /// stopped, and then lets it take over.
-fn restart_backup(change: impl FnOnce(&Cluster, &str)) -> Option<(Cluster, String)> {
+fn restart_backup(change: impl FnOnce(&TestCluster, &str)) -> Option<(TestCluster, String)> {
     if !ready() {
         return None;
     }
-    let cluster = Cluster::start_with(Lab::builder().gateway().conf(configuration())).unwrap();
-    let (active, _) = cluster.active().unwrap();
-    let backup = cluster.others(&active).remove(0);
-    cluster.lab().inject(Fault::KILL, &backup).unwrap();
+    let cluster = Spec::file(configuration()).gateway().start();
+    let (_, backup) = cluster.active_and_backup();
+    cluster.inject(Fault::KILL, &backup);
     change(&cluster, &backup);
-    cluster.lab().inject(Fault::RESTART, &backup).unwrap();
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    wait_for_check(&cluster, &backup, "OK", |code, _| code == 0);
-    cluster.switchover(&backup).unwrap();
-    flowing_lines(&cluster, 4);
+    cluster.inject(Fault::RESTART, &backup);
+    cluster.wait_until_whole();
+    cluster.wait_until_ok(&backup);
+    cluster.switchover(&backup);
+    cluster.flowing_lines(4);
     Some((cluster, backup))
 }
 
@@ -50,15 +49,15 @@ fn restart_backup(change: impl FnOnce(&Cluster, &str)) -> Option<(Cluster, Strin
 #[ignore = "slow: make test-full"]
 fn an_unnumbered_interface_borrows_the_atms_address_from_lo() {
     restart_backup(|cluster, host| {
-        let own = cluster.lab().host(host).unwrap().address();
-        let gateway = cluster.lab().host("gateway").unwrap().address();
+        let own = cluster.host(host).address();
+        let gateway = cluster.host("gateway").address();
         for change in [
             "address flush dev eth0 scope global".to_owned(),
             format!("address add {own}/32 dev lo"),
             "route add 10.1.0.0/24 dev eth0".to_owned(),
             format!("route add default via {gateway}"),
         ] {
-            exec_line(cluster, host, &format!("ip {change}"));
+            cluster.exec_line(host, &format!("ip {change}"));
         }
     });
 }
@@ -67,12 +66,8 @@ fn an_unnumbered_interface_borrows_the_atms_address_from_lo() {
 #[ignore = "slow: make test-full"]
 fn a_floating_address_may_be_the_only_one_of_its_interface() {
     let restarted = restart_backup(|cluster, host| {
-        exec_line(
-            cluster,
-            host,
-            "ip link add wan up type veth peer name provider",
-        );
-        exec_line(cluster, host, "ip link set provider up");
+        cluster.exec_line(host, "ip link add wan up type veth peer name provider");
+        cluster.exec_line(host, "ip link set provider up");
         use_uplink(cluster.lab(), host);
     });
     let Some((cluster, host)) = restarted else {
@@ -80,13 +75,13 @@ fn a_floating_address_may_be_the_only_one_of_its_interface() {
     };
     let text = configuration();
     let uplink = "VirtualHost uplink\n Address 203.0.113.9/24 dev wan\nEndVirtualHost\n";
-    cluster.put_in_force(&(text + uplink)).unwrap();
+    cluster.put_in_force(&(text + uplink));
     retry("the floating address", || {
-        let shown = exec_line(&cluster, &host, "ip address show dev wan");
+        let shown = cluster.exec_line(&host, "ip address show dev wan");
         ensure(shown.contains("203.0.113.9/24"), shown)
     });
-    let status = cluster.status(&host).unwrap();
-    let own = status.atm(&cluster.name_of(&host).unwrap()).unwrap();
+    let status = cluster.status(&host);
+    let own = status.atm(&cluster.name_of(&host)).unwrap();
     assert_eq!(own.fault, "");
 }
 
@@ -94,9 +89,7 @@ fn a_floating_address_may_be_the_only_one_of_its_interface() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_pair_whose_uplinks_have_no_addresses_is_ok() {
-    if !ready() {
-        return;
-    }
+    require_lab!();
     let text = "AtmPool ATMs\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\nEndAtmPool\n\
                 VirtualHost 10.1.0.100/24\nEndVirtualHost\n";
     let uplink = "VirtualHost uplink\n Address 203.0.113.9/24 dev wan\nEndVirtualHost\n";
@@ -114,13 +107,11 @@ fn a_pair_whose_uplinks_have_no_addresses_is_ok() {
         }
         Ok(())
     };
-    let builder = Lab::builder().gateway().conf(text.to_owned());
-    let cluster = Cluster::start_prepared(builder, add_uplinks).unwrap();
-    cluster.put_in_force(&format!("{text}{uplink}")).unwrap();
-    let (active, _) = cluster.active().unwrap();
-    let backup = cluster.others(&active).remove(0);
-    wait_for_check(&cluster, &active, "OK", |code, _| code == 0);
-    cluster.switchover(&backup).unwrap();
-    wait_for_check(&cluster, &backup, "OK", |code, _| code == 0);
-    assert_eq!(cluster.counter(&active, "foreign-claim").unwrap(), 0);
+    let cluster = Spec::file(text).gateway().start_after(add_uplinks);
+    cluster.put_in_force(&format!("{text}{uplink}"));
+    let (active, backup) = cluster.active_and_backup();
+    cluster.wait_until_ok(&active);
+    cluster.switchover(&backup);
+    cluster.wait_until_ok(&backup);
+    assert_eq!(cluster.counter(&active, "foreign-claim"), 0);
 }

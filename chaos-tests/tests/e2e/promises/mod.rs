@@ -1,5 +1,6 @@
 //! The promises P1 to P13 of docs/PROMISES.md, on real daemons.
 
+mod faults;
 mod mixed_faults;
 mod p01_node_leases;
 mod p01_p02_failover;

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, InjectedFault, steady_configuration};
-use chaos_tests::lab::{Builder, Lab, PortKind, heavy_load_lock};
+use chaos_tests::cluster::InjectedFault;
+use chaos_tests::lab::{PortKind, heavy_load_lock};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observation, Observer, Prober, active_periods};
 
-use crate::common::{assert_unbroken, require_lab, slow_tests, wait_for_flow, wait_for_openings};
+use crate::common::{assert_unbroken, require_lab, slow_tests, tests, wait_for_openings};
+use crate::fixture::{Spec, TestCluster};
 
 /// Interval between ARP requests for the VIP.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
@@ -24,15 +25,15 @@ const LINES: u64 = 15;
 /// Short connections opened before the fault, and after it.
 const CHURNED: u64 = 100;
 
-fn fail_over(builder: Builder, fault: Fault) {
+fn fail_over(spec: Spec, fault: Fault) {
     require_lab!();
     let _lock = heavy_load_lock();
-    let cluster = Cluster::start_with(builder.conf(steady_configuration(3, 3).unwrap())).unwrap();
+    let cluster = spec.start();
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
-    let lines = cluster.lines(CONNECTIONS).unwrap();
-    let (active, _) = cluster.active().unwrap();
-    let before = cluster.wait_for_records(&active, CONNECTIONS).unwrap();
+    let lines = cluster.lines(CONNECTIONS);
+    let (active, _) = cluster.active();
+    let before = cluster.wait_for_records(&active, CONNECTIONS);
     let mut welcomed = BTreeMap::new();
     for server in before.values() {
         *welcomed.entry(server.clone()).or_insert(0) += 1;
@@ -43,12 +44,12 @@ fn fail_over(builder: Builder, fault: Fault) {
         "the table and the servers' own names"
     );
 
-    let churn = cluster.churn(OPENINGS, LINES).unwrap();
+    let churn = cluster.churn(OPENINGS, LINES);
     wait_for_openings(&churn, CHURNED);
-    let injected = cluster.fail_over(fault.clone()).unwrap();
-    wait_for_flow(&cluster, &lines);
-    cluster.heal(&injected).unwrap();
-    wait_for_flow(&cluster, &lines);
+    let injected = cluster.fail_over(fault.clone());
+    cluster.wait_for_flow(&lines);
+    cluster.heal(&injected);
+    cluster.wait_for_flow(&lines);
     wait_for_openings(&churn, churn.snapshot().opened + CHURNED);
 
     let churned = churn.finish();
@@ -76,7 +77,7 @@ fn fail_over(builder: Builder, fault: Fault) {
 }
 
 fn assert_one_owner_in_turn(
-    cluster: &Cluster,
+    cluster: &TestCluster,
     injected: &InjectedFault,
     observation: &Observation,
 ) {
@@ -85,7 +86,7 @@ fn assert_one_owner_in_turn(
 
     // The test is only meaningful if both ATMs were active, in this order, and both answered ARP
     // and forwarded packets. An extra failover caused by CPU starvation is acceptable.
-    let mac = |host: &str| cluster.lab().host(host).unwrap().mac();
+    let mac = |host: &str| cluster.host(host).mac();
     let speakers = [mac(&injected.before), mac(&injected.after)];
     let first = |speaker| periods.iter().position(|period| period.mac == speaker);
     let last = |speaker| periods.iter().rposition(|period| period.mac == speaker);
@@ -104,24 +105,16 @@ fn assert_one_owner_in_turn(
     }
 }
 
-#[test]
-fn the_active_atm_is_killed_and_returns() {
-    fail_over(Lab::builder(), Fault::KILL);
-}
-
-#[test]
-fn the_active_atm_is_stopped_and_continued() {
-    fail_over(Lab::builder(), Fault::STOP);
-}
-
-#[test]
-fn the_active_atm_is_cut_off_from_the_others_and_sees_the_clients() {
-    fail_over(Lab::builder(), Fault::CUT_PEERS);
+tests! {
+    the_active_atm_is_killed_and_returns: fail_over(Spec::new(3, 3), Fault::KILL);
+    the_active_atm_is_stopped_and_continued: fail_over(Spec::new(3, 3), Fault::STOP);
+    the_active_atm_is_cut_off_from_the_others_and_sees_the_clients:
+        fail_over(Spec::new(3, 3), Fault::CUT_PEERS);
 }
 
 slow_tests! {
-    the_active_atm_is_cut_off_from_everybody: fail_over(Lab::builder(), Fault::CUT);
-    a_planned_switchover: fail_over(Lab::builder(), Fault::SWITCHOVER);
+    the_active_atm_is_cut_off_from_everybody: fail_over(Spec::new(3, 3), Fault::CUT);
+    a_planned_switchover: fail_over(Spec::new(3, 3), Fault::SWITCHOVER);
     on_pnet_the_active_atm_is_stopped_and_continued:
-        fail_over(Lab::builder().port(PortKind::Pnet), Fault::STOP);
+        fail_over(Spec::new(3, 3).lab(|lab| lab.port(PortKind::Pnet)), Fault::STOP);
 }

@@ -5,39 +5,40 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use std::{fs, thread};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status};
+use chaos_tests::cluster::Status;
 use chaos_tests::lab::GATEWAY_NAME;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober};
 use checkers::Checker;
 
 use super::p08_members::{become_these, with};
-use crate::common::{exec_line, require_lab, retry, wait_for_notice, wait_for_status};
+use crate::common::{require_lab, retry};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// Starts `hosts` with empty data directories and a file that lists `atms`.
-fn start_anew(cluster: &Cluster, hosts: &[&str], atms: &[&str]) {
+fn start_anew(cluster: &TestCluster, hosts: &[&str], atms: &[&str]) {
     for host in hosts {
-        let dir = cluster.lab().host(host).unwrap().dir();
+        let dir = cluster.host(host).dir();
         fs::remove_dir_all(dir.join("data")).unwrap();
         fs::write(dir.join("clusterserver.conf"), with(atms)).unwrap();
-        cluster.lab().inject(Fault::RESTART, host).unwrap();
+        cluster.inject(Fault::RESTART, host);
     }
 }
 
 /// Returns a cluster in which atm1 is the only member, and atm2 and atm3 are stopped.
-fn one_atm() -> Cluster {
-    let cluster = Cluster::start().unwrap();
+fn one_atm() -> TestCluster {
+    let cluster = Spec::new(3, 3).start();
     for host in cluster.atms() {
-        cluster.lab().inject(Fault::KILL, &host).unwrap();
+        cluster.inject(Fault::KILL, &host);
     }
     start_anew(&cluster, &["atm1"], &["1"]);
-    cluster.active().unwrap();
+    cluster.active();
     cluster
 }
 
-fn wait_for_logged_notice(cluster: &Cluster, host: &str, text: &str) {
-    wait_for_notice(cluster, &[host], text);
-    cluster.wait_for_log(host, text).unwrap();
+fn wait_for_logged_notice(cluster: &TestCluster, host: &str, text: &str) {
+    cluster.wait_for_notice(&[host], text);
+    cluster.wait_for_log(host, text);
 }
 
 #[test]
@@ -45,12 +46,12 @@ fn new_hosts_wait_for_a_group_that_does_not_answer() {
     require_lab!();
     let cluster = one_atm();
     let (new, all) = (["atm2", "atm3"], ["1", "2", "3"]);
-    let logged = new.map(|host| cluster.log(host).unwrap().len());
+    let logged = new.map(|host| cluster.log(host).len());
     let logs = || {
         let logs = new.iter().zip(logged);
-        logs.map(|(host, from)| cluster.log(host).unwrap().split_off(from))
+        logs.map(|(host, from)| cluster.log(host).split_off(from))
     };
-    cluster.lab().inject(Fault::STOP, "atm1").unwrap();
+    cluster.inject(Fault::STOP, "atm1");
     start_anew(&cluster, &new, &all);
     retry("they see each other", || {
         let seen = logs().all(|log| log.contains("have=2"));
@@ -74,13 +75,13 @@ fn the_younger_of_two_groups_yields_the_vip_and_both_say_so() {
     lab.inject(Fault::CUT, "atm1").unwrap();
     start_anew(&cluster, &young, &["2", "3"]);
     let is_active = |status: &Status| status.active.is_some();
-    wait_for_status(&cluster, "a second group", &young, is_active);
+    cluster.wait_for_status("a second group", &young, is_active);
     lab.heal_link("atm1").unwrap();
     wait_for_logged_notice(&cluster, "atm1", "another group of ATMs also has");
     for host in young {
         wait_for_logged_notice(&cluster, host, "to an older group of ATMs");
     }
-    let is_yielded = |host: &&str| cluster.log(host).unwrap().contains("has yielded");
+    let is_yielded = |host: &&str| cluster.log(host).contains("has yielded");
     assert!(young.iter().all(is_yielded) && !is_yielded(&"atm1"));
 
     let observer = Observer::start(lab).unwrap();
@@ -97,7 +98,7 @@ fn the_younger_of_two_groups_yields_the_vip_and_both_say_so() {
 
     // The older cluster cannot admit the other ATMs until the operator acts on the notice.
     let all = ["1", "2", "3"];
-    cluster.apply("atm1", &with(&all), &[]).unwrap();
+    cluster.apply("atm1", &with(&all), &[]);
     wait_for_logged_notice(&cluster, "atm1", "10.1.0.2 is a member of another group");
     for host in young {
         lab.inject(Fault::KILL, host).unwrap();
@@ -111,12 +112,11 @@ fn the_younger_of_two_groups_yields_the_vip_and_both_say_so() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_first_start_founds_one_group_once_the_vip_is_free() {
-    require_lab!();
-    let cluster = Cluster::start_pair().unwrap();
+    let cluster = start!(Spec::new(2, 3).tie_breaker());
     let (lab, address) = (cluster.lab(), format!("{}/32", cluster.vip()));
     let change_address = |verb| {
         let command = format!("ip address {verb} {address} dev eth0");
-        exec_line(&cluster, GATEWAY_NAME, &command);
+        cluster.exec_line(GATEWAY_NAME, &command);
     };
     for atm in cluster.atms() {
         lab.inject(Fault::KILL, &atm).unwrap();
@@ -127,9 +127,9 @@ fn a_first_start_founds_one_group_once_the_vip_is_free() {
         lab.inject(Fault::RESTART, &atm).unwrap();
     }
     for atm in cluster.atms() {
-        cluster.wait_for_log(&atm, "answers for").unwrap();
+        cluster.wait_for_log(&atm, "answers for");
     }
     change_address("del");
-    cluster.active().unwrap();
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.active();
+    cluster.wait_until_whole();
 }

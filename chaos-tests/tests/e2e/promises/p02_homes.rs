@@ -6,14 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
 
-use chaos_tests::cluster::{
-    Cluster, OPEN_MAX, SETTLE_MAX, Status, eventually, only_lines, steady_configuration,
-    steady_configuration_on, with_scheduler,
-};
-use chaos_tests::injectors::Injectors;
-use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready};
-use chaos_tests::lines::{Client, Options};
-use chaos_tests::nemesis::{Absence, DiskFault, Fault, Nemesis, OperationFault, Target};
+use chaos_tests::lab::{LINES_PORT, ready};
+use chaos_tests::nemesis::{Absence, Fault, OperationFault, Target};
 use conf::Scheduler;
 use dataplane_core::testing::{ACK, Packet, SYN};
 use proto::admin::v1::GetCountersResponse;
@@ -21,59 +15,42 @@ use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
 };
 
-use crate::common::{
-    assert_survived, assert_unbroken, counter_total, ensure, flowing_lines, require_lab, retry,
-    slow_tests, start_injectable, wait_for_status,
-};
-
-/// The interval between the lines of an idle connection. Longer than any test.
-const IDLE: Duration = Duration::from_secs(60);
+use crate::common::{assert_unbroken, ensure, require_lab, retry, slow_tests, wait};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// The maximum number of forged connections in one flood: enough for two minutes.
 const FORGED_MAX: u16 = 12_000;
 
-fn open_idle(cluster: &Cluster, count: usize) -> Client {
-    let client = Client::open(Options::new(count, IDLE), cluster.connector().unwrap()).unwrap();
-    assert!(client.wait_open(OPEN_MAX), "{:#?}", client.snapshot());
-    client
-}
-
 /// A successor that hashed over the current servers would lose these connections:
 /// <https://github.com/metallb/metallb/issues/3>
 fn idle_connections_survive_two_crashes(networks: usize, method: &str) {
-    require_lab!();
-    let text = only_lines(&steady_configuration_on(networks, 3, 4).unwrap()).unwrap();
-    let text = with_scheduler(&text.replace(" tunnel", method), Scheduler::Maglev).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(text).networks(networks)).unwrap();
-    let nemesis = Nemesis::new(&cluster);
+    let spec = Spec::on_networks(networks, 3, 4).only_lines();
+    let cluster = start!(spec.replace(" tunnel", method).scheduler(Scheduler::Maglev));
     let take_out = |server, absence| {
         let fault = Fault::Operation(OperationFault::ServerOut { server, absence });
-        nemesis.inject(Target::AllAtms, fault).unwrap().1
+        cluster.begin(fault, Target::AllAtms)
     };
-    let until = |what, holds: fn(&Status) -> bool| {
-        let holds = |status: &Status| status.active.is_some() && holds(status);
-        wait_for_status(&cluster, what, &cluster.atms(), holds);
-    };
-    let mut removal = take_out(4, Absence::Removed);
-    assert_unbroken(open_idle(&cluster, 40));
-    let went_home = || counter_total(&cluster, "connection-at-home") > 0;
-    eventually("a connection at its home", SETTLE_MAX, went_home).unwrap();
 
-    let first = open_idle(&cluster, 40);
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
-    cluster.heal(&injected).unwrap();
-    removal.run(&nemesis).unwrap();
+    let removal = take_out(4, Absence::Removed);
+    assert_unbroken(cluster.open_idle(40));
+    let went_home = || cluster.counter_total("connection-at-home") > 0;
+    wait("a connection at its home", went_home);
+
+    let first = cluster.open_idle(40);
+    let injected = cluster.fail_over(Fault::KILL);
+    cluster.heal(&injected);
+    removal.end();
     for (server, absence) in (1..).zip(Absence::ALL) {
         take_out(server, absence);
     }
-    until("serv3 is dead and serv4 is checked", |status| {
+    cluster.until("serv3 is dead and serv4 is checked", |status| {
         let added = status.server("serv4").and_then(|it| it.service("lines"));
         status.server("serv3").is_some_and(|it| it.down.is_some())
             && added.is_some_and(|it| it.healthy && !it.unchecked)
     });
 
-    let second = open_idle(&cluster, 20);
-    cluster.fail_over(Fault::KILL).unwrap();
+    let second = cluster.open_idle(20);
+    cluster.fail_over(Fault::KILL);
     let servers: Vec<_> = second.snapshot().servers.into_keys().collect();
     assert_eq!(servers, ["serv4"]);
     assert_unbroken(first);
@@ -93,7 +70,7 @@ slow_tests! {
 
 /// Runs `work` while the client opens and closes up to 200 connections a second to `port`, for at
 /// most five minutes. The client does not retransmit SYNs.
-pub(super) fn while_busy(cluster: &Cluster, port: u16, work: impl FnOnce()) {
+pub(super) fn while_busy(cluster: &TestCluster, port: u16, work: impl FnOnce()) {
     let (to, stop) = ((cluster.vip(), port).into(), AtomicBool::new(false));
     let connect = || {
         for _ in (0..60_000).take_while(|_| !stop.load(Ordering::Relaxed)) {
@@ -102,17 +79,17 @@ pub(super) fn while_busy(cluster: &Cluster, port: u16, work: impl FnOnce()) {
         }
     };
     thread::scope(|scope| {
-        scope.spawn(|| cluster.lab().in_netns("client", connect).unwrap());
+        scope.spawn(|| cluster.inside("client", connect));
         let _stop = Stop(&stop);
         work();
     });
 }
 
 /// Waits until the engine of the active ATM sees few frames of the new connections (ADR-0034).
-pub(super) fn wait_for_kernel(cluster: &Cluster) {
-    let (active, _) = cluster.active().unwrap();
+pub(super) fn wait_for_kernel(cluster: &TestCluster) {
+    let (active, _) = cluster.active();
     let counts = || {
-        let response = cluster.atmctl(&active, &["counters"]).unwrap();
+        let response = cluster.atmctl(&active, &["counters"]);
         let all = response.json::<GetCountersResponse>().unwrap().counters;
         [
             all["connection-at-home"],
@@ -135,23 +112,22 @@ fn connections_that_the_kernel_has_opened_survive_a_switchover_and_two_crashes()
     if !ready() || dataplane_bpf::Kernel::load(0, 0).is_err() {
         return;
     }
-    let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
+    let cluster = Spec::healthy(3, 3).start();
     while_busy(&cluster, LINES_PORT, || {
         wait_for_kernel(&cluster);
-        let mut clients = vec![open_idle(&cluster, 20)];
+        let mut clients = vec![cluster.open_idle(20)];
         for atm in cluster.atms() {
             let has_all = || cluster.connections(&atm).is_ok_and(|all| all.len() >= 20);
-            eventually("a record of each connection", SETTLE_MAX, has_all).unwrap();
+            wait("a record of each connection", has_all);
         }
-        let other = cluster.others(&cluster.active().unwrap().0).remove(0);
-        clients.push(open_idle(&cluster, 20));
-        cluster.switchover(&other).unwrap();
+        let other = cluster.others(&cluster.active().0).remove(0);
+        clients.push(cluster.open_idle(20));
+        cluster.switchover(&other);
         for _ in 0..2 {
             wait_for_kernel(&cluster);
-            clients.push(open_idle(&cluster, 20));
-            let injected = cluster.fail_over(Fault::KILL).unwrap();
-            cluster.heal(&injected).unwrap();
+            clients.push(cluster.open_idle(20));
+            let injected = cluster.fail_over(Fault::KILL);
+            cluster.heal(&injected);
         }
         wait_for_kernel(&cluster);
         for client in clients {
@@ -162,25 +138,20 @@ fn connections_that_the_kernel_has_opened_survive_a_switchover_and_two_crashes()
 
 #[test]
 fn new_clients_are_served_while_all_disks_hang() {
-    require_lab!();
-    let lab = Lab::builder().conf(only_lines(&steady_configuration(3, 3).unwrap()).unwrap());
-    let cluster = start_injectable(lab, &Injectors::for_disk_faults());
-    let before = cluster.lines(3).unwrap();
-    let nemesis = Nemesis::new(&cluster);
-    let hang = Fault::Disk(DiskFault::HangSync);
-    let (_, mut undo) = nemesis.inject(Target::AllAtms, hang).unwrap();
+    let cluster = start!(Spec::healthy(3, 3).faulty_disks());
+    let before = cluster.lines(3);
+    let ongoing = cluster.begin(Fault::HUNG_DISK, Target::AllAtms);
     // Retry: the first connection waits for its record, which the stalled log never commits.
-    eventually("a new connection", SETTLE_MAX, || {
+    wait("a new connection", || {
         let limit = Duration::from_millis(700);
         cluster.connect(cluster.target(), LINES_PORT, limit).is_ok()
-    })
-    .unwrap();
-    let meanwhile = flowing_lines(&cluster, 10);
+    });
+    let meanwhile = cluster.flowing_lines(10);
 
-    undo.run(&nemesis).unwrap();
+    ongoing.end();
     for atm in cluster.atms() {
         let has_all = || cluster.connections(&atm).is_ok_and(|all| all.len() >= 13);
-        eventually("a record of each connection", SETTLE_MAX, has_all).unwrap();
+        wait("a record of each connection", has_all);
     }
     assert_unbroken(before);
     assert_unbroken(meanwhile);
@@ -188,13 +159,12 @@ fn new_clients_are_served_while_all_disks_hang() {
 
 /// Starts a cluster with a connection table of `places` entries and a five-minute
 /// `ConnectionTimeout`.
-fn small_table(places: u32, scheduler: Scheduler) -> Cluster {
-    let text = only_lines(&steady_configuration(3, 3).unwrap()).unwrap();
-    let mut config = read_configuration("generated", &text).unwrap();
-    config.atm_pool.num_connections = places;
-    config.atm_pool.connection_timeout = Duration::from_mins(5);
-    let text = with_scheduler(&conf::print(&config), scheduler).unwrap();
-    Cluster::start_with(Lab::builder().conf(text)).unwrap()
+fn small_table(places: u32, scheduler: Scheduler) -> TestCluster {
+    let spec = Spec::healthy(3, 3).edit(|config| {
+        config.atm_pool.num_connections = places;
+        config.atm_pool.connection_timeout = Duration::from_mins(5);
+    });
+    spec.scheduler(scheduler).start()
 }
 
 /// Sets a flag when it is dropped, so that a failed assertion ends the flood.
@@ -213,7 +183,7 @@ pub(super) fn raw_socket() -> OwnedFd {
 
 /// Runs `work` during a flood of 100 forged clients per second. Each client sends one segment per
 /// entry of `flags`, with the sequence numbers of a handshake.
-fn during_flood(cluster: &Cluster, flags: &[u8], work: impl FnOnce()) {
+fn during_flood(cluster: &TestCluster, flags: &[u8], work: impl FnOnce()) {
     let (to, stop) = (
         SocketAddrV4::new(cluster.vip(), LINES_PORT),
         AtomicBool::new(false),
@@ -235,7 +205,7 @@ fn during_flood(cluster: &Cluster, flags: &[u8], work: impl FnOnce()) {
         }
     };
     thread::scope(|scope| {
-        scope.spawn(|| cluster.lab().in_netns("client", flood).unwrap());
+        scope.spawn(|| cluster.inside("client", flood));
         let _stop = Stop(&stop);
         work();
     });
@@ -248,17 +218,16 @@ fn flood_and_switch_over(scheduler: Scheduler) -> usize {
     during_flood(&cluster, &[SYN], || {
         for round in 0..=4 {
             if round > 0 {
-                let (active, _) = cluster.active().unwrap();
-                cluster.switchover(&cluster.others(&active)[0]).unwrap();
+                cluster.switch_to_backup();
             }
             // Wait for enough SYNs to exceed the half-open limit, which is a quarter of the table.
-            let enough = counter_total(&cluster, "connection-opened") + 200;
-            let has_flooded = || counter_total(&cluster, "connection-opened") >= enough;
-            eventually("200 more SYNs", SETTLE_MAX, has_flooded).unwrap();
-            assert_unbroken(cluster.lines(3).unwrap());
+            let enough = cluster.counter_total("connection-opened") + 200;
+            let has_flooded = || cluster.counter_total("connection-opened") >= enough;
+            wait("200 more SYNs", has_flooded);
+            assert_unbroken(cluster.lines(3));
         }
     });
-    let listed = cluster.connections(&cluster.active().unwrap().0).unwrap();
+    let listed = cluster.connections(&cluster.active().0).unwrap();
     listed.keys().filter(|it| it.starts_with("198.18.")).count()
 }
 
@@ -285,10 +254,10 @@ fn clients_are_served_when_forged_handshakes_have_filled_the_table() {
     require_lab!();
     let cluster = small_table(200, Scheduler::Auto);
     during_flood(&cluster, &[SYN, ACK], || {
-        let is_full = || counter_total(&cluster, "packet-untracked") > 0;
-        eventually("a full table", SETTLE_MAX, is_full).unwrap();
+        let is_full = || cluster.counter_total("packet-untracked") > 0;
+        wait("a full table", is_full);
     });
-    let lines = flowing_lines(&cluster, 20);
-    cluster.fail_over(Fault::KILL).unwrap();
-    assert_survived(&cluster, lines);
+    let lines = cluster.flowing_lines(20);
+    cluster.fail_over(Fault::KILL);
+    cluster.assert_survived(lines);
 }

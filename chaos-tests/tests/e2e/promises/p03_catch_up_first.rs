@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use chaos_tests::cluster::Cluster;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{Kind, Observer, Prober, active_periods};
 
-use crate::common::{flowing_lines, require_lab, slow_tests, wait_for_flow};
+use crate::common::{slow_tests, tests};
+use crate::fixture::{Spec, start};
 
 const CONNECTIONS: usize = 80;
 
@@ -19,23 +19,22 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 const CLOCKS_AGREE_NS: u64 = 200_000;
 
 fn barrier_holds_under(fault: Fault) {
-    require_lab!();
     // Avoid extra failovers, because the checks assume exactly two successive active ATMs.
-    let cluster = Cluster::start_patient().unwrap();
+    let cluster = start!(Spec::new(3, 3).patient());
     let observer = Observer::start(cluster.lab()).unwrap();
     let prober = Prober::start(cluster.lab(), cluster.vip(), PROBE_INTERVAL).unwrap();
-    let lines = flowing_lines(&cluster, CONNECTIONS);
-    let (active, _) = cluster.active().unwrap();
-    cluster.wait_for_records(&active, CONNECTIONS).unwrap();
+    let lines = cluster.flowing_lines(CONNECTIONS);
+    let (active, _) = cluster.active();
+    cluster.wait_for_records(&active, CONNECTIONS);
     // After a crash, an unknown packet is sent to its home instead of being refused.
     let unknown = |host: &str| {
         let counters = ["no-connection", "connection-adopted", "packet-untracked"];
-        counters.map(|name| cluster.counter(host, name).unwrap())
+        counters.map(|name| cluster.counter(host, name))
     };
     let atms = cluster.atms();
     let unknown_before: BTreeMap<_, _> = atms.iter().map(|h| (h.clone(), unknown(h))).collect();
 
-    let injected = cluster.fail_over(fault).unwrap();
+    let injected = cluster.fail_over(fault);
     let timeline = cluster.failover_times(&injected.after).unwrap();
     let timestamps = [
         timeline.committed_at_ns,
@@ -44,7 +43,7 @@ fn barrier_holds_under(fault: Fault) {
         timeline.claimed_at_ns,
     ];
     let [begun, table, waited, claimed] = timestamps.map(|at| timeline.unix_ns(at));
-    wait_for_flow(&cluster, &lines);
+    cluster.wait_for_flow(&lines);
     let unknown_after = unknown(&injected.after);
     assert!(lines.snapshot().is_unbroken(), "{:#?}", lines.snapshot());
     drop(prober);
@@ -66,7 +65,7 @@ fn barrier_holds_under(fault: Fault) {
     );
 
     // Check on the wire that the ATM sent no frame before its lease began.
-    let mac = cluster.lab().host(&injected.after).unwrap().mac();
+    let mac = cluster.host(&injected.after).mac();
     let periods = active_periods(&observation.events);
     let period = periods.iter().rfind(|period| period.mac == mac).unwrap();
     assert!(
@@ -87,7 +86,7 @@ fn barrier_holds_under(fault: Fault) {
         let forwarded = events.filter(|e| e.source == source && e.kind == Kind::Tunnelled);
         forwarded.filter_map(|e| e.flow).collect()
     };
-    let old = flows(cluster.lab().host(&injected.before).unwrap().mac());
+    let old = flows(cluster.host(&injected.before).mac());
     assert_eq!(old.len(), CONNECTIONS);
     assert_eq!(flows(mac), old, "all of them, and no other");
     assert_eq!(
@@ -97,9 +96,9 @@ fn barrier_holds_under(fault: Fault) {
     );
 }
 
-#[test]
-fn the_catch_up_barrier_holds_when_the_active_atm_is_killed() {
-    barrier_holds_under(Fault::KILL);
+tests! {
+    the_catch_up_barrier_holds_when_the_active_atm_is_killed: barrier_holds_under(Fault::KILL);
+    the_catch_up_barrier_holds_at_a_planned_switchover: barrier_holds_under(Fault::SWITCHOVER);
 }
 
 slow_tests! {
@@ -108,9 +107,4 @@ slow_tests! {
         barrier_holds_under(Fault::CUT_PEERS);
     the_catch_up_barrier_holds_when_the_active_atm_is_cut_off_from_everybody:
         barrier_holds_under(Fault::CUT);
-}
-
-#[test]
-fn the_catch_up_barrier_holds_at_a_planned_switchover() {
-    barrier_holds_under(Fault::SWITCHOVER);
 }

@@ -1,18 +1,19 @@
 //! P4: ATMs at the same log index have the same state, also during a rolling upgrade.
 
-use crate::common::{assert_unbroken, flowing_lines, require_lab, retry, wait_for_flow};
-use crate::planted;
-
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, steady_configuration};
+use chaos_tests::cluster::steady_configuration;
 use chaos_tests::lab::{ATMD, Signal, program};
 use chaos_tests::nemesis::Fault;
 use serde_json::Value;
 
+use crate::common::{assert_unbroken, require_lab, retry};
+use crate::fixture::{Spec, TestCluster, start};
+use crate::planted;
+
 /// Starts `daemon` on `host` as soon as the previous daemon has exited.
-fn start(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]) {
-    let host = cluster.lab().host(host).unwrap();
+fn start(cluster: &TestCluster, host: &str, daemon: &str, env: &[(String, String)]) {
+    let host = cluster.host(host);
     let config = host.dir().join("atmd.toml");
     let argv = [daemon, "--config", config.to_str().unwrap()];
     retry("the daemon before has ended", || {
@@ -22,20 +23,21 @@ fn start(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]) 
 }
 
 /// Stops the running daemon on `host` and starts `daemon` in its place.
-fn replace(cluster: &Cluster, host: &str, daemon: &str, env: &[(String, String)]) {
+fn replace(cluster: &TestCluster, host: &str, daemon: &str, env: &[(String, String)]) {
     cluster.lab().signal(host, ATMD, Signal::TERM).unwrap();
     start(cluster, host, daemon, env);
 }
 
 /// Waits until the JSON output of `atmctl` on `host` satisfies `holds`.
 fn wait_for_json(
-    cluster: &Cluster,
+    cluster: &TestCluster,
     host: &str,
     args: &[&str],
     holds: impl Fn(&Value) -> bool,
 ) -> Value {
     retry(&format!("{args:?} on {host}"), || {
         let response = cluster
+            .fallible()
             .atmctl(host, args)
             .map_err(|error| error.to_string())?;
         match response.json::<Value>() {
@@ -47,10 +49,11 @@ fn wait_for_json(
 }
 
 /// Checks that all ATMs have the same state digest at the same index (P4).
-fn digests_agree(cluster: &Cluster) {
+fn digests_agree(cluster: &TestCluster) {
     retry("one digest", || {
         let digest = |host: &String| {
             let response = cluster
+                .fallible()
                 .atmctl(host, &["digest"])
                 .map_err(|error| error.to_string())?;
             let value: Value = response.json().map_err(|error| error.to_string())?;
@@ -72,16 +75,15 @@ fn digests_agree(cluster: &Cluster) {
 
 #[test]
 fn all_atms_have_the_same_state_after_traffic_a_failover_and_a_new_version() {
-    require_lab!();
-    let cluster = Cluster::start().unwrap();
-    let lines = cluster.lines(20).unwrap();
-    let churn = cluster.churn(50, 2).unwrap();
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    let cluster = start!(Spec::new(3, 3));
+    let lines = cluster.lines(20);
+    let churn = cluster.churn(50, 2);
+    let injected = cluster.fail_over(Fault::KILL);
     let second = format!("# second\n{}", steady_configuration(3, 3).unwrap());
-    assert_eq!(cluster.put_in_force(&second).unwrap(), 2);
-    cluster.heal(&injected).unwrap();
+    assert_eq!(cluster.put_in_force(&second), 2);
+    cluster.heal(&injected);
     drop(churn);
-    wait_for_flow(&cluster, &lines);
+    cluster.wait_for_flow(&lines);
     digests_agree(&cluster);
 }
 
@@ -93,9 +95,9 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
     let next = planted::daemon();
     let next = next.to_str().unwrap();
     let env = [("ATM_PLANTED".to_owned(), "next-version".to_owned())];
-    let cluster = Cluster::start().unwrap();
-    let (active, _) = cluster.active().unwrap();
-    let lines = flowing_lines(&cluster, 20);
+    let cluster = Spec::new(3, 3).start();
+    let (active, _) = cluster.active();
+    let lines = cluster.flowing_lines(20);
 
     let backups = cluster.others(&active);
     for backup in &backups {
@@ -106,7 +108,7 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
             upgraded == backups.iter().position(|host| host == backup).unwrap() + 1
         });
     }
-    let held_back = cluster.name_of(&active).unwrap();
+    let held_back = cluster.name_of(&active);
     wait_for_json(&cluster, &backups[0], &["status"], |status| {
         let notices = status["notices"].to_string();
         status["format_level"] == 1 && notices.contains(&format!("{held_back} (atmd "))
@@ -134,7 +136,7 @@ fn the_group_writes_a_new_format_once_its_last_atm_reads_it() {
     let sound = program("atmd").unwrap();
     replace(&cluster, &backups[0], sound.to_str().unwrap(), &[]);
     let refusal = "it has format level 2, and this version of atmd reads up to level 1";
-    cluster.wait_for_log(&backups[0], refusal).unwrap();
+    cluster.wait_for_log(&backups[0], refusal);
     start(&cluster, &backups[0], next, &env);
     wait_for_json(&cluster, &backups[0], &["status"], |status| {
         status["config_version"] == 2

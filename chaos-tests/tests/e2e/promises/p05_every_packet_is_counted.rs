@@ -2,27 +2,26 @@
 
 use std::net::UdpSocket;
 
-use chaos_tests::cluster::Cluster;
 use dataplane_core::Verdict;
 use proto::admin::v1::GetCountersResponse;
 
-use crate::common::{assert_unbroken, atmctl_json, ensure, flowing_lines, require_lab, retry};
+use crate::common::{assert_unbroken, ensure, retry};
+use crate::fixture::{Spec, start};
 
 /// The number of datagrams sent to a port on which the VIP has no service.
 const STRAYS: u64 = 50;
 
 #[test]
 fn the_verdicts_of_each_atm_add_up_to_its_received_frames() {
-    require_lab!();
-    let cluster = Cluster::start_patient().unwrap();
-    let lines = flowing_lines(&cluster, 10);
+    let cluster = start!(Spec::new(3, 3).patient());
+    let lines = cluster.flowing_lines(10);
     let send = || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         for _ in 0..STRAYS {
             socket.send_to(b"stray", (cluster.vip(), 9)).unwrap();
         }
     };
-    cluster.lab().in_netns("client", send).unwrap();
+    cluster.inside("client", send);
     assert_unbroken(lines);
 
     // Retry: the kernel's counters are not read atomically, so the sums agree only once traffic
@@ -30,7 +29,7 @@ fn the_verdicts_of_each_atm_add_up_to_its_received_frames() {
     retry("one verdict for each frame", || {
         let mut strays = 0;
         for host in cluster.atms() {
-            let all: GetCountersResponse = atmctl_json(&cluster, &host, &["counters", "--local"]);
+            let all: GetCountersResponse = cluster.atmctl_json(&host, &["counters", "--local"]);
             let received: u64 = all.by_interface.iter().map(|iface| iface.received).sum();
             let verdicts = Verdict::ALL.map(|verdict| all.counters[verdict.name()]);
             if verdicts.iter().sum::<u64>() != received {

@@ -11,10 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{
-    Cluster, OPEN_MAX, SETTLE_MAX, on_every_address, steady_configuration, with_scheduler,
-};
-use chaos_tests::lab::{LINES_PORT, Lab, connector, heavy_load_lock, read_configuration};
+use chaos_tests::cluster::{OPEN_MAX, SETTLE_MAX, on_every_address, steady_configuration};
+use chaos_tests::lab::{LINES_PORT, connector, heavy_load_lock, read_configuration};
 use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::Fault;
 use conf::Scheduler;
@@ -22,7 +20,8 @@ use dataplane_core::testing::{Packet, SYN};
 use rustix::net::{SendFlags, sendto};
 
 use super::p02_homes::raw_socket;
-use crate::common::{assert_survived, assert_unbroken, require_lab, slow_tests};
+use crate::common::{assert_unbroken, require_lab, slow_tests};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// Port of the first service of the example.
 const GREETING_PORT: u16 = 25;
@@ -41,13 +40,13 @@ fn configuration(places: u32) -> String {
     conf::print(&config)
 }
 
-fn cluster(places: u32) -> Cluster {
-    Cluster::start_with(Lab::builder().conf(configuration(places))).unwrap()
+fn cluster(places: u32) -> TestCluster {
+    Spec::file(configuration(places)).start()
 }
 
 /// Starts a cheap single-threaded server that sends its name to each client and closes.
-fn greet(cluster: &Cluster, server: &str) {
-    let host = cluster.lab().host(server).unwrap();
+fn greet(cluster: &TestCluster, server: &str) {
+    let host = cluster.host(server);
     let listener = host.in_netns(|| TcpListener::bind(on_every_address(GREETING_PORT)));
     let (listener, name) = (listener.unwrap().unwrap(), server.to_owned());
     // The thread runs until the test program exits.
@@ -67,8 +66,8 @@ fn is_greeted(connect: impl Fn() -> io::Result<TcpStream>) -> io::Result<bool> {
 }
 
 /// Opens `count` connections at up to `rate` per second. Returns how many got no greeting.
-fn come_and_go(cluster: &Cluster, count: u64, rate: u32) -> u64 {
-    let client = cluster.lab().host("client").unwrap();
+fn come_and_go(cluster: &TestCluster, count: u64, rate: u32) -> u64 {
+    let client = cluster.host("client");
     let to = SocketAddr::from((cluster.target(), GREETING_PORT));
     let connect = connector(client.namespace(), to, OPEN_MAX);
     cluster
@@ -107,9 +106,7 @@ fn come_and_go(cluster: &Cluster, count: u64, rate: u32) -> u64 {
 /// entries. Then kills the active ATM, connects `new` clients, and opens `count / 10` more short
 /// connections.
 fn crowd(scheduler: Scheduler, places: u32, waiting: usize, count: u64, rate: u32, new: usize) {
-    require_lab!();
-    let text = with_scheduler(&configuration(places), scheduler).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(text)).unwrap();
+    let cluster = start!(Spec::file(configuration(places)).scheduler(scheduler));
     for server in ["serv1", "serv2"] {
         greet(&cluster, server);
     }
@@ -117,7 +114,7 @@ fn crowd(scheduler: Scheduler, places: u32, waiting: usize, count: u64, rate: u3
     assert!(idle.wait_open(OPEN_MAX * 4), "{:#?}", idle.snapshot());
     assert_eq!(come_and_go(&cluster, count, rate), 0);
 
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
+    let injected = cluster.fail_over(Fault::KILL);
     let begun = Instant::now();
     let options = Options::new(new, SILENCE);
     let arrivals = Client::open(options, cluster.connector().unwrap()).unwrap();
@@ -128,7 +125,7 @@ fn crowd(scheduler: Scheduler, places: u32, waiting: usize, count: u64, rate: u3
     );
     eprintln!("{new} new clients connected in {:?}", begun.elapsed());
     assert_eq!(come_and_go(&cluster, count / 10, rate), 0);
-    cluster.heal(&injected).unwrap();
+    cluster.heal(&injected);
     for clients in [idle, arrivals] {
         assert_unbroken(clients);
     }
@@ -142,26 +139,18 @@ fn the_table_follows_its_limit_without_a_restart() {
         // With this timeout, no pause of the machine makes a connection evictable.
         let mut config = read_configuration("limit", &configuration(places)).unwrap();
         config.atm_pool.connection_timeout = Duration::from_mins(5);
-        cluster.put_in_force(&conf::print(&config)).unwrap();
+        cluster.put_in_force(&conf::print(&config));
     };
     apply(1000);
-    let lines = cluster.lines(50).unwrap();
+    let lines = cluster.lines(50);
     apply(4);
-    cluster.fail_over(Fault::KILL).unwrap();
-    assert_survived(&cluster, lines);
+    cluster.fail_over(Fault::KILL);
+    cluster.assert_survived(lines);
 }
 
 #[test]
 fn idle_connections_survive_a_full_table() {
     crowd(Scheduler::Auto, 1_000, 100, 4_000, 200, 100);
-}
-
-/// With `wrr`, short connections also fill the replicated table, and an evicted connection has no
-/// home to fall back on.
-#[test]
-#[ignore = "slow: make test-full"]
-fn idle_connections_survive_a_table_full_of_records() {
-    crowd(Scheduler::Wrr, 1_000, 100, 4_000, 200, 100);
 }
 
 /// Sends `rate` spoofed SYNs per second until `stop` is set, counting them in `sent`.
@@ -187,6 +176,10 @@ fn flood(to: SocketAddr, rate: u32, stop: &AtomicBool, sent: &AtomicU64) -> io::
 }
 
 slow_tests! {
+    // With `wrr`, short connections also fill the replicated table, and an evicted connection has
+    // no home to fall back on.
+    idle_connections_survive_a_table_full_of_records:
+        crowd(Scheduler::Wrr, 1_000, 100, 4_000, 200, 100);
     idle_connections_survive_a_million_short_ones:
         crowd(Scheduler::Auto, 10_000, 1_000, 1_000_000, 2_000, 1_000);
     new_clients_connect_during_a_flood_of_syns: connect_during_a_flood(1_000);
@@ -205,7 +198,7 @@ fn connect_during_a_flood(rate: u32) {
     let connected = thread::scope(|scope| {
         let flooding = scope.spawn(|| {
             let flood = || flood(to, rate, &stop, &sent);
-            cluster.lab().in_netns("client", flood).unwrap().unwrap();
+            cluster.inside("client", flood).unwrap();
         });
         // Let the flood reach the half-open limit (a quarter of the table), which takes 1.3 s.
         sleep(Duration::from_secs(3));

@@ -1,10 +1,7 @@
 //! P7 and P8: a configuration is committed at one index on all ATMs or rejected whole, and live
 //! connections stay untouched.
 
-use chaos_tests::cluster::{
-    Applied, Cluster, CommandOutput, patient_configuration, with_scheduler,
-};
-use chaos_tests::lab::Lab;
+use chaos_tests::cluster::{Applied, patient_configuration, with_scheduler};
 use conf::Scheduler;
 use proto::admin::v1;
 use proto::admin::v1::admin_service_client::AdminServiceClient;
@@ -12,28 +9,23 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use crate::bare_lab::block_on;
-use crate::common::{
-    assert_unbroken, atmctl_json, require_lab, retry, wait_for_flow, wait_for_status, without_lines,
-};
-
-fn apply(cluster: &Cluster, host: &str, text: &str, further: &[&str]) -> CommandOutput {
-    cluster.apply(host, text, further).unwrap()
-}
+use crate::common::{assert_unbroken, require_lab, retry, without_lines};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// Returns the current configuration version and text on `host`.
-fn shown(cluster: &Cluster, host: &str) -> (u64, String) {
-    let shown: v1::GetConfigResponse = atmctl_json(cluster, host, &["config", "show"]);
+fn shown(cluster: &TestCluster, host: &str) -> (u64, String) {
+    let shown: v1::GetConfigResponse = cluster.atmctl_json(host, &["config", "show"]);
     (shown.version, shown.source)
 }
 
 /// Sends `text` directly over gRPC, bypassing the checks of `atmctl`, and returns the error.
-fn refusal(cluster: &Cluster, host: &str, text: &str) -> Status {
+fn refusal(cluster: &TestCluster, host: &str, text: &str) -> Status {
     let request = v1::ApplyConfigRequest {
         source: text.to_owned(),
         expected_version: 0,
         ..Default::default()
     };
-    let socket = cluster.lab().host(host).unwrap().admin_socket();
+    let socket = cluster.host(host).admin_socket();
     let call = async {
         let address = format!("unix:{}", socket.display());
         let mut admin = AdminServiceClient::connect(address).await.unwrap();
@@ -48,23 +40,23 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
     // The first version lists three of the four servers. The test relies on round robin, but the
     // default scheduler uses hashing while the log is slow.
     let four = with_scheduler(&patient_configuration(3, 4).unwrap(), Scheduler::Wrr).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().conf(four.clone())).unwrap();
-    let (active, status) = cluster.active().unwrap();
+    let cluster = Spec::file(&four).start();
+    let (active, status) = cluster.active();
     let three = without_lines(&four, "serv4");
-    let applied: Applied = apply(&cluster, &active, &three, &[]).json().unwrap();
+    let applied: Applied = cluster.apply(&active, &three, &[]).json().unwrap();
     assert_eq!(
         (applied.version, applied.unchanged),
         (Some(status.config_version + 1), false)
     );
-    let lines = cluster.lines(30).unwrap();
-    let before = cluster.wait_for_records(&active, 30).unwrap();
+    let lines = cluster.lines(30);
+    let before = cluster.wait_for_records(&active, 30);
     assert!(before.values().any(|server| server == "serv1"));
     assert!(!before.values().any(|server| server == "serv4"));
 
     // Replace one server with another, sending the change through a backup.
     let backup = cluster.others(&active).remove(0);
     let changed = without_lines(&four, "serv1");
-    let applied: Applied = apply(&cluster, &backup, &changed, &[]).json().unwrap();
+    let applied: Applied = cluster.apply(&backup, &changed, &[]).json().unwrap();
     let version = status.config_version + 2;
     assert_eq!(applied.version, Some(version));
     assert!(applied.index.is_some());
@@ -74,7 +66,7 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
             (number, _) => Err(format!("version {number} on {atm}")),
         });
     }
-    wait_for_flow(&cluster, &lines);
+    cluster.wait_for_flow(&lines);
     assert_eq!(
         cluster.connections(&active).unwrap(),
         before,
@@ -82,11 +74,11 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
     );
 
     // A server that joins a service gets no clients until its first checks have passed.
-    wait_for_status(&cluster, "the checks of serv4", &[&active], |status| {
+    cluster.wait_for_status("the checks of serv4", &[&active], |status| {
         let lines = status.server("serv4").and_then(|it| it.service("lines"));
         lines.is_some_and(|it| it.healthy && !it.unchecked)
     });
-    let newer = cluster.lines(30).unwrap();
+    let newer = cluster.lines(30);
     let servers = newer.snapshot().servers;
     assert_eq!(servers.get("serv1"), None, "{servers:?}");
     assert_eq!(servers.get("serv4"), Some(&10), "{servers:?}");
@@ -97,9 +89,8 @@ fn a_version_is_in_force_everywhere_and_live_connections_stay_where_they_are() {
 
 #[test]
 fn a_rejected_configuration_changes_nothing() {
-    require_lab!();
-    let cluster = Cluster::start_patient().unwrap();
-    let (active, status) = cluster.active().unwrap();
+    let cluster = start!(Spec::new(3, 3).patient());
+    let (active, status) = cluster.active();
     let backup = cluster.others(&active).remove(0);
     let sound = patient_configuration(3, 3).unwrap();
     let before = shown(&cluster, &active);
@@ -109,7 +100,7 @@ fn a_rejected_configuration_changes_nothing() {
         format!("{sound}\nNonsense\nServers\n  Server serv9 10.1.0.19 teleport\nEndServers\n");
     let line = |word: &str| broken.lines().position(|l| l.contains(word)).unwrap() as u64 + 1;
     for host in [&active, &backup] {
-        let response = apply(&cluster, host, &broken, &[]);
+        let response = cluster.apply(host, &broken, &[]);
         assert_eq!(response.code, Some(1), "{response:?}");
         let refused: Applied = response.json_of_any().unwrap();
         assert_eq!((refused.version, refused.index), (None, None));
@@ -135,7 +126,7 @@ fn a_rejected_configuration_changes_nothing() {
 
     // Only the cluster can detect a host name that does not resolve.
     let unknown = sound.replace("10.1.0.13", "nobody.example.invalid");
-    let response = apply(&cluster, &active, &unknown, &[]);
+    let response = cluster.apply(&active, &unknown, &[]);
     assert_eq!(response.code, Some(1), "{response:?}");
     assert!(
         response.stderr.contains("nobody.example.invalid"),
@@ -147,7 +138,7 @@ fn a_rejected_configuration_changes_nothing() {
     let commented = format!("# mine\n{sound}");
     let wrong = (status.config_version + 1).to_string();
     for host in [&active, &backup] {
-        let response = apply(&cluster, host, &commented, &["--expect-version", &wrong]);
+        let response = cluster.apply(host, &commented, &["--expect-version", &wrong]);
         assert_eq!(response.code, Some(1), "{response:?}");
         assert!(response.stderr.contains(&wrong), "{}", response.stderr);
     }
@@ -156,11 +147,12 @@ fn a_rejected_configuration_changes_nothing() {
     }
 
     let right = status.config_version.to_string();
-    let applied: Applied = apply(&cluster, &backup, &commented, &["--expect-version", &right])
+    let applied: Applied = cluster
+        .apply(&backup, &commented, &["--expect-version", &right])
         .json()
         .unwrap();
     assert_eq!(applied.version, Some(status.config_version + 1));
-    let again: Applied = apply(&cluster, &backup, &commented, &[]).json().unwrap();
+    let again: Applied = cluster.apply(&backup, &commented, &[]).json().unwrap();
     assert!(
         again.unchanged && again.version == applied.version && again.index.is_none(),
         "{again:?}"

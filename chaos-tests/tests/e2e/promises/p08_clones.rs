@@ -2,12 +2,13 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, steady_configuration};
+use chaos_tests::cluster::steady_configuration;
 use chaos_tests::lab::{Lab, ROGUE_NAME, with_note};
-use chaos_tests::nemesis::{CLONE, Fault, Nemesis, OperationFault, Target};
+use chaos_tests::nemesis::{CLONE, Fault, OperationFault, Target};
 use trust::Authority;
 
-use crate::common::{assert_success, host_file, require_lab, retry, wait_for_output};
+use crate::common::{assert_success, require_lab, retry, wait_for_output};
+use crate::fixture::{Spec, TestCluster};
 
 const WAITS: &str = "this host does not have the address of its ATM";
 const REFUSED: &str = "this host is a clone";
@@ -19,28 +20,27 @@ fn named(atms: usize) -> String {
 }
 
 /// Starts a cluster with keys, so that a caller's address does not authenticate it.
-fn start(atms: usize) -> Cluster {
-    let builder = Lab::builder().conf(named(atms)).rogue();
+fn start(atms: usize) -> TestCluster {
     let keys = |lab: &Lab| lab.give_keys(&Authority::create().unwrap());
-    let cluster = Cluster::start_prepared(builder, keys).unwrap();
+    let cluster = Spec::file(named(atms))
+        .lab(|lab| lab.rogue())
+        .start_after(keys);
     for host in cluster.atms() {
-        let version = host_file(cluster.lab(), &host, "data/version");
+        let version = cluster.file(&host, "data/version");
         let is_saved = || version.exists().then_some(()).ok_or_else(String::new);
         retry("a saved version", is_saved);
     }
     cluster
 }
 
-fn clone(cluster: &Cluster, host: &str) {
+fn clone(cluster: &TestCluster, host: &str) {
     let (target, fault) = (Target::Host(host.into()), OperationFault::Clone);
-    Nemesis::new(cluster)
-        .inject(target, Fault::Operation(fault))
-        .unwrap();
+    cluster.begin(Fault::Operation(fault), target);
 }
 
 /// Waits until the clone has logged `text`, and returns its log.
-fn wait_for_clone(cluster: &Cluster, text: &str) -> String {
-    let path = cluster.lab().host(ROGUE_NAME).unwrap().log(CLONE);
+fn wait_for_clone(cluster: &TestCluster, text: &str) -> String {
+    let path = cluster.host(ROGUE_NAME).log(CLONE);
     wait_for_output(text, || fs::read_to_string(&path).unwrap())
 }
 
@@ -48,28 +48,28 @@ fn wait_for_clone(cluster: &Cluster, text: &str) -> String {
 fn a_clone_is_refused_even_if_it_starts_before_the_original() {
     require_lab!();
     let cluster = start(3);
-    cluster.switchover("atm1").unwrap();
-    cluster.lab().inject(Fault::KILL, "atm3").unwrap();
+    cluster.switchover("atm1");
+    cluster.inject(Fault::KILL, "atm3");
     clone(&cluster, "atm3");
     wait_for_clone(&cluster, WAITS);
-    cluster.lab().inject(Fault::RESTART, "atm3").unwrap();
+    cluster.inject(Fault::RESTART, "atm3");
     let log = wait_for_clone(&cluster, REFUSED);
     assert!(!log.contains("Raft started"), "{log}");
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.wait_until_whole();
     // The election needs the original's vote.
-    cluster.fail_over(Fault::KILL).unwrap();
+    cluster.fail_over(Fault::KILL);
 }
 
 #[test]
 fn the_clone_of_a_single_atm_yields_the_vip_to_the_original() {
     require_lab!();
     let cluster = start(1);
-    cluster.lab().inject(Fault::KILL, "atm1").unwrap();
+    cluster.inject(Fault::KILL, "atm1");
     clone(&cluster, "atm1");
     wait_for_clone(&cluster, "lease acquired");
-    cluster.lab().inject(Fault::RESTART, "atm1").unwrap();
+    cluster.inject(Fault::RESTART, "atm1");
     wait_for_clone(&cluster, "this group has yielded");
-    let log = cluster.log("atm1").unwrap();
+    let log = cluster.log("atm1");
     assert!(!log.contains("has yielded"), "{log}");
 }
 
@@ -78,8 +78,8 @@ fn an_atm_that_has_moved_takes_part_once_its_new_address_is_applied() {
     require_lab!();
     let cluster = start(3);
     let lab = cluster.lab();
-    cluster.switchover("atm1").unwrap();
-    let before = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.switchover("atm1");
+    let before = cluster.wait_until_whole();
     lab.inject(Fault::KILL, "atm3").unwrap();
     clone(&cluster, "atm3");
     wait_for_clone(&cluster, WAITS);
@@ -89,9 +89,9 @@ fn an_atm_that_has_moved_takes_part_once_its_new_address_is_applied() {
     let text = fs::read_to_string(&hosts).unwrap();
     fs::write(&hosts, text.replace(&line("atm3"), &line(ROGUE_NAME))).unwrap();
     let moved = with_note(&named(3), "moved", "atm3");
-    assert_success(cluster.apply("atm1", &moved, &[]).unwrap());
+    assert_success(cluster.apply("atm1", &moved, &[]));
     wait_for_clone(&cluster, "Raft started");
-    let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    let after = cluster.wait_until_whole();
     assert_eq!(
         after.atm("atm3").unwrap().node,
         before.atm("atm3").unwrap().node

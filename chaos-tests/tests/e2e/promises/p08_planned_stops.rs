@@ -3,16 +3,13 @@
 
 use std::{fs, thread};
 
-use chaos_tests::cluster::{Cluster, Status, steady_configuration};
-use chaos_tests::lab::{Lab, read_configuration};
+use chaos_tests::cluster::{Status, steady_configuration};
+use chaos_tests::lab::read_configuration;
 use chaos_tests::nemesis::Fault;
-use chaos_tests::observer::Observer;
 use conf::TieBreaker;
 
-use crate::common::{
-    active_and_backup, assert_success, assert_survived, assert_unbroken, flowing_lines, host_file,
-    require_lab, wait_for_flow, wait_for_status,
-};
+use crate::common::{assert_success, assert_unbroken, require_lab};
+use crate::fixture::{Spec, TestCluster};
 
 const CONNECTIONS: usize = 20;
 const ATMS: [&str; 2] = ["atm1", "atm2"];
@@ -25,22 +22,22 @@ fn file(number: u32) -> String {
     conf::print(&config)
 }
 
-fn start() -> Cluster {
-    Cluster::start_with(Lab::builder().conf(file(0))).unwrap()
+fn start() -> TestCluster {
+    Spec::file(file(0)).start()
 }
 
 /// Waits until one of `hosts` reports an active ATM and `count` voters.
-fn wait_for_voters(cluster: &Cluster, hosts: &[&str], count: usize) -> Status {
+fn wait_for_voters(cluster: &TestCluster, hosts: &[&str], count: usize) -> Status {
     let holds = |status: &Status| {
         let voters = status.atms.iter().filter(|atm| !atm.without_vote);
         status.active.is_some() && voters.filter(|atm| atm.reachable).count() == count
     };
     let what = format!("an active ATM and {count} votes");
-    wait_for_status(cluster, &what, hosts, holds)
+    cluster.wait_for_status(&what, hosts, holds)
 }
 
-fn apply(cluster: &Cluster, host: &str, number: u32) {
-    assert_success(cluster.apply(host, &file(number), &[]).unwrap());
+fn apply(cluster: &TestCluster, host: &str, number: u32) {
+    assert_success(cluster.apply(host, &file(number), &[]));
 }
 
 /// As in k0sproject/k0s#7371, where stopping one of two members left the other without a quorum.
@@ -48,20 +45,19 @@ fn apply(cluster: &Cluster, host: &str, number: u32) {
 fn either_atm_stops_and_returns_under_open_connections() {
     require_lab!();
     let cluster = start();
-    let observer = Observer::start(cluster.lab()).unwrap();
-    let lines = flowing_lines(&cluster, CONNECTIONS);
-    let (first, second) = active_and_backup(&cluster);
+    cluster.watch();
+    let lines = cluster.flowing_lines(CONNECTIONS);
+    let (first, second) = cluster.active_and_backup();
     // Stop the same ATM twice: first while it is active, then as a backup.
     for number in 1..=2 {
-        cluster.end(&first).unwrap();
+        cluster.end(&first);
         wait_for_voters(&cluster, &[&second], 1);
         apply(&cluster, &second, number);
-        wait_for_flow(&cluster, &lines);
-        cluster.lab().inject(Fault::RESTART, &first).unwrap();
+        cluster.wait_for_flow(&lines);
+        cluster.inject(Fault::RESTART, &first);
         wait_for_voters(&cluster, &[&second], 2);
     }
     assert_unbroken(lines);
-    observer.stop().assert_single_owner();
 }
 
 /// As in canonical/go-dqlite#118, where the only voter stopped before the other was promoted.
@@ -70,15 +66,15 @@ fn either_atm_stops_and_returns_under_open_connections() {
 fn one_stops_as_soon_as_the_other_is_back() {
     require_lab!();
     let cluster = start();
-    let lines = flowing_lines(&cluster, CONNECTIONS);
+    let lines = cluster.flowing_lines(CONNECTIONS);
     for [stops, stays] in [ATMS, [ATMS[1], ATMS[0]]].repeat(4) {
-        cluster.end(stops).unwrap();
+        cluster.end(stops);
         wait_for_voters(&cluster, &[stays], 1);
-        cluster.lab().inject(Fault::RESTART, stops).unwrap();
+        cluster.inject(Fault::RESTART, stops);
         let is_back = |status: &Status| status.atms.iter().all(|atm| atm.reachable);
-        wait_for_status(&cluster, "both ATMs", &[stays], is_back);
+        cluster.wait_for_status("both ATMs", &[stays], is_back);
     }
-    assert_survived(&cluster, lines);
+    cluster.assert_survived(lines);
 }
 
 /// As in canonical/dqlite#323, where members that stopped together did not start again.
@@ -91,14 +87,14 @@ fn both_stop_at_once_and_start_in_either_order() {
         thread::scope(|scope| {
             for host in order {
                 let cluster = &cluster;
-                scope.spawn(move || cluster.end(host).unwrap());
+                scope.spawn(move || cluster.end(host));
             }
         });
         for host in order {
-            cluster.lab().inject(Fault::RESTART, host).unwrap();
+            cluster.inject(Fault::RESTART, host);
         }
         wait_for_voters(&cluster, &ATMS, 2);
-        apply(&cluster, &cluster.active().unwrap().0, number);
+        apply(&cluster, &cluster.active().0, number);
     }
 }
 
@@ -107,13 +103,13 @@ fn both_stop_at_once_and_start_in_either_order() {
 fn the_only_voter_restarts_and_admits_a_new_directory_of_the_other() {
     require_lab!();
     let cluster = start();
-    cluster.end("atm2").unwrap();
+    cluster.end("atm2");
     for fault in [Fault::TERMINATE, Fault::KILL] {
-        cluster.lab().inject(fault, "atm1").unwrap();
-        cluster.lab().inject(Fault::RESTART, "atm1").unwrap();
+        cluster.inject(fault, "atm1");
+        cluster.inject(Fault::RESTART, "atm1");
         wait_for_voters(&cluster, &["atm1"], 1);
     }
-    fs::remove_dir_all(host_file(cluster.lab(), "atm2", "data")).unwrap();
-    cluster.lab().inject(Fault::RESTART, "atm2").unwrap();
+    fs::remove_dir_all(cluster.file("atm2", "data")).unwrap();
+    cluster.inject(Fault::RESTART, "atm2");
     wait_for_voters(&cluster, &["atm1"], 2);
 }

@@ -1,11 +1,11 @@
 //! P11: wrong clocks and CPU starvation on the active ATM break no connection.
 
-use chaos_tests::cluster::steady_configuration;
 use chaos_tests::injectors::{Injectors, clock_page};
-use chaos_tests::lab::{Lab, skipped};
-use chaos_tests::nemesis::{ClockFault, Fault, Nemesis, ResourceFault, Target};
+use chaos_tests::lab::skipped;
+use chaos_tests::nemesis::{ClockFault, Fault, ResourceFault, Target};
 
-use crate::common::{assert_unbroken, require_lab, start_injectable, wait_for_flow};
+use crate::common::{assert_unbroken, require_lab};
+use crate::fixture::Spec;
 
 #[test]
 fn wrong_clocks_and_pauses_break_no_connection() {
@@ -14,27 +14,25 @@ fn wrong_clocks_and_pauses_break_no_connection() {
         faulty_clock: true,
         ..Injectors::default()
     };
-    let builder = Lab::builder().conf(steady_configuration(3, 3).unwrap());
-    let cluster = start_injectable(builder, &injectors);
-    let (active, _) = cluster.active().unwrap();
+    let cluster = Spec::new(3, 3).injectors(injectors).start();
+    let (active, _) = cluster.active();
     let page = clock_page(cluster.lab(), &active).unwrap();
     if page.replaces_all().unwrap() != Some(true) {
         skipped("the vDSO cannot be changed");
         return;
     }
-    let nemesis = Nemesis::new(&cluster);
-    let lines = cluster.lines(20).unwrap();
+    let lines = cluster.lines(20);
     let under = |fault| {
-        let (_, mut undo) = nemesis.inject(Target::Active, fault).unwrap();
-        wait_for_flow(&cluster, &lines);
-        undo.run(&nemesis).unwrap();
-        wait_for_flow(&cluster, &lines);
+        let ongoing = cluster.begin(fault, Target::Active);
+        cluster.wait_for_flow(&lines);
+        ongoing.end();
+        cluster.wait_for_flow(&lines);
     };
-    let (before, status) = cluster.active().unwrap();
+    let (before, status) = cluster.active();
     for ms in [3_600_000, -3_600_000] {
         under(Fault::Clock(ClockFault::Wall { ms }));
     }
-    let (after, now) = cluster.active().unwrap();
+    let (after, now) = cluster.active();
     assert_eq!(
         (after, now.epoch),
         (before, status.epoch),

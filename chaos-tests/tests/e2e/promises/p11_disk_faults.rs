@@ -5,85 +5,64 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, patient_configuration, steady_configuration};
+use chaos_tests::cluster::{SETTLE_MAX, steady_configuration};
 use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
-use chaos_tests::lab::{ATMD, Condition, Lab, read_configuration};
+use chaos_tests::lab::{ATMD, Condition};
 use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, PowerFault, Target, heal_all};
 
-use crate::common::{
-    assert_unbroken, ensure, require_lab, retry, start_injectable, wait_for_flow, wait_for_status,
-};
-
-/// Starts a cluster whose ATMs have disks that can fail.
-fn cluster(injectors: &Injectors) -> Cluster {
-    cluster_of(steady_configuration(3, 3).unwrap(), injectors)
-}
-
-fn cluster_of(text: String, injectors: &Injectors) -> Cluster {
-    let builder = Lab::builder().conf(text);
-    start_injectable(builder, injectors)
-}
+use crate::common::{assert_unbroken, ensure, require_lab, retry};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// Applies one more version of the configuration and returns its number.
-fn apply(cluster: &Cluster, host: &str, note: &str) -> u64 {
-    let dir = cluster.lab().host(host).unwrap().dir();
-    let first = fs::read_to_string(dir.join("clusterserver.conf")).unwrap();
-    let text = format!("# {note}\n{first}");
-    cluster.put_in_force(&text).unwrap()
+fn apply(cluster: &TestCluster, note: &str) -> u64 {
+    cluster.put_in_force(&format!("# {note}\n{}", cluster.text))
 }
 
 #[test]
 fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
-    require_lab!();
-    let cluster = cluster(&Injectors::for_disk_faults());
-    let nemesis = Nemesis::new(&cluster);
-    let lines = cluster.lines(20).unwrap();
-    let (active, before) = cluster.active().unwrap();
+    let cluster = start!(Spec::new(3, 3).faulty_disks());
+    let lines = cluster.lines(20);
+    let (active, before) = cluster.active();
 
     // A blocked log reader must not stall the daemon.
-    let (_, mut undo) = nemesis
-        .inject(
-            Target::Host(active.clone()),
-            Fault::Disk(DiskFault::StuckLog),
-        )
-        .unwrap();
-    apply(&cluster, &active, "while the log is stuck");
+    let ongoing = cluster.begin(Fault::Disk(DiskFault::StuckLog), &active);
+    apply(&cluster, "while the log is stuck");
     let injected = disk_page(cluster.lab(), &active).unwrap();
     let hangs = |count: Count| count.hanging > 0;
     injected
         .wait(Class::Log, "its log hangs", SETTLE_MAX, hangs)
         .unwrap();
-    wait_for_flow(&cluster, &lines);
-    undo.run(&nemesis).unwrap();
+    cluster.wait_for_flow(&lines);
+    ongoing.end();
 
     // A moderately slow disk does not cause a failover.
     let slow = Fault::Disk(DiskFault::SlowSync {
         ms: 20,
         jitter_ms: 20,
     });
-    let (slowed, mut undo) = nemesis.inject(Target::Active, slow).unwrap();
-    let version = apply(&cluster, &slowed[0], "through a slow disk");
+    let ongoing = cluster.begin(slow, Target::Active);
+    let slowed = ongoing.hosts.clone();
+    let version = apply(&cluster, "through a slow disk");
     let injected = disk_page(cluster.lab(), &slowed[0]).unwrap();
     injected
         .wait(Class::Sync, "a slow sync", SETTLE_MAX, |count| {
             count.injected > 0
         })
         .unwrap();
-    undo.run(&nemesis).unwrap();
+    ongoing.end();
 
-    let (active, before) = match cluster.active().unwrap() {
+    let (active, before) = match cluster.active() {
         (host, status) if host == active => (host, before.epoch.max(status.epoch)),
         (host, status) => (host, status.epoch),
     };
-    let (injected, mut undo) = nemesis
-        .inject(Target::Active, Fault::Disk(DiskFault::HangSync))
-        .unwrap();
+    let ongoing = cluster.begin(Fault::HUNG_DISK, Target::Active);
+    let injected = ongoing.hosts.clone();
     assert_eq!(injected, std::slice::from_ref(&active));
     // New connections cause disk writes.
-    let churn = cluster.churn(20, 3).unwrap();
-    let name = cluster.name_of(&active).unwrap();
+    let churn = cluster.churn(20, 3);
+    let name = cluster.name_of(&active);
     let survivors = cluster.others(&active);
-    wait_for_status(&cluster, "another active ATM", &survivors, |status| {
+    cluster.wait_for_status("another active ATM", &survivors, |status| {
         status.epoch > before && status.active.as_ref().is_some_and(|now| *now != name)
     });
     let hanging = disk_page(cluster.lab(), &active)
@@ -94,127 +73,67 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
     // The stalled ATM still responds as a backup, but the status must show that it cannot take
     // over.
     let notice = format!("{name} cannot serve clients: the disk of its data_dir hangs");
-    wait_for_status(&cluster, &notice, &survivors, |status| {
+    cluster.wait_for_status(&notice, &survivors, |status| {
         status.notices.contains(&notice)
     });
-    wait_for_flow(&cluster, &lines);
+    cluster.wait_for_flow(&lines);
 
-    undo.run(&nemesis).unwrap();
-    let whole = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    ongoing.end();
+    let whole = cluster.wait_until_whole();
     assert_eq!(whole.config_version, version);
-    cluster.wait_for_log(&active, "disk stalled").unwrap();
+    cluster.wait_for_log(&active, "disk stalled");
     drop(churn);
     assert_unbroken(lines);
 }
 
 #[test]
 fn open_connections_go_on_while_all_disks_hang() {
-    require_lab!();
-    let cluster = cluster(&Injectors::for_disk_faults());
-    let nemesis = Nemesis::new(&cluster);
-    let lines = cluster.lines(20).unwrap();
-    let (active, _) = cluster.active().unwrap();
-    let (_, mut undo) = nemesis
-        .inject(Target::AllAtms, Fault::Disk(DiskFault::HangSync))
-        .unwrap();
+    let cluster = start!(Spec::new(3, 3).faulty_disks());
+    let lines = cluster.lines(20);
+    let (active, _) = cluster.active();
+    let ongoing = cluster.begin(Fault::HUNG_DISK, Target::AllAtms);
     // The switchover is the first write, and must fail before forwarding stops.
-    let refused = cluster.atmctl(&active, &["switchover"]).unwrap();
+    let refused = cluster.atmctl(&active, &["switchover"]);
     assert_ne!(refused.code, Some(0));
     for host in cluster.atms() {
-        let name = cluster.name_of(&host).unwrap();
+        let name = cluster.name_of(&host);
         let notice = format!("{name} cannot serve clients: the disk of its data_dir hangs");
         let asked = std::slice::from_ref(&active);
-        wait_for_status(&cluster, &notice, asked, |status| {
-            status.notices.contains(&notice)
-        });
+        cluster.wait_for_status(&notice, asked, |status| status.notices.contains(&notice));
     }
-    wait_for_flow(&cluster, &lines);
+    cluster.wait_for_flow(&lines);
 
-    undo.run(&nemesis).unwrap();
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    ongoing.end();
+    cluster.wait_until_whole();
     assert_unbroken(lines);
 }
 
 /// Each sync takes four times the lease duration.
 #[test]
 fn slow_disks_at_all_backups_cause_no_failover() {
-    require_lab!();
-    let cluster = cluster(&Injectors {
-        disk: DiskKind::Memory { mib: 80 },
-        ..Injectors::for_disk_faults()
-    });
-    let nemesis = Nemesis::new(&cluster);
-    let slow = Fault::Disk(DiskFault::SlowSync {
-        ms: 600,
-        jitter_ms: 0,
-    });
+    let cluster = start!(Spec::new(3, 3).faulty_disks().small_disks());
+    let slow = Fault::slow_disk(600);
     // A busy machine can also cause a failover, so retry until one attempt has none.
     let mut numbers = 1..;
     retry("a slow commit within one ownership", || {
-        let before = cluster.wait_until_whole(SETTLE_MAX).unwrap();
-        let active = cluster.active().unwrap().0;
+        let before = cluster.wait_until_whole();
+        let active = cluster.active().0;
         let number = numbers.next().unwrap();
-        let (_, mut undo) = nemesis
-            .inject(Target::BackupMajority, slow.clone())
-            .unwrap();
+        let ongoing = cluster.begin(slow.clone(), Target::BackupMajority);
         let text = format!("# {number}\n{}", steady_configuration(3, 3).unwrap());
-        let response = cluster.apply(&active, &text, &[]).unwrap();
-        undo.run(&nemesis).unwrap();
-        let after = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        let response = cluster.apply(&active, &text, &[]);
+        ongoing.end();
+        let after = cluster.wait_until_whole();
         let has_stayed = response.code == Some(0) && after.epoch == before.epoch;
         ensure(has_stayed, format!("epoch {}", after.epoch))
     });
 }
 
-/// Each sync takes longer than the first timeouts of the election and of the claim.
-#[test]
-fn a_witness_with_a_slow_disk_elects_a_successor() {
-    require_lab!();
-    let mut config = read_configuration("generated", &steady_configuration(3, 3).unwrap()).unwrap();
-    config.atm_pool.atms[2].witness = true;
-    let cluster = cluster_of(conf::print(&config), &Injectors::for_disk_faults());
-    let lines = cluster.lines(20).unwrap();
-    let slow = Fault::Disk(DiskFault::SlowSync {
-        ms: 1200,
-        jitter_ms: 0,
-    });
-    let nemesis = Nemesis::new(&cluster);
-    nemesis.inject(Target::Atm(3), slow).unwrap();
-    cluster.fail_over(Fault::KILL).unwrap();
-    wait_for_flow(&cluster, &lines);
-    assert_unbroken(lines);
-}
-
-/// Each sync takes longer than the election timeout.
-#[test]
-#[ignore = "slow: make test-full"]
-fn backups_with_slow_disks_elect_a_successor() {
-    require_lab!();
-    let cluster = cluster(&Injectors::for_disk_faults());
-    let lines = cluster.lines(20).unwrap();
-    let slow = Fault::Disk(DiskFault::SlowSync {
-        ms: 800,
-        jitter_ms: 0,
-    });
-    let nemesis = Nemesis::new(&cluster);
-    nemesis.inject(Target::BackupMajority, slow).unwrap();
-    cluster.fail_over(Fault::KILL).unwrap();
-    wait_for_flow(&cluster, &lines);
-    assert_unbroken(lines);
-}
-
 #[test]
 fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
-    require_lab!();
-    let injectors = Injectors {
-        disk: DiskKind::Memory { mib: 80 },
-        faulty_disk: true,
-        ..Injectors::default()
-    };
-    let cluster = cluster_of(patient_configuration(3, 3).unwrap(), &injectors);
-    let nemesis = Nemesis::new(&cluster);
-    let lines = cluster.lines(20).unwrap();
-    let (active, before) = cluster.active().unwrap();
+    let cluster = start!(Spec::new(3, 3).patient().small_disks());
+    let lines = cluster.lines(20);
+    let (_, before) = cluster.active();
     for (number, fault, output) in [
         (
             1,
@@ -224,20 +143,22 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
         (2, DiskFault::FailSync, "Input/output error"),
         (3, DiskFault::ReadOnly, "Read-only file system"),
     ] {
-        let (injected, mut undo) = nemesis
-            .inject(Target::Backup(1), Fault::Disk(fault))
-            .unwrap();
+        let ongoing = cluster.begin(Fault::Disk(fault), Target::Backup(1));
+        let injected = ongoing.hosts.clone();
         let injected = &injected[0];
         // The other ATMs form a majority, so the change is still committed.
-        let version = apply(&cluster, &active, &format!("version of fault {number}"));
-        cluster.wait_for_log(injected, output).unwrap();
-        wait_for_flow(&cluster, &lines);
-        undo.run(&nemesis).unwrap();
-        let whole = cluster.wait_until_whole(SETTLE_MAX).or_else(|_| {
-            // The daemon may have exited just as its disk was healed. Restart it.
-            let _tried = heal_all(&nemesis);
-            cluster.wait_until_whole(SETTLE_MAX)
-        });
+        let version = apply(&cluster, &format!("version of fault {number}"));
+        cluster.wait_for_log(injected, output);
+        cluster.wait_for_flow(&lines);
+        ongoing.end();
+        let whole = cluster
+            .fallible()
+            .wait_until_whole(SETTLE_MAX)
+            .or_else(|_| {
+                // The daemon may have exited just as its disk was healed. Restart it.
+                let _tried = heal_all(&Nemesis::new(&cluster));
+                cluster.fallible().wait_until_whole(SETTLE_MAX)
+            });
         let whole = whole.unwrap();
         assert_eq!(whole.config_version, version);
         assert_eq!(
@@ -255,34 +176,34 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
     require_lab!();
     let injectors = Injectors::for_disk_faults();
     let _ = writeln!(std::io::stderr(), "power cuts of {:?}", injectors.disk);
-    let cluster = cluster(&injectors);
-    let nemesis = Nemesis::new(&cluster);
-    let lines = cluster.lines(30).unwrap();
+    let cluster = Spec::new(3, 3).injectors(injectors).start();
+    let lines = cluster.lines(30);
     let (mut epoch, mut takeovers) = (0, 1);
     for (number, on, fault) in [
         (1, Target::Active, PowerFault::Cut),
         (2, Target::Active, PowerFault::Torn { keep: 500 }),
         (3, Target::AllAtms, PowerFault::Cut),
     ] {
-        let (active, _) = cluster.active().unwrap();
-        let version = apply(&cluster, &active, &format!("before cut {number}"));
+        let (active, _) = cluster.active();
+        let version = apply(&cluster, &format!("before cut {number}"));
         let known = cluster.connections(&active).unwrap();
         // Keep the disks busy with writes.
-        let churn = cluster.churn(50, 2).unwrap();
-        let (injected, mut undo) = nemesis.inject(on, Fault::Power(fault)).unwrap();
+        let churn = cluster.churn(50, 2);
+        let ongoing = cluster.begin(Fault::Power(fault), on);
+        let injected = ongoing.hosts.clone();
         for host in &injected {
             let condition = cluster.lab().condition(host, ATMD).unwrap();
             assert_eq!(condition, Condition::Dead, "{host}");
         }
         drop(churn);
-        undo.run(&nemesis).unwrap();
-        let whole = cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        ongoing.end();
+        let whole = cluster.wait_until_whole();
         assert_eq!(whole.config_version, version);
         assert!(whole.epoch > epoch, "{whole:?}");
         epoch = whole.epoch;
         // A restarted ATM is elected before it has replayed its log.
         let events = retry("the event of the takeover", || {
-            let events = cluster.atmctl(&active, &["events"]).unwrap().stdout;
+            let events = cluster.events(&active);
             let is_new = events.matches(r#""kind":"active""#).count() > takeovers;
             ensure(is_new, events.clone()).map(|()| events)
         });
@@ -298,7 +219,7 @@ fn a_power_cut_of_one_or_of_all_loses_nothing_that_was_acknowledged() {
                 }
             }
         }
-        wait_for_flow(&cluster, &lines);
+        cluster.wait_for_flow(&lines);
     }
     assert_unbroken(lines);
 }
@@ -315,8 +236,8 @@ fn what_was_not_synced_is_gone_after_a_power_cut_and_what_was_is_there() {
             faulty_clock: false,
         },
     ] {
-        let cluster = cluster(&injectors);
-        let host = cluster.others(&cluster.active().unwrap().0).remove(0);
+        let cluster = Spec::new(3, 3).injectors(injectors).start();
+        let host = cluster.others(&cluster.active().0).remove(0);
         let disk = Disk::at(cluster.lab(), &host).unwrap();
         cluster.lab().kill(&host, ATMD).unwrap();
         if injectors.disk != DiskKind::Directory {
@@ -332,7 +253,7 @@ fn what_was_not_synced_is_gone_after_a_power_cut_and_what_was_is_there() {
             assert_eq!(gone, "");
         }
         cluster.lab().restart(&host, ATMD).unwrap();
-        cluster.wait_until_whole(SETTLE_MAX).unwrap();
+        cluster.wait_until_whole();
     }
 }
 

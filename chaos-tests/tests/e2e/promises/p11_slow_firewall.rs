@@ -1,11 +1,11 @@
 //! A hanging `nft` stops neither the log nor the clients (ADR-0044).
 
-use chaos_tests::cluster::{Cluster, patient_configuration, with_scheduler};
-use chaos_tests::injectors::{Injectors, StandIn};
-use chaos_tests::lab::{ATMD, Lab, program};
+use chaos_tests::cluster::{patient_configuration, with_scheduler};
+use chaos_tests::injectors::StandIn;
 use conf::Scheduler;
 
-use crate::common::{assert_survived, require_lab, wait_for_status};
+use crate::common::require_lab;
+use crate::fixture::Spec;
 
 #[test]
 fn clients_are_served_while_nft_hangs_on_every_atm() {
@@ -13,14 +13,9 @@ fn clients_are_served_while_nft_hangs_on_every_atm() {
     // With `wrr`, each new connection waits for the log.
     let text = with_scheduler(&patient_configuration(3, 1).unwrap(), Scheduler::Wrr).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start_prepared_with_injectors(
-        Lab::builder().dir(dir.path()).conf(&text),
-        &program(ATMD).unwrap(),
-        &[StandIn::search_path(dir.path())],
-        &Injectors::default(),
-        StandIn::install_all,
-    );
-    let cluster = cluster.unwrap();
+    let spec = Spec::file(&text).lab(|lab| lab.dir(dir.path()));
+    let spec = spec.env(StandIn::search_path(dir.path()));
+    let cluster = spec.start_after(StandIn::install_all);
     let atms = cluster.atms();
     let set_hanging = |hangs| {
         for atm in &atms {
@@ -28,7 +23,7 @@ fn clients_are_served_while_nft_hangs_on_every_atm() {
         }
     };
     let wait_for_faults = |count| {
-        wait_for_status(&cluster, "the faults of nft", &atms, |status| {
+        cluster.wait_for_status("the faults of nft", &atms, |status| {
             let faulty = status.atms.iter().filter(|atm| atm.fault.contains("nft"));
             faulty.count() == count
         });
@@ -39,13 +34,13 @@ fn clients_are_served_while_nft_hangs_on_every_atm() {
         "VirtualHost 10.1.0.177\n{}\nEndVirtualHost\n",
         pool.unwrap()
     );
-    cluster.put_in_force(&(text + &added)).unwrap();
-    let old = cluster.lines(5).unwrap();
+    cluster.put_in_force(&(text + &added));
+    let old = cluster.lines(5);
     wait_for_faults(3);
-    let new = cluster.lines_to([10, 1, 0, 177].into(), 5).unwrap();
+    let new = cluster.lines_to([10, 1, 0, 177].into(), 5);
     set_hanging(false);
     wait_for_faults(0);
     for lines in [old, new] {
-        assert_survived(&cluster, lines);
+        cluster.assert_survived(lines);
     }
 }

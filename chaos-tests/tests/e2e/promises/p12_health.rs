@@ -9,19 +9,14 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{
-    Cluster, OPEN_MAX, SETTLE_MAX, ServerService, Status, eventually, patient_configuration,
-    steady_configuration, wait_until,
-};
-use chaos_tests::lab::{LINES_PORT, Lab, read_configuration, ready, skipped, write_program};
+use chaos_tests::cluster::{OPEN_MAX, SETTLE_MAX, Status};
+use chaos_tests::lab::{LINES_PORT, read_configuration, ready, skipped, write_program};
 use chaos_tests::nemesis::Fault;
 use conf::{Agent, OnDown, Program, Scheduler, UserCheck, print};
 use proto::admin::v1::Event;
 
-use crate::common::{
-    active_and_backup, assert_success, assert_unbroken, ensure, exec, has_notice, retry,
-    retry_atmctl, wait_for_flow, wait_for_status,
-};
+use crate::common::{assert_success, assert_unbroken, ensure, has_notice, lines_of, retry, wait};
+use crate::fixture::{Spec, TestCluster};
 
 /// Interval between two health checks.
 const FREQUENCY: Duration = Duration::from_millis(300);
@@ -32,171 +27,125 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LINES: &str = "lines";
 
-/// A cluster in which a test script checks the service `lines`. serv1 and serv2 offer the service,
-/// and serv3 is the fallback.
-struct Scene {
-    cluster: Cluster,
-    /// Holds the marker files that the check reads and the output of the scripts.
-    dir: tempfile::TempDir,
-    source: String,
+/// An unexpected failover would rerun scripts and reset the round-robin order.
+fn start() -> Option<TestCluster> {
+    start_from(Spec::new(3, 3).patient())
 }
 
-impl Scene {
-    /// Starts the cluster, or returns `None` if this machine cannot run the test. The cluster must
-    /// not fail over unexpectedly, because that would rerun scripts and reset the round-robin
-    /// order.
-    fn start() -> Option<Self> {
-        Self::start_from(&patient_configuration(3, 3).unwrap())
+/// Starts a cluster in which a script checks the service `lines`. serv1 and serv2 offer the
+/// service, and serv3 is the fallback.
+fn start_from(spec: Spec) -> Option<TestCluster> {
+    ready().then_some(())?;
+    if fs::metadata("/").unwrap().uid() != 0 {
+        skipped("in a user namespace atmd runs no programs: their folders belong to nobody there");
+        return None;
     }
-
-    fn start_from(text: &str) -> Option<Self> {
-        if !ready() {
-            return None;
+    // The programs must be writable only by root, and executable by all users.
+    let cluster = spec.replace(" connect", " none").start();
+    let dir = cluster.lab().dir();
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
+    let (at, here) = (|name: &str| dir.join(name), dir.display());
+    // The check always fails on the ATM whose address is in the file `blind`.
+    let sees =
+        format!("! {{ [ -e {here}/blind ] && ip -4 -o addr | grep -q \"$(cat {here}/blind)/\"; }}");
+    script(&at("check"), &format!("[ ! -e {here}/down-$1 ] && {sees}"));
+    script(&at("up"), &format!("echo up $* >> {here}/ran"));
+    // Check for `linger` before logging, because a test removes it once it sees the log line.
+    let down =
+        format!("s=0; [ ! -e {here}/linger ] || s=600; echo down $* >> {here}/ran; sleep $s");
+    script(&at("down"), &down);
+    let mut config = read_configuration("generated", &cluster.text).unwrap();
+    let program = |name, user: &str| Program {
+        path: at(name).display().to_string(),
+        user: user.to_owned(),
+    };
+    config.user_checks = vec![UserCheck {
+        name: "mine".to_owned(),
+        check: program("check", Program::CHECK_USER),
+        up: Some(program("up", Program::SCRIPT_USER)),
+        down: Some(program("down", Program::SCRIPT_USER)),
+    }];
+    for service in &mut config.services {
+        if service.name == LINES {
+            service.agent = Agent::User("mine".to_owned());
+            service.fallback = Some("serv3".to_owned());
+            // The tests need round robin, but the default scheduler uses hashing while the log
+            // is slow.
+            service.scheduler = Scheduler::Wrr;
+        } else {
+            service.agent = Agent::None;
         }
-        if fs::metadata("/").unwrap().uid() != 0 {
-            skipped(
-                "in a user namespace atmd runs no programs: their folders belong to nobody there",
-            );
-            return None;
-        }
-        // The programs must be writable only by root, and executable by all users.
-        let mode = fs::Permissions::from_mode(0o755);
-        let dir = tempfile::Builder::new()
-            .permissions(mode)
-            .tempdir()
-            .unwrap();
-        let at = |name: &str| dir.path().join(name);
-        let here = dir.path().display();
-        // The check always fails on the ATM whose address is in the file `blind`.
-        let sees = format!(
-            "! {{ [ -e {here}/blind ] && ip -4 -o addr | grep -q \"$(cat {here}/blind)/\"; }}"
-        );
-        script(&at("check"), &format!("[ ! -e {here}/down-$1 ] && {sees}"));
-        script(&at("up"), &format!("echo up $* >> {here}/ran"));
-        // Check for `linger` before logging, because a test removes it once it sees the log line.
-        let down =
-            format!("s=0; [ ! -e {here}/linger ] || s=600; echo down $* >> {here}/ran; sleep $s");
-        script(&at("down"), &down);
-        let mut config = read_configuration("generated", text).unwrap();
-        let program = |name, user: &str| Program {
-            path: at(name).display().to_string(),
-            user: user.to_owned(),
-        };
-        config.user_checks = vec![UserCheck {
-            name: "mine".to_owned(),
-            check: program("check", Program::CHECK_USER),
-            up: Some(program("up", Program::SCRIPT_USER)),
-            down: Some(program("down", Program::SCRIPT_USER)),
-        }];
-        for service in &mut config.services {
-            if service.name == LINES {
-                service.agent = Agent::User("mine".to_owned());
-                service.fallback = Some("serv3".to_owned());
-                // The tests need round robin, but the default scheduler uses hashing while the log
-                // is slow.
-                service.scheduler = Scheduler::Wrr;
-            } else {
-                service.agent = Agent::None;
+    }
+    for pool in &mut config.server_pools {
+        pool.check_server_frequency = FREQUENCY;
+        pool.check_server_timeout = PING_TIMEOUT;
+        pool.check_port_frequency = FREQUENCY;
+        pool.check_port_timeout = CHECK_TIMEOUT;
+        for added in &mut pool.servers {
+            if added.server == "serv3" {
+                added.offers.retain(|offer| offer.service != LINES);
             }
         }
-        for pool in &mut config.server_pools {
-            pool.check_server_frequency = FREQUENCY;
-            pool.check_server_timeout = PING_TIMEOUT;
-            pool.check_port_frequency = FREQUENCY;
-            pool.check_port_timeout = CHECK_TIMEOUT;
-            for added in &mut pool.servers {
-                if added.server == "serv3" {
-                    added.offers.retain(|offer| offer.service != LINES);
-                }
-            }
-        }
-        let source = print(&config);
-        let lab = Lab::builder()
-            .conf(source.clone())
-            .settings(format!("programs = [\"{here}\"]\n"));
-        let cluster = Cluster::start_with(lab).unwrap();
-        Some(Self {
-            cluster,
-            dir,
-            source,
-        })
     }
+    cluster.put_in_force(&print(&config));
+    cluster.until("the first checks", |status| {
+        let mut servers = ["serv1", "serv2", "serv3"]
+            .iter()
+            .flat_map(|it| &status.server(it).unwrap().services);
+        servers.all(|it| it.healthy && !it.unchecked)
+    });
+    Some(cluster)
+}
 
-    /// Waits until `count` scripts have run, and returns their lines.
-    fn wait_for_scripts(&self, count: usize) -> Vec<String> {
-        retry("scripts ran", || {
-            let text = fs::read_to_string(self.dir.path().join("ran")).unwrap_or_default();
-            let ran = Vec::from_iter(text.lines().map(str::to_owned));
-            (ran.len() >= count).then_some(ran).ok_or(text)
-        })
-    }
+/// Waits until `count` scripts have run, and returns their lines.
+fn wait_for_scripts(cluster: &TestCluster, count: usize) -> Vec<String> {
+    retry("scripts ran", || {
+        let text = fs::read_to_string(cluster.path("ran")).unwrap_or_default();
+        let ran = Vec::from_iter(text.lines().map(str::to_owned));
+        (ran.len() >= count).then_some(ran).ok_or(text)
+    })
+}
 
-    /// Returns the marker file that makes the check fail for `server`.
-    fn mark(&self, server: u8) -> PathBuf {
-        self.dir.path().join(format!("down-10.1.0.{}", 10 + server))
-    }
+/// Returns the marker file that makes the check fail for `server`.
+fn mark(cluster: &TestCluster, server: u8) -> PathBuf {
+    cluster.path(&format!("down-10.1.0.{}", 10 + server))
+}
 
-    fn events(&self) -> Vec<Event> {
-        let (active, _) = self.cluster.active().unwrap();
-        let response = self.cluster.atmctl(&active, &["events"]).unwrap();
-        assert_eq!(response.code, Some(0), "{}", response.stderr);
-        let lines = response.stdout.lines();
-        lines
-            .map(|line| serde_json::from_str(line).unwrap())
-            .collect()
-    }
+fn events(cluster: &TestCluster) -> Vec<Event> {
+    let lines = cluster.admin("events").stdout;
+    Vec::from_iter(lines.lines().map(|it| serde_json::from_str(it).unwrap()))
+}
 
-    /// Waits until the status of the active ATM satisfies `holds`.
-    fn until(&self, what: &str, holds: impl Fn(&Status) -> bool) -> Status {
-        let atms = self.cluster.atms();
-        wait_for_status(&self.cluster, what, &atms, |status| {
-            status.active.as_ref() == Some(&status.answered_by) && holds(status)
-        })
-    }
+/// Opens `count` connections and returns the servers that they reach.
+fn servers_of_new(cluster: &TestCluster, count: usize) -> BTreeSet<String> {
+    let lines = cluster.lines(count);
+    let report = assert_unbroken(lines);
+    let reported = report.per_connection.into_iter();
+    reported
+        .filter_map(|connection| connection.server)
+        .collect()
+}
 
-    /// Opens `count` connections and returns the servers that they reach.
-    fn servers_of_new(&self, count: usize) -> BTreeSet<String> {
-        let lines = self.cluster.lines(count).unwrap();
-        let report = assert_unbroken(lines);
-        let reported = report.per_connection.into_iter();
-        reported
-            .filter_map(|connection| connection.server)
-            .collect()
-    }
+/// Makes the check fail for `server`, and waits until its service is down.
+fn fail_check(cluster: &TestCluster, server: u8) -> Status {
+    fs::write(mark(cluster, server), "").unwrap();
+    let name = format!("serv{server}");
+    cluster.until(&format!("lines of {name} is down"), |status| {
+        !lines_of(status, &name).healthy
+    })
+}
 
-    fn order(&self, arguments: &[&str]) {
-        self.atmctl(&[&["server"], arguments].concat());
-    }
-
-    fn atmctl(&self, arguments: &[&str]) {
-        let (active, _) = self.cluster.active().unwrap();
-        assert_success(self.cluster.atmctl(&active, arguments).unwrap());
-    }
-
-    /// Makes the check fail for `server`, and waits until its service is down.
-    fn fail_check(&self, server: u8) -> Status {
-        fs::write(self.mark(server), "").unwrap();
-        let name = format!("serv{server}");
-        self.until(&format!("lines of {name} is down"), |status| {
-            !lines_of(status, &name).healthy
-        })
-    }
-
-    fn change_services(&self, change: impl Fn(&mut conf::Service)) {
-        let mut config = read_configuration("generated", &self.source).unwrap();
-        config.services.iter_mut().for_each(change);
-        let (active, _) = self.cluster.active().unwrap();
-        assert_success(self.cluster.apply(&active, &print(&config), &[]).unwrap());
-    }
+fn change_services(cluster: &TestCluster, change: impl Fn(&mut conf::Service)) {
+    let edit = |text: &str| {
+        Spec::file(text)
+            .edit(|it| it.services.iter_mut().for_each(change))
+            .text
+    };
+    assert_success(cluster.edit(&cluster.active().0, edit).unwrap());
 }
 
 fn script(path: &Path, text: &str) {
     write_program(path, format!("#!/bin/sh\n{text}\n").as_bytes()).unwrap();
-}
-
-/// Returns the status of the service `lines` on `server`.
-fn lines_of<'a>(status: &'a Status, server: &str) -> &'a ServerService {
-    status.server(server).unwrap().service(LINES).unwrap()
 }
 
 fn names(list: &[&str]) -> BTreeSet<String> {
@@ -205,31 +154,31 @@ fn names(list: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn a_service_that_fails_gets_no_new_connections_and_comes_back() {
-    let Some(scene) = Scene::start() else { return };
-    let lasting = scene.cluster.lines(6).unwrap();
-    assert_eq!(scene.servers_of_new(6), names(&["serv1", "serv2"]));
+    let Some(cluster) = start() else { return };
+    let lasting = cluster.lines(6);
+    assert_eq!(servers_of_new(&cluster, 6), names(&["serv1", "serv2"]));
 
-    let status = scene.fail_check(1);
+    let status = fail_check(&cluster, 1);
     let reason = &lines_of(&status, "serv1").down.as_ref().unwrap().reason;
     assert!(
         reason.contains("exit status 1") && reason.contains("ATMs"),
         "{reason}"
     );
-    assert_eq!(scene.servers_of_new(6), names(&["serv2"]));
+    assert_eq!(servers_of_new(&cluster, 6), names(&["serv2"]));
 
-    scene.fail_check(2);
+    fail_check(&cluster, 2);
     assert_eq!(
-        scene.servers_of_new(3),
+        servers_of_new(&cluster, 3),
         names(&["serv3"]),
         "the sorry server"
     );
 
-    fs::remove_file(scene.mark(1)).unwrap();
-    fs::remove_file(scene.mark(2)).unwrap();
-    scene.until("both are up", |status| {
+    fs::remove_file(mark(&cluster, 1)).unwrap();
+    fs::remove_file(mark(&cluster, 2)).unwrap();
+    cluster.until("both are up", |status| {
         lines_of(status, "serv1").healthy && lines_of(status, "serv2").healthy
     });
-    assert_eq!(scene.servers_of_new(6), names(&["serv1", "serv2"]));
+    assert_eq!(servers_of_new(&cluster, 6), names(&["serv1", "serv2"]));
 
     // Each change ran its script once, with the arguments of the agent.
     let expected: Vec<String> = [
@@ -241,15 +190,15 @@ fn a_service_that_fails_gets_no_new_connections_and_comes_back() {
     .iter()
     .map(|what| format!("{what} {LINES_PORT} 1"))
     .collect();
-    let mut ran = scene.wait_for_scripts(4);
+    let mut ran = wait_for_scripts(&cluster, 4);
     ran.sort();
     assert_eq!(ran, expected);
     retry("the log knows that they ended", || {
-        let events = scene.events();
+        let events = events(&cluster);
         let ended = events.iter().filter(|event| event.kind == "script-ended");
         ensure(ended.count() == 4, format!("{events:#?}"))
     });
-    let events = scene.events();
+    let events = events(&cluster);
     let down = events.iter().find(|event| event.kind == "service-down");
     let down = down.unwrap();
     assert_eq!(
@@ -262,29 +211,29 @@ fn a_service_that_fails_gets_no_new_connections_and_comes_back() {
 
 #[test]
 fn a_check_that_others_can_change_is_not_run_and_status_says_what_to_do() {
-    let Some(scene) = Scene::start() else { return };
-    let check = scene.dir.path().join("check");
+    let Some(cluster) = start() else { return };
+    let check = cluster.path("check");
     let allow = |mode| fs::set_permissions(&check, fs::Permissions::from_mode(mode)).unwrap();
     let way_out = format!("chmod go-w {}", check.display());
     let is_reported = |status: &Status| has_notice(status, &way_out);
     allow(0o777);
-    scene.until("status names the way out", is_reported);
-    scene.until("the check has failed", |status| {
+    cluster.until("status names the way out", is_reported);
+    cluster.until("the check has failed", |status| {
         let down = lines_of(status, "serv1").down.as_ref();
         down.is_some_and(|down| down.reason.contains("cannot be started"))
     });
     allow(0o755);
-    scene.until("the check runs again", |status| {
+    cluster.until("the check runs again", |status| {
         !is_reported(status) && lines_of(status, "serv1").healthy
     });
 }
 
 #[test]
 fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
-    let Some(scene) = Scene::start() else { return };
-    let lasting = scene.cluster.lines(6).unwrap();
-    scene.order(&["drain", "serv1", "--force"]);
-    let status = scene.until("serv1 is drained", |status| {
+    let Some(cluster) = start() else { return };
+    let lasting = cluster.lines(6);
+    cluster.admin("server drain serv1 --force");
+    let status = cluster.until("serv1 is drained", |status| {
         lines_of(status, "serv1").mode == "draining"
     });
     assert_eq!(
@@ -292,21 +241,24 @@ fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
         3,
         "how many are left"
     );
-    assert_eq!(scene.servers_of_new(4), names(&["serv2"]));
-    let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
-    wait_for_flow(&scene.cluster, &lasting);
+    assert_eq!(servers_of_new(&cluster, 4), names(&["serv2"]));
+    let injected = cluster.fail_over(Fault::KILL);
+    cluster.wait_for_flow(&lasting);
     assert_eq!(
-        scene.servers_of_new(4),
+        servers_of_new(&cluster, 4),
         names(&["serv2"]),
         "after a failover"
     );
-    scene.cluster.heal(&injected).unwrap();
-    scene.order(&["enable", "serv1"]);
-    scene.order(&["weight", "serv2", "0", "--service", LINES]);
-    assert_eq!(scene.servers_of_new(4), names(&["serv1"]));
-    scene.order(&["weight", "serv2", "default", "--service", LINES]);
-    assert_eq!(scene.servers_of_new(6), names(&["serv1", "serv2"]));
-    let kinds: Vec<String> = scene.events().into_iter().map(|event| event.kind).collect();
+    cluster.heal(&injected);
+    cluster.admin("server enable serv1");
+    cluster.admin("server weight serv2 0 --service lines");
+    assert_eq!(servers_of_new(&cluster, 4), names(&["serv1"]));
+    cluster.admin("server weight serv2 default --service lines");
+    assert_eq!(servers_of_new(&cluster, 6), names(&["serv1", "serv2"]));
+    let kinds: Vec<String> = events(&cluster)
+        .into_iter()
+        .map(|event| event.kind)
+        .collect();
     assert_eq!(
         kinds
             .iter()
@@ -322,87 +274,84 @@ fn admin_states_take_servers_out_of_rotation_and_survive_a_failover() {
 #[test]
 fn a_blocked_client_stays_out_across_a_failover_until_its_time_is_over() {
     const TIME: Duration = Duration::from_secs(2);
-    let Some(scene) = Scene::start_from(&steady_configuration(3, 3).unwrap()) else {
+    let Some(cluster) = start_from(Spec::new(3, 3)) else {
         return;
     };
-    let lasting = scene.cluster.lines(2).unwrap();
+    let lasting = cluster.lines(2);
     // The first client block must outlast any failover. The second is also set before the failover,
     // and must still expire afterwards.
-    scene.atmctl(&["client", "block", "10.1.0.200", "--for", "1h"]);
-    scene.atmctl(&["client", "block", "10.1.0.201", "--for", "10s"]);
-    let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
-    let (active, _) = scene.cluster.active().unwrap();
+    cluster.admin("client block 10.1.0.200 --for 1h");
+    cluster.admin("client block 10.1.0.201 --for 10s");
+    let injected = cluster.fail_over(Fault::KILL);
+    let (active, _) = cluster.active();
     let dropped = || {
         // The open connections have backed off, and may send nothing more during the block.
         let limit = Duration::from_millis(100);
-        let _blocked = scene
-            .cluster
-            .connect(scene.cluster.target(), LINES_PORT, limit);
-        scene.cluster.counter(&active, "client-blocked").unwrap() > 0
+        let _blocked = cluster.connect(cluster.target(), LINES_PORT, limit);
+        cluster.counter(&active, "client-blocked") > 0
     };
-    eventually("a packet is dropped", SETTLE_MAX, dropped).unwrap();
+    wait("a packet is dropped", dropped);
     let expired = || {
-        scene
-            .events()
+        events(&cluster)
             .iter()
             .any(|event| event.kind == "clients-unblocked")
     };
-    eventually("the other block expires", SETTLE_MAX, expired).unwrap();
+    wait("the other block expires", expired);
     let began = Instant::now();
     // Only two ATMs are left, so a stall of either on a busy machine costs the quorum.
     let block = ["client", "block", "10.1.0.200", "--for", "2s"];
-    retry_atmctl(&scene.cluster, &active, &block);
+    cluster.retry_atmctl(&active, &block);
     // After a block of 30 s, TCP retransmits at about 51 s and 102 s (RFC 6298 section 5.5).
     let limit = Duration::from_secs(150);
-    scene.cluster.wait_until_all_flow(&lasting, limit).unwrap();
+    cluster.wait_until_all_flow(&lasting, limit).unwrap();
     assert!(began.elapsed() >= TIME, "{:?}", began.elapsed());
-    let kinds: Vec<String> = scene.events().into_iter().map(|event| event.kind).collect();
+    let kinds: Vec<String> = events(&cluster)
+        .into_iter()
+        .map(|event| event.kind)
+        .collect();
     for kind in ["clients-blocked", "clients-unblocked"] {
         assert!(
             kinds.iter().any(|reported| reported == kind),
             "{kind}: {kinds:?}"
         );
     }
-    scene.cluster.heal(&injected).unwrap();
+    cluster.heal(&injected);
     assert_unbroken(lasting);
 }
 
 /// A recovered server gets its sticky clients back only after `atmctl client forget`.
 #[test]
 fn a_forgotten_sticky_client_is_rescheduled() {
-    let Some(scene) = Scene::start() else { return };
-    scene.change_services(|service| service.sticky = true);
-    let first = scene.servers_of_new(3);
+    let Some(cluster) = start() else { return };
+    change_services(&cluster, |service| service.sticky = true);
+    let first = servers_of_new(&cluster, 3);
     assert_eq!(first.len(), 1);
-    let mark = scene.mark(if first.contains("serv1") { 1 } else { 2 });
+    let mark = mark(&cluster, if first.contains("serv1") { 1 } else { 2 });
     fs::write(&mark, "").unwrap();
     let healthy = |status: &Status| {
         let mut both = ["serv1", "serv2"].into_iter();
         both.all(|server| lines_of(status, server).healthy)
     };
-    scene.until("its server is down", |status| !healthy(status));
-    let second = scene.servers_of_new(3);
+    cluster.until("its server is down", |status| !healthy(status));
+    let second = servers_of_new(&cluster, 3);
     assert!(second.is_disjoint(&first), "{second:?}");
     fs::remove_file(&mark).unwrap();
-    scene.until("its server is up", healthy);
-    assert_eq!(scene.servers_of_new(4), second);
-    eventually("it meets its first server", SETTLE_MAX, || {
-        scene.atmctl(&["client", "forget", "10.1.0.200"]);
-        scene.servers_of_new(1) == first
-    })
-    .unwrap();
+    cluster.until("its server is up", healthy);
+    assert_eq!(servers_of_new(&cluster, 4), second);
+    wait("it meets its first server", || {
+        cluster.admin("client forget 10.1.0.200");
+        servers_of_new(&cluster, 1) == first
+    });
 }
 
 #[test]
 fn on_down_reset_sends_clients_to_a_server_that_works() {
-    let Some(scene) = Scene::start() else { return };
-    scene.change_services(|service| service.on_down = OnDown::Reset);
-    let (active, _) = scene.cluster.active().unwrap();
+    let Some(cluster) = start() else { return };
+    change_services(&cluster, |service| service.on_down = OnDown::Reset);
+    let (active, _) = cluster.active();
 
     let open = || {
-        let stream = scene
-            .cluster
-            .connect(scene.cluster.target(), LINES_PORT, OPEN_MAX);
+        let stream = cluster.connect(cluster.target(), LINES_PORT, OPEN_MAX);
         let stream = stream.unwrap();
         stream
             .set_read_timeout(Some(Duration::from_secs(5)))
@@ -410,14 +359,14 @@ fn on_down_reset_sends_clients_to_a_server_that_works() {
         stream
     };
     let streams: Vec<TcpStream> = (0..4).map(|_| open()).collect();
-    let servers = scene.cluster.wait_for_records(&active, 4).unwrap();
+    let servers = cluster.wait_for_records(&active, 4);
     let list = |stream: &TcpStream| servers[&stream.local_addr().unwrap().to_string()].clone();
     let servers: BTreeMap<usize, String> = streams.iter().map(list).enumerate().collect();
     assert_eq!(
         servers.values().cloned().collect::<BTreeSet<_>>(),
         names(&["serv1", "serv2"])
     );
-    scene.fail_check(1);
+    fail_check(&cluster, 1);
     for (mut stream, (_, server)) in streams.into_iter().zip(servers) {
         let output = stream.write_all(b"x").and_then(|()| {
             let mut byte = [0];
@@ -432,44 +381,42 @@ fn on_down_reset_sends_clients_to_a_server_that_works() {
 
 #[test]
 fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
-    let Some(scene) = Scene::start() else { return };
+    let Some(cluster) = start() else { return };
     // Drop only the server's ping replies. Its services keep working.
-    let mute = "table ip mute { chain out { type filter hook output priority 0; icmp type echo-reply drop; }; }";
-    exec(&scene.cluster, "serv2", &["nft", mute]);
-    let status = scene.until("serv2 answers no ping", |status| {
+    cluster.filter(&["serv2"], "output", "icmp type echo-reply drop");
+    let status = cluster.until("serv2 answers no ping", |status| {
         status.server("serv2").unwrap().down.is_some()
     });
     let server = status.server("serv2").unwrap();
     let reason = &server.down.as_ref().unwrap().reason;
     assert!(reason.contains("ping"), "{reason}");
     assert!(!lines_of(&status, "serv2").healthy);
-    assert_eq!(scene.servers_of_new(4), names(&["serv1"]));
-    exec(&scene.cluster, "serv2", &["nft", "delete table ip mute"]);
-    scene.until("serv2 is up", |status| lines_of(status, "serv2").healthy);
+    assert_eq!(servers_of_new(&cluster, 4), names(&["serv1"]));
+    cluster.unfilter(&["serv2"]);
+    cluster.until("serv2 is up", |status| lines_of(status, "serv2").healthy);
 
     // One backup can no longer reach the servers.
-    let (_, blind) = active_and_backup(&scene.cluster);
-    let name = scene.cluster.name_of(&blind).unwrap();
-    let cut = "table ip cut { chain out { type filter hook output priority 0; icmp type echo-request drop; }; }";
-    exec(&scene.cluster, &blind, &["nft", cut]);
+    let (_, blind) = cluster.active_and_backup();
+    let name = cluster.name_of(&blind);
+    cluster.filter(&[&blind], "output", "icmp type echo-request drop");
     // Replace the file atomically: an empty file would fail the check on every ATM.
-    let new = scene.dir.path().join("blind.new");
+    let new = cluster.path("blind.new");
     fs::write(&new, &name).unwrap();
-    fs::rename(new, scene.dir.path().join("blind")).unwrap();
-    scene.until("the blind ATM is suspected", |status| {
+    fs::rename(new, cluster.path("blind")).unwrap();
+    cluster.until("the blind ATM is suspected", |status| {
         let mut atms = status.atms.iter();
         atms.any(|atm| atm.name == name && atm.suspected)
     });
-    let (_, status) = scene.cluster.active().unwrap();
+    let (_, status) = cluster.active();
     assert!(
         lines_of(&status, "serv1").healthy && lines_of(&status, "serv2").healthy,
         "{status:#?}"
     );
-    assert_eq!(scene.servers_of_new(4), names(&["serv1", "serv2"]));
+    assert_eq!(servers_of_new(&cluster, 4), names(&["serv1", "serv2"]));
 
     // A single ATM would be outvoted anyway. To show that its vote is excluded, fail the check on
     // all three ATMs and inspect the vote count.
-    let status = scene.fail_check(1);
+    let status = fail_check(&cluster, 1);
     let reason = &lines_of(&status, "serv1").down.as_ref().unwrap().reason;
     assert!(
         reason.contains("exit status 1")
@@ -481,15 +428,15 @@ fn a_server_that_answers_no_ping_is_down_and_an_atm_alone_is_not_believed() {
 
 #[test]
 fn a_script_whose_atm_died_is_restarted_with_an_event() {
-    let Some(scene) = Scene::start() else { return };
-    fs::write(scene.dir.path().join("linger"), "").unwrap();
-    fs::write(scene.mark(1), "").unwrap();
-    assert_eq!(scene.wait_for_scripts(1).len(), 1);
-    fs::remove_file(scene.dir.path().join("linger")).unwrap();
-    let injected = scene.cluster.fail_over(Fault::KILL).unwrap();
-    assert_eq!(scene.wait_for_scripts(2).len(), 2);
-    let again = wait_until("the events say so", SETTLE_MAX, || {
-        let events = scene.events();
+    let Some(cluster) = start() else { return };
+    fs::write(cluster.path("linger"), "").unwrap();
+    fs::write(mark(&cluster, 1), "").unwrap();
+    assert_eq!(wait_for_scripts(&cluster, 1).len(), 1);
+    fs::remove_file(cluster.path("linger")).unwrap();
+    let injected = cluster.fail_over(Fault::KILL);
+    assert_eq!(wait_for_scripts(&cluster, 2).len(), 2);
+    let again = retry("the events say so", || {
+        let events = events(&cluster);
         let mut again = events
             .iter()
             .filter(|event| event.kind == "script-restarted");
@@ -498,6 +445,6 @@ fn a_script_whose_atm_died_is_restarted_with_an_event() {
             None => Err(format!("{events:#?}")),
         }
     });
-    assert!(again.unwrap().contains("nobody can know"));
-    scene.cluster.heal(&injected).unwrap();
+    assert!(again.contains("nobody can know"));
+    cluster.heal(&injected);
 }

@@ -5,8 +5,9 @@ use std::time::Duration;
 use chaos_tests::cluster::{SETTLE_MAX, wait_until};
 
 use super::p02_homes::{wait_for_kernel, while_busy};
-use crate::common::{can_run, slow_tests};
-use crate::forwarding::scenarios::{Family, Method, Path, Rig, Scenario, Vips};
+use crate::common::slow_tests;
+use crate::fixture::TestCluster;
+use crate::forwarding::scenarios::{Family, Method, Path, Scenario, Vips};
 
 /// Long enough for one retransmission of the SYN.
 const CONNECT_MAX: Duration = Duration::from_millis(1_800);
@@ -30,47 +31,39 @@ slow_tests! {
 #[ignore = "slow: make test-full"]
 fn a_server_of_a_busy_service_is_taken_out_and_returns() {
     let has_bpf = dataplane_bpf::Kernel::load(0, 0).is_ok();
-    if has_bpf && let Some(rig) = start(&[Method::Tunnel, Method::Direct]) {
-        while_busy(rig.cluster(), 80, || {
-            wait_for_kernel(rig.cluster());
-            cut_off_first_server(&rig, true);
+    if has_bpf && let Some(cluster) = start(&[Method::Tunnel, Method::Direct]) {
+        while_busy(&cluster, 80, || {
+            wait_for_kernel(&cluster);
+            cut_off_first_server(&cluster, true);
         });
     }
 }
 
 fn is_taken_out_and_returns(servers: &'static [Method], repair: bool) {
-    if let Some(rig) = start(servers) {
-        cut_off_first_server(&rig, repair);
+    if let Some(cluster) = start(servers) {
+        cut_off_first_server(&cluster, repair);
     }
 }
 
-fn start(servers: &'static [Method]) -> Option<Rig> {
+fn start(servers: &'static [Method]) -> Option<TestCluster> {
     let scenario = Scenario {
         servers,
         vips: Vips::V4,
         family: Family::V4,
         path: Path::Flat,
     };
-    if !can_run(&scenario) {
-        return None;
-    }
-    Some(Rig::start(&scenario).unwrap())
+    scenario.start()
 }
 
 /// Cuts the first server off from the client. With `repair`, also waits for it to recover.
-fn cut_off_first_server(rig: &Rig, repair: bool) {
-    let (cluster, lab) = (rig.cluster(), rig.cluster().lab());
-    let route = |verb: &str| {
-        let client = lab.host("client").unwrap().address();
-        let command = format!("ip route {verb} blackhole {client}");
-        let server = lab.host("serv1").unwrap();
-        server.capture_stdout(command.split(' ')).unwrap();
-    };
+fn cut_off_first_server(cluster: &TestCluster, repair: bool) {
+    let client = cluster.host("client").address();
+    let route = |verb| cluster.shell("serv1", &format!("ip route {verb} blackhole {client}"));
     let connect = || cluster.connect(cluster.target(), 80, CONNECT_MAX).is_ok();
     let until_warned = |expected: bool| {
         let poll = || {
             let _connected = [connect(), connect()];
-            let output = cluster.atmctl("atm1", &["status", "--check"]).unwrap();
+            let output = cluster.atmctl("atm1", &["status", "--check"]);
             let warns = output.code != Some(0) && output.stdout.contains(WARNING);
             (warns == expected).then_some(()).ok_or(output.stdout)
         };
@@ -81,8 +74,9 @@ fn cut_off_first_server(rig: &Rig, repair: bool) {
     until_warned(true);
     let patient = || cluster.connect(cluster.target(), 80, SETTLE_MAX).is_ok();
     assert!((0..10).all(|_| patient()));
-    let explained = cluster.atmctl("atm1", &["server", "explain", "serv1"]);
-    let explained = explained.unwrap().stdout;
+    let explained = cluster
+        .atmctl("atm1", &["server", "explain", "serv1"])
+        .stdout;
     assert!(explained.contains("they do not complete"), "{explained}");
     if repair {
         route("del");

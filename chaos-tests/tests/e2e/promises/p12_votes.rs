@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 
-use chaos_tests::cluster::{Cluster, OPEN_MAX, SETTLE_MAX, Status, eventually};
-use chaos_tests::lab::{LINES_PORT, Lab, ready};
+use chaos_tests::cluster::{OPEN_MAX, Status};
+use chaos_tests::lab::{LINES_PORT, ready};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{HttpServer, get};
 
-use crate::common::{exec, lacks_decapsulation, wait_for_status};
+use crate::common::{lacks_decapsulation, wait};
+use crate::fixture::{HTTP_PORT, Spec, TestCluster};
 
-const HTTP_PORT: u16 = 80;
 const PAIR: [&str; 2] = ["atm1", "atm2"];
 
 fn configuration() -> String {
@@ -25,23 +25,23 @@ fn configuration() -> String {
 }
 
 /// Prints the reason and returns `None` if this machine cannot run the test.
-fn start(text: String) -> Option<Cluster> {
+fn start(text: String) -> Option<TestCluster> {
     if !ready() || lacks_decapsulation() {
         return None;
     }
-    Some(Cluster::start_with(Lab::builder().conf(text)).unwrap())
+    Some(Spec::file(text).start())
 }
 
 /// Starts a web server that listens only on the VIP.
-fn serve(cluster: &Cluster, name: &str) -> HttpServer {
-    let host = cluster.lab().host(name).unwrap();
+fn serve(cluster: &TestCluster, name: &str) -> HttpServer {
+    let host = cluster.host(name);
     let address = SocketAddr::new(cluster.target(), HTTP_PORT);
     let server = host.in_netns(|| HttpServer::start(address, name));
     server.unwrap().unwrap()
 }
 
 /// Waits until an active ATM among `atms` reports that `web` is up on exactly the servers `up`.
-fn until_up(cluster: &Cluster, atms: &[&str], up: &[&str]) {
+fn until_up(cluster: &TestCluster, atms: &[&str], up: &[&str]) {
     let holds = |status: &Status| {
         let web = |name| status.server(name).unwrap().service("web").unwrap();
         status.active.as_ref() == Some(&status.answered_by)
@@ -49,11 +49,11 @@ fn until_up(cluster: &Cluster, atms: &[&str], up: &[&str]) {
                 .iter()
                 .all(|name| web(name).healthy == up.contains(name))
     };
-    wait_for_status(cluster, &format!("{up:?} are up"), atms, holds);
+    cluster.wait_for_status(&format!("{up:?} are up"), atms, holds);
 }
 
 /// Opens a connection, and returns the name of the server that handles it.
-fn ask(cluster: &Cluster) -> String {
+fn ask(cluster: &TestCluster) -> String {
     let stream = cluster.connect(cluster.target(), HTTP_PORT, OPEN_MAX);
     get(&stream.unwrap(), "/name").unwrap().server
 }
@@ -67,9 +67,9 @@ fn daemons_that_listen_only_on_the_vip_come_up_and_a_dead_backup_loses_its_clien
     let _servers = PAIR.map(|name| serve(&cluster, name));
     until_up(&cluster, &PAIR, &PAIR);
 
-    let (active, _) = cluster.active().unwrap();
+    let (active, _) = cluster.active();
     let backup = PAIR.into_iter().find(|name| *name != active).unwrap();
-    cluster.lab().inject(Fault::CUT, backup).unwrap();
+    cluster.inject(Fault::CUT, backup);
     until_up(&cluster, &[&active], &[&active]);
     for _ in 0..4 {
         assert_eq!(ask(&cluster), active);
@@ -87,7 +87,7 @@ fn a_server_that_replies_only_at_the_vip_comes_back_after_timeouts() {
         let rule = format!("ip daddr {{ {addresses} }} tcp dport {HTTP_PORT} drop");
         let table = format!("table ip fw {{ {chain}; {rule}; }}; }}");
         let replace = format!("add table ip fw; delete table ip fw; {table}");
-        exec(&cluster, "atm2", &["nft", &replace]);
+        cluster.exec("atm2", &["nft", &replace]);
     };
     let _servers = PAIR.map(|name| serve(&cluster, name));
     until_up(&cluster, &PAIR, &PAIR);
@@ -104,7 +104,7 @@ fn a_server_that_joins_a_service_gets_clients_only_after_a_good_check() {
     let Some(cluster) = start(first) else { return };
     let until = |name: &str, healthy: bool| {
         let what = format!("web on {name} is healthy: {healthy}");
-        wait_for_status(&cluster, &what, &cluster.atms(), |status| {
+        cluster.wait_for_status(&what, &cluster.atms(), |status| {
             // An ATM that cannot ask the leader may answer from an older version.
             let web = status.server(name).and_then(|it| it.service("web"));
             web.is_some_and(|web| web.healthy == healthy && !web.unchecked)
@@ -116,11 +116,11 @@ fn a_server_that_joins_a_service_gets_clients_only_after_a_good_check() {
 
     // This `fall=` keeps the new server from being marked down during the test.
     let all = all.replace("\nServerPool pool", "\nServerPool pool fall=100");
-    cluster.put_in_force(&all).unwrap();
+    cluster.put_in_force(&all);
     for _ in 0..6 {
         assert_eq!(ask(&cluster), "atm1");
     }
     let _new = serve(&cluster, "atm2");
     until("atm2", true);
-    eventually("atm2 gets a client", SETTLE_MAX, || ask(&cluster) == "atm2").unwrap();
+    wait("atm2 gets a client", || ask(&cluster) == "atm2");
 }

@@ -2,13 +2,11 @@
 
 use std::fs;
 
-use chaos_tests::cluster::{Cluster, Status, only_lines, pair_configuration};
-use chaos_tests::lab::Lab;
-use chaos_tests::nemesis::{Fault, Nemesis, Target};
+use chaos_tests::cluster::Status;
+use chaos_tests::nemesis::Fault;
 
-use crate::common::{
-    active_and_backup, assert_success, follow_advice, host_file, require_lab, wait_for_status,
-};
+use crate::common::{assert_success, require_lab};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// Returns the problem or notice that contains `words`.
 fn find(status: &Status, words: &str) -> Option<String> {
@@ -18,19 +16,19 @@ fn find(status: &Status, words: &str) -> Option<String> {
 }
 
 #[track_caller]
-fn wait_for_advice(cluster: &Cluster, host: &str, words: &str) -> String {
-    let status = wait_for_status(cluster, words, &[host], |it| find(it, words).is_some());
+fn wait_for_advice(cluster: &TestCluster, host: &str, words: &str) -> String {
+    let status = cluster.wait_for_status(words, &[host], |it| find(it, words).is_some());
     find(&status, words).unwrap()
 }
 
 #[track_caller]
-fn wait_for_end(cluster: &Cluster, host: &str, words: &str) {
-    wait_for_status(cluster, words, &[host], |it| find(it, words).is_none());
+fn wait_for_end(cluster: &TestCluster, host: &str, words: &str) {
+    cluster.wait_for_status(words, &[host], |it| find(it, words).is_none());
 }
 
-fn start_pair() -> (Cluster, String) {
-    let text = only_lines(&pair_configuration(2).unwrap()).unwrap();
-    let cluster = Cluster::start_with(Lab::builder().gateway().conf(text.clone())).unwrap();
+fn start_pair() -> (TestCluster, String) {
+    let text = Spec::healthy(2, 2).text;
+    let cluster = Spec::file(&text).gateway().start();
     (cluster, text)
 }
 
@@ -39,10 +37,10 @@ fn start_pair() -> (Cluster, String) {
 fn about_the_configuration() {
     require_lab!();
     let (cluster, text) = start_pair();
-    let file = host_file(cluster.lab(), "atm1", "clusterserver.conf");
+    let file = cluster.file("atm1", "clusterserver.conf");
     fs::write(&file, format!("{text}Nonsense\n")).unwrap();
     let advice = wait_for_advice(&cluster, "atm1", "has errors");
-    let checked = follow_advice(&cluster, "atm1", &advice, &[1]);
+    let checked = cluster.follow_advice("atm1", &advice, &[1]);
     assert!(format!("{checked:?}").contains("Nonsense"), "{checked:?}");
 
     fs::write(
@@ -51,16 +49,12 @@ fn about_the_configuration() {
     )
     .unwrap();
     let advice = wait_for_advice(&cluster, "atm1", "was edited");
-    follow_advice(&cluster, "atm1", &advice, &[0, 0]);
+    cluster.follow_advice("atm1", &advice, &[0, 0]);
     wait_for_end(&cluster, "atm1", "was edited");
 
-    assert_success(
-        cluster
-            .apply("atm1", &text, &["--confirm-within", "10m"])
-            .unwrap(),
-    );
+    assert_success(cluster.apply("atm1", &text, &["--confirm-within", "10m"]));
     let advice = wait_for_advice(&cluster, "atm1", "unless you run");
-    follow_advice(&cluster, "atm1", &advice, &[0]);
+    cluster.follow_advice("atm1", &advice, &[0]);
     wait_for_end(&cluster, "atm1", "unless you run");
 }
 
@@ -69,18 +63,16 @@ fn about_the_configuration() {
 fn about_the_other_atm() {
     require_lab!();
     let (cluster, _) = start_pair();
-    let (active, backup) = active_and_backup(&cluster);
-    let nemesis = Nemesis::new(&cluster);
-    let target = Target::Host(backup.clone());
-    let (_, mut undo) = nemesis.inject(target, Fault::BLOCK_PEER_PORT).unwrap();
+    let (active, backup) = cluster.active_and_backup();
+    let ongoing = cluster.begin(Fault::BLOCK_PEER_PORT, &backup);
     let advice = wait_for_advice(&cluster, &backup, "only hears its ARP frames");
-    follow_advice(&cluster, &active, &advice, &[0]);
-    undo.run(&nemesis).unwrap();
+    cluster.follow_advice(&active, &advice, &[0]);
+    ongoing.end();
     wait_for_end(&cluster, &active, "serves alone");
 
-    cluster.lab().inject(Fault::KILL, &backup).unwrap();
+    cluster.inject(Fault::KILL, &backup);
     let advice = wait_for_advice(&cluster, &active, "if it is gone for good");
-    follow_advice(&cluster, &active, &advice, &[0]);
+    cluster.follow_advice(&active, &advice, &[0]);
     wait_for_end(&cluster, &active, "serves alone");
 }
 
@@ -89,12 +81,12 @@ fn about_the_other_atm() {
 fn the_last_beacon_of_a_crashed_atm_does_not_count_as_service() {
     require_lab!();
     let (cluster, _) = start_pair();
-    let (active, backup) = active_and_backup(&cluster);
+    let (active, backup) = cluster.active_and_backup();
     // Without its tie-breaker, the backup does not take over before that beacon has expired.
-    cluster.lab().inject(Fault::CUT, "gateway").unwrap();
+    cluster.inject(Fault::CUT, "gateway");
     wait_for_advice(&cluster, &backup, "cannot serve alone");
-    cluster.lab().inject(Fault::KILL, &active).unwrap();
-    wait_for_status(&cluster, "the beacon's expiry", &[&backup], |status| {
+    cluster.inject(Fault::KILL, &active);
+    cluster.wait_for_status("the beacon's expiry", &[&backup], |status| {
         assert_eq!(find(status, "only hears its ARP frames"), None);
         find(status, "cannot be reached").is_some() && find(status, "allow TCP port").is_none()
     });
@@ -103,15 +95,14 @@ fn the_last_beacon_of_a_crashed_atm_does_not_count_as_service() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn about_a_lost_data_directory() {
-    require_lab!();
-    let cluster = Cluster::start_patient().unwrap();
-    let (active, lost) = active_and_backup(&cluster);
-    cluster.lab().inject(Fault::KILL, &lost).unwrap();
-    fs::remove_dir_all(host_file(cluster.lab(), &lost, "data")).unwrap();
-    cluster.lab().inject(Fault::RESTART, &lost).unwrap();
+    let cluster = start!(Spec::new(3, 3).patient());
+    let (active, lost) = cluster.active_and_backup();
+    cluster.inject(Fault::KILL, &lost);
+    fs::remove_dir_all(cluster.file(&lost, "data")).unwrap();
+    cluster.inject(Fault::RESTART, &lost);
     let advice = wait_for_advice(&cluster, &active, "another data directory");
-    follow_advice(&cluster, &active, &advice, &[0]);
-    wait_for_status(&cluster, "the ATM's return", &[&active], |status| {
+    cluster.follow_advice(&active, &advice, &[0]);
+    cluster.wait_for_status("the ATM's return", &[&active], |status| {
         status.all_caught_up() && status.membership_change.is_empty()
     });
 }

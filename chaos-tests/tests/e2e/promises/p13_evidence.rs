@@ -7,24 +7,21 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chaos_tests::cluster::{Cluster, only_lines, patient_configuration};
-use chaos_tests::lab::Lab;
+use chaos_tests::cluster::{only_lines, patient_configuration};
 use chaos_tests::nemesis::Fault;
 
-use crate::common::{
-    ensure, exec, exec_line, require_lab, retry, wait_for_check, wait_for_output,
-    wait_for_successor,
-};
+use crate::common::{ensure, require_lab, retry, wait_for_output};
+use crate::fixture::{Spec, TestCluster};
 
 const FLOATING: &str = "10.1.0.100";
 
 /// Starts three ATMs and two tunnel servers. Their health checks are too rare to find a fault.
-fn start_farm() -> Cluster {
+fn start_farm() -> TestCluster {
     let text = only_lines(&patient_configuration(3, 2).unwrap()).unwrap();
     let mut config = chaos_tests::lab::read_configuration("generated", &text).unwrap();
     config.server_pools[0].check_port_frequency = Duration::from_mins(10);
-    let cluster = Cluster::start_with(Lab::builder().conf(conf::print(&config))).unwrap();
-    expect(&cluster, 0, "is active");
+    let cluster = Spec::file(conf::print(&config)).start();
+    cluster.wait_until_ok("atm1");
     cluster
 }
 
@@ -36,58 +33,29 @@ fn floating(options: &str, tracks: &str) -> String {
     )
 }
 
-fn start_floating() -> Cluster {
-    let cluster = Cluster::start_with(Lab::builder().conf(floating("", ""))).unwrap();
-    expect(&cluster, 0, "is active");
+fn start_floating() -> TestCluster {
+    let cluster = Spec::file(floating("", "")).start();
+    cluster.wait_until_ok("atm1");
     cluster
-}
-
-#[track_caller]
-fn expect(cluster: &Cluster, code: i32, text: &str) {
-    wait_for_check(cluster, "atm1", text, |found, line| {
-        found == code && line.contains(text)
-    });
-}
-
-fn apply(cluster: &Cluster, text: &str) {
-    retry("the new version", || {
-        let applied = cluster.apply("atm1", text, &[]).unwrap();
-        ensure(applied.code == Some(0), format!("{applied:?}"))
-    });
-}
-
-/// Adds a firewall with one `rule` at the `hook` of each of the `hosts`.
-fn filter(cluster: &Cluster, hosts: &[&str], hook: &str, rule: &str) {
-    let table =
-        format!("table ip fw {{ chain c {{ type filter hook {hook} priority 0; {rule}; }}; }}");
-    for host in hosts {
-        exec(cluster, host, &["nft", &table]);
-    }
-}
-
-fn unfilter(cluster: &Cluster, hosts: &[&str]) {
-    for host in hosts {
-        exec_line(cluster, host, "nft delete table ip fw");
-    }
 }
 
 #[test]
 fn a_probe_names_the_server_that_drops_the_tunnel_and_leaves_no_trace() {
     require_lab!();
     let (cluster, servers) = (start_farm(), ["serv1", "serv2"]);
-    filter(&cluster, &servers, "input", "ip protocol 4 drop");
-    expect(
-        &cluster,
+    cluster.filter(&servers, "input", "ip protocol 4 drop");
+    cluster.wait_for_verdict(
+        "atm1",
         1,
         "but they end there (no reply): allow IP protocol 4 from",
     );
-    let status = cluster.status("atm1").unwrap();
+    let status = cluster.status("atm1");
     assert_eq!(status.virtual_hosts[0].services[0].servers_accepting, 2);
-    unfilter(&cluster, &servers);
-    expect(&cluster, 0, "is active");
-    let (active, status) = cluster.active().unwrap();
+    cluster.unfilter(&servers);
+    cluster.wait_until_ok("atm1");
+    let (active, status) = cluster.active();
     assert_eq!((status.connections, status.idle_connections), (0, 0));
-    assert_eq!(cluster.counter(&active, "connection-opened").unwrap(), 0);
+    assert_eq!(cluster.counter(&active, "connection-opened"), 0);
 }
 
 /// The probes pass, because the servers have a way back to the ATMs.
@@ -96,21 +64,21 @@ fn a_probe_names_the_server_that_drops_the_tunnel_and_leaves_no_trace() {
 fn clients_that_get_no_replies_are_critical() {
     require_lab!();
     let (cluster, servers) = (start_farm(), ["serv1", "serv2"]);
-    let client = cluster.lab().host("client").unwrap();
+    let client = cluster.host("client");
     let rule = format!("ip daddr {} drop", client.address());
-    filter(&cluster, &servers, "output", &rule);
-    let port = cluster.status("atm1").unwrap().virtual_hosts[0].services[0].port;
+    cluster.filter(&servers, "output", &rule);
+    let port = cluster.status("atm1").virtual_hosts[0].services[0].port;
     let to = SocketAddr::from((cluster.vip(), port.try_into().unwrap()));
     let connect = |seconds| TcpStream::connect_timeout(&to, Duration::from_secs(seconds));
     client.in_netns(|| connect(9)).unwrap().unwrap_err();
-    expect(
-        &cluster,
+    cluster.wait_for_verdict(
+        "atm1",
         2,
         "but do not get through: check the servers' routes",
     );
-    unfilter(&cluster, &servers);
+    cluster.unfilter(&servers);
     client.in_netns(|| connect(30)).unwrap().unwrap();
-    expect(&cluster, 0, "is active");
+    cluster.wait_until_ok("atm1");
 }
 
 /// Expects the warning `text` while `host`, which is the client or serv1, drops the other's packets
@@ -118,14 +86,14 @@ fn clients_that_get_no_replies_are_critical() {
 #[track_caller]
 fn expect_while_one_server_fails(host: &str, rule: &str, text: &str) {
     let cluster = start_farm();
-    let [client, server] = ["client", "serv1"].map(|it| cluster.lab().host(it).unwrap());
+    let [client, server] = ["client", "serv1"].map(|it| cluster.host(it));
     let mac = server.mac().map(|it| format!("{it:02x}")).join(":");
     let from = match host {
         "client" => format!("ether saddr {mac}"),
         _ => format!("ip saddr {}", client.address()),
     };
-    filter(&cluster, &[host], "input", &format!("{from} {rule} drop"));
-    let port = cluster.status("atm1").unwrap().virtual_hosts[0].services[0].port;
+    cluster.filter(&[host], "input", &format!("{from} {rule} drop"));
+    let port = cluster.status("atm1").virtual_hosts[0].services[0].port;
     let to = SocketAddr::from((cluster.vip(), port.try_into().unwrap()));
     let (stop, stopped) = mpsc::channel::<()>();
     let ask = move || {
@@ -140,9 +108,9 @@ fn expect_while_one_server_fails(host: &str, rule: &str, text: &str) {
     thread::scope(|scope| {
         let (lab, _stop) = (cluster.lab(), stop);
         scope.spawn(move || lab.in_netns("client", ask).unwrap());
-        expect(&cluster, 1, text);
-        unfilter(&cluster, &[host]);
-        expect(&cluster, 0, "is active");
+        cluster.wait_for_verdict("atm1", 1, text);
+        cluster.unfilter(&[host]);
+        cluster.wait_until_ok("atm1");
     });
 }
 
@@ -175,15 +143,18 @@ fn a_firewall_before_a_tracked_port_is_found_unless_the_operator_accepts_it() {
     require_lab!();
     let (cluster, atms) = (start_floating(), ["atm1", "atm2", "atm3"]);
     let listeners = atms.map(|atm| {
-        let host = cluster.lab().host(atm).unwrap();
+        let host = cluster.host(atm);
         host.in_netns(|| TcpListener::bind("0.0.0.0:8080"))
             .unwrap()
             .unwrap()
     });
     let track = "Track port tcp:8080 interval=60";
-    apply(&cluster, &floating("", track));
+    cluster.put_in_force(&floating("", track));
     retry("a probe of the port", || {
-        let status = cluster.status("atm1").map_err(|error| error.to_string())?;
+        let status = cluster
+            .fallible()
+            .status("atm1")
+            .map_err(|error| error.to_string())?;
         let evidence = &status.virtual_hosts[0].floating[0].evidence;
         let has_passed = evidence
             .iter()
@@ -191,19 +162,18 @@ fn a_firewall_before_a_tracked_port_is_found_unless_the_operator_accepts_it() {
         ensure(has_passed, format!("{evidence:?}"))
     });
     let rule = "iifname != lo tcp dport 8080 drop";
-    let (active, _) = cluster.active().unwrap();
-    let backup = cluster.others(&active).remove(0);
-    filter(&cluster, &[&backup], "input", rule);
-    let name = cluster.name_of(&backup).unwrap();
-    expect(
-        &cluster,
+    let (_, backup) = cluster.active_and_backup();
+    cluster.filter(&[&backup], "input", rule);
+    let name = cluster.name_of(&backup);
+    cluster.wait_for_verdict(
+        "atm1",
         1,
         &format!("{name} could not serve 10.1.0.100: TCP port 8080"),
     );
-    filter(&cluster, &atms, "input", rule);
-    expect(&cluster, 1, "does not reach TCP port 8080 of 10.1.0.100 on");
-    apply(&cluster, &floating("verify=none", track));
-    expect(&cluster, 0, "is active");
+    cluster.filter(&atms, "input", rule);
+    cluster.wait_for_verdict("atm1", 1, "does not reach TCP port 8080 of 10.1.0.100 on");
+    cluster.put_in_force(&floating("verify=none", track));
+    cluster.wait_until_ok("atm1");
     drop(listeners);
 }
 
@@ -213,15 +183,10 @@ fn a_firewall_before_a_tracked_port_is_found_unless_the_operator_accepts_it() {
 fn a_firewall_before_an_address_without_ports_is_found_unless_it_drops_all_pings() {
     require_lab!();
     let (cluster, atms) = (start_floating(), ["atm1", "atm2", "atm3"]);
-    filter(
-        &cluster,
-        &atms,
-        "input",
-        &format!("ip daddr {FLOATING} drop"),
-    );
-    expect(&cluster, 1, "does not reach 10.1.0.100 on");
-    filter(&cluster, &atms, "input", "icmp type echo-request drop");
-    expect(&cluster, 0, "is active");
+    cluster.filter(&atms, "input", &format!("ip daddr {FLOATING} drop"));
+    cluster.wait_for_verdict("atm1", 1, "does not reach 10.1.0.100 on");
+    cluster.filter(&atms, "input", "icmp type echo-request drop");
+    cluster.wait_until_ok("atm1");
 }
 
 /// keepalived notices such a host only by the complaints of its clients.
@@ -230,18 +195,10 @@ fn a_firewall_before_an_address_without_ports_is_found_unless_it_drops_all_pings
 fn a_second_host_that_never_announces_the_address_is_found() {
     require_lab!();
     let cluster = start_floating();
-    exec_line(
-        &cluster,
-        "client",
-        &format!("ip address add {FLOATING}/32 dev lo"),
-    );
-    expect(&cluster, 2, "10.1.0.100 is claimed by another host");
-    exec_line(
-        &cluster,
-        "client",
-        &format!("ip address del {FLOATING}/32 dev lo"),
-    );
-    expect(&cluster, 0, "is active");
+    cluster.exec_line("client", &format!("ip address add {FLOATING}/32 dev lo"));
+    cluster.wait_for_verdict("atm1", 2, "10.1.0.100 is claimed by another host");
+    cluster.exec_line("client", &format!("ip address del {FLOATING}/32 dev lo"));
+    cluster.wait_until_ok("atm1");
 }
 
 #[test]
@@ -250,23 +207,21 @@ fn an_outage_is_recorded_with_its_whole_length() {
     const LENGTH: Duration = Duration::from_secs(10);
     require_lab!();
     let cluster = start_floating();
-    let (active, _) = cluster.active().unwrap();
+    let (active, _) = cluster.active();
     // The ATM that restarts knows nothing of the outage, so let only the other one serve.
     let [restarted, survivor] = cluster.others(&active).try_into().unwrap();
-    let name = cluster.name_of(&restarted).unwrap();
-    let disabled = cluster.atmctl(&active, &["atm", "disable", &name]).unwrap();
+    let name = cluster.name_of(&restarted);
+    let disabled = cluster.atmctl(&active, &["atm", "disable", &name]);
     assert_eq!(disabled.code, Some(0), "{disabled:?}");
     let begun = Instant::now();
     for host in [&restarted, &active] {
-        cluster.lab().inject(Fault::KILL, host).unwrap();
+        cluster.inject(Fault::KILL, host);
     }
     thread::sleep(LENGTH);
-    cluster.lab().inject(Fault::RESTART, &restarted).unwrap();
-    assert_eq!(wait_for_successor(&cluster, &active), survivor);
+    cluster.inject(Fault::RESTART, &restarted);
+    assert_eq!(cluster.wait_for_successor(&active), survivor);
     let text = "10.1.0.100: not served for ";
-    let events = wait_for_output(text, || {
-        cluster.atmctl(&survivor, &["events"]).unwrap().stdout
-    });
+    let events = wait_for_output(text, || cluster.events(&survivor));
     let (_, rest) = events.rsplit_once(text).unwrap();
     let seconds: f64 = rest.split(' ').next().unwrap().parse().unwrap();
     let possible = LENGTH.as_secs_f64()..begun.elapsed().as_secs_f64() + 1.0;

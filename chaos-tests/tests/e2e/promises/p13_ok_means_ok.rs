@@ -4,33 +4,28 @@
 use std::thread;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, only_lines, patient_configuration};
-use chaos_tests::injectors::Injectors;
-use chaos_tests::lab::{Lab, read_configuration, ready};
-use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, NetworkFault, Target};
+use chaos_tests::nemesis::{Fault, NetworkFault, Target};
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
 
-use crate::common::{ensure, exec, require_lab, retry, start_injectable, wait_for_check};
+use crate::common::{ensure, retry};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// Starts two ATMs, the witness atm3 and two servers, and waits until they report OK.
-fn start() -> Option<Cluster> {
-    if !ready() {
-        return None;
-    }
-    let text = only_lines(&patient_configuration(3, 2).unwrap()).unwrap();
-    let mut config = read_configuration("generated", &text).unwrap();
-    config.atm_pool.atms[2].witness = true;
-    let builder = Lab::builder().conf(conf::print(&config));
-    let cluster = start_injectable(builder, &Injectors::for_disk_faults());
+fn start() -> Option<TestCluster> {
+    let spec = Spec::healthy(3, 2).patient().witness();
+    let cluster = spec.faulty_disks().try_start()?;
     expect(&cluster, Level::Ok, &[]);
     Some(cluster)
 }
 
 /// Waits until the cluster has exactly these kinds of problems.
-fn expect(cluster: &Cluster, level: Level, kinds: &[Kind]) {
+fn expect(cluster: &TestCluster, level: Level, kinds: &[Kind]) {
     retry(&format!("{kinds:?}"), || {
-        let status = cluster.status("atm1").map_err(|error| error.to_string())?;
+        let status = cluster
+            .fallible()
+            .status("atm1")
+            .map_err(|error| error.to_string())?;
         let found = status.assessment.unwrap();
         let mut found_kinds: Vec<Kind> = found.problems.iter().map(|it| it.kind()).collect();
         found_kinds.dedup();
@@ -40,21 +35,21 @@ fn expect(cluster: &Cluster, level: Level, kinds: &[Kind]) {
 }
 
 /// Waits until the HTTP response for `path` on the metrics port of `host` contains `text`.
-fn expect_http(cluster: &Cluster, host: &str, path: &str, text: &str) {
+fn expect_http(cluster: &TestCluster, host: &str, path: &str, text: &str) {
     let url = format!("127.0.0.1:9410/{path}");
     retry(text, || {
         let curl = ["curl", "-s", "-w", "HTTP %{http_code}", &url];
-        let response = cluster.lab().host(host).unwrap().capture_stdout(curl);
+        let response = cluster.host(host).capture_stdout(curl);
         let response = response.map_err(|error| error.to_string())?;
         ensure(response.contains(text), response)
     });
 }
 
-fn exit_code(cluster: &Cluster, arguments: &[&str]) -> i32 {
-    cluster.atmctl("atm1", arguments).unwrap().code.unwrap()
+fn exit_code(cluster: &TestCluster, arguments: &[&str]) -> i32 {
+    cluster.atmctl("atm1", arguments).code.unwrap()
 }
 
-fn is_whole(cluster: &Cluster) -> bool {
+fn is_whole(cluster: &TestCluster) -> bool {
     exit_code(cluster, &["wait", "whole", "--for", "1s"]) == 0
 }
 
@@ -90,44 +85,30 @@ fn the_last_server_is_drained_only_by_force_and_that_shows_everywhere() {
 #[test]
 fn a_cluster_without_a_successor_or_with_separated_backups_is_not_whole() {
     let Some(cluster) = start() else { return };
-    let backup = cluster.name_of("atm2").unwrap();
-    cluster.switchover("atm1").unwrap();
+    let backup = cluster.name_of("atm2");
+    cluster.switchover("atm1");
     assert_eq!(exit_code(&cluster, &["atm", "disable", &backup]), 0);
     expect(&cluster, Level::Warning, &[Kind::NoSuccessor]);
     assert!(!is_whole(&cluster));
     assert_eq!(exit_code(&cluster, &["atm", "enable", &backup]), 0);
 
-    let nemesis = Nemesis::new(&cluster);
-    let bridge = Fault::Network(NetworkFault::Bridge);
-    let (_, mut undo) = nemesis.inject(Target::Active, bridge).unwrap();
+    let ongoing = cluster.begin(Fault::Network(NetworkFault::Bridge), Target::Active);
     expect(&cluster, Level::Warning, &[Kind::AtmCutOff]);
     assert!(!is_whole(&cluster));
-    undo.run(&nemesis).unwrap();
+    ongoing.end();
     expect(&cluster, Level::Ok, &[]);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn servers_that_drop_all_tunnel_packets_stay_in_rotation_but_are_a_warning() {
-    require_lab!();
-    let text = only_lines(&patient_configuration(3, 2).unwrap()).unwrap();
-    let mut config = read_configuration("generated", &text).unwrap();
-    let (pool, quick) = (&mut config.server_pools[0], Duration::from_secs(2));
-    (pool.check_port_frequency, pool.check_port_timeout) = (quick, quick);
-    (pool.check_server_frequency, pool.check_server_timeout) = (quick, quick);
-    let cluster = Cluster::start_with(Lab::builder().conf(conf::print(&config))).unwrap();
+    let spec = Spec::healthy(3, 2).patient();
+    let cluster = start!(spec.checks_every(Duration::from_secs(2)));
     expect(&cluster, Level::Ok, &[]);
-    let on_servers = |command| {
-        for server in ["serv1", "serv2"] {
-            exec(&cluster, server, &["nft", command]);
-        }
-    };
-    on_servers(
-        "table ip fw { chain in { type filter hook input priority 0; ip protocol 4 drop; }; }",
-    );
-    let is_reported = |code, line: &str| code == 1 && line.contains("but none does at 10.1.0.100");
-    wait_for_check(&cluster, "atm1", "the silent VIP", is_reported);
-    on_servers("delete table ip fw");
+    let servers = ["serv1", "serv2"];
+    cluster.filter(&servers, "input", "ip protocol 4 drop");
+    cluster.wait_for_verdict("atm1", 1, "but none does at 10.1.0.100");
+    cluster.unfilter(&servers);
     expect(&cluster, Level::Ok, &[]);
 }
 
@@ -136,14 +117,12 @@ fn servers_that_drop_all_tunnel_packets_stay_in_rotation_but_are_a_warning() {
 #[test]
 fn the_hanging_disk_of_an_idle_witness_is_found() {
     let Some(cluster) = start() else { return };
-    let nemesis = Nemesis::new(&cluster);
-    let (witness, hang) = (Target::Atm(3), Fault::Disk(DiskFault::HangSync));
-    let (_, mut undo) = nemesis.inject(witness, hang).unwrap();
+    let ongoing = cluster.begin(Fault::HUNG_DISK, "atm3");
     let fault = "the disk of its data_dir hangs";
     expect_http(&cluster, "atm3", "readyz", fault);
     expect_http(&cluster, "atm3", "readyz", "HTTP 503");
     expect_http(&cluster, "atm1", "readyz", "HTTP 200");
     assert!(!is_whole(&cluster));
-    undo.run(&nemesis).unwrap();
+    ongoing.end();
     expect(&cluster, Level::Ok, &[]);
 }

@@ -7,12 +7,12 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{self, TryRecvError};
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, only_lines, pair_configuration};
-use chaos_tests::lab::{Builder, Lab};
-use chaos_tests::nemesis::{Fault, GrayFault, Nemesis, Target};
+use chaos_tests::nemesis::{Fault, GrayFault};
 
-use crate::common::{active_and_backup, exec_line, host_file, require_lab, wait_for_check};
-use crate::forwarding::scenarios::{Family, Method, Path, SCENARIOS, configuration};
+use crate::common::require_lab;
+use crate::fixture::{Spec, TestCluster};
+use crate::forwarding::replies::nat_spec;
+use crate::forwarding::scenarios::{Family, Path};
 
 /// Returns the configuration of a pair with a floating address, whose block has these `lines`.
 fn floating(lines: &str) -> String {
@@ -23,92 +23,80 @@ fn floating(lines: &str) -> String {
 }
 
 /// Starts a cluster, and returns it with a backup once the status is OK.
-fn start(lab: Builder) -> (Cluster, String) {
-    let cluster = Cluster::start_with(lab).unwrap();
-    expect(&cluster, 0, "is active");
-    let (_, backup) = active_and_backup(&cluster);
+fn start(spec: Spec) -> (TestCluster, String) {
+    let cluster = spec.start();
+    cluster.wait_until_ok("atm1");
+    let (_, backup) = cluster.active_and_backup();
     (cluster, backup)
-}
-
-#[track_caller]
-fn expect(cluster: &Cluster, code: i32, text: &str) {
-    wait_for_check(cluster, "atm1", text, |found, line| {
-        found == code && line.contains(text)
-    });
 }
 
 /// Runs `fault` and then `repair` on `host`, and expects the warning `text` in between.
 #[track_caller]
-fn expect_while(cluster: &Cluster, host: &str, [fault, repair]: [&str; 2], text: &str) {
-    let epoch = cluster.active().unwrap().1.epoch;
-    exec_line(cluster, host, fault);
-    expect(cluster, 1, text);
-    exec_line(cluster, host, repair);
-    expect(cluster, 0, "is active");
-    assert_eq!(cluster.active().unwrap().1.epoch, epoch);
+fn expect_while(cluster: &TestCluster, host: &str, [fault, repair]: [&str; 2], text: &str) {
+    let epoch = cluster.active().1.epoch;
+    cluster.exec_line(host, fault);
+    cluster.wait_for_verdict("atm1", 1, text);
+    cluster.exec_line(host, repair);
+    cluster.wait_until_ok("atm1");
+    assert_eq!(cluster.active().1.epoch, epoch);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_switch_that_passes_only_the_idle_rate_of_arp_is_found() {
     require_lab!();
-    let (cluster, backup) = start(Lab::builder().gateway().conf(floating("")));
-    let nemesis = Nemesis::new(&cluster);
-    let fault = Fault::Gray(GrayFault::ArpLimited { per_second: 5 });
-    let (_, mut undo) = nemesis.inject(Target::Host(backup), fault).unwrap();
-    expect(&cluster, 1, "misses its requests at the rate of a takeover");
-    undo.run(&nemesis).unwrap();
-    expect(&cluster, 0, "is active");
+    let (cluster, backup) = start(Spec::file(floating("")).gateway());
+    let ongoing = cluster.begin(
+        Fault::Gray(GrayFault::ArpLimited { per_second: 5 }),
+        &backup,
+    );
+    cluster.wait_for_verdict("atm1", 1, "misses its requests at the rate of a takeover");
+    ongoing.end();
+    cluster.wait_until_ok("atm1");
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn an_epoch_that_cannot_be_written_is_found() {
     require_lab!();
-    let (cluster, backup) = start(Lab::builder().gateway().conf(floating("")));
-    let file = host_file(cluster.lab(), &backup, "data/epoch");
+    let (cluster, backup) = start(Spec::file(floating("")).gateway());
+    let file = cluster.file(&backup, "data/epoch");
     fs::remove_file(&file).unwrap();
     fs::create_dir(&file).unwrap();
-    expect(&cluster, 1, "it cannot write to ");
+    cluster.wait_for_verdict("atm1", 1, "it cannot write to ");
     fs::remove_dir(&file).unwrap();
-    expect(&cluster, 0, "is active");
+    cluster.wait_until_ok("atm1");
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_route_that_the_backup_could_not_add_is_found() {
     require_lab!();
-    let (cluster, backup) = start(Lab::builder().gateway().conf(floating("")));
+    let (cluster, backup) = start(Spec::file(floating("")).gateway());
     let add = "ip route add 10.7.0.0/24 dev eth0";
     for atm in cluster.atms() {
-        exec_line(&cluster, &atm, add);
+        cluster.exec_line(&atm, add);
     }
-    cluster
-        .put_in_force(&floating("Route 10.8.0.0/16 via 10.7.0.1"))
-        .unwrap();
-    expect(&cluster, 0, "is active");
+    cluster.put_in_force(&floating("Route 10.8.0.0/16 via 10.7.0.1"));
+    cluster.wait_until_ok("atm1");
     let text = "could not take over, because it cannot add the route `10.8.0.0/16";
     expect_while(&cluster, &backup, ["ip route del 10.7.0.0/24", add], text);
 }
 
-#[test]
-#[ignore = "slow: make test-full"]
-fn a_link_with_a_small_mtu_is_found() {
-    require_lab!();
-    let text = only_lines(&pair_configuration(2).unwrap()).unwrap();
-    let (cluster, backup) = start(Lab::builder().gateway().conf(text));
-    let change = ["ip link set eth0 mtu 1300", "ip link set eth0 mtu 1500"];
-    expect_while(&cluster, &backup, change, "but full-sized ones do not");
-}
-
 /// Opens a connection from the client. Then adds an `object` of ip(8) on `backup`, with these
 /// `arguments`, which takes away the way back.
-fn expect_missing_route(cluster: &Cluster, backup: &str, port: u16, object: &str, arguments: &str) {
-    let client = cluster.lab().host("client").unwrap();
+fn expect_missing_route(
+    cluster: &TestCluster,
+    backup: &str,
+    port: u16,
+    object: &str,
+    arguments: &str,
+) {
+    let client = cluster.host("client");
     let to = SocketAddr::from((cluster.vip(), port));
     let _open = client.in_netns(|| TcpStream::connect(to)).unwrap().unwrap();
     let change = ["add", "del"].map(|it| format!("ip {object} {it} {arguments}"));
-    let name = cluster.name_of(backup).unwrap();
+    let name = cluster.name_of(backup);
     let text = format!("{name} cannot reply to the clients of {}", cluster.vip());
     expect_while(
         cluster,
@@ -123,16 +111,11 @@ fn expect_missing_route(cluster: &Cluster, backup: &str, port: u16, object: &str
 fn a_backup_without_a_route_to_the_clients_of_a_floating_address_is_found() {
     require_lab!();
     let text = floating("").replace("EndAtmPool", " AddAtm 10.1.0.3\nEndAtmPool");
-    let (cluster, backup) = start(Lab::builder().client_behind_router(None).conf(text));
-    let (active, _) = cluster.active().unwrap();
-    let listener = cluster
-        .lab()
-        .in_netns(&active, || TcpListener::bind("0.0.0.0:8080"));
-    let _listener = listener.unwrap().unwrap();
-    let route = format!(
-        "blackhole {}",
-        cluster.lab().host("client").unwrap().address()
-    );
+    let (cluster, backup) = start(Spec::file(text).lab(|lab| lab.client_behind_router(None)));
+    let (active, _) = cluster.active();
+    let listener = cluster.inside(&active, || TcpListener::bind("0.0.0.0:8080"));
+    let _listener = listener.unwrap();
+    let route = format!("blackhole {}", cluster.host("client").address());
     expect_missing_route(&cluster, &backup, 8080, "route", &route);
     expect_missing_route(&cluster, &backup, 8080, "rule", "from 10.1.0.100 prohibit");
 }
@@ -142,11 +125,11 @@ fn a_backup_without_a_route_to_the_clients_of_a_floating_address_is_found() {
 #[track_caller]
 fn expect_while_remote_clients_fail([fault, repair]: [&str; 2], text: &str) {
     let conf = floating("").replace("EndAtmPool", " AddAtm 10.1.0.3\nEndAtmPool");
-    let (cluster, _) = start(Lab::builder().client_behind_router(None).conf(conf));
-    let (lab, (active, _)) = (cluster.lab(), cluster.active().unwrap());
+    let (cluster, _) = start(Spec::file(conf).lab(|lab| lab.client_behind_router(None)));
+    let (lab, (active, _)) = (cluster.lab(), cluster.active());
     let listener = lab.in_netns(&active, || TcpListener::bind("0.0.0.0:8080"));
     let listener = listener.unwrap().unwrap();
-    exec_line(&cluster, &active, fault);
+    cluster.exec_line(&active, fault);
     let (to, patience) = (
         SocketAddr::from((cluster.vip(), 8080)),
         Duration::from_millis(300),
@@ -164,10 +147,10 @@ fn expect_while_remote_clients_fail([fault, repair]: [&str; 2], text: &str) {
         };
         scope.spawn(move || lab.in_netns("client", ask).unwrap());
         let _stop = stop;
-        expect(&cluster, 1, text);
+        cluster.wait_for_verdict("atm1", 1, text);
     });
-    exec_line(&cluster, &active, repair);
-    expect(&cluster, 0, "is active");
+    cluster.exec_line(&active, repair);
+    cluster.wait_until_ok("atm1");
 }
 
 #[test]
@@ -198,20 +181,9 @@ fn an_mtu_black_hole_between_a_floating_address_and_its_clients_is_found() {
 #[ignore = "slow: make test-full"]
 fn a_backup_without_a_route_to_the_clients_of_nat_servers_is_found() {
     require_lab!();
-    let wanted = (
-        &[Method::Nat, Method::Nat][..],
-        Family::V4,
-        Path::ClientRouter,
-    );
-    let mut rows = SCENARIOS.iter();
-    let row = rows.find(|row| (row.servers, row.family, row.path) == wanted);
-    let text = only_lines(&configuration(row.unwrap())).unwrap();
-    let (cluster, backup) = start(Lab::builder().client_behind_router(None).conf(text));
-    let port = cluster.status("atm1").unwrap().virtual_hosts[0].services[0].port;
-    let route = format!(
-        "blackhole {}",
-        cluster.lab().host("client").unwrap().address()
-    );
+    let (cluster, backup) = start(nat_spec(Family::V4, Path::ClientRouter).only_lines());
+    let port = cluster.status("atm1").virtual_hosts[0].services[0].port;
+    let route = format!("blackhole {}", cluster.host("client").address());
     expect_missing_route(&cluster, &backup, port.try_into().unwrap(), "route", &route);
 }
 
@@ -219,8 +191,8 @@ fn a_backup_without_a_route_to_the_clients_of_nat_servers_is_found() {
 #[ignore = "slow: make test-full"]
 fn a_backup_with_a_wrong_default_route_is_told_about_its_own_gateway() {
     require_lab!();
-    let (cluster, backup) = start(Lab::builder().gateway().conf(floating("")));
-    let gateway = cluster.lab().host("gateway").unwrap().address();
+    let (cluster, backup) = start(Spec::file(floating("")).gateway());
+    let gateway = cluster.host("gateway").address();
     let repair = format!("ip route replace default via {gateway}");
     let commands = ["ip route replace default via 10.1.0.77", &repair];
     let text = "the tie-breaker 10.1.0.77 does not answer";

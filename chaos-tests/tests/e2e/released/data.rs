@@ -4,9 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, only_lines, pair_configuration, steady_configuration,
-};
+use chaos_tests::cluster::{only_lines, steady_configuration};
 use chaos_tests::lab::{
     ATMD, Builder, Lab, RoutingDaemon, program, read_configuration, skipped, with_all_active,
     with_floating, with_note, with_routing,
@@ -16,17 +14,15 @@ use proto::admin::v1::{Event, GetConfigResponse};
 use sha2::{Digest as _, Sha256};
 
 use super::{missing, recordings};
-use crate::common::{
-    assert_success, atmctl_json, ensure, host_file, require_lab, retry, retry_atmctl,
-    wait_for_successor,
-};
+use crate::common::{assert_success, ensure, host_file, require_lab, retry};
+use crate::fixture::{Spec, TestCluster};
 
 /// The files of a recording beside the data directories: the first configuration, and [`facts`].
 const FILES: [&str; 2] = ["recorded.conf", "facts.txt"];
 
 #[test]
 fn a_pair_of_which_one_served_alone() {
-    let text = only_lines(&pair_configuration(2).unwrap()).unwrap();
+    let text = Spec::healthy(2, 2).text;
     let text = with_floating(&text, &[[10, 1, 0, 80].into()]);
     opens("pair", &text, || Lab::builder().gateway());
 }
@@ -63,7 +59,7 @@ fn opens(shape: &str, text: &str, builder: fn() -> Builder) {
     let record = |archive: &Path| record(builder(), text, archive);
     for archive in recordings(&format!("{shape}.tar.gz"), record) {
         let [text, recorded] = FILES.map(|name| tar(&archive, Path::new("/"), &["-xO", name]));
-        let cluster = Cluster::start_without_daemons(builder().conf(text)).unwrap();
+        let cluster = Spec::file(text).lab(|_| builder()).daemon(None).start();
         tar(&archive, &cluster.lab().dir(), &["-x"]);
         let expect_facts = |host: &str| {
             retry("the recorded facts", || {
@@ -72,7 +68,7 @@ fn opens(shape: &str, text: &str, builder: fn() -> Builder) {
             });
         };
         // An ATM reads what it changed alone only if it serves alone again.
-        let has = |host: &str, file| host_file(cluster.lab(), host, "data").join(file).exists();
+        let has = |host: &str, file| cluster.file(host, "data").join(file).exists();
         let mut hosts = cluster.lab().hosts();
         hosts.retain(|host| host.is_atm() || host.is_server());
         hosts.sort_by_key(|host| !has(host.name(), "alone"));
@@ -86,43 +82,43 @@ fn opens(shape: &str, text: &str, builder: fn() -> Builder) {
             host.spawn(ATMD, argv.iter().map(|it| it.to_string_lossy()), &[])
                 .unwrap();
             if is_alone {
-                expect_facts(&cluster.active().unwrap().0);
+                expect_facts(&cluster.active().0);
             }
         }
-        cluster.wait_until_whole(SETTLE_MAX).unwrap();
-        expect_facts(&cluster.active().unwrap().0);
+        cluster.wait_until_whole();
+        expect_facts(&cluster.active().0);
         // An ATM that cannot read its files would have got the same facts from the others.
         for atm in cluster.atms() {
-            assert!(!has(&atm, "former"), "{}", cluster.log(&atm).unwrap());
+            assert!(!has(&atm, "former"), "{}", cluster.log(&atm));
         }
     }
 }
 
 /// Fills a cluster with a snapshot and later entries, kills all daemons, and archives their data.
 fn record(builder: Builder, text: &str, archive: &Path) {
-    let cluster = Cluster::start_with(builder.conf(text)).unwrap();
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    let (lab, (mut active, _)) = (cluster.lab(), cluster.active().unwrap());
+    let cluster = Spec::file(text).lab(|_| builder).start();
+    cluster.wait_until_whole();
+    let (lab, (mut active, _)) = (cluster.lab(), cluster.active());
     let data = |host: &str| host_file(lab, host, "data");
-    let _lines = cluster.lines(4).unwrap();
-    retry_atmctl(&cluster, &active, &["client", "block", "192.0.2.0/24"]);
+    let _lines = cluster.lines(4);
+    cluster.retry_atmctl(&active, &["client", "block", "192.0.2.0/24"]);
     // Large versions fill the log, and compress well.
     let padding = format!("#{}\n", "-".repeat(200)).repeat(2500);
     for number in 0.. {
         let has_snapshot = |atm: &String| data(atm).join("snapshot").exists();
         let padding = Some(&padding[..]).filter(|_| !cluster.atms().iter().all(has_snapshot));
         let text = with_note(text, "number", &number.to_string()) + padding.unwrap_or("");
-        assert_success(cluster.apply(&active, &text, &[]).unwrap());
+        assert_success(cluster.apply(&active, &text, &[]));
         if padding.is_none() {
             break;
         }
     }
     if cluster.atms().len() == 2 {
         lab.inject(Fault::KILL, &active).unwrap();
-        active = wait_for_successor(&cluster, &active);
+        active = cluster.wait_for_successor(&active);
     }
-    let server = &cluster.status(&active).unwrap().servers[0].name;
-    retry_atmctl(&cluster, &active, &["server", "drain", server]);
+    let server = &cluster.status(&active).servers[0].name;
+    cluster.retry_atmctl(&active, &["server", "drain", server]);
     let facts = retry("recorded connections", || {
         let facts = facts(&cluster, &active);
         let has_connection = facts.iter().any(|it| it.starts_with("connection"));
@@ -148,13 +144,13 @@ fn record(builder: Builder, text: &str, archive: &Path) {
 }
 
 /// Describes the replicated state in lines that a restart does not change.
-fn facts(cluster: &Cluster, host: &str) -> Vec<String> {
-    let config: GetConfigResponse = atmctl_json(cluster, host, &["config", "show"]);
-    let events = cluster.atmctl(host, &["events"]).unwrap().stdout;
+fn facts(cluster: &TestCluster, host: &str) -> Vec<String> {
+    let config: GetConfigResponse = cluster.atmctl_json(host, &["config", "show"]);
+    let events = cluster.events(host);
     let events = events
         .lines()
         .map(|line| serde_json::from_str::<Event>(line).unwrap());
-    let status = cluster.status(host).unwrap();
+    let status = cluster.status(host);
     // ATMs of different versions compare their files by this hash.
     let canonical = conf::print(&read_configuration("shown", &config.source).unwrap());
     let mut facts = vec![format!(

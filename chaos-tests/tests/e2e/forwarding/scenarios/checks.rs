@@ -5,33 +5,18 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use chaos_tests::cluster::{LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, wait_until};
-use chaos_tests::lab::{CLIENT_ROUTER_NAME, LINES_PORT, SERVER_ROUTER_NAME, in_namespace};
-use chaos_tests::lines::{Client, Options};
+use chaos_tests::cluster::{OPEN_MAX, SETTLE_MAX};
+use chaos_tests::lab::{CLIENT_ROUTER_NAME, Host, LINES_PORT, SERVER_ROUTER_NAME, skipped};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{Flow, Response, ask_txt, content, digest, get, put};
 
 use super::configuration::Ports;
 use super::programs::{DNS_ADDRESSES, DNS_NAME, dnsmasq};
 use super::quic::Sessions;
-use super::rig::Rig;
 use super::scenario::{Family, Method, Path};
-
-/// A check returns `Ok(None)` if it passes, and `Ok(Some(reason))` if it is skipped.
-pub(crate) type Check = fn(&Rig) -> Result<Option<String>, String>;
-
-/// The checks of the ordinary services.
-pub(crate) const HTTP: [(&str, Check); 3] = [
-    ("HTTP from every server", all_servers_serve),
-    ("bulk to the servers", bulk_up),
-    ("bulk from the servers", bulk_down),
-];
-/// Checks that numbered lines arrive once and in order in both directions.
-pub(crate) const CONVERSATION: (&str, Check) = ("conversation", conversation);
-/// The checks of UDP.
-pub(crate) const UDP: [(&str, Check); 2] = [("UDP", udp), ("UDP in fragments", udp_fragments)];
-/// Checks that every server answers DNS queries through the VIP.
-pub(crate) const DNS: (&str, Check) = ("DNS", dns);
+use super::{Scenario, ftp, life};
+use crate::common::{assert_unbroken, ensure, retry};
+use crate::fixture::TestCluster;
 
 /// Size of a bulk transfer. It spans many TCP windows, but takes less than a second.
 const BULK_BYTES: usize = 4 << 20;
@@ -60,151 +45,113 @@ const LOOKUPS: usize = 100;
 /// Maximum attempts for a step that can fail if an ATM pauses.
 const ATTEMPTS_MAX: usize = 5;
 
+/// Runs every check that needs neither a router nor a failover.
+pub(crate) fn serves_every_client(cluster: &TestCluster, scenario: &Scenario) {
+    let end_silence = life::fall_silent(cluster);
+    http_and_udp_work(cluster);
+    conversation(cluster);
+    dns(cluster);
+    ftp::check(cluster, scenario);
+    life::first_flight(cluster);
+    life::refusal(cluster);
+    end_silence();
+}
+
+/// Checks requests, bulk transfers both ways, and datagrams with and without fragments.
+pub(crate) fn http_and_udp_work(cluster: &TestCluster) {
+    all_servers_serve(cluster);
+    bulk_up(cluster);
+    bulk_down(cluster);
+    flows(cluster, SMALL_BYTES);
+    flows(cluster, LARGE_BYTES);
+}
+
 /// Runs a step that sends each datagram only once. An ATM deliberately drops packets that have been
 /// queued for 100 ms, so a failure is ignored if the counters show such drops during the step.
-pub(super) fn without_a_pause(
-    rig: &Rig,
-    step: impl Fn() -> Result<(), String>,
-) -> Result<(), String> {
-    let dropped = || rig.cluster().dropped_after_pauses().map_err(text);
-    for _ in 1..ATTEMPTS_MAX {
-        let before = dropped()?;
-        let result = step();
-        if result.is_ok() || dropped()? == before {
-            return result;
+pub(super) fn without_a_pause<E: std::fmt::Debug>(
+    cluster: &TestCluster,
+    step: impl Fn() -> Result<(), E>,
+) {
+    let dropped = || cluster.dropped_after_pauses().unwrap();
+    for attempt in 1.. {
+        let (before, result) = (dropped(), step());
+        if result.is_ok() || attempt == ATTEMPTS_MAX || dropped() == before {
+            return result.unwrap();
         }
     }
-    step()
 }
 
 /// Checks that every server answers on every VIP.
-fn all_servers_serve(rig: &Rig) -> Result<Option<String>, String> {
-    for target in rig.targets() {
-        meet_all(rig, target, ROUNDS * servers(rig), || {
-            let reply = http(rig, target, |stream| get(stream, "/name"))?;
-            if reply.body != reply.server.as_bytes() {
-                return Err(format!("{reply:?} is not the name of who answered"));
-            }
-            Ok([reply.server])
-        })?;
-    }
-    Ok(None)
+pub(crate) fn all_servers_serve(cluster: &TestCluster) {
+    meet_all(cluster, Ports::HTTP, ROUNDS, |target| {
+        let reply = get(&connect(cluster, target), "/name").unwrap();
+        assert_eq!(reply.body, reply.server.as_bytes());
+        [reply.server]
+    });
 }
 
 /// Checks that an upload arrives intact.
-fn bulk_up(rig: &Rig) -> Result<Option<String>, String> {
+pub(crate) fn bulk_up(cluster: &TestCluster) {
     let content = content(1, BULK_BYTES);
     let expected = digest(&content).into_bytes();
-    bulk(rig, &expected, |stream| put(stream, &content))
+    bulk(cluster, &expected, |stream| put(stream, &content));
 }
 
 /// Checks that a download arrives intact.
-fn bulk_down(rig: &Rig) -> Result<Option<String>, String> {
+pub(crate) fn bulk_down(cluster: &TestCluster) {
     let path = format!("/content/2/{BULK_BYTES}");
     let expected = content(2, BULK_BYTES);
-    bulk(rig, &expected, |stream| get(stream, &path))
+    bulk(cluster, &expected, |stream| get(stream, &path));
 }
 
-fn bulk(
-    rig: &Rig,
-    expected: &[u8],
-    transfer: impl Fn(&TcpStream) -> io::Result<Response>,
-) -> Result<Option<String>, String> {
-    for target in rig.targets() {
-        meet_all(rig, target, servers(rig), || {
-            let reply = http(rig, target, &transfer)?;
-            if reply.body != expected {
-                let (came, server) = (reply.body.len(), reply.server);
-                return Err(format!(
-                    "content changed on its way: {came} bytes of {server}"
-                ));
-            }
-            Ok([reply.server])
-        })?;
-    }
-    Ok(None)
+fn bulk(cluster: &TestCluster, expected: &[u8], send: impl Fn(&TcpStream) -> io::Result<Response>) {
+    meet_all(cluster, Ports::HTTP, 1, |target| {
+        let reply = send(&connect(cluster, target)).unwrap();
+        assert!(reply.body == expected, "changed by {}", reply.server);
+        [reply.server]
+    });
 }
 
 /// Checks that numbered lines arrive once and in order both ways, on every VIP and server.
-fn conversation(rig: &Rig) -> Result<Option<String>, String> {
-    let client = rig.cluster().lab().host("client").map_err(text)?;
-    for target in rig.targets_at(LINES_PORT) {
-        meet_all(rig, target.ip(), 1, || {
-            let namespace = client.namespace().to_owned();
-            let connect = move || {
-                let connect = || TcpStream::connect_timeout(&target, OPEN_MAX);
-                in_namespace(&namespace, connect).map_err(io::Error::other)?
-            };
-            let options = Options::new(ROUNDS * servers(rig), LINES_INTERVAL);
-            let lines = Client::open(options, connect).map_err(text)?;
-            // Ignore the result; the report shows whether all connections opened.
-            let _ = lines.wait_open(OPEN_MAX);
-            rig.cluster()
-                .wait_until_all_flow(&lines, SETTLE_MAX)
-                .map_err(text)?;
-            let report = lines.finish(SETTLE_MAX);
-            if !report.is_unbroken() {
-                return Err(format!("at {target}: {report:#?}"));
-            }
-            Ok(report.servers.into_keys())
-        })?;
-    }
-    Ok(None)
+fn conversation(cluster: &TestCluster) {
+    meet_all(cluster, LINES_PORT, 0, |target| {
+        let lines = cluster.lines_to(target.ip(), ROUNDS * servers(cluster));
+        cluster.wait_for_flow(&lines);
+        assert_unbroken(lines).servers.into_keys()
+    });
 }
 
 /// Checks that each UDP flow stays on one server, and that flows spread over all servers.
-fn udp(rig: &Rig) -> Result<Option<String>, String> {
-    flows(rig, SMALL_BYTES)
+fn flows(cluster: &TestCluster, length: usize) {
+    let mut flows = Vec::new();
+    meet_all(cluster, Ports::ECHO, ROUNDS, |target| {
+        let mut flow = cluster.inside("client", || Flow::open(target)).unwrap();
+        let servers = [(); 3].map(|()| flow.exchange(length, SESSION_MAX).unwrap());
+        // Keep the socket open, so that the next flow gets a different port.
+        flows.push(flow);
+        servers
+    });
 }
 
-/// Like [`udp`], with fragmented datagrams.
-fn udp_fragments(rig: &Rig) -> Result<Option<String>, String> {
-    flows(rig, LARGE_BYTES)
-}
-
-fn flows(rig: &Rig, length: usize) -> Result<Option<String>, String> {
-    for target in rig.targets_at(Ports::ECHO) {
-        let mut flows = Vec::new();
-        meet_all(rig, target.ip(), ROUNDS * servers(rig), || {
-            let open = || Flow::open(target);
-            let mut flow = inside(rig, open)?.map_err(text)?;
-            for _ in 0..2 {
-                flow.exchange(length, SESSION_MAX)?;
-            }
-            let server = flow.exchange(length, SESSION_MAX)?;
-            // Keep the socket open, so that the next flow gets a different port.
-            flows.push(flow);
-            Ok([server])
-        })?;
-    }
-    Ok(None)
-}
-
-/// Calls `ask` at least `times` times, and until every server has replied. `ask` returns the names
-/// of the servers that replied. Any error ends the check.
+/// Calls `ask` with `port` of each VIP: `rounds` times for each server, and until every server has
+/// replied. `ask` returns the names of the servers that replied.
 ///
 /// No fixed number of calls is enough: a slow log or a failover switches a service to hashing
 /// (ADR-0032), and a passive check may eject a server that was paused.
 fn meet_all<Names: IntoIterator<Item = String>>(
-    rig: &Rig,
-    target: IpAddr,
-    times: usize,
-    mut ask: impl FnMut() -> Result<Names, String>,
-) -> Result<(), String> {
-    let mut met = BTreeSet::new();
-    for _ in 0..times {
-        met.extend(ask()?);
+    cluster: &TestCluster,
+    port: u16,
+    rounds: usize,
+    mut ask: impl FnMut(SocketAddr) -> Names,
+) {
+    let servers = servers(cluster);
+    for target in targets(cluster, port) {
+        let mut met = BTreeSet::from_iter((1..rounds * servers).flat_map(|_| ask(target)));
+        retry(&format!("every server at {target}"), || {
+            met.extend(ask(target));
+            ensure(met.len() == servers, format!("{met:?}"))
+        });
     }
-    let waited = wait_until("a reply from every server", SETTLE_MAX, || {
-        if met.len() < servers(rig) {
-            match ask() {
-                Ok(names) => met.extend(names),
-                Err(error) => return Ok(Err(error)),
-            }
-        }
-        all_met(rig, target, &met).map(Ok)
-    });
-    waited.map_err(text)?
 }
 
 /// A script that queries SERVER for NAME a total of COUNT times, and prints how many lookups
@@ -223,185 +170,112 @@ done | wc -l
 "#;
 
 /// Checks that every server answers DNS queries through the VIP, and that no reply is lost.
-fn dns(rig: &Rig) -> Result<Option<String>, String> {
+fn dns(cluster: &TestCluster) {
     if dnsmasq().is_none() {
-        return Ok(Some(
-            "dnsmasq is not installed; `.ci/install dnsmasq-base` installs it".to_owned(),
-        ));
+        return skipped("dnsmasq is not installed; `.ci/install dnsmasq-base` installs it");
     }
-    for target in rig.targets_at(Ports::DNS) {
-        let mut id = 0;
-        meet_all(rig, target.ip(), ROUNDS * servers(rig), || {
-            id += 1;
-            inside(rig, || ask_txt(target, DNS_NAME, id, SESSION_MAX))?.map(|name| [name])
-        })?;
-        without_a_pause(rig, || look_up(rig, target.ip()))?;
+    let mut id = 0;
+    meet_all(cluster, Ports::DNS, ROUNDS, |target| {
+        id += 1;
+        let ask = || ask_txt(target, DNS_NAME, id, SESSION_MAX).unwrap();
+        [cluster.inside("client", ask)]
+    });
+    for target in targets(cluster, Ports::DNS) {
+        without_a_pause(cluster, || look_up(cluster, target.ip()));
     }
-    Ok(None)
 }
 
 /// Checks that no lookup loses a reply. The error includes the ATM's counters.
-fn look_up(rig: &Rig, server: IpAddr) -> Result<(), String> {
-    let cluster = rig.cluster();
-    let file = cluster
-        .lab()
-        .dir()
-        .join("resolv.conf")
-        .display()
-        .to_string();
+fn look_up(cluster: &TestCluster, server: IpAddr) -> Result<(), String> {
+    let file = cluster.path("resolv.conf").display().to_string();
     let (server, count) = (server.to_string(), LOOKUPS.to_string());
     let [v4, v6] = DNS_ADDRESSES;
-    let output = cluster.lab().host("client").map_err(text)?.capture_stdout([
+    let argv = [
         "unshare", "-m", "sh", "-c", LOOKUPS_SH, "sh", &server, &file, &count, DNS_NAME, v4, v6,
-    ]);
-    let found = output.map_err(text)?;
-    if found.trim() == count {
-        return Ok(());
-    }
-    let (active, _) = cluster.active().map_err(text)?;
-    let counters = cluster.atmctl(&active, &["counters"]).map_err(text)?;
-    Err(format!(
-        "at {server}: {found} of {count} lookups found both addresses; {}",
-        counters.stdout
-    ))
+    ];
+    let found = cluster.exec("client", &argv);
+    let counters = cluster.admin("counters").stdout;
+    ensure(found.trim() == count, format!("{found} found; {counters}"))
 }
 
 /// Checks that bulk data crosses a router with a smaller MTU both ways, and that the client learns
 /// the path MTU.
-pub(crate) fn content_passes_path_mtu(rig: &Rig) -> Result<Option<String>, String> {
-    let lab = rig.cluster().lab();
-    let (router, beyond_the_atm) = match rig.scenario().path {
-        Path::ClientRouter => (CLIENT_ROUTER_NAME, 0),
-        Path::ServerRouter => (SERVER_ROUTER_NAME, overhead(rig)),
-        Path::Flat | Path::TwoNetworks => return Err("there is no router".to_owned()),
+pub(crate) fn content_passes_path_mtu(cluster: &TestCluster, scenario: &Scenario) {
+    let (router, beyond_the_atm) = match scenario.path == Path::ClientRouter {
+        true => (CLIENT_ROUTER_NAME, 0),
+        false => (SERVER_ROUTER_NAME, overhead(scenario)),
     };
     for mtu in [1400, 1280] {
-        lab.set_path_mtu(router, Some(mtu)).map_err(text)?;
-        forget_path_mtus(rig)?;
-        bulk_down(rig).map_err(|error| format!("path MTU {mtu}, from the servers: {error}"))?;
-        forget_path_mtus(rig)?;
-        bulk_up(rig).map_err(|error| format!("path MTU {mtu}, to the servers: {error}"))?;
-        for target in rig.targets() {
-            let known = known_mtu(rig, target)?;
+        cluster.lab().set_path_mtu(router, Some(mtu)).unwrap();
+        for transfer in [bulk_down, bulk_up] {
+            forget_path_mtus(cluster);
+            transfer(cluster);
+        }
+        for target in cluster.lab().virtual_addresses() {
+            let route = cluster.exec_line("client", &format!("ip route get {target}"));
             let expected = match target {
                 IpAddr::V4(_) => mtu - beyond_the_atm,
                 // An IPv6 path MTU has a minimum (RFC 8200 section 5); below it, the tunnel
                 // fragments.
                 IpAddr::V6(_) => (mtu - beyond_the_atm).max(IPV6_MTU_MIN),
             };
-            if known != Some(expected) {
-                return Err(format!(
-                    "path MTU {mtu}: the client's route to {target} shows {known:?}, not {expected}"
-                ));
-            }
+            assert!(route.contains(&format!("mtu {expected}")), "{route}");
         }
     }
-    Ok(None)
 }
 
 /// Flushes every host's cached path MTUs. A cached MTU lowers the advertised MSS, so the peer would
 /// never need path MTU discovery.
-fn forget_path_mtus(rig: &Rig) -> Result<(), String> {
-    for host in rig.cluster().lab().hosts() {
-        let both = "ip route flush cache; ip -6 route flush cache";
-        host.exec(["sh", "-c", both]).map_err(text)?;
+fn forget_path_mtus(cluster: &TestCluster) {
+    for host in cluster.lab().hosts() {
+        cluster.run_script(host.name(), "ip route flush cache; ip -6 route flush cache");
     }
-    Ok(())
 }
 
 /// Returns the tunnel overhead in bytes: an IPv4 header without options (RFC 791 section 3.1) or an
 /// IPv6 header (RFC 8200 section 3).
-fn overhead(rig: &Rig) -> u16 {
-    match (rig.scenario().has(Method::Tunnel), rig.scenario().family) {
+fn overhead(scenario: &Scenario) -> u16 {
+    match (scenario.has(Method::Tunnel), scenario.family) {
         (false, _) => 0,
         (true, Family::V4) => 20,
         (true, Family::V6 | Family::V6Only) => 40,
     }
 }
 
-/// Returns the MTU of the client's route to `target`, if it differs from the link MTU.
-fn known_mtu(rig: &Rig, target: IpAddr) -> Result<Option<u16>, String> {
-    let client = rig.cluster().lab().host("client").map_err(text)?;
-    let shown = client
-        .exec(["ip", "route", "get", &target.to_string()])
-        .map_err(text)?;
-    let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
-    let mut words = shown.split_whitespace().skip_while(|word| *word != "mtu");
-    Ok(words.nth(1).and_then(|mtu| mtu.parse().ok()))
-}
-
 /// Checks that TCP connections, UDP flows and QUIC connections keep their servers when `fault`
 /// causes a failover.
-pub(crate) fn none_lost(rig: &Rig, fault: Fault) -> Result<Option<String>, String> {
-    let cluster = rig.cluster();
-    let lines = cluster.lines(LINES).map_err(text)?;
-    let mut flows = Vec::new();
-    for target in rig.targets_at(Ports::ECHO) {
-        flows.extend(open_flows(rig, target, FLOWS)?);
-    }
-    for flow in &mut flows {
-        flow.exchange(SMALL_BYTES, SESSION_MAX)?;
-    }
-    let mut sessions = Sessions::open(rig, SETTLE_MAX)?;
-    sessions.exchange(SETTLE_MAX)?;
-    let injected = cluster.fail_over(fault).map_err(text)?;
-    for flow in &mut flows {
-        flow.exchange(SMALL_BYTES, SETTLE_MAX)?;
-    }
-    sessions.exchange(SETTLE_MAX)?;
-    cluster
-        .wait_until_all_flow(&lines, SETTLE_MAX)
-        .map_err(text)?;
-    // New connections must work too.
-    all_servers_serve(rig)?;
-    cluster.heal(&injected).map_err(text)?;
-    let report = lines.finish(SETTLE_MAX);
-    if report.is_unbroken() {
-        Ok(None)
-    } else {
-        Err(format!("{report:#?}"))
-    }
-}
-
-fn servers(rig: &Rig) -> usize {
-    rig.scenario().servers.len()
-}
-
-fn all_met(rig: &Rig, target: IpAddr, met: &BTreeSet<String>) -> Result<(), String> {
-    if met.len() == servers(rig) {
-        return Ok(());
-    }
-    Err(format!(
-        "only {met:?} of {} servers were met at {target}",
-        servers(rig)
-    ))
-}
-
-pub(super) fn open(rig: &Rig, target: IpAddr, port: u16) -> Result<TcpStream, String> {
-    rig.cluster().connect(target, port, OPEN_MAX).map_err(text)
-}
-
-fn http(
-    rig: &Rig,
-    target: IpAddr,
-    talk: impl Fn(&TcpStream) -> io::Result<Response>,
-) -> Result<Response, String> {
-    talk(&open(rig, target, Ports::HTTP)?).map_err(text)
-}
-
-fn open_flows(rig: &Rig, target: SocketAddr, count: usize) -> Result<Vec<Flow>, String> {
-    let open = || {
-        (0..count)
-            .map(|_| Flow::open(target))
-            .collect::<Result<_, _>>()
+pub(crate) fn none_lost(cluster: &TestCluster, fault: Fault) {
+    let lines = cluster.lines(LINES);
+    let open = |target| cluster.inside("client", || Flow::open(target)).unwrap();
+    let mut flows =
+        Vec::from_iter(targets(cluster, Ports::ECHO).flat_map(|it| [it; FLOWS].map(open)));
+    let mut sessions = Sessions::open(cluster);
+    let mut exchange = || {
+        for flow in &mut flows {
+            flow.exchange(SMALL_BYTES, SETTLE_MAX).unwrap();
+        }
+        sessions.exchange();
     };
-    inside(rig, open)?.map_err(text)
+    exchange();
+    let injected = cluster.fail_over(fault);
+    exchange();
+    cluster.wait_for_flow(&lines);
+    all_servers_serve(cluster);
+    cluster.heal(&injected);
+    assert_unbroken(lines);
 }
 
-pub(super) fn inside<T: Send>(rig: &Rig, work: impl FnOnce() -> T + Send) -> Result<T, String> {
-    rig.cluster().lab().in_netns("client", work).map_err(text)
+fn servers(cluster: &TestCluster) -> usize {
+    let hosts = cluster.lab().hosts();
+    hosts.into_iter().filter(Host::is_server).count()
 }
 
-pub(super) fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
+fn connect(cluster: &TestCluster, to: SocketAddr) -> TcpStream {
+    cluster.connect(to.ip(), to.port(), OPEN_MAX).unwrap()
+}
+
+/// Returns `port` of each VIP.
+pub(super) fn targets(cluster: &TestCluster, port: u16) -> impl Iterator<Item = SocketAddr> {
+    let vips = cluster.lab().virtual_addresses().into_iter();
+    vips.map(move |vip| SocketAddr::new(vip, port))
 }

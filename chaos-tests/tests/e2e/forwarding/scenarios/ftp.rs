@@ -1,20 +1,16 @@
 //! FTP with a real server and clients. Each transfer uses a separate connection, which must reach
 //! the session's server.
 
+use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use chaos_tests::cluster::{SETTLE_MAX, wait_until};
-use chaos_tests::lab::{Host, tool_path};
+use chaos_tests::lab::{Host, skipped, tool_path};
 use chaos_tests::services::content;
 
-use super::checks::Check;
-use super::rig::{Rig, RigError};
 use super::scenario::{Method, Scenario};
-
-/// Transfers files both ways, in each mode that the forwarding method allows.
-pub(crate) const FTP: (&str, Check) = ("FTP", ftp);
+use crate::fixture::TestCluster;
 
 /// The service's ports and agent, as written in the configuration.
 pub(super) const SERVICE: &str = "tcp:20,21,30000-30100 ftpAgent sticky";
@@ -75,10 +71,8 @@ fn vsftpd() -> Option<PathBuf> {
 }
 
 /// Starts vsftpd, if it is installed. It serves a file called `name` that contains the host's name.
-pub(super) fn start(host: &Host<'_>, method: Method, vips: &[IpAddr]) -> Result<(), RigError> {
-    let Some(program) = vsftpd() else {
-        return Ok(());
-    };
+pub(super) fn start(host: &Host<'_>, method: Method, vips: &[IpAddr]) {
+    let Some(program) = vsftpd() else { return };
     let root = host.dir().join("ftp");
     let mut text = format!(
         "listen=NO\nlisten_ipv6=YES\nbackground=NO\nseccomp_sandbox=NO\nxferlog_enable=NO\n\
@@ -92,63 +86,35 @@ pub(super) fn start(host: &Host<'_>, method: Method, vips: &[IpAddr]) -> Result<
         text += &format!("pasv_address={vip}\n");
     }
     let file = host.dir().join("vsftpd.conf");
-    let write = || {
-        fs::create_dir_all(&root)?;
-        fs::write(root.join("name"), host.name())?;
-        fs::write(&file, text)
-    };
-    write().map_err(|error: io::Error| RigError::Program {
-        what: format!("prepare FTP on {}", host.name()),
-        why: error.to_string(),
-    })?;
-    host.spawn(
-        "ftp",
-        [program, file].map(|path| path.display().to_string()),
-        &[],
-    )?;
-    Ok(())
+    fs::create_dir_all(&root).unwrap();
+    fs::write(root.join("name"), host.name()).unwrap();
+    fs::write(&file, text).unwrap();
+    let argv = [program, file].map(|path| path.display().to_string());
+    host.spawn("ftp", argv, &[]).unwrap();
 }
 
-fn ftp(rig: &Rig) -> Result<Option<String>, String> {
+/// Transfers files both ways, in each mode that the forwarding method allows.
+pub(super) fn check(cluster: &TestCluster, scenario: &Scenario) {
     if vsftpd().is_none() {
-        return Ok(Some(
-            "vsftpd is not installed; `.ci/install vsftpd` installs it".to_owned(),
-        ));
+        return skipped("vsftpd is not installed; `.ci/install vsftpd` installs it");
     }
-    let sent = content(3, FILE_BYTES);
-    let file = rig.cluster().lab().dir().join("sent");
-    fs::write(&file, &sent).map_err(|error| error.to_string())?;
-    for target in rig.targets() {
-        let session = |client: &Client| exchange(rig, client, target, &file, &sent);
-        let serves = || session(&CLIENTS[0]);
+    let (file, sent) = (cluster.path("sent"), content(3, FILE_BYTES));
+    fs::write(&file, &sent).unwrap();
+    // A server behind NAT cannot open data connections from the VIP.
+    let has_nat = scenario.has(Method::Nat) || scenario.has(Method::NatSource);
+    for target in cluster.lab().virtual_addresses() {
+        let session = |client: &Client| exchange(cluster, client, target, &file, &sent);
         // The health check may not have passed yet.
-        let server =
-            wait_until("FTP", SETTLE_MAX * 2, serves).map_err(|error| error.to_string())?;
-        for client in CLIENTS
-            .iter()
-            .filter(|client| is_possible(rig.scenario(), client))
-        {
-            let met = session(client)?;
-            if met != server {
-                return Err(format!(
-                    "{}: {met} served a client of {server}",
-                    client.name
-                ));
-            }
+        let server = wait_until("FTP", SETTLE_MAX * 2, || session(&CLIENTS[0])).unwrap();
+        for client in CLIENTS.iter().filter(|it| !(it.active && has_nat)) {
+            assert_eq!(session(client).unwrap(), server, "{}", client.name);
         }
     }
-    Ok(None)
-}
-
-/// Returns whether `client` can work in `scenario`. A server behind NAT cannot open data
-/// connections from the VIP.
-fn is_possible(scenario: &Scenario, client: &Client) -> bool {
-    !client.active || !(scenario.has(Method::Nat) || scenario.has(Method::NatSource))
 }
 
 /// Uploads and downloads the file, and returns the server's name.
 fn exchange(
-    rig: &Rig,
+    cluster: &TestCluster,
     client: &Client,
     target: IpAddr,
     file: &Path,
@@ -160,9 +126,7 @@ fn exchange(
     };
     let run = |arguments: &[&str]| {
         let argv = [client.argv, arguments].concat();
-        let host = rig.cluster().lab().host("client");
-        let ran = host.and_then(|host| host.exec(argv));
-        let output = ran.map_err(|error| format!("{}: {error}", client.name))?;
+        let output = cluster.host("client").exec(argv).unwrap();
         if output.status.success() {
             return Ok(output.stdout);
         }

@@ -10,20 +10,9 @@ use chaos_tests::services::{get, towards};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::UdpGsoSegment;
 
-use super::checks::{Check, inside, open, text, without_a_pause};
+use super::checks::{targets, without_a_pause};
 use super::configuration::{CONNECTION_TIMEOUT, Ports};
-use super::rig::Rig;
-
-/// Opens the connections that `silence` tests later. This step runs first, so that the connections
-/// stay idle during the other checks.
-pub(crate) const FALL_SILENT: (&str, Check) =
-    ("connections to be silent", |rig| rig.silent().map(|_| None));
-
-pub(crate) const LIFE: [(&str, Check); 3] = [
-    ("a first flight in one frame", first_flight),
-    ("a port without a service", refusal),
-    ("silence", silence),
-];
+use crate::fixture::TestCluster;
 
 /// A port that no scenario serves.
 const CLOSED: u16 = 9;
@@ -33,13 +22,10 @@ const FLIGHT: usize = 3;
 const DATAGRAM_BYTES: u16 = 1200;
 
 /// Checks that all datagrams sent before the first reply arrive, even as one GSO frame.
-fn first_flight(rig: &Rig) -> Result<Option<String>, String> {
-    for target in rig.targets_at(Ports::ECHO) {
-        without_a_pause(rig, || {
-            inside(rig, || fly(target))?.map_err(|error| format!("at {target}: {error}"))
-        })?;
+pub(super) fn first_flight(cluster: &TestCluster) {
+    for target in targets(cluster, Ports::ECHO) {
+        without_a_pause(cluster, || cluster.inside("client", || fly(target)));
     }
-    Ok(None)
 }
 
 fn fly(target: SocketAddr) -> io::Result<()> {
@@ -53,36 +39,22 @@ fn fly(target: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Connections that stay idle while other checks run.
-pub(super) struct Silent {
-    streams: Vec<TcpStream>,
-    since: Instant,
-}
-
-impl Silent {
-    pub(super) fn begin(rig: &Rig) -> Result<Self, String> {
-        let targets = rig.targets().into_iter();
-        let streams = targets.map(|target| open(rig, target, Ports::HTTP));
-        Ok(Self {
-            streams: streams.collect::<Result<_, _>>()?,
-            since: Instant::now(),
-        })
+/// Opens connections, and returns a check that they have outlived their idle timeout.
+pub(super) fn fall_silent(cluster: &TestCluster) -> impl FnOnce() {
+    let open = |to: SocketAddr| cluster.connect(to.ip(), to.port(), OPEN_MAX).unwrap();
+    let streams = Vec::from_iter(targets(cluster, Ports::HTTP).map(open));
+    let since = Instant::now();
+    move || {
+        sleep((CONNECTION_TIMEOUT * 3).saturating_sub(since.elapsed()));
+        for stream in streams {
+            get(&stream, "/name").unwrap();
+        }
     }
-}
-
-/// Checks that a connection outlives its idle timeout while the table has spare capacity.
-fn silence(rig: &Rig) -> Result<Option<String>, String> {
-    let silent = rig.silent()?;
-    sleep((CONNECTION_TIMEOUT * 3).saturating_sub(silent.since.elapsed()));
-    for stream in &silent.streams {
-        get(stream, "/name").map_err(text)?;
-    }
-    Ok(None)
 }
 
 /// Checks that a connection to a closed port is refused at once.
-fn refusal(rig: &Rig) -> Result<Option<String>, String> {
-    for target in rig.targets_at(CLOSED) {
+pub(super) fn refusal(cluster: &TestCluster) {
+    for target in targets(cluster, CLOSED) {
         let connect = || TcpStream::connect_timeout(&target, OPEN_MAX).map(drop);
         let ask = || {
             let client: UdpSocket = towards(target)?;
@@ -94,8 +66,7 @@ fn refusal(rig: &Rig) -> Result<Option<String>, String> {
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
             other => Err(format!("at {target}: {other:?} is no refusal")),
         };
-        refused(inside(rig, connect)?)?;
-        without_a_pause(rig, || refused(inside(rig, ask)?))?;
+        refused(cluster.inside("client", connect)).unwrap();
+        without_a_pause(cluster, || refused(cluster.inside("client", ask)));
     }
-    Ok(None)
 }

@@ -1,7 +1,7 @@
 //! Forwarding scenarios, and the checks that each must pass.
 //!
-//! [`SCENARIOS`] lists the combinations of forwarding method, IP version and topology. A [`Rig`]
-//! runs one as a cluster with programs on its servers, and a check is a function of a rig.
+//! [`SCENARIOS`] lists the combinations of forwarding method, IP version and topology. Each runs as
+//! a cluster with programs on its servers.
 
 mod checks;
 mod configuration;
@@ -9,12 +9,11 @@ mod ftp;
 mod life;
 mod programs;
 mod quic;
-mod rig;
 mod scenario;
 
-pub(crate) use checks::{CONVERSATION, Check, DNS, HTTP, UDP, content_passes_path_mtu, none_lost};
+pub(crate) use checks::{
+    all_servers_serve, bulk_down, bulk_up, content_passes_path_mtu, http_and_udp_work, none_lost,
+    serves_every_client,
+};
 pub(crate) use configuration::configuration;
-pub(crate) use ftp::FTP;
-pub(crate) use life::{FALL_SILENT, LIFE};
-pub(crate) use rig::Rig;
 pub(crate) use scenario::{Family, Method, Path, SCENARIOS, Scenario, Vips, run};

@@ -4,16 +4,16 @@ use std::future::Future;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
+use chaos_tests::cluster::SETTLE_MAX;
 use quinn::rustls::RootCertStore;
 use quinn::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use quinn::{ClientConfig, Connection, Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
 use tokio::runtime::{Builder, Runtime};
 
-use super::checks::{inside, text};
+use super::checks::targets;
 use super::configuration::Ports;
-use super::rig::Rig;
+use crate::fixture::TestCluster;
 
 /// The name of every server, in its certificate.
 const NAME: &str = "quic.my.org";
@@ -74,38 +74,31 @@ pub(super) struct Sessions {
 
 impl Sessions {
     /// Opens several connections to each VIP.
-    pub(super) fn open(rig: &Rig, limit: Duration) -> Result<Self, String> {
-        let runtime = runtime().map_err(text)?;
+    pub(super) fn open(cluster: &TestCluster) -> Self {
+        let runtime = runtime().unwrap();
         let mut open = Vec::new();
-        for target in rig.targets_at(Ports::QUIC) {
+        for target in targets(cluster, Ports::QUIC) {
             let any: IpAddr = match target {
                 SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                 SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
             };
             for _ in 0..SESSIONS {
-                let socket = inside(rig, || UdpSocket::bind((any, 0)))?.map_err(text)?;
-                let connecting = connect(&runtime, socket, target).map_err(text)?;
-                let connection = within(&runtime, limit, async { connecting.await.map_err(text) })?;
-                open.push((connection, None));
+                let socket = cluster
+                    .inside("client", || UdpSocket::bind((any, 0)))
+                    .unwrap();
+                let connecting = connect(&runtime, socket, target).unwrap();
+                open.push((within(&runtime, connecting).unwrap(), None));
             }
         }
-        Ok(Self { runtime, open })
+        Self { runtime, open }
     }
 
     /// Checks that each connection gets its data echoed by the same server as before.
-    pub(super) fn exchange(&mut self, limit: Duration) -> Result<(), String> {
+    pub(super) fn exchange(&mut self) {
         for (connection, server) in &mut self.open {
-            let met = within(&self.runtime, limit, exchange(connection))?;
-            match server {
-                Some(before) if *before != met => {
-                    return Err(format!(
-                        "a QUIC connection of {before} was answered by {met}"
-                    ));
-                }
-                _ => *server = Some(met),
-            }
+            let met = within(&self.runtime, exchange(connection));
+            assert_eq!(*server.get_or_insert_with(|| met.clone()), met);
         }
-        Ok(())
     }
 }
 
@@ -120,16 +113,15 @@ fn connect(runtime: &Runtime, socket: UdpSocket, to: SocketAddr) -> io::Result<q
     connecting.map_err(io::Error::other)
 }
 
-async fn exchange(connection: &Connection) -> Result<String, String> {
+async fn exchange(connection: &Connection) -> String {
     let payload = vec![b'.'; BYTES];
-    let (mut to, mut from) = connection.open_bi().await.map_err(text)?;
-    to.write_all(&payload).await.map_err(text)?;
-    to.finish().map_err(text)?;
-    let reply = from.read_to_end(BYTES + 100).await.map_err(text)?;
+    let (mut to, mut from) = connection.open_bi().await.unwrap();
+    to.write_all(&payload).await.unwrap();
+    to.finish().unwrap();
+    let reply = from.read_to_end(BYTES + 100).await.unwrap();
     let name = reply.strip_suffix(&payload[..]);
     let name = name.and_then(|name| name.strip_suffix(b" "));
-    let name = name.ok_or_else(|| format!("{} bytes came back changed", reply.len()))?;
-    Ok(String::from_utf8_lossy(name).into_owned())
+    String::from_utf8_lossy(name.expect("an intact echo")).into_owned()
 }
 
 fn runtime() -> io::Result<Runtime> {
@@ -147,12 +139,7 @@ fn endpoint(
     Endpoint::new(config, server, socket, Arc::new(TokioRuntime))
 }
 
-fn within<T>(
-    runtime: &Runtime,
-    limit: Duration,
-    work: impl Future<Output = Result<T, String>>,
-) -> Result<T, String> {
-    let done = async { tokio::time::timeout(limit, work).await };
-    let late = |_| format!("QUIC: no answer within {limit:?}");
-    runtime.block_on(done).map_err(late)?
+fn within<T>(runtime: &Runtime, work: impl Future<Output = T>) -> T {
+    let done = async { tokio::time::timeout(SETTLE_MAX, work).await };
+    runtime.block_on(done).expect("a reply by QUIC")
 }

@@ -1,11 +1,10 @@
 //! Defines the scenarios, and runs checks on a selection of them.
 
-use std::fmt;
+use chaos_tests::lab::{Lab, LabError};
 
-use chaos_tests::lab::skipped;
-
-use super::checks::Check;
-use super::rig::Rig;
+use crate::common::lacks_decapsulation;
+use crate::fixture::{Spec, TestCluster};
+use crate::forwarding::scenarios::configuration;
 
 /// A forwarding method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +59,7 @@ pub(crate) struct Scenario {
     pub path: Path,
 }
 
-use Family::{V4, V6, V6Only};
+use Family::{V4, V6};
 use Method::{Direct, Nat, NatSource, Tunnel};
 use Path::{ClientRouter, Flat, ServerRouter, TwoNetworks};
 
@@ -106,39 +105,39 @@ const fn row(servers: &'static [Method], vips: Vips, family: Family, path: Path)
 }
 
 impl Scenario {
-    /// Returns whether the scenario uses IPv6.
-    pub(crate) fn has_ipv6(&self) -> bool {
-        self.family != V4 || self.vips != Vips::V4
+    pub(crate) fn spec(&self) -> Spec {
+        Spec::file(configuration(self)).lab(|lab| match self.path {
+            Flat => lab,
+            ClientRouter => lab.client_behind_router(None),
+            ServerRouter => lab.servers_behind_router(None),
+            TwoNetworks => lab.networks(2),
+        })
+    }
+
+    /// Starts the cluster and its servers' programs, if this machine can run them.
+    pub(crate) fn start(&self) -> Option<TestCluster> {
+        self.start_as(self.spec(), |_| Ok(()))
+    }
+
+    /// Starts a variant of [`Self::spec`], after `prepare` has modified the hosts.
+    pub(crate) fn start_as(
+        &self,
+        spec: Spec,
+        prepare: impl FnOnce(&Lab) -> Result<(), LabError>,
+    ) -> Option<TestCluster> {
+        (spec.can_run() && !(self.has(Tunnel) && lacks_decapsulation())).then_some(())?;
+        let mut cluster = spec.http().start_after(|lab| {
+            prepare(lab)?;
+            super::programs::start_ftp(self, lab);
+            Ok(())
+        });
+        cluster.keep(super::programs::start_udp(self, cluster.lab()));
+        Some(cluster)
     }
 
     /// Returns whether any server uses `method`.
     pub(crate) fn has(&self, method: Method) -> bool {
         self.servers.contains(&method)
-    }
-}
-
-impl fmt::Display for Scenario {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut methods: Vec<&str> = self.servers.iter().map(|method| method.words()).collect();
-        methods.dedup();
-        let vips = match self.vips {
-            Vips::V4 => "IPv4",
-            Vips::V6 => "IPv6",
-            Vips::Both => "IPv4 and IPv6",
-        };
-        write!(f, "{}, {vips}", methods.join(" and "))?;
-        match (self.vips, self.family) {
-            (Vips::V4, V4) | (Vips::V6, V6) => {}
-            (Vips::V6 | Vips::Both, V4) => write!(f, " to IPv4 servers")?,
-            (Vips::V6, V6Only) => write!(f, " only")?,
-            (Vips::V4 | Vips::Both, V6 | V6Only) => write!(f, " to IPv6 servers")?,
-        }
-        match self.path {
-            Flat => Ok(()),
-            ClientRouter => write!(f, ", client behind a router"),
-            ServerRouter => write!(f, ", servers behind a router"),
-            TwoNetworks => write!(f, ", servers on a network of their own"),
-        }
     }
 }
 
@@ -154,40 +153,15 @@ impl Method {
     }
 }
 
-/// Runs `checks` on every scenario that `wanted` selects, and prints each result.
-///
-/// # Panics
-///
-/// Panics at the end if any check failed, or if no scenario was selected.
-pub(crate) fn run(wanted: impl Fn(&Scenario) -> bool, checks: &[(&str, Check)]) {
-    let mut failures = Vec::new();
-    let mut picked = 0;
+/// Runs `check` on every scenario that `wanted` selects. There must be at least one.
+pub(crate) fn run(wanted: impl Fn(&Scenario) -> bool, check: fn(&TestCluster, &Scenario)) {
+    assert!(SCENARIOS.iter().any(&wanted), "no scenario was picked");
     for scenario in SCENARIOS.iter().filter(|scenario| wanted(scenario)) {
-        picked += 1;
-        if let Some(lack) = Rig::lacks(scenario) {
-            skipped(format_args!("{scenario}: {lack}"));
-            continue;
-        }
-        match Rig::start(scenario) {
-            Ok(rig) => {
-                for (name, check) in checks {
-                    match check(&rig) {
-                        Ok(Some(reason)) => {
-                            skipped(format_args!("{scenario}: {name}: {reason}"));
-                        }
-                        Ok(None) => println!("{scenario}: {name}: holds"),
-                        Err(error) => {
-                            rig.keep_logs();
-                            failures.push(format!("{scenario}: {name}: {error}"));
-                        }
-                    }
-                }
-            }
-            Err(error) => failures.push(format!("{scenario}: {error}")),
+        println!("{scenario:?}");
+        if let Some(cluster) = scenario.start() {
+            check(&cluster, scenario);
         }
     }
-    assert!(picked > 0, "no scenario was picked");
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[cfg(test)]
@@ -196,19 +170,6 @@ mod tests {
 
     use super::*;
     use crate::forwarding::scenarios::configuration;
-
-    #[test]
-    fn no_scenario_is_there_twice_and_each_has_a_name_of_its_own() {
-        let mut names: Vec<String> = SCENARIOS.iter().map(ToString::to_string).collect();
-        names.sort();
-        let all = names.len();
-        names.dedup();
-        assert_eq!(names.len(), all);
-        assert!(
-            names.contains(&"tunnel, IPv4 to IPv6 servers".to_owned()),
-            "{names:#?}"
-        );
-    }
 
     #[test]
     fn every_method_is_tried_with_both_ip_versions_alone() {
@@ -242,11 +203,19 @@ mod tests {
             let config = read_configuration("generated", &text).unwrap();
             let plan = Plan::within(&config, &around).unwrap();
             let servers = plan.hosts.iter().filter(|host| host.server).count();
-            assert_eq!(servers, scenario.servers.len(), "{scenario}\n{text}");
+            assert_eq!(servers, scenario.servers.len(), "{scenario:?}\n{text}");
             let both = usize::from(scenario.vips == Vips::Both);
-            assert_eq!(plan.virtual_addresses.len(), 1 + both, "{scenario}\n{text}");
+            assert_eq!(
+                plan.virtual_addresses.len(),
+                1 + both,
+                "{scenario:?}\n{text}"
+            );
             let behind = plan.hosts.iter().any(|host| host.name == "srouter");
-            assert_eq!(behind, scenario.path == ServerRouter, "{scenario}\n{text}");
+            assert_eq!(
+                behind,
+                scenario.path == ServerRouter,
+                "{scenario:?}\n{text}"
+            );
         }
     }
 }

@@ -5,7 +5,6 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::thread::sleep;
 use std::time::Duration;
 
-use chaos_tests::cluster::{SETTLE_MAX, eventually};
 use chaos_tests::lab::{Lab, OBSERVER_INTERFACE};
 use chaos_tests::nemesis::Fault;
 use chaos_tests::observer::{
@@ -15,6 +14,7 @@ use chaos_tests::observer::{
 use checkers::Outcome;
 use rustix::net::{RecvFlags, recv};
 
+use crate::common::wait;
 use crate::harness::lab::probing::lab;
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
@@ -153,12 +153,11 @@ fn a_prober_asks_and_its_answers_reach_no_client() {
     holder.capture_stdout(take).unwrap();
     let observer = Observer::start(&lab).unwrap();
     let prober = Prober::start(&lab, VIP, Duration::from_millis(5)).unwrap();
-    eventually("ten replies", SETTLE_MAX, || {
+    wait("ten replies", || {
         let events = observer.events_from(0).into_iter();
         let replies = events.filter(|e| e.kind == Kind::ArpReply && e.source == holder.mac());
         replies.count() >= 10
-    })
-    .unwrap();
+    });
     drop(prober);
     observer.stop().assert_single_owner();
     let client = lab.host("client").unwrap();

@@ -3,23 +3,22 @@
 use std::fs;
 use std::time::Duration;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, steady_configuration};
-use chaos_tests::lab::{ATMD, Condition, Lab};
-use chaos_tests::nemesis::{Fault, Nemesis, ProcessFault, Target};
+use chaos_tests::cluster::{Status, steady_configuration};
+use chaos_tests::lab::{ATMD, Condition};
+use chaos_tests::nemesis::{Fault, ProcessFault, Target};
 use trust::{Authority, Issued, Role};
 
 use super::with_key;
-use crate::common::{
-    assert_success, ensure, require_lab, retry, wait_for_notice, wait_for_output, wait_for_status,
-};
+use crate::common::{assert_success, ensure, retry, wait_for_output};
+use crate::fixture::{Spec, TestCluster};
 
-fn start() -> Option<(Cluster, Authority)> {
+fn start() -> Option<(TestCluster, Authority)> {
     super::keys::start_with(&steady_configuration(3, 1).unwrap())
 }
 
 /// Waits until the daemon on `host` has exited with an error that contains `words`.
-fn wait_for_exit(cluster: &Cluster, host: &str, words: &str) {
-    cluster.wait_for_log(host, words).unwrap();
+fn wait_for_exit(cluster: &TestCluster, host: &str, words: &str) {
+    cluster.wait_for_log(host, words);
     retry("its exit", || {
         let condition = cluster.lab().condition(host, ATMD).unwrap();
         let is_dead = condition == Condition::Dead;
@@ -32,7 +31,7 @@ fn a_key_stays_revoked_without_a_leader_and_in_a_new_group() {
     let Some((cluster, authority)) = start() else {
         return;
     };
-    let (lab, (active, _)) = (cluster.lab(), cluster.active().unwrap());
+    let (lab, (active, _)) = (cluster.lab(), cluster.active());
     let [backup, absent]: [String; 2] = cluster.others(&active).try_into().unwrap();
     let [revoked, valid] =
         ["eve", "ada"].map(|it| lab.key_of(&authority, Role::Admin, it).unwrap());
@@ -46,7 +45,7 @@ fn a_key_stays_revoked_without_a_leader_and_in_a_new_group() {
     };
     lab.kill(&absent, ATMD).unwrap();
     let output = cluster.atmctl(&active, &["pki", "revoke", revoked.to_str().unwrap()]);
-    assert_success(output.unwrap());
+    assert_success(output);
     lab.kill(&backup, ATMD).unwrap();
     lab.kill(&active, ATMD).unwrap();
 
@@ -64,7 +63,7 @@ fn a_key_stays_revoked_without_a_leader_and_in_a_new_group() {
         wait_for_refusal(atm, "is revoked");
     }
     // This ATM can get the revocation only from the new cluster.
-    let events = || cluster.atmctl(&absent, &["events"]).unwrap().stdout;
+    let events = || cluster.events(&absent);
     wait_for_output("earlier group", events);
     wait_for_refusal(&absent, "is revoked");
     retry("a valid key to work", || {
@@ -79,25 +78,24 @@ fn hosts_that_lose_their_key_files_do_not_run_without_them() {
     let Some((cluster, _)) = start() else {
         return;
     };
-    let (lab, nemesis) = (cluster.lab(), Nemesis::new(&cluster));
+    let lab = cluster.lab();
     // The cluster can be ready before the server has read its key.
-    cluster
-        .wait_for_log("serv1", "server agent connected to ATM")
-        .unwrap();
+    cluster.wait_for_log("serv1", "server agent connected to ATM");
     lab.hide_key("serv1").unwrap();
-    wait_for_notice(&cluster, &cluster.atms(), "cannot restart without its keys");
+    cluster.wait_for_notice(&cluster.atms(), "cannot restart without its keys");
     lab.restart("serv1", ATMD).unwrap();
     wait_for_exit(&cluster, "serv1", "this host has had keys");
     lab.restore_key("serv1").unwrap();
     lab.restart("serv1", ATMD).unwrap();
 
     let lost = Fault::Process(ProcessFault::LostKeys);
-    let (atms, mut undo) = nemesis.inject(Target::AllAtms, lost).unwrap();
+    let ongoing = cluster.begin(lost, Target::AllAtms);
+    let atms = ongoing.hosts.clone();
     for atm in &atms {
         wait_for_exit(&cluster, atm, "this host has had keys");
     }
-    undo.run(&nemesis).unwrap();
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    ongoing.end();
+    cluster.wait_until_whole();
 }
 
 #[test]
@@ -105,49 +103,41 @@ fn an_atm_does_not_use_a_key_of_another_authority() {
     let Some((cluster, authority)) = start() else {
         return;
     };
-    let (lab, (active, _)) = (cluster.lab(), cluster.active().unwrap());
+    let (lab, (active, _)) = (cluster.lab(), cluster.active());
     let [wrong, other]: [String; 2] = cluster.others(&active).try_into().unwrap();
     let valid = Duration::from_hours(1);
     let give = |authority| lab.give_key(&wrong, authority, valid).unwrap();
     let foreign = Authority::create().unwrap();
     give(&foreign);
-    wait_for_notice(&cluster, &cluster.atms(), "does not use the new keys");
+    cluster.wait_for_notice(&cluster.atms(), "does not use the new keys");
     // The restart makes the backups reconnect to each other, which the failover depends on.
     lab.restart(&other, ATMD).unwrap();
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
-    cluster.heal(&injected).unwrap();
+    cluster.wait_until_whole();
+    let injected = cluster.fail_over(Fault::KILL);
+    cluster.heal(&injected);
 
     lab.restart(&wrong, ATMD).unwrap();
     wait_for_exit(&cluster, &wrong, "would cut this ATM off");
     give(&authority);
     lab.restart(&wrong, ATMD).unwrap();
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.wait_until_whole();
 }
 
 #[test]
 fn a_witness_needs_no_authority_and_its_key_can_be_revoked() {
-    require_lab!();
-    let text = steady_configuration(3, 1).unwrap();
-    let builder = Lab::builder().conf(text.replace("AddAtm 10.1.0.3", "AddAtm 10.1.0.3 witness"));
-    let authority = Authority::create().unwrap();
-    let cluster = Cluster::start_prepared(builder, |lab| {
-        lab.give_keys(&authority)?;
-        let issued = lab.key_of(&authority, Role::Peer, "10.1.0.3")?;
-        fs::rename(issued, lab.host("atm3")?.dir().join("cluster.key")).unwrap();
-        Ok(())
-    })
-    .unwrap();
+    let Some((cluster, authority)) = super::rotation::start_with(Spec::new(3, 1).witness()) else {
+        return;
+    };
     let lab = cluster.lab();
     // The failover needs the witness's vote.
-    let injected = cluster.fail_over(Fault::KILL).unwrap();
-    cluster.heal(&injected).unwrap();
+    let injected = cluster.fail_over(Fault::KILL);
+    cluster.heal(&injected);
 
     let key = lab.host("atm3").unwrap().dir().join("cluster.key");
     let output = cluster.atmctl("atm1", &["pki", "revoke", key.to_str().unwrap()]);
-    assert_success(output.unwrap());
+    assert_success(output);
     let is_cut_off = |status: &Status| status.atms.iter().any(|atm| !atm.reachable);
-    wait_for_status(&cluster, "an unreachable witness", &["atm1"], is_cut_off);
+    cluster.wait_for_status("an unreachable witness", &["atm1"], is_cut_off);
     let serial = &Issued::all_in(&key).unwrap()[0].serial;
     let known = lab.host("serv1").unwrap().dir();
     let known = known.join("data-keys/server-revoked.json");
@@ -158,5 +148,5 @@ fn a_witness_needs_no_authority_and_its_key_can_be_revoked() {
 
     let renewed = lab.key_of(&authority, Role::Peer, "10.1.0.3").unwrap();
     fs::rename(renewed, key).unwrap();
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.wait_until_whole();
 }

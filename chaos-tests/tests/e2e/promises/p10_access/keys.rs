@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, wait_until};
+use chaos_tests::cluster::{SETTLE_MAX, Status, wait_until};
 use chaos_tests::flood::Flood;
-use chaos_tests::lab::{ATMD, Condition, Lab, PEER_PORT, heavy_load_lock, ready};
+use chaos_tests::lab::{ATMD, Condition, PEER_PORT, heavy_load_lock, ready};
 use chaos_tests::nemesis::Fault;
 use futures_util::stream;
 use hyper_util::rt::TokioIo;
@@ -22,10 +22,8 @@ use tonic_prost::ProstCodec;
 use trust::{Authority, Identity, Keys, Role};
 
 use crate::bare_lab::block_on;
-use crate::common::{
-    assert_success, assert_survived, assert_unbroken, atmctl_json, ensure, require_lab, retry,
-    wait_for_flow, wait_for_notice, wait_for_status,
-};
+use crate::common::{assert_success, assert_unbroken, ensure, require_lab, retry};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// A configuration with slow heartbeats and without health checks, so that only the test's calls
 /// change the state.
@@ -60,7 +58,7 @@ fn every_call_is_made_with_every_kind_of_key() {
     let Some((cluster, authority)) = start_patient() else {
         return;
     };
-    let (active, _) = cluster.active().unwrap();
+    let (active, _) = cluster.active();
     let backup = &cluster.others(&active)[0];
     // Clients with foreign certificates also trust our CA, so any rejection must come from the
     // ATMs.
@@ -72,7 +70,7 @@ fn every_call_is_made_with_every_kind_of_key() {
     for role in Role::ALL {
         let revoked = key(&authority, role, "revoked", YEAR);
         let response = cluster.atmctl(&active, &["pki", "revoke", &revoked.own.serial]);
-        assert_success(response.unwrap());
+        assert_success(response);
         void.push((Some(revoked), AccessOutcome::Invalid));
         void.push((
             Some(key(&other, role, "eve", YEAR)),
@@ -85,9 +83,9 @@ fn every_call_is_made_with_every_kind_of_key() {
             ));
         }
     }
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.wait_until_whole();
     let digest = || {
-        let digest: Value = atmctl_json(&cluster, &active, &["digest"]);
+        let digest: Value = cluster.atmctl_json(&active, &["digest"]);
         digest["sha256"].as_str().unwrap().to_owned()
     };
     let (before, calls) = (digest(), calls());
@@ -222,10 +220,10 @@ fn the_atm_that_carries_out_a_relayed_call_checks_the_caller() {
     let Some((cluster, authority)) = start_patient() else {
         return;
     };
-    let (active, _) = cluster.active().unwrap();
+    let (active, _) = cluster.active();
     let revoked = cluster.atmctl(&active, &["pki", "revoke", "bad"]);
-    assert_success(revoked.unwrap());
-    let relay = cluster.name_of(&cluster.others(&active)[0]).unwrap();
+    assert_success(revoked);
+    let relay = cluster.name_of(&cluster.others(&active)[0]);
     let relay = key(&authority, Role::Peer, &relay, YEAR);
     for (caller, expected) in [
         // This caller is admitted, and then the empty request is rejected.
@@ -253,9 +251,8 @@ fn the_atm_that_carries_out_a_relayed_call_checks_the_caller() {
 
 #[test]
 fn without_tls_knowing_the_cluster_id_grants_no_access() {
-    require_lab!();
-    let cluster = Cluster::start_with(Lab::builder().conf(CONF)).unwrap();
-    let (active, _) = cluster.active().unwrap();
+    let cluster = start!(Spec::file(CONF));
+    let (active, _) = cluster.active();
     let victim = &cluster.others(&active)[0];
     let hello = |from, to, request: peer::HelloRequest| {
         with_channel_from(&cluster, (from, to), None, async |channel| {
@@ -264,7 +261,7 @@ fn without_tls_knowing_the_cluster_id_grants_no_access() {
         })
     };
     let known = hello(&active, victim, peer::HelloRequest::default());
-    let own = cluster.lab().host("client").unwrap().address().octets();
+    let own = cluster.host("client").address().octets();
     let forged = peer::HelloRequest {
         name: known.name,
         incarnation: known.incarnation,
@@ -293,9 +290,9 @@ fn a_cluster_outlives_the_key_of_its_server() {
     let Some((cluster, old)) = start() else {
         return;
     };
-    let lines = cluster.lines(10).unwrap();
+    let lines = cluster.lines(10);
     let give = |hosts: &[String], authority: &Authority, valid| {
-        let count = |host| cluster.log(host).unwrap().matches("has new keys").count();
+        let count = |host| cluster.log(host).matches("has new keys").count();
         let before: Vec<usize> = hosts.iter().map(|host| count(host)).collect();
         for host in hosts {
             cluster.lab().give_key(host, authority, valid).unwrap();
@@ -306,28 +303,28 @@ fn a_cluster_outlives_the_key_of_its_server() {
         }
     };
     let (atms, servers) = (cluster.atms(), ["serv1".to_owned()]);
-    let is_served = || cluster.lines(1).unwrap().finish(SETTLE_MAX).is_unbroken();
+    let is_served = || cluster.lines(1).finish(SETTLE_MAX).is_unbroken();
 
     give(&servers, &old, Duration::from_secs(3600));
-    wait_for_notice(&cluster, &atms, "the key of server serv1 expires");
+    cluster.wait_for_notice(&atms, "the key of server serv1 expires");
     give(&servers, &old, Duration::ZERO);
-    wait_for_notice(&cluster, &atms, "expired at");
+    cluster.wait_for_notice(&atms, "expired at");
     let missed_at = SystemTime::now() + AWAY_MAX + Duration::from_secs(2);
     while SystemTime::now() < missed_at {
         assert!(is_served());
-        assert!(cluster.active().unwrap().1.servers[0].down.is_none());
-        wait_for_flow(&cluster, &lines);
+        assert!(cluster.active().1.servers[0].down.is_none());
+        cluster.wait_for_flow(&lines);
     }
 
     give(&servers, &old, YEAR);
     let follows = |status: &Status| status.servers[0].report.is_some();
-    wait_for_status(&cluster, "the server's report", &atms, follows);
+    cluster.wait_for_status("the server's report", &atms, follows);
 
     let misnamed = cluster.lab().key_of(&old, Role::Server, "serv9").unwrap();
-    let dir = cluster.lab().host("serv1").unwrap().dir();
+    let dir = cluster.host("serv1").dir();
     std::fs::rename(misnamed, dir.join("cluster.key")).unwrap();
-    wait_for_notice(&cluster, &atms, "shows the key of serv9");
-    assert_survived(&cluster, lines);
+    cluster.wait_for_notice(&atms, "shows the key of serv9");
+    cluster.assert_survived(lines);
 }
 
 #[test]
@@ -338,7 +335,7 @@ fn floods_stop_neither_clients_nor_a_failover() {
     let Some((cluster, authority)) = start() else {
         return;
     };
-    let lines = cluster.lines(10).unwrap();
+    let lines = cluster.lines(10);
     let peak = |field| {
         let atms = cluster.atms().into_iter();
         atms.map(|atm| cluster.memory(&atm, field).unwrap())
@@ -353,10 +350,10 @@ fn floods_stop_neither_clients_nor_a_failover() {
         ensure(made >= 10_000, made.to_string())
     })
     .unwrap();
-    wait_for_flow(&cluster, &lines);
-    let injected = cluster.fail_over(Fault::STOP).unwrap();
-    cluster.heal(&injected).unwrap();
-    wait_for_flow(&cluster, &lines);
+    cluster.wait_for_flow(&lines);
+    let injected = cluster.fail_over(Fault::STOP);
+    cluster.heal(&injected);
+    cluster.wait_for_flow(&lines);
     drop(flood);
 
     // Memory use must stay bounded, although each flooding connection declares 300 MB of messages.
@@ -368,26 +365,25 @@ fn floods_stop_neither_clients_nor_a_failover() {
             cluster.lab().condition(&atm, ATMD).unwrap(),
             Condition::Dead
         );
-        assert!(cluster.counter(&atm, "connections-refused").unwrap() > 0);
-        assert!(cluster.counter(&atm, "calls-refused").unwrap() > 0);
+        assert!(cluster.counter(&atm, "connections-refused") > 0);
+        assert!(cluster.counter(&atm, "calls-refused") > 0);
     }
     assert_unbroken(lines);
 }
 
-fn start() -> Option<(Cluster, Authority)> {
+fn start() -> Option<(TestCluster, Authority)> {
     start_with(CONF)
 }
 
 /// Starts a cluster in which a pause of the machine causes no failover.
-fn start_patient() -> Option<(Cluster, Authority)> {
+fn start_patient() -> Option<(TestCluster, Authority)> {
     start_with(&CONF.replace("MaxLostHeartbeats 5", "MaxLostHeartbeats 25"))
 }
 
-pub(super) fn start_with(text: &str) -> Option<(Cluster, Authority)> {
+pub(super) fn start_with(text: &str) -> Option<(TestCluster, Authority)> {
     let authority = ready().then(Authority::create)?.unwrap();
-    let cluster =
-        Cluster::start_prepared(Lab::builder().conf(text), |lab| lab.give_keys(&authority));
-    Some((cluster.unwrap(), authority))
+    let cluster = Spec::file(text).start_after(|lab| lab.give_keys(&authority));
+    Some((cluster, authority))
 }
 
 pub(super) fn key(authority: &Authority, role: Role, name: &str, valid: Duration) -> Keys {
@@ -477,7 +473,7 @@ pub(super) async fn call(channel: &Channel, path: &str, is_relayed: bool) -> Acc
 
 /// Runs `work` with a gRPC channel from the client host to `atm`.
 pub(super) fn with_channel<T: Send>(
-    cluster: &Cluster,
+    cluster: &TestCluster,
     atm: &str,
     keys: Option<&Keys>,
     work: impl AsyncFnOnce(Channel) -> T + Send,
@@ -486,12 +482,12 @@ pub(super) fn with_channel<T: Send>(
 }
 
 fn with_channel_from<T: Send>(
-    cluster: &Cluster,
+    cluster: &TestCluster,
     (from, atm): (&str, &str),
     keys: Option<&Keys>,
     work: impl AsyncFnOnce(Channel) -> T + Send,
 ) -> T {
-    let port = (cluster.lab().host(atm).unwrap().address(), PEER_PORT);
+    let port = (cluster.host(atm).address(), PEER_PORT);
     let endpoint = Endpoint::from_shared(format!("http://{}:{}", port.0, port.1)).unwrap();
     let connect = || match keys.cloned() {
         // The caller is root on its host, so it can use a privileged source port.
@@ -511,5 +507,5 @@ fn with_channel_from<T: Send>(
         })),
     };
     let run = || block_on(async { work(connect()).await });
-    cluster.lab().in_netns(from, run).unwrap()
+    cluster.inside(from, run)
 }

@@ -8,10 +8,8 @@ mod rotation;
 use std::fs;
 use std::path::Path;
 
-use chaos_tests::cluster::{
-    Cluster, SETTLE_MAX, eventually, patient_configuration, steady_configuration,
-};
-use chaos_tests::lab::{Host, Lab, PEER_PORT, program};
+use chaos_tests::cluster::{SETTLE_MAX, patient_configuration};
+use chaos_tests::lab::{Host, PEER_PORT, default_configuration, program};
 use chaos_tests::nemesis::Fault;
 use futures_util::stream;
 use proto::admin::v1 as admin;
@@ -26,10 +24,8 @@ use tonic::{Code, Request, Status};
 use trust::{Authority, Role};
 
 use crate::bare_lab::block_on;
-use crate::common::{
-    assert_success, assert_unbroken, atmctl_json, ensure, flowing_lines, require_lab, retry,
-    wait_for_flow, wait_for_status,
-};
+use crate::common::{assert_success, assert_unbroken, ensure, require_lab, retry, wait};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// Makes every dangerous call from `from` to `atm` and returns the errors.
 fn assert_attack_denied(
@@ -98,11 +94,10 @@ fn assert_attack_denied(
 
 #[test]
 fn unknown_hosts_and_unprivileged_users_are_refused() {
-    require_lab!();
-    let cluster = Cluster::start_patient().unwrap();
-    let (active, before) = cluster.active().unwrap();
-    let atm = cluster.lab().host(&active).unwrap();
-    let client = cluster.lab().host("client").unwrap();
+    let cluster = start!(Spec::new(3, 3).patient());
+    let (active, before) = cluster.active();
+    let atm = cluster.host(&active);
+    let client = cluster.host("client");
     let evil = "Services\n  UserCheck evil\n    /bin/sh\n  EndUserCheck\nEndServices\n";
     for (call, response) in assert_attack_denied(&client, &atm, evil) {
         let who = client.address().to_string();
@@ -110,7 +105,7 @@ fn unknown_hosts_and_unprivileged_users_are_refused() {
     }
 
     // The cluster is unchanged, and its status reports the refused calls.
-    let (_, after) = cluster.active().unwrap();
+    let (_, after) = cluster.active();
     assert_eq!(after.epoch, before.epoch);
     assert_eq!(after.config_version, before.config_version);
     let told = after
@@ -118,11 +113,11 @@ fn unknown_hosts_and_unprivileged_users_are_refused() {
         .iter()
         .filter(|notice| notice.starts_with("refused: "));
     assert_eq!(told.count(), 1, "{:?}", after.notices);
-    assert!(cluster.counter(&active, "calls-refused").unwrap() >= 7);
+    assert!(cluster.counter(&active, "calls-refused") >= 7);
 
     // The address of an ATM or a server is not enough: any user there can call from a high port.
     for from in [cluster.others(&active)[0].as_str(), "serv1"] {
-        let from = cluster.lab().host(from).unwrap();
+        let from = cluster.host(from);
         let responses = assert_attack_denied(&from, &atm, evil);
         let (_, follow) = responses.last().unwrap();
         assert!(follow.message().contains("port above 1023"), "{follow}");
@@ -153,8 +148,10 @@ fn unknown_hosts_and_unprivileged_users_are_refused() {
 fn atmd_toml_allows_and_denies_hosts() {
     require_lab!();
     let settings = "trust = [\"10.1.0.200\"]\naccess = [\"deny 10.1.0.13\"]\n";
-    let cluster = Cluster::start_with(Lab::builder().settings(settings)).unwrap();
-    let (active, _) = cluster.active().unwrap();
+    let cluster = Spec::file(default_configuration(3, 3, 1).unwrap())
+        .lab(|lab| lab.settings(settings))
+        .start();
+    let (active, _) = cluster.active();
     let lab = cluster.lab();
     let address = lab.host(&active).unwrap().address().to_string();
     let atmctl = program("atmctl").unwrap();
@@ -171,19 +168,19 @@ fn atmd_toml_allows_and_denies_hosts() {
     assert_eq!(refused.status.code(), Some(1), "{printed}");
     assert!(printed.contains("trust = "), "{printed}");
     retry("its connections are counted", || {
-        let refused = cluster.counter(&active, "connections-refused").unwrap();
+        let refused = cluster.counter(&active, "connections-refused");
         ensure(refused > 0, refused.to_string())
     });
 }
 
 /// Runs `atmctl` on the client with the given key. Returns the exit code and stderr.
-fn with_key(cluster: &Cluster, atm: &str, key: &Path, args: &[&str]) -> (Option<i32>, String) {
+fn with_key(cluster: &TestCluster, atm: &str, key: &Path, args: &[&str]) -> (Option<i32>, String) {
     let atmctl = program("atmctl").unwrap();
-    let address = cluster.lab().host(atm).unwrap().address().to_string();
+    let address = cluster.host(atm).address().to_string();
     let mut argv = vec![atmctl.to_str().unwrap(), "--endpoint", &address];
     argv.extend(["--key", key.to_str().unwrap()]);
     argv.extend(args);
-    let output = cluster.lab().host("client").unwrap().exec(argv).unwrap();
+    let output = cluster.host("client").exec(argv).unwrap();
     let printed = String::from_utf8_lossy(&output.stderr).into_owned();
     (output.status.code(), printed)
 }
@@ -195,8 +192,8 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     let text = patient_configuration(3, 3)
         .unwrap()
         .replace(" connect", " none");
-    let cluster = Cluster::start_with(Lab::builder().conf(&text)).unwrap();
-    let lines = flowing_lines(&cluster, 20);
+    let cluster = Spec::file(&text).start();
+    let lines = cluster.flowing_lines(20);
     let authority = Authority::create().unwrap();
     cluster.lab().give_keys(&authority).unwrap();
     let hosts = cluster.lab().hosts();
@@ -205,20 +202,20 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         .filter(|host| host.is_atm() || host.is_server());
     let daemons: Vec<String> = daemons.map(|host| host.name().to_owned()).collect();
     for host in &daemons {
-        cluster.wait_for_log(host, "new keys").unwrap();
+        cluster.wait_for_log(host, "new keys");
     }
     for host in &daemons {
-        cluster.lab().inject(Fault::RESTART, host).unwrap();
-        cluster.wait_until_whole(SETTLE_MAX).unwrap();
-        wait_for_flow(&cluster, &lines);
+        cluster.inject(Fault::RESTART, host);
+        cluster.wait_until_whole();
+        cluster.wait_for_flow(&lines);
     }
 
     // With keys, no source address grants access, not even the address of another ATM.
-    let (active, _) = cluster.active().unwrap();
-    let atm = cluster.lab().host(&active).unwrap();
-    let other = cluster.lab().host(&cluster.others(&active)[0]).unwrap();
+    let (active, _) = cluster.active();
+    let atm = cluster.host(&active);
+    let other = cluster.host(&cluster.others(&active)[0]);
     assert_attack_denied(&other, &atm, "");
-    wait_for_status(&cluster, "reports with keys", &[&active], |status| {
+    cluster.wait_for_status("reports with keys", &[&active], |status| {
         status
             .servers
             .iter()
@@ -241,7 +238,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     fs::write(&conf, text + "# changed\n").unwrap();
     let apply = ["config", "apply", conf.to_str().unwrap()];
     let digest = |host: &str| {
-        let digest: Value = atmctl_json(&cluster, host, &["digest"]);
+        let digest: Value = cluster.atmctl_json(host, &["digest"]);
         digest["sha256"].clone()
     };
     let before = digest(&active);
@@ -273,17 +270,17 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
             let script = format!(
                 "{} --endpoint {} --key {} events --follow > {}",
                 program("atmctl").unwrap().display(),
-                cluster.lab().host(&active).unwrap().address(),
+                cluster.host(&active).address(),
                 viewer.display(),
                 followed.display()
             );
-            let client = cluster.lab().host("client").unwrap();
+            let client = cluster.host("client");
             client.exec(["sh", "-c", &script]).unwrap()
         });
         let is_open = || fs::read(&followed).is_ok_and(|events| !events.is_empty());
-        eventually("the first events", SETTLE_MAX, is_open).unwrap();
+        wait("the first events", is_open);
         let revoked = cluster.atmctl(&active, &["pki", "revoke", viewer.to_str().unwrap()]);
-        assert_success(revoked.unwrap());
+        assert_success(revoked);
         watching.join().unwrap()
     });
     assert_eq!(watching.status.code(), Some(69), "{watching:?}");
@@ -297,14 +294,11 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     }
 
     // The history and the audit log record the user and the address, even for a relayed call.
-    let history = cluster.atmctl(&active, &["config", "history"]).unwrap();
-    let who = format!(
-        "ada (admin) at {}",
-        cluster.lab().host("client").unwrap().address()
-    );
+    let history = cluster.atmctl(&active, &["config", "history"]);
+    let who = format!("ada (admin) at {}", cluster.host("client").address());
     assert!(history.stdout.contains(&who), "{history:?}");
     // This call was audited last, so the other calls are already in the log.
-    let log = cluster.wait_for_log(backup, &who).unwrap();
+    let log = cluster.wait_for_log(backup, &who);
     let noted = log
         .lines()
         .filter(|line| line.contains("audit") && line.contains(&who));
@@ -324,16 +318,13 @@ fn a_server_whose_routes_choose_another_address_is_heard() {
     require_lab!();
     let script =
         "ip address add 10.1.0.77/32 dev eth0; ip route add 10.1.0.0/29 dev eth0 src 10.1.0.77";
-    let lab = Lab::builder().conf(steady_configuration(1, 1).unwrap());
-    let cluster = Cluster::start_prepared(lab, |lab| {
+    let cluster = Spec::new(1, 1).start_after(|lab| {
         lab.host("serv1")?
             .capture_stdout(["sh", "-ec", script])
             .map(drop)
     });
-    let observed = cluster
-        .unwrap()
-        .wait_for("its report", &["atm1"], SETTLE_MAX, |status| {
-            status.servers[0].report.is_some()
-        });
+    let observed = cluster.wait_for("its report", &["atm1"], SETTLE_MAX, |status| {
+        status.servers[0].report.is_some()
+    });
     observed.unwrap();
 }

@@ -7,13 +7,12 @@ use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::thread;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX};
-use chaos_tests::lab::{Lab, ready, skipped, write_program};
+use chaos_tests::cluster::SETTLE_MAX;
+use chaos_tests::lab::{ready, skipped, write_program};
 use trust::Authority;
 
-use crate::common::{
-    assert_unbroken, ensure, flowing_lines, retry, wait_for_notice, wait_for_output,
-};
+use crate::common::{assert_unbroken, ensure, retry, wait_for_output};
+use crate::fixture::{Spec, TestCluster};
 
 /// A user that every Debian host has, and that is not `nobody`.
 const USER: &str = "daemon";
@@ -44,7 +43,7 @@ EndVirtualHost
 ";
 
 /// Starts a cluster whose daemons run as [`USER`], and whose files only root can read.
-fn start() -> Option<Cluster> {
+fn start() -> Option<TestCluster> {
     if !ready() {
         return None;
     }
@@ -52,10 +51,8 @@ fn start() -> Option<Cluster> {
         skipped("a user namespace has no other users");
         return None;
     }
-    let lab = Lab::builder()
-        .conf(CONF)
-        .settings(format!("user = {USER:?}\n"));
-    let cluster = Cluster::start_prepared(lab, |lab| {
+    let spec = Spec::file(CONF).lab(|lab| lab.settings(format!("user = {USER:?}\n")));
+    let cluster = spec.start_after(|lab| {
         fs::set_permissions(lab.dir(), Permissions::from_mode(0o755)).unwrap();
         for file in ["atmd.toml", "clusterserver.conf"] {
             let path = lab.host("atm1")?.dir().join(file);
@@ -63,12 +60,12 @@ fn start() -> Option<Cluster> {
         }
         Ok(())
     });
-    Some(cluster.unwrap())
+    Some(cluster)
 }
 
 /// Waits until the output of a shell command on the ATM contains `text`, and returns the output.
-fn expect(cluster: &Cluster, command: &str, text: &str) -> String {
-    let atm = cluster.lab().host("atm1").unwrap();
+fn expect(cluster: &TestCluster, command: &str, text: &str) -> String {
+    let atm = cluster.host("atm1");
     wait_for_output(text, || {
         let output = atm.exec(["sh", "-c", command]).unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
@@ -78,7 +75,7 @@ fn expect(cluster: &Cluster, command: &str, text: &str) -> String {
 #[test]
 fn an_unprivileged_daemon_serves_and_runs_only_listed_programs_as_root() {
     let Some(cluster) = start() else { return };
-    let lines = flowing_lines(&cluster, 5);
+    let lines = cluster.flowing_lines(5);
     let daemon = "for p in $(pgrep --exact --ns $$ --nslist net atmd); do \
                   echo $(ps -o user= $p; grep -E '^(CapPrm|NoNewPrivs)' /proc/$p/status); done";
     // The capabilities are NET_BIND_SERVICE, NET_ADMIN, NET_RAW and BPF.
@@ -101,10 +98,10 @@ fn an_unprivileged_daemon_serves_and_runs_only_listed_programs_as_root() {
     }
     let [listed, other, harmless] = &programs;
     let conf = format!("Notify {listed}\nNotify {other}\nNotify {harmless} user=nobody\n{CONF}");
-    let applied = cluster.apply("atm1", &conf, &[]).unwrap();
+    let applied = cluster.apply("atm1", &conf, &[]);
     let refusal = format!("will not use {other}: it may run only with user=nobody");
     assert!(format!("{applied:?}").contains(&refusal), "{applied:?}");
-    wait_for_notice(&cluster, &["atm1"], &refusal);
+    cluster.wait_for_notice(&["atm1"], &refusal);
     let log = format!("cat {dir}/atm1/atmd.log");
     expect(&cluster, &log, &format!("{listed} by root"));
     expect(&cluster, &log, &format!("{harmless} by nobody"));
@@ -119,7 +116,7 @@ fn an_unprivileged_daemon_serves_and_runs_only_listed_programs_as_root() {
     expect(&cluster, &log, "this process has new keys");
     assert_unbroken(lines);
 
-    cluster.end("atm1").unwrap();
+    cluster.end("atm1");
     let helpers = "echo helpers: $(pgrep --count --runstates R,S --ns $$ --nslist net atmd-helper)";
     expect(&cluster, helpers, "helpers: 0");
 }
@@ -136,10 +133,12 @@ fn a_password_goes_only_to_the_server_and_only_from_a_listed_file() {
             "tcp:21 ftpAgent check=server agent-login={}",
             path.display()
         );
-        let applied = cluster.apply("atm1", &CONF.replace("tcp:7000 none", &check), &[]);
+        let applied = cluster
+            .fallible()
+            .apply("atm1", &CONF.replace("tcp:7000 none", &check), &[]);
         assert_eq!(applied.as_ref().unwrap().code, Some(0), "{applied:?}");
     };
-    let server = cluster.lab().host("serv1").unwrap();
+    let server = cluster.host("serv1");
     let listener = server
         .in_netns(|| TcpListener::bind("0.0.0.0:21"))
         .unwrap()
@@ -160,8 +159,8 @@ fn a_password_goes_only_to_the_server_and_only_from_a_listed_file() {
     });
 
     apply("atm1/pgpass", "database:rose-0815\n");
-    wait_for_notice(&cluster, &["atm1"], "pgpass: it may not be sent to servers");
-    wait_for_notice(&cluster, &["atm1"], "cannot check lines on serv1");
+    cluster.wait_for_notice(&["atm1"], "pgpass: it may not be sent to servers");
+    cluster.wait_for_notice(&["atm1"], "cannot check lines on serv1");
     apply("login", "monitor:tulip-4711\n");
     let atmctl = chaos_tests::lab::program("atmctl").unwrap();
     let atmctl = atmctl.display();
@@ -169,7 +168,7 @@ fn a_password_goes_only_to_the_server_and_only_from_a_listed_file() {
     let report = dir.join("report.tar");
     let report = format!("{atmctl} report {0}; cat {0}", report.display());
     let report = expect(&cluster, &report, "the answer was 500");
-    assert!(!(events + &report + &cluster.log("atm1").unwrap()).contains("tulip"));
+    assert!(!(events + &report + &cluster.log("atm1")).contains("tulip"));
     let commands = [(); 2].map(|()| commands.recv_timeout(SETTLE_MAX).unwrap());
     assert_eq!(commands, ["USER monitor", "PASS tulip-4711"]);
 }

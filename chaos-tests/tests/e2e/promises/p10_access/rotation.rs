@@ -3,47 +3,48 @@
 use std::fs;
 use std::path::PathBuf;
 
-use chaos_tests::cluster::{Cluster, SETTLE_MAX, Status, patient_configuration};
-use chaos_tests::lab::{ATMD, Lab, program, ready};
+use chaos_tests::cluster::{SETTLE_MAX, Status};
+use chaos_tests::lab::{ATMD, program, ready};
 use chaos_tests::nemesis::Fault;
 use trust::{Authority, Role, Stage};
 
 use super::keys::{AccessOutcome, YEAR, call, key, with_channel};
-use crate::common::{
-    assert_unbroken, ensure, retry, run_script, wait_for_notice, wait_for_output, wait_for_status,
-};
+use crate::common::{assert_unbroken, ensure, retry, wait_for_output};
+use crate::fixture::{Spec, TestCluster};
 
 const READ: &str = "/atm.admin.v1.AdminService/GetDigest";
 
 /// Starts three ATMs and a server. The third ATM has an issued key, as a witness does.
-fn start() -> Option<(Cluster, Authority)> {
+fn start() -> Option<(TestCluster, Authority)> {
+    start_with(Spec::new(3, 1).patient())
+}
+
+pub(super) fn start_with(spec: Spec) -> Option<(TestCluster, Authority)> {
     let authority = ready().then(Authority::create)?.unwrap();
-    let lab = Lab::builder().conf(patient_configuration(3, 1).unwrap());
-    let cluster = Cluster::start_prepared(lab, |lab| {
+    let cluster = spec.start_after(|lab| {
         lab.give_keys(&authority)?;
         let issued = lab.key_of(&authority, Role::Peer, "10.1.0.3")?;
         fs::rename(issued, lab.host("atm3")?.dir().join("cluster.key")).unwrap();
         Ok(())
     });
-    let cluster = cluster.unwrap();
     wait_for_agent(&cluster);
     Some((cluster, authority))
 }
 
-fn key_file(cluster: &Cluster, host: &str) -> PathBuf {
-    cluster.lab().host(host).unwrap().dir().join("cluster.key")
+fn key_file(cluster: &TestCluster, host: &str) -> PathBuf {
+    cluster.file(host, "cluster.key")
 }
 
-fn wait_for_agent(cluster: &Cluster) {
+fn wait_for_agent(cluster: &TestCluster) {
     let follows = |status: &Status| status.servers[0].report.is_some();
-    wait_for_status(cluster, "the server's report", &cluster.atms(), follows);
+    cluster.wait_for_status("the server's report", &cluster.atms(), follows);
 }
 
 /// Returns the output of a rotation, or its error.
-fn rotate(cluster: &Cluster, atm: &str, options: &[&str]) -> Result<String, String> {
+fn rotate(cluster: &TestCluster, atm: &str, options: &[&str]) -> Result<String, String> {
     let atmctl = program("atmctl").unwrap().display().to_string();
     let command = [&[&atmctl, "pki", "rotate"], options].concat();
-    let host = cluster.lab().host(atm).unwrap();
+    let host = cluster.host(atm);
     let output = host.exec_within(4 * SETTLE_MAX, command).unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     match output.status.success() {
@@ -57,13 +58,13 @@ fn a_rotation_breaks_no_connection_and_ends_the_old_authority() {
     let Some((cluster, old)) = start() else {
         return;
     };
-    let (lines, (active, _)) = (cluster.lines(10).unwrap(), cluster.active().unwrap());
+    let (lines, (active, _)) = (cluster.lines(10), cluster.active());
     assert!(
         rotate(&cluster, "atm3", &[])
             .unwrap_err()
             .contains("does not have the certificate authority")
     );
-    let tokens = |command| run_script(&cluster, "atm1", &format!("atmctl -o json token {command}"));
+    let tokens = |command| cluster.run_script("atm1", &format!("atmctl -o json token {command}"));
     assert!(tokens("create --role server").contains("ATM1-server-"));
     let thief = key(&old, Role::Admin, "thief", YEAR);
     with_channel(&cluster, "atm1", Some(&thief), async |channel| {
@@ -74,7 +75,7 @@ fn a_rotation_breaks_no_connection_and_ends_the_old_authority() {
             AccessOutcome::NoConnection
         );
     });
-    assert_eq!(cluster.active().unwrap().0, active);
+    assert_eq!(cluster.active().0, active);
     assert_unbroken(lines);
     let left = tokens("list");
     assert!(left.contains("[]"), "{left}");
@@ -91,9 +92,9 @@ fn a_rotation_breaks_no_connection_and_ends_the_old_authority() {
 
     // These two hosts have the new CA only in their key state. A second rotation needs them both.
     for host in ["atm3", "serv1"] {
-        cluster.lab().inject(Fault::RESTART, host).unwrap();
+        cluster.inject(Fault::RESTART, host);
     }
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.wait_until_whole();
     wait_for_agent(&cluster);
     retry("a second rotation", || rotate(&cluster, "atm1", &[]));
 }
@@ -109,7 +110,7 @@ fn a_rotation_waits_for_absent_hosts_and_continues_on_another_atm() {
     for absent in ["serv1", "atm3"] {
         lab.kill(absent, ATMD).unwrap();
     }
-    cluster.active().unwrap();
+    cluster.active();
     let error = rotate(&cluster, "atm1", &[]).unwrap_err();
     let (_, absent) = error.split_once("These hosts are absent:").expect(&error);
     assert!(
@@ -120,7 +121,7 @@ fn a_rotation_waits_for_absent_hosts_and_continues_on_another_atm() {
     for absent in ["serv1", "atm3"] {
         lab.restart(absent, ATMD).unwrap();
     }
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.wait_until_whole();
     wait_for_agent(&cluster);
 
     // A directory in the place of the file keeps the server from saving its new certificate.
@@ -134,15 +135,11 @@ fn a_rotation_waits_for_absent_hosts_and_continues_on_another_atm() {
     let error = rotate(&cluster, "atm1", &["--timeout", "15"]).unwrap_err();
     assert!(error.contains("serv1: serv1 cannot save"), "{error}");
     assert_eq!(["atm1", "atm2"].map(stage), [Stage(1); 2]);
-    wait_for_notice(
-        &cluster,
-        &cluster.atms(),
-        "trusts two certificate authorities",
-    );
+    cluster.wait_for_notice(&cluster.atms(), "trusts two certificate authorities");
     fs::remove_dir(&saved).unwrap();
 
     lab.inject(Fault::RESTART, "atm1").unwrap();
-    cluster.wait_until_whole(SETTLE_MAX).unwrap();
+    cluster.wait_until_whole();
     retry("the rest of the rotation", || rotate(&cluster, "atm2", &[]));
     assert_eq!(["atm1", "atm2"].map(stage), [Stage(3); 2]);
 
@@ -189,7 +186,7 @@ fn a_step_reaches_all_hosts_without_the_command() {
     };
     let saved = |host: &str, role: &str| {
         let file = format!("data-keys/{role}.crt");
-        let text = fs::read_to_string(cluster.lab().host(host).unwrap().dir().join(file)).unwrap();
+        let text = fs::read_to_string(cluster.host(host).dir().join(file)).unwrap();
         text.split_once("-----END").unwrap().1.to_owned()
     };
     for _ in 0..3 {
