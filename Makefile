@@ -37,7 +37,7 @@ KUBERNETES_VERSION = 1.34.3
 ETCD_VERSION = 3.4.16
 HELM_VERSION = 4.2.0
 KUBERNETES_DIR = $(abspath $(TARGET))/kubernetes-$(KUBERNETES_VERSION)
-# Each test's time and each failure's output go here.
+# The output and the JUnit report of each test run go here.
 RESULTS = $(TARGET)/test-results
 # The benchmarks have targets of their own. They enable no further feature of any dependency.
 CRATES = --workspace --exclude bench
@@ -52,7 +52,9 @@ help: ## this list; docs/TESTING.md has the details
 
 # ATM_PROGRAMS=DIR runs programs that are built already. DEMO='--output json' passes other options
 # to `lab demo`.
+NO_PROGRAMS = $(ATM_PROGRAMS) has no program `lab`; leave out ATM_PROGRAMS to build the programs
 demo: ## a mail cluster under a series of faults; KEEP=1 leaves it running
+	$(if $(ATM_PROGRAMS),$(if $(wildcard $(ATM_PROGRAMS)/lab),,$(error $(NO_PROGRAMS))))
 	@$(INSTALL) lab mail $(if $(ATM_PROGRAMS),,rust)
 	$(if $(ATM_PROGRAMS),,cargo build --profile demo $(CRATES) --bin atmd --bin atmctl --bin atm-agent --bin lab)
 	$(or $(ATM_PROGRAMS),$(TARGET)/demo)/lab demo --dir target/demo-run $(if $(KEEP),--keep) $(DEMO)
@@ -62,10 +64,11 @@ build: ## the programs and their tests, in target/debug
 	cargo build $(CRATES) --lib --bins --tests
 
 # Takes cargo's options that select test programs, and the options of .ci/run-tests.
-TEST_PROGRAMS = cargo test $(CRATES) --no-run --message-format json-render-diagnostics
-RUN_TESTS = .ci/run-tests --results $(RESULTS) $(if $(RESUME),--resume)
-run_tests = $(TEST_PROGRAMS) $(1) | $(RUN_TESTS) $(if $(TEST_THREADS),--jobs $(TEST_THREADS)) $(2)
-renew = $(if $(RENEW),$(if $(ONLY),$(error RENEW needs all tests),cp $(RESULTS)/times $(1)))
+run_tests = $(INSTALL) nextest && .ci/run-tests --cargo='$(CRATES) $(1)' --results $(RESULTS) \
+  $(if $(RESUME),--resume) $(if $(TEST_THREADS),--jobs $(TEST_THREADS)) $(2)
+# .ci/install puts cargo-nextest here.
+export NEXTEST_DIR = $(abspath $(TARGET))/nextest-install
+export PATH := $(PATH):$(NEXTEST_DIR)/bin
 
 # A change must not fail by the luck of a draw. test-full draws new cases.
 check test: export PROPTEST_RNG_SEED ?= 1
@@ -76,11 +79,9 @@ check: ## before each commit: format, clippy, and the tests that need no root
 	cargo clippy --workspace --all-targets -- -D warnings
 	$(call run_tests,--lib --bins --test atmctl --test atmd --test checks --test translate)
 
-# RENEW=yes records the times by which later runs are scheduled.
 test: build ## all but the slow tests; ONLY=p01 runs those with that in their name
 	@$(INSTALL) tests
 	$(call run_tests,--tests,$(ONLY))
-	$(call renew,.ci/test-times)
 
 # The .proto files must be compatible with the last release. Security advisories are checked if they
 # can be fetched.
@@ -115,14 +116,11 @@ test-full: ## all parts that have not passed for this tree; PARTS='bugs matrix' 
 # never replaces atmd.
 BUILD_PLANTED = cargo build --workspace --bin sim --example atmd-planted --features node/planted,sim/planted
 
-# Nothing runs beside the slow tests that depend on a time or need the whole machine.
-ALONE = failover_time:: most_of_the_machine room:: server_changes_behind_ecmp replacement::
 test-slow: ## the slow tests; takes ONLY
 	@$(INSTALL) rust tests routing vrrp postgresql redis-server haproxy iputils-ping
 	$(BUILD_PLANTED)
 	@$(MAKE) --no-print-directory build
-	$(call run_tests,--tests,--ignored --times .ci/slow-test-times $(ALONE:%=--alone %) $(ONLY))
-	$(call renew,.ci/slow-test-times)
+	$(call run_tests,--tests,--ignored $(ONLY))
 
 # Expands to the commands of the variable PREFIX-NAME, for the names in ONLY or else for all.
 define newline
@@ -132,7 +130,7 @@ endef
 each = $(foreach name,$(or $(ONLY),$(2)), \
   $(or $($(1)-$(name)),$(error ONLY must be among: $(2)))$(newline))
 
-extra-scripts = $(INSTALL) python git && python3 .ci/test_scripts.py
+extra-scripts = $(INSTALL) rust nextest python git && python3 .ci/test_scripts.py
 extra-bench = $(INSTALL) lab bird2 vrrp python && \
   $(subst $(CRATES),--workspace,$(call run_tests,--bin bench,--include-ignored))
 # tshark checks every frame that the tests of the forwarding core emit. A test program writes one
@@ -150,7 +148,9 @@ test-extra: $(if $(filter-out scripts,$(or $(ONLY),all)),build) ## smaller suite
 	$(call each,extra,$(EXTRA))
 
 # Takes the needs of .ci/install, and the files of chaos-tests/acceptance.
-accept = $(INSTALL) lab python3 $(1) $(foreach file,$(2), \
+accept = $(if $(CASE),{ grep -qE '^ *(def|class) \w*$(lastword $(subst ., ,$(CASE)))' $(2:%=chaos-tests/acceptance/test_%.py) || \
+  { echo 'no test matches CASE=$(CASE)'; exit 2; }; } &&) \
+  $(INSTALL) lab python3 $(1) $(foreach file,$(2), \
   && /usr/bin/python3 chaos-tests/acceptance/test_$(file).py -v $(if $(CASE),-k $(CASE)))
 accept-import = $(call accept,vrrp,import keepalived)
 accept-clients = $(call accept,python3-grpcio python3-protobuf protobuf-compiler-grpc golang-go \
@@ -177,10 +177,10 @@ GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::resta
   the_printed_commands_open_the_kernels_tunnel an_atm_becomes_a_server_as_well
 test-guest: build ## the tests that depend on the kernel, under Debian's own in qemu
 	@$(INSTALL) lab mail guest nfs-kernel-server
-	mkdir -p $(RESULTS)
-	$(TEST_PROGRAMS) --test e2e >$(RESULTS)/programs.json
-	chaos-tests/guest/run 'modprobe -a nfsd nfsv4; /usr/bin/python3 $(RUN_TESTS) --jobs 1 \
-	  --include-ignored $(GUEST_TESTS) <$(RESULTS)/programs.json' $(RESULTS)
+	e2e=$$(cargo test $(CRATES) --test e2e --no-run --message-format json | \
+	  jq -er 'select(.target.name == "e2e").executable') && $$e2e --list $(GUEST_TESTS) | grep ': test$$' && \
+	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; cd chaos-tests; \
+	    $$e2e --test-threads 1 --include-ignored --skip ::child_ $(GUEST_TESTS)"
 
 test-kubernetes: $(if $(ATM_PROGRAMS),,build) ## atm-kubernetes with a real Kubernetes; takes ONLY
 	@$(INSTALL) rust linters lab machines containerd runc containernetworking-plugins \

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,18 +15,11 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 DEADLINE_SECONDS = 60
 
-# Speaks libtest's command line. Each test is a shell script in tests/, and is slow by its name.
-TEST_PROGRAM = """#!/bin/sh
-if [ "$1" = --list ]; then
-  shift; slow=
-  [ "${1-}" != --ignored ] || { slow='slow\\|child_'; shift; }
-  ls tests | grep "$slow" | grep "${1-}" | sed 's/$/: test/'
-else
-  echo "$2" >>started
-  . "tests/$2"
-  echo "test result: ok. 1 passed; 0 failed"
-fi
-"""
+# A Rust test that runs the shell script of its name.
+TEST = """#[test] {ignore} fn {name}() {{
+    let script = "echo {name} >>started; . scripts/{name}";
+    assert!(std::process::Command::new("sh").args(["-c", script]).status().unwrap().success());
+}}"""
 # Hangs until the file `go` exists.
 HANG = "echo $$ >pid; mv pid hanging; until [ -e go ]; do sleep 0.02; done"
 
@@ -42,11 +36,11 @@ class Scratch(unittest.TestCase):
         path.write_text(text)
         path.chmod(0o755)
 
-    def start(self, script, *arguments, stdin=subprocess.DEVNULL, **variables):
+    def start(self, script, *arguments, **variables):
         return subprocess.Popen(
             [sys.executable, HERE / script, "--results", "results", *arguments],
             cwd=self.dir, env=os.environ | variables, text=True,
-            stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )
 
     def finish(self, process, status):
@@ -76,88 +70,46 @@ class Scratch(unittest.TestCase):
 
 
 class RunTests(Scratch):
-    def run_tests(self, tests, *arguments, times="", built=True):
-        for name, script in tests.items():
-            self.write(f"tests/{name}", script)
-        self.write("program", TEST_PROGRAM)
-        self.write("times", times)
-        artifact = {
-            "reason": "compiler-artifact",
-            "executable": str(self.dir / "program"),
-            "manifest_path": str(self.dir / "Cargo.toml"),
-            "profile": {"test": True},
-            "target": {"name": "unit", "kind": ["lib"]},
-        }
-        messages = [artifact, {"reason": "build-finished", "success": built}]
-        self.write("messages", "\n".join(map(json.dumps, messages)))
-        with open(self.dir / "messages") as stdin:
-            return self.start("run-tests", "--times", "times", *arguments, stdin=stdin)
+    def write_tests(self, **scripts):
+        self.write("Cargo.toml", '[package]\nname = "unit"\nedition = "2021"\n[workspace]\n')
+        for name, script in scripts.items():
+            self.write(f"scripts/{name}", script)
+        slow = ["slow", "child_process"]
+        tests = (TEST.format(name=it, ignore="#[ignore]" * (it in slow)) for it in scripts)
+        self.write("src/lib.rs", f"mod tests {{ {''.join(tests)} }}")
+        # The settings of nextest name these programs.
+        self.write("tests/e2e.rs", "")
+        self.write("tests/week.rs", "")
 
-    def test_totals_count_passes_failures_and_skips(self):
-        tests = {
-            "good": "",
-            "bad": "echo clue; echo \"thread 'bad' panicked at x.rs:1:\"; echo why; exit 101",
-            "lacking": "echo 'skipped: no namespaces' >&2",
-            "slow": "",
-            "child_process": "",
-        }
-        output = self.finish(self.run_tests(tests), 1)
-        self.assertIn("FAILED unit bad\nthread 'bad' panicked at x.rs:1:\nwhy\n", output)
-        self.assertIn("1 skipped here: no namespaces", output)
-        self.assertTrue(output.endswith("total: 2 passed, 1 failed, 2 skipped\n"), output)
-        self.assertIn("clue", (self.dir / re.search("output: (.*)", output)[1]).read_text())
-        self.assertCountEqual(self.take_started(), ["good", "bad", "lacking"])
-        self.finish(self.run_tests({}, "--ignored"), 0)
-        self.assertEqual(self.take_started(), ["slow"])
-        self.finish(self.run_tests({}, "goo"), 0)
-        self.assertEqual(self.take_started(), ["good"])
+    def run_tests(self, *arguments):
+        return self.start("run-tests", "--cargo=--lib", *arguments, CARGO_TARGET_DIR="target")
 
-    def test_a_run_that_proves_nothing_fails(self):
-        self.assertIn("build failed", self.finish(self.run_tests({"good": ""}, built=False), 1))
-        self.assertIn("no test matches typo", self.finish(self.run_tests({}, "typo"), 1))
-        self.assertIn("FAILED unit quits", self.finish(self.run_tests({"quits": "exit 0"}), 1))
+    def test_both_runners_count_passes_failures_and_skips(self):
+        lacking = "echo 'skipped: no namespaces' >&2"
+        self.write_tests(good="", bad="echo clue; false", lacking=lacking, slow="", child_process="")
+        for runner in [], ["--cargo-test"]:
+            output = self.finish(self.run_tests(*runner), 1)
+            self.assertIn("1 skipped here: no namespaces", output)
+            self.assertTrue(output.endswith("total: 2 passed, 1 failed, 1 skipped\n"), output)
+            self.assertIn("clue", Path(re.search("output: (.*)", output)[1]).read_text())
+            self.assertCountEqual(self.take_started(), ["good", "bad", "lacking"])
+            self.finish(self.run_tests(*runner, "--ignored"), 0)
+            self.assertEqual(self.take_started(), ["slow"])
+            self.assertIn("no test matches typo", self.finish(self.run_tests(*runner, "typo"), 1))
 
-    def test_a_test_that_hangs_is_killed(self):
-        output = self.finish(self.run_tests({"hangs": HANG}, "--timeout", "0.1"), 1)
-        self.assertIn("killed after 0.1 s", output)
+    def test_a_failed_build_fails_the_run(self):
+        self.write_tests(fn="")
+        self.assertIn("could not compile", self.finish(self.run_tests(), 1))
 
-    def test_a_test_ends_with_a_runner_that_is_killed(self):
-        runner, hanging = self.run_tests({"hangs": HANG}), self.dir / "hanging"
-        self.wait_until("a test hangs", hanging.exists)
-        runner.kill()
-        self.finish(runner, -signal.SIGKILL)
-        test = Path("/proc", hanging.read_text().strip(), "cwd")
-        self.wait_until("the test has ended", lambda: not test.exists())
-
-    def test_the_slowest_test_starts_first(self):
-        tests = {"a": "", "b": "", "c": ""}
-        self.finish(self.run_tests(tests, "--jobs", "1", times="2 1 unit b\n9 1 unit c\n"), 0)
-        self.assertEqual(self.take_started(), ["c", "b", "a"])
-
-    def test_waiting_tests_overlap_and_busy_ones_do_not(self):
-        meet = "touch {}; until [ -e {} ]; do sleep 0.02; done"
-        tests = {"idle1": meet.format(1, 2), "idle2": meet.format(2, 1)}
-        times = "9 0 unit idle1\n9 0 unit idle2\n"
-        self.finish(self.run_tests(tests, "--timeout", "30", times=times), 0)
-        alone = "mkdir lock || exit 1; sleep 0.2; rmdir lock"
-        busy = 0.6 * len(os.sched_getaffinity(0))
-        times = f"1 {busy} unit busy1\n1 {busy} unit busy2\n"
-        self.finish(self.run_tests({"busy1": alone, "busy2": alone}, "busy", times=times), 0)
-
-    def test_nothing_runs_beside_a_test_that_must_be_alone(self):
-        alone = "mkdir lock || exit 1; sleep 0.2; rmdir lock"
-        for name in ["first", "second"]:
-            self.finish(self.run_tests({"first": alone, "second": alone}, "--alone", name), 0)
-
+    @unittest.skipUnless(shutil.which("cargo-nextest"), "cargo test cannot resume")
     def test_a_resumed_run_repeats_only_what_has_not_passed(self):
-        tests = {"a": "echo 'skipped: no root'", "b": "[ -e go ] || exit 1", "c": HANG, "d": ""}
-        self.interrupt_when_hanging(self.run_tests(tests, "--resume", "--jobs", "1"))
+        self.write_tests(a="sleep 1; echo 'skipped: no root'", b="sleep 1; [ -e go ]", c=HANG, d="")
+        self.interrupt_when_hanging(self.run_tests("--resume", "--jobs", "1"))
         self.assertEqual(self.take_started(), ["a", "b", "c"])
         self.write("go", "")
-        output = self.finish(self.run_tests({}, "--resume", "--jobs", "1"), 0)
+        output = self.finish(self.run_tests("--resume", "--jobs", "1"), 0)
         self.assertEqual(self.take_started(), ["b", "c", "d"])
         self.assertIn("total: 4 passed, 0 failed, 1 skipped", output)
-        self.assertEqual(len(list(self.dir.glob("results/*-unit-b.log"))), 1)
 
 
 class RunFull(Scratch):
