@@ -346,6 +346,9 @@ pub(crate) enum AdminStateCommand {
         /// Return only when the servers have no live connections left
         #[arg(long)]
         wait: bool,
+        /// Do not wait for open connections that have been silent for `ConnectionTimeout`
+        #[arg(long, requires = "wait")]
+        ignore_silent: bool,
         /// How long to wait, such as 90s or 1h
         #[arg(long = "for", value_name = "TIME", default_value = "10m", requires = "wait", value_parser = humantime::parse_duration, allow_hyphen_values = true)]
         time: Duration,

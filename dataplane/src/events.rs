@@ -2,6 +2,7 @@
 
 use dataplane_core::DatagramKey;
 use model::connections::ecmp::EcmpChange;
+use model::connections::phase::Update;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
@@ -14,6 +15,8 @@ pub enum SyncEvent {
     Open(ConnectionKey, Binding),
     /// A connection has ended.
     Close(ConnectionKey),
+    /// A connection has a new phase.
+    Update(ConnectionKey, Update),
     /// A record change for an ECMP address (ADR-0037). Valid only in the epoch of its lease.
     Ecmp {
         epoch: Epoch,

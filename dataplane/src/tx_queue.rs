@@ -11,6 +11,7 @@ use dataplane_bpf::{Kernel, TX_MARK};
 use dataplane_core::{DatagramKey, FlowKey, IfaceId, Lease, MacAddr, Sink, TsoParams};
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
+use model::connections::phase::Update;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
@@ -388,6 +389,10 @@ impl Sink for TxQueue {
 
     fn close(&mut self, key: ConnectionKey) -> bool {
         self.send_event(SyncEvent::Close(key))
+    }
+
+    fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
+        self.send_event(SyncEvent::Update(key, update))
     }
 
     fn unstick(&mut self, key: StickyKey) -> bool {

@@ -1,4 +1,4 @@
-//! P15 in simulated time: a week of everyday traffic fails only the known checks.
+//! P15 in simulated time: a week of everyday traffic fails no check.
 
 use std::process::Command;
 

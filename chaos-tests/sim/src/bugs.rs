@@ -113,6 +113,13 @@ const fn exposure(bug: Bug) -> Exposure {
         ),
         Bug::ExpiryByLocalClock
         | Bug::ShortRecorded
+        | Bug::SilenceEndsConnection
+        | Bug::EvictionBeforeFull
+        | Bug::NoReserve
+        | Bug::PhaseNotInherited
+        | Bug::UpdatesNotHandedOver
+        | Bug::RevivalNotReplicated
+        | Bug::ReuseNotRecorded
         | Bug::OverflowRefused
         | Bug::UntrackedForgotten
         | Bug::NoFence => Elsewhere,

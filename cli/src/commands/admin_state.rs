@@ -68,10 +68,20 @@ pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<
         names.push(done.server);
     }
     if let AdminStateCommand::Drain {
-        wait: true, time, ..
+        wait: true,
+        time,
+        ignore_silent,
+        ..
     } = command
     {
-        wait(global, &names, target.service.as_deref(), *time).await?;
+        wait(
+            global,
+            &names,
+            target.service.as_deref(),
+            *time,
+            *ignore_silent,
+        )
+        .await?;
         if global.output == Format::Table {
             let names = names.join(", ");
             output::print(&format!("drained: {}\n", printable(&names)))?;
@@ -86,6 +96,7 @@ async fn wait(
     servers: &[String],
     service: Option<&str>,
     time: Duration,
+    ignore_silent: bool,
 ) -> Result<(), CliError> {
     let (start, mut shown) = (Instant::now(), String::new());
     let source = config::fetch(global, 0, true).await?.source;
@@ -98,7 +109,7 @@ async fn wait(
         let why = match status::fetch(global).await {
             Ok(status) => {
                 let servers = with_servers_of_parts(&status, servers, service);
-                match remaining(&status, &servers, service, idle_after)? {
+                match remaining(&status, &servers, service, idle_after, ignore_silent)? {
                     Some(why) => why,
                     None => match check_idle(global, &status, &servers, service).await {
                         Ok(Some(why)) => why,
@@ -144,7 +155,11 @@ async fn check_idle(
     servers: &[String],
     service: Option<&str>,
 ) -> Result<Option<String>, CliError> {
-    let has_idle = |it: &v1::ServerStatus| it.services.iter().any(|it| it.idle_connections > 0);
+    let has_idle = |it: &v1::ServerStatus| {
+        it.services
+            .iter()
+            .any(|it| it.idle_connections + it.silent_connections > 0)
+    };
     let mut notes = Vec::new();
     for server in servers
         .iter()
@@ -154,7 +169,7 @@ async fn check_idle(
             let request = v1::ListConnectionsRequest {
                 server: server.clone(),
                 service: service.unwrap_or_default().to_owned(),
-                states: ["closing", "idle", "inherited"].map(str::to_owned).into(),
+                states: ["closing", "idle"].map(str::to_owned).into(),
                 ..Default::default()
             };
             let mut pages = admin.list_connections(request).await?.into_inner();
@@ -181,20 +196,21 @@ async fn check_idle(
     for (server, silent) in notes {
         output::log(format_args!(
             "note: {} may still be open: see `atmctl connections --server {server} --state \
-             idle,inherited`",
+             idle`",
             count(silent, "silent connection"),
         ));
     }
     Ok(None)
 }
 
-/// Returns the reason to keep waiting, or `None` if there is none. A connection counts as live
-/// until it has been idle for `idle_after`. Fails if a server is back in rotation.
+/// Returns the reason to keep waiting, or `None` if there is none. After a crash, unrecorded
+/// connections get `idle_after` to show up. Fails if a server is back in rotation.
 fn remaining(
     status: &v1::GetStatusResponse,
     servers: &[String],
     service: Option<&str>,
     idle_after: Duration,
+    ignore_silent: bool,
 ) -> Result<Option<String>, CliError> {
     // An ATM that is not active counts all connections as idle.
     if status.last_failover.is_none() || status.active.is_none() {
@@ -213,12 +229,19 @@ fn remaining(
             return Err(CliError::Refused(why));
         }
         let live: u64 = offers.clone().map(|it| it.connections).sum();
-        let inherited: u64 = offers.map(|it| it.inherited_connections).sum();
-        if live > 0 {
-            busy.push(format!("{name} has {}", count(live, "connection")));
-        } else if inherited > 0 {
+        let silent: u64 = offers.map(|it| it.silent_connections).sum();
+        let ignored = if ignore_silent { silent } else { 0 };
+        if live > ignored {
+            let hint = match silent - ignored {
+                0 => String::new(),
+                _ => format!(
+                    ", {silent} silent (see `atmctl connections --server {name}`, or use \
+                     --ignore-silent)"
+                ),
+            };
             busy.push(format!(
-                "{name} may have connections from before the last failover"
+                "{name} has {}{hint}",
+                count(live - ignored, "connection")
             ));
         }
     }

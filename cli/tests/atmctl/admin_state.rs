@@ -204,19 +204,13 @@ fn the_first_call_names_the_servers_that_follow() {
 fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
     // Closed connections and UDP exchanges are idle, and delay nothing even just after a failover.
     let (closed, download, silent) = (("closing", 9000), ("closing", 500), ("idle", 9000));
-    for (mode, connections, inherited, (state, idle_ms), code, message) in [
+    for (mode, connections, quiet, (state, idle_ms), code, message) in [
         ("draining", 0, Some(0), closed, 0, ""),
         ("draining", 0, Some(0), silent, 0, "1 silent connection may"),
         ("draining", 0, Some(0), download, 1, "with recent packets"),
         ("draining", 1, Some(0), closed, 1, "serv1 has 1 connection;"),
-        (
-            "draining",
-            0,
-            Some(1),
-            closed,
-            1,
-            "before the last failover",
-        ),
+        ("draining", 2, Some(1), closed, 1, "1 silent (see `atmctl"),
+        ("draining", 1, Some(1), silent, 1, "--ignore-silent"),
         ("draining", 0, None, closed, 1, "no ATM is active"),
         ("enabled", 0, Some(0), closed, 1, "is enabled"),
     ] {
@@ -233,12 +227,12 @@ fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
             weight: 1,
             connections,
             idle_connections: 2,
-            inherited_connections: inherited.unwrap_or(0),
+            silent_connections: quiet.unwrap_or(0),
             ..Default::default()
         };
         let status = v1::GetStatusResponse {
-            active: inherited.map(|_| "atm1".into()),
-            last_failover: inherited.map(|_| v1::FailoverTimeline::default()),
+            active: quiet.map(|_| "atm1".into()),
+            last_failover: quiet.map(|_| v1::FailoverTimeline::default()),
             servers: vec![v1::ServerStatus {
                 name: "serv1".into(),
                 services: vec![service],
@@ -260,5 +254,9 @@ fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
         assert_eq!(outcome.code, code, "{outcome:?}");
         outcome.assert_stderr_has(message);
         assert_eq!(outcome.stdout.ends_with("drained: serv1\n"), code == 0);
+        if quiet == Some(1) {
+            let outcome = atmctl_against(&double, &[&arguments[..], &["--ignore-silent"]].concat());
+            assert_eq!(outcome.code == 0, connections == 1, "{outcome:?}");
+        }
     }
 }

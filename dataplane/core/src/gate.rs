@@ -16,6 +16,7 @@ use dataplane_wire::beacon::MemberBeacon;
 use dataplane_wire::{ethernet, nd, word};
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
+use model::connections::phase::Update;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ha::ownership::AddressRole;
@@ -201,6 +202,11 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 
     #[must_use]
+    pub(crate) fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
+        self.out.update(key, update)
+    }
+
+    #[must_use]
     pub(crate) fn mark_hashed(&mut self, service: VirtualServiceId) -> bool {
         self.out.mark_hashed(service)
     }
@@ -351,6 +357,10 @@ impl<S: Sink> Sink for Resolving<'_, S> {
 
     fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
         self.out.settle(service, version)
+    }
+
+    fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
+        self.out.update(key, update)
     }
 
     fn unstick(&mut self, key: StickyKey) -> bool {

@@ -2,6 +2,7 @@
 
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
+use model::connections::phase::Update;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
@@ -46,6 +47,12 @@ pub trait Sink {
     /// Requests replication of a connection's end. Returns `false` if the queue is full; the
     /// forwarder retries later.
     fn close(&mut self, key: ConnectionKey) -> bool;
+
+    /// Requests replication of a connection's phase. Returns `false` if the queue is full; the
+    /// forwarder retries later.
+    fn update(&mut self, _key: ConnectionKey, _update: Update) -> bool {
+        false
+    }
 
     /// Requests a change to a connection record at an ECMP address (ADR-0037). `seen` is the latest
     /// version of the homes in the table. Returns `false` if the queue is full.

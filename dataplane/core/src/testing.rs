@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::connections::ecmp::EcmpChange;
+use model::connections::phase::Update;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
@@ -39,6 +40,8 @@ pub struct Recorder {
     pub opened: Vec<(ConnectionKey, Binding)>,
     /// The requested close records.
     pub closed: Vec<ConnectionKey>,
+    /// The requested updates of phases.
+    pub updated: Vec<(ConnectionKey, Update)>,
     /// The requested ECMP record changes, each with the latest version of the homes.
     pub shared: Vec<(ConnectionKey, EcmpChange, u32)>,
     /// The datagrams that the forwarder asked the other ATMs to look up.
@@ -97,6 +100,10 @@ impl Sink for Recorder {
         enqueue(&mut self.settled, (service, version), self.full)
     }
 
+    fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
+        enqueue(&mut self.updated, (key, update), self.full)
+    }
+
     fn unstick(&mut self, key: StickyKey) -> bool {
         enqueue(&mut self.unstuck, key, self.full)
     }
@@ -139,6 +146,7 @@ pub fn virtual_service(
         allow: Vec::new(),
         passive_checks: false,
         slow_start: None,
+        idle_timeout: None,
         offering: share.clone().map(|(id, _)| id).collect(),
         serving: share.map(|(id, _)| id).collect(),
     }

@@ -8,6 +8,7 @@ use failover::members::{PeerAddr, describe_changes};
 use futures_util::future::join_all;
 use model::command::{Refusal, Response as Outcome};
 use model::ids::ConfigNumber;
+use model::level::Level;
 use model::state::{ConfigVersion, Ineligibility};
 use proto::admin::v1;
 use tonic::Status;
@@ -48,6 +49,7 @@ pub(super) async fn apply_config(
         | ClusterFileError::Local { .. } => Status::failed_precondition(error.to_string()),
     })?;
     check_ipv4(node, &file)?;
+    node.read(|state| check_level(state, &file.config))?;
     node.read(|state| {
         state.catalog().check_parts(file.resolved())?;
         state.catalog().check_part_agents(file.resolved())
@@ -260,6 +262,19 @@ fn check_ipv4(node: &Node, file: &ClusterFile) -> Result<(), Status> {
          atmd, or use only IPv6 VIPs and servers",
         lacking.join(", ")
     )))
+}
+
+/// Refuses an option at whose log entry an ATM of an older release would stop (ADR-0050).
+fn check_level(state: &model::state::State, config: &Config) -> Result<(), Status> {
+    let service = config.services.iter().find(|it| it.idle_timeout.is_some());
+    match service.filter(|_| state.level() < Level::SECOND) {
+        None => Ok(()),
+        Some(service) => Err(Status::failed_precondition(format!(
+            "`timeout=` of service {} needs format level 2: first upgrade and start every ATM, \
+             or leave the option out",
+            service.name
+        ))),
+    }
 }
 
 /// Warns about configured programs that are not installed on every ATM.

@@ -415,6 +415,7 @@ pub(super) fn servers(
                 known.connections += connections;
                 known.idle_connections += idle_connections;
                 known.inherited_connections += u64::from(usage.load.inherited);
+                known.silent_connections += u64::from(usage.load.silent);
                 continue;
             }
             let (mode, set_weight) = state.availability().admin_state(*id, name);
@@ -439,6 +440,7 @@ pub(super) fn servers(
                 connections,
                 idle_connections,
                 inherited_connections: usage.load.inherited.into(),
+                silent_connections: usage.load.silent.into(),
                 down: finding(state, health, *id, checked),
                 admin_state: admin_state(state, &entry.name, name),
                 mode: mode.as_str().into(),

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::convert::{self, Loads};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
-use crate::forwarding::unroutable::UnroutableClients;
+use crate::forwarding::losses::Losses;
 use crate::host::{self, Host};
 use crate::timing::Timing;
 
@@ -43,7 +43,7 @@ pub(crate) async fn watch_limits(
     host: Arc<dyn Host>,
     data: PathBuf,
 ) {
-    let mut unroutable = UnroutableClients::default();
+    let mut losses = Losses::default();
     loop {
         let mut limits = Vec::new();
         // Only the active ATM knows which connections are idle and could be evicted.
@@ -68,12 +68,11 @@ pub(crate) async fn watch_limits(
             .readiness
             .notice("limits", notices.chain(needs_restart(&node)).collect());
         published.send_replace(limits);
-        let notice = unroutable.notice(&node.local.name, &dataplane).await;
-        // Omit the notice on a witness, which stores every connection but has no routes.
-        let notice = notice.filter(|_| !node.is_portless);
-        node.local
-            .readiness
-            .notice("routes", notice.into_iter().collect());
+        // A witness stores every connection, but has no routes and no clients.
+        if !node.is_portless {
+            let notices = losses.notices(&node.local.name, &dataplane).await;
+            node.local.readiness.notice("routes", notices);
+        }
         tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -117,6 +117,7 @@ impl AtmUsage {
                 live: row.connections.try_into().unwrap_or(u32::MAX),
                 idle: row.idle_connections.try_into().unwrap_or(u32::MAX),
                 inherited: row.inherited_connections.try_into().unwrap_or(u32::MAX),
+                silent: row.silent_connections.try_into().unwrap_or(u32::MAX),
             };
             part.loads.insert(path, load);
             part.traffic.extend(row.traffic.map(|it| (path, it)));
@@ -149,6 +150,7 @@ impl AtmUsage {
                 connections: load.live.into(),
                 idle_connections: load.idle.into(),
                 inherited_connections: load.inherited.into(),
+                silent_connections: load.silent.into(),
                 service_id: path.0.0.into(),
                 server_id: path.1.0.into(),
             }
@@ -200,6 +202,7 @@ impl Usage {
                 total.live = total.live.saturating_add(load.live);
                 total.idle = total.idle.saturating_add(load.idle);
                 total.inherited = total.inherited.saturating_add(load.inherited);
+                total.silent = total.silent.saturating_add(load.silent);
             }
             for (path, traffic) in &part.traffic {
                 sum.traffic.entry(*path).or_default().include(traffic);
@@ -418,6 +421,7 @@ pub(super) mod tests {
                     live: count,
                     idle: 1,
                     inherited: 1,
+                    silent: 1,
                 },
             )]
             .into(),
@@ -442,7 +446,8 @@ pub(super) mod tests {
             Load {
                 live: 7,
                 idle: 2,
-                inherited: 2
+                inherited: 2,
+                silent: 2
             }
         );
         assert_eq!((sum.traffic[&PATH].bytes_in, sum.unreplicated), (700, 7));
@@ -461,6 +466,7 @@ pub(super) mod tests {
                     live,
                     idle,
                     inherited: 0,
+                    silent: 0,
                 },
             )
         };

@@ -16,6 +16,7 @@ use futures_util::future::join4;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
 use model::connections::ecmp::EcmpChange;
+use model::connections::phase::Phase;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::lease::Lease;
 use tokio::sync::mpsc;
@@ -119,6 +120,7 @@ impl Replicator {
                 match event {
                     SyncEvent::Open(key, to) => changes.push(ConnectionChange::Open(key, to)),
                     SyncEvent::Close(key) => changes.push(ConnectionChange::Close(key)),
+                    SyncEvent::Update(key, to) => changes.push(ConnectionChange::Update(key, to)),
                     SyncEvent::Ecmp {
                         epoch,
                         key,
@@ -270,11 +272,14 @@ impl Replicator {
     }
 }
 
-/// Appends events to `batch` for as long as it holds only close records, but at most for
-/// [`CLOSE_DELAY`]. Returns the number of leading events that had to wait.
+/// Appends events to `batch` for as long as it only closes connections or marks them idle, but at
+/// most for [`CLOSE_DELAY`]. Returns the number of leading events that had to wait.
 async fn await_urgent(events: &mut SyncEvents, batch: &mut Vec<SyncEvent>) -> usize {
     let (deadline, mut waited) = (Instant::now() + CLOSE_DELAY, 0);
-    let is_close = |event: &SyncEvent| matches!(event, SyncEvent::Close(_));
+    let is_close = |event: &SyncEvent| {
+        matches!(event, SyncEvent::Close(_))
+            || matches!(event, SyncEvent::Update(_, it) if it.phase != Phase::Active)
+    };
     while batch.len() < BATCH_CHANGES_MAX && batch[waited..].iter().all(is_close) {
         waited = batch.len();
         let more = events.recv_many(batch, BATCH_CHANGES_MAX - waited);

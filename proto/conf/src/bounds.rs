@@ -109,6 +109,10 @@ pub const PERSIST_MIN: Duration = Duration::from_secs(1);
 /// Maximum value for `persist=`: one week.
 pub const PERSIST_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
+/// Minimum value for a service's `timeout=`.
+pub(crate) const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+/// Maximum value for a service's `timeout=`: one week.
+pub(crate) const IDLE_TIMEOUT_MAX: Duration = Duration::from_hours(168);
 /// Minimum value for `slow-start=`. A shorter time would have no noticeable effect.
 pub const SLOW_START_MIN: Duration = Duration::from_secs(1);
 /// Maximum value for `slow-start=`: one hour.

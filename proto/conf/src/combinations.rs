@@ -31,6 +31,7 @@ pub(crate) const CONFLICTS: &[(&str, With, &str)] = &[
     ("sticky", With::PerPacket, NO_TRACKING),
     ("replication=", With::PerPacket, NO_TRACKING),
     ("max-per-client=", With::PerPacket, NO_TRACKING),
+    ("timeout=", With::PerPacket, NO_TRACKING),
     ("persist=", With::NotSticky, "add `sticky`, or remove the option"),
     ("mask=", With::NotSticky, "add `sticky`, or remove the option"),
     ("observe=", With::Udp, "only TCP has handshakes; remove the option"),

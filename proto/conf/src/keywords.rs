@@ -331,6 +331,7 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "max-per-client=",
     "allow=",
     "slow-start=",
+    "timeout=",
     "observe=",
     "agent-path=",
     "server-name=",

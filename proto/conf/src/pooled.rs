@@ -108,6 +108,7 @@ impl Service {
             on_down: OnDown::default(),
             max_per_client: None,
             slow_start: None,
+            idle_timeout: None,
             passive_checks: true,
             silent: false,
             tls: None,

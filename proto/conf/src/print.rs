@@ -181,6 +181,7 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         max_per_client,
         allow,
         slow_start,
+        idle_timeout,
         passive_checks,
         silent,
         tls,
@@ -224,6 +225,9 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
     }
     if let Some(duration) = slow_start {
         write!(text, " slow-start={}", print_duration(*duration))?;
+    }
+    if let Some(duration) = idle_timeout {
+        write!(text, " timeout={}", print_duration(*duration))?;
     }
     if let Some(most) = max_per_client {
         write!(text, " max-per-client={most}")?;

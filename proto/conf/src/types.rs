@@ -520,6 +520,8 @@ pub struct Service {
     pub allow: Vec<Prefix>,
     /// `slow-start=`: the time that a server takes to reach full weight on returning to service.
     pub slow_start: Option<Duration>,
+    /// `timeout=`: the time without a packet after which a connection ends.
+    pub idle_timeout: Option<Duration>,
     /// False with `observe=none`: servers stay in rotation even if handshakes do not complete.
     pub passive_checks: bool,
     /// `reject=silent`: drop packets of unknown connections without sending a reply.

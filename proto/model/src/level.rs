@@ -13,6 +13,8 @@ pub struct Level(pub u8);
 impl Level {
     /// The level at which every new cluster starts.
     pub const FIRST: Self = Self(1);
+    /// Adds the phases of connections, and `timeout=`.
+    pub const SECOND: Self = Self(2);
 
     /// Returns the newest level that this build can read and write.
     #[must_use]
@@ -21,9 +23,9 @@ impl Level {
         // the next release.
         #[cfg(feature = "planted")]
         if crate::planted::is_next_version() {
-            return Self(Self::FIRST.0 + 1);
+            return Self(Self::SECOND.0 + 1);
         }
-        Self::FIRST
+        Self::SECOND
     }
 }
 

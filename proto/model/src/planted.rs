@@ -106,6 +106,20 @@ pub enum Bug {
     LongLivedNotRecorded,
     /// A short-lived connection to its home server is recorded unnecessarily.
     ShortRecorded,
+    /// An open TCP connection stops counting after `ConnectionTimeout` without a packet.
+    SilenceEndsConnection,
+    /// A new connection evicts an idle one although the table has room.
+    EvictionBeforeFull,
+    /// One service may take all entries and all held packets.
+    NoReserve,
+    /// A successor takes every recorded connection for an active one.
+    PhaseNotInherited,
+    /// A handover leaves out the updates that are not committed yet.
+    UpdatesNotHandedOver,
+    /// A connection stays recorded as idle or closed after its next packet.
+    RevivalNotReplicated,
+    /// A SYN is forwarded although its record says that the connection has closed.
+    ReuseNotRecorded,
     /// A first packet that has a home is dropped because the connection table is full.
     OverflowRefused,
     /// The active ATM does not keep track of having forwarded a packet with no connection table
@@ -138,7 +152,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 58] = [
+    pub const ALL: [Self; 65] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -183,6 +197,13 @@ impl Bug {
         Self::HomeBeforeEntry,
         Self::LongLivedNotRecorded,
         Self::ShortRecorded,
+        Self::SilenceEndsConnection,
+        Self::EvictionBeforeFull,
+        Self::NoReserve,
+        Self::PhaseNotInherited,
+        Self::UpdatesNotHandedOver,
+        Self::RevivalNotReplicated,
+        Self::ReuseNotRecorded,
         Self::OverflowRefused,
         Self::UntrackedForgotten,
         Self::WatchedGoesHome,
@@ -247,6 +268,13 @@ impl Bug {
             Self::HomeBeforeEntry => "home-before-entry",
             Self::LongLivedNotRecorded => "long-lived-not-recorded",
             Self::ShortRecorded => "short-recorded",
+            Self::SilenceEndsConnection => "silence-ends-connection",
+            Self::EvictionBeforeFull => "eviction-before-full",
+            Self::NoReserve => "no-reserve",
+            Self::PhaseNotInherited => "phase-not-inherited",
+            Self::UpdatesNotHandedOver => "updates-not-handed-over",
+            Self::RevivalNotReplicated => "revival-not-replicated",
+            Self::ReuseNotRecorded => "reuse-not-recorded",
             Self::OverflowRefused => "overflow-refused",
             Self::UntrackedForgotten => "untracked-forgotten",
             Self::WatchedGoesHome => "watched-goes-home",

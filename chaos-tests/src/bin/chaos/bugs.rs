@@ -222,6 +222,13 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::HomeBeforeEntry
         | Bug::LongLivedNotRecorded
         | Bug::ShortRecorded
+        | Bug::SilenceEndsConnection
+        | Bug::EvictionBeforeFull
+        | Bug::NoReserve
+        | Bug::PhaseNotInherited
+        | Bug::UpdatesNotHandedOver
+        | Bug::RevivalNotReplicated
+        | Bug::ReuseNotRecorded
         | Bug::OverflowRefused
         | Bug::UntrackedForgotten => (3, "process,operation"),
     })

@@ -85,6 +85,7 @@ impl Router {
                 let change = match event {
                     SyncEvent::Open(key, binding) => ConnectionChange::Open(key, binding),
                     SyncEvent::Close(key) => ConnectionChange::Close(key),
+                    SyncEvent::Update(key, to) => ConnectionChange::Update(key, to),
                     SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
                     SyncEvent::Settle(..)
                     | SyncEvent::MarkHashed(_)

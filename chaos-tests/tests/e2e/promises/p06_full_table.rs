@@ -20,7 +20,7 @@ use dataplane_core::testing::{Packet, SYN};
 use rustix::net::{SendFlags, sendto};
 
 use super::p02_homes::raw_socket;
-use crate::common::{assert_unbroken, require_lab, slow_tests};
+use crate::common::{assert_unbroken, ensure, require_lab, retry, slow_tests};
 use crate::fixture::{Spec, TestCluster, start};
 
 /// Port of the first service of the example.
@@ -146,6 +146,18 @@ fn the_table_follows_its_limit_without_a_restart() {
     apply(4);
     cluster.fail_over(Fault::KILL);
     cluster.assert_survived(lines);
+}
+
+#[test]
+fn the_status_reports_evicted_connections() {
+    let cluster = start!(Spec::file(configuration(16)).scheduler(Scheduler::Wrr));
+    let mut open = Vec::new();
+    retry("the notice", || {
+        open.extend(cluster.connect(cluster.target(), LINES_PORT, Duration::from_millis(200)));
+        let status: serde_json::Value = cluster.atmctl_json(&cluster.active().0, &["status"]);
+        let notices = status["notices"].to_string();
+        ensure(notices.contains("has evicted open connections"), notices)
+    });
 }
 
 #[test]

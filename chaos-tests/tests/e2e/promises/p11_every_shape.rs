@@ -31,7 +31,7 @@ fn survives_a_crash(shape: &Shape, on: On) {
     let crash = Row::find("crash", on).unwrap();
     let report = trial::run(&deployment, crash, &options, &dir, &Interrupt::default()).unwrap();
     // On a busy machine, a pause can cause an extra failover.
-    // New clients fail during it. Bursts are in chaos-tests/everyday/known-failures.txt.
+    // New clients and bursts fail during it.
     let tolerated = [Checker::Stable, Checker::NewServed, Checker::Bursts].map(Checker::name);
     let is_tolerated = |check: &String| tolerated.contains(&check.as_str());
     assert!(report.failed.iter().all(is_tolerated), "{report:#?}");

@@ -121,7 +121,7 @@ fn a_successor_counts_no_connection_that_has_ended() {
     let (successor, after) = cluster.active();
     assert!(successor != active && after.epoch > before.epoch);
     assert_eq!(after.connections, 0);
-    assert_eq!(states(&active), ["inherited"]);
+    assert_eq!(states(&active), ["closing"]);
 
     let explain = || {
         let response = cluster.atmctl(&active, &["server", "explain", "serv1", "--service=lines"]);

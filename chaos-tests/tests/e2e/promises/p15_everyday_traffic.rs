@@ -4,13 +4,9 @@ use std::time::Duration;
 
 use chaos_tests::lab::skipped;
 use chaos_tests::trial::{Deployment, Product, Setup, Shape, run_without_fault};
-use checkers::{Checker, KnownFailures};
+use checkers::Checker;
 
 use crate::common::{require_lab, slow_tests};
-
-/// The causes are in `chaos-tests/everyday/known-failures.txt`. A burst survives if its record is
-/// committed quickly enough.
-const KNOWN: &str = "atm counts bursts?";
 
 /// Twice the default `ConnectionTimeout`.
 const TIME: Duration = Duration::from_secs(60);
@@ -34,9 +30,7 @@ fn carries_everyday_traffic(product: Product) {
     for checker in [Checker::OpenKept, Checker::NewServed, Checker::Bursts] {
         assert!(verdicts.by_checker(checker).is_some(), "no {checker}");
     }
-    let failed = Vec::from_iter(verdicts.violated().map(|it| it.name().to_owned()));
-    let known = KnownFailures::parse(KNOWN, "PRODUCT").unwrap();
-    assert_eq!(known.differences(&product.to_string(), &failed), [""; 0]);
+    assert_eq!(Vec::from_iter(verdicts.violated()), []);
     drop(deployment);
     std::fs::remove_dir_all(dir).unwrap();
 }

@@ -4,11 +4,12 @@
 //! Invariant: an account describes this ATM's latest time as the owner of its service, and was made
 //! after the last packet of that time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::Instant;
 use model::command::BATCH_CHANGES_MAX;
 use model::connections::handover::Handover;
+use model::connections::phase::{Phase, Update};
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
 
@@ -21,6 +22,7 @@ pub(crate) struct Accounts {
     services: BTreeMap<VirtualServiceId, Account>,
     /// The latest epoch in which this ATM became the owner of one of them.
     pub(crate) since: Epoch,
+    updates: Vec<(ConnectionKey, Update)>,
 }
 
 #[derive(Debug, Default)]
@@ -40,7 +42,12 @@ impl Accounts {
         connections: &Connections,
         now: Instant,
     ) {
-        let tracked = services.filter(|it| !it.homes.has_untracked(now));
+        let services = Vec::from_iter(services);
+        let ids = BTreeSet::from_iter(services.iter().map(|it| it.id));
+        let updates = connections.pending_updates(now);
+        self.updates
+            .extend(updates.filter(|it| ids.contains(&it.0.service)));
+        let tracked = services.iter().filter(|it| !it.homes.has_untracked(now));
         let mut added = BTreeMap::from_iter(tracked.map(|it| (it.id, Account::default())));
         let unrecorded = &connections.unrecorded;
         // Nobody serves the address meanwhile, so stop scanning as early as possible.
@@ -59,6 +66,7 @@ impl Accounts {
                 account.has_finished = true;
             } else if account.records.len() <= BATCH_CHANGES_MAX {
                 account.records.push((entry.flow.key(), entry.binding));
+                self.updates.extend(connections.first_update(id, now));
             }
         }
         added.retain(|_, it| connections.may_hand_over(it.half_open));
@@ -67,13 +75,21 @@ impl Accounts {
 
     pub(crate) fn remove(&mut self, service: VirtualServiceId) {
         self.services.remove(&service);
+        self.updates.retain(|(key, _)| key.service != service);
     }
 
     /// Lists as many services as one log entry holds the records of. The others get orphans.
-    pub(crate) fn into_handover(self) -> Handover {
+    pub(crate) fn into_handover(mut self) -> Handover {
         let mut accounts = Vec::from_iter(self.services);
         accounts.sort_by_key(|(_, it)| it.records.len());
-        let mut handover = Handover::default();
+        // A missing update keeps a connection for too long, unless it would have made it active.
+        self.updates
+            .sort_by_key(|(_, it)| (it.phase != Phase::Active, it.phase == Phase::Idle));
+        self.updates.truncate(BATCH_CHANGES_MAX);
+        let mut handover = Handover {
+            updates: self.updates,
+            ..Handover::default()
+        };
         for (id, account) in accounts {
             if handover.records.len() + account.records.len() > BATCH_CHANGES_MAX {
                 break;

@@ -136,7 +136,7 @@ impl Affinity {
         now: Instant,
         out: &mut impl Sink,
     ) -> Option<Resolution> {
-        use ConnectionChange::{Close, Open, Stick, Unstick};
+        use ConnectionChange::{Close, Open, Stick, Unstick, Update};
         let (connections, flow) = (&mut cx.flows.connections, Flow::from_key);
         match (change, connections.owners.of(change.service())) {
             (
@@ -170,6 +170,12 @@ impl Affinity {
                 return self.exclusive.apply_open(cx, flow(&key), binding, now);
             }
             (Close(key), _) => self.exclusive.apply_close(cx, flow(&key), now, out),
+            (Update(key, update), _) => {
+                let id = connections.find_current(flow(&key))?;
+                if connections[id].record.is_recorded() {
+                    connections.apply_update(id, update, now);
+                }
+            }
             (Stick(client, server), _) => connections.sticky.stick(client, server, now),
             (Unstick(client), _) => {
                 cx.counters.count_event(Event::ClientForgotten);

@@ -79,7 +79,6 @@ impl Affinity {
                 (old.service_of(*id), cx.routing.table.service_of(*id))
                 && let AddressRole::Owner { since: Some(since) } = before.homes.role
                 && service.homes.role == AddressRole::None
-                && !service.homes.agreed().current.is_empty()
                 && cx.gate.lease().is_some()
             {
                 self.moved_away.since = self.moved_away.since.max(since);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use conf::Protocol;
 use model::Instant;
 use model::connections::ecmp::RefSet;
+use model::connections::phase::Phase;
 use model::connections::{Binding, ConnectionKey};
 use model::ha::node_leases::LAG_MAX;
 use model::ids::{ServerId, VirtualServiceId};
@@ -129,10 +130,13 @@ pub(crate) enum FlowState {
     Exchange,
     /// The connection has had traffic within `ConnectionTimeout`, and cannot be evicted.
     Established,
-    /// The connection was taken over at a failover and has had no packet since. It may already have
-    /// closed, so it does not count towards its server's load, but it cannot be evicted.
+    /// The connection was taken over as active, and has had no packet since. It cannot be evicted.
     Inherited,
-    /// Idle for longer than `ConnectionTimeout`. The connection may be evicted to free capacity.
+    /// An open TCP connection without a packet for `ConnectionTimeout`. Only a full table evicts
+    /// it.
+    Silent,
+    /// A UDP flow without a datagram for `ConnectionTimeout`, or a TCP connection that has been
+    /// silent for as long after a close that may have been forged. It is kept, but not counted.
     Idle,
     /// The client's FIN was seen; the server may still send.
     Closing,
@@ -152,7 +156,7 @@ pub(crate) enum FlowState {
 
 impl FlowState {
     /// Returns the name shown to operators.
-    pub(super) const fn as_str(self) -> &'static str {
+    pub(super) const fn as_str(self, protocol: Protocol) -> &'static str {
         match self {
             Self::Gone => "gone",
             Self::Pending => "pending",
@@ -160,7 +164,8 @@ impl FlowState {
             Self::Exchange => "exchange",
             Self::Established => "established",
             Self::Inherited => "inherited",
-            Self::Idle => "idle",
+            Self::Idle if matches!(protocol, Protocol::Tcp) => "closing",
+            Self::Silent | Self::Idle => "idle",
             Self::Closing | Self::Finishing | Self::HalfClosed => "closing",
             Self::Reset => "reset",
             Self::Leaving => "leaving",
@@ -172,7 +177,12 @@ impl FlowState {
     pub(super) const fn is_live(self) -> bool {
         matches!(
             self,
-            Self::Pending | Self::HalfOpen | Self::Exchange | Self::Established
+            Self::Pending
+                | Self::HalfOpen
+                | Self::Exchange
+                | Self::Established
+                | Self::Inherited
+                | Self::Silent
         )
     }
 
@@ -188,20 +198,20 @@ impl FlowState {
 
     /// Returns whether the connection keeps a sticky client on its server.
     pub(super) const fn is_open(self) -> bool {
-        self.is_live() || matches!(self, Self::Inherited | Self::Idle | Self::Remote)
+        self.is_live() || matches!(self, Self::Idle | Self::Remote)
     }
 
     /// Returns the expiry queue for this state, or `None` if it uses the timer wheel.
-    const fn queue(self, protocol: Protocol) -> Option<ExpiryQueue> {
-        match (self, protocol) {
-            (Self::HalfOpen, _) => Some(ExpiryQueue::HalfOpen),
-            (Self::Exchange, _) => Some(ExpiryQueue::Exchange),
-            (Self::Closing | Self::Reset, _) => Some(ExpiryQueue::Over),
-            (Self::Idle, Protocol::Tcp) => Some(ExpiryQueue::IdleTcp),
-            (Self::Idle, Protocol::Udp) => Some(ExpiryQueue::IdleUdp),
-            (Self::Leaving, _) => Some(ExpiryQueue::Leaving),
-            (Self::Gone | Self::Pending | Self::Established | Self::Inherited, _) => None,
-            (Self::Finishing | Self::HalfClosed | Self::Remote, _) => None,
+    const fn queue(self) -> Option<ExpiryQueue> {
+        match self {
+            Self::HalfOpen => Some(ExpiryQueue::HalfOpen),
+            Self::Exchange => Some(ExpiryQueue::Exchange),
+            Self::Closing | Self::Reset => Some(ExpiryQueue::Over),
+            Self::Idle => Some(ExpiryQueue::Idle),
+            Self::Silent => Some(ExpiryQueue::Silent),
+            Self::Leaving => Some(ExpiryQueue::Leaving),
+            Self::Gone | Self::Pending | Self::Established | Self::Inherited => None,
+            Self::Finishing | Self::HalfClosed | Self::Remote => None,
         }
     }
 
@@ -255,6 +265,9 @@ pub(crate) struct Connection {
     /// The ATMs that have joined the connection's record, if any. The set is kept when the address
     /// stops using ECMP, in case ECMP is enabled again.
     pub(crate) users: RefSet,
+    /// The phase in the connection's record, and the last one that this ATM has requested.
+    pub(super) recorded_phase: Phase,
+    pub(super) requested_phase: Phase,
 }
 
 const _: () = assert!(size_of::<Connection>() == 64, "one line of the cache");
@@ -306,7 +319,12 @@ impl Connection {
 
     /// Returns whether the connection has been silent for `ConnectionTimeout`, without a close.
     pub(crate) fn is_idle(&self) -> bool {
-        self.state == FlowState::Idle
+        matches!(self.state, FlowState::Silent | FlowState::Idle)
+    }
+
+    /// Returns whether this is an open TCP connection that only a full table may evict.
+    pub(crate) fn is_silent(&self) -> bool {
+        self.state == FlowState::Silent
     }
 
     /// Returns whether the connection has held packets. It may still have some just after its sync
@@ -370,8 +388,7 @@ impl Connection {
 
     /// Returns the connection's expiry queue, or `None` if it uses the timer wheel.
     pub(super) fn queue(&self) -> Option<ExpiryQueue> {
-        let queue = self.state.queue(self.protocol);
-        queue.filter(|_| !self.may_be_alive())
+        self.state.queue().filter(|_| !self.may_be_alive())
     }
 
     pub(crate) const fn is_open(&self) -> bool {
@@ -403,7 +420,8 @@ impl Connection {
             {
                 state
             }
-            (Protocol::Tcp, _, SegmentKind::Fin(_)) => FlowState::Closing,
+            (Protocol::Tcp, FlowState::Idle, SegmentKind::Ack)
+            | (Protocol::Tcp, _, SegmentKind::Fin(_)) => FlowState::Closing,
             (Protocol::Tcp, _, SegmentKind::Reset) => FlowState::Reset,
             (Protocol::Tcp, state, SegmentKind::Data(end))
                 if state.is_closing() && self.sequence.wrapping_sub(end) < REPEATED_MAX =>
@@ -427,6 +445,8 @@ mod tests {
 
     fn entry(protocol: Protocol, state: FlowState) -> Connection {
         Connection {
+            recorded_phase: Phase::Active,
+            requested_phase: Phase::Active,
             users: RefSet::EXCLUSIVE,
             flow: Flow::new([192, 0, 2, 1].into(), 1, VirtualServiceId(1), 1),
             binding: ServerId(1).into(),
@@ -445,12 +465,12 @@ mod tests {
 
     #[test]
     fn what_each_packet_makes_of_each_state() {
-        use FlowState::{Closing, Established, HalfOpen, Idle, Leaving, Pending, Reset};
+        use FlowState::{Closing, Established, HalfOpen, Leaving, Pending, Reset, Silent};
         let states = [
             Pending,
             HalfOpen,
             Established,
-            Idle,
+            Silent,
             Closing,
             Reset,
             Leaving,

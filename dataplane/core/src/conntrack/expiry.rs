@@ -1,13 +1,16 @@
 //! Connection timeouts, and eviction when the table is short of capacity.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use conf::Protocol;
 use model::Instant;
+use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
 use super::entry::{ECMP_HOLD_MAX, FlowState, GRACE, HOLD_MAX, LINGER};
-use super::wheel::{ExpiryQueue, Wheel};
+use super::shares::{ByService, RESERVE};
+use super::wheel::{ExpiryQueue, Queue, Wheel};
 use super::{Connection, Connections, Entries, Offers};
 use crate::FlowKey;
 
@@ -15,8 +18,7 @@ use crate::FlowKey;
 /// the oldest are evicted. With 100,000 entries and a flood of 20,000 SYNs a second, a handshake
 /// has 1.2 s to complete.
 const PART: usize = 4;
-/// Closed connections may fill 1/`PART_OVER` of the table. The limit is low because, after a
-/// failover, closed connections look like idle ones and would be evicted together with them.
+/// Closed connections may fill 1/`PART_OVER` of the table, which bounds their memory and records.
 const PART_OVER: usize = 8;
 /// A half-open connection is protected for this long in case its final ACK was lost. The server
 /// retransmits the SYN-ACK after 1 s and 3 s (RFC 6298 §5.5).
@@ -29,7 +31,8 @@ const SWEEP: Duration = Duration::from_secs(1);
 /// The number of entries examined per timeout call, which takes about 100 µs.
 pub(crate) const EXPIRE_BATCH: usize = 512;
 
-/// Returns how long an idle connection is kept, unless `ConnectionTimeout` is longer.
+/// Returns how long an idle connection is kept, unless `ConnectionTimeout` is longer or its service
+/// has a `timeout=`.
 pub(crate) const fn idle_max(protocol: Protocol) -> Duration {
     match protocol {
         // RFC 5382 REQ-5 requires 2 h 4 min, so that TCP keepalives arrive in time (RFC 1122
@@ -62,6 +65,12 @@ pub(crate) struct Timers {
     pub(super) offers: Offers,
     pub(super) active: bool,
     next_sweep: Instant,
+    /// The `timeout=` of the services that have one.
+    idle_timeouts: BTreeMap<VirtualServiceId, Duration>,
+    /// For each queue that has entries, a time that is no later than the end of its first one.
+    deadlines: ByService<[Option<Instant>; ExpiryQueue::ALL.len()]>,
+    /// The same, in order.
+    by_deadline: BTreeSet<(Instant, Queue)>,
 }
 
 impl Timers {
@@ -72,6 +81,9 @@ impl Timers {
             offers: Offers::default(),
             active: false,
             next_sweep: Instant::BOOT,
+            idle_timeouts: BTreeMap::new(),
+            deadlines: ByService::default(),
+            by_deadline: BTreeSet::new(),
         }
     }
 
@@ -93,15 +105,83 @@ impl Timers {
         if !self.are_running() {
             return;
         }
-        let (seen, offer) = (entry.seen, entry.offer());
-        match entry.queue() {
-            // If the server no longer offers the service, only `ConnectionTimeout` applies.
-            Some(queue) if queue == ExpiryQueue::Leaving || self.offers.contains(&offer) => {
+        let seen = entry.seen;
+        match self.queue_of(entry) {
+            Some(queue) => {
                 self.wheel.append(id, queue);
+                if self.wheel.first(queue) == Some(id) {
+                    self.expect_end(queue, self.end_of(entry, queue.1));
+                }
             }
             None if entry.waits() => self.wheel.schedule(id, seen + HOLD_MAX),
             None if entry.state.lingers() => self.wheel.schedule(id, seen + LINGER),
-            _ => self.wheel.schedule(id, seen + self.timeout),
+            None => self.wheel.schedule(id, seen + self.protection(entry)),
+        }
+    }
+
+    /// Moves a queued connection to the front of its queue.
+    pub(super) fn prepend(&mut self, id: u32, entry: &Connection) {
+        if let Some(queue) = self.queue_of(entry).filter(|_| self.wheel.is_queued(id)) {
+            self.wheel.prepend(id, queue);
+            self.expect_end(queue, self.end_of(entry, queue.1));
+        }
+    }
+
+    /// Returns a connection's queue. If its server no longer offers the service, only an open TCP
+    /// connection outlives `ConnectionTimeout`.
+    pub(super) fn queue_of(&self, entry: &Connection) -> Option<Queue> {
+        let class = entry.queue()?;
+        let stays = class >= ExpiryQueue::Silent || self.offers.contains(&entry.offer());
+        stays.then_some((entry.flow.service(), class))
+    }
+
+    /// Sets `ConnectionTimeout`, and the `timeout=` of the services that have one.
+    pub(crate) fn set_timeouts(
+        &mut self,
+        timeout: Duration,
+        idle: BTreeMap<VirtualServiceId, Duration>,
+    ) {
+        if self.timeout != timeout || self.idle_timeouts != idle {
+            (self.timeout, self.idle_timeouts) = (timeout, idle);
+            for (_, queue) in self.by_deadline.clone() {
+                self.expect_end(queue, Instant::BOOT);
+            }
+        }
+    }
+
+    /// Returns the time after its last packet for which an established connection is never evicted.
+    pub(super) fn protection(&self, entry: &Connection) -> Duration {
+        self.timeout.min(self.idle_timeout(entry))
+    }
+
+    pub(super) fn idle_timeout(&self, entry: &Connection) -> Duration {
+        let own = self.idle_timeouts.get(&entry.flow.service()).copied();
+        own.unwrap_or(idle_max(entry.protocol).max(self.timeout))
+    }
+
+    /// Makes sure that a queue is examined by `end`.
+    fn expect_end(&mut self, queue: Queue, end: Instant) {
+        let deadline = &mut self.deadlines.get_mut(queue.0)[queue.1 as usize];
+        if deadline.is_none_or(|it| end < it) {
+            if let Some(later) = deadline.replace(end) {
+                self.by_deadline.remove(&(later, queue));
+            }
+            self.by_deadline.insert((end, queue));
+        }
+    }
+
+    /// Returns a queued connection that has expired.
+    fn next_expired(&mut self, entries: &Entries, now: Instant) -> Option<u32> {
+        loop {
+            let &(_, queue) = self.by_deadline.first().filter(|it| it.0 <= now)?;
+            let first = self.wheel.first(queue);
+            let end = first.map(|id| self.end_of(&entries[id], queue.1));
+            if end.is_some_and(|end| end <= now) {
+                return first;
+            }
+            self.by_deadline.pop_first();
+            self.deadlines.get_mut(queue.0)[queue.1 as usize] = end;
+            self.by_deadline.extend(end.map(|end| (end, queue)));
         }
     }
 
@@ -110,23 +190,25 @@ impl Timers {
         self.next_sweep = now + SWEEP;
     }
 
-    /// Returns the oldest connection in a queue, and when it expires.
-    fn end_of(&self, entries: &Entries, queue: ExpiryQueue) -> Option<(u32, Instant)> {
-        let id = self.wheel.first(queue)?;
-        let life = match queue {
+    /// Returns when a connection in a queue of this class expires.
+    fn end_of(&self, entry: &Connection, class: ExpiryQueue) -> Instant {
+        let life = match class {
             // A client that received the SYN-ACK considers the connection open. If its ACK is lost,
             // the server retransmits the SYN-ACK after 1, 3, 7 and 15 s, and the client
             // acknowledges each copy (RFC 6298 §2.1, §5.5).
             ExpiryQueue::HalfOpen => Duration::from_secs(16),
             ExpiryQueue::Over => OVER_MAX,
             // RFC 4787 REQ-5 requires two minutes for UDP, and recommends five.
-            ExpiryQueue::Exchange => Duration::from_mins(2),
-            ExpiryQueue::IdleUdp => idle_max(Protocol::Udp).max(self.timeout),
-            ExpiryQueue::IdleTcp => idle_max(Protocol::Tcp).max(self.timeout),
+            ExpiryQueue::Exchange if !self.idle_timeouts.contains_key(&entry.flow.service()) => {
+                Duration::from_mins(2)
+            }
+            ExpiryQueue::Exchange | ExpiryQueue::Idle | ExpiryQueue::Silent => {
+                self.idle_timeout(entry)
+            }
             // Long enough for several elections. After that, the record is presumed lost.
             ExpiryQueue::Leaving => Duration::from_secs(5),
         };
-        Some((id, entries[id].seen + life))
+        entry.seen + life
     }
 
     fn are_running(&self) -> bool {
@@ -135,65 +217,60 @@ impl Timers {
 }
 
 impl Connections {
-    /// Returns the connection to evict for a new one, or `None` if none is needed or available.
-    ///
-    /// Eviction is needed when the table is full, or when more than half of it is evictable. The
-    /// second rule reserves free entries for a failover, which temporarily protects all existing
-    /// connections from eviction.
-    pub(crate) fn next_victim(&self, now: Instant) -> Option<u32> {
+    /// Returns the connection to evict for a new one of `service`, or `None` if none is needed or
+    /// available. Within a class, the service with the most entries loses its oldest.
+    pub(crate) fn next_victim(&mut self, service: VirtualServiceId, now: Instant) -> Option<u32> {
+        use ExpiryQueue::{Exchange, HalfOpen, Idle, Over, Silent};
         if self.scan.is_inheriting() {
             return None;
         }
         let max = self.max;
-        for queue in [ExpiryQueue::HalfOpen, ExpiryQueue::Exchange] {
-            if self.timers.wheel.len(queue) >= (max / PART).max(1) {
-                return self.timers.wheel.first(queue);
+        for class in [HalfOpen, Exchange] {
+            if self.timers.wheel.len(class) >= (max / PART).max(1) {
+                return self.oldest(class);
             }
         }
-        let first_of = |queue| {
-            let first = self.timers.wheel.first(queue);
-            first.filter(|id| self.evictable_idle(*id, now).is_some())
-        };
-        if self.timers.wheel.len(ExpiryQueue::Over) > max / PART_OVER
-            && let Some(over) = first_of(ExpiryQueue::Over)
+        if self.timers.wheel.len(Over) > max / PART_OVER
+            && let Some(over) = self.evictable(Over, now)
         {
             return Some(over);
         }
-        let len = self.own_len() - self.timers.wheel.len(ExpiryQueue::Leaving);
-        let sum = |queues: &[ExpiryQueue]| -> usize {
-            queues
-                .iter()
-                .map(|queue| self.timers.wheel.len(*queue))
-                .sum()
-        };
-        let short = [
-            ExpiryQueue::HalfOpen,
-            ExpiryQueue::Over,
-            ExpiryQueue::Exchange,
-        ];
-        let idle = [ExpiryQueue::IdleUdp, ExpiryQueue::IdleTcp];
-        let is_full = len >= max;
-        if !is_full && (sum(&short) + sum(&idle)) * 2 <= max {
+        let is_full_for =
+            |it: &Self, own| it.is_full_for(own) || planted::is(Bug::EvictionBeforeFull);
+        // The reserve is kept free for as long as there are entries that nobody needs.
+        if !is_full_for(self, max) {
             return None;
         }
-        if let Some(id) = short.into_iter().find_map(first_of) {
-            return Some(id);
-        }
-        // A flood can fill up to half of the table with short-lived entries. Keep idle connections
-        // during a flood as long as a quarter of the table is free.
-        if len * 4 >= max * 3 || sum(&idle) * 2 > max {
-            let longest = idle.into_iter().filter_map(first_of);
-            let longest = longest.max_by_key(|id| self.evictable_idle(*id, now));
-            if longest.is_some() {
-                return longest;
+        for class in [HalfOpen, Over, Exchange, Idle] {
+            if let Some(id) = self.evictable(class, now) {
+                return Some(id);
             }
         }
-        let young = self
-            .timers
+        if !is_full_for(self, self.by_service.get(service)) {
+            return None;
+        }
+        // A flood that finds the table nearly full replaces its own entries, however young.
+        for class in [HalfOpen, Over, Exchange] {
+            if self.timers.wheel.len(class) > (max / RESERVE).max(RESERVE) {
+                return self.oldest(class);
+            }
+        }
+        // No service loses an open connection to a larger one.
+        let other = self.timers.wheel.longest(Silent);
+        let is_larger = self.by_service.get(other) > self.by_service.get(service);
+        self.timers
             .wheel
-            .first(ExpiryQueue::HalfOpen)
-            .filter(|_| is_full);
-        young.filter(|id| now.saturating_since(self[*id].seen) >= GRACE)
+            .first((if is_larger { other } else { service }, Silent))
+    }
+
+    fn oldest(&mut self, class: ExpiryQueue) -> Option<u32> {
+        let service = self.timers.wheel.longest(class);
+        self.timers.wheel.first((service, class))
+    }
+
+    fn evictable(&mut self, class: ExpiryQueue, now: Instant) -> Option<u32> {
+        self.oldest(class)
+            .filter(|id| self.evictable_idle(*id, now).is_some())
     }
 
     /// Returns how long a connection has been idle, or `None` if it is protected from eviction.
@@ -202,7 +279,7 @@ impl Connections {
         let grace = match entry.queue()? {
             ExpiryQueue::HalfOpen => HANDSHAKE,
             ExpiryQueue::Over | ExpiryQueue::Exchange => GRACE,
-            ExpiryQueue::IdleUdp | ExpiryQueue::IdleTcp => Duration::ZERO,
+            ExpiryQueue::Idle | ExpiryQueue::Silent => Duration::ZERO,
             ExpiryQueue::Leaving => return None,
         };
         let silence = now.saturating_since(entry.seen);
@@ -218,10 +295,11 @@ impl Connections {
         if !self.timers.are_running() {
             return sticky;
         }
-        let ends = ExpiryQueue::ALL
-            .into_iter()
-            .filter_map(|queue| self.timers.end_of(&self.entries, queue));
-        let sweep = ends.map(|(_, end)| end).min();
+        let has_queued = ExpiryQueue::ALL
+            .iter()
+            .any(|it| self.timers.wheel.len(*it) > 0);
+        let first = self.timers.by_deadline.first().filter(|_| has_queued);
+        let sweep = first.map(|(end, _)| *end);
         let sweep = sweep.map(|end| {
             if self.is_too_full() {
                 self.timers.next_sweep
@@ -230,10 +308,15 @@ impl Connections {
             }
         });
         let sweep = sweep.map(|end| end.max(self.timers.next_sweep));
-        [self.timers.wheel.next(), sticky, sweep]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.timers.wheel.next(),
+            sticky,
+            sweep,
+            self.phases.poll_timeout(self.latest),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Returns the next expired connection. Each entry examined decrements `budget`.
@@ -270,7 +353,7 @@ impl Connections {
             let limit = match waits {
                 true if self.owners.slot(entry.flow.service()).is_some() => ECMP_HOLD_MAX,
                 true => HOLD_MAX,
-                false => self.timers.timeout,
+                false => self.timers.protection(entry),
             };
             let end = seen + limit;
             if end > now {
@@ -279,6 +362,12 @@ impl Connections {
                 return Some((id, Expiry::HoldExpired));
             } else if !self.timers.active {
                 return Some((id, Expiry::Idle));
+            } else if entry.protocol == Protocol::Tcp
+                && entry.is_live()
+                && !entry.is_half_open()
+                && !planted::is(Bug::SilenceEndsConnection)
+            {
+                self.set_state(id, FlowState::Silent, seen);
             } else if !stays {
                 // Check this connection again later, in case the caller cannot queue its close
                 // record now.
@@ -291,28 +380,20 @@ impl Connections {
         if *budget == 0 || now < self.timers.next_sweep {
             return None;
         }
-        let mut ends = ExpiryQueue::ALL
-            .into_iter()
-            .filter_map(|queue| Some((queue, self.timers.end_of(&self.entries, queue)?)));
-        let is_too_full = self.is_too_full();
-        let is_due = |(queue, (id, end)): &(ExpiryQueue, (u32, Instant))| {
-            *end <= now
-                || (is_too_full
-                    && *queue != ExpiryQueue::Leaving
-                    && self.evictable_idle(*id, now).is_some())
-        };
-        let Some((queue, (id, _))) = ends.find(is_due) else {
+        let mut surplus = ExpiryQueue::ALL.into_iter();
+        let due = self.timers.next_expired(&self.entries, now).or_else(|| {
+            self.is_too_full().then_some(())?;
+            surplus.find_map(|class| self.evictable(class, now))
+        });
+        let Some(id) = due else {
             self.timers.next_sweep = now + SWEEP;
             return None;
         };
         *budget -= 1;
-        let due = match queue {
-            ExpiryQueue::Over => Expiry::Over,
-            ExpiryQueue::HalfOpen
-            | ExpiryQueue::Exchange
-            | ExpiryQueue::IdleUdp
-            | ExpiryQueue::IdleTcp => Expiry::Idle,
-            ExpiryQueue::Leaving => Expiry::Leaving,
+        let due = match self[id].queue() {
+            Some(ExpiryQueue::Over) => Expiry::Over,
+            Some(ExpiryQueue::Leaving) => Expiry::Leaving,
+            Some(_) | None => Expiry::Idle,
         };
         Some((id, due))
     }

@@ -3,13 +3,15 @@
 
 use std::num::NonZeroU32;
 
+use model::ids::VirtualServiceId;
+
+use super::shares::{self, ByService};
 use crate::{DropReason, Offload};
 
-/// The maximum number of held packets per connection. A client's initial congestion window is at
-/// most ten packets (RFC 6928 §2, RFC 9002 §7.2).
-const PACKETS_MAX: u8 = 16;
-/// The limit on held bytes per connection. One GSO frame can be this large.
-const BYTES_MAX: usize = 65_536;
+/// The limits for one connection. Senders of syslog or NetFlow write a whole burst before the
+/// commit, and repeat nothing. A server's default socket buffer takes far less at once.
+const PACKETS_MAX: usize = 4096;
+const BYTES_MAX: usize = 4 << 20;
 /// The pool's byte budget per slot, which is more than a full-sized packet.
 const BYTES_EACH: usize = 2048;
 
@@ -34,6 +36,10 @@ pub(crate) struct HeldPackets {
     free: Vec<SlotId>,
     max: usize,
     bytes: usize,
+    /// The packets and bytes of each service.
+    by_service: ByService<[usize; 2]>,
+    /// The number of services that share the pool.
+    pub(super) services: usize,
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +49,8 @@ struct Slot {
     packet: Vec<u8>,
     offload: Offload,
     next: Option<SlotId>,
+    /// In the first slot of a list: its last slot, and its packets and bytes.
+    list: (Option<SlotId>, usize, usize),
 }
 
 impl HeldPackets {
@@ -53,16 +61,17 @@ impl HeldPackets {
             free: Vec::new(),
             max: max.min(u32::MAX as usize - 1),
             bytes: 0,
+            by_service: ByService::default(),
+            services: 1,
         }
     }
 
-    pub(crate) const fn is_full(&self) -> bool {
-        self.len() >= self.max || self.bytes >= self.max * BYTES_EACH
-    }
-
-    /// Checks that the pool has capacity for another packet.
-    pub(crate) const fn admit(&self) -> Result<(), DropReason> {
-        if self.is_full() {
+    /// Checks that the pool has capacity for another packet of `service`.
+    pub(crate) fn admit(&self, service: VirtualServiceId) -> Result<(), DropReason> {
+        let [packets, bytes] = self.by_service.get(service);
+        if self.len() >= shares::limit(self.max, packets, self.services)
+            || self.bytes >= shares::limit(self.max * BYTES_EACH, bytes, self.services)
+        {
             return Err(DropReason::PendingFull);
         }
         Ok(())
@@ -75,19 +84,14 @@ impl HeldPackets {
     /// Appends a copy of `packet` to the list that starts at `first`, and returns the list's head.
     pub(crate) fn put(
         &mut self,
-        owner: u32,
+        (owner, service): (u32, VirtualServiceId),
         first: Option<SlotId>,
         packet: &[u8],
         offload: Offload,
     ) -> Result<SlotId, DropReason> {
-        self.admit()?;
-        let (mut last, mut packets, mut bytes) = (None, 0, packet.len());
-        let mut at = first;
-        while let Some(place) = at {
-            let slot = &self.slots[place.slot()];
-            (last, packets, bytes) = (at, packets + 1, bytes + slot.packet.len());
-            at = slot.next;
-        }
+        self.admit(service)?;
+        let (last, packets, bytes) = first.map_or((None, 0, 0), |it| self.slots[it.slot()].list);
+        let bytes = bytes + packet.len();
         if packets >= PACKETS_MAX || (packets > 0 && bytes > BYTES_MAX) {
             return Err(DropReason::AlreadyHeld);
         }
@@ -109,12 +113,20 @@ impl HeldPackets {
         if let Some(last) = last {
             self.slots[last.slot()].next = Some(new);
         }
-        Ok(first.unwrap_or(new))
+        let own = self.by_service.get_mut(service);
+        *own = [own[0] + 1, own[1] + packet.len()];
+        let first = first.unwrap_or(new);
+        self.slots[first.slot()].list = (Some(new), packets + 1, bytes);
+        Ok(first)
     }
 
     /// Moves the packet in slot `at` into `packet`. Returns its offload metadata and the next slot
     /// in the list.
-    pub(crate) fn take(&mut self, at: SlotId, packet: &mut Vec<u8>) -> (Offload, Option<SlotId>) {
+    pub(crate) fn take(
+        &mut self,
+        (at, service): (SlotId, VirtualServiceId),
+        packet: &mut Vec<u8>,
+    ) -> (Offload, Option<SlotId>) {
         let slot = &mut self.slots[at.slot()];
         std::mem::swap(packet, &mut slot.packet);
         if slot.packet.capacity() > BYTES_EACH {
@@ -123,7 +135,13 @@ impl HeldPackets {
         slot.owner = None;
         self.free.push(at);
         self.bytes -= packet.len();
-        (slot.offload, slot.next)
+        let own = self.by_service.get_mut(service);
+        *own = [own[0] - 1, own[1] - packet.len()];
+        let (offload, next, (last, packets, bytes)) = (slot.offload, slot.next, slot.list);
+        if let Some(next) = next {
+            self.slots[next.slot()].list = (last, packets - 1, bytes - packet.len());
+        }
+        (offload, next)
     }
 
     /// Finds the first used slot at or after index `from`. Returns the ID of its connection and the
@@ -140,11 +158,13 @@ impl HeldPackets {
 mod tests {
     use super::*;
 
+    const SERVICE: VirtualServiceId = VirtualServiceId(3);
+
     fn all(held: &mut HeldPackets, first: Option<SlotId>) -> Vec<Vec<u8>> {
         let (mut at, mut packets) = (first, Vec::new());
         while let Some(place) = at {
             let mut packet = Vec::new();
-            (_, at) = held.take(place, &mut packet);
+            (_, at) = held.take((place, SERVICE), &mut packet);
             packets.push(packet);
         }
         packets
@@ -156,7 +176,12 @@ mod tests {
         let mut first = [None; 2];
         for number in 0..8_u8 {
             let owner = usize::from(number % 2);
-            let put = held.put(number.into(), first[owner], &[number], Offload::default());
+            let put = held.put(
+                (number.into(), SERVICE),
+                first[owner],
+                &[number],
+                Offload::default(),
+            );
             first[owner] = Some(put.unwrap());
         }
         assert_eq!(all(&mut held, first[1]), [[1], [3], [5], [7]]);
@@ -167,9 +192,9 @@ mod tests {
 
     #[test]
     fn one_connection_and_all_of_them_are_bounded() {
-        let mut held = HeldPackets::new(40);
+        let mut held = HeldPackets::new(5000);
         let put = |held: &mut HeldPackets, first, len| {
-            held.put(1, first, &vec![0; len], Offload::default())
+            held.put((1, SERVICE), first, &vec![0; len], Offload::default())
         };
         let many = put(&mut held, None, 1).ok();
         for _ in 1..PACKETS_MAX {
@@ -178,7 +203,7 @@ mod tests {
         assert_eq!(put(&mut held, many, 1), Err(DropReason::AlreadyHeld));
         let big = put(&mut held, None, BYTES_MAX).ok();
         assert_eq!(put(&mut held, big, 1), Err(DropReason::AlreadyHeld));
-        assert!(put(&mut held, None, 40 * BYTES_EACH - BYTES_MAX).is_ok());
+        assert!(put(&mut held, None, 5000 * BYTES_EACH - BYTES_MAX).is_ok());
         assert_eq!(put(&mut held, None, 1), Err(DropReason::PendingFull));
         all(&mut held, big);
         assert!(put(&mut held, None, 1).is_ok());

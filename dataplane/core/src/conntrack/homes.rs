@@ -78,8 +78,10 @@ impl Unrecorded {
     /// Decides whether a connection at its home needs a record, after its state has changed.
     pub(super) fn update_long_lived(&mut self, entries: &Entries, id: u32) {
         let entry = &entries[id];
-        let lasts = matches!(entry.state, FlowState::Established | FlowState::Idle)
-            || entry.may_be_alive()
+        let lasts = matches!(
+            entry.state,
+            FlowState::Established | FlowState::Silent | FlowState::Idle
+        ) || entry.may_be_alive()
             || (entry.state.is_closing() && entries.is_old(id, entry.seen));
         if lasts && entry.record == SyncState::Home {
             self.long_lived.insert(id);
@@ -136,7 +138,7 @@ impl Connection {
 
 impl Connections {
     /// Returns whether a connection can be adopted. Forged segments must neither evict other
-    /// connections nor take the quarter of the table that is kept free (ADR-0016).
+    /// connections nor fill the table.
     pub(crate) const fn has_spare_capacity(&self) -> bool {
         self.own_len() * 4 < self.max * 3
     }

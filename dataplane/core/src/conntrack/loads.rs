@@ -12,14 +12,17 @@ use crate::hashing::ConfigMap;
 /// The number of connections that one server has for one virtual service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// The number of active connections. A server is fully drained when this reaches zero.
+    /// The open TCP connections, and the UDP flows with a datagram within `ConnectionTimeout`. A
+    /// server is fully drained when this reaches zero.
     pub live: u32,
-    /// Connections that are closed, idle for longer than `ConnectionTimeout`, or `inherited`, and
-    /// single UDP exchanges. On a backup, every connection counts as idle.
+    /// Closed connections, other UDP flows and single exchanges. On a backup, every connection
+    /// counts as idle.
     pub idle: u32,
-    /// The idle connections that were taken over from another ATM within `ConnectionTimeout`, and
+    /// The live connections that were taken over from another ATM within `ConnectionTimeout`, and
     /// have had no packet since.
     pub inherited: u32,
+    /// The live connections that have had no packet for longer than that.
+    pub silent: u32,
 }
 
 /// The classes by which connections are counted.
@@ -28,26 +31,28 @@ enum Class {
     Live,
     Exchange,
     Inherited,
+    Silent,
     Idle,
 }
 
 /// The connection counts by service and server, indexed by [`Class`]. Counts of zero are not
 /// stored.
 #[derive(Debug, Default)]
-pub(crate) struct LoadTable(ConfigMap<(VirtualServiceId, ServerId), [u32; 4]>);
+pub(crate) struct LoadTable(ConfigMap<(VirtualServiceId, ServerId), [u32; 5]>);
 
 impl LoadTable {
     /// Returns the load that the `wlc` scheduler uses. It includes the UDP exchanges.
     pub(crate) fn live(&self, service: VirtualServiceId, server: ServerId) -> u32 {
         let counts = self.0.get(&(service, server));
-        counts.map_or(0, |[live, exchanges, ..]| live + exchanges)
+        counts.map_or(0, |[counted @ .., _idle]| counted.iter().sum())
     }
 
     pub(crate) fn all(&self) -> BTreeMap<(VirtualServiceId, ServerId), Load> {
-        let load = |[live, exchanges, inherited, idle]: [u32; 4]| Load {
-            live,
-            idle: exchanges + inherited + idle,
+        let load = |[live, exchanges, inherited, silent, idle]: [u32; 5]| Load {
+            live: live + inherited + silent,
+            idle: exchanges + idle,
             inherited,
+            silent,
         };
         #[expect(clippy::disallowed_methods, reason = "a BTreeMap has an order")]
         let all = self.0.iter();
@@ -73,7 +78,7 @@ impl LoadTable {
         if let Some(class) = after {
             counts[class as usize] += 1;
         }
-        if *counts == [0; 4] {
+        if *counts == [0; 5] {
             self.0.remove(&(service, server));
         }
     }
@@ -85,6 +90,7 @@ impl Class {
             FlowState::Gone | FlowState::Remote => None,
             FlowState::Exchange => Some(Self::Exchange),
             FlowState::Inherited => Some(Self::Inherited),
+            FlowState::Silent => Some(Self::Silent),
             FlowState::Pending | FlowState::HalfOpen | FlowState::Established => Some(Self::Live),
             FlowState::Idle
             | FlowState::Closing
@@ -166,10 +172,11 @@ mod tests {
             let load: &mut Load = loads.entry((service, entry.binding.server)).or_default();
             if entry.state.is_live() {
                 load.live += 1;
+                load.inherited += u32::from(entry.state == FlowState::Inherited);
+                load.silent += u32::from(entry.state == FlowState::Silent);
                 *clients.entry(service.0).or_insert(0) += 1;
             } else {
                 load.idle += 1;
-                load.inherited += u32::from(entry.state == FlowState::Inherited);
             }
         }
         (loads, clients)
@@ -190,7 +197,8 @@ mod tests {
            fn counts_match_a_recount(steps in proptest::collection::vec(step(), 1..200)) {
                let limits = Limits { pending_max: 3 };
                let mut connections = Connections::new(&limits, &HashSeed::new(1));
-               connections.configure(10, Duration::from_secs(30));
+               connections.configure(10, 1);
+               connections.timers.set_timeouts(Duration::from_secs(30), BTreeMap::new());
                connections.clients.set_services((0..3).map(VirtualServiceId));
                connections.scan_some();
                let mut now = Instant::BOOT;

@@ -16,9 +16,11 @@ mod loads;
 mod owners;
 pub(crate) mod packed;
 mod paged;
+mod phases;
 mod reverse;
 mod scan;
 mod sequence;
+mod shares;
 mod sticky;
 mod sync;
 mod wheel;
@@ -26,16 +28,8 @@ mod wheel;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use conf::Protocol;
-use model::connections::ecmp::RefSet;
-use model::connections::{Binding, ConnectionTable};
-use model::ids::{ServerId, VirtualServiceId};
-use model::{Instant, SharedList};
-
-use crate::hashing::ConfigMap;
-use crate::offload::punts::Punts;
-use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 use clients::Clients;
+use conf::Protocol;
 use entries::Entries;
 pub use entries::Listing;
 pub(crate) use entry::{Connection, ECMP_HOLD_MAX, Flow, SegmentKind};
@@ -47,15 +41,26 @@ use homes::{Backlog, Unrecorded};
 use index::Index;
 pub use loads::Load;
 use loads::LoadTable;
+use model::connections::ecmp::RefSet;
+use model::connections::phase::{Phase, Update};
+use model::connections::{Binding, ConnectionTable};
+use model::ids::{ServerId, VirtualServiceId};
+use model::{Instant, SharedList};
 pub(crate) use owners::{ExpiryOwner, ExpiryOwners};
 use paged::Paged;
+use phases::Phases;
 use reverse::ReverseIndex;
 pub(crate) use reverse::ReverseKey;
 use scan::TableScan;
 use sequence::Trust;
+use shares::ByService;
 pub(crate) use sticky::Sticky;
 pub(crate) use sync::{SyncEvent, SyncState};
 use wheel::ExpiryQueue;
+
+use crate::hashing::ConfigMap;
+use crate::offload::punts::Punts;
+use crate::{DropReason, FastPath, FlowKey, HashSeed, Limits, Offload};
 
 /// The limit on all entries: enough for the largest replicated table, plus the connections that
 /// this ATM has admitted but not replicated.
@@ -89,6 +94,7 @@ impl Offers {
 pub(crate) struct Connections {
     pub(crate) entries: Entries,
     pub(crate) timers: Timers,
+    pub(crate) phases: Phases,
     pub(crate) held: HeldPackets,
     pub(crate) backlog: Backlog,
     pub(crate) unrecorded: Unrecorded,
@@ -107,6 +113,8 @@ pub(crate) struct Connections {
     max: usize,
     /// The number of entries in [`FlowState::Remote`].
     remote: usize,
+    /// The number of each service's other entries.
+    by_service: ByService<usize>,
     pub(crate) owners: ExpiryOwners,
     scan: TableScan,
     /// The secret behind the numbers in challenges.
@@ -120,6 +128,8 @@ impl Connections {
         Self {
             entries: Entries::new(seed),
             timers: Timers::new(),
+            phases: Phases::new(),
+            by_service: ByService::default(),
             held: HeldPackets::new(limits.pending_max),
             backlog: Backlog::default(),
             unrecorded: Unrecorded::default(),
@@ -138,11 +148,12 @@ impl Connections {
         }
     }
 
-    /// Sets the limit and the timeout. Live connections stay, even if they exceed a lower limit.
-    pub(crate) const fn configure(&mut self, max: usize, timeout: Duration) {
+    /// Sets the limit, and the number of services that share it. Established connections stay, even
+    /// if they exceed a lower limit.
+    pub(crate) const fn configure(&mut self, max: usize, services: usize) {
         self.max = max;
         self.sticky.set_max(max.saturating_mul(2));
-        self.timers.timeout = timeout;
+        self.held.services = services;
     }
 
     /// Returns the number of entries that count towards `NumConnections`. With an ECMP address, the
@@ -174,25 +185,44 @@ impl Connections {
             .last_use(id, entry.owner(), last_use)
             .unwrap_or(entry.seen);
         Some(Progress {
-            state: entry.state.as_str(),
+            state: entry.state.as_str(entry.protocol),
             idle: now.saturating_since(entry.seen.max(used)),
             age: self.entries.age(id, now),
         })
     }
 
     /// Checks that the table can take a new connection. If `hold` is set, also checks that the
-    /// first packet can be held.
-    pub(crate) fn admit(&self, hold: bool) -> Result<(), DropReason> {
-        // Exclude connections that are being closed, because their close records precede the new
-        // open record in the log.
-        let len = self.own_len();
-        if len >= self.max + self.timers.wheel.len(ExpiryQueue::Leaving)
-            || len >= self.max.saturating_mul(2)
+    /// first packet can be held. One that `has_evicted` another takes nothing from the reserve.
+    pub(crate) fn admit(
+        &self,
+        service: VirtualServiceId,
+        hold: bool,
+        has_evicted: bool,
+    ) -> Result<(), DropReason> {
+        let own = if has_evicted {
+            0
+        } else {
+            self.by_service.get(service)
+        };
+        if self.is_full_for(own)
+            || self.own_len() >= self.max.saturating_mul(2)
             || self.entries.len() >= ENTRIES_MAX
         {
             return Err(DropReason::TableFull);
         }
-        if hold { self.held.admit() } else { Ok(()) }
+        if hold {
+            self.held.admit(service)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns whether the table is full for a service that has `own` entries.
+    fn is_full_for(&self, own: usize) -> bool {
+        // Exclude connections that are being closed, because their close records precede the new
+        // open record in the log.
+        let len = self.own_len() - self.timers.wheel.len(ExpiryQueue::Leaving);
+        len >= shares::limit(self.max, own, self.held.services)
     }
 
     /// Adds a connection, and returns its ID. If its first packet is `held`, the connection is
@@ -236,14 +266,18 @@ impl Connections {
         offload: Offload,
     ) -> Result<(), DropReason> {
         let entry = &mut self.entries[id];
-        entry.held = Some(self.held.put(id, entry.held, packet, offload)?);
+        entry.held =
+            Some(
+                self.held
+                    .put((id, entry.flow.service()), entry.held, packet, offload)?,
+            );
         Ok(())
     }
 
     /// Moves a connection's oldest held packet into `packet`, and returns its offload metadata.
     pub(crate) fn next_held(&mut self, id: u32, packet: &mut Vec<u8>) -> Option<Offload> {
         let entry = &mut self.entries[id];
-        let (offload, next) = self.held.take(entry.held?, packet);
+        let (offload, next) = self.held.take((entry.held?, entry.flow.service()), packet);
         entry.held = next;
         Some(offload)
     }
@@ -292,6 +326,7 @@ impl Connections {
         } else if was_at_home {
             self.set_binding(id, binding);
         }
+        self.apply_update(id, Update::default(), now);
     }
 
     /// Changes a connection's [`SyncState`], and the counts and punts that depend on it.
@@ -434,6 +469,7 @@ impl Connections {
         self.fast_path.remove(id, entry.owner());
         self.count(id, flow, server, before, FlowState::Gone);
         self.timers.wheel.cancel(id);
+        self.phases.cancel(id);
         self.entries.free(id, flow);
     }
 
@@ -475,6 +511,8 @@ impl Connections {
             sequence: 0,
             trust: Trust::None,
             users: RefSet::EXCLUSIVE,
+            recorded_phase: Phase::Active,
+            requested_phase: Phase::Active,
         };
         self.unrecorded.add(&entry);
         if !record.relies_on_home() {
@@ -505,6 +543,9 @@ impl Connections {
         }
         self.scan.refresh(id);
         self.count(id, flow, server, before, state);
+        if self.phases.is_enabled {
+            self.schedule_update(id);
+        }
     }
 
     /// Updates the load, client, pending and sticky counts for a change of state.
@@ -518,6 +559,9 @@ impl Connections {
     ) {
         self.loads.change((flow.service(), server), before, after);
         self.clients.change(id, flow, before, after);
+        let is_own = |state| usize::from(!matches!(state, FlowState::Gone | FlowState::Remote));
+        let own = self.by_service.get_mut(flow.service());
+        *own = *own + is_own(after) - is_own(before);
         self.remote += usize::from(after == FlowState::Remote);
         self.remote -= usize::from(before == FlowState::Remote);
         self.backlog.pending += usize::from(after == FlowState::Pending);

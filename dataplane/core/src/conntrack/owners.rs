@@ -7,6 +7,7 @@ use conf::Protocol;
 use model::Instant;
 use model::connections::Binding;
 use model::connections::ecmp::{EcmpChange, RefSet};
+use model::connections::phase::{Phase, Update};
 use model::ids::VirtualServiceId;
 
 use super::entry::{Flow, FlowState};
@@ -85,11 +86,11 @@ impl ExpiryOwners {
 impl Connections {
     /// Checks that there is capacity for a connection to wait for an ECMP record. The replicated
     /// table enforces its own limit, so that local unrecorded entries cannot block new records.
-    pub(crate) fn admit_ecmp(&self) -> Result<(), DropReason> {
+    pub(crate) fn admit_ecmp(&self, service: VirtualServiceId) -> Result<(), DropReason> {
         if self.own_len() >= self.max.saturating_mul(3) || self.entries.len() >= ENTRIES_MAX {
             return Err(DropReason::TableFull);
         }
-        self.held.admit()
+        self.held.admit(service)
     }
 
     /// Applies a record and its users. This can revoke the right to forward, but never grants it.
@@ -107,6 +108,7 @@ impl Connections {
         let (waits, is_joined) = (entry.waits(), entry.record == SyncState::Joined);
         self.set_binding(id, binding);
         self.entries[id].users = users;
+        self.apply_update(id, Update::default(), now);
         if waits {
             return self.sync(id, SyncEvent::RecordedWhilePending);
         }
@@ -212,17 +214,20 @@ impl Connections {
         }
     }
 
-    /// Restarts an entry's idle timeout at `now`, or cancels it if other ATMs expire the entry.
+    /// Gives an entry the state of its record, or cancels its timer if other ATMs expire it. The
+    /// timeout of an active connection begins at `now`.
     pub(super) fn restart(&mut self, id: u32, now: Instant) {
-        let must_expire = self.owners.must_expire(&self[id]);
-        let entry = &mut self.entries[id];
         // Another connection may have reused these ports without this ATM seeing it.
-        entry.trust = Trust::None;
-        let state = if must_expire {
-            FlowState::Inherited
+        self.entries[id].trust = Trust::None;
+        if self.owners.must_expire(&self[id]) {
+            self.restore_phase(id, now);
         } else {
-            FlowState::Remote
-        };
-        self.set_state(id, state, now);
+            let is_active = self[id].recorded_phase == Phase::Active;
+            self.set_state(
+                id,
+                FlowState::Remote,
+                if is_active { now } else { self[id].seen },
+            );
+        }
     }
 }

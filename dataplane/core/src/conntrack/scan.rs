@@ -12,7 +12,6 @@ use model::connections::ecmp::RefSet;
 use model::ids::VirtualServiceId;
 
 use super::entry::{Flow, FlowState};
-use super::wheel::ExpiryQueue;
 use super::{Connections, Offers, SyncEvent};
 use crate::hashing::ConfigMap;
 
@@ -75,9 +74,8 @@ impl TableScan {
 }
 
 impl Connections {
-    /// Starts a new epoch, and restarts every connection's timeout. A connection counts towards its
-    /// server's load again after its next packet. The caller must have removed all pending
-    /// connections.
+    /// Starts a new epoch, in which every connection has the phase of its record. The caller must
+    /// have removed all pending connections.
     pub(crate) fn begin_ownership(&mut self, now: Instant) {
         if std::mem::take(&mut self.scan.forgets) {
             // This ATM became active again before it finished removing its unreplicated
@@ -132,6 +130,7 @@ impl Connections {
     /// Removes a connection that is neither committed nor pending. Returns whether it was removed.
     #[cold]
     fn forget_if_unrecorded(&mut self, id: u32) -> bool {
+        self.phases.cancel(id);
         let entry = &self.entries[id];
         let goes = !entry.record.is_recorded() && !entry.waits();
         if goes {
@@ -186,17 +185,18 @@ impl Connections {
             .collect();
         for &id in &ids {
             self.inherit(id);
+            self.catch_up_phase(id);
             let entry = &self.entries[id];
-            let queue = entry.queue().filter(|queue| *queue != ExpiryQueue::Leaving);
             if self.timers.active
-                && queue.is_some()
-                && self.timers.wheel.is_queued(id) != self.timers.offers.contains(&entry.offer())
+                && entry.queue().is_some()
+                && self.timers.wheel.is_queued(id) != self.timers.queue_of(entry).is_some()
             {
                 self.set_state(id, entry.state, entry.seen);
             }
         }
         if !self.scan.is_running() {
             self.scan = TableScan::OVER;
+            self.sort_inherited(SLICE);
         }
         ids
     }

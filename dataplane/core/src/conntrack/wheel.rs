@@ -6,8 +6,10 @@
 //! expire in FIFO order.
 
 use model::Instant;
+use model::ids::VirtualServiceId;
 
 use super::Paged;
+use super::shares::ByService;
 
 /// The length of one tick. 100 ms is precise enough, because the shortest timeout is 1 s.
 const TICK_NANOS: u64 = 100_000_000;
@@ -17,14 +19,14 @@ const SLOTS: usize = 1024;
 /// Marks the end of a list.
 const NIL: u32 = u32::MAX;
 
-/// The FIFO queues, listed in the order in which their connections are evicted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The classes of queues, in the order in which their connections are evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ExpiryQueue {
     HalfOpen,
     Over,
     Exchange,
-    IdleUdp,
-    IdleTcp,
+    Idle,
+    Silent,
     Leaving,
 }
 
@@ -33,11 +35,14 @@ impl ExpiryQueue {
         Self::HalfOpen,
         Self::Over,
         Self::Exchange,
-        Self::IdleUdp,
-        Self::IdleTcp,
+        Self::Idle,
+        Self::Silent,
         Self::Leaving,
     ];
 }
+
+/// Each service has a queue of each class.
+pub(crate) type Queue = (VirtualServiceId, ExpiryQueue);
 
 /// The head, tail and length of a queue.
 #[derive(Clone, Copy, Debug)]
@@ -47,17 +52,23 @@ struct QueueEnds {
     len: usize,
 }
 
-const EMPTY: QueueEnds = QueueEnds {
-    first: NIL,
-    last: NIL,
-    len: 0,
-};
+impl Default for QueueEnds {
+    fn default() -> Self {
+        Self {
+            first: NIL,
+            last: NIL,
+            len: 0,
+        }
+    }
+}
 
 /// The timer wheel and the expiry queues. Entry IDs must be small integers, starting at 0.
 #[derive(Debug)]
 pub(crate) struct Wheel {
     heads: Box<[u32]>,
-    queues: [QueueEnds; ExpiryQueue::ALL.len()],
+    queues: ByService<[QueueEnds; ExpiryQueue::ALL.len()]>,
+    /// For each class, the number of its entries and the service that has about the most.
+    classes: [(usize, VirtualServiceId); ExpiryQueue::ALL.len()],
     /// A bitmap of the non-empty slots.
     occupied: [u64; SLOTS / 64],
     links: Paged<WheelLink>,
@@ -76,7 +87,7 @@ struct WheelLink {
 enum Location {
     Nowhere,
     Slot(u16),
-    ExpiryQueue(ExpiryQueue),
+    Queue(VirtualServiceId, ExpiryQueue),
 }
 
 const UNLINKED: WheelLink = WheelLink {
@@ -89,7 +100,8 @@ impl Wheel {
     pub(crate) fn new() -> Self {
         Self {
             heads: vec![NIL; SLOTS].into(),
-            queues: [EMPTY; ExpiryQueue::ALL.len()],
+            queues: ByService::default(),
+            classes: [(0, VirtualServiceId(0)); ExpiryQueue::ALL.len()],
             occupied: [0; SLOTS / 64],
             links: Paged::default(),
             current: 0,
@@ -117,36 +129,81 @@ impl Wheel {
     }
 
     /// Moves `id` to the end of a queue.
-    pub(crate) fn append(&mut self, id: u32, queue: ExpiryQueue) {
+    pub(crate) fn append(&mut self, id: u32, queue: Queue) {
         self.cancel(id);
-        let ends = &mut self.queues[queue as usize];
-        let last = std::mem::replace(&mut ends.last, id);
-        ends.len += 1;
-        if last == NIL {
-            ends.first = id;
-        } else {
-            self.link(last).next = id;
-        }
+        self.insert(id, queue, self.ends(queue).last, NIL);
+    }
+
+    /// Moves `id` to the front of a queue.
+    pub(crate) fn prepend(&mut self, id: u32, queue: Queue) {
+        self.cancel(id);
+        self.insert(id, queue, NIL, self.ends(queue).first);
+    }
+
+    fn insert(&mut self, id: u32, (service, class): Queue, previous: u32, next: u32) {
+        let place = Location::Queue(service, class);
         *self.link(id) = WheelLink {
-            next: NIL,
-            previous: last,
-            place: Location::ExpiryQueue(queue),
+            next,
+            previous,
+            place,
         };
+        let ends = &mut self.queues.get_mut(service)[class as usize];
+        ends.len += 1;
+        match self.links.get_mut(previous as usize) {
+            Some(link) => link.next = id,
+            None => ends.first = id,
+        }
+        match self.links.get_mut(next as usize) {
+            Some(link) => link.previous = id,
+            None => ends.last = id,
+        }
+        let (len, (total, longest)) = (ends.len, self.classes[class as usize]);
+        let is_longest = len >= self.ends((longest, class)).len;
+        self.classes[class as usize] = (total + 1, if is_longest { service } else { longest });
     }
 
-    pub(crate) fn first(&self, queue: ExpiryQueue) -> Option<u32> {
-        let first = self.queues[queue as usize].first;
-        (first != NIL).then_some(first)
+    fn ends(&self, (service, class): Queue) -> QueueEnds {
+        self.queues.get(service)[class as usize]
     }
 
-    pub(crate) const fn len(&self, queue: ExpiryQueue) -> usize {
-        self.queues[queue as usize].len
+    pub(crate) fn first(&self, queue: Queue) -> Option<u32> {
+        Some(self.ends(queue).first).filter(|first| *first != NIL)
+    }
+
+    /// Returns the number of entries of a class, over all services.
+    pub(crate) const fn len(&self, class: ExpiryQueue) -> usize {
+        self.classes[class as usize].0
+    }
+
+    /// Returns a service whose queue of this class was the longest, and is still above the average.
+    pub(crate) fn longest(&mut self, class: ExpiryQueue) -> VirtualServiceId {
+        let (total, known) = self.classes[class as usize];
+        let len = |service: &VirtualServiceId| self.ends((*service, class)).len;
+        if len(&known) * self.queues.services().len() < total {
+            self.classes[class as usize].1 =
+                self.queues.services().max_by_key(len).unwrap_or(known);
+        }
+        self.classes[class as usize].1
+    }
+
+    /// Lists the entries in the wheel.
+    pub(crate) fn scheduled(&self) -> impl Iterator<Item = u32> {
+        let some = |id: u32| (id != NIL).then_some(id);
+        let next = move |id: &u32| some(self.links[*id as usize].next);
+        let slots = self.heads.iter();
+        slots.flat_map(move |head| std::iter::successors(some(*head), next))
+    }
+
+    pub(crate) fn is_scheduled(&self, id: u32) -> bool {
+        self.links
+            .get(id as usize)
+            .is_some_and(|link| matches!(link.place, Location::Slot(_)))
     }
 
     pub(crate) fn is_queued(&self, id: u32) -> bool {
         self.links
             .get(id as usize)
-            .is_some_and(|link| matches!(link.place, Location::ExpiryQueue(_)))
+            .is_some_and(|link| matches!(link.place, Location::Queue(..)))
     }
 
     /// Advances the wheel without popping anything. The caller must reschedule every entry.
@@ -189,8 +246,9 @@ impl Wheel {
                     self.occupied[usize::from(slot / 64)] &= !(1 << (slot % 64));
                 }
             }
-            Location::ExpiryQueue(queue) => {
-                let ends = &mut self.queues[queue as usize];
+            Location::Queue(service, class) => {
+                self.classes[class as usize].0 -= 1;
+                let ends = &mut self.queues.get_mut(service)[class as usize];
                 ends.len -= 1;
                 if previous == NIL {
                     ends.first = next;
@@ -269,6 +327,8 @@ mod tests {
 
     use super::*;
 
+    const SERVICE: VirtualServiceId = VirtualServiceId(3);
+
     const SECOND: u64 = 1_000_000_000;
 
     #[test]
@@ -306,7 +366,7 @@ mod tests {
                     list.retain(|known| *known != id);
                 }
                 match ExpiryQueue::ALL.get(to) {
-                    Some(queue) => wheel.append(id, *queue),
+                    Some(queue) => wheel.append(id, (SERVICE, *queue)),
                     None if to == ExpiryQueue::ALL.len() => wheel.schedule(id, Instant::from_nanos(SECOND)),
                     None => wheel.cancel(id),
                 }
@@ -314,7 +374,7 @@ mod tests {
                     list.push(id);
                 }
                 for (queue, list) in ExpiryQueue::ALL.into_iter().zip(&lists) {
-                    prop_assert_eq!(wheel.first(queue), list.first().copied());
+                    prop_assert_eq!(wheel.first((SERVICE, queue)), list.first().copied());
                     prop_assert_eq!(wheel.len(queue), list.len());
                 }
             }
@@ -322,13 +382,14 @@ mod tests {
             prop_assert_eq!(due.count(), lists[ExpiryQueue::ALL.len()].len());
             for (queue, list) in ExpiryQueue::ALL.into_iter().zip(lists) {
                 for id in list {
-                    prop_assert_eq!(wheel.first(queue), Some(id));
+                    prop_assert_eq!(wheel.first((SERVICE, queue)), Some(id));
                     wheel.cancel(id);
                 }
             }
-            wheel.append(7, ExpiryQueue::Over);
+            wheel.append(7, (SERVICE, ExpiryQueue::Over));
             wheel.cancel(7);
-            prop_assert_eq!((wheel.first(ExpiryQueue::Over), wheel.next()), (None, None));
+            prop_assert_eq!(wheel.first((SERVICE, ExpiryQueue::Over)), None);
+            prop_assert_eq!(wheel.next(), None);
         }
 
         /// Compares the wheel with a map of deadlines: no entry pops early, and every due entry

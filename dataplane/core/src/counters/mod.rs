@@ -71,6 +71,8 @@ pub enum Event {
     ConnectionExpired,
     /// A half-open, closed or idle connection was evicted for a new one.
     ConnectionDisplaced,
+    /// An open TCP connection was evicted, because the table or the NAT ports were used up.
+    ConnectionEvicted,
     /// A flow was rescheduled, because its server no longer takes connections.
     ConnectionMoved,
     /// A connection carried traffic while its close record was in flight, and was replicated again.
@@ -110,6 +112,7 @@ impl Event {
         Self::ConnectionClosed,
         Self::ConnectionExpired,
         Self::ConnectionDisplaced,
+        Self::ConnectionEvicted,
         Self::ConnectionMoved,
         Self::ConnectionReopened,
         Self::NatCollision,
@@ -143,6 +146,7 @@ impl Event {
             Self::ConnectionClosed => "connection-closed",
             Self::ConnectionExpired => "connection-expired",
             Self::ConnectionDisplaced => "connection-displaced",
+            Self::ConnectionEvicted => "connection-evicted",
             Self::ConnectionMoved => "connection-moved",
             Self::ConnectionReopened => "connection-reopened",
             Self::NatCollision => "nat-collision",

@@ -41,7 +41,15 @@ impl Forwarder {
         self.forget_home_maps();
         let (affinity, cx) = &mut self.pipeline.split();
         let connections = &mut cx.flows.connections;
-        connections.configure(table.connections_max, table.connection_timeout);
+        connections.configure(table.connections_max, table.services.len());
+        let idle = table
+            .services
+            .iter()
+            .filter_map(|it| Some((it.id, it.idle_timeout?)));
+        connections
+            .timers
+            .set_timeouts(table.connection_timeout, idle.collect());
+        connections.set_replicates_phases(table.replicates_phases);
         connections.sticky.set_rules(&table.sticky);
         let services = table.services.iter();
         let limited = services.filter(|service| service.max_per_client.is_some());
@@ -123,7 +131,7 @@ impl Forwarder {
 
     /// Updates the lease. Call this before each batch of frames.
     ///
-    /// The first lease of a new epoch drops all held packets, restarts the timeout of every
+    /// The first lease of a new epoch drops all held packets, restarts the timeout of every active
     /// connection and begins announcing the VIPs. A lease whose epoch is older than the newest one
     /// seen is treated as `None`.
     pub fn set_lease(&mut self, lease: Option<Lease>, now: Instant, out: &mut impl Sink) {

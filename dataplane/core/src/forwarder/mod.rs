@@ -113,6 +113,7 @@ impl Forwarder {
         if self.pipeline.gate.lease().is_none() {
             for load in loads.values_mut() {
                 load.idle += std::mem::take(&mut load.live);
+                (load.inherited, load.silent) = (0, 0);
             }
         }
         loads

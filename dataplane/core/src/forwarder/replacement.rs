@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use model::Instant;
 use model::connections::ecmp::RefSet;
+use model::connections::phase::Phase;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey, ConnectionTable};
 use model::ids::ServerId;
@@ -21,6 +22,7 @@ const SLICE: usize = 256;
 pub struct Replacement {
     table: ConnectionTable,
     connections: Box<dyn Iterator<Item = (ConnectionKey, (Binding, RefSet))> + Send>,
+    phases: Box<dyn Iterator<Item = (ConnectionKey, Phase)> + Send>,
     clients: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
     step: usize,
     /// The index of the entry at which the current step resumes.
@@ -33,14 +35,16 @@ enum ReplaceStep {
     /// table never holds both the old and the new connections.
     Sweep,
     Connections,
+    Phases,
     ForgetClients,
     Clients,
     CountClients,
 }
 
-const STEPS: [ReplaceStep; 5] = [
+const STEPS: [ReplaceStep; 6] = [
     ReplaceStep::Sweep,
     ReplaceStep::Connections,
+    ReplaceStep::Phases,
     ReplaceStep::ForgetClients,
     ReplaceStep::Clients,
     ReplaceStep::CountClients,
@@ -54,6 +58,7 @@ impl Replacement {
     ) -> Self {
         Self {
             connections: Box::new(table.clone().into_records()),
+            phases: Box::new(table.phases()),
             table,
             clients: Box::new(clients.into_iter()),
             step: 0,
@@ -150,6 +155,17 @@ impl FlowTracker {
                     // Skip evicted connections, whose close records may follow the snapshot.
                     if !evicted.contains_key(&Flow::from_key(&key)) {
                         self.assign(table, counters, &key, record, now);
+                    }
+                }
+                return false;
+            }
+            ReplaceStep::Phases => {
+                for _ in 0..SLICE {
+                    let Some((key, phase)) = with.phases.next() else {
+                        return true;
+                    };
+                    if let Some(id) = connections.find(Flow::from_key(&key)) {
+                        connections.apply_update(id, phase.into(), now);
                     }
                 }
                 return false;

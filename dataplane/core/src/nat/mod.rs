@@ -61,9 +61,7 @@ impl NatState {
         if known.source.is_none() {
             let binding = Binding::from(server);
             return match find_collision(table, connections, flow, binding) {
-                Some(id) if connections.evictable_idle(id, now).is_none() => {
-                    Err(DropReason::NatCollision)
-                }
+                Some(id) if keeps_ports(connections, id, now) => Err(DropReason::NatCollision),
                 taken => Ok((binding, taken)),
             };
         }
@@ -142,7 +140,7 @@ fn choose_port<T>(
         if has_ended && silence >= TIME_WAIT {
             return Ok((port, owner));
         }
-        let rank = Some((has_ended, silence));
+        let rank = Some((has_ended, !connections[id].is_silent(), silence));
         if rank > best_rank {
             (best, best_rank) = (Some((port, owner)), rank);
         }
@@ -186,7 +184,7 @@ pub(crate) fn is_taken(
 ) -> bool {
     // With full NAT no port is allocated yet, so there is no reverse key and no collision.
     find_collision(table, connections, flow, server.into())
-        .is_some_and(|id| connections.evictable_idle(id, now).is_none())
+        .is_some_and(|id| keeps_ports(connections, id, now))
 }
 
 /// Like [`is_taken`], but checks for collisions with untracked connections that the client may have
@@ -207,6 +205,10 @@ pub(crate) fn may_be_taken(
             && homes.is_ok_and(|it| it.has_hashed() && it.home_of_unknown(other, now) == Some(home))
             && connections.find(other).is_none()
     })
+}
+
+fn keeps_ports(connections: &Connections, id: u32, now: Instant) -> bool {
+    connections[id].is_silent() || connections.evictable_idle(id, now).is_none()
 }
 
 /// Finds an existing connection whose reverse key equals the one for `flow` and `binding`.

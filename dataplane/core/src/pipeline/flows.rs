@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use conf::Protocol;
 use model::Instant;
+use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
 use super::FlowLabels;
@@ -103,21 +104,31 @@ impl FlowTracker {
     }
 
     /// Evicts connections to free capacity for a new one. Evicts up to two, so that an overfull
-    /// table shrinks.
+    /// table shrinks. Returns whether it has evicted any.
     pub(crate) fn make_room<S: Sink>(
         &mut self,
+        service: VirtualServiceId,
         counters: &mut Counters,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
-    ) {
-        for _ in 0..2 {
-            let Some(id) = self.connections.next_victim(now) else {
-                return;
+    ) -> bool {
+        for evicted in 0..2 {
+            let Some(id) = self.connections.next_victim(service, now) else {
+                return evicted > 0;
             };
+            let event = self.eviction_event(id);
             if !self.end(id, now, permit) {
-                return;
+                return evicted > 0;
             }
-            counters.count_event(Event::ConnectionDisplaced);
+            counters.count_event(event);
+        }
+        true
+    }
+
+    pub(crate) fn eviction_event(&self, id: u32) -> Event {
+        match self.connections[id].is_silent() {
+            true => Event::ConnectionEvicted,
+            false => Event::ConnectionDisplaced,
         }
     }
 
@@ -207,6 +218,9 @@ impl FlowTracker {
                 None => {}
             }
         }
+        let mut permit = gate.permit(now, out).ok();
+        let send = |key, update| permit.as_mut().is_some_and(|it| it.update(key, update));
+        self.connections.send_updates(now, &mut budget, send);
     }
 
     /// Updates the next slice of connections after a failover or a table change.

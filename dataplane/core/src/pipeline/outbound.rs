@@ -100,8 +100,10 @@ impl Pipeline {
             server,
             source_port: NonZeroU16::new(segment.source_port),
         };
-        self.flows.make_room(&mut self.counters, now, &mut permit);
-        self.flows.connections.admit(true)?;
+        let has_evicted = self
+            .flows
+            .make_room(service, &mut self.counters, now, &mut permit);
+        self.flows.connections.admit(service, true, has_evicted)?;
         let end = (packet.destination(), segment.destination_port);
         let (Affinity { exclusive, .. }, cx) = &mut self.split();
         let (flow, displaced) = exclusive.nat.allocate_snat_port(

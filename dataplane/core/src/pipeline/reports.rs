@@ -29,7 +29,8 @@ impl Pipeline {
             Some(id) => Some(id),
             None if segment.opens => {
                 if let Ok(mut permit) = cx.gate.permit(now, out) {
-                    cx.flows.make_room(cx.counters, now, &mut permit);
+                    cx.flows
+                        .make_room(flow.service(), cx.counters, now, &mut permit);
                 }
                 if cx.open_at_home(flow, home, &segment, now).is_err() {
                     affinity.exclusive.note_overflow(cx, flow, now);

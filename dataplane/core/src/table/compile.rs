@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use conf::{ForwardingMethod, Ports, Protocol};
 use model::homes::Homes;
 use model::ids::{Epoch, ServerId};
+use model::level::Level;
 use model::state::{ServiceEntry, State};
 
 use crate::{ForwardingTable, IfaceId, NextHop, RealServer, Roles, VirtualService};
@@ -66,6 +67,7 @@ impl ForwardingTable {
                 allow,
                 former_allow: entry.former_allow.clone(),
                 slow_start: settings.and_then(|service| service.slow_start),
+                idle_timeout: settings.and_then(|service| service.idle_timeout),
                 passive_checks: entry.protocol == Protocol::Tcp
                     && settings.is_some_and(|service| service.passive_checks),
                 share: rotation.share,
@@ -176,6 +178,7 @@ impl ForwardingTable {
             servers,
             connections_max: pool.num_connections as usize,
             connection_timeout: pool.connection_timeout,
+            replicates_phases: state.level() >= Level::SECOND,
             longest_silence: None,
             awaiting_firewall: Default::default(),
             send_arp_delay: pool.send_arp_delay,

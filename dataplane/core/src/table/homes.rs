@@ -140,6 +140,8 @@ impl ServiceHomes {
             may_skip_record: false,
             longest_silence: if is_removed {
                 connection_timeout
+            } else if let Some(timeout) = service.idle_timeout {
+                timeout
             } else {
                 connection_timeout.max(table.longest_silence.unwrap_or(idle_max(service.protocol)))
             },

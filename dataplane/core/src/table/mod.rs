@@ -130,6 +130,8 @@ pub struct ForwardingTable {
     /// The idle time for which an established connection is guaranteed to be kept
     /// (`ConnectionTimeout`).
     pub connection_timeout: Duration,
+    /// Whether the cluster's format level allows updates of phases.
+    pub replicates_phases: bool,
     /// The idle time after which a connection no longer prevents its home from changing. If
     /// `connection_timeout` is longer, that applies instead. `None` selects the protocol's limit: 2
     /// h 4 min for TCP, and 5 min for UDP.
@@ -306,6 +308,8 @@ pub struct VirtualService {
     pub former_allow: Vec<Prefix>,
     /// The time that a server takes to reach full weight after it rejoins `share`, if set.
     pub slow_start: Option<Duration>,
+    /// `timeout=`: the time without a packet after which a connection ends.
+    pub idle_timeout: Option<Duration>,
     /// Set if servers are ejected when handshakes do not complete. Only TCP has handshakes.
     pub passive_checks: bool,
     /// The healthy servers in rotation with their weights, in configuration order. A server of

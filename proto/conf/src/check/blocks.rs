@@ -22,6 +22,7 @@ use super::super::types::{
 use super::super::values::{self, ValueError};
 use super::options::listed;
 use super::{Checker, NameKind, Singles};
+use crate::bounds::{IDLE_TIMEOUT_MAX, IDLE_TIMEOUT_MIN};
 
 /// Maximum number of `Notify` lines at the top level or in one virtual host. Each line starts a
 /// process on every failover.
@@ -208,6 +209,9 @@ impl<'a> Checker<'a> {
         let slow_start = self.reader.value(&options, "slow-start=", |text| {
             values::duration("slow-start=", text, SLOW_START_MIN..=SLOW_START_MAX)
         });
+        let idle_timeout = self.reader.value(&options, "timeout=", |text| {
+            values::duration("timeout=", text, IDLE_TIMEOUT_MIN..=IDLE_TIMEOUT_MAX)
+        });
         let observe = [("layer4", true), ("none", false)];
         let passive_checks = self.reader.chosen("observe=", &options, &observe) != Some(false);
         let fallback = options.get("fallback=").copied();
@@ -288,6 +292,7 @@ impl<'a> Checker<'a> {
             max_per_client,
             allow: allow.unwrap_or_default(),
             slow_start,
+            idle_timeout,
             passive_checks,
             silent,
             tls,

@@ -1,5 +1,6 @@
 //! The connections that an ATM passes on when it stops forwarding on purpose (ADR-0032).
 
+use super::phase::Update;
 use crate::connections::{Binding, ConnectionKey};
 use crate::ids::VirtualServiceId;
 
@@ -13,4 +14,6 @@ pub struct Handover {
     pub finished: Vec<VirtualServiceId>,
     /// The missing records, at most [`BATCH_CHANGES_MAX`](crate::command::BATCH_CHANGES_MAX).
     pub records: Vec<(ConnectionKey, Binding)>,
+    /// The phases that were not committed yet, with the same limit. They follow `records`.
+    pub updates: Vec<(ConnectionKey, Update)>,
 }

@@ -5,6 +5,7 @@
 
 pub mod ecmp;
 pub mod handover;
+pub mod phase;
 pub(crate) mod sharded;
 pub mod source_ports;
 pub mod sticky;
@@ -14,6 +15,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
 use crate::connections::ecmp::{EcmpChange, Outcome, Proposal, RefSet};
+use crate::connections::phase::{Phase, Update};
 use crate::connections::sharded::{Fnv, ShardKey, Sharded};
 use crate::connections::sticky::StickyKey;
 use crate::ids::{ServerId, VirtualServiceId};
@@ -60,8 +62,10 @@ pub enum ConnectionChange {
     /// Binds a new connection to a server. On a sticky service, this also makes the client stick to
     /// that server.
     Open(ConnectionKey, Binding),
-    /// Removes a connection that was closed, reset, or idle for longer than `ConnectionTimeout`.
+    /// Removes a connection that has expired, or was evicted.
     Close(ConnectionKey),
+    /// Sets the phase of a connection. Any other change of its record makes it active again.
+    Update(ConnectionKey, Update),
     /// Removes a sticky client's entry once `persist=` has elapsed since its last connection.
     Unstick(StickyKey),
     /// Binds a sticky client to a server, whether or not it has a connection. Only the merge of a
@@ -96,19 +100,24 @@ const GRANTED: u8 = 13;
 const RETRY: u8 = 14;
 const NO_RECORD: u8 = 15;
 const REFUSED: u8 = 16;
+const UPDATE: u8 = 17;
 
 impl ConnectionChange {
     /// Returns the affected connection, or `None` for the record of a sticky client.
     pub const fn key(&self) -> Option<&ConnectionKey> {
         match self {
-            Self::Open(key, _) | Self::Close(key) | Self::Ecmp(key, _) => Some(key),
+            Self::Open(key, _) | Self::Close(key) | Self::Update(key, _) | Self::Ecmp(key, _) => {
+                Some(key)
+            }
             Self::Unstick(_) | Self::Stick(..) => None,
         }
     }
 
     pub const fn service(&self) -> VirtualServiceId {
         match self {
-            Self::Open(key, _) | Self::Close(key) | Self::Ecmp(key, _) => key.service,
+            Self::Open(key, _) | Self::Close(key) | Self::Update(key, _) | Self::Ecmp(key, _) => {
+                key.service
+            }
             Self::Unstick(client) | Self::Stick(client, _) => client.service,
         }
     }
@@ -118,11 +127,17 @@ impl ConnectionChange {
     /// The big-endian fields and their sizes in bytes are: kind (1), users (1), server (2), service
     /// (2), client port (2), client address (16; IPv4 is mapped as in RFC 4291 §2.5.5.2), source
     /// port (2) and VIP port (2). Unused fields are zero. A [`EcmpChange`] stores a ticket in the
-    /// source port field, or an epoch across the server and source port fields.
+    /// source port field, or an epoch across the server and source port fields. An [`Update`] has
+    /// its phase in place of the users, and its idle time in place of the server.
     pub fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
             Self::Open(key, binding) => fields(OPEN, *binding, key),
             Self::Close(key) => fields(CLOSE, ServerId(0).into(), key),
+            Self::Update(key, update) => {
+                let mut bytes = fields(UPDATE, ServerId(update.idle_seconds).into(), key);
+                bytes[1] = update.phase as u8;
+                bytes
+            }
             Self::Unstick(key) => fields(UNSTICK, ServerId(0).into(), &portless(*key)),
             Self::Stick(key, server) => fields(STICK, (*server).into(), &portless(*key)),
             Self::Ecmp(key, change) => encode_ecmp(key, *change),
@@ -135,6 +150,16 @@ impl ConnectionChange {
         match kind {
             OPEN => Ok(Self::Open(key, binding)),
             CLOSE => Ok(Self::Close(key)),
+            UPDATE => {
+                let (phase, idle_seconds) = (parse_phase(bytes[1])?, binding.server.0);
+                Ok(Self::Update(
+                    key,
+                    Update {
+                        phase,
+                        idle_seconds,
+                    },
+                ))
+            }
             UNSTICK => Ok(Self::Unstick(sticky(key))),
             STICK => Ok(Self::Stick(sticky(key), binding.server)),
             kind => Ok(Self::Ecmp(key, decode_ecmp(kind, bytes[1], binding)?)),
@@ -226,6 +251,11 @@ const fn parse_users(byte: u8) -> RefSet {
     RefSet(byte ^ RefSet::EXCLUSIVE.0)
 }
 
+fn parse_phase(byte: u8) -> Result<Phase, BadRecord> {
+    let phase = Phase::ALL.get(usize::from(byte));
+    phase.copied().ok_or(BadRecord(UPDATE))
+}
+
 fn with_users(kind: u8, binding: Binding, users: RefSet, key: &ConnectionKey) -> [u8; CHANGE_LEN] {
     let mut bytes = fields(kind, binding, key);
     bytes[1] = users_byte(users);
@@ -235,6 +265,7 @@ fn with_users(kind: u8, binding: Binding, users: RefSet, key: &ConnectionKey) ->
 /// A connection or a sticky client, as stored in a snapshot.
 pub(crate) enum SnapshotRecord {
     Connection(ConnectionKey, Binding, RefSet),
+    Phase(ConnectionKey, Phase),
     Sticky(StickyKey, ServerId),
 }
 
@@ -242,6 +273,7 @@ impl SnapshotRecord {
     pub(crate) fn encode(&self) -> [u8; CHANGE_LEN] {
         match self {
             Self::Connection(key, binding, users) => with_users(OPEN, *binding, *users, key),
+            Self::Phase(key, phase) => ConnectionChange::Update(*key, (*phase).into()).encode(),
             Self::Sticky(key, server) => fields(STICK, (*server).into(), &portless(*key)),
         }
     }
@@ -250,6 +282,7 @@ impl SnapshotRecord {
         let (kind, binding, key) = parse(bytes);
         match kind {
             OPEN => Ok(Self::Connection(key, binding, parse_users(bytes[1]))),
+            UPDATE => Ok(Self::Phase(key, parse_phase(bytes[1])?)),
             STICK => Ok(Self::Sticky(sticky(key), binding.server)),
             kind => Err(BadRecord(kind)),
         }
@@ -317,6 +350,8 @@ pub struct ConnectionTable {
     /// Connections of IPv4 clients, stored separately because their entries are half the size.
     bindings4: Sharded<Key4, (Binding, RefSet)>,
     bindings6: Sharded<ConnectionKey, (Binding, RefSet)>,
+    /// The phases other than `Active`.
+    phases: Sharded<ConnectionKey, Phase>,
     /// Number of live connections per service and server. Entries are removed when they reach zero.
     counts: BTreeMap<(VirtualServiceId, ServerId), u64>,
     /// Number of live connections that have a source port, per service and server. Entries are
@@ -354,8 +389,27 @@ impl ConnectionTable {
         }
     }
 
-    /// Replaces the users of a connection, if it is in the table.
+    pub fn phase(&self, key: &ConnectionKey) -> Phase {
+        self.phases.get(key).unwrap_or_default()
+    }
+
+    /// Sets the phase of a connection. It must be in the table, unless `phase` is `Active`.
+    pub(crate) fn set_phase(&mut self, key: &ConnectionKey, phase: Phase) {
+        if phase != Phase::Active {
+            self.phases.insert(*key, phase);
+        } else if self.phases.get(key).is_some() {
+            self.phases.remove(key);
+        }
+    }
+
+    /// Lists the phases other than `Active`. The order depends only on their keys.
+    pub fn phases(&self) -> impl Iterator<Item = (ConnectionKey, Phase)> + use<> {
+        self.phases.clone().into_shards().flatten()
+    }
+
+    /// Replaces the users of a connection, if it is in the table, and makes it active.
     pub(crate) fn set_users(&mut self, key: &ConnectionKey, users: RefSet) {
+        self.set_phase(key, Phase::Active);
         if let Some((binding, before)) = self.record(key)
             && before != users
         {
@@ -392,7 +446,9 @@ impl ConnectionTable {
     pub(crate) fn changed_keys(&self, other: &Self) -> impl Iterator<Item = ConnectionKey> {
         let four = self.bindings4.changed_keys(&other.bindings4);
         let six = self.bindings6.changed_keys(&other.bindings6);
-        four.into_iter().map(Key4::widen).chain(six)
+        let mut phases = self.phases.changed_keys(&other.phases);
+        phases.retain(|key| self.record(key) == other.record(key));
+        four.into_iter().map(Key4::widen).chain(six).chain(phases)
     }
 
     /// Returns the number of live connections per service and server.
@@ -422,6 +478,7 @@ impl ConnectionTable {
             Some(key) => self.bindings4.remove(&key)?,
             None => self.bindings6.remove(key)?,
         };
+        self.set_phase(key, Phase::Active);
         let pair = (key.service, binding.server);
         count_down(&mut self.counts, pair);
         if binding.source_port.is_some() {
@@ -446,7 +503,9 @@ impl FromIterator<(ConnectionKey, Binding)> for ConnectionTable {
 
 impl PartialEq for ConnectionTable {
     fn eq(&self, other: &Self) -> bool {
-        self.bindings4 == other.bindings4 && self.bindings6 == other.bindings6
+        self.bindings4 == other.bindings4
+            && self.bindings6 == other.bindings6
+            && self.phases == other.phases
     }
 }
 

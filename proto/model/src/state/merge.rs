@@ -13,6 +13,7 @@ use crate::command::{Command, Control, Refusal, Response};
 use crate::config::allow::intersect;
 use crate::config::numbering::Numbered;
 use crate::connections::ecmp::{EcmpChange, RefSet};
+use crate::connections::phase::Phase;
 use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{
@@ -149,8 +150,15 @@ impl Merger {
         let (mut records, mut opened) = (Vec::new(), Vec::new());
         // Opening a connection also binds its sticky client, which may override the fork's binding.
         let mut rebound = BTreeSet::new();
+        let mut updated = Vec::new();
         for key in keys {
             let (known, wanted) = (group.connections().record(&key), self.record(fork, key));
+            // A changed record begins as active.
+            let before = (known == wanted).then(|| group.connections().phase(&key));
+            let phase = self.phase(fork, key);
+            if wanted.is_some() && phase != before.unwrap_or_default() {
+                updated.push(ConnectionChange::Update(key, phase.into()));
+            }
             if known == wanted {
                 continue;
             }
@@ -175,6 +183,7 @@ impl Merger {
         }
         // Removals come first, because they free table capacity and source ports.
         records.append(&mut opened);
+        records.append(&mut updated);
         clients.extend(&rebound);
         let mut stuck = Vec::new();
         for client in clients {
@@ -261,6 +270,13 @@ impl Merger {
             .record(&ConnectionKey { service, ..key })?;
         let server = self.servers.in_group(binding.server)?;
         Some((Binding { server, ..binding }, users))
+    }
+
+    fn phase(&self, fork: &State, key: ConnectionKey) -> Phase {
+        let phase = |service| fork.connections().phase(&ConnectionKey { service, ..key });
+        self.services
+            .in_fork(key.service)
+            .map_or(Phase::Active, phase)
     }
 
     /// Looks up a sticky client in the fork. Drops the binding if the cluster's sticky rules do not

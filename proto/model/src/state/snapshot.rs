@@ -1,13 +1,14 @@
 //! The canonical encoding of the state. Snapshots use it, and ATMs compare its digest (P4).
 //!
 //! The layout is: the format level (one byte), the length of the head (8 bytes, big endian), the
-//! head (an `atm/store/v1` message), one record per connection, and one record per sticky client.
-//! Derived data is not stored.
+//! head (an `atm/store/v1` message), one record per connection, one per phase other than `Active`,
+//! and one per sticky client. Derived data is not stored.
 
 use sha2::{Digest, Sha256};
 
 use crate::config::catalog::Catalog;
 use crate::connections::ecmp::RefSet;
+use crate::connections::phase::Phase;
 use crate::connections::{BadRecord, CHANGE_LEN, SnapshotRecord};
 use crate::level::{Level, UnknownLevel};
 use crate::planted::{self, Bug};
@@ -56,8 +57,12 @@ impl State {
         write(&head);
         let left_out = usize::from(planted::is(Bug::SnapshotMissingAnEntry));
         let carried = self.records.connections.len().saturating_sub(left_out);
+        let phases = self.records.connections.phases().filter(|_| left_out == 0);
         for (key, (binding, users)) in self.records.connections.into_records().take(carried) {
             write(&SnapshotRecord::Connection(key, binding, users).encode());
+        }
+        for (key, phase) in phases {
+            write(&SnapshotRecord::Phase(key, phase).encode());
         }
         for (key, server) in self.records.sticky.iter() {
             write(&SnapshotRecord::Sticky(key, server).encode());
@@ -118,7 +123,16 @@ impl Records {
                 {
                     self.sticky.set(key, server);
                 }
-                SnapshotRecord::Connection(..) | SnapshotRecord::Sticky(..) => {
+                SnapshotRecord::Phase(key, phase)
+                    if self.connections.get(&key).is_some()
+                        && self.connections.phase(&key) == Phase::Active
+                        && phase != Phase::Active =>
+                {
+                    self.connections.set_phase(&key, phase);
+                }
+                SnapshotRecord::Connection(..)
+                | SnapshotRecord::Phase(..)
+                | SnapshotRecord::Sticky(..) => {
                     return Err(BadSnapshot::Misplaced(position));
                 }
             }

@@ -387,6 +387,7 @@ fn a_service_stays_hashed_until_an_epoch_begins_without_orphans() {
 
 fn end(epoch: Epoch, recorded: Vec<VirtualServiceId>, finished: Vec<VirtualServiceId>) -> Control {
     let handover = crate::connections::handover::Handover {
+        updates: Vec::new(),
         recorded,
         finished,
         records: Vec::new(),

@@ -197,6 +197,7 @@ fn hand_over(epoch: Epoch, since: Epoch, server: ServerId) -> Control {
         vip_port: 80,
     };
     let handover = Handover {
+        updates: Vec::new(),
         recorded: vec![service],
         finished: Vec::new(),
         records: vec![(key, server.into())],

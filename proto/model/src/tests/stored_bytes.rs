@@ -10,6 +10,8 @@ use crate::access::blocks::Block;
 use crate::access::joining::{HostRole, JoinToken};
 use crate::access::revoked::RevokedKey;
 use crate::command::{Command, Control, Response};
+use crate::connections::handover::Handover;
+use crate::connections::phase::{Phase, Update};
 use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{
@@ -330,7 +332,8 @@ fn the_first_level_is_written_and_read_as_ever() {
         },
         Control::EndEpoch {
             epoch: Epoch(1),
-            handover: crate::connections::handover::Handover {
+            handover: Handover {
+                updates: Vec::new(),
                 recorded: vec![VirtualServiceId(4), VirtualServiceId(5)],
                 finished: vec![VirtualServiceId(1)],
                 records: Vec::new(),
@@ -367,6 +370,73 @@ fn the_first_level_is_written_and_read_as_ever() {
     compare(Level::FIRST, &written);
 }
 
+#[test]
+fn the_second_level_adds_phases_and_timeouts() {
+    let key = |port| ConnectionKey {
+        client: [192, 0, 2, 7].into(),
+        port,
+        service: VirtualServiceId(1),
+        vip_port: 80,
+    };
+    let update = |phase| Update {
+        phase,
+        idle_seconds: 300,
+    };
+    let changes = Phase::ALL.into_iter().zip(1..).flat_map(|(phase, port)| {
+        [
+            ConnectionChange::Open(key(port), ServerId(3).into()),
+            ConnectionChange::Update(key(port), update(phase)),
+        ]
+    });
+    let batch = Command::connections(Epoch(1), changes.collect());
+    let mut state = State::default();
+    for (_, command) in commands().into_iter().take(4) {
+        state.apply(command);
+    }
+    state.apply(batch.clone());
+    assert_eq!(
+        state.connections().phases().count(),
+        0,
+        "at the first level"
+    );
+
+    for (_, mut command) in commands() {
+        if let Command::Control(Control::Register { member, .. }) = &mut command {
+            member.reads = Level::SECOND;
+            state.apply(command);
+        }
+    }
+    let config = CONFIG.replace("tcp:22 connect", "tcp:22 connect timeout=8h");
+    let config = Control::apply_text(config, hosts(), None, "root").unwrap();
+    // Port 9 has no record.
+    let updates = [1, 9].map(|port| (key(port), update(Phase::Closed))).into();
+    let handover = Handover {
+        updates,
+        ..Handover::default()
+    };
+    let end = Control::EndEpoch {
+        epoch: Epoch(1),
+        handover,
+    };
+    let mut written = String::new();
+    for (name, command) in [
+        ("apply-config", Command::Control(config)),
+        ("connections", batch),
+        ("end-epoch", Command::Control(end)),
+    ] {
+        let bytes = command.encode(Level::SECOND);
+        assert_eq!(Command::decode(&bytes).unwrap(), command, "{name}");
+        line(&mut written, name, &bytes);
+        state.apply(command);
+    }
+    let phase = |port| state.connections().phase(&key(port));
+    assert_eq!([1, 9].map(phase), [Phase::Closed, Phase::Active]);
+    assert_eq!([2, 3, 4, 5].map(phase), Phase::ALL[1..]);
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
+    line(&mut written, "snapshot", &state.encode());
+    compare(Level::SECOND, &written);
+}
+
 /// Asserts that `written` matches the golden file in `data`.
 #[expect(
     clippy::disallowed_methods,
@@ -396,7 +466,7 @@ fn what_a_newer_version_wrote_is_refused() {
     let refused = |bytes: &[u8]| Command::decode(bytes).unwrap_err().to_string();
     let next = [&[Level::newest().0 + 1], &bytes[1..]].concat();
     assert!(
-        refused(&next).contains("format level 2"),
+        refused(&next).contains("format level 3"),
         "{}",
         refused(&next)
     );
@@ -410,7 +480,7 @@ fn what_a_newer_version_wrote_is_refused() {
     let mut snapshot = State::default().encode();
     snapshot[0] = Level::newest().0 + 1;
     let error = State::decode(&snapshot).unwrap_err().to_string();
-    assert!(error.contains("format level 2"), "{error}");
+    assert!(error.contains("format level 3"), "{error}");
 }
 
 fn add_token(id: &str) -> Control {

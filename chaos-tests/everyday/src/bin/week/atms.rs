@@ -14,7 +14,8 @@ use model::Instant;
 use model::command::{Command, Control, Response};
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, NodeId};
-use model::state::State;
+use model::level::Level;
+use model::state::{MemberEntry, State};
 
 use crate::network::{Segment, answer_arp, mac};
 use crate::site::ROUTER;
@@ -47,8 +48,16 @@ impl Atms {
             IpAddr::V4(_) => Some(IpAddr::from(ROUTER).into()),
             IpAddr::V6(_) => None,
         };
+        let mut state = State::default();
+        for node in (1..=3).map(NodeId) {
+            let member = MemberEntry {
+                reads: Level::newest(),
+                ..MemberEntry::default()
+            };
+            let _ = state.apply(Command::Control(Control::Register { node, member }));
+        }
         Self {
-            state: State::default(),
+            state,
             index: 0,
             forwarders: ADDRESSES.map(boot),
             active: 0,
@@ -92,7 +101,6 @@ impl Atms {
 
     /// Ends the epoch as a planned switchover does.
     pub(crate) fn hand_over(&mut self, now: Instant) {
-        self.commit(now);
         self.run(self.active, now, |it, out| it.set_lease(None, now, out));
         let handover = self.forwarders[self.active].handover(now);
         let epoch = self.state.last_epoch();
@@ -150,7 +158,7 @@ impl Atms {
         counted.collect()
     }
 
-    fn commit(&mut self, now: Instant) {
+    pub(crate) fn commit(&mut self, now: Instant) {
         self.commit_at = None;
         let (records, controls) = (take(&mut self.records), take(&mut self.controls));
         self.apply(Command::connections(self.state.last_epoch(), records), now);
@@ -209,6 +217,9 @@ impl Atms {
         }
         for (key, binding) in out.opened {
             self.records.push(ConnectionChange::Open(key, binding));
+        }
+        for (key, update) in out.updated {
+            self.records.push(ConnectionChange::Update(key, update));
         }
         if !out.marked.is_empty() {
             let services = out.marked;

@@ -9,18 +9,15 @@ mod world;
 
 use std::process::ExitCode;
 
-use checkers::{KnownFailures, Outcome};
+use checkers::Outcome;
 use clap::{Parser, ValueEnum, value_parser};
 use serde_json::json;
 
 use crate::site::Host;
 use crate::world::World;
 
-const KNOWN_FILE: &str = "chaos-tests/everyday/known-failures.txt";
-const KNOWN: &str = include_str!("../../../known-failures.txt");
-
 /// Run a week of everyday traffic in simulated time, and judge what the clients get. Exits with 1
-/// unless exactly the known checks fail.
+/// if a check fails.
 #[derive(Parser)]
 #[command(name = "week")]
 struct Args {
@@ -46,7 +43,7 @@ enum Format {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let known = KnownFailures::parse(KNOWN, "PHASE").expect(KNOWN_FILE);
+
     for host in Host::all() {
         eprintln!(
             "{}: {}, {}",
@@ -60,7 +57,7 @@ fn main() -> ExitCode {
         eprintln!("seed {}: day {day} of {}", args.seed, args.days);
         world.run_day();
     }
-    let mut differences = Vec::new();
+    let mut has_failed = false;
     for (phase, entries_max, mut verdicts) in world.finish() {
         let phase = phase.name();
         verdicts
@@ -73,11 +70,7 @@ fn main() -> ExitCode {
                 println!("{row}");
             }
         }
-        let failed = Vec::from_iter(verdicts.violated().map(|it| it.name().to_owned()));
-        differences.extend(known.differences(phase, &failed));
+        has_failed |= verdicts.violated().next().is_some();
     }
-    for difference in &differences {
-        eprintln!("{KNOWN_FILE}: {difference}");
-    }
-    ExitCode::from(u8::from(!differences.is_empty()))
+    ExitCode::from(u8::from(has_failed))
 }

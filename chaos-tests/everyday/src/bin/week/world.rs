@@ -152,7 +152,12 @@ impl World {
                 self.atms.control(apply.expect("the file is valid"), now);
                 self.clients.drained = without.map(|rank| (rank, now));
             }
-            Step::HandOver => self.atms.hand_over(now),
+            Step::HandOver => {
+                // The pause of a switchover is not modelled, so no reply may arrive in it.
+                self.atms.commit(now);
+                self.deliver();
+                self.atms.hand_over(now);
+            }
             Step::Crash => {
                 let crash = FaultStart {
                     fault: "crash".to_owned(),

@@ -212,7 +212,7 @@ impl Ecmp {
             };
         }
         cx.flows.has_gone_home = true;
-        cx.flows.make_room(cx.counters, now, permit);
+        cx.flows.make_room(flow.service(), cx.counters, now, permit);
         let id = cx.open_at_home(flow, home, segment, now).ok();
         if let (None, Ok(service)) = (id, cx.service_mut(flow)) {
             service.homes.note_overflow(now);
@@ -239,7 +239,7 @@ impl Ecmp {
         if wait.intent == Intent::Unknown && !self.requests.take(now) {
             return Err(DropReason::RecordLimited);
         }
-        cx.flows.connections.held.admit()?;
+        cx.flows.connections.held.admit(flow.service())?;
         let proposal = proposal(cx, flow, wait.intent, recorded, now)?;
         let first = (packet.bytes(), wait.frame.offload);
         let id = if let (Some(id), Some(_)) = (found, recorded) {
@@ -251,9 +251,9 @@ impl Ecmp {
             } else {
                 // Forged segments must not evict other connections.
                 if wait.intent != Intent::Unknown {
-                    cx.flows.make_room(cx.counters, now, permit);
+                    cx.flows.make_room(flow.service(), cx.counters, now, permit);
                 }
-                cx.flows.connections.admit_ecmp()?;
+                cx.flows.connections.admit_ecmp(flow.service())?;
             }
             let service = cx.routing.table.service_of(flow.service())?;
             let server = proposal

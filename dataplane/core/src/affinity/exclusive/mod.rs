@@ -214,8 +214,10 @@ impl Exclusive {
             Replication::Quorum => (SyncState::Requested, true),
         };
         if before.is_none() {
-            cx.flows.make_room(cx.counters, now, permit);
-            cx.flows.connections.admit(holds)?;
+            let has_evicted = cx.flows.make_room(flow.service(), cx.counters, now, permit);
+            cx.flows
+                .connections
+                .admit(flow.service(), holds, has_evicted)?;
         }
         if holds && !self.in_doubt.has_capacity_for(flow) {
             return Err(DropReason::PendingFull);

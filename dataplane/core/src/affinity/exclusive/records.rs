@@ -5,6 +5,7 @@ use dataplane_wire::ip::Ip;
 use model::Instant;
 use model::connections::Binding;
 use model::ids::VirtualServiceId;
+use model::planted::{self, Bug};
 
 use super::{Exclusive, Opening, replication};
 use crate::affinity::Resolution;
@@ -33,8 +34,9 @@ impl Exclusive {
             cx.counters.count_event(Event::ConnectionMoved);
         }
         if let Some(displaced) = opening.displaced {
+            let event = cx.flows.eviction_event(displaced);
             self.evict(cx, displaced, now, permit)?;
-            cx.counters.count_event(Event::ConnectionDisplaced);
+            cx.counters.count_event(event);
         }
         if opening.record == SyncState::Requested && !permit.open(flow.key(), opening.binding) {
             return Err(DropReason::ReplicatorFull);
@@ -216,7 +218,7 @@ impl Exclusive {
 }
 
 /// Requests records for a new connection that reuses an existing entry. They are needed if the old
-/// connection's close record is in flight, or if the sticky assignment has expired.
+/// connection's close is in flight or committed, or if the sticky assignment has expired.
 ///
 /// `was_open` is true if the entry was open before this packet. Returns whether the packet is held.
 #[cold]
@@ -235,12 +237,17 @@ pub(crate) fn record_reuse<S: Sink>(
     if record.relies_on_home() {
         return Ok(false);
     }
+    // If the log is stuck, the update follows in the background: serving the client comes first.
+    let must_reopen = entry.is_recorded_as_closed()
+        && !was_open
+        && !connections.backlog.is_log_slow(now)
+        && !planted::is(Bug::ReuseNotRecorded);
     let must_stick = !was_open && !connections.sticky.is_recorded(flow, binding.server);
     if must_stick {
         connections
             .sticky
             .set(flow, binding.server, false, true, now);
-    } else if record == SyncState::Committed {
+    } else if record == SyncState::Committed && !must_reopen {
         return Ok(false);
     }
     match replication(cx.routing.table.service_of(flow.service())?, binding) {
@@ -251,7 +258,7 @@ pub(crate) fn record_reuse<S: Sink>(
         }
         Replication::Async | Replication::None => return Ok(false),
     }
-    connections.held.admit()?;
+    connections.held.admit(flow.service())?;
     if !permit.open(flow.key(), binding) {
         return Err(DropReason::ReplicatorFull);
     }

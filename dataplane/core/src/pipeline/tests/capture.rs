@@ -12,6 +12,7 @@ use std::thread;
 
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
+use model::connections::phase::Update;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey};
 use model::ids::VirtualServiceId;
@@ -114,6 +115,10 @@ impl Sink for Capture {
 
     fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
         self.recorder.settle(service, version)
+    }
+
+    fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
+        self.recorder.update(key, update)
     }
 
     fn unstick(&mut self, key: StickyKey) -> bool {

@@ -723,7 +723,7 @@ fn connections_that_come_and_go_while_clients_are_counted_count_once() {
 
 /// A removed server or VIP has to stay in the table for as long as it has connections.
 #[test]
-fn what_left_the_configuration_has_its_guarantee_and_no_more() {
+fn a_removed_server_keeps_only_its_open_connections() {
     let mut table = table();
     table.applied_index = 2;
     let mut rig = Rig::active();
@@ -738,9 +738,13 @@ fn what_left_the_configuration_has_its_guarantee_and_no_more() {
     rig.sleep(TIMEOUT / 2);
     assert_eq!(rig.tcp(1, UNREPLICATED, ACK), Verdict::Transmit);
     assert_eq!(rig.forwarder.connections(), 3);
-    rig.sleep(TIMEOUT / 2 + Duration::from_secs(1));
-    assert_eq!(rig.forwarder.connections(), 1);
-    rig.sleep(TIMEOUT);
+    rig.sleep(TIMEOUT * 2);
+    assert_eq!(rig.forwarder.connections(), 2);
+    rig.resolve_neighbours();
+    for port in [1, 2] {
+        assert_eq!(rig.tcp(port, UNREPLICATED, FIN | ACK), Verdict::Transmit);
+    }
+    rig.sleep(TIMEOUT * 2);
     assert_eq!(rig.forwarder.connections(), 0);
 }
 

@@ -47,7 +47,7 @@ fn every_verdict_is_counted_with_its_service_and_server() {
 #[test]
 fn the_rows_of_a_verdict_sum_to_its_counter() {
     let mut rig = Rig::active();
-    for port in 4000..4020 {
+    for port in 4000..4018 {
         rig.established(port);
         for to in [ASYNC, UNREPLICATED, DIRECT, NAT, EMPTY] {
             let _counted = rig.tcp(port, to, SYN);

@@ -124,7 +124,7 @@ fn a_lease_of_an_older_epoch_counts_as_none() {
 }
 
 #[test]
-fn an_inherited_connection_counts_from_its_next_packet() {
+fn an_inherited_connection_counts_as_open() {
     let mut rig = Rig::connected();
     rig.established(2);
     rig.sleep(Duration::from_secs(5));
@@ -138,16 +138,14 @@ fn an_inherited_connection_counts_from_its_next_packet() {
     assert_eq!((silent.idle, silent.age), (five, five));
     let live = |rig: &Rig| {
         let loads = rig.forwarder.loads().into_values();
-        loads.map(|load| (load.live, load.idle)).next()
+        loads.map(|load| (load.live, load.inherited)).next()
     };
     assert_eq!(live(&rig), Some((2, 0)));
 
-    // In a new epoch, connections are not counted as live until they send again. They may have
-    // closed under an ATM that crashed before it could report the close.
     rig.lease(2, at(3_600_000));
-    assert_eq!(live(&rig), Some((0, 2)));
+    assert_eq!(live(&rig), Some((2, 2)));
     assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
-    assert_eq!(live(&rig), Some((1, 1)));
+    assert_eq!(live(&rig), Some((2, 1)));
     let states = [1, 2].map(|port| progress(&rig, port).state);
     assert_eq!(states, ["established", "inherited"]);
 }

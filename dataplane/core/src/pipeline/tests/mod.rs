@@ -33,6 +33,7 @@ mod own_hosts;
 mod owners;
 mod packets;
 mod path_mtu;
+mod phases;
 mod probes;
 mod properties;
 mod records;

@@ -163,7 +163,8 @@ fn the_limit_follows_the_configuration_up_and_down() {
     rig.resolve_neighbours();
     rig.lease(1, at(3_600_000));
     let mut next = 1;
-    for (connections_max, admitted) in [(4, 4), (300, 300), (10, 300), (301, 301)] {
+    // A sixteenth is kept for the other services.
+    for (connections_max, admitted) in [(4, 4), (320, 300), (10, 300), (321, 301)] {
         let table = ForwardingTable {
             connections_max,
             ..table()

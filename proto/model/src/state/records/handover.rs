@@ -28,6 +28,7 @@ impl State {
     /// Applies `HandOver` to the listed addresses that are still moving away from `lease`.
     pub(crate) fn hand_over(&mut self, lease: Epoch, since: Epoch, handover: Handover) -> Response {
         let listed = handover.recorded.iter().chain(&handover.finished);
+        let listed = listed.chain(handover.updates.iter().map(|(key, _)| &key.service));
         let listed = listed.filter_map(|id| Some(self.catalog.services.get(id)?.vip));
         let mut addresses = BTreeSet::<IpAddr>::from_iter(listed);
         addresses.retain(|it| self.leases.accept_handover(*it, lease, since));
@@ -50,6 +51,11 @@ impl State {
             } else {
                 recorded.remove(&key.service);
                 finished.remove(&key.service);
+            }
+        }
+        for (key, update) in handover.updates {
+            if services.contains(&key.service) {
+                records.extend(editor.update(key, update));
             }
         }
         let homes = &mut self.homes;

@@ -6,6 +6,7 @@ mod handover;
 use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
 use crate::connections::ecmp::{EcmpChange, RefSet};
+use crate::connections::phase::{Phase, Update};
 use crate::connections::source_ports::{ServerTuple, SourcePorts};
 use crate::connections::sticky::{StickyKey, StickyTable};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey, ConnectionTable};
@@ -14,6 +15,7 @@ use crate::ha::ownership::AddressRole;
 use crate::health::Availability;
 use crate::homes::HomeTable;
 use crate::ids::{Epoch, ServerId};
+use crate::level::Level;
 use crate::state::State;
 use crate::state::records::ecmp::Proposer;
 
@@ -36,6 +38,7 @@ pub(crate) struct RecordEditor<'a> {
     pub(crate) availability: Availability<'a>,
     /// See [`State::records_max`].
     pub(crate) records_max: usize,
+    pub(crate) level: Level,
 }
 
 impl State {
@@ -61,6 +64,7 @@ impl State {
     pub(super) fn edit_records(&mut self) -> RecordEditor<'_> {
         RecordEditor {
             records_max: self.records_max(),
+            level: self.level(),
             records: &mut self.records,
             catalog: &self.catalog,
             leases: &self.leases,
@@ -93,6 +97,13 @@ impl RecordEditor<'_> {
                     self.change_ecmp(Proposer { slot, seen }, key, change, &mut accepted);
                     continue;
                 }
+                // An ATM that shares a record sees only some of the connection's packets.
+                (Some(Ok(AddressRole::Ecmp { slot, .. })), ConnectionChange::Update(key, _))
+                    if self
+                        .records
+                        .connections
+                        .record(&key)
+                        .is_some_and(|(_, users)| users == RefSet::only(slot)) => {}
                 (Some(_), ConnectionChange::Open(key, _)) => {
                     refused.push((key, Refusal::OtherRole));
                     continue;
@@ -130,6 +141,7 @@ impl RecordEditor<'_> {
                     self.records.close(self.catalog, &key);
                     accepted.push(change);
                 }
+                ConnectionChange::Update(key, update) => accepted.extend(self.update(key, update)),
                 ConnectionChange::Unstick(client) => {
                     self.records.sticky.remove(&client);
                     accepted.push(change);
@@ -154,7 +166,10 @@ impl RecordEditor<'_> {
 
     pub(super) fn open(&mut self, key: ConnectionKey, binding: Binding) -> Result<(), Refusal> {
         match self.records.connections.get(&key) {
-            Some(known) if known == binding => return Ok(()),
+            Some(known) if known == binding => {
+                self.records.connections.set_phase(&key, Phase::Active);
+                return Ok(());
+            }
             Some(known) if known.server == binding.server => return Err(Refusal::OtherSourcePort),
             Some(_) => return Err(Refusal::OtherServer),
             None => {}
@@ -165,6 +180,20 @@ impl RecordEditor<'_> {
         }
         self.records.insert_connection(self.catalog, key, binding);
         Ok(())
+    }
+
+    /// Applies an update, and returns it for the engines. Ignores it if there is no such record.
+    pub(super) fn update(
+        &mut self,
+        key: ConnectionKey,
+        update: Update,
+    ) -> Option<ConnectionChange> {
+        let connections = &mut self.records.connections;
+        connections
+            .get(&key)
+            .filter(|_| self.level >= Level::SECOND)?;
+        connections.set_phase(&key, update.phase);
+        Some(ConnectionChange::Update(key, update))
     }
 
     /// Binds a sticky client to the server of its newest connection. Forgets the client and returns

@@ -256,6 +256,7 @@ impl Stored for Service {
             max_per_client,
             allow,
             slow_start,
+            idle_timeout,
             passive_checks,
             silent,
             tls,
@@ -279,6 +280,7 @@ impl Stored for Service {
             max_per_client: *max_per_client,
             allow: forms(allow),
             slow_start_ms: slow_start.map(millis),
+            idle_timeout_ms: idle_timeout.map(millis),
             no_passive_checks: !*passive_checks,
             check_port: check_port.map(Into::into),
             per_packet: *per_packet,
@@ -310,6 +312,7 @@ impl Stored for Service {
             max_per_client: form.max_per_client,
             allow: from_forms(form.allow)?,
             slow_start: form.slow_start_ms.map(Duration::from_millis),
+            idle_timeout: form.idle_timeout_ms.map(Duration::from_millis),
             passive_checks: !form.no_passive_checks,
             tls: form.tls.map(Named::from_number).transpose()?,
             check_port: form

@@ -147,7 +147,10 @@ impl Stored for Handover {
     fn to_form(&self) -> store::Handover {
         let records = self.records.iter();
         let records = records.flat_map(|(key, to)| ConnectionChange::Open(*key, *to).encode());
+        let updates = self.updates.iter();
+        let updates = updates.flat_map(|(key, it)| ConnectionChange::Update(*key, *it).encode());
         store::Handover {
+            updates: updates.collect(),
             recorded: self.recorded.iter().map(|it| it.0.into()).collect(),
             finished: self.finished.iter().map(|it| it.0.into()).collect(),
             records: records.collect(),
@@ -156,19 +159,31 @@ impl Stored for Handover {
 
     fn from_form(form: store::Handover) -> Result<Self, MalformedRecord> {
         let ids = |all: Vec<u32>| all.into_iter().map(service_id).collect::<Result<_, _>>();
-        let (records, odd) = form.records.as_chunks();
-        let is_valid = odd.is_empty() && records.len() <= BATCH_CHANGES_MAX;
-        let records = records.iter().map(|record| {
-            let Ok(ConnectionChange::Open(key, binding)) = ConnectionChange::decode(record) else {
+        let records = decode_batch(&form.records, |change| {
+            let ConnectionChange::Open(key, binding) = change else {
                 return None;
             };
             Some((key, binding))
         });
-        let records = records.collect::<Option<_>>().filter(|_| is_valid);
+        let updates = decode_batch(&form.updates, |change| {
+            let ConnectionChange::Update(key, update) = change else {
+                return None;
+            };
+            Some((key, update))
+        });
         Ok(Self {
             records: records.ok_or(MalformedRecord::Field("records"))?,
+            updates: updates.ok_or(MalformedRecord::Field("updates"))?,
             recorded: ids(form.recorded)?,
             finished: ids(form.finished)?,
         })
     }
+}
+
+/// Decodes sync records, all of which `select` must accept.
+fn decode_batch<T>(bytes: &[u8], select: fn(ConnectionChange) -> Option<T>) -> Option<Vec<T>> {
+    let (records, odd) = bytes.as_chunks();
+    (odd.is_empty() && records.len() <= BATCH_CHANGES_MAX).then_some(())?;
+    let decode = |record| select(ConnectionChange::decode(record).ok()?);
+    records.iter().map(decode).collect()
 }

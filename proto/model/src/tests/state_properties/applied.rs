@@ -409,7 +409,7 @@ fn clients_stick(before: &State, after: &State, response: &Response) -> Checked 
                 ConnectionChange::Unstick(client) => {
                     expected.remove(client);
                 }
-                ConnectionChange::Close(_) => {}
+                ConnectionChange::Close(_) | ConnectionChange::Update(..) => {}
             }
         }
         prop_assert!(*not_stuck as usize <= accepted.len());

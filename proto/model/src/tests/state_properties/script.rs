@@ -13,6 +13,7 @@ use crate::Prefix;
 use crate::access::blocks::Block;
 use crate::access::revoked::RevokedKey;
 use crate::command::{Command, Control};
+use crate::connections::phase::Phase;
 use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::health::{
@@ -433,6 +434,8 @@ pub(crate) fn change() -> impl Strategy<Value = ConnectionChange> {
     let unstuck = (service(), client()).prop_map(|(service, client)| StickyKey { service, client });
     prop_oneof![
         12 => (key.clone(), binding).prop_map(|(key, binding)| ConnectionChange::Open(key, binding)),
+        4 => (key.clone(), prop::sample::select(Phase::ALL.to_vec()))
+            .prop_map(|(key, phase)| ConnectionChange::Update(key, phase.into())),
         4 => key.prop_map(ConnectionChange::Close),
         1 => unstuck.prop_map(ConnectionChange::Unstick),
     ]
