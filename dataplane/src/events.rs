@@ -2,21 +2,16 @@
 
 use dataplane_core::DatagramKey;
 use model::connections::ecmp::EcmpChange;
-use model::connections::phase::Update;
-use model::connections::sticky::StickyKey;
-use model::connections::{Binding, ConnectionKey};
+use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use tokio::sync::mpsc;
 
 /// A change that the engine asks the node to replicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncEvent {
-    /// A new connection. The node must respond with `commit` or `refuse`.
-    Open(ConnectionKey, Binding),
-    /// A connection has ended.
-    Close(ConnectionKey),
-    /// A connection has a new phase.
-    Update(ConnectionKey, Update),
+    /// A sync record, which is valid only in the epoch in which it was requested. The node must
+    /// respond to an `Open` with `commit` or `refuse`.
+    Record(Epoch, ConnectionChange),
     /// A record change for an ECMP address (ADR-0037). Valid only in the epoch of its lease.
     Ecmp {
         epoch: Epoch,
@@ -28,8 +23,6 @@ pub enum SyncEvent {
     /// A datagram to an ECMP address lacks its first fragment, which another ATM may have
     /// forwarded.
     FindDatagram(DatagramKey),
-    /// A sticky client has expired.
-    Unstick(StickyKey),
     /// A service's homes may move to this version of its server set (ADR-0032). Valid only in the
     /// given epoch, because a later epoch may introduce orphans.
     Settle(Epoch, VirtualServiceId, u32),

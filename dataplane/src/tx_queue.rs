@@ -13,7 +13,7 @@ use model::Instant;
 use model::connections::ecmp::EcmpChange;
 use model::connections::phase::Update;
 use model::connections::sticky::StickyKey;
-use model::connections::{Binding, ConnectionKey};
+use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 use rustix::io::Errno;
@@ -384,19 +384,19 @@ impl Sink for TxQueue {
     }
 
     fn open(&mut self, key: ConnectionKey, binding: Binding) -> bool {
-        self.send_event(SyncEvent::Open(key, binding))
+        self.send_record(ConnectionChange::Open(key, binding))
     }
 
     fn close(&mut self, key: ConnectionKey) -> bool {
-        self.send_event(SyncEvent::Close(key))
+        self.send_record(ConnectionChange::Close(key))
     }
 
     fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
-        self.send_event(SyncEvent::Update(key, update))
+        self.send_record(ConnectionChange::Update(key, update))
     }
 
     fn unstick(&mut self, key: StickyKey) -> bool {
-        self.send_event(SyncEvent::Unstick(key))
+        self.send_record(ConnectionChange::Unstick(key))
     }
 
     fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {
@@ -429,6 +429,11 @@ impl Sink for TxQueue {
 }
 
 impl TxQueue {
+    fn send_record(&mut self, change: ConnectionChange) -> bool {
+        self.authorised
+            .is_some_and(|epoch| self.send_event(SyncEvent::Record(epoch, change)))
+    }
+
     /// Queues a frame until the end of the batch. If the frame is too long, counts it as dropped
     /// and returns `false`.
     fn stage(&mut self, iface: IfaceId, head: &[u8], body: &[u8]) -> bool {
@@ -743,7 +748,9 @@ mod tests {
 
     #[test]
     fn a_full_channel_is_a_refusal() {
-        let (mut tx_queue, _lease, stats, _events) = tx_queue();
+        let (mut tx_queue, lease, stats, _events) = tx_queue();
+        lease.grant(Epoch(3), soon());
+        tx_queue.begin(boottime());
         let key = ConnectionKey {
             client: std::net::Ipv4Addr::LOCALHOST.into(),
             port: 1,

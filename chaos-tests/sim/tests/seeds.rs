@@ -78,6 +78,13 @@ fn a_node_lease_may_lapse_once_one_of_two_members_is_gone() {
     summaries("run --seed 125");
 }
 
+/// An ATM's records are stuck in its queue while it loses its node lease and gets a new one.
+#[test]
+#[ignore = "slow: make test-full"]
+fn late_records_of_an_earlier_lease_move_no_connection() {
+    summaries("run --seed 38");
+}
+
 #[test]
 fn clients_are_served_while_a_fault_stays() {
     succeed("matrix --shape two-networks --stays silent-port");

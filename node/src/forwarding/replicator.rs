@@ -105,22 +105,15 @@ impl Replicator {
         strays: mpsc::Sender<DatagramKey>,
     ) {
         let (mut batch, mut number) = (Vec::new(), 0);
-        let epoch = || self.node.forwarding_lease().map(|lease| lease.epoch);
         while events.recv_many(&mut batch, BATCH_CHANGES_MAX).await > 0 {
-            let first_epoch = epoch();
-            let closes = await_urgent(&mut events, &mut batch).await;
-            let current = epoch();
-            if current != first_epoch {
-                // The engine has cancelled the close records of its previous epoch.
-                batch.drain(..closes);
-            }
+            await_urgent(&mut events, &mut batch).await;
+            let current = self.node.forwarding_lease().map(|lease| lease.epoch);
+            self.refuse(&take_stale(&mut batch, current)).await;
             let mut oldest_seen = None;
             let (mut changes, mut requests) = (Vec::with_capacity(batch.len()), Vec::new());
             for event in batch.drain(..) {
                 match event {
-                    SyncEvent::Open(key, to) => changes.push(ConnectionChange::Open(key, to)),
-                    SyncEvent::Close(key) => changes.push(ConnectionChange::Close(key)),
-                    SyncEvent::Update(key, to) => changes.push(ConnectionChange::Update(key, to)),
+                    SyncEvent::Record(_, change) => changes.push(change),
                     SyncEvent::Ecmp {
                         epoch,
                         key,
@@ -133,7 +126,6 @@ impl Replicator {
                             changes.push(ConnectionChange::Ecmp(key, change));
                         }
                     }
-                    SyncEvent::Unstick(key) => changes.push(ConnectionChange::Unstick(key)),
                     SyncEvent::Settle(epoch, id, version) => requests.push((epoch, id, version)),
                     SyncEvent::FindDatagram(key) => {
                         let _repeated_if_full = strays.try_send(key);
@@ -273,12 +265,13 @@ impl Replicator {
 }
 
 /// Appends events to `batch` for as long as it only closes connections or marks them idle, but at
-/// most for [`CLOSE_DELAY`]. Returns the number of leading events that had to wait.
-async fn await_urgent(events: &mut SyncEvents, batch: &mut Vec<SyncEvent>) -> usize {
+/// most for [`CLOSE_DELAY`].
+async fn await_urgent(events: &mut SyncEvents, batch: &mut Vec<SyncEvent>) {
     let (deadline, mut waited) = (Instant::now() + CLOSE_DELAY, 0);
     let is_close = |event: &SyncEvent| {
-        matches!(event, SyncEvent::Close(_))
-            || matches!(event, SyncEvent::Update(_, it) if it.phase != Phase::Active)
+        matches!(event, SyncEvent::Record(_, ConnectionChange::Close(_)))
+            || matches!(event, SyncEvent::Record(_, ConnectionChange::Update(_, it))
+                if it.phase != Phase::Active)
     };
     while batch.len() < BATCH_CHANGES_MAX && batch[waited..].iter().all(is_close) {
         waited = batch.len();
@@ -287,7 +280,22 @@ async fn await_urgent(events: &mut SyncEvents, batch: &mut Vec<SyncEvent>) -> us
             break;
         }
     }
-    waited
+}
+
+/// Removes the records that were requested in another epoch than `current`. Another ATM may have
+/// given their connections a new server meanwhile, and a late close would take that away (P2).
+fn take_stale(batch: &mut Vec<SyncEvent>, current: Option<Epoch>) -> Vec<ConnectionChange> {
+    let mut stale = Vec::new();
+    batch.retain(|event| {
+        if let SyncEvent::Record(epoch, change) = *event
+            && Some(epoch) != current
+        {
+            stale.push(change);
+            return false;
+        }
+        true
+    });
+    stale
 }
 
 /// Returns the pause between an entry with `changes` and the next one: 1 ms for every three clients
@@ -348,14 +356,28 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn close_records_wait_for_an_open_record_but_not_for_ever() {
         let (sender, mut events) = dataplane::event_queue(8);
-        let (start, close) = (Instant::now(), SyncEvent::Close(key(1)));
-        let mut batch = vec![close];
+        let close = SyncEvent::Record(Epoch(1), ConnectionChange::Close(key(1)));
+        let (start, mut batch) = (Instant::now(), vec![close]);
         assert!(sender.send(close));
-        assert_eq!(await_urgent(&mut events, &mut batch).await, 2);
-        assert_eq!(start.elapsed(), CLOSE_DELAY);
-        assert!(sender.send(SyncEvent::Open(key(2), ServerId(1).into())));
-        assert_eq!(await_urgent(&mut events, &mut batch).await, 2);
+        await_urgent(&mut events, &mut batch).await;
+        assert_eq!((batch.len(), start.elapsed()), (2, CLOSE_DELAY));
+        let open = ConnectionChange::Open(key(2), ServerId(1).into());
+        assert!(sender.send(SyncEvent::Record(Epoch(1), open)));
+        await_urgent(&mut events, &mut batch).await;
         assert_eq!((batch.len(), start.elapsed()), (3, CLOSE_DELAY));
+    }
+
+    #[test]
+    fn records_that_were_queued_under_an_earlier_lease_are_not_proposed() {
+        let old = [
+            ConnectionChange::Close(key(1)),
+            ConnectionChange::Open(key(1), ServerId(7).into()),
+        ];
+        let new = SyncEvent::Record(Epoch(6), ConnectionChange::Close(key(2)));
+        let mut batch = Vec::from(old.map(|it| SyncEvent::Record(Epoch(4), it)));
+        batch.push(new);
+        assert_eq!(take_stale(&mut batch, Some(Epoch(6))), old);
+        assert_eq!(batch, [new]);
     }
 
     #[test]

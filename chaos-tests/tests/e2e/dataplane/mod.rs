@@ -26,7 +26,6 @@ use dataplane::{
 };
 use dataplane_core::testing::{real_server, virtual_service};
 use dataplane_core::{ForwardingTable, Limits, VirtualService};
-use model::connections::ConnectionChange;
 use model::ids::Epoch;
 
 use crate::bare_lab::{BareLab, SERVER, VIP, block_on};
@@ -83,10 +82,7 @@ impl Router {
         let replicate = async move {
             while let Some(event) = events.recv().await {
                 let change = match event {
-                    SyncEvent::Open(key, binding) => ConnectionChange::Open(key, binding),
-                    SyncEvent::Close(key) => ConnectionChange::Close(key),
-                    SyncEvent::Update(key, to) => ConnectionChange::Update(key, to),
-                    SyncEvent::Unstick(key) => ConnectionChange::Unstick(key),
+                    SyncEvent::Record(_, change) => change,
                     SyncEvent::Settle(..)
                     | SyncEvent::MarkHashed(_)
                     | SyncEvent::Watch(..)
