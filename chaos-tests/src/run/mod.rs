@@ -62,7 +62,7 @@ pub fn run(
     schedule: &Schedule,
     interrupt: &Interrupt,
 ) -> Result<Judgement, RunError> {
-    let missing = play(options, schedule, interrupt, |_, _, _| ())?;
+    let missing = play(options, schedule, str::to_owned, interrupt, |_, _, _| ())?;
     judge(&options.report, missing)
 }
 
@@ -71,6 +71,7 @@ pub fn run(
 fn play(
     options: &Options,
     schedule: &Schedule,
+    edit_conf: fn(&str) -> String,
     interrupt: &Interrupt,
     watch: impl FnOnce(&Cluster, &Recorder, &Stop) + Send,
 ) -> Result<Vec<String>, RunError> {
@@ -83,7 +84,7 @@ fn play(
         .iter()
         .map(|(_, fault, ..)| fault.family())
         .collect();
-    let cluster = start(options, schedule, &families)?;
+    let cluster = start(options, schedule, edit_conf, &families)?;
     let recorder = Recorder::create(&report.join(HISTORY_FILE))?;
     let time = Duration::from_millis(schedule.length_ms);
     let workloads = workload::Options {
@@ -128,7 +129,12 @@ const TCP: [(&str, &str); 2] = [
     ("/proc/sys/net/ipv4/tcp_retries2", "250"),
 ];
 
-fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<Cluster, RunError> {
+fn start(
+    options: &Options,
+    schedule: &Schedule,
+    edit_conf: fn(&str) -> String,
+    families: &[Family],
+) -> Result<Cluster, RunError> {
     let mut conf = only_lines(&fast_configuration(options.atms, SERVERS)?)?;
     let mut builder = Lab::builder();
     if options.routed {
@@ -144,7 +150,7 @@ fn start(options: &Options, schedule: &Schedule, families: &[Family]) -> Result<
     }
     let settings = format!("log = {LOG_FILTER:?}\nlog_format = \"json\"\n");
     builder = builder
-        .conf(conf)
+        .conf(edit_conf(&conf))
         .dir(options.report.join("lab"))
         .settings(settings);
     if schedule.needs_switch() {

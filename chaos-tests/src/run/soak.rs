@@ -12,6 +12,7 @@ use crate::cluster::Cluster;
 use crate::history::{History, Recorder};
 use crate::lab::{LINES_PORT, LabError};
 use crate::nemesis::{Fault, Schedule, Target, TargetedFault};
+use crate::services::{ECHO_PORT, EchoServer, serve_echo, with_echo};
 use crate::workload::{Endpoint, Everyday};
 
 /// The name of the plots in a report directory.
@@ -37,14 +38,20 @@ pub fn soak(
     let (report, mut usage) = (&options.report, Usage::default());
     let schedule = schedule(seed, options.atms, time);
     let mut failure = None;
-    let mut missing = play(options, &schedule, interrupt, |cluster, recorder, stop| {
-        let traffic = start_traffic(cluster, seed, recorder);
-        let begun = Instant::now();
-        while !stop.sleep_until(Instant::now() + SAMPLE_INTERVAL) {
-            usage.sample(cluster, begun.elapsed());
-        }
-        failure = traffic.err();
-    })?;
+    let mut missing = play(
+        options,
+        &schedule,
+        with_echo,
+        interrupt,
+        |cluster, recorder, stop| {
+            let traffic = start_traffic(cluster, seed, recorder);
+            let begun = Instant::now();
+            while !stop.sleep_until(Instant::now() + SAMPLE_INTERVAL) {
+                usage.sample(cluster, begun.elapsed());
+            }
+            failure = traffic.err();
+        },
+    )?;
     missing.extend(failure.map(|error| format!("no everyday traffic: {error}")));
     usage.add_outages(&History::read(&report.join(HISTORY_FILE))?);
     missing.extend(usage.growth(time));
@@ -57,16 +64,28 @@ pub fn soak(
     judge(report, missing)
 }
 
-fn start_traffic(cluster: &Cluster, seed: u64, recorder: &Recorder) -> Result<Everyday, LabError> {
-    let lines = Endpoint {
-        name: "lines".to_owned(),
-        address: SocketAddr::new(cluster.target(), LINES_PORT),
-        protocol: Protocol::Tcp,
+fn start_traffic(
+    cluster: &Cluster,
+    seed: u64,
+    recorder: &Recorder,
+) -> Result<(Everyday, Vec<EchoServer>), LabError> {
+    let services = [
+        ("lines", LINES_PORT, Protocol::Tcp),
+        ("echo", ECHO_PORT, Protocol::Udp),
+    ];
+    let services = services.map(|(name, port, protocol)| Endpoint {
+        name: name.to_owned(),
+        address: SocketAddr::new(cluster.target(), port),
+        protocol,
         servers: Vec::new(),
         keeps_connections: true,
-    };
+    });
+    let servers = serve_echo(cluster.lab())?;
     Everyday::add_routes(cluster.lab())?;
-    Everyday::start(cluster.lab(), &[lines], seed, recorder)
+    Ok((
+        Everyday::start(cluster.lab(), &services, seed, recorder)?,
+        servers,
+    ))
 }
 
 /// Repeats the same faults, so that early and late outages compare. Only the last ATM's process is

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::net::{AddressFamily, SocketType, bind, socket, sockopt};
 
+use crate::lab::{Host, Lab, LabError};
 use crate::worker::Worker;
 
 /// Maximum datagram size in bytes. On standard Ethernet, such a datagram needs several fragments.
@@ -157,4 +158,27 @@ impl Flow {
             }
         }
     }
+}
+
+/// The UDP port of the service that [`with_echo`] adds.
+pub const ECHO_PORT: u16 = 7007;
+
+/// Adds the service `echo` to a generated configuration, on every server that offers `lines`.
+pub fn with_echo(text: &str) -> String {
+    let service = format!("Service echo udp:{ECHO_PORT} none\nEndServices");
+    text.replace("EndServices", &service)
+        .replace(" lines/", " echo/1 lines/")
+}
+
+/// Runs that service on every server, at its own address and at each VIP.
+pub fn serve_echo(lab: &Lab) -> Result<Vec<EchoServer>, LabError> {
+    let mut servers = Vec::new();
+    for host in lab.hosts().into_iter().filter(Host::is_server) {
+        for address in [lab.virtual_addresses(), vec![host.address().into()]].concat() {
+            let start = || EchoServer::start((address, ECHO_PORT).into(), host.name());
+            let failed = LabError::io(format!("serve echo at {address}"));
+            servers.push(host.in_netns(start)?.map_err(failed)?);
+        }
+    }
+    Ok(servers)
 }

@@ -8,5 +8,5 @@ mod echo;
 mod http;
 
 pub use dns::ask_txt;
-pub use echo::{ECHO_BYTES_MAX, EchoServer, Flow, towards};
+pub use echo::{ECHO_BYTES_MAX, ECHO_PORT, EchoServer, Flow, serve_echo, towards, with_echo};
 pub use http::{HttpServer, Response, content, digest, get, put};
