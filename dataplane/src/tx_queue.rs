@@ -12,7 +12,6 @@ use dataplane_core::{DatagramKey, FlowKey, IfaceId, Lease, MacAddr, Sink, TsoPar
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
 use model::connections::phase::Update;
-use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
@@ -395,8 +394,8 @@ impl Sink for TxQueue {
         self.send_record(ConnectionChange::Update(key, update))
     }
 
-    fn unstick(&mut self, key: StickyKey) -> bool {
-        self.send_record(ConnectionChange::Unstick(key))
+    fn change_client(&mut self, change: ConnectionChange) -> bool {
+        self.send_record(change)
     }
 
     fn share(&mut self, key: ConnectionKey, change: EcmpChange, seen: u32) -> bool {

@@ -116,6 +116,11 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::SilenceEndsConnection
         | Bug::EvictionBeforeFull
         | Bug::NoReserve
+        | Bug::RemovedHomeUsed
+        | Bug::OrphansHomeRemoved
+        | Bug::UsedHomeRemoved
+        | Bug::LateRecordBinds
+        | Bug::HomeBeforeBinding
         | Bug::PhaseNotInherited
         | Bug::UpdatesNotHandedOver
         | Bug::RevivalNotReplicated

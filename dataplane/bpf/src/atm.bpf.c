@@ -63,6 +63,9 @@ HELPER(__u64, ringbuf_query, void *, __u64);
 // dataplane/core.
 #define SLOTS 65537
 #define VETOES (1 << 22)
+// The words that a service has in `atm_slots`, and the clients that a sticky one caches there.
+#define SLOT_WORDS ((SLOTS + 3) / 4)
+#define CLIENTS (1 << 14)
 
 // `SharedField` in shared.rs must match this layout.
 struct shared {
@@ -122,6 +125,12 @@ struct headers {
 	};
 } __attribute__((aligned(8)));
 
+// A value of `atm_services`. The layout must match `encode_service` in dataplane/core.
+enum rule { BY_ADDRESS_AND_PORT, BY_ADDRESS, BY_CLIENT };
+struct service {
+	__u8 table, rule, host_bits, zero;
+} __attribute__((aligned(4)));
+
 // A key of `atm_sources`.
 struct network {
 	__u32 prefix_len, is_ipv6, address[4];
@@ -156,6 +165,7 @@ struct work {
 	__u32 changes_state;
 	// The keys of the home maps.
 	__u32 index;
+	struct service homes;
 	struct network client;
 	struct key service;
 	__u64 now, homes_version, barrier;
@@ -202,7 +212,7 @@ SEC("maps") struct map atm_bypassed = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(str
 #define FENCE_ALWAYS 0x80000000u
 SEC("maps") struct map atm_fenced = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct source), 4, 1 << 18, BPF_F_NO_PREALLOC };
 // The home maps. The loader sets their sizes. `atm_services` maps a flow key with a zeroed source
-// to the start of the service's table in `atm_slots`. Each word there holds four slots, and each
+// to the service and its table in `atm_slots`. Each word there holds four slots, and each
 // slot holds a 1-based index into `atm_templates`.
 SEC("maps") struct map atm_services = { BPF_MAP_TYPE_HASH, sizeof(struct key), 4, 1, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_slots = { BPF_MAP_TYPE_ARRAY, 4, 8, 1, BPF_F_MMAPABLE };
@@ -353,7 +363,7 @@ INLINE bool has_flow_entry(struct work *work, volatile struct shared *shared, bo
 	return true;
 }
 
-// This function and `hash_client` must match dataplane/core/src/scheduler/hash.rs.
+// This function and `hash_address` must match dataplane/core/src/scheduler/hash.rs.
 INLINE __u64 hash_word(__u64 hash, __u64 word)
 {
 	word = (hash ^ word) + 0x9e3779b97f4a7c15;
@@ -362,13 +372,15 @@ INLINE __u64 hash_word(__u64 hash, __u64 word)
 	return word ^ word >> 31;
 }
 
-INLINE __u64 hash_client(const struct key *key)
+// Hashes the source address without its last `host_bits`, which are fewer than it has.
+INLINE __u64 hash_address(__u64 seed, const struct key *key, __u8 host_bits)
 {
 	const __u64 *half = (const void *)key->addresses.source;
-	__u64 hash = key->is_ipv6 ?
-		hash_word(hash_word(0, __builtin_bswap64(half[0])), __builtin_bswap64(half[1])) :
-		hash_word(0, __builtin_bswap32(key->addresses.source[0]));
-	return hash_word(hash, swap16(key->ports));
+	__u64 mask = ~0ull << host_bits % 64;
+	if (!key->is_ipv6)
+		return hash_word(seed, __builtin_bswap32(key->addresses.source[0]) & mask);
+	seed = hash_word(seed, __builtin_bswap64(half[0]) & (host_bits < 64 ? ~0ull : mask));
+	return hash_word(seed, __builtin_bswap64(half[1]) & (host_bits < 64 ? mask : 0));
 }
 
 // Returns a word of an array, or `missing` if there is none at this index.
@@ -385,6 +397,24 @@ INLINE void memory_barrier(struct work *work)
 	__sync_lock_test_and_set(&work->barrier, 0);
 }
 
+// Returns the 1-based index of a sticky client's template, or 0 if the client is not cached. The
+// low bits of its hash select a word, which has the other bits and the index.
+INLINE __u16 find_client(struct work *work)
+{
+	__u32 first = work->homes.table * SLOT_WORDS;
+	__u64 secret = word_at(work, &atm_slots, first + CLIENTS, 0);
+	__u64 hash = hash_address(secret, &work->key, work->homes.host_bits);
+	__u64 word = word_at(work, &atm_slots, first + hash % CLIENTS, 0);
+	return word / CLIENTS == hash / CLIENTS ? word % CLIENTS : 0;
+}
+
+// Like `find_client`, for the Maglev slot of a hash.
+INLINE __u16 find_slot(struct work *work, __u64 hash)
+{
+	__u64 slot = (hash >> 32) * SLOTS >> 32;
+	return word_at(work, &atm_slots, work->homes.table * SLOT_WORDS + slot / 4, 0) >> slot % 4 * 16;
+}
+
 // Copies the template for the segment's home to `work->entry`, and stores the template's index in
 // `work->index`. Returns false if there is no template, or if user space must handle this
 // connection or source.
@@ -393,14 +423,16 @@ INLINE bool find_template(struct work *work)
 	work->service = work->key;
 	__builtin_memset(work->service.addresses.source, 0, 16);
 	work->service.ports &= 0xffff0000;
-	const __u32 *table = map_lookup_elem(&atm_services, &work->service);
-	if (!table)
+	const struct service *homes = map_lookup_elem(&atm_services, &work->service);
+	if (!homes)
 		return false;
-	__u64 hash = hash_client(&work->key);
+	work->homes = *homes;
+	__u64 address = hash_address(0, &work->key, 0);
+	__u64 hash = hash_word(address, swap16(work->key.ports));
 	if (word_at(work, &atm_vetoes, hash % VETOES / 64, -1) >> hash % 64 & 1)
 		return false;
-	__u64 slot = (hash >> 32) * SLOTS >> 32;
-	__u16 number = word_at(work, &atm_slots, *table + slot / 4, 0) >> slot % 4 * 16;
+	__u16 number = work->homes.rule == BY_CLIENT ? find_client(work) :
+		find_slot(work, work->homes.rule == BY_ADDRESS ? address : hash);
 	work->index = number - 1;
 	const struct flow_entry *template = map_lookup_elem(&atm_templates, &work->index);
 	if (!template)

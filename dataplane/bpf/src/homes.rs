@@ -26,6 +26,9 @@ const DISCARDED: u64 = 1 << 30;
 /// The size of a ring record in words, including its header.
 const RECORD_WORDS: usize = 1 + size_of::<ReportBytes>() / 8;
 
+/// See `find_client` in atm.bpf.c.
+const CLIENTS: u64 = 1 << 14;
+
 /// The prefix length and the bytes of a key of `atm_sources`.
 type Network = (u32, [u8; 20]);
 
@@ -110,6 +113,33 @@ impl Kernel {
                 word.fetch_and(!mask, Ordering::Release);
             }
         }
+    }
+
+    /// Stores words of `atm_slots` that cache sticky clients. Returns true if that has replaced
+    /// any. The next [`read_reports`](Self::read_reports) then returns all reports that relied on
+    /// those.
+    pub fn set_clients(&self, words: &[(usize, u64)]) -> bool {
+        let Some(homes) = &self.homes else {
+            return false;
+        };
+        let mut has_replaced = false;
+        for &(at, word) in words {
+            let (slot, has_template) = (homes.slots.word(at), word % CLIENTS != 0);
+            let old = slot.load(Ordering::Relaxed);
+            // A client without a template must not displace another one: it may be forged.
+            if old != word && (has_template || old / CLIENTS == word / CLIENTS) {
+                slot.store(word, Ordering::SeqCst);
+                has_replaced |= old % CLIENTS != 0;
+            }
+        }
+        let published = self.shared.field(SharedField::HomesVersion);
+        if has_replaced && published.load(Ordering::Relaxed) != 0 {
+            let version = &mut homes.keyed.lock().version;
+            *version += 1;
+            published.store(*version, Ordering::SeqCst);
+            fence(Ordering::SeqCst);
+        }
+        has_replaced
     }
 
     /// Stops sending segments to their homes. The next [`read_reports`](Self::read_reports) returns

@@ -34,7 +34,6 @@ use dataplane_core::{
     NextHop, Offload, Sink, Verdict, VirtualService,
 };
 use model::Instant;
-use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 
@@ -334,7 +333,7 @@ impl Sink for Null {
         true
     }
 
-    fn unstick(&mut self, _key: StickyKey) -> bool {
+    fn change_client(&mut self, _change: ConnectionChange) -> bool {
         true
     }
 

@@ -1,7 +1,7 @@
 //! Blocks the forwarder's output unless this ATM holds a valid lease (P1).
 //!
 //! Invariant: only this file calls [`Sink::transmit`], [`Sink::deliver`], [`Sink::relay`],
-//! [`Sink::open`], [`Sink::close`], [`Sink::share`], [`Sink::unstick`] and [`Sink::settle`].
+//! [`Sink::open`], [`Sink::close`], [`Sink::share`], [`Sink::change_client`] and [`Sink::settle`].
 //! Sending on behalf of a VIP needs a [`TxPermit`], which exists only within a call whose `now` is
 //! before the lease's deadline.
 //!
@@ -17,8 +17,7 @@ use dataplane_wire::{ethernet, nd, word};
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
 use model::connections::phase::Update;
-use model::connections::sticky::StickyKey;
-use model::connections::{Binding, ConnectionKey};
+use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ha::ownership::AddressRole;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::lease::Lease;
@@ -197,8 +196,8 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 
     #[must_use]
-    pub(crate) fn unstick(&mut self, key: StickyKey) -> bool {
-        self.out.unstick(key)
+    pub(crate) fn change_client(&mut self, change: ConnectionChange) -> bool {
+        self.out.change_client(change)
     }
 
     #[must_use]
@@ -363,8 +362,8 @@ impl<S: Sink> Sink for Resolving<'_, S> {
         self.out.update(key, update)
     }
 
-    fn unstick(&mut self, key: StickyKey) -> bool {
-        self.out.unstick(key)
+    fn change_client(&mut self, change: ConnectionChange) -> bool {
+        self.out.change_client(change)
     }
 }
 
@@ -428,7 +427,7 @@ impl<S: Sink> Sink for ToAtm<'_, S> {
         false
     }
 
-    fn unstick(&mut self, _key: StickyKey) -> bool {
+    fn change_client(&mut self, _change: ConnectionChange) -> bool {
         false
     }
 }

@@ -59,7 +59,7 @@ pub use neighbour::loss::Loss;
 pub use neighbour::probe::Silence;
 pub use offload::ClusterAddresses;
 pub use offload::fast_path::{FastPath, FlowEntry, FlowKey};
-pub use offload::home_maps::{HomeMaps, Report};
+pub use offload::home_maps::{CachedClient, HomeMaps, Report};
 pub use outliers::Outlier;
 pub use pipeline::FlowLabels;
 pub use scheduler::home_table::HomeTable;

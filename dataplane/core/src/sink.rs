@@ -3,8 +3,7 @@
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
 use model::connections::phase::Update;
-use model::connections::sticky::StickyKey;
-use model::connections::{Binding, ConnectionKey};
+use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 
 use crate::{DatagramKey, FlowKey, IfaceId, TsoParams};
@@ -72,9 +71,9 @@ pub trait Sink {
         false
     }
 
-    /// Requests that all ATMs forget a sticky client. Returns `false` if the queue is full; the
-    /// forwarder retries later.
-    fn unstick(&mut self, key: StickyKey) -> bool;
+    /// Requests a change to a sticky client: `Stick`, `Unstick` or `ClientHome`. Returns `false` if
+    /// the queue is full; the forwarder retries later.
+    fn change_client(&mut self, change: ConnectionChange) -> bool;
 
     /// Requests that a service's `next` set of homes become its `current` one, if it still has this
     /// version (ADR-0032). Returns `false` if the queue is full; the forwarder retries later.

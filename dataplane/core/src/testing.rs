@@ -8,8 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::connections::ecmp::EcmpChange;
 use model::connections::phase::Update;
-use model::connections::sticky::StickyKey;
-use model::connections::{Binding, ConnectionKey};
+use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{ServerId, VirtualServiceId};
 use pnet_packet::arp::{ArpHardwareTypes, ArpOperation, MutableArpPacket};
 use pnet_packet::ethernet::{EtherType, EtherTypes, MutableEthernetPacket};
@@ -46,8 +45,8 @@ pub struct Recorder {
     pub shared: Vec<(ConnectionKey, EcmpChange, u32)>,
     /// The datagrams that the forwarder asked the other ATMs to look up.
     pub datagrams: Vec<DatagramKey>,
-    /// The requested unstick records.
-    pub unstuck: Vec<StickyKey>,
+    /// The requested changes to sticky clients.
+    pub clients: Vec<ConnectionChange>,
     /// The requests to settle a service, with the version of its homes.
     pub settled: Vec<(VirtualServiceId, u32)>,
     /// The requests to mark a service as hashed.
@@ -104,8 +103,8 @@ impl Sink for Recorder {
         enqueue(&mut self.updated, (key, update), self.full)
     }
 
-    fn unstick(&mut self, key: StickyKey) -> bool {
-        enqueue(&mut self.unstuck, key, self.full)
+    fn change_client(&mut self, change: ConnectionChange) -> bool {
+        enqueue(&mut self.clients, change, self.full)
     }
 }
 

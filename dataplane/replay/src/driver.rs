@@ -14,7 +14,6 @@ use dataplane_core::{
 use dataplane_wire::summary::Summary;
 use model::Instant;
 use model::command::{BATCH_CHANGES_MAX, Command, Response};
-use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::state::State;
@@ -460,8 +459,8 @@ impl Sink for ReplaySink<'_, '_> {
         true
     }
 
-    fn unstick(&mut self, key: StickyKey) -> bool {
-        self.changes.push(ConnectionChange::Unstick(key));
+    fn change_client(&mut self, change: ConnectionChange) -> bool {
+        self.changes.push(change);
         true
     }
 

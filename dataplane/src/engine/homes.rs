@@ -82,6 +82,8 @@ impl Engine {
         };
         if is_stale {
             kernel.withdraw_homes();
+        }
+        if kernel.set_clients(&self.forwarder.take_clients()) || is_stale {
             self.replay_reports(now);
         }
         self.offload.write_punts(&mut self.forwarder);

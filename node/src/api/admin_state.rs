@@ -155,7 +155,7 @@ fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
             && state
                 .catalog()
                 .settings(*service)
-                .is_some_and(|it| it.scheduler == Scheduler::Auto);
+                .is_some_and(|it| it.scheduler == Scheduler::Auto && !it.sticky);
         let homes = state.homes(*service);
         let homes = homes.filter(|it| it.has_live_orphans() && (it.is_hashed || !takes_turns));
         let mut servers = homes.into_iter().flat_map(|homes| &homes.current);

@@ -712,14 +712,14 @@ impl Applied for Dataplane {
 
     fn replaced<'a>(&'a self, state: &State, index: u64) -> BoxFuture<'a, ()> {
         let last = AppliedState::new(state, index);
-        let (connections, sticky) = (state.connections().clone(), state.sticky().clone());
+        let with = Replacement::from_state(state);
         Box::pin(async move {
             if last.state.current().is_none() {
                 return;
             }
             let _reported_below = self.handle.expect_snapshot().await;
             self.set_state(last).await;
-            let with = Replacement::new(connections, sticky.into_servers());
+
             if self.handle.replace(with).await.is_err() {
                 warn!("the engine has stopped; connections are not installed");
             }

@@ -264,16 +264,18 @@ impl Replicator {
     }
 }
 
-/// Appends events to `batch` for as long as it only closes connections or marks them idle, but at
-/// most for [`CLOSE_DELAY`].
+/// Appends events to `batch` for as long as no client waits for it, but at most for
+/// [`CLOSE_DELAY`]. A new client's records are followed by that of its connection.
 async fn await_urgent(events: &mut SyncEvents, batch: &mut Vec<SyncEvent>) {
     let (deadline, mut waited) = (Instant::now() + CLOSE_DELAY, 0);
-    let is_close = |event: &SyncEvent| {
-        matches!(event, SyncEvent::Record(_, ConnectionChange::Close(_)))
-            || matches!(event, SyncEvent::Record(_, ConnectionChange::Update(_, it))
-                if it.phase != Phase::Active)
+    let can_wait = |event: &SyncEvent| {
+        use ConnectionChange::{ClientHome, Close, Stick, Update};
+        matches!(
+            event,
+            SyncEvent::Record(_, Close(_) | Stick(..) | ClientHome(_, Some(_)))
+        ) || matches!(event, SyncEvent::Record(_, Update(_, it)) if it.phase != Phase::Active)
     };
-    while batch.len() < BATCH_CHANGES_MAX && batch[waited..].iter().all(is_close) {
+    while batch.len() < BATCH_CHANGES_MAX && batch[waited..].iter().all(can_wait) {
         waited = batch.len();
         let more = events.recv_many(batch, BATCH_CHANGES_MAX - waited);
         if !matches!(timeout_at(deadline, more).await, Ok(1..)) {

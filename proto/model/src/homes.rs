@@ -1,6 +1,6 @@
 //! The agreed server sets that give each connection a home (ADR-0032).
 //!
-//! The Maglev table of a service's `current` set determines the server of each unrecorded
+//! A service's `current` set determines the server of each unrecorded
 //! connection. Invariant: once an ATM has been active, only `Settle` or the merge of a fork
 //! replaces a non-empty set, and the set's servers and service keep their IDs.
 
@@ -13,10 +13,12 @@ use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler, Service};
 use crate::config::catalog::Catalog;
 use crate::config::entries::{ServerEntry, ServiceEntry};
 use crate::connections::ConnectionTable;
+use crate::connections::sticky::ClientMask;
 use crate::ha::node_leases::LeaseTable;
 use crate::ha::ownership::AddressRole;
 use crate::health::{Availability, Rotation};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
+use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::response::{Refusal, Response};
 use crate::{ListInterner, PerList, SharedList};
@@ -31,6 +33,56 @@ pub struct HomeServer {
     /// server still has slots in the Maglev table, but its connections are always held until their
     /// records are committed.
     pub is_home: bool,
+    /// The same for all servers of a set. Another rule thus makes another set, which must settle.
+    pub rule: HomeRule,
+}
+
+/// The way in which a connection's home is found among the servers of a set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HomeRule {
+    /// By a hash of the client's address and port.
+    #[default]
+    AddressAndPort,
+    /// By a hash of the client's address.
+    Address,
+    /// In [`State::client_homes`](crate::state::State::client_homes), by the masked address.
+    Client(ClientMask),
+}
+
+impl HomeRule {
+    /// Returns the rule of a set, or the default if the set is empty.
+    #[must_use]
+    pub fn for_set(set: &[HomeServer]) -> Self {
+        set.first().map_or_else(Self::default, |it| it.rule)
+    }
+
+    /// Returns `None` if the service records all of its connections, or does not wait for any.
+    fn for_service(service: &Service, level: Level) -> Option<Self> {
+        if service.replication != Replication::Quorum
+            || service.per_packet
+            || service.is_single_writer()
+        {
+            return None;
+        }
+        let rule = match service.scheduler {
+            // After its client has moved, a new flow could not be told from an unrecorded old one.
+            _ if service.sticky && service.protocol == Protocol::Udp => return None,
+            _ if service.sticky => Self::Client(ClientMask::for_service(service)),
+            Scheduler::Sh => Self::Address,
+            Scheduler::Auto | Scheduler::Maglev => return Some(Self::AddressAndPort),
+            Scheduler::Wrr | Scheduler::Wlc => return None,
+        };
+        (level >= Level::SECOND).then_some(rule)
+    }
+
+    /// Returns the mask of the clients, if they have stored homes.
+    #[must_use]
+    pub const fn client_mask(self) -> Option<ClientMask> {
+        match self {
+            Self::Client(mask) => Some(mask),
+            Self::AddressAndPort | Self::Address => None,
+        }
+    }
 }
 
 /// The server sets of one virtual service. Each is sorted by ID.
@@ -60,6 +112,14 @@ pub struct Homes {
 }
 
 impl Homes {
+    /// Returns true if either set uses the clients' stored homes. An `Open` then binds no sticky
+    /// client, because it may record an old connection after its client has moved.
+    #[must_use]
+    pub fn has_client_homes(&self) -> bool {
+        let mask = |set| HomeRule::for_set(set).client_mask();
+        mask(&self.current).or(mask(&self.next)).is_some()
+    }
+
     /// Returns true if `Settle` would change nothing.
     #[must_use]
     pub fn is_settled(&self) -> bool {
@@ -111,6 +171,13 @@ fn advance(version: &mut u32) -> u32 {
 }
 
 impl HomeTable {
+    /// See [`Homes::has_client_homes`].
+    pub(crate) fn has_client_homes(&self, service: VirtualServiceId) -> bool {
+        self.services
+            .get(&service)
+            .is_some_and(Homes::has_client_homes)
+    }
+
     /// Marks the services that match `is_affected` as possibly having new orphans. Also advances
     /// their versions, which invalidates any `Settle` decided earlier.
     pub(crate) fn add_orphans(&mut self, is_affected: impl Fn(VirtualServiceId, &Homes) -> bool) {
@@ -214,8 +281,13 @@ impl HomeTable {
     /// Recomputes the `next` sets after a change to the configuration, health verdicts, admin
     /// states or `current` sets. If `is_unused` is true, also replaces the `current` sets
     /// immediately.
-    pub(crate) fn update_homes(&mut self, availability: Availability<'_>, is_unused: bool) {
-        let wanted = self.wanted_homes(availability, is_unused);
+    pub(crate) fn update_homes(
+        &mut self,
+        availability: Availability<'_>,
+        level: Level,
+        is_unused: bool,
+    ) {
+        let wanted = self.wanted_homes(availability, level, is_unused);
         let (services, last_version) = (&mut self.services, &mut self.last_version);
         // Intern the sets, so that comparing them is cheap here and elsewhere.
         let (mut sets, empty) = (ListInterner::default(), SharedList::default());
@@ -245,6 +317,7 @@ impl HomeTable {
     pub(crate) fn merge_homes(
         &mut self,
         availability: Availability<'_>,
+        level: Level,
         mut sets: BTreeMap<VirtualServiceId, Vec<HomeServer>>,
         fork_version: u32,
     ) {
@@ -259,7 +332,7 @@ impl HomeTable {
             homes.current = set.clone().into();
             homes.watched.clear();
         }
-        self.update_homes(availability, false);
+        self.update_homes(availability, level, false);
         // Invalidate any `Settle` that was meant for the fork, since it may still reach the
         // cluster.
         self.add_orphans(|id, homes| {
@@ -271,6 +344,7 @@ impl HomeTable {
     fn wanted_homes(
         &self,
         availability: Availability<'_>,
+        level: Level,
         ignores_current: bool,
     ) -> Vec<ServiceSet> {
         let catalog = availability.catalog;
@@ -278,14 +352,16 @@ impl HomeTable {
             true => NatEndpoints::default(),
             false => self.current_endpoints(catalog),
         };
-        let (mut shared, mut wanted) = (PerList::default(), Vec::new());
+        let (mut shared, mut wanted) = (BTreeMap::<_, PerList<_, _>>::new(), Vec::new());
         for (id, service, Rotation { share, .. }) in availability.rotations() {
             let Some(group) = catalog.server_group(id) else {
                 continue;
             };
-            if !catalog.settings(id).is_some_and(may_have_homes) {
+            let settings = catalog.settings(id);
+            let Some(rule) = settings.and_then(|it| HomeRule::for_service(it, level)) else {
                 continue;
-            }
+            };
+            let shared = shared.entry(rule).or_default();
             let needs_endpoint = |(server, _): &(ServerId, u16)| {
                 let server = catalog.servers.get(server);
                 server.is_some_and(|it| it.method == ForwardingMethod::Nat && it.source.is_none())
@@ -295,11 +371,13 @@ impl HomeTable {
             let common: &Option<SharedList<HomeServer>> = shared.get(&share, || {
                 let is_common = group.is_pooled || !share.iter().any(needs_endpoint);
                 is_common.then(|| {
-                    catalog.home_set(&share, |server| server.method != ForwardingMethod::Nat)
+                    catalog.home_set(&share, rule, |server| {
+                        server.method != ForwardingMethod::Nat
+                    })
                 })
             });
             let set = common.clone().unwrap_or_else(|| {
-                catalog.home_set(&share, |server| {
+                catalog.home_set(&share, rule, |server| {
                     let is_free = endpoints.is_free(id, service, server);
                     if is_free {
                         endpoints.add(id, service, server);
@@ -420,6 +498,7 @@ impl Catalog {
     fn home_set(
         &self,
         share: &[(ServerId, u16)],
+        rule: HomeRule,
         mut is_home: impl FnMut(&ServerEntry) -> bool,
     ) -> SharedList<HomeServer> {
         let mut set = Vec::new();
@@ -429,6 +508,7 @@ impl Catalog {
                     server,
                     weight,
                     is_home: entry.source.is_none() && is_home(entry),
+                    rule,
                 });
             }
         }
@@ -440,15 +520,6 @@ impl Catalog {
         set.sort_unstable_by_key(|it| it.server);
         set.into()
     }
-}
-
-/// Returns true if the service allows hash scheduling and its connections must survive a failover.
-fn may_have_homes(service: &Service) -> bool {
-    matches!(service.scheduler, Scheduler::Auto | Scheduler::Maglev)
-        && service.replication == Replication::Quorum
-        && !service.sticky
-        && !service.per_packet
-        && !service.is_single_writer()
 }
 
 /// The ports of `nat` servers that are homes, by address and protocol. A server's reply does not

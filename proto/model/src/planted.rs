@@ -120,6 +120,16 @@ pub enum Bug {
     RevivalNotReplicated,
     /// A SYN is forwarded although its record says that the connection has closed.
     ReuseNotRecorded,
+    /// A sticky client's first packet goes to its home before its binding is committed.
+    HomeBeforeBinding,
+    /// The record of an old connection binds its client to the server that it has left.
+    LateRecordBinds,
+    /// A client's home is removed although an unrecorded connection relies on it.
+    UsedHomeRemoved,
+    /// A client's home is removed although it may have orphans.
+    OrphansHomeRemoved,
+    /// A new connection relies on a client's home whose removal is in flight.
+    RemovedHomeUsed,
     /// A first packet that has a home is dropped because the connection table is full.
     OverflowRefused,
     /// The active ATM does not keep track of having forwarded a packet with no connection table
@@ -152,7 +162,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 65] = [
+    pub const ALL: [Self; 70] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -204,6 +214,11 @@ impl Bug {
         Self::UpdatesNotHandedOver,
         Self::RevivalNotReplicated,
         Self::ReuseNotRecorded,
+        Self::HomeBeforeBinding,
+        Self::LateRecordBinds,
+        Self::UsedHomeRemoved,
+        Self::OrphansHomeRemoved,
+        Self::RemovedHomeUsed,
         Self::OverflowRefused,
         Self::UntrackedForgotten,
         Self::WatchedGoesHome,
@@ -275,6 +290,11 @@ impl Bug {
             Self::UpdatesNotHandedOver => "updates-not-handed-over",
             Self::RevivalNotReplicated => "revival-not-replicated",
             Self::ReuseNotRecorded => "reuse-not-recorded",
+            Self::HomeBeforeBinding => "home-before-binding",
+            Self::LateRecordBinds => "late-record-binds",
+            Self::UsedHomeRemoved => "used-home-removed",
+            Self::OrphansHomeRemoved => "orphans-home-removed",
+            Self::RemovedHomeUsed => "removed-home-used",
             Self::OverflowRefused => "overflow-refused",
             Self::UntrackedForgotten => "untracked-forgotten",
             Self::WatchedGoesHome => "watched-goes-home",

@@ -69,11 +69,13 @@ pub(super) fn measure(samples: &mut Samples) {
     }
 }
 
-/// Measures the services that record each connection before its first packet.
+/// Measures each way of choosing a server.
 pub(super) fn measure_recorded(samples: &mut Samples) {
     for (route, options, nat) in [
         (DIRECT.named("default"), "", ""),
         (DIRECT.named("wrr"), WRR, ""),
+        (DIRECT.named("wlc"), "scheduler=wlc", ""),
+        (DIRECT.named("sh"), "scheduler=sh", ""),
         (DIRECT.named("sticky"), "sticky mask=24", ""),
         (NAT.named("nat source="), "", "source=192.168.7.50"),
     ] {

@@ -70,7 +70,7 @@ enum Part {
     Bulk,
     /// HAProxy on an ATM's host
     Host,
-    /// The services that record each connection first
+    /// The schedulers and `nat source=`, some of which record each connection first
     Recorded,
     /// New UDP flows beside nftables
     UdpFlows,

@@ -9,8 +9,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use dataplane_core::HomeTable;
 use model::connections::ConnectionKey;
+use model::connections::sticky::StickyKey;
 use model::ha::ownership::AddressRole;
-use model::homes::{HomeServer, Homes};
+use model::homes::{HomeRule, HomeServer, Homes};
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
 
@@ -56,7 +57,15 @@ impl Tables {
                 .map(|it| (it.server, address(it.server), it.weight));
             let table = self.homes.entry(key.collect());
             let table = table.or_insert_with(|| HomeTable::new(state, set));
-            let server = table.server(connection.client.0.into(), connection.client.1)?;
+            let client = connection.client.0.into();
+            let server = match HomeRule::for_set(set) {
+                HomeRule::AddressAndPort => table.server(client, connection.client.1),
+                HomeRule::Address => table.server_of_address(client),
+                HomeRule::Client(mask) => state.client_homes().get(&StickyKey {
+                    service: service(state, connection.host)?,
+                    client: mask.apply(client),
+                }),
+            }?;
             let is_home = set.iter().any(|it| it.server == server && it.is_home);
             is_home.then_some(server)
         };

@@ -225,6 +225,11 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::SilenceEndsConnection
         | Bug::EvictionBeforeFull
         | Bug::NoReserve
+        | Bug::RemovedHomeUsed
+        | Bug::OrphansHomeRemoved
+        | Bug::UsedHomeRemoved
+        | Bug::LateRecordBinds
+        | Bug::HomeBeforeBinding
         | Bug::PhaseNotInherited
         | Bug::UpdatesNotHandedOver
         | Bug::RevivalNotReplicated

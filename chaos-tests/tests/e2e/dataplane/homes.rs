@@ -50,6 +50,7 @@ fn run_rounds(methods: &[ForwardingMethod], batches_max: u64) {
             server: ServerId(1),
             weight: 1,
             is_home: true,
+            rule: Default::default(),
         }];
         let mut table = table(method);
         table.services[0].scheduler = Scheduler::Maglev;

@@ -10,13 +10,20 @@ pub(crate) mod recorder;
 pub(crate) mod roles;
 pub(crate) mod schedule;
 mod settle;
+mod sweeper;
 
 use conf::Protocol;
+use ecmp::{Ecmp, Intent};
+use exclusive::{Exclusive, Opening};
+use handover::Accounts;
 use model::Instant;
 use model::connections::ecmp::{EcmpChange, Outcome, RefSet};
 use model::connections::{Binding, ConnectionChange};
 use model::ids::{ServerId, VirtualServiceId};
+use recorder::Recorder;
+use settle::Settler;
 
+use self::sweeper::Sweeper;
 use crate::conntrack::{Connections, ExpiryOwner, Flow};
 use crate::frame::FrameInfo;
 use crate::gate::Gate;
@@ -24,11 +31,6 @@ use crate::pipeline::track::Context;
 use crate::table::services::CompiledService;
 use crate::transport::Segment;
 use crate::{DropReason, Event, Sink};
-use ecmp::{Ecmp, Intent};
-use exclusive::{Exclusive, Opening};
-use handover::Accounts;
-use recorder::Recorder;
-use settle::Settler;
 
 /// A policy's decision for an accepted client packet. A refused packet has a [`DropReason`]
 /// instead.
@@ -114,6 +116,7 @@ pub(crate) struct Affinity {
     /// The services whose addresses have moved away, until the node asks for their handover.
     pub(crate) moved_away: Accounts,
     settler: Settler,
+    sweeper: Sweeper,
 }
 
 impl Affinity {
@@ -124,6 +127,7 @@ impl Affinity {
             recorder: Recorder::default(),
             moved_away: Accounts::default(),
             settler: Settler::new(),
+            sweeper: Sweeper::default(),
         }
     }
 
@@ -136,7 +140,7 @@ impl Affinity {
         now: Instant,
         out: &mut impl Sink,
     ) -> Option<Resolution> {
-        use ConnectionChange::{Close, Open, Stick, Unstick, Update};
+        use ConnectionChange::{ClientHome, Close, Open, Stick, Unstick, Update};
         let (connections, flow) = (&mut cx.flows.connections, Flow::from_key);
         match (change, connections.owners.of(change.service())) {
             (
@@ -177,9 +181,21 @@ impl Affinity {
                 }
             }
             (Stick(client, server), _) => connections.sticky.stick(client, server, now),
+            (ClientHome(client, home), _) => {
+                cx.routing.table.set_client_home(client, home);
+                self.sweeper.begin(now);
+            }
             (Unstick(client), _) => {
                 cx.counters.count_event(Event::ClientForgotten);
                 connections.sticky.unstick(client);
+                // The kernel may have opened a connection just as its client expired.
+                if let Some(server) = connections.sticky.server_of(client)
+                    && let Ok(service) = cx.routing.table.service_of(client.service)
+                    && service.homes.agreed().has_client_homes()
+                    && let Ok(mut permit) = cx.gate.permit(now, out)
+                {
+                    let _best_effort = permit.change_client(Stick(client, server));
+                }
             }
         }
         None
@@ -220,6 +236,10 @@ impl Affinity {
 
     pub(crate) fn begin_settling(&mut self, cx: &Context<'_>, now: Instant) {
         self.recorder.begin(cx, now);
+        let mut services = cx.routing.table.services().iter();
+        if services.any(|it| it.homes.agreed().has_client_homes()) {
+            self.sweeper.begin(now);
+        }
         self.ecmp.next_watching = cx.routing.table.has_ecmp.then_some(now);
         self.settler.begin(cx, &mut self.exclusive, now);
     }
@@ -229,6 +249,7 @@ impl Affinity {
         let timers = [
             connections.poll_timeout(),
             gate.lease().and_then(settling),
+            gate.lease().and(self.sweeper.poll_timeout()),
             self.recorder.poll_timeout(),
             self.ecmp.next_watching,
             self.ecmp.waits.poll_timeout(),
@@ -251,6 +272,7 @@ impl Affinity {
         settle::watch_avoided(cx, &mut self.ecmp.next_watching, now, out);
         self.settler
             .handle_timeout(cx, &mut self.exclusive, now, out);
+        self.sweeper.handle_timeout(cx, now, out);
         self.ecmp.unmatched.ask(cx, now, out);
     }
 

@@ -37,6 +37,8 @@ pub(crate) struct Sticky {
     /// enforces its own limit on replicated clients.
     max: usize,
     ownership_began: Instant,
+    /// The clients whose assignments were set or removed. `None` unless the kernel caches some.
+    pub(crate) changed: Option<Vec<StickyKey>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -50,8 +52,8 @@ struct StickyClient {
     live: u32,
     /// The time at which the client last opened or closed a connection.
     since: Instant,
-    /// Whether the assignment is in the replicated state.
-    recorded: bool,
+    /// The server that the replicated state has for the client.
+    recorded: Option<ServerId>,
     /// Whether the client has expired and its unstick record has been requested.
     leaving: bool,
     handshake: Handshake,
@@ -88,6 +90,7 @@ impl Sticky {
             deadlines: BTreeSet::new(),
             max: 0,
             ownership_began: Instant::BOOT,
+            changed: None,
         }
     }
 
@@ -151,7 +154,15 @@ impl Sticky {
 
     /// Returns the server to which this flow's client is assigned.
     pub(crate) fn server(&self, flow: Flow) -> Option<ServerId> {
-        let key = self.rules.key(flow.service(), flow.client())?;
+        self.server_of(self.key(flow)?)
+    }
+
+    /// Returns the key of this flow's client, or `None` if the service is not sticky.
+    pub(crate) fn key(&self, flow: Flow) -> Option<StickyKey> {
+        self.rules.key(flow.service(), flow.client())
+    }
+
+    pub(crate) fn server_of(&self, key: StickyKey) -> Option<ServerId> {
         self.clients
             .get(&key)
             .filter(|client| !self.has_ended(key, client))?
@@ -161,13 +172,11 @@ impl Sticky {
     /// Returns whether the other ATMs would send this flow's client to `server` too. This holds
     /// trivially if the service is not sticky.
     pub(crate) fn is_recorded(&self, flow: Flow, server: ServerId) -> bool {
-        self.rules
-            .key(flow.service(), flow.client())
-            .is_none_or(|key| {
-                let client = self.clients.get(&key);
-                client.is_some_and(|client| client.recorded && !client.leaving)
-                    && self.server(flow) == Some(server)
-            })
+        self.key(flow).is_none_or(|key| {
+            let client = self.clients.get(&key);
+            client.is_some_and(|client| client.recorded == Some(server) && !client.leaving)
+                && self.server(flow) == Some(server)
+        })
     }
 
     /// Increments the client's count of open connections.
@@ -175,9 +184,14 @@ impl Sticky {
         self.count(flow, now, |live| live + 1);
     }
 
+    /// Restarts the client's persistence time for a packet of a connection without an entry.
+    pub(crate) fn refresh(&mut self, flow: Flow, now: Instant) {
+        self.count(flow, now, |live| live);
+    }
+
     /// Records that one of the client's connections has completed its handshake.
     pub(crate) fn complete_handshake(&mut self, flow: Flow) {
-        let key = self.rules.key(flow.service(), flow.client());
+        let key = self.key(flow);
         if let Some(client) = key.and_then(|key| self.clients.get_mut(&key)) {
             client.handshake = Handshake::Completed;
         }
@@ -185,14 +199,14 @@ impl Sticky {
 
     /// Returns whether this flow's client is sticky and has completed a handshake.
     pub(crate) fn has_completed_handshake(&self, flow: Flow) -> bool {
-        let key = self.rules.key(flow.service(), flow.client());
+        let key = self.key(flow);
         let client = key.and_then(|key| self.clients.get(&key));
         client.is_some_and(|client| client.handshake == Handshake::Completed)
     }
 
     /// Cancels the persistence time of a client that has never completed a handshake.
     pub(super) fn fail_handshake(&mut self, flow: Flow, now: Instant) {
-        if let Some(key) = self.rules.key(flow.service(), flow.client())
+        if let Some(key) = self.key(flow)
             && let Some(client) = self.clients.get_mut(&key)
             && client.handshake != Handshake::Completed
         {
@@ -216,7 +230,7 @@ impl Sticky {
         in_table: bool,
         now: Instant,
     ) {
-        let Some(key) = self.rules.key(flow.service(), flow.client()) else {
+        let Some(key) = self.key(flow) else {
             return;
         };
         self.bind(key, server, recorded, in_table, now);
@@ -235,11 +249,12 @@ impl Sticky {
         in_table: bool,
         now: Instant,
     ) {
+        self.note_change(key);
         self.forget_if_ended(key);
         if let Some(client) = self.clients.get_mut(&key) {
             client.server = Some(server);
             client.revision = self.revision;
-            client.recorded |= recorded;
+            client.recorded = recorded.then_some(server).or(client.recorded);
             client.since = now;
         } else {
             self.add(key, server, recorded, in_table.into(), now);
@@ -249,10 +264,11 @@ impl Sticky {
     /// Applies a committed unstick record. An expired client keeps its server if it has opened new
     /// connections since the record was requested.
     pub(crate) fn unstick(&mut self, key: StickyKey) {
+        self.note_change(key);
         let has_room = self.clients.len() <= self.max;
         match self.clients.get_mut(&key) {
             Some(client) if client.live > 0 && has_room => {
-                client.recorded = false;
+                client.recorded = None;
                 if !std::mem::take(&mut client.leaving) {
                     client.server = None;
                 }
@@ -283,7 +299,7 @@ impl Sticky {
                 revision: self.revision,
                 live,
                 since: now,
-                recorded,
+                recorded: recorded.then_some(server),
                 leaving: false,
                 handshake: if recorded {
                     Handshake::Completed
@@ -324,8 +340,10 @@ impl Sticky {
             };
             let end = self.end(key, client);
             let busy = client.live > 0;
-            let recorded = client.recorded;
-            if busy || end > now {
+            let recorded = client.recorded.is_some();
+            let stays = busy || end > now;
+            self.set_leaving(key, !stays);
+            if stays {
                 // A client with open connections cannot expire for at least one full persistence
                 // period.
                 let persist = self.persist(key);
@@ -333,9 +351,7 @@ impl Sticky {
                 continue;
             }
             self.schedule(key, now + RETRY);
-            if let Some(client) = self.clients.get_mut(&key) {
-                client.leaving = true;
-            }
+
             return Some(ExpiredClient { key, recorded });
         }
         None
@@ -350,6 +366,7 @@ impl Sticky {
 
     /// Postpones a client's next expiry check by `after`, and at least by [`RETRY`].
     pub(crate) fn ask_again(&mut self, key: StickyKey, after: Duration, now: Instant) {
+        self.set_leaving(key, false);
         self.schedule(key, now + after.max(RETRY));
     }
 
@@ -364,12 +381,22 @@ impl Sticky {
         self.clients.len()
     }
 
-    fn count(&mut self, flow: Flow, now: Instant, change: impl FnOnce(u32) -> u32) {
-        if let Some(client) = self
-            .rules
-            .key(flow.service(), flow.client())
-            .and_then(|key| self.clients.get_mut(&key))
+    fn set_leaving(&mut self, key: StickyKey, leaving: bool) {
+        if let Some(client) = self.clients.get_mut(&key)
+            && std::mem::replace(&mut client.leaving, leaving) != leaving
         {
+            self.note_change(key);
+        }
+    }
+
+    fn note_change(&mut self, key: StickyKey) {
+        if let Some(changed) = &mut self.changed {
+            changed.push(key);
+        }
+    }
+
+    fn count(&mut self, flow: Flow, now: Instant, change: impl FnOnce(u32) -> u32) {
+        if let Some(client) = self.key(flow).and_then(|key| self.clients.get_mut(&key)) {
             client.live = change(client.live);
             client.since = now;
         }

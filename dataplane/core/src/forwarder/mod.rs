@@ -54,7 +54,7 @@ impl Forwarder {
     pub fn new(interface: Interface, limits: Limits, seed: &HashSeed) -> Self {
         Self {
             pipeline: Pipeline::new(interface, &limits, seed),
-            offloader: Offloader::new(),
+            offloader: Offloader::new(seed),
             announcer: Announcer::default(),
             host_traffic: HostTraffic::default(),
             direction: Direction::ToServer,

@@ -5,7 +5,7 @@ use model::Instant;
 use super::Forwarder;
 use crate::offload::ClusterAddresses;
 use crate::offload::home_maps::{self, HomeMaps, Report, Template};
-use crate::{FastPath, Sink};
+use crate::{CachedClient, FastPath, Sink};
 
 impl Forwarder {
     /// Returns the addresses of the installed table whose packets must not bypass the forwarder.
@@ -40,9 +40,10 @@ impl Forwarder {
     }
 
     /// Enables the home maps. Call this before the first connection is added. From then on, call
-    /// [`take_punts`](Self::take_punts) after each batch.
+    /// [`take_punts`](Self::take_punts) and [`take_clients`](Self::take_clients) after each batch.
     pub fn enable_home_maps(&mut self) {
         self.pipeline.flows.connections.punts.enable();
+        self.pipeline.flows.connections.sticky.changed = Some(Vec::new());
         self.pipeline.affinity.exclusive.in_doubt.keep_changes();
     }
 
@@ -53,6 +54,23 @@ impl Forwarder {
             punts.set(flow, is_in_doubt);
         }
         punts.take_changes()
+    }
+
+    /// Returns the changes to the kernel's cache of sticky clients. Write them, and replay the
+    /// reports, before the next call of [`handle_timeout`](Self::handle_timeout).
+    pub fn take_clients(&mut self) -> Vec<CachedClient> {
+        let cx = self.pipeline.context();
+        let changed = cx
+            .flows
+            .connections
+            .sticky
+            .changed
+            .as_mut()
+            .map(std::mem::take);
+        let changed = changed.into_iter().flatten();
+        changed
+            .filter_map(|key| self.offloader.cached_client(&cx, key))
+            .collect()
     }
 
     /// Returns when [`review_home_maps`](Self::review_home_maps) should next be called, if at all.

@@ -8,6 +8,7 @@ use model::connections::phase::Phase;
 use model::connections::sticky::StickyKey;
 use model::connections::{Binding, ConnectionKey, ConnectionTable};
 use model::ids::ServerId;
+use model::state::State;
 
 use super::Forwarder;
 use crate::conntrack::{ExpiryOwner, Flow};
@@ -24,6 +25,7 @@ pub struct Replacement {
     connections: Box<dyn Iterator<Item = (ConnectionKey, (Binding, RefSet))> + Send>,
     phases: Box<dyn Iterator<Item = (ConnectionKey, Phase)> + Send>,
     clients: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
+    client_homes: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
     step: usize,
     /// The index of the entry at which the current step resumes.
     next: usize,
@@ -39,18 +41,31 @@ enum ReplaceStep {
     ForgetClients,
     Clients,
     CountClients,
+    ClientHomes,
 }
 
-const STEPS: [ReplaceStep; 6] = [
+const STEPS: [ReplaceStep; 7] = [
     ReplaceStep::Sweep,
     ReplaceStep::Connections,
     ReplaceStep::Phases,
     ReplaceStep::ForgetClients,
     ReplaceStep::Clients,
     ReplaceStep::CountClients,
+    ReplaceStep::ClientHomes,
 ];
 
 impl Replacement {
+    /// Prepares to load all records of `state`.
+    pub fn from_state(state: &State) -> Self {
+        Self {
+            client_homes: Box::new(state.client_homes().clone().into_servers()),
+            ..Self::new(
+                state.connections().clone(),
+                state.sticky().clone().into_servers(),
+            )
+        }
+    }
+
     /// Prepares to load a snapshot's connections and sticky clients. They are read incrementally.
     pub fn new(
         table: ConnectionTable,
@@ -61,6 +76,7 @@ impl Replacement {
             phases: Box::new(table.phases()),
             table,
             clients: Box::new(clients.into_iter()),
+            client_homes: Box::new(std::iter::empty()),
             step: 0,
             next: 0,
         }
@@ -105,7 +121,7 @@ impl Forwarder {
             }
         }
         while let Some(step) = STEPS.get(with.step) {
-            let (table, evicted) = (&cx.routing.table, &mut affinity.exclusive.evicted);
+            let (table, evicted) = (&mut cx.routing.table, &mut affinity.exclusive.evicted);
             if cx
                 .flows
                 .take_step(table, cx.counters, evicted, *step, with, now)
@@ -126,7 +142,7 @@ impl FlowTracker {
     /// Runs one slice of `step`, and returns whether the step is complete.
     fn take_step(
         &mut self,
-        table: &ServiceTable,
+        table: &mut ServiceTable,
         counters: &mut Counters,
         evicted: &mut BTreeMap<Flow, Binding>,
         step: ReplaceStep,
@@ -167,6 +183,20 @@ impl FlowTracker {
                     if let Some(id) = connections.find(Flow::from_key(&key)) {
                         connections.apply_update(id, phase.into(), now);
                     }
+                }
+                return false;
+            }
+            ReplaceStep::ClientHomes => {
+                if with.next == SLICE {
+                    for service in table.services_mut() {
+                        service.homes.clients.clear();
+                    }
+                }
+                for _ in 0..SLICE {
+                    let Some((key, home)) = with.client_homes.next() else {
+                        return true;
+                    };
+                    table.set_client_home(key, Some(home));
                 }
                 return false;
             }

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Protocol};
 use dataplane_wire::tcp::{self, Tcp};
+use model::connections::sticky::StickyKey;
+use model::homes::HomeRule;
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, Prefix};
 
@@ -19,10 +21,10 @@ use crate::conntrack::Flow;
 use crate::pipeline::flows::FlowTracker;
 use crate::pipeline::track::Context;
 use crate::routing::Routing;
-use crate::scheduler::PLACES;
+use crate::scheduler::{PLACES, hash};
 use crate::table::services::{CompiledService, ServiceTable};
 use crate::transport::Segment;
-use crate::{FiveTuple, FlowEntry, FlowKey, FlowLabels, IfaceId};
+use crate::{FiveTuple, FlowEntry, FlowKey, FlowLabels, HashSeed, IfaceId};
 
 /// The interval at which the home maps are checked for needed updates.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,16 +39,22 @@ const TEMPLATES_MAX: u32 = 4096;
 const SOURCES_MAX: u32 = 16_384;
 /// The number of words per service in [`HomeMaps::slots`].
 const SLOT_WORDS: u32 = PLACES.div_ceil(4);
+/// A sticky service uses this many of its words as a cache of its clients. The next word has the
+/// secret of their hash. It must match `CLIENTS` in atm.bpf.c.
+const CLIENT_WORDS: u32 = 1 << 14;
 /// The value in [`HomeMaps::sources`] that matches no interface.
 const NOWHERE: u32 = 256;
 
 /// A segment that the kernel has sent to its home, laid out as `struct report` in atm.bpf.c.
 pub type Report = [u8; 40];
 
+/// An index into [`HomeMaps::slots`], and a client's word. One without a template removes it.
+pub type CachedClient = (usize, u64);
+
 /// The contents of the kernel's home maps, laid out as in atm.bpf.c.
 #[derive(Debug, Default)]
 pub struct HomeMaps {
-    /// Maps each VIP and port to the index of its service's first word in `slots`.
+    /// Maps each VIP and port to its `struct service`.
     pub services: BTreeMap<FlowKey, u32>,
     /// The slots, packed four to a word. Each holds its template's index plus one, or 0 if it has
     /// no template.
@@ -81,6 +89,10 @@ pub(crate) struct Template {
 pub(crate) struct Offloader {
     /// The templates to which reports refer, sorted by service.
     pub(crate) templates: Vec<Template>,
+    /// The services in the published maps, in the order of their slots.
+    services: Vec<VirtualServiceId>,
+    /// Keeps an IPv6 client from choosing an address with the hash of another client.
+    secret: u64,
     /// Set if the maps were withdrawn since the last review.
     was_withdrawn: bool,
     next_review: Instant,
@@ -90,8 +102,10 @@ pub(crate) struct Offloader {
 }
 
 impl Offloader {
-    pub(crate) const fn new() -> Self {
+    pub(crate) fn new(seed: &HashSeed) -> Self {
         Self {
+            services: Vec::new(),
+            secret: u64::from(seed.sign(&0_u8)) << 32 | u64::from(seed.sign(&1_u8)),
             templates: Vec::new(),
             was_withdrawn: false,
             next_review: Instant::BOOT,
@@ -113,6 +127,7 @@ impl Offloader {
     pub(crate) fn forget(&mut self) {
         if !self.templates.is_empty() {
             self.templates.clear();
+            self.services.clear();
             (self.was_withdrawn, self.next_review) = (true, self.next_build);
         }
     }
@@ -125,6 +140,7 @@ impl Offloader {
     ) -> Option<HomeMaps> {
         self.next_build = now + BUILD_INTERVAL;
         self.templates = wanted;
+        self.services.clear();
         let templates = &self.templates;
         if templates.is_empty() {
             return None;
@@ -134,11 +150,14 @@ impl Offloader {
             ..HomeMaps::default()
         };
         let by_service = templates.chunk_by(|one, other| one.service == other.service);
-        for (first_word, own) in (0..).step_by(SLOT_WORDS as usize).zip(by_service) {
+        for (table, own) in (0..).zip(by_service) {
             let service = routing.table.service_of(own[0].service).ok()?;
+            let (first_word, rule) = (u32::from(table) * SLOT_WORDS, service.homes.rule()?);
+            self.services.push(service.id);
             for port in service.ports.ranges().flatten() {
                 let key = fast_path::key(&from_anywhere(service.vip, port));
-                maps.services.insert(key, first_word);
+                maps.services
+                    .insert(key, encode_service(table, rule, service.vip));
             }
             let highest = own.iter().map(|it| usize::from(it.server.0)).max()?;
             let mut numbers = vec![0; highest + 1];
@@ -148,6 +167,10 @@ impl Offloader {
             }
             maps.slots.resize((first_word + SLOT_WORDS) as usize, 0);
             let words = &mut maps.slots[first_word as usize..];
+            if rule.client_mask().is_some() {
+                words[CLIENT_WORDS as usize] = self.secret;
+                continue;
+            }
             for (slot, (current, next)) in service.homes.slots().enumerate() {
                 if current == next
                     && let Some(number) = numbers.get(usize::from(current.0))
@@ -157,6 +180,26 @@ impl Offloader {
             }
         }
         Some(maps)
+    }
+
+    /// Returns a client's place in the kernel's cache, or `None` if its service has no cache.
+    pub(crate) fn cached_client(&self, cx: &Context<'_>, key: StickyKey) -> Option<CachedClient> {
+        let table = self.services.iter().position(|it| *it == key.service)?;
+        let flow = Flow::new(key.client, 0, key.service, 0);
+        let homes = &cx.service(flow).ok()?.homes;
+        homes.rule()?.client_mask()?;
+        let home = homes
+            .stable(flow)
+            .filter(|it| cx.flows.connections.sticky.is_recorded(flow, *it));
+        let template = home.and_then(|home| {
+            self.templates
+                .binary_search_by_key(&(key.service, home), |it| (it.service, it.server))
+                .ok()
+        });
+        let hash = hash::client(self.secret, key.client, None);
+        let place = hash % u64::from(CLIENT_WORDS);
+        let word = table * SLOT_WORDS as usize + usize::try_from(place).ok()?;
+        Some((word, hash - place + template.map_or(0, |it| it as u64 + 1)))
     }
 
     /// Returns the connection, the home and the header of a reported segment.
@@ -220,6 +263,7 @@ fn suits_kernel(cx: &Context<'_>, service: &CompiledService, now: Instant) -> bo
         former.next().is_some()
     };
     service.homes.is_busy_by_hash(now)
+        && service.homes.rule().is_some()
         && cx.gate.check_service(table, service.id, now).is_ok()
         && service.protocol == Protocol::Tcp
         && service.max_per_client.is_none()
@@ -309,6 +353,17 @@ const MARTIANS: [(IpAddr, u8); 6] = [
     (IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
     (IpAddr::V6(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()), 96),
 ];
+
+/// Encodes a `struct service`.
+fn encode_service(table: u8, rule: HomeRule, vip: IpAddr) -> u32 {
+    let width: u8 = if vip.is_ipv4() { 32 } else { 128 };
+    let (rule, host_bits) = match rule {
+        HomeRule::AddressAndPort => (0, 0),
+        HomeRule::Address => (1, 0),
+        HomeRule::Client(mask) => (2, width.saturating_sub(mask.0)),
+    };
+    u32::from_ne_bytes([table, rule, host_bits, 0])
+}
 
 /// Encodes a `struct network`. The length is capped at the width of the address.
 fn source_key((address, length): (IpAddr, u8)) -> (u32, [u8; 20]) {

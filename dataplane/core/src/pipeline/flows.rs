@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use conf::Protocol;
 use model::Instant;
+use model::connections::ConnectionChange;
 use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
@@ -178,7 +179,7 @@ impl FlowTracker {
                 _ if !expired.recorded => self.connections.sticky.forget(key),
                 // The client is removed later, when the unstick record is committed.
                 Ok(mut permit) if is_ours => {
-                    let _no_room_yet = !permit.unstick(key);
+                    let _no_room_yet = !permit.change_client(ConnectionChange::Unstick(key));
                 }
                 // Only the active ATM sees traffic, so only it expires clients.
                 Ok(_) | Err(_) => {

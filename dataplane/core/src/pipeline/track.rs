@@ -151,6 +151,7 @@ impl Context<'_> {
         let shows_life = shows_life && !planted::is(Bug::UntrackedForgotten);
         if shows_life && let Ok(service) = self.service_mut(flow) {
             service.homes.note_untracked(now);
+            self.flows.connections.sticky.refresh(flow, now);
         }
     }
 

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Hashes a client's address and, optionally, its port. Each `stream` is an independent hash.
-pub(super) fn client(stream: u64, address: IpAddr, port: Option<u16>) -> u64 {
+pub(crate) fn client(stream: u64, address: IpAddr, port: Option<u16>) -> u64 {
     let hash = match address {
         IpAddr::V4(address) => word(stream, u64::from(address.to_bits())),
         IpAddr::V6(address) => {

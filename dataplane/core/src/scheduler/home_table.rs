@@ -26,4 +26,9 @@ impl HomeTable {
     pub fn server(&self, client: IpAddr, port: u16) -> Option<ServerId> {
         self.0.server_of(client, port)
     }
+
+    /// Like [`Self::server`], for a service that ignores the port.
+    pub fn server_of_address(&self, client: IpAddr) -> Option<ServerId> {
+        self.0.server_of_address(client)
+    }
 }

@@ -54,6 +54,11 @@ impl Lookup {
         self.pick(hash_client(client, port))
     }
 
+    /// Returns the server that the `sh` scheduler picks for a client.
+    pub(crate) fn server_of_address(&self, client: IpAddr) -> Option<ServerId> {
+        self.pick(hash::client(super::CLIENT, client, None))
+    }
+
     /// Returns the server of each slot.
     pub(crate) fn slots(&self) -> impl Iterator<Item = ServerId> {
         self.places.iter().copied()

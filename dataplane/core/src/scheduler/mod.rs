@@ -3,7 +3,7 @@
 //! A connection's server is stored in the connection table, so changing a scheduler never moves an
 //! existing connection. This module does not depend on packets or on the connection table.
 
-mod hash;
+pub(crate) mod hash;
 pub(crate) mod home_table;
 mod lookup;
 mod slow_start;

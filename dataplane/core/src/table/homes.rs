@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Scheduler};
 use model::ha::ownership::AddressRole;
-use model::homes::{HomeServer, Homes};
+use model::homes::{HomeRule, HomeServer, Homes};
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, PerList, SharedList};
 
+use super::client_homes::ClientHomes;
 use crate::conntrack::{Flow, OVER_MAX, ReverseKey, idle_max};
 use crate::hashing::ConfigMap;
 use crate::limiter::Limiter;
@@ -47,8 +48,10 @@ pub(crate) struct ServiceHomes {
     postponed: Option<Instant>,
     current: Lookup,
     next: Lookup,
+    pub(crate) clients: ClientHomes,
     protocol: Protocol,
-    scheduler: Scheduler,
+    /// Set for `auto` without `sticky`, which uses its homes only at times.
+    is_auto: bool,
     /// The hashing scheduler that `auto` switches to.
     by_hash: Picker,
     /// Set if the most recent new connection was scheduled by hashing over the `next` set.
@@ -135,7 +138,9 @@ impl ServiceHomes {
             current,
             next,
             protocol: service.protocol,
-            scheduler: service.scheduler,
+            is_auto: service.scheduler == Scheduler::Auto
+                && HomeRule::for_set(&agreed.next) == HomeRule::AddressAndPort,
+            clients: ClientHomes::default(),
             is_hashing: false,
             may_skip_record: false,
             longest_silence: if is_removed {
@@ -163,9 +168,16 @@ impl ServiceHomes {
         &self.agreed
     }
 
+    /// Returns the rule of the two sets, or `None` while they have different ones.
+    pub(crate) fn rule(&self) -> Option<HomeRule> {
+        Some(HomeRule::for_set(&self.agreed.current))
+            .filter(|it| *it == HomeRule::for_set(&self.agreed.next))
+    }
+
     /// Discards the previous epoch's observations. Its untracked connections become orphans.
     pub(crate) fn begin_epoch(&mut self, now: Instant) {
         self.activity = Activity::new(now);
+        self.clients.begin_epoch();
         self.settling = Settling::Scanning(0);
         self.known_since = self.known_since.map(|_| now);
     }
@@ -219,28 +231,22 @@ impl ServiceHomes {
 
     /// Counts a first packet, and decides whether it is scheduled by hash.
     pub(crate) fn note_first_packet(&mut self, is_log_slow: bool, now: Instant) {
-        self.is_hashing = !self.agreed.next.is_empty()
-            && match self.scheduler {
-                Scheduler::Auto => {
-                    self.activity.count_first_packet(now)
-                        || is_log_slow
-                        || self.must_hash(now)
-                        || !self.activity.turns.take(now)
-                }
-                Scheduler::Maglev => {
-                    self.activity.count_first_packet(now);
-                    true
-                }
-                Scheduler::Wrr | Scheduler::Wlc | Scheduler::Sh => false,
-            };
-        self.activity.has_hashed |= self.is_hashing;
+        let uses_homes = !self.agreed.next.is_empty()
+            && (self.activity.count_first_packet(now)
+                || !self.is_auto
+                || is_log_slow
+                || self.must_hash(now)
+                || !self.activity.turns.take(now));
+        self.is_hashing =
+            uses_homes && HomeRule::for_set(&self.agreed.next) == HomeRule::AddressAndPort;
+        self.activity.has_hashed |= uses_homes;
         // If the log is slow, do not wait for `is_hashed`, which would also be slow to commit.
-        self.may_skip_record = self.is_hashing && (is_log_slow || !self.needs_mark());
+        self.may_skip_record = uses_homes && (is_log_slow || !self.needs_mark());
     }
 
     /// Returns whether `auto` would schedule the next new connection by hash.
     pub(crate) fn auto_hashes(&self, is_log_slow: bool, now: Instant) -> bool {
-        self.scheduler == Scheduler::Auto
+        self.is_auto
             && !self.agreed.next.is_empty()
             && (self.activity.is_still_busy(now) || is_log_slow || self.must_hash(now))
     }
@@ -255,10 +261,7 @@ impl ServiceHomes {
     /// Returns whether the service is busy and would schedule its next new connection by hash,
     /// without a record.
     pub(crate) fn is_busy_by_hash(&self, now: Instant) -> bool {
-        self.activity.is_still_busy(now)
-            && matches!(self.scheduler, Scheduler::Auto | Scheduler::Maglev)
-            && self.has_hashed()
-            && !self.needs_mark()
+        self.activity.is_still_busy(now) && self.has_hashed() && !self.needs_mark()
     }
 
     /// Returns the servers that are homes in both the `current` and the `next` set, and are not
@@ -306,7 +309,7 @@ impl ServiceHomes {
 
     /// Returns whether the log has yet to record that this service opens unrecorded connections.
     pub(crate) fn needs_mark(&self) -> bool {
-        matches!(self.scheduler, Scheduler::Auto)
+        self.is_auto
             && self.is_held()
             && self.activity.has_hashed
             && !self.agreed.is_hashed
@@ -317,9 +320,7 @@ impl ServiceHomes {
     /// always been quiet has none, so it keeps using round robin after a crash.
     pub(crate) fn has_hashed(&self) -> bool {
         !self.agreed.next.is_empty()
-            && (matches!(self.scheduler, Scheduler::Maglev)
-                || self.agreed.is_hashed
-                || self.activity.has_hashed)
+            && (!self.is_auto || self.agreed.is_hashed || self.activity.has_hashed)
     }
 
     /// Returns whether the most recent new connection may be sent to its home without a sync
@@ -340,12 +341,16 @@ impl ServiceHomes {
 
     /// Returns a connection's home in the `current` set, if it has one.
     pub(crate) fn current(&self, flow: Flow) -> Option<ServerId> {
-        home(&self.agreed.current, &self.current, flow)
+        home(&self.agreed.current, &self.current, flow, |it| {
+            self.clients.current(it)
+        })
     }
 
     /// Returns a connection's home in the `next` set, if it has one.
     pub(crate) fn next(&self, flow: Flow) -> Option<ServerId> {
-        home(&self.agreed.next, &self.next, flow)
+        home(&self.agreed.next, &self.next, flow, |it| {
+            self.clients.next(it)
+        })
     }
 
     /// Returns a connection's home if the `current` and `next` sets agree on it, and it is not
@@ -408,8 +413,17 @@ impl ServiceHomes {
     }
 }
 
-fn home(set: &[HomeServer], lookup: &Lookup, flow: Flow) -> Option<ServerId> {
-    let server = lookup.server_of(flow.client(), flow.port())?;
+fn home(
+    set: &[HomeServer],
+    lookup: &Lookup,
+    flow: Flow,
+    stored: impl FnOnce(IpAddr) -> Option<ServerId>,
+) -> Option<ServerId> {
+    let server = match set.first()?.rule {
+        HomeRule::AddressAndPort => lookup.server_of(flow.client(), flow.port()),
+        HomeRule::Address => lookup.server_of_address(flow.client()),
+        HomeRule::Client(mask) => stored(mask.apply(flow.client())),
+    }?;
     is_home(set, server).then_some(server)
 }
 

@@ -1,6 +1,7 @@
 //! The forwarding table: the part of the replicated state that the packet path needs. It is
 //! replaced as a whole between two batches of frames.
 
+mod client_homes;
 mod compile;
 pub(crate) mod homes;
 mod lists;

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use dataplane_wire::icmp;
+use model::connections::sticky::StickyKey;
 use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 use model::server::ServicePorts;
 use model::{Instant, PerList, SharedList};
 
 use crate::activity::Activity;
-use crate::conntrack::Flow;
-use crate::conntrack::OVER_MAX;
+use crate::conntrack::{Flow, OVER_MAX};
 use crate::hashing::{ConfigMap, ConfigSet};
 use crate::neighbour::ifaces::Ifaces;
 use crate::outliers::Outliers;
@@ -241,6 +241,27 @@ impl ServiceTable {
             next_hop: table.next_hop,
             blocked: NetworkSet::new(table.blocked),
             servers,
+        }
+    }
+
+    /// Moves the clients' homes here from `previous`. They are too many to be copied.
+    pub(crate) fn take_client_homes(&mut self, previous: &mut Self) {
+        for service in &mut self.services {
+            if service.homes.agreed().has_client_homes()
+                && let Ok(old) = previous.service_mut_of(service.id)
+            {
+                service.homes.clients = std::mem::take(&mut old.homes.clients);
+                if service.homes.rule() != old.homes.rule() {
+                    service.homes.clients.candidates.clear();
+                }
+            }
+        }
+    }
+
+    /// Applies a committed change to a client's home.
+    pub(crate) fn set_client_home(&mut self, key: StickyKey, home: Option<ServerId>) {
+        if let Ok(service) = self.service_mut_of(key.service) {
+            service.homes.clients.set(key.client, home);
         }
     }
 

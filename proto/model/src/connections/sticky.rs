@@ -1,8 +1,8 @@
 //! Sticky sessions, which send a client's new connections to the server of its previous one.
 //!
-//! Each `Open` record binds the client to that connection's server. The binding lasts until
-//! `persist=` has elapsed since the client's last connection, or until the server or service is
-//! removed. Only the expiry needs a sync record of its own
+//! Each `Open` record binds the client to that connection's server, or a `Stick` record does if the
+//! service has homes. The binding lasts until `persist=` has elapsed since the client's last
+//! connection, or until the server or service is removed. The expiry needs a sync record
 //! ([`Unstick`](crate::connections::ConnectionChange::Unstick)).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,8 +41,8 @@ impl ShardKey for StickyKey {
 
 /// The prefix length (`mask=`) that groups clients for stickiness: 1 to 128 bits, capped at 32 for
 /// IPv4.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClientMask(u8);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClientMask(pub u8);
 
 impl ClientMask {
     /// Returns the service's mask, which defaults to the whole address.

@@ -196,7 +196,35 @@ impl Merger {
             }
         }
         records.append(&mut stuck);
+        records.extend(self.client_homes(fork, group));
         records
+    }
+
+    /// Returns the records that give the clients of `group` the homes that they have in `fork`.
+    fn client_homes(&self, fork: &State, group: &State) -> Vec<ConnectionChange> {
+        let (known, mut wanted) = (group.client_homes(), fork.client_homes().clone());
+        if !self.keeps_ids() {
+            for (client, home) in std::mem::take(&mut wanted).into_servers() {
+                if let Some((service, home)) = self
+                    .services
+                    .in_group(client.service)
+                    .zip(self.servers.in_group(home))
+                {
+                    wanted.set(StickyKey { service, ..client }, home);
+                }
+            }
+        }
+        let changed = known.changed_keys(&wanted);
+        let removed = changed
+            .iter()
+            .filter_map(|it| known.get(it).map(|_| (*it, None)));
+        let added = changed
+            .iter()
+            .filter_map(|it| wanted.get(it).map(|home| (*it, Some(home))));
+        removed
+            .chain(added)
+            .map(|(client, home)| ConnectionChange::ClientHome(client, home))
+            .collect()
     }
 
     /// Returns the fork's current server sets that differ from the cluster's, using cluster IDs.
@@ -406,8 +434,12 @@ impl State {
         health.next_run = advance(health.next_run, merge.next_run);
         health.replace_overrides(catalog, &merge.administered, merge.overrides);
         let availability = health.availability(catalog);
-        self.homes
-            .merge_homes(availability, merge.homes, merge.homes_version);
+        self.homes.merge_homes(
+            availability,
+            self.roster.level,
+            merge.homes,
+            merge.homes_version,
+        );
         self.roster
             .disabled_atms
             .retain(|name, _| !merge.enabled_atms.contains(name));

@@ -68,6 +68,7 @@ impl State {
     /// Applies one committed command. This is deterministic and always returns a response. A
     /// refused command leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Response {
+        let level = self.level();
         let response = match command {
             Command::Connections {
                 epoch,
@@ -77,10 +78,12 @@ impl State {
             } => self.change_connections((epoch, batch), seen, changes),
             Command::Control(control) => self.dispatch(control),
         };
-        if matches!(
-            response,
-            Ok(Response::Applied(_) | Response::PartChanged(_) | Response::Changed(true))
-        ) {
+        if self.level() != level
+            || matches!(
+                response,
+                Ok(Response::Applied(_) | Response::PartChanged(_) | Response::Changed(true))
+            )
+        {
             self.reconcile();
         }
         debug_assert_eq!(self.violations(), []);
@@ -361,6 +364,12 @@ impl State {
         &self.records.sticky
     }
 
+    /// Returns the servers of the sticky clients' unrecorded connections. A home never changes, and
+    /// outlasts its client's binding until the forwarding ATM removes it (ADR-0032).
+    pub fn client_homes(&self) -> &StickyTable {
+        &self.records.client_homes
+    }
+
     /// Returns the sticky rules of the current configuration.
     pub fn sticky_rules(&self) -> &StickyRules {
         &self.catalog.sticky_rules
@@ -511,7 +520,10 @@ impl State {
         // Before the first epoch, no connection can depend on the homes.
         let is_unused = self.leader_epoch().is_none();
         let availability = self.health.availability(&self.catalog);
-        self.homes.update_homes(availability, is_unused);
+        self.homes
+            .update_homes(availability, self.roster.level, is_unused);
+        let client_homes = &mut self.records.client_homes;
+        client_homes.retain(|service, _| self.homes.has_client_homes(service));
     }
 
     pub(crate) fn edit_leases(&mut self) -> LeaseEditor<'_> {

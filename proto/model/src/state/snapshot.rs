@@ -2,7 +2,7 @@
 //!
 //! The layout is: the format level (one byte), the length of the head (8 bytes, big endian), the
 //! head (an `atm/store/v1` message), one record per connection, one per phase other than `Active`,
-//! and one per sticky client. Derived data is not stored.
+//! one per sticky client, and one per client's home. Derived data is not stored.
 
 use sha2::{Digest, Sha256};
 
@@ -67,6 +67,9 @@ impl State {
         for (key, server) in self.records.sticky.iter() {
             write(&SnapshotRecord::Sticky(key, server).encode());
         }
+        for (key, home) in self.records.client_homes.iter() {
+            write(&SnapshotRecord::ClientHome(key, home).encode());
+        }
     }
 
     /// Decodes a snapshot that was written by [`encode`](Self::encode), and checks its invariants.
@@ -130,7 +133,11 @@ impl Records {
                 {
                     self.connections.set_phase(&key, phase);
                 }
-                SnapshotRecord::Connection(..)
+                SnapshotRecord::ClientHome(key, home) if self.client_homes.get(&key).is_none() => {
+                    self.client_homes.set(key, home);
+                }
+                SnapshotRecord::ClientHome(..)
+                | SnapshotRecord::Connection(..)
                 | SnapshotRecord::Phase(..)
                 | SnapshotRecord::Sticky(..) => {
                     return Err(BadSnapshot::Misplaced(position));

@@ -113,8 +113,7 @@ impl Atms {
         self.state = State::decode(&self.state.encode()).expect("a snapshot can be read");
         self.forwarders[self.active] = boot(ADDRESSES[self.active]);
         self.install(now);
-        let sticky = Vec::from_iter(self.state.sticky().iter());
-        let mut snapshot = Replacement::new(self.state.connections().clone(), sticky);
+        let mut snapshot = Replacement::from_state(&self.state);
         while !self.forwarders[self.active].replace_some(&mut snapshot, now) {}
     }
 
@@ -212,9 +211,7 @@ impl Atms {
             self.records.push(ConnectionChange::Close(key));
             self.closed.push(key);
         }
-        for key in out.unstuck {
-            self.records.push(ConnectionChange::Unstick(key));
-        }
+        self.records.extend(out.clients);
         for (key, binding) in out.opened {
             self.records.push(ConnectionChange::Open(key, binding));
         }

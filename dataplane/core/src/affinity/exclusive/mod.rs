@@ -331,6 +331,7 @@ impl Exclusive {
             && table
                 .server(home)
                 .is_ok_and(|server| server.address != flow.client())
+            && (connections.sticky.is_recorded(flow, home) || planted::is(Bug::HomeBeforeBinding))
             && !nat::is_taken(table, connections, flow, home, now)
     }
 

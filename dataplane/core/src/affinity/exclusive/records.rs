@@ -3,7 +3,7 @@
 use conf::Replication;
 use dataplane_wire::ip::Ip;
 use model::Instant;
-use model::connections::Binding;
+use model::connections::{Binding, ConnectionChange};
 use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
 
@@ -38,7 +38,9 @@ impl Exclusive {
             self.evict(cx, displaced, now, permit)?;
             cx.counters.count_event(event);
         }
-        if opening.record == SyncState::Requested && !permit.open(flow.key(), opening.binding) {
+        if opening.record == SyncState::Requested
+            && !request_open(cx, flow, opening.binding, permit)
+        {
             return Err(DropReason::ReplicatorFull);
         }
         cx.flows.has_gone_home |= opening.record == SyncState::Home;
@@ -69,8 +71,7 @@ impl Exclusive {
             if let Some(id) = id.filter(|_| is_closing && is_ours) {
                 connections.leave(id, now);
             }
-            let sticky = &mut connections.sticky;
-            sticky.set(flow, binding.server, true, id.is_some(), now);
+            bind_client(cx, flow, binding, id.is_some(), now);
             match id {
                 Some(id) => cx.link(id),
                 None => cx.counters.count_event(Event::RecordIgnored),
@@ -89,8 +90,7 @@ impl Exclusive {
         cx.flows.connections.confirm(id, binding, now);
         cx.link(id);
         let is_open = cx.flows.connections[id].is_open();
-        let sticky = &mut cx.flows.connections.sticky;
-        sticky.set(flow, binding.server, true, is_open, now);
+        bind_client(cx, flow, binding, is_open, now);
         Some(Resolution::Release(id))
     }
 
@@ -253,17 +253,19 @@ pub(crate) fn record_reuse<S: Sink>(
     match replication(cx.routing.table.service_of(flow.service())?, binding) {
         Replication::Quorum => {}
         Replication::Async if must_stick => {
-            let _best_effort = permit.open(flow.key(), binding);
+            let _best_effort = request_open(cx, flow, binding, permit);
             return Ok(false);
         }
         Replication::Async | Replication::None => return Ok(false),
     }
     connections.held.admit(flow.service())?;
-    if !permit.open(flow.key(), binding) {
+    if !request_open(cx, flow, binding, permit) {
         return Err(DropReason::ReplicatorFull);
     }
     cx.counters.count_event(Event::ConnectionReopened);
-    connections.reopen_held(id, (packet.bytes(), frame.offload), now)?;
+    cx.flows
+        .connections
+        .reopen_held(id, (packet.bytes(), frame.offload), now)?;
     Ok(true)
 }
 
@@ -284,8 +286,46 @@ pub(crate) fn stick_again<S: Sink>(
         sticky.complete_handshake(flow);
         let service = cx.service(flow)?;
         if replication(service, binding) != Replication::None {
-            let _best_effort = permit.open(flow.key(), binding);
+            let _best_effort = request_open(cx, flow, binding, permit);
         }
     }
     Ok(())
+}
+
+/// Requests the record of a new connection, after any that its sticky client lacks. Returns false
+/// if the queue is full.
+fn request_open<S: Sink>(
+    cx: &Context<'_>,
+    flow: Flow,
+    binding: Binding,
+    permit: &mut TxPermit<'_, S>,
+) -> bool {
+    let (sticky, server) = (&cx.flows.connections.sticky, binding.server);
+    if let (Some(key), Ok(service)) = (sticky.key(flow), cx.service(flow))
+        && service.homes.agreed().has_client_homes()
+    {
+        if !service.homes.clients.contains(key.client) {
+            let _repeated_if_full =
+                permit.change_client(ConnectionChange::ClientHome(key, Some(server)));
+        }
+        if !sticky.is_recorded(flow, server)
+            && !permit.change_client(ConnectionChange::Stick(key, server))
+        {
+            return false;
+        }
+    }
+    permit.open(flow.key(), binding)
+}
+
+/// Binds a sticky client if the replicated state has done so for this committed open record.
+fn bind_client(cx: &mut Context<'_>, flow: Flow, binding: Binding, is_open: bool, now: Instant) {
+    let has_homes = cx
+        .service(flow)
+        .is_ok_and(|it| it.homes.agreed().has_client_homes());
+    if !has_homes || planted::is(Bug::LateRecordBinds) {
+        cx.flows
+            .connections
+            .sticky
+            .set(flow, binding.server, true, is_open, now);
+    }
 }

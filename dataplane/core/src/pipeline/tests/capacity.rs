@@ -16,6 +16,7 @@ fn large_table(vips: u16) -> ForwardingTable {
         server: ServerId(id),
         weight: 1,
         is_home: true,
+        rule: Default::default(),
     });
     let set: SharedList<_> = set.into_iter().collect();
     let shared = VirtualService {

@@ -13,8 +13,7 @@ use std::thread;
 use model::Instant;
 use model::connections::ecmp::EcmpChange;
 use model::connections::phase::Update;
-use model::connections::sticky::StickyKey;
-use model::connections::{Binding, ConnectionKey};
+use model::connections::{Binding, ConnectionChange, ConnectionKey};
 use model::ids::VirtualServiceId;
 use pcap_file::DataLink;
 use pcap_file::pcapng::PcapNgWriter;
@@ -121,8 +120,8 @@ impl Sink for Capture {
         self.recorder.update(key, update)
     }
 
-    fn unstick(&mut self, key: StickyKey) -> bool {
-        self.recorder.unstick(key)
+    fn change_client(&mut self, change: ConnectionChange) -> bool {
+        self.recorder.change_client(change)
     }
 
     fn close(&mut self, key: ConnectionKey) -> bool {

@@ -505,3 +505,12 @@ fn arp_of(frame: &[u8]) -> ArpPacket<'_> {
 fn drop(reason: DropReason) -> Verdict {
     Verdict::Drop(reason)
 }
+
+/// Asserts that each test fails with its planted bug.
+#[cfg(feature = "planted")]
+fn assert_found(cases: &[(model::planted::Bug, fn())]) {
+    for &(bug, test) in cases {
+        let _planted = model::planted::on_this_thread(bug);
+        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
+    }
+}

@@ -95,6 +95,7 @@ impl KernelOracle {
             self.punts.insert(bit);
         }
         let has_homes = update_homes(kernel, forwarder, now);
+        kernel.set_clients(&forwarder.take_clients());
         self.reports.clear();
         if (self.rules.is_empty() && !has_homes) || !can_rehearse(frame) {
             return Vec::new();

@@ -301,8 +301,8 @@ fn a_burst_waits_whole_and_leaves_room_for_other_services() {
 #[cfg(feature = "planted")]
 #[test]
 fn each_planted_bug_fails_its_test() {
-    use model::planted::{Bug, on_this_thread};
-    let cases: [(Bug, fn()); 7] = [
+    use model::planted::Bug;
+    assert_found(&[
         (
             Bug::SilenceEndsConnection,
             a_silent_connection_counts_until_its_idle_timeout,
@@ -331,9 +331,5 @@ fn each_planted_bug_fails_its_test() {
             Bug::ReuseNotRecorded,
             a_connection_on_the_ports_of_a_closed_one_survives_a_crash,
         ),
-    ];
-    for (bug, test) in cases {
-        let _planted = on_this_thread(bug);
-        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
-    }
+    ]);
 }

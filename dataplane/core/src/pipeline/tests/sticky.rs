@@ -15,7 +15,7 @@ const FAR_CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 /// The rig's table is a change of the servers. After this time, a reused port keeps its server.
 const AFTER_CHANGE_SECONDS: u64 = 1200;
 
-const CONFIG: &str = "\
+pub(super) const CONFIG: &str = "\
 Services
   Service web tcp:25 none sticky persist=60 mask=24
 EndServices
@@ -132,11 +132,11 @@ fn a_client_is_forgotten_when_its_time_is_over_since_its_last_connection() {
     pass(&mut rig, 20);
     end(&mut rig, 1);
     pass(&mut rig, 50);
-    assert!(rig.out.unstuck.is_empty(), "50 s of 60");
+    assert!(rig.out.clients.is_empty(), "50 s of 60");
     assert_eq!(open(&mut rig, CLIENT, 2), server);
     end(&mut rig, 2);
     pass(&mut rig, 61);
-    assert_eq!(rig.out.unstuck, [network()]);
+    assert_eq!(rig.out.clients, [ConnectionChange::Unstick(network())]);
     assert_eq!(sticky_clients(&rig), 1, "until that is recorded");
     rig.commit(&[ConnectionChange::Unstick(network())]);
     assert_eq!(sticky_clients(&rig), 0);
@@ -151,7 +151,7 @@ fn one_with_a_connection_is_never_forgotten() {
         let ack = Packet::tcp((CLIENT, 1), (VIP, QUORUM), ACK, b"");
         assert_eq!(rig.packet(&ack), Verdict::Transmit);
     }
-    assert!(rig.out.unstuck.is_empty());
+    assert!(rig.out.clients.is_empty());
     rig.commit(&[ConnectionChange::Unstick(network())]);
 }
 
@@ -177,7 +177,7 @@ fn a_backup_learns_from_records_and_a_failover_gives_the_full_time() {
     assert_eq!(sticky_clients(&rig), 1, "a backup forgets nothing");
     rig.lease(1, rig.now + Duration::from_secs(3600));
     pass(&mut rig, 50);
-    assert!(rig.out.unstuck.is_empty());
+    assert!(rig.out.clients.is_empty());
     rig.resolve_neighbours();
     for port in 10..14 {
         assert_eq!(open(&mut rig, OTHER_CLIENT, port), server);
@@ -392,13 +392,8 @@ fn a_syn_flood_leaves_room_for_sticky_clients() {
         let _verdict = rig.packet(&syn);
         rig.record();
         rig.sleep(Duration::from_millis(10));
-        let expired = std::mem::take(&mut rig.out.unstuck);
-        assert!(
-            expired
-                .iter()
-                .all(|key| key.client != IpAddr::from([192, 0, 2, 0]))
-        );
-        let expired: Vec<_> = expired.into_iter().map(ConnectionChange::Unstick).collect();
+        let expired = std::mem::take(&mut rig.out.clients);
+        assert!(!expired.contains(&ConnectionChange::Unstick(network())));
         rig.commit(&expired);
         assert!(sticky_clients(&rig) < 100);
     }

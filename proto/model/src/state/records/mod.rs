@@ -27,6 +27,8 @@ pub(crate) struct Records {
     /// stored in snapshots.
     pub(crate) source_ports: SourcePorts,
     pub(crate) sticky: StickyTable,
+    /// See [`State::client_homes`].
+    pub(crate) client_homes: StickyTable,
 }
 
 /// Edits the records, validating each change against the other tables.
@@ -130,6 +132,7 @@ impl RecordEditor<'_> {
                     }
                     accepted.push(change);
                     if let Some(client) = self.catalog.sticky_rules.key(key.service, key.client)
+                        && !self.homes.has_client_homes(key.service)
                         && !self.bind_client(client, binding.server)
                     {
                         accepted.push(ConnectionChange::Unstick(client));
@@ -152,8 +155,16 @@ impl RecordEditor<'_> {
                     accepted.push(if is_masked && self.bind_client(client, server) {
                         change
                     } else {
+                        not_stuck += 1;
                         ConnectionChange::Unstick(client)
                     });
+                }
+                ConnectionChange::ClientHome(client, Some(home)) => {
+                    accepted.extend(self.add_client_home(client, home).then_some(change));
+                }
+                ConnectionChange::ClientHome(client, None) => {
+                    self.records.client_homes.remove(&client);
+                    accepted.push(change);
                 }
             }
         }
@@ -194,6 +205,19 @@ impl RecordEditor<'_> {
             .filter(|_| self.level >= Level::SECOND)?;
         connections.set_phase(&key, update.phase);
         Some(ConnectionChange::Update(key, update))
+    }
+
+    /// Returns false if the table is full, or if the client has a home. That home stays, because
+    /// connections may rely on it.
+    fn add_client_home(&mut self, client: StickyKey, home: ServerId) -> bool {
+        let table = &mut self.records.client_homes;
+        let is_added = self.homes.has_client_homes(client.service)
+            && table.get(&client).is_none()
+            && table.len() < self.catalog.connections_max();
+        if is_added {
+            table.set(client, home);
+        }
+        is_added
     }
 
     /// Binds a sticky client to the server of its newest connection. Forgets the client and returns

@@ -6,7 +6,8 @@ use super::{MalformedRecord, Stored, forms, from_forms, narrow};
 use crate::command::BATCH_CHANGES_MAX;
 use crate::connections::ConnectionChange;
 use crate::connections::handover::Handover;
-use crate::homes::{HomeServer, Homes};
+use crate::connections::sticky::ClientMask;
+use crate::homes::{HomeRule, HomeServer, Homes};
 use crate::ids::{ServerId, VirtualServiceId};
 
 impl Stored for HomeServer {
@@ -17,6 +18,8 @@ impl Stored for HomeServer {
             server: self.server.0.into(),
             weight: self.weight.into(),
             is_home: self.is_home,
+            ignores_port: self.rule == HomeRule::Address,
+            client_mask: self.rule.client_mask().map_or(0, |it| it.0.into()),
         }
     }
 
@@ -25,6 +28,11 @@ impl Stored for HomeServer {
             server: server_id(form.server)?,
             weight: narrow(form.weight, "weight")?,
             is_home: form.is_home,
+            rule: match narrow(form.client_mask, "client_mask")? {
+                0 if form.ignores_port => HomeRule::Address,
+                0 => HomeRule::AddressAndPort,
+                mask => HomeRule::Client(ClientMask(mask)),
+            },
         })
     }
 }

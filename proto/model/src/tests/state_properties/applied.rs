@@ -192,7 +192,11 @@ fn next_sets_follow_the_shares(before: &State, after: &State) -> Checked {
         share.sort_unstable();
         let is_home = |server: &ServerId| after.servers()[server].source.is_none();
         let has_home = share.iter().any(|(server, _)| is_home(server));
-        if !has_home || entry.is_outbound() || mask(after, *id).is_some() {
+        if !has_home
+            || entry.is_outbound()
+            || (mask(after, *id).is_some()
+                && (after.level() == crate::level::Level::FIRST || entry.protocol == Protocol::Udp))
+        {
             share.clear();
         }
         let next: Vec<_> = homes.next.iter().map(|it| (it.server, it.weight)).collect();
@@ -399,11 +403,15 @@ fn clients_stick(before: &State, after: &State, response: &Response) -> Checked 
         for change in accepted {
             match change {
                 ConnectionChange::Open(key, binding) => {
-                    if let Some(client) = after.sticky_rules().key(key.service, key.client) {
+                    if let Some(client) = after.sticky_rules().key(key.service, key.client)
+                        && !after.homes.has_client_homes(key.service)
+                    {
                         expected.insert(client, binding.server);
                     }
                 }
-                ConnectionChange::Stick(..) | ConnectionChange::Ecmp(..) => {
+                ConnectionChange::Stick(..)
+                | ConnectionChange::ClientHome(..)
+                | ConnectionChange::Ecmp(..) => {
                     unreachable!("histories have no merge")
                 }
                 ConnectionChange::Unstick(client) => {

@@ -120,8 +120,10 @@ fn the_default_scheduler_goes_by_hash_only_while_it_is_busy() {
 
 #[test]
 fn a_named_scheduler_waits_however_busy_it_is() {
-    for scheduler in [Scheduler::Wrr, Scheduler::Wlc, Scheduler::Sh] {
-        let mut rig = Rig::serving(table_with(scheduler, &homes(ALL, ALL, 1)));
+    for scheduler in [Scheduler::Wrr, Scheduler::Wlc] {
+        let mut table = table_with(scheduler, &homes(ALL, ALL, 1));
+        table.services[0].homes = homes(ALL, &[], 2);
+        let mut rig = Rig::serving(table);
         assert!((1..=100).all(|port| waits(&mut rig, port)));
     }
 }

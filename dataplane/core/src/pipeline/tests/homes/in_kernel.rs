@@ -35,7 +35,7 @@ impl Rig {
 
     /// Runs a frame through the fast path only, and replays its report. Returns the server that
     /// received it.
-    fn frame_by_kernel(&mut self, frame: &[u8]) -> Option<u16> {
+    pub(super) fn frame_by_kernel(&mut self, frame: &[u8]) -> Option<u16> {
         let (forwarder, now) = (&mut self.forwarder, self.now);
         let sent = self.oracle.run(forwarder, IfaceId::FIRST, frame, now);
         let report = *self.oracle.reports.first()?;
@@ -47,7 +47,7 @@ impl Rig {
         self.last_server()
     }
 
-    fn by_kernel(&mut self, packet: &Packet) -> Option<u16> {
+    pub(super) fn by_kernel(&mut self, packet: &Packet) -> Option<u16> {
         self.frame_by_kernel(&packet.frame(ROUTER, ATM))
     }
 

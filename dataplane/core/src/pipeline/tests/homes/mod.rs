@@ -1,5 +1,6 @@
 //! Tests of connections that go to their home server without waiting for a record (ADR-0032).
 
+mod by_client;
 mod failovers;
 mod first_packets;
 mod handover;
@@ -31,6 +32,7 @@ fn set(servers: &[u16]) -> model::SharedList<HomeServer> {
         server: ServerId(*id),
         weight: 1,
         is_home: true,
+        rule: Default::default(),
     };
     servers.iter().map(home).collect()
 }
