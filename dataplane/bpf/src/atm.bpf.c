@@ -77,6 +77,8 @@ struct shared {
 	__u64 interfaces[256];
 	// Whether some value in `atm_fenced` has the bit FENCE_ALWAYS.
 	__u64 fence_always;
+	// One bit for each service in the home maps, set if a segment did not fit into `atm_reports`.
+	__u64 unreported;
 };
 
 // An IPv4 address occupies the first 32-bit word of its array. The other three words are zero.
@@ -162,7 +164,7 @@ struct work {
 	// The number of IP packets in the frame after segmentation, and their total length.
 	__u32 packets, bytes;
 	// Set for a SYN, FIN or RST, which no flow entry covers.
-	__u32 changes_state;
+	__u32 changes_state, is_syn;
 	// The keys of the home maps.
 	__u32 index;
 	struct service homes;
@@ -279,13 +281,14 @@ INLINE bool is_sealed(const struct work *work)
 INLINE __u32 parse_transport(struct work *work, const union transport *header, __u32 len)
 {
 	work->key.ports = header->ports;
-	work->changes_state = false;
+	work->changes_state = work->is_syn = false;
 	if (work->key.protocol == IPPROTO_UDP)
 		return len >= 8 && swap16(header->udp.len) == len ? 8 : 0;
 	const struct tcphdr *tcp = &header->tcp;
 	if (work->key.protocol != IPPROTO_TCP || (tcp->syn && (tcp->ack || tcp->fin || tcp->rst)))
 		return 0;
 	work->changes_state = tcp->syn | tcp->fin | tcp->rst;
+	work->is_syn = tcp->syn;
 	return tcp->doff >= 5 && tcp->doff * 4u <= len ? tcp->doff * 4 : 0;
 }
 
@@ -466,12 +469,19 @@ INLINE bool goes_home(struct work *work, volatile struct shared *shared, bool is
 	if (!find_template(work) || !applies(work, shared, is_xdp))
 		return false;
 	struct report *report = ringbuf_reserve(&atm_reports, sizeof(*report), 0);
-	if (!report)
-		return false;
-	// The barrier ensures that either user space sees the reserved report, or this program sees
-	// that the maps were withdrawn.
+	if (!report) {
+		// A connection whose end went unreported would count as open for hours.
+		if (work->changes_state && !work->is_syn)
+			return false;
+		__sync_fetch_and_or(&shared->unreported, 1ull << work->homes.table % 64);
+	}
+	// The barrier ensures that either user space sees the reserved report or the bit, or this
+	// program sees that the maps were withdrawn.
 	memory_barrier(work);
-	if (shared->homes_version != work->homes_version) {
+	bool is_current = shared->homes_version == work->homes_version;
+	if (!report)
+		return is_current;
+	if (!is_current) {
 		ringbuf_discard(report, BPF_RB_NO_WAKEUP);
 		return false;
 	}

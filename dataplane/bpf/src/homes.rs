@@ -190,6 +190,16 @@ impl Kernel {
         Ok(())
     }
 
+    /// Returns a bit for each service whose segments were sent without a report since the last
+    /// call.
+    pub fn take_unreported(&self) -> u64 {
+        let bits = self.shared.field(SharedField::Unreported);
+        match bits.load(Ordering::SeqCst) {
+            0 => 0,
+            _ => bits.swap(0, Ordering::SeqCst),
+        }
+    }
+
     /// Passes all pending reports to `each`, in order, and returns their count. Waits for reports
     /// that are still being written on another CPU.
     pub fn read_reports(&self, mut each: impl FnMut(&ReportBytes)) -> usize {

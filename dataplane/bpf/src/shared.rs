@@ -21,6 +21,7 @@ pub(crate) enum SharedField {
     WakeAt,
     Interface(u8),
     FenceAlways,
+    Unreported,
 }
 
 /// This process's mapping of `struct shared`.
@@ -45,6 +46,7 @@ impl SharedPage {
             SharedField::WakeAt => 8,
             SharedField::Interface(iface) => 9 + usize::from(iface),
             SharedField::FenceAlways => 9 + 256,
+            SharedField::Unreported => 10 + 256,
         })
     }
 }

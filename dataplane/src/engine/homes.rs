@@ -42,6 +42,7 @@ impl Reports {
         let Some(kernel) = offload.fast_path() else {
             return;
         };
+        forwarder.note_unreported(kernel.take_unreported(), now);
         if kernel.read_reports(|report| forwarder.replay(report, now, out)) > 0 {
             self.due = Some(now + REPORT_INTERVAL);
         } else {

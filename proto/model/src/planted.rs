@@ -130,6 +130,8 @@ pub enum Bug {
     OrphansHomeRemoved,
     /// A new connection relies on a client's home whose removal is in flight.
     RemovedHomeUsed,
+    /// The engine ignores that the kernel has opened connections without a report.
+    UnreportedForgotten,
     /// A first packet that has a home is dropped because the connection table is full.
     OverflowRefused,
     /// The active ATM does not keep track of having forwarded a packet with no connection table
@@ -162,7 +164,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 70] = [
+    pub const ALL: [Self; 71] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -219,6 +221,7 @@ impl Bug {
         Self::UsedHomeRemoved,
         Self::OrphansHomeRemoved,
         Self::RemovedHomeUsed,
+        Self::UnreportedForgotten,
         Self::OverflowRefused,
         Self::UntrackedForgotten,
         Self::WatchedGoesHome,
@@ -295,6 +298,7 @@ impl Bug {
             Self::UsedHomeRemoved => "used-home-removed",
             Self::OrphansHomeRemoved => "orphans-home-removed",
             Self::RemovedHomeUsed => "removed-home-used",
+            Self::UnreportedForgotten => "unreported-forgotten",
             Self::OverflowRefused => "overflow-refused",
             Self::UntrackedForgotten => "untracked-forgotten",
             Self::WatchedGoesHome => "watched-goes-home",

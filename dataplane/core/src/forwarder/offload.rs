@@ -1,8 +1,12 @@
 //! The forwarder's interface to the kernel's fast path.
 
+use std::net::Ipv4Addr;
+
 use model::Instant;
+use model::planted::{self, Bug};
 
 use super::Forwarder;
+use crate::conntrack::Flow;
 use crate::offload::ClusterAddresses;
 use crate::offload::home_maps::{self, HomeMaps, Report, Template};
 use crate::{CachedClient, FastPath, Sink};
@@ -104,6 +108,18 @@ impl Forwarder {
     pub fn replay(&mut self, report: &Report, now: Instant, out: &mut impl Sink) {
         if let Some(sent) = self.offloader.parse(&self.pipeline.routing.table, report) {
             self.pipeline.replay(sent, now, out);
+        }
+    }
+
+    /// Notes that the kernel has forwarded segments without a report, because its ring was full.
+    /// `services` has a bit for each service of the latest [`HomeMaps`].
+    pub fn note_unreported(&mut self, services: u64, now: Instant) {
+        let (affinity, cx) = &mut self.pipeline.split();
+        for (bit, service) in self.offloader.services.iter().enumerate() {
+            if services >> bit & 1 == 1 && !planted::is(Bug::UnreportedForgotten) {
+                let any = Flow::new(Ipv4Addr::UNSPECIFIED.into(), 0, *service, 0);
+                affinity.exclusive.note_overflow(cx, any, now);
+            }
         }
     }
 

@@ -90,7 +90,7 @@ pub(crate) struct Offloader {
     /// The templates to which reports refer, sorted by service.
     pub(crate) templates: Vec<Template>,
     /// The services in the published maps, in the order of their slots.
-    services: Vec<VirtualServiceId>,
+    pub(crate) services: Vec<VirtualServiceId>,
     /// Keeps an IPv6 client from choosing an address with the hash of another client.
     secret: u64,
     /// Set if the maps were withdrawn since the last review.

@@ -169,6 +169,7 @@ impl Drop for KernelOracle {
             }
             kernel.withdraw_homes();
             kernel.read_reports(|_| ());
+            kernel.take_unreported();
             spare.lock().unwrap().push(kernel);
         }
     }

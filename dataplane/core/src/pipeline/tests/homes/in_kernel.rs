@@ -435,19 +435,43 @@ fn a_new_table_gets_new_maps_at_once_but_at_most_ten_times_a_second() {
 }
 
 #[test]
-fn a_full_ring_leaves_frames_to_user_space() {
-    let Some(rig) = busy(settled(DSR)) else {
+fn with_a_full_ring_connections_still_open_and_are_adopted_later() {
+    let Some(mut rig) = busy(settled(DSR)) else {
         return;
     };
-    let (kernel, frame) = (rig.oracle.kernel(), segment(7, SYN, 0).frame(ROUTER, ATM));
-    let send = || kernel.rehearse(&frame).unwrap().iter().flatten().count();
+    let kernel = rig.oracle.kernel();
+    let is_sent = |port, flags| {
+        kernel
+            .rehearse(&segment(port, flags, 0).frame(ROUTER, ATM))
+            .unwrap()
+            .iter()
+            .all(Option::is_some)
+    };
     // The second round wraps around the end of the ring.
     for _ in 0..2 {
-        let sent = (0..20_000).map(|_| send()).take_while(|sent| *sent > 0);
-        assert_eq!(sent.sum::<usize>(), 21_845);
+        assert!((0..11_000).all(|_| is_sent(7, SYN)));
+        assert_eq!(
+            [SYN, ACK, FIN | ACK].map(|flags| is_sent(8, flags)),
+            [true, true, false]
+        );
         let mut first = None;
         let read = kernel.read_reports(|it| assert_eq!(*first.get_or_insert(*it), *it));
         assert_eq!(read, 21_845);
+    }
+    rig.forwarder
+        .note_unreported(kernel.take_unreported(), rig.now);
+    assert!(rig.server_of(&segment(8, ACK, 1)).is_some());
+    assert_eq!(rig.state(8), Some("established"));
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn planted_unreported_forgotten_is_detected() {
+    if KernelOracle::is_there() {
+        assert_found(&[(
+            model::planted::Bug::UnreportedForgotten,
+            with_a_full_ring_connections_still_open_and_are_adopted_later,
+        )]);
     }
 }
 
