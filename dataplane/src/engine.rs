@@ -167,6 +167,8 @@ pub(crate) struct Engine {
     /// The epoch of the lease in the last batch.
     pub(crate) epoch: Option<Epoch>,
     pub(crate) reports: Reports,
+    /// The time of the last call of [`Self::end_round`].
+    pub(crate) round: Instant,
 }
 
 /// The receiving side of one interface.
@@ -248,7 +250,18 @@ impl Engine {
     pub(crate) fn receive(&mut self) -> RxBatch {
         let stale = planted::is(Bug::StaleFramesAfterPause).then(|| self.clock.now());
         let frames = self.fill();
+        if frames == 0 {
+            self.end_round(true);
+        }
         RxBatch { frames, stale }
+    }
+
+    /// Lets the services queue further frames in place of those that have been read.
+    fn end_round(&mut self, is_drained: bool) {
+        if let Some(kernel) = self.offload.fast_path() {
+            kernel.end_round(is_drained);
+            self.round = self.clock.now();
+        }
     }
 
     /// Completes a batch: applies pending requests, passes the received frames to the core, and
@@ -278,7 +291,9 @@ impl Engine {
         }
         self.take_control(now, responses);
         self.traces.drop_ended();
+        let mut longest_wait = Duration::ZERO;
         let mut decide = |iface, frame: Frame<'_>, waited| {
+            longest_wait = longest_wait.max(waited);
             // Replay reports first: the kernel may have forwarded an earlier segment of this flow.
             if !self.reports.are_ahead_of(waited, now) {
                 self.reports
@@ -314,6 +329,9 @@ impl Engine {
                 };
                 decide(IfaceId::FIRST, frame, Duration::ZERO);
             }
+        }
+        if self.round + longest_wait <= now {
+            self.end_round(false);
         }
         if let Some(heard) = self.forwarder.take_heard() {
             self.heard.send_modify(|last| last.clone_from(heard));
@@ -634,6 +652,7 @@ impl Engine {
                     let bypassed = kernel.bypassed(iface);
                     counters.received += bypassed.host;
                     counters.missed.other_vlan += bypassed.other_vlan;
+                    counters.missed.shed += bypassed.shed;
                     for_host += bypassed.host;
                 }
                 let counted = self.forwarder.counters().event(Event::Bypassed);

@@ -359,6 +359,7 @@ fn assemble(
         clock,
         lease_due: None,
         epoch: None,
+        round: Instant::BOOT,
         reports: Reports::default(),
     };
     let (exit_sender, ended) = watch::channel(None);

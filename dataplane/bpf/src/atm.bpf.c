@@ -59,6 +59,11 @@ HELPER(__u64, ringbuf_query, void *, __u64);
 #define PAUSE_NS 10000000000ull
 // The maximum number of interfaces with a bypass. The list is searched for each frame.
 #define BYPASS_INTERFACES 16
+// The frames to one port of a VIP that may wait for user space: three quarters of its ring. A SYN
+// counts several times, because it causes more work.
+#define BACKLOG_MAX 3072
+#define SYN_WEIGHT 3
+#define BACKLOGS 4096
 // The number of slots in a Maglev table, and of bits in `atm_vetoes`. Both must match
 // dataplane/core.
 #define SLOTS 65537
@@ -79,6 +84,8 @@ struct shared {
 	__u64 fence_always;
 	// One bit for each service in the home maps, set if a segment did not fit into `atm_reports`.
 	__u64 unreported;
+	// Advanced by user space, which has read all frames from before the previous round.
+	__u64 round;
 };
 
 // An IPv4 address occupies the first 32-bit word of its array. The other three words are zero.
@@ -183,7 +190,12 @@ struct forwarded {
 
 // The numbers of frames that have bypassed user space on one interface.
 struct bypassed {
-	__u64 host, other_vlan;
+	__u64 host, other_vlan, shed;
+};
+
+// The frames that went to user space in a round, and in the one before.
+struct backlog {
+	__u32 round, current, previous;
 };
 
 // The source of a packet. IPv4 addresses are stored in IPv4-mapped form. Non-first fragments use
@@ -209,6 +221,10 @@ SEC("maps") struct map atm_offsets = { BPF_MAP_TYPE_ARRAY, 4, 4, 1, 0 };
 // The addresses whose packets user space acts on. Valid only while `has_roles` is set.
 SEC("maps") struct map atm_roles = { BPF_MAP_TYPE_HASH, 16, 4, 1 << 16, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_bypassed = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct bypassed), BYPASS_INTERFACES, 0 };
+// Indexed by a hash of the destination address, protocol and port.
+SEC("maps") struct map atm_backlogs = {
+	BPF_MAP_TYPE_ARRAY, 4, sizeof(struct backlog), BACKLOGS, 0
+};
 // Maps each floating address to its interface index. A longer prefix with the value 0 exempts
 // matching packets from the fence. The FENCE_ALWAYS bit marks addresses that other ATMs own.
 #define FENCE_ALWAYS 0x80000000u
@@ -666,6 +682,7 @@ INLINE bool take(struct __sk_buff *skb)
 	if (work->taken)
 		lose();
 	work->taken = 0;
+	work->is_syn = false;
 	work->interface_in = skb->ifindex;
 	if (skb->vlan_present || !decide(work, skb, false, skb->len, skb->gso_size))
 		return false;
@@ -740,8 +757,33 @@ INLINE bool is_other_vlan(struct __sk_buff *skb)
 	return skb->vlan_present && skb->vlan_tci & VLAN_ID_MASK;
 }
 
+// Returns true if the frame's service has used up its share of the queue to user space (ADR-0016).
+// The frames that `take` could not parse, such as fragments, have one share together. CPUs may
+// overwrite each other's counts, which only admits more.
+INLINE bool exceeds_backlog(struct work *work, volatile struct shared *shared)
+{
+	if (work->in.type == swap16(ETH_P_ARP))
+		return false;
+	const __u64 *half = (const void *)work->key.addresses.destination;
+	__u32 port = (work->key.ports & 0xffff0000) | work->key.protocol << 1 | work->is_syn;
+	work->index = hash_word(hash_word(half[0], port), half[1]) % BACKLOGS;
+	struct backlog *backlog = map_lookup_elem(&atm_backlogs, &work->index);
+	if (!backlog)
+		return false;
+	__u32 round = shared->round;
+	if (backlog->round != round) {
+		backlog->previous = backlog->round + 1 == round ? backlog->current : 0;
+		backlog->current = 0;
+		backlog->round = round;
+	}
+	if (backlog->previous + backlog->current >= BACKLOG_MAX)
+		return true;
+	backlog->current += work->is_syn ? SYN_WEIGHT : 1;
+	return false;
+}
+
 // Returns whether the frame can bypass user space, and counts it if so.
-INLINE bool bypass(struct __sk_buff *skb)
+INLINE bool bypass(struct __sk_buff *skb, bool may_shed)
 {
 	struct work *work = only(&atm_work);
 	volatile struct shared *shared = only(&atm_shared);
@@ -762,6 +804,8 @@ INLINE bool bypass(struct __sk_buff *skb)
 		bypassed->other_vlan++;
 	else if (is_for_host(skb, work, shared))
 		bypassed->host++;
+	else if (may_shed && exceeds_backlog(work, shared))
+		bypassed->shed++;
 	else
 		return false;
 	return true;
@@ -771,7 +815,7 @@ INLINE bool bypass(struct __sk_buff *skb)
 // space or is left to the host. It runs before the tc ingress hook, on the same CPU.
 SEC("socket") int atm_filter(struct __sk_buff *skb)
 {
-	if (take(skb) || bypass(skb))
+	if (take(skb) || bypass(skb, true))
 		return 0;
 	// The pnet port cannot see VLAN tags, so truncate frames from other VLANs to a length that it
 	// recognizes.
@@ -795,7 +839,7 @@ SEC("classifier") int atm_rehearse(struct __sk_buff *skb)
 // Returns whether `atm_filter` would let this frame bypass user space, for tests.
 SEC("classifier") int atm_rehearse_bypass(struct __sk_buff *skb)
 {
-	return bypass(skb);
+	return bypass(skb, false);
 }
 
 // Runs in the network driver. Frames sent by XDP bypass the egress gate, so the lease is not

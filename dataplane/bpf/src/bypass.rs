@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 
 use aya::maps::{HashMap, MapData};
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
@@ -30,6 +31,8 @@ pub struct Bypassed {
     pub host: u64,
     /// Frames that were tagged for another VLAN.
     pub other_vlan: u64,
+    /// Frames that were dropped, because too many of their service were waiting.
+    pub shed: u64,
 }
 
 impl Roles {
@@ -77,14 +80,23 @@ impl Kernel {
         Ok(())
     }
 
+    /// Tells the filter that the engine has read all frames from before the previous call, or with
+    /// `is_drained` all frames. They no longer count against their services.
+    pub fn end_round(&self, is_drained: bool) {
+        self.shared
+            .field(SharedField::Round)
+            .fetch_add(1 + u64::from(is_drained), Ordering::Relaxed);
+    }
+
     /// Returns the frames that have bypassed the engine on an interface since the programs were
     /// loaded.
     pub fn bypassed(&self, iface: u8) -> Bypassed {
         let mut sum = Bypassed::default();
         if let Ok(by_cpu) = self.bypassed.get(&iface.into(), 0) {
-            for [host, other_vlan] in by_cpu.iter() {
+            for [host, other_vlan, shed] in by_cpu.iter() {
                 sum.host += host;
                 sum.other_vlan += other_vlan;
+                sum.shed += shed;
             }
         }
         sum

@@ -91,7 +91,7 @@ pub struct Kernel {
     offsets: Mutex<Array<MapData, u32>>,
     fenced: Mutex<fence::FenceMap>,
     roles: Mutex<bypass::Roles>,
-    bypassed: PerCpuArray<MapData, [u64; 2]>,
+    bypassed: PerCpuArray<MapData, [u64; 3]>,
     homes: Option<homes::Homes>,
     shared: SharedPage,
     /// The offset of this process's clock from the kernel's, which is nonzero in a time namespace.

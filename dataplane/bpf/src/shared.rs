@@ -22,6 +22,7 @@ pub(crate) enum SharedField {
     Interface(u8),
     FenceAlways,
     Unreported,
+    Round,
 }
 
 /// This process's mapping of `struct shared`.
@@ -47,6 +48,7 @@ impl SharedPage {
             SharedField::Interface(iface) => 9 + usize::from(iface),
             SharedField::FenceAlways => 9 + 256,
             SharedField::Unreported => 10 + 256,
+            SharedField::Round => 11 + 256,
         })
     }
 }

@@ -78,15 +78,18 @@ pub struct ReceiveCounters {
     pub truncated: u64,
     /// The frame was tagged for another VLAN.
     pub other_vlan: u64,
+    /// The frame's service had used up its share of the socket's queue.
+    pub shed: u64,
 }
 
 impl ReceiveCounters {
     /// Returns the counters with their names in metrics. Names are kebab-case and are never reused.
-    pub const fn named(self) -> [(&'static str, u64); 3] {
+    pub const fn named(self) -> [(&'static str, u64); 4] {
         [
             ("kernel-dropped", self.kernel_dropped),
             ("truncated", self.truncated),
             ("other-vlan", self.other_vlan),
+            ("shed", self.shed),
         ]
     }
 
@@ -97,6 +100,7 @@ impl ReceiveCounters {
             kernel_dropped: self.kernel_dropped + other.kernel_dropped,
             truncated: self.truncated + other.truncated,
             other_vlan: self.other_vlan + other.other_vlan,
+            shed: self.shed + other.shed,
         }
     }
 }

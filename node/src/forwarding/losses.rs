@@ -12,13 +12,15 @@ use super::dataplane::Dataplane;
 const REMEMBERED: Duration = Duration::from_mins(1);
 
 /// The text of each notice, in the order of [`count`].
-const NOTICES: [&str; 4] = [
+const NOTICES: [&str; 5] = [
     "has no route to some clients of NAT servers: add one through its interfaces, usually a \
      default route",
     "refuses new connections, because its table is full: raise `NumConnections`",
     "refuses new connections, because it has no NAT port left: add a `source=` address",
     "has evicted open connections that were idle: raise `NumConnections`, or with full NAT add a \
      `source=` address",
+    "refuses new connections, because they arrive faster than it can record them: look for a \
+     flood or a slow disk",
 ];
 
 /// Each counter's last value, and the time at which it last rose.
@@ -63,6 +65,7 @@ fn count(counters: &Counters) -> [u64; NOTICES.len()] {
         dropped(DropReason::TableFull),
         dropped(DropReason::NatPortsExhausted),
         counters.event(Event::ConnectionEvicted),
+        dropped(DropReason::PendingFull),
     ]
 }
 
@@ -75,7 +78,7 @@ mod tests {
         let (mut losses, start) = (Losses::default(), Instant::now());
         let warnings = [(0, 0), (2, 1), (30, 2), (89, 2), (90, 2)].map(|(seconds, count)| {
             let now = start + Duration::from_secs(seconds);
-            losses.update("atm1", [0, count, 0, 0], now).len()
+            losses.update("atm1", [0, count, 0, 0, 0], now).len()
         });
         assert_eq!(warnings, [0, 1, 1, 1, 0]);
     }

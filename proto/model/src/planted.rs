@@ -132,6 +132,8 @@ pub enum Bug {
     RemovedHomeUsed,
     /// The engine ignores that the kernel has opened connections without a report.
     UnreportedForgotten,
+    /// A flooded service may queue any number of records ahead of the other services'.
+    FloodFillsLog,
     /// A first packet that has a home is dropped because the connection table is full.
     OverflowRefused,
     /// The active ATM does not keep track of having forwarded a packet with no connection table
@@ -164,7 +166,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 71] = [
+    pub const ALL: [Self; 72] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -222,6 +224,7 @@ impl Bug {
         Self::OrphansHomeRemoved,
         Self::RemovedHomeUsed,
         Self::UnreportedForgotten,
+        Self::FloodFillsLog,
         Self::OverflowRefused,
         Self::UntrackedForgotten,
         Self::WatchedGoesHome,
@@ -299,6 +302,7 @@ impl Bug {
             Self::OrphansHomeRemoved => "orphans-home-removed",
             Self::RemovedHomeUsed => "removed-home-used",
             Self::UnreportedForgotten => "unreported-forgotten",
+            Self::FloodFillsLog => "flood-fills-log",
             Self::OverflowRefused => "overflow-refused",
             Self::UntrackedForgotten => "untracked-forgotten",
             Self::WatchedGoesHome => "watched-goes-home",

@@ -5,6 +5,7 @@ mod failures;
 mod fast_path;
 mod fencing;
 mod firewall;
+mod floods;
 mod forwarding;
 mod hairpin;
 mod homes;

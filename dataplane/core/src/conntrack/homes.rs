@@ -12,6 +12,7 @@ use model::ids::{ServerId, VirtualServiceId};
 
 use super::entry::{Flow, FlowState, LINGER, SegmentKind};
 use super::sequence::{Trust, WINDOW};
+use super::shares::ByService;
 use super::{Connection, Connections, Entries, SyncState};
 use crate::hashing::ConfigMap;
 
@@ -178,6 +179,7 @@ impl Connections {
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     pub(crate) pending: usize,
+    pub(super) by_service: ByService<usize>,
     /// The start of the current period in which packets are held and no record is committed.
     pub(super) waiting_since: Option<Instant>,
 }

@@ -191,12 +191,11 @@ impl Connections {
         })
     }
 
-    /// Checks that the table can take a new connection. If `hold` is set, also checks that the
-    /// first packet can be held. One that `has_evicted` another takes nothing from the reserve.
+    /// Checks that the table can take a new connection. One that `has_evicted` another takes
+    /// nothing from the reserve.
     pub(crate) fn admit(
         &self,
         service: VirtualServiceId,
-        hold: bool,
         has_evicted: bool,
     ) -> Result<(), DropReason> {
         let own = if has_evicted {
@@ -210,11 +209,21 @@ impl Connections {
         {
             return Err(DropReason::TableFull);
         }
-        if hold {
-            self.held.admit(service)
-        } else {
-            Ok(())
+        Ok(())
+    }
+
+    /// Checks that another connection of `service` may wait for its record.
+    pub(crate) fn admit_pending(&self, service: VirtualServiceId) -> Result<(), DropReason> {
+        let half_open = self
+            .timers
+            .wheel
+            .queue_len((service, ExpiryQueue::HalfOpen));
+        if self.backlog.by_service.get(service)
+            >= shares::pending_limit(half_open, self.held.services)
+        {
+            return Err(DropReason::PendingFull);
         }
+        self.held.admit(service)
     }
 
     /// Returns whether the table is full for a service that has `own` entries.
@@ -564,8 +573,13 @@ impl Connections {
         *own = *own + is_own(after) - is_own(before);
         self.remote += usize::from(after == FlowState::Remote);
         self.remote -= usize::from(before == FlowState::Remote);
-        self.backlog.pending += usize::from(after == FlowState::Pending);
-        self.backlog.pending -= usize::from(before == FlowState::Pending);
+        for pending in [
+            &mut self.backlog.pending,
+            self.backlog.by_service.get_mut(flow.service()),
+        ] {
+            *pending += usize::from(after == FlowState::Pending);
+            *pending -= usize::from(before == FlowState::Pending);
+        }
         match (before.is_open(), after.is_open()) {
             (false, true) => self.sticky.add_connection(flow, self.latest),
             (true, false) => self.sticky.remove_connection(flow, self.latest),

@@ -15,6 +15,20 @@ pub(super) fn limit(capacity: usize, own: usize, services: usize) -> usize {
     }
 }
 
+/// Two full log entries.
+const HANDSHAKES_MAX: usize = 4096;
+/// Allows 25,000 connections a second if a commit takes 10 ms.
+const PENDING_MIN: usize = 256;
+
+/// Returns how many connections of one of `services` may wait for the log, if it has `half_open`
+/// ones. Forged SYNs stay half-open, so few of them are ever ahead of another service's record.
+pub(super) fn pending_limit(half_open: usize, services: usize) -> usize {
+    match services <= 1 || planted::is(Bug::FloodFillsLog) {
+        true => usize::MAX,
+        false => HANDSHAKES_MAX.saturating_sub(half_open).max(PENDING_MIN),
+    }
+}
+
 /// A value for each service. IDs are small, so it is indexed by them.
 #[derive(Debug, Default)]
 pub(super) struct ByService<T>(Vec<T>);

@@ -166,6 +166,10 @@ impl Wheel {
         self.queues.get(service)[class as usize]
     }
 
+    pub(super) fn queue_len(&self, queue: Queue) -> usize {
+        self.ends(queue).len
+    }
+
     pub(crate) fn first(&self, queue: Queue) -> Option<u32> {
         Some(self.ends(queue).first).filter(|first| *first != NIL)
     }

@@ -103,7 +103,8 @@ impl Pipeline {
         let has_evicted = self
             .flows
             .make_room(service, &mut self.counters, now, &mut permit);
-        self.flows.connections.admit(service, true, has_evicted)?;
+        self.flows.connections.admit(service, has_evicted)?;
+        self.flows.connections.admit_pending(service)?;
         let end = (packet.destination(), segment.destination_port);
         let (Affinity { exclusive, .. }, cx) = &mut self.split();
         let (flow, displaced) = exclusive.nat.allocate_snat_port(

@@ -118,7 +118,7 @@ impl Context<'_> {
         let is_log_slow = self.flows.connections.backlog.is_log_slow(now);
         let homes = &mut self.service_mut(flow)?.homes;
         homes.note_first_packet(is_log_slow, now);
-        self.flows.connections.admit(flow.service(), false, false)?;
+        self.flows.connections.admit(flow.service(), false)?;
         self.open((flow, home.into()), first, SyncState::Home, None, now)
     }
 

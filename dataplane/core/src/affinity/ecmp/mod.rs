@@ -239,7 +239,12 @@ impl Ecmp {
         if wait.intent == Intent::Unknown && !self.requests.take(now) {
             return Err(DropReason::RecordLimited);
         }
-        cx.flows.connections.held.admit(flow.service())?;
+        match wait.intent {
+            Intent::Open => cx.flows.connections.admit_pending(flow.service())?,
+            Intent::Move | Intent::Trial(_) | Intent::Known | Intent::Unknown => {
+                cx.flows.connections.held.admit(flow.service())?
+            }
+        }
         let proposal = proposal(cx, flow, wait.intent, recorded, now)?;
         let first = (packet.bytes(), wait.frame.offload);
         let id = if let (Some(id), Some(_)) = (found, recorded) {

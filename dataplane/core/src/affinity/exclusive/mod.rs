@@ -213,11 +213,12 @@ impl Exclusive {
             Replication::Async => (SyncState::Requested, false),
             Replication::Quorum => (SyncState::Requested, true),
         };
+        if holds {
+            connections.admit_pending(flow.service())?;
+        }
         if before.is_none() {
             let has_evicted = cx.flows.make_room(flow.service(), cx.counters, now, permit);
-            cx.flows
-                .connections
-                .admit(flow.service(), holds, has_evicted)?;
+            cx.flows.connections.admit(flow.service(), has_evicted)?;
         }
         if holds && !self.in_doubt.has_capacity_for(flow) {
             return Err(DropReason::PendingFull);

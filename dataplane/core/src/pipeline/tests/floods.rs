@@ -48,3 +48,28 @@ fn a_client_can_trace_the_route_during_a_flood() {
         assert_eq!(rig.packet(&probe(CLIENT)), Verdict::TimeExceeded);
     }
 }
+
+#[test]
+fn a_burst_may_wait_for_the_log_but_a_flood_queues_few_records() {
+    let mut table = table();
+    table.services[1].replication = Replication::Quorum;
+    let mut rig = Rig::with(table, 10_000, 100_000);
+    rig.resolve_neighbours();
+    rig.activate();
+    for (first, expected) in [(1, 4096), (10_000, 256), (20_000, 256)] {
+        let held =
+            (first..first + 5000).filter(|port| rig.tcp(*port, QUORUM, SYN) == Verdict::Held);
+        assert_eq!(held.count(), expected);
+        assert_eq!(rig.tcp(first, ASYNC, SYN), Verdict::Held, "another service");
+        rig.record();
+    }
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn planted_flood_fills_log_is_detected() {
+    assert_found(&[(
+        model::planted::Bug::FloodFillsLog,
+        a_burst_may_wait_for_the_log_but_a_flood_queues_few_records,
+    )]);
+}
