@@ -16,8 +16,10 @@ use crate::pipeline::track::Context;
 use crate::table::homes::{ServiceHomes, Settling};
 
 /// The time between two passes over the long-lived connections. The records of one pass share a
-/// log entry.
-const RECORD_INTERVAL: Duration = Duration::from_millis(250);
+/// log entry, and so a page on each disk.
+const RECORD_INTERVAL: Duration = Duration::from_secs(2);
+/// The same while a whole slice of them is waiting, so that the rest fits into a handover.
+const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of long-lived connections examined per call, which takes about 100 µs.
 const RECORD_SLICE: usize = 512;
 /// The interval at which a blocked scan or a request to the log is retried.
@@ -28,7 +30,7 @@ const SCAN_SLICE: usize = 1024;
 /// The progress of the background work.
 #[derive(Debug)]
 pub(super) struct Settler {
-    next_recording: Instant,
+    last_pass: Instant,
     /// The ID at which the current pass over the long-lived connections continues.
     record_from: u32,
     next_settling: Option<Instant>,
@@ -37,7 +39,7 @@ pub(super) struct Settler {
 impl Settler {
     pub(super) const fn new() -> Self {
         Self {
-            next_recording: Instant::BOOT,
+            last_pass: Instant::BOOT,
             record_from: 0,
             next_settling: None,
         }
@@ -62,7 +64,7 @@ impl Settler {
     ) -> Option<Instant> {
         let long_lived = connections.unrecorded.long_lived_from(0);
         [
-            long_lived.map(|_| self.next_recording),
+            long_lived.map(|_| self.next_pass(connections)),
             self.next_settling,
             exclusive.next_marking,
             exclusive.in_doubt.poll_timeout(),
@@ -86,8 +88,8 @@ impl Settler {
         }
         let Ok(mut permit) = cx.gate.permit(now, out) else {
             // The lease has expired, but may be renewed.
-            let later = now + RECORD_INTERVAL;
-            self.next_recording = later;
+            let later = now + BUSY_INTERVAL;
+            self.last_pass = now;
             self.next_settling = self.next_settling.map(|due| due.max(later));
             exclusive.next_marking = exclusive.next_marking.map(|due| due.max(later));
             return exclusive.in_doubt.postpone(now);
@@ -99,8 +101,10 @@ impl Settler {
                 exclusive.next_marking = Some(now + SETTLE_INTERVAL);
             }
         }
-        if self.next_recording <= now && self.record_some(cx, exclusive, now, &mut permit) {
-            self.next_recording = now + RECORD_INTERVAL;
+        if self.next_pass(&cx.flows.connections) <= now
+            && self.record_some(cx, exclusive, now, &mut permit)
+        {
+            self.last_pass = now;
             self.record_from = 0;
         }
         let connections = &cx.flows.connections;
@@ -122,6 +126,17 @@ impl Settler {
             });
             self.next_settling = due.min();
         }
+    }
+
+    fn next_pass(&self, connections: &Connections) -> Instant {
+        let is_busy =
+            self.record_from > 0 || connections.unrecorded.long_lived_len() >= RECORD_SLICE;
+        self.last_pass
+            + if is_busy {
+                BUSY_INTERVAL
+            } else {
+                RECORD_INTERVAL
+            }
     }
 
     /// Requests the records of the next slice of long-lived connections. Returns whether the pass

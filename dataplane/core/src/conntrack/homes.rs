@@ -69,6 +69,10 @@ impl Unrecorded {
         self.long_lived.range(from..).next().copied()
     }
 
+    pub(crate) fn long_lived_len(&self) -> usize {
+        self.long_lived.len()
+    }
+
     /// Returns whether an unrecorded connection is neither closed nor a single UDP exchange.
     pub(crate) fn is_unfinished(&self, id: u32, entry: &Connection) -> bool {
         entry.is_half_open()

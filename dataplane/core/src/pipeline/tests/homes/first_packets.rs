@@ -54,13 +54,13 @@ fn a_connection_that_lasts_is_recorded_until_that_succeeds() {
     rig.wait(SECOND);
     assert_eq!(rig.out.opened, []);
     rig.out.full = true;
-    rig.wait(SECOND);
+    rig.wait(2 * SECOND);
     rig.out.full = false;
-    rig.wait(SECOND);
+    rig.wait(2 * SECOND);
     assert_eq!(std::mem::take(&mut rig.out.opened), [record]);
     assert_eq!(rig.server_of(&segment(7, ACK, 1)), Some(server));
     rig.forwarder.refuse(key(7, 1), rig.now);
-    rig.wait(SECOND);
+    rig.wait(2 * SECOND);
     assert_eq!(rig.out.opened, [record]);
     assert_eq!(rig.forwarder.unrecorded(), 1);
     assert_eq!(rig.forwarder.handover(rig.now).records, [record]);
