@@ -22,6 +22,9 @@ const LOG_BYTES_PER_CONNECTION: u64 = 8;
 /// purge the entries after the snapshot before the follower has installed it.
 const CATCH_UP_FACTOR: u64 = 8;
 
+/// The time for which the loss of the last sync records could go unnoticed (ADR-0003).
+const MARK_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Runs the periodic maintenance until shutdown.
 pub(crate) async fn run_housekeeping(
     node: Arc<Node>,
@@ -32,11 +35,13 @@ pub(crate) async fn run_housekeeping(
     let log_limits = host.log_limits();
     let mut saved = None;
     let mut tick = tokio::time::interval(Duration::from_secs(1));
+    let mut marks = tokio::time::interval(MARK_INTERVAL);
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
             changed = state_watches.changed() => if changed.is_err() { return },
             _ = tick.tick() => trim_log(&node, log_limits).await,
+            _ = marks.tick() => node.store.mark(),
         }
         // Save nothing during the log replay, because the state is older than the saved files.
         if node.state_machine.is_replaying() {

@@ -11,6 +11,12 @@ pub trait LogDisk: Send + Sync {
     /// Stores the changes in order. If `sync` is true, they are durable on return. If the host
     /// crashes before they are durable, any prefix of the changes may survive.
     fn commit(&mut self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>>;
+
+    /// Makes sure that the loss of the synced changes is noticed, even if the disk destroys the
+    /// whole end of the log. That costs another page with the next sync.
+    fn mark(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// One change of the Raft log. Entries, votes and log IDs are encoded as in `peer.proto`.

@@ -29,7 +29,7 @@ use proto::peer::v1;
 use tokio::sync::{mpsc, oneshot};
 
 use super::codec::{self, MalformedMessage};
-use super::{Entry, LogId, TypeConfig, Vote, joint_voters};
+use super::{Entry, LogId, TypeConfig, Vote, batch_epoch, joint_voters};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::sync_latency::SyncLatency;
 use crate::host::realtime::LOG_WRITER;
@@ -124,8 +124,16 @@ impl LogCache {
     }
 }
 
+struct Append {
+    records: Vec<(u64, Vec<u8>)>,
+    /// Set unless all entries are sync records.
+    needs_mark: bool,
+    callback: IOFlushed<TypeConfig>,
+}
+
 enum Job {
-    Append(Vec<(u64, Vec<u8>)>, IOFlushed<TypeConfig>),
+    Append(Append),
+    Mark,
     Vote(Vec<u8>, oneshot::Sender<io::Result<()>>),
     /// Removes the entry at this index and all later entries.
     Truncate(u64, oneshot::Sender<io::Result<()>>),
@@ -142,6 +150,7 @@ struct Writer {
     /// The error of the first failed write. All later writes fail with it, because a failed purge
     /// may go unnoticed, and writing after a partial write would corrupt the log.
     failure: Option<String>,
+    is_marked: bool,
     shared: Arc<LogShared>,
 }
 
@@ -183,6 +192,7 @@ impl LogStore {
             queue,
             next: None,
             failure: None,
+            is_marked: true,
             shared: Arc::clone(&shared),
         };
         let writer = Box::pin(writer.run());
@@ -201,6 +211,11 @@ impl LogStore {
                 .now()
                 .saturating_since(model::Instant::from_nanos(since)),
         }
+    }
+
+    /// Requests a [`LogDisk::mark`] for the sync records so far. Other changes get one at once.
+    pub(crate) fn mark(&self) {
+        let _stuck_or_stopped = self.jobs.try_send(Job::Mark);
     }
 
     /// Returns the record of this disk's latest syncs.
@@ -420,7 +435,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut records = Vec::new();
+        let (mut records, mut needs_mark) = (Vec::new(), false);
         {
             let mut memory = self.memory();
             for entry in entries {
@@ -431,6 +446,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                     let term = entry.log_id().committed_leader_id().term;
                     lease.set_voters(term, index, joint_voters(members));
                 }
+                needs_mark |= batch_epoch(&entry).is_none();
                 records.push((index, codec::entry_to(&entry).encode_to_vec()));
                 memory.entries.insert(index, entry);
             }
@@ -441,7 +457,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.shared
             .appended
             .fetch_add(bytes.sum(), Ordering::Relaxed);
-        self.submit(Job::Append(records, callback)).await
+        self.submit(Job::Append(Append {
+            records,
+            needs_mark,
+            callback,
+        }))
+        .await
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
@@ -492,10 +513,12 @@ impl Writer {
     /// Runs until every `LogStore` handle has been dropped.
     async fn run(mut self) {
         while let Some(job) = self.next().await {
+            let is_sync = !matches!(job, Job::Mark);
             self.begin();
             self.perform(job).await.respond();
-            self.end();
+            self.end(is_sync);
         }
+        let _too_late_to_report = self.mark();
     }
 
     async fn next(&mut self) -> Option<Job> {
@@ -510,20 +533,22 @@ impl Writer {
         self.shared.busy_since.store(now, Ordering::Release);
     }
 
-    fn end(&self) {
+    fn end(&self, is_sync: bool) {
         let since = model::Instant::from_nanos(self.shared.busy_since.swap(0, Ordering::AcqRel));
         let took = self.shared.clock.now().saturating_since(since);
-        self.shared.latency.lock().record(took);
+        if is_sync {
+            self.shared.latency.lock().record(took);
+        }
     }
 
     /// Runs a job, batching consecutive appends. The caller must deliver the result.
     async fn perform(&mut self, job: Job) -> Performed {
         match job {
-            Job::Append(records, callback) => {
-                let mut group = vec![(records, callback)];
+            Job::Append(first) => {
+                let mut group = vec![first];
                 while group.len() < GROUP_MAX {
                     match self.queue.try_recv() {
-                        Ok(Job::Append(records, callback)) => group.push((records, callback)),
+                        Ok(Job::Append(next)) => group.push(next),
                         Ok(other) => {
                             self.next = Some(other);
                             break;
@@ -531,31 +556,48 @@ impl Writer {
                         Err(_) => break,
                     }
                 }
-                let (records, callbacks): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+                let needs_mark = group.iter().any(|it| it.needs_mark);
+                let (records, callbacks): (Vec<_>, Vec<_>) = group
+                    .into_iter()
+                    .map(|it| (it.records, it.callback))
+                    .unzip();
                 let records = records.into_iter().flatten();
                 let changes = records.map(|(index, record)| Change::Entry(index, record));
-                Performed::Appended(callbacks, self.commit(changes.collect()).await)
+                Performed::Appended(callbacks, self.commit(changes.collect(), needs_mark).await)
             }
+            // A failed mark leaves the other copy, and the next sync finds a broken disk.
+            Job::Mark => Performed::Appended(Vec::new(), self.mark()),
             Job::Vote(bytes, done) => {
-                Performed::Other(done, self.commit(vec![Change::Vote(bytes)]).await)
+                Performed::Other(done, self.commit(vec![Change::Vote(bytes)], true).await)
             }
             Job::Truncate(from, done) => {
-                Performed::Other(done, self.commit(vec![Change::Truncate(from)]).await)
+                Performed::Other(done, self.commit(vec![Change::Truncate(from)], true).await)
             }
             Job::Purge(upto, done) => {
                 let purge = Change::Purge(upto.index, upto.encode_to_vec());
-                Performed::Other(done, self.commit(vec![purge]).await)
+                Performed::Other(done, self.commit(vec![purge], true).await)
             }
         }
     }
 
+    fn mark(&mut self) -> io::Result<()> {
+        match std::mem::replace(&mut self.is_marked, true) || self.failure.is_some() {
+            true => Ok(()),
+            false => self.disk.mark(),
+        }
+    }
+
     /// Writes the changes and syncs them before returning.
-    async fn commit(&mut self, changes: Vec<Change>) -> io::Result<()> {
+    async fn commit(&mut self, changes: Vec<Change>, needs_mark: bool) -> io::Result<()> {
         if let Some(failure) = &self.failure {
             return Err(io::Error::other(failure.clone()));
         }
         let sync = !planted::is(Bug::LogNotSynced);
-        let result = self.disk.commit(changes, sync).await;
+        let mut result = self.disk.commit(changes, sync).await;
+        self.is_marked = false;
+        if result.is_ok() && needs_mark {
+            result = self.mark();
+        }
         self.failure = result.as_ref().err().map(ToString::to_string);
         result
     }

@@ -19,8 +19,10 @@ use std::fmt;
 use failover::members::PeerAddr;
 pub(crate) use log_store::{LogStore, QUEUE_MAX, StoreError};
 use model::command::Response;
-use model::ids::NodeId;
+use model::ids::{Epoch, NodeId};
+use model::state::command::Command;
 pub(crate) use network::{APPEND_TIMEOUT, PeerNetwork, SNAPSHOT_TIMEOUT};
+use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use openraft::entry::RaftEntry;
 use openraft_rt::deterministic_rng::DeterministicRng;
@@ -185,4 +187,12 @@ fn joint_voters(membership: &Membership) -> failover::lease::Voters {
         .iter()
         .map(|set| set.iter().copied().map(NodeId).collect())
         .collect()
+}
+
+/// Returns the proposer's epoch if `entry` has sync records.
+fn batch_epoch(entry: &Entry) -> Option<Epoch> {
+    match &entry.payload {
+        EntryPayload::Normal(command) => Command::batch_epoch(&command.0),
+        EntryPayload::Blank | EntryPayload::Membership(_) => None,
+    }
 }

@@ -153,6 +153,10 @@ impl LogDisk for Journal {
             written
         })
     }
+
+    fn mark(&mut self) -> io::Result<()> {
+        self.last.write_mark()
+    }
 }
 
 impl Summary {

@@ -4,6 +4,9 @@
 //! A record is a CRC-32 (4 bytes), the length of its payload (4), its kind (1), an argument (8) and
 //! the payload. Numbers are big endian. The CRC also covers the segment's number and the record's
 //! offset, so a record is invalid at any other position.
+//!
+//! After each sync comes a [`SYNCED`] record. It shares its page with the next write, so it is
+//! cheaper than a mark, but it is lost with the end of the file.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
@@ -29,12 +32,17 @@ const PURGE: u8 = 4;
 const MARK: u8 = 5;
 const SEALED_MARK: u8 = 6;
 
+/// Says that all earlier records were synced. Version 0.1.0 reads it as a truncation of nothing.
+const SYNCED: (u8, u64, &[u8]) = (TRUNCATE, u64::MAX, &[]);
+
 /// An open segment.
 pub(super) struct Segment {
     file: File,
     number: u64,
     /// The offset of the next record.
     end: u64,
+    /// The offset for the next mark. It excludes a [`SYNCED`] record that is not synced itself.
+    synced: u64,
     /// The latest mark and its index in [`MARKS_AT`]. The next mark overwrites the other copy.
     mark: Mark,
     slot: usize,
@@ -71,6 +79,7 @@ impl Segment {
             file,
             number,
             end: RECORDS_AT,
+            synced: RECORDS_AT,
             mark: Mark {
                 synced: RECORDS_AT,
                 is_sealed: false,
@@ -80,6 +89,7 @@ impl Segment {
         };
         segment.file.set_len(bytes)?;
         segment.append(changes, false)?;
+        segment.synced = segment.end;
         for _ in MARKS_AT {
             segment.write_mark()?;
         }
@@ -106,6 +116,7 @@ impl Segment {
             file,
             number,
             end: RECORDS_AT,
+            synced: RECORDS_AT,
             mark,
             slot,
         })
@@ -124,12 +135,12 @@ impl Segment {
             apply(change);
             self.end += bytes;
         }
-        if self.end < self.mark.synced {
+        let synced = self.mark.synced.max(self.find_synced()?.unwrap_or(0));
+        if self.end < synced {
             return Err(damaged(format!(
-                "{} has no valid record at byte {}, but was synced up to byte {}",
+                "{} has no valid record at byte {}, but was synced up to byte {synced}",
                 name(self.number),
-                self.end,
-                self.mark.synced
+                self.end
             )));
         }
         Ok(())
@@ -150,10 +161,11 @@ impl Segment {
         self.file.write_all_at(&unsynced, self.mark.synced)?;
         self.file.set_len(self.file.metadata()?.len().max(bytes))?;
         self.file.sync_data()?;
+        self.synced = self.end;
         self.write_mark()
     }
 
-    /// Appends `changes`, with one write and at most one sync.
+    /// Appends `changes`, with at most one sync.
     pub(super) fn append(&mut self, changes: &[Change], sync: bool) -> io::Result<()> {
         let mut bytes = Vec::new();
         for change in changes {
@@ -170,8 +182,9 @@ impl Segment {
         self.end += bytes.len() as u64;
         if sync {
             self.file.sync_data()?;
-            // The mark must not reach the disk before the records. The next sync makes it durable.
-            self.write_mark()?;
+            self.synced = self.end;
+            // This must not reach the disk before the records. The next sync makes it durable.
+            self.append(&[Change::Truncate(SYNCED.1)], false)?;
         }
         Ok(())
     }
@@ -215,8 +228,23 @@ impl Segment {
         }
     }
 
-    fn write_mark(&mut self) -> io::Result<()> {
-        self.mark.synced = self.end;
+    /// Returns the offset of a [`SYNCED`] record that follows the last replayed record.
+    fn find_synced(&self) -> io::Result<Option<u64>> {
+        let (len, mut rest) = (self.data_end()? - self.end, Vec::new());
+        (&self.file).seek(SeekFrom::Start(self.end))?;
+        (&self.file).take(len).read_to_end(&mut rest)?;
+        let mut record = Vec::new();
+        encode(&mut record, self.number, 0, SYNCED)?;
+        let (head, mut places) = (&record[4..], (self.end..).zip(rest.windows(record.len())));
+        let found = places.find(|(offset, bytes)| {
+            bytes[4..] == *head && bytes[..4] == checksum(self.number, *offset, head, &[])
+        });
+        Ok(found.map(|(offset, _)| offset))
+    }
+
+    /// Notes the last sync in the header. The next sync makes that durable.
+    pub(super) fn write_mark(&mut self) -> io::Result<()> {
+        self.mark.synced = self.synced;
         self.slot = 1 - self.slot;
         let kind = if self.is_sealed() { SEALED_MARK } else { MARK };
         let (mut bytes, offset) = (Vec::new(), MARKS_AT[self.slot]);
@@ -225,7 +253,7 @@ impl Segment {
             &mut bytes,
             self.number,
             offset,
-            (kind, self.end, &first[..]),
+            (kind, self.synced, &first[..]),
         )?;
         self.file.write_all_at(&bytes, offset)
     }

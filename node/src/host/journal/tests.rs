@@ -6,7 +6,7 @@ use super::*;
 use crate::host::damage::{self, Files};
 
 /// A segment size that fits only a few records.
-const SMALL: u64 = RECORDS_AT + 300;
+const SMALL: u64 = RECORDS_AT + 390;
 
 fn open(path: &Path) -> io::Result<(Journal, LogContents)> {
     Journal::open(path, false, SMALL)
@@ -19,6 +19,7 @@ fn create(path: &Path) -> Journal {
 fn commit(journal: &mut Journal, changes: &[Change]) {
     let committed = journal.commit(changes.to_vec(), true).now_or_never();
     committed.unwrap().unwrap();
+    journal.mark().unwrap();
 }
 
 fn entry(index: u64) -> Change {
@@ -89,6 +90,43 @@ fn the_only_vote_is_not_lost_together_with_its_mark() {
     });
 }
 
+#[test]
+fn damage_to_a_synced_record_is_noticed_without_a_mark() {
+    let dir = damage::directory();
+    let (mut journal, path) = (create(dir.path()), dir.path().join("0.jnl"));
+    let start = usize::try_from(journal.last.end()).unwrap();
+    let header = fs::read(&path).unwrap()[..start].to_vec();
+    for index in 0..3 {
+        journal.write(vec![entry(index)], true).unwrap();
+    }
+    let whole = fs::read(&path).unwrap();
+    assert_eq!(whole[..start], header);
+    for at in start..whole.len() {
+        let mut bytes = whole.clone();
+        bytes[at] ^= 1;
+        fs::write(&path, bytes).unwrap();
+        assert!(
+            open(dir.path())
+                .ok()
+                .is_none_or(|(_, it)| it.entries.len() == 3),
+            "{at}"
+        );
+    }
+}
+
+#[test]
+fn a_mark_may_reach_the_disk_before_the_record_that_follows_a_sync() {
+    let dir = damage::directory();
+    let mut journal = create(dir.path());
+    commit(&mut journal, &[entry(0)]);
+    let file = File::options()
+        .write(true)
+        .open(dir.path().join("0.jnl"))
+        .unwrap();
+    file.set_len(journal.last.end() - 17).unwrap();
+    assert_eq!(open(dir.path()).unwrap().1.entries.len(), 1);
+}
+
 /// Writes entry 0, and then two more entries without a sync. Returns the range of the unsynced
 /// bytes.
 fn write_unsynced(path: &Path) -> std::ops::Range<usize> {
@@ -138,7 +176,12 @@ fn unsynced_records_that_were_replayed_count_as_acknowledged() {
 fn a_crash_while_a_segment_begins_loses_nothing() {
     let dir = damage::directory();
     let mut journal = create(dir.path());
-    commit(&mut journal, &(0..6).map(entry).collect::<Vec<_>>());
+    commit(
+        &mut journal,
+        &(0..6)
+            .map(|index| Change::Entry(index, vec![7; 60]))
+            .collect::<Vec<_>>(),
+    );
     let (first, second) = (dir.path().join("0.jnl"), dir.path().join("1.jnl"));
     let unsealed = fs::read(&first).unwrap();
     commit(&mut journal, &[entry(6)]);

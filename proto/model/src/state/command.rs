@@ -320,6 +320,13 @@ impl Command {
         }
     }
 
+    /// Returns the epoch of an encoded batch of connection changes, or `None` for other commands.
+    #[must_use]
+    pub fn batch_epoch(bytes: &[u8]) -> Option<Epoch> {
+        let [_, kind, epoch @ ..] = *bytes.first_chunk::<10>()?;
+        (kind == KIND_CONNECTIONS).then_some(Epoch(u64::from_be_bytes(epoch)))
+    }
+
     /// Decodes a command that was written by [`encode`](Self::encode).
     pub fn decode(bytes: &[u8]) -> Result<Self, BadCommand> {
         let ([level, kind], rest) = bytes
