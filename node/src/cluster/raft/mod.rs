@@ -6,6 +6,7 @@
 //! propose commands.
 
 pub(crate) mod codec;
+mod commit_delay;
 mod log_store;
 mod network;
 pub(crate) mod plausible;

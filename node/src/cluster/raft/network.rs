@@ -33,9 +33,10 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::codec::{self, Recipient};
+use super::commit_delay::delay_commits;
 use super::plausible::{self, Implausible};
 use super::unanswered::HeartbeatPause;
-use super::{Atm, LogId, LogStore, Snapshot, TypeConfig, Vote};
+use super::{Atm, LogId, LogStore, Snapshot, TypeConfig, Vote, batch_epoch};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::replica::SnapshotImage;
 use crate::cluster::rpc::channels::{self, Channels};
@@ -308,6 +309,13 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             let sent = Sent::default();
             let (queue, from, to) = (Arc::clone(&sent), self.from.clone(), self.to.clone());
             let requests = until_stuck(stream::iter([first]).chain(input));
+            // No follower waits for the records of an ATM that forwards everything itself.
+            let lease = self.from.lease.clone();
+            let requests = delay_commits(requests, move |entry| {
+                batch_epoch(entry)
+                    .zip(lease.current())
+                    .is_none_or(|(epoch, own)| epoch != own.epoch)
+            });
             let outgoing = requests.map(move |request| {
                 let last = request.entries.last().map(RaftEntry::log_id);
                 let last = last.or(request.prev_log_id);
