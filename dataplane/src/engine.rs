@@ -17,7 +17,7 @@ use std::time::Duration;
 use dataplane_core::{
     AwaitingFirewall, Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame,
     Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms, Outlier, Rank,
-    Replacement, Rival,
+    Replacement, Rival, ServerSockets,
 };
 pub(crate) use homes::Reports;
 use model::Instant;
@@ -70,6 +70,7 @@ pub(crate) enum EngineRequest {
     Link(IfaceId, LinkState),
     OtherAtms(IfaceId, Box<OtherAtms>),
     Rank(Rank),
+    ServerSockets(IpAddr, Arc<ServerSockets>),
     Announce,
     Withheld(bool, BTreeSet<IpAddr>),
     AskTieBreaker(Hop, Request),
@@ -551,6 +552,9 @@ impl Engine {
                     self.forwarder.set_other_atms(iface, *others, now)
                 }
                 EngineRequest::Rank(rank) => self.forwarder.set_rank(rank),
+                EngineRequest::ServerSockets(server, list) => {
+                    self.forwarder.set_server_sockets(server, list, now)
+                }
                 EngineRequest::Announce => self.forwarder.links_changed(now),
                 EngineRequest::Withheld(all, addresses) => {
                     self.forwarder.set_withheld(all, addresses, now)

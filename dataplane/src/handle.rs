@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use dataplane_core::{
     AwaitingFirewall, DatagramKey, Forwarder, ForwardingTable, HashSeed, Hop, IfaceId, Interface,
-    Limits, LinkReplies, Loss, OtherAtms, Progress, Rank, Replacement,
+    Limits, LinkReplies, Loss, OtherAtms, Progress, Rank, Replacement, ServerSockets,
 };
 use model::Instant;
 use model::command::Control;
@@ -466,6 +466,15 @@ impl Handle {
     /// Sets the rank of this ATM's cluster; see [`Forwarder::set_rank`].
     pub async fn set_rank(&self, rank: Rank) -> Result<(), Gone> {
         self.send(EngineRequest::Rank(rank)).await
+    }
+
+    /// Passes on a server's connections; see [`Forwarder::set_server_sockets`].
+    pub async fn set_server_sockets(
+        &self,
+        server: IpAddr,
+        list: Arc<ServerSockets>,
+    ) -> Result<(), Gone> {
+        self.send(EngineRequest::ServerSockets(server, list)).await
     }
 
     /// Sends a beacon and a request to the tie-breaker; see [`Forwarder::ask_tie_breaker`].

@@ -116,6 +116,7 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::SilenceEndsConnection
         | Bug::EvictionBeforeFull
         | Bug::NoReserve
+        | Bug::PartialListBelieved
         | Bug::FloodFillsLog
         | Bug::UnreportedForgotten
         | Bug::RemovedHomeUsed

@@ -62,6 +62,7 @@ pub use offload::fast_path::{FastPath, FlowEntry, FlowKey};
 pub use offload::home_maps::{CachedClient, HomeMaps, Report};
 pub use outliers::Outlier;
 pub use pipeline::FlowLabels;
+pub use pipeline::server_sockets::ServerSockets;
 pub use scheduler::home_table::HomeTable;
 pub use sink::Sink;
 pub use table::{

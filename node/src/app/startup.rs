@@ -487,7 +487,7 @@ impl Startup {
         let servers = Arc::new(Servers::new(
             this.state_machine.clone(),
             this.group.clone(),
-            shared.dataplane.sends_from(),
+            &shared.dataplane,
             Arc::clone(&this.local.readiness),
             Arc::clone(&this.clock),
         ));

@@ -24,6 +24,8 @@ const IPPROTO_TCP: u8 = 6;
 const LISTENING: u32 = 1 << 10;
 const CONNECTED: u32 = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 8 | 1 << 9 | 1 << 11;
 const SYN_RECEIVED: u32 = 1 << 3;
+const ESTABLISHED: u32 = 1 << 1;
+const TIME_WAIT: u32 = 1 << 6;
 
 /// The number of sockets of each IP version after which a list ends.
 pub(crate) const SOCKETS_MAX: usize = 4096;
@@ -43,10 +45,22 @@ pub(crate) struct TcpSocket {
     /// The ID of the control group in which it was created. `None` before Linux 5.8.
     pub(crate) cgroup: Option<u64>,
     is_v6_only: bool,
-    inode: u32,
+    /// 0 unless a program has the socket open.
+    pub(crate) inode: u32,
+    state: u8,
 }
 
 impl TcpSocket {
+    pub(crate) fn is_established(&self) -> bool {
+        self.is_in(ESTABLISHED)
+    }
+
+    fn is_in(&self, states: u32) -> bool {
+        states
+            .checked_shr(self.state.into())
+            .is_some_and(|it| it & 1 == 1)
+    }
+
     /// Returns true if this listener would accept connections to `vip`.
     pub(crate) fn accepts(&self, vip: IpAddr) -> bool {
         match self.address.ip() {
@@ -86,14 +100,33 @@ pub(crate) fn half_open() -> io::Result<Vec<TcpSocket>> {
     list(SYN_RECEIVED)
 }
 
-fn list(states: u32) -> io::Result<Vec<TcpSocket>> {
-    let mut all = dump(AddressFamily::INET, states)?;
-    // The kernel may have no IPv6.
-    all.extend(dump(AddressFamily::INET6, states).unwrap_or_default());
+/// Returns all connections that their programs have not closed. Fails if there are `most`
+/// of them or more. This takes about 1 µs for each.
+pub(crate) fn open(most: usize) -> io::Result<Vec<TcpSocket>> {
+    let mut all = list_up_to(CONNECTED & !TIME_WAIT | SYN_RECEIVED, most)?;
+    if all.len() >= most {
+        return Err(io::Error::other("too many sockets"));
+    }
+    all.retain(|it| it.inode != 0 || it.is_in(ESTABLISHED | SYN_RECEIVED));
     Ok(all)
 }
 
-fn dump(family: AddressFamily, states: u32) -> io::Result<Vec<TcpSocket>> {
+pub(crate) fn listeners() -> io::Result<Vec<TcpSocket>> {
+    list(LISTENING)
+}
+
+fn list(states: u32) -> io::Result<Vec<TcpSocket>> {
+    list_up_to(states, SOCKETS_MAX)
+}
+
+fn list_up_to(states: u32, most: usize) -> io::Result<Vec<TcpSocket>> {
+    let mut all = dump(AddressFamily::INET, states, most)?;
+    // The kernel may have no IPv6.
+    all.extend(dump(AddressFamily::INET6, states, most).unwrap_or_default());
+    Ok(all)
+}
+
+fn dump(family: AddressFamily, states: u32, most: usize) -> io::Result<Vec<TcpSocket>> {
     let (kind, flags) = (SocketType::RAW, SocketFlags::CLOEXEC);
     let socket = socket_with(
         AddressFamily::NETLINK,
@@ -110,7 +143,7 @@ fn dump(family: AddressFamily, states: u32) -> io::Result<Vec<TcpSocket>> {
     request[20..24].copy_from_slice(&states.to_ne_bytes());
     send(&socket, &request, SendFlags::empty())?;
     let (mut found, mut buffer) = (Vec::new(), vec![0; DATAGRAM_BYTES_MAX]);
-    while found.len() < SOCKETS_MAX {
+    while found.len() < most {
         let (length, _) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
         let mut rest = &buffer[..length];
         while let (Some(length), Some(kind)) = (bytes(rest, 0), bytes(rest, 4)) {
@@ -139,6 +172,7 @@ fn parse(family: AddressFamily, message: &[u8]) -> Option<TcpSocket> {
             u16::from_be_bytes(bytes(message, 6)?),
         ),
         retransmissions: *message.get(3)?,
+        state: *message.get(1)?,
         has_gap: false,
         cgroup: None,
         is_v6_only: false,

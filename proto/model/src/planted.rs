@@ -134,6 +134,8 @@ pub enum Bug {
     UnreportedForgotten,
     /// A flooded service may queue any number of records ahead of the other services'.
     FloodFillsLog,
+    /// A connection counts as closed although its server's list could not have included it.
+    PartialListBelieved,
     /// A first packet that has a home is dropped because the connection table is full.
     OverflowRefused,
     /// The active ATM does not keep track of having forwarded a packet with no connection table
@@ -166,7 +168,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 72] = [
+    pub const ALL: [Self; 73] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -225,6 +227,7 @@ impl Bug {
         Self::RemovedHomeUsed,
         Self::UnreportedForgotten,
         Self::FloodFillsLog,
+        Self::PartialListBelieved,
         Self::OverflowRefused,
         Self::UntrackedForgotten,
         Self::WatchedGoesHome,
@@ -303,6 +306,7 @@ impl Bug {
             Self::RemovedHomeUsed => "removed-home-used",
             Self::UnreportedForgotten => "unreported-forgotten",
             Self::FloodFillsLog => "flood-fills-log",
+            Self::PartialListBelieved => "partial-list-believed",
             Self::OverflowRefused => "overflow-refused",
             Self::UntrackedForgotten => "untracked-forgotten",
             Self::WatchedGoesHome => "watched-goes-home",

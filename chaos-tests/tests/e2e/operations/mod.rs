@@ -3,6 +3,7 @@
 mod alone;
 mod commands;
 mod cost;
+mod drains;
 mod drill;
 mod failover_time;
 mod failure_detection;

@@ -327,6 +327,11 @@ impl Connection {
         self.state == FlowState::Silent
     }
 
+    /// Returns the time of the last packet, if the connection [is silent](Self::is_silent).
+    pub(crate) fn silent_since(&self) -> Option<Instant> {
+        self.is_silent().then_some(self.seen)
+    }
+
     /// Returns whether the connection has held packets. It may still have some just after its sync
     /// record is committed.
     pub(crate) const fn has_held(&self) -> bool {

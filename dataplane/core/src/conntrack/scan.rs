@@ -12,6 +12,7 @@ use model::connections::ecmp::RefSet;
 use model::ids::VirtualServiceId;
 
 use super::entry::{Flow, FlowState};
+use super::wheel::ExpiryQueue;
 use super::{Connections, Offers, SyncEvent};
 use crate::hashing::ConfigMap;
 
@@ -161,6 +162,21 @@ impl Connections {
     /// Starts a scan from the first entry, even if one is running.
     pub(crate) fn begin_scan(&mut self) {
         self.scan.left = self.entries.ids();
+    }
+
+    /// Starts a scan if this ATM has silent connections, unless one is running.
+    pub(crate) fn scan_silent(&mut self) {
+        if self.timers.active
+            && self.timers.wheel.len(ExpiryQueue::Silent) > 0
+            && !self.scan.is_running()
+        {
+            self.begin_scan();
+        }
+    }
+
+    /// Stops counting a silent connection, as after a close that may have been forged.
+    pub(crate) fn assume_closed(&mut self, id: u32) {
+        self.set_state(id, FlowState::Idle, self[id].seen);
     }
 
     /// Scans the next slice, and returns the ids of its connections.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use model::Instant;
 use model::command::Control;
@@ -21,7 +22,7 @@ use crate::offload::invalidation::invalidate_changed;
 use crate::pipeline::Pipeline;
 use crate::{
     Conflict, DropReason, FlowLabels, ForwardingTable, Hop, IfaceId, Lease, LinkReplies, Loss,
-    MacAddr, OtherAtms, Rank, Rival, Silence, Sink,
+    MacAddr, OtherAtms, Rank, Rival, ServerSockets, Silence, Sink,
 };
 
 impl Forwarder {
@@ -113,6 +114,14 @@ impl Forwarder {
     /// connection stays off the fast path for its first segments.
     pub const fn sample_transfers(&mut self) {
         self.pipeline.flows.samples_transfers = true;
+    }
+
+    /// Stops counting the silent connections that the server at this address no longer has.
+    pub fn set_server_sockets(&mut self, server: IpAddr, list: Arc<ServerSockets>, now: Instant) {
+        let flows = &mut self.pipeline.flows;
+        flows
+            .socket_lists
+            .add(server, list, &mut flows.connections, now);
     }
 
     /// Updates the MAC address and the MTU of an interface.

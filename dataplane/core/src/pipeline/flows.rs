@@ -11,6 +11,7 @@ use model::planted::{self, Bug};
 
 use super::FlowLabels;
 use super::fragments::FragmentTarget;
+use super::server_sockets::SocketLists;
 use crate::conntrack::{Connection, Connections, EXPIRE_BATCH, Expiry, ExpiryOwner, Flow};
 use crate::fragments::{Bounds, Fragments};
 use crate::gate::{Gate, TxPermit};
@@ -28,6 +29,7 @@ pub(crate) struct FlowTracker {
     /// See [`Forwarder::sample_transfers`](crate::Forwarder::sample_transfers).
     pub(crate) samples_transfers: bool,
     pub(crate) lost_handshakes: LostHandshakes,
+    pub(crate) socket_lists: SocketLists,
     pub(crate) fragments: Fragments<FragmentTarget>,
     /// The buffer in which a held packet is rewritten on its way out.
     pub(crate) scratch: Vec<u8>,
@@ -40,6 +42,7 @@ impl FlowTracker {
             has_gone_home: false,
             samples_transfers: false,
             lost_handshakes: LostHandshakes::default(),
+            socket_lists: SocketLists::default(),
             fragments: Fragments::new(Bounds::default()),
             scratch: Vec::new(),
         }
@@ -224,10 +227,13 @@ impl FlowTracker {
         self.connections.send_updates(now, &mut budget, send);
     }
 
-    /// Updates the next slice of connections after a failover or a table change.
+    /// Updates the next slice of connections after a failover, a table change or a server's list.
     pub(crate) fn scan_some(&mut self, table: &ServiceTable, counters: &mut Counters) {
         for id in self.connections.scan_some() {
             self.link(table, counters, id);
+            if self.socket_lists.has_closed(table, &self.connections[id]) == Some(true) {
+                self.connections.assume_closed(id);
+            }
             // A client whose address has become a VIP must be refused, and the fast path cannot do
             // that.
             let owner = self.connections[id].owner();

@@ -19,6 +19,7 @@ mod relay;
 mod reports;
 mod reverse;
 mod segment;
+pub(crate) mod server_sockets;
 #[cfg(test)]
 mod tests;
 pub(crate) mod track;

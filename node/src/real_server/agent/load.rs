@@ -1,12 +1,16 @@
-//! Measures this host's load: the load average and the established TCP connections to its VIPs.
+//! Measures this host's load: the load average and its TCP connections.
 
-use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-/// The maximum number of sockets scanned per address family, which takes about half a second of CPU
+use dataplane_core::ServerSockets;
+use proto::server::v1;
+
+use crate::host::tcp_sockets;
+
+/// The maximum number of sockets scanned, which takes about half a second of CPU
 /// time. Above this limit, no connection count is reported.
 const SOCKETS_MAX: usize = 400_000;
 
@@ -23,84 +27,94 @@ fn parse_load(text: &str) -> Option<f64> {
     load.is_finite().then_some(load)
 }
 
-/// Counts connections and caches the result. The longer a scan takes, the less often it runs.
+/// The most connections and endpoints in a list, which must fit into one message.
+const LISTED_MAX: usize = 128 * 1024;
+const ENDPOINTS_MAX: usize = 2048;
+/// The pause after a list for each of its connections. That makes 8 kB a second to each ATM.
+const LISTING_PAUSE_EACH: Duration = Duration::from_micros(500);
+
+/// Counts and lists connections. The longer a scan takes, the less often it runs.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionCounter {
     next: Option<Instant>,
-    last: Option<u64>,
+    next_list: Option<Instant>,
+    /// The established connections to the VIPs, if there are VIPs and the last scan succeeded.
+    pub(super) count: Option<u64>,
+    /// The endpoints at which a connection has been seen, each with the inode of its listener. The
+    /// connections of other endpoints may go to a container, where no scan finds them.
+    endpoints: BTreeMap<SocketAddr, u32>,
+    /// The fingerprints of the last scan. The kernel may skip a socket while others come and go, so
+    /// a list has those of two scans.
+    previous: BTreeSet<u32>,
 }
 
 impl ConnectionCounter {
-    /// Returns the latest count of established TCP connections to `vips`. Returns `None` if there
-    /// are no VIPs, there are too many sockets, or /proc cannot be read.
-    pub(super) async fn count(&mut self, vips: &[IpAddr]) -> Option<u64> {
-        if vips.is_empty() {
+    /// Updates the count if a scan is due. Returns the connections to `vips` and to the address of
+    /// a NAT server, if a list is due as well.
+    pub(super) async fn scan(
+        &mut self,
+        vips: &[IpAddr],
+        nat: Option<IpAddr>,
+    ) -> Option<v1::Sockets> {
+        if vips.is_empty() && nat.is_none() {
             *self = Self::default();
             return None;
         }
         if self.next.is_some_and(|next| Instant::now() < next) {
-            return self.last;
+            return None;
         }
-        let vips: BTreeSet<IpAddr> = vips.iter().copied().collect();
-        let counted = tokio::task::spawn_blocking(move || {
+        let (mut counter, vips) = (
+            std::mem::take(self),
+            BTreeSet::from_iter(vips.iter().copied()),
+        );
+        let scanned = tokio::task::spawn_blocking(move || {
             let begun = Instant::now();
-            (count_all(&vips).ok(), begun.elapsed())
+            let list = counter.scan_now(&vips, nat);
+            counter.next = Some(begun + begun.elapsed() * COUNTING_SHARE);
+            (counter, list)
         });
-        let (count, took) = counted.await.unwrap_or((None, Duration::ZERO));
-        self.next = Some(Instant::now() + took * COUNTING_SHARE);
-        self.last = count;
-        count
+        let list;
+        (*self, list) = scanned.await.ok()?;
+        list
     }
-}
 
-/// Scans both socket tables, because IPv4 connections to a dual-stack socket appear in `tcp6`.
-fn count_all(vips: &BTreeSet<IpAddr>) -> io::Result<u64> {
-    let v4 = count_in(open("/proc/thread-self/net/tcp")?, vips)?;
-    match open("/proc/thread-self/net/tcp6") {
-        Ok(table) => Ok(v4 + count_in(table, vips)?),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(v4),
-        Err(error) => Err(error),
-    }
-}
-
-fn open(path: &str) -> io::Result<BufReader<File>> {
-    File::open(path).map(BufReader::new)
-}
-
-fn count_in(table: impl BufRead, vips: &BTreeSet<IpAddr>) -> io::Result<u64> {
-    let mut count = 0;
-    for (sockets, line) in table.lines().skip(1).enumerate() {
-        if sockets == SOCKETS_MAX {
-            return Err(io::Error::other("too many sockets"));
-        }
-        let line = line?;
-        count += u64::from(established_to(&line).is_some_and(|local| vips.contains(&local)));
-    }
-    Ok(count)
-}
-
-/// Returns the local address if `line` describes an established connection. The columns are slot,
-/// local address, remote address and state, where 1 is TCP_ESTABLISHED (`get_tcp4_sock` in Linux's
-/// net/ipv4/tcp_ipv4.c).
-fn established_to(line: &str) -> Option<IpAddr> {
-    let mut columns = line.split_whitespace().skip(1);
-    let local = columns.next()?;
-    if columns.nth(1)? != "01" {
-        return None;
-    }
-    let (address, _port) = local.split_once(':')?;
-    // The address is printed as 32-bit words in host byte order.
-    let word = |at: usize| u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok();
-    match address.len() {
-        8 => Some(Ipv4Addr::from(word(0)?.to_ne_bytes()).into()),
-        32 => {
-            let mut bytes = [0; 16];
-            for (at, part) in bytes.chunks_exact_mut(4).enumerate() {
-                part.copy_from_slice(&word(at)?.to_ne_bytes());
+    fn scan_now(&mut self, vips: &BTreeSet<IpAddr>, nat: Option<IpAddr>) -> Option<v1::Sockets> {
+        self.count = None;
+        let (listeners, open) = (
+            tcp_sockets::listeners().ok()?,
+            tcp_sockets::open(SOCKETS_MAX).ok()?,
+        );
+        self.endpoints
+            .retain(|_, inode| listeners.iter().any(|it| it.inode == *inode));
+        let (mut count, mut found) = (0, BTreeSet::new());
+        for socket in open {
+            let local = SocketAddr::new(socket.address.ip().to_canonical(), socket.address.port());
+            let is_vip = vips.contains(&local.ip());
+            count += u64::from(is_vip && socket.is_established());
+            let mut at_port = listeners
+                .iter()
+                .filter(|it| it.address.port() == local.port());
+            if (is_vip || nat == Some(local.ip()))
+                && let Some(listener) = at_port.find(|it| it.accepts(local.ip()))
+            {
+                self.endpoints.insert(local, listener.inode);
+                found.insert(ServerSockets::fingerprint(local, socket.peer));
             }
-            Some(Ipv6Addr::from(bytes).to_canonical())
         }
-        _ => None,
+        self.count = (!vips.is_empty()).then_some(count);
+        let fingerprints = Vec::from_iter(found.union(&self.previous).copied());
+        self.previous = found;
+        let is_due = self.next_list.is_none_or(|next| next <= Instant::now());
+        if !is_due || self.endpoints.is_empty() || fingerprints.len() > LISTED_MAX {
+            return None;
+        }
+        self.next_list =
+            Some(Instant::now() + LISTING_PAUSE_EACH * u32::try_from(fingerprints.len()).ok()?);
+        let endpoints = self.endpoints.keys().take(ENDPOINTS_MAX);
+        Some(v1::Sockets {
+            endpoints: endpoints.map(ToString::to_string).collect(),
+            fingerprints,
+        })
     }
 }
 
@@ -119,48 +133,26 @@ mod tests {
     }
 
     #[test]
-    #[cfg(target_endian = "little")]
-    fn only_established_connections_to_a_vip_count() {
-        let table = "\
-  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
-   0: 6400010A:1B58 C800010A:9C40 01 00000000:00000000 00:00000000 00000000     0        0 1 1 0 20 4 30 10 -1
-   1: 6400010A:1B58 C800010A:9C41 06 00000000:00000000 00:00000000 00000000     0        0 0 3 0
-   2: 0B00010A:0016 C800010A:9C42 01 00000000:00000000 00:00000000 00000000     0        0 2 1 0 20 4 30 10 -1
-   3: 00000000:1B58 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 3 1 0 100 0 0 10 0
-   4: 0000000000000000FFFF00006400010A:1B58 0000000000000000FFFF0000C800010A:9C43 01 00000000:00000000 00:0 0 0 0 4
-   5: B80D0120000000000000000000010000:1B58 B80D0120000000000000000011000000:9C44 01 00000000:00000000 00:0 0 0 0 5
-   6: 6400010A:1B58
-";
-        for (vips, expected) in [
-            (&["10.1.0.100"][..], 2),
-            (&["10.1.0.100", "2001:db8::100"], 3),
-            (&["10.1.0.101"], 0),
-        ] {
-            let vips = vips.iter().map(|vip| vip.parse().unwrap()).collect();
-            assert_eq!(
-                count_in(table.as_bytes(), &vips).unwrap(),
-                expected,
-                "{vips:?}"
-            );
-        }
-    }
-
-    #[tokio::test]
-    async fn connections_of_this_host_are_counted() {
+    fn a_connection_is_listed_until_its_program_closes_it() {
         let listener = TcpListener::bind("127.77.66.55:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        let vips = [address.ip()];
-        assert_eq!(ConnectionCounter::default().count(&vips).await, Some(0));
-        let _client = TcpStream::connect(address).unwrap();
-        let _server = listener.accept().unwrap();
-        // The kernel may skip or repeat a line of its table while other sockets come and go.
-        let counted = async {
-            while ConnectionCounter::default().count(&vips).await != Some(1) {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+        let (local, mut counter) = (listener.local_addr().unwrap(), ConnectionCounter::default());
+        // The kernel may skip or repeat a socket while others come and go.
+        let mut expect = |count, fingerprints: Option<Vec<u32>>| {
+            assert!(
+                (0..100).any(|_| {
+                    counter.next_list = None;
+                    let list = counter.scan_now(&[local.ip()].into(), None);
+                    counter.count == Some(count) && list.map(|it| it.fingerprints) == fingerprints
+                }),
+                "{count}, {fingerprints:?}"
+            );
         };
-        let counted = tokio::time::timeout(Duration::from_secs(30), counted).await;
-        counted.expect("exactly one connection is counted");
-        assert_eq!(ConnectionCounter::default().count(&[]).await, None);
+        // Docker listens on a published port too, but its connections are elsewhere.
+        expect(0, None);
+        let _client = TcpStream::connect(local).unwrap();
+        let (server, peer) = listener.accept().unwrap();
+        expect(1, Some(vec![ServerSockets::fingerprint(local, peer)]));
+        drop(server);
+        expect(0, Some(vec![]));
     }
 }

@@ -532,10 +532,19 @@ impl AgentTask {
     }
 
     async fn report(&mut self) {
-        let vips = match &self.selector.current().part {
-            Some(part) if self.role.is_some() => part.vips.clone(),
-            Some(_) | None => Vec::new(),
-        };
+        let part = self
+            .selector
+            .current()
+            .part
+            .as_ref()
+            .filter(|_| self.role.is_some());
+        let nat = part
+            .filter(|it| it.method == Method::Nat)
+            .map(|it| it.address);
+        let sockets = self
+            .counter
+            .scan(part.map_or(&[], |it| &it.vips), nat)
+            .await;
         let counters = self.role.as_ref().map(|role| role.counters());
         let counters = counters.into_iter().flat_map(|counters| counters.named());
         let (group, version) = self.in_force.clone().unwrap_or_default();
@@ -551,7 +560,8 @@ impl AgentTask {
             config_version: version.0,
             error: self.error.clone(),
             load_1m: load::load_1m(),
-            connections: self.counter.count(&vips).await,
+            connections: self.counter.count,
+            sockets,
             counters: counters
                 .map(|(name, value)| v1::Counter {
                     name: name.to_owned(),

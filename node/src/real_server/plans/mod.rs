@@ -13,8 +13,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use conf::ForwardingMethod;
-use dataplane::Clock;
-use futures_util::{Stream, StreamExt, stream};
+use dataplane::{Clock, Handle};
+use dataplane_core::ServerSockets;
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use model::Instant;
 use model::ids::{ConfigNumber, ServerId};
 use model::server::{Names, NodePlan, Presence, Resolved, ServerSpec, draining};
@@ -24,6 +25,7 @@ use prost::bytes::Bytes;
 use proto::admin::v1 as admin;
 use proto::server::v1;
 use proto::server::v1::plan_service_server;
+use reports::{AgentReport, InForce, notice, to_status};
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::MissedTickBehavior;
@@ -35,9 +37,9 @@ use trust::{Identity, Stage};
 use crate::cluster::readiness::{Readiness, Warning};
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::Unauthorized;
+use crate::forwarding::dataplane::Dataplane;
 use crate::host::{Caller, ConnectionInfo};
 use crate::real_server::wire;
-use reports::{AgentReport, InForce, notice, to_status};
 
 /// The maximum number of server agents connected to one ATM, four times the default `NumServers`.
 /// Each agent uses a connection and a few kB of memory.
@@ -72,6 +74,7 @@ pub(crate) struct Servers {
     group: Bytes,
     /// The source addresses of this ATM's packets to servers.
     sends_from: Vec<IpAddr>,
+    engine: Handle,
     session_slots: Arc<Semaphore>,
     version: watch::Sender<InForce>,
     /// The serial numbers of the revoked certificates that may belong to an ATM.
@@ -231,7 +234,10 @@ impl AgentSession {
                     self.versions.mark_changed();
                 }
                 report = self.incoming.message() => match report {
-                    Ok(Some(report)) => {
+                    Ok(Some(mut report)) => {
+                        if let Some(sockets) = report.sockets.take() {
+                            self.pass_on(sockets);
+                        }
                         let key = self.last.key.take();
                         self.last = AgentReport::new(report, key, self.servers.clock.now());
                         self.record_report();
@@ -310,6 +316,29 @@ impl AgentSession {
         self.servers.machine.read_at(read)
     }
 
+    /// Tells the engine which connections this server has. If the engine is busy, the next list
+    /// does.
+    fn pass_on(
+        &self,
+        v1::Sockets {
+            endpoints,
+            mut fingerprints,
+        }: v1::Sockets,
+    ) {
+        fingerprints.sort_unstable();
+        let endpoints = endpoints.iter().filter_map(|it| it.parse().ok()).collect();
+        let list = Arc::new(ServerSockets {
+            endpoints,
+            fingerprints,
+        });
+        if let Some(address) = self.address {
+            self.servers
+                .engine
+                .set_server_sockets(address, Arc::clone(&list))
+                .now_or_never();
+        }
+    }
+
     fn record_report(&self) {
         if let Some(address) = self.address {
             self.servers.record_report(address, &self.last);
@@ -328,19 +357,19 @@ impl Drop for AgentSession {
 }
 
 impl Servers {
-    /// Creates a view with no agents. `sends_from` lists the source addresses of this ATM's packets
-    /// to servers.
+    /// Creates a view with no agents.
     pub(crate) fn new(
         machine: StateMachine,
         group: Bytes,
-        sends_from: Vec<IpAddr>,
+        dataplane: &Dataplane,
         readiness: Arc<Readiness>,
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self {
             machine,
             group,
-            sends_from,
+            sends_from: dataplane.sends_from(),
+            engine: dataplane.engine().clone(),
             session_slots: Arc::new(Semaphore::new(AGENTS_MAX)),
             version: watch::Sender::new(InForce {
                 version: ConfigNumber(0),

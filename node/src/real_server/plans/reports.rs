@@ -100,6 +100,7 @@ fn bounded(mut report: v1::FollowRequest) -> v1::FollowRequest {
     report.counters.truncate(COUNTERS_MAX);
     report.counters.shrink_to_fit();
     report.names = None;
+    report.sockets = None;
     report.load_1m = report.load_1m.filter(|load| load.is_finite());
     report
 }

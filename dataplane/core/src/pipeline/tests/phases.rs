@@ -298,11 +298,44 @@ fn a_burst_waits_whole_and_leaves_room_for_other_services() {
     assert_eq!(pair.active.sent().len(), held + 1);
 }
 
+#[test]
+fn a_silent_connection_stops_counting_when_its_server_no_longer_has_it() {
+    let mut pair = Pair::new();
+    (1..=3).for_each(|port| pair.open(port));
+    let live =
+        |pair: &Pair| pair.active.forwarder.loads()[&(VirtualServiceId(1), ServerId(0))].live;
+    let mut report = |port: u16| {
+        let local = (VIP, port).into();
+        let list = crate::ServerSockets {
+            endpoints: [local].into(),
+            fingerprints: vec![crate::ServerSockets::fingerprint(local, (CLIENT, 1).into())],
+        };
+        pair.active
+            .forwarder
+            .set_server_sockets(SERVERS[0].into(), list.into(), pair.active.now);
+        pair.sleep(MINUTE);
+        live(&pair)
+    };
+    // The first list may be older than the connections, and the second is for another port.
+    assert_eq!([QUORUM, ASYNC, QUORUM].map(&mut report), [3, 3, 1]);
+    pair.crash();
+    assert_eq!(live(&pair), 1);
+    assert_eq!(
+        pair.active.packet(&tcp(2, QUORUM, ACK, b"x")),
+        Verdict::Transmit
+    );
+    assert_eq!(live(&pair), 2);
+}
+
 #[cfg(feature = "planted")]
 #[test]
 fn each_planted_bug_fails_its_test() {
     use model::planted::Bug;
     assert_found(&[
+        (
+            Bug::PartialListBelieved,
+            a_silent_connection_stops_counting_when_its_server_no_longer_has_it,
+        ),
         (
             Bug::SilenceEndsConnection,
             a_silent_connection_counts_until_its_idle_timeout,

@@ -1,0 +1,62 @@
+//! A drain covers all that a host serves, and ends when its last connection has.
+
+use std::net::TcpListener;
+
+use chaos_tests::cluster::OPEN_MAX;
+
+use crate::fixture::{Spec, start};
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_drain_does_not_wait_for_connections_that_the_server_has_closed() {
+    const PORT: u16 = 7777;
+    let cluster = start!(Spec::file(FARM.replace("tcp:80", "tcp:7777")));
+    let listener = cluster
+        .inside("serv1", || TcpListener::bind(("0.0.0.0", PORT)))
+        .unwrap();
+    let connect = || {
+        let client = crate::common::retry("a connection", || {
+            cluster
+                .connect(cluster.target(), PORT, OPEN_MAX)
+                .map_err(|it| it.to_string())
+        });
+        (client, listener.accept().unwrap())
+    };
+    let (kept, vanished) = (connect(), connect());
+    cluster.until("the server's count", |it| {
+        it.servers[0]
+            .report
+            .as_ref()
+            .is_some_and(|it| it.connections == Some(2))
+    });
+    cluster.filter(
+        &["client"],
+        "output",
+        &format!("tcp sport {} drop", vanished.1.1.port()),
+    );
+    drop(vanished);
+    cluster.until("one connection", |it| {
+        it.servers[0].services[0].connections == 1
+    });
+    drop(kept);
+    cluster.admin("server drain serv1 --force --wait --for 20s");
+}
+
+const FARM: &str = "\
+Services
+  Service web tcp:80 none
+EndServices
+Servers
+  Server serv1 10.1.0.11 direct
+EndServers
+ServerPool Four
+  AddServer serv1 web
+EndServerPool
+AtmPool
+  AddAtm 10.1.0.1
+  ConnectionTimeout 10
+EndAtmPool
+VirtualHost 10.1.0.100 verify=possible
+  AddServerPool Four
+EndVirtualHost
+";
