@@ -65,7 +65,11 @@ pub(super) async fn run(global: &Global, command: &AdminStateCommand) -> Result<
             Format::Table => output::print(&describe(target, &done, command))?,
         }
         super::shares::warn_of_silent(&done.silent_atms);
-        names.push(done.server);
+        for name in [done.server, done.also] {
+            if !name.is_empty() && !names.contains(&name) {
+                names.push(name);
+            }
+        }
     }
     if let AdminStateCommand::Drain {
         wait: true,
@@ -272,9 +276,13 @@ fn describe(
     done: &v1::SetServerStateResponse,
     command: &AdminStateCommand,
 ) -> String {
+    let server = match done.also.as_str() {
+        "" => done.server.clone(),
+        also => format!("{} (with {also})", done.server),
+    };
     let target = match &target.service {
-        Some(service) => format!("{} of {}", printable(service), printable(&done.server)),
-        None => printable(&done.server).into_owned(),
+        Some(service) => format!("{} of {}", printable(service), printable(&server)),
+        None => printable(&server).into_owned(),
     };
     let what = match command {
         AdminStateCommand::Drain { all: false, .. } => {

@@ -106,7 +106,7 @@ fn reports_an_unchanged_state() {
     assert_eq!(
         json_from(&double, &["server", "drain", "serv1"]),
         json!({"changed": false, "connections": 3, "idle_connections": 2, "index": 77,
-               "orphans": false, "server": "serv1", "silent_atms": []})
+               "orphans": false, "server": "serv1", "silent_atms": [], "also": ""})
     );
 }
 

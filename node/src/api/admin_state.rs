@@ -14,6 +14,7 @@ use super::convert::{Loads, accepting, server_name, sum, unambiguous_server};
 use super::errors;
 use super::usage::Forwarders;
 use crate::cluster::Node;
+use crate::real_server::plans::Servers;
 
 /// The maximum length of `followed_by`. Each listed server costs one dry run of the change.
 const FOLLOWED_BY_MAX: usize = 1000;
@@ -22,6 +23,7 @@ const FOLLOWED_BY_MAX: usize = 1000;
 pub(super) async fn set_server_state(
     node: &Node,
     forwarders: &Forwarders,
+    servers: &Servers,
     turn: &Mutex<()>,
     request: v1::SetServerStateRequest,
 ) -> Result<v1::SetServerStateResponse, Status> {
@@ -36,32 +38,38 @@ pub(super) async fn set_server_state(
         await_linearizable(node).await?;
     }
     let (mut state, _) = node.state_machine.state();
-    let change_of = |state: &State, server: &str| {
+    let keys_of = |state: &State, server: &str| {
         unambiguous_server(state, server)?;
         let key = OverrideKey {
             server: server_name(state, server),
             service: request.service.clone(),
         };
-        let change = Control::SetAdminState {
-            key: key.clone(),
-            action,
-            by: by.clone(),
-            at_ms: node.unix_ms(),
-        };
-        Ok::<_, Status>((key, change))
+        let other =
+            other_line(state, servers, &key).filter(|_| !matches!(action, AdminState::Weight(_)));
+        Ok::<_, Status>(Vec::from_iter([key].into_iter().chain(other)))
     };
-    let (key, change) = change_of(&state, &request.server)?;
-    let change = change.at_revision(request.expected_revision);
-    if !request.force {
-        keep_last_server(&state, &key.server, &change)?;
+    let change_of = |key: &OverrideKey| Control::SetAdminState {
+        key: key.clone(),
+        action,
+        by: by.clone(),
+        at_ms: node.unix_ms(),
+    };
+    let keys = keys_of(&state, &request.server)?;
+    for key in keys.iter().filter(|_| !request.force) {
+        keep_last_server(
+            &state,
+            &key.server,
+            &change_of(key).at_revision(request.expected_revision),
+        )?;
     }
-    if !request.followed_by.is_empty() {
+    if keys.len() > 1 || !request.followed_by.is_empty() {
         let before = state.clone();
         for server in std::iter::once(&request.server).chain(&request.followed_by) {
-            let (_, next) = change_of(&state, server)?;
-            let outcome = state.apply(Command::Control(next));
-            if !matches!(outcome, Outcome::Changed(_)) {
-                return Err(refusal_status(outcome));
+            for key in keys_of(&before, server)? {
+                let outcome = state.apply(Command::Control(change_of(&key)));
+                if !matches!(outcome, Outcome::Changed(_)) {
+                    return Err(refusal_status(outcome));
+                }
             }
         }
         if let Some(service) = lost_service(&before, &state).filter(|_| !request.force) {
@@ -74,22 +82,41 @@ pub(super) async fn set_server_state(
     drop(state);
     let late =
         "no quorum committed the change in time; it may still be committed: see atmctl status";
-    let (outcome, index) = commit(node, change, late).await?;
-    let Outcome::Changed(changed) = outcome else {
-        return Err(refusal_status(outcome));
-    };
+    let (mut changed, mut index) = (false, 0);
+    for (key, revision) in keys.iter().zip([request.expected_revision, 0]) {
+        let (outcome, at) = commit(node, change_of(key).at_revision(revision), late).await?;
+        let Outcome::Changed(is_new) = outcome else {
+            return Err(refusal_status(outcome));
+        };
+        (changed, index) = (changed || is_new, at);
+    }
     let usage = forwarders.usage().await;
     let loads = usage.sum().loads;
-    let (connections, idle_connections) = node.read(|state| connections(state, &loads, &key));
+    let (connections, idle_connections) = node.read(|state| connections(state, &loads, &keys));
+    let mut names = keys.iter().map(|key| key.server.clone());
     Ok(v1::SetServerStateResponse {
         changed,
         silent_atms: usage.silent_atms(),
         connections,
         idle_connections,
         index,
-        orphans: node.read(|state| may_have_orphans(state, &key)),
-        server: key.server,
+        orphans: node.read(|state| keys.iter().any(|key| may_have_orphans(state, key))),
+        server: names.next().unwrap_or_default(),
+        also: names.next().unwrap_or_default(),
     })
+}
+
+/// Returns the key for the `Server` line that has the same host and port in the other IP version.
+fn other_line(state: &State, servers: &Servers, key: &OverrideKey) -> Option<OverrideKey> {
+    let mut configured = state.servers().values().filter(|it| it.configured);
+    let own = configured.clone().find(|it| it.name == key.server)?;
+    let address = servers.other_address(own.address)?;
+    let other = configured.find(|it| (it.address, it.port) == (address, own.port))?;
+    let other = OverrideKey {
+        server: other.name.clone(),
+        service: key.service.clone(),
+    };
+    state.catalog().is_configured(&other).then_some(other)
 }
 
 /// Fails if `change` would leave a virtual service with no server that accepts connections.
@@ -140,9 +167,12 @@ fn action(request: &v1::SetServerStateRequest) -> Result<AdminState, Status> {
 }
 
 /// Counts the live and idle connections of a server, or of one of its services.
-fn connections(state: &State, loads: &Loads, key: &OverrideKey) -> (u64, u64) {
+fn connections(state: &State, loads: &Loads, keys: &[OverrideKey]) -> (u64, u64) {
     let loads = loads.iter();
-    sum(loads.filter(|((service, server), _)| is_named(state, key, *service, *server)))
+    sum(loads.filter(|((service, server), _)| {
+        keys.iter()
+            .any(|key| is_named(state, key, *service, *server))
+    }))
 }
 
 /// Returns true if the server, or one of its services, may be the home of an orphan. A TCP service

@@ -372,7 +372,7 @@ impl admin_service_server::AdminService for AdminService {
         let audit = Audit::begin(&request);
         let here = |message| {
             let (forwarders, turn) = (&api.status.forwarders, &api.admin_state_turn);
-            admin_state::set_server_state(&api.node, forwarders, turn, message)
+            admin_state::set_server_state(&api.node, forwarders, &api.status.servers, turn, message)
         };
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }

@@ -42,6 +42,33 @@ fn a_drain_does_not_wait_for_connections_that_the_server_has_closed() {
     cluster.admin("server drain serv1 --force --wait --for 20s");
 }
 
+#[test]
+fn a_drain_covers_both_lines_of_a_dual_stack_host() {
+    if crate::common::lacks_ipv6() {
+        return;
+    }
+    let cluster = start!(Spec::file(FARM));
+    let servers = FARM.replace("EndServers", "Server six fd00:10:1::11 direct\nEndServers");
+    let pool = "ServerPool Six\nAddServer six web\nEndServerPool\n";
+    let host = "VirtualHost fd00:10:1::100\nAddServerPool Six\nEndVirtualHost\n";
+    let version = cluster.put_in_force(&[&servers, pool, host].concat());
+    cluster.until("the agent", |it| {
+        it.servers
+            .iter()
+            .flat_map(|it| &it.report)
+            .any(|it| it.config_version == version)
+    });
+    for (words, mode) in [
+        ("drain serv1 --force", "draining"),
+        ("enable six", "enabled"),
+    ] {
+        cluster.admin(&format!("server {words}"));
+        cluster.until(mode, |it| {
+            it.servers.iter().all(|it| it.services[0].mode == mode)
+        });
+    }
+}
+
 const FARM: &str = "\
 Services
   Service web tcp:80 none

@@ -84,6 +84,9 @@ pub(crate) struct Servers {
     /// The latest reports, keyed by server address because a host may have several `Server` lines.
     /// Bounded by the number of configured servers.
     reports: Mutex<BTreeMap<IpAddr, AgentReport>>,
+    /// The address in each host's `Server` line of the other IP version. It outlasts the agent's
+    /// session, because a server is often enabled before it is back.
+    second_addresses: Mutex<BTreeMap<IpAddr, Option<IpAddr>>>,
     presence: Mutex<Presence>,
     readiness: Arc<Readiness>,
     clock: Arc<dyn Clock>,
@@ -307,6 +310,15 @@ impl AgentSession {
             }
             self.record_report();
         }
+        if let Some(address) = address {
+            let second = self
+                .servers
+                .find(&Names::in_other_version(address, &self.claimed.addresses));
+            self.servers
+                .second_addresses
+                .lock()
+                .insert(address, second.map(|it| it.1));
+        }
         Some(plan)
     }
 
@@ -331,7 +343,8 @@ impl AgentSession {
             endpoints,
             fingerprints,
         });
-        if let Some(address) = self.address {
+        let second = self.address.and_then(|it| self.servers.other_address(it));
+        for address in self.address.into_iter().chain(second) {
             self.servers
                 .engine
                 .set_server_sockets(address, Arc::clone(&list))
@@ -383,6 +396,7 @@ impl Servers {
             revoked: watch::Sender::default(),
             stage: watch::Sender::default(),
             reports: Mutex::default(),
+            second_addresses: Mutex::default(),
             presence: Mutex::default(),
             readiness,
             clock,
@@ -515,6 +529,9 @@ impl Servers {
             .map(|server| server.address)
             .collect();
         self.reports().retain(|address, _| known.contains(address));
+        self.second_addresses
+            .lock()
+            .retain(|address, _| known.contains(address));
         // Forget a removed server's agent immediately, so that the server can later be added again
         // without an agent.
         let configured = state.servers().values().filter(|server| server.configured);
@@ -599,6 +616,19 @@ impl Servers {
             Some((server.name.clone(), progress))
         });
         progress.collect()
+    }
+
+    /// Returns the address at which a server's host is configured in the other IP version,
+    /// according to its agent.
+    pub(crate) fn other_address(&self, server: IpAddr) -> Option<IpAddr> {
+        let all = self.second_addresses.lock();
+        let second = all.get(&server).copied().unwrap_or(Some(server))?;
+        // No certificate covers the second line, so a contested one belongs to nobody.
+        let mut claims = all
+            .iter()
+            .filter(|(first, it)| **it == Some(second) || **first == second);
+        let (first, _) = claims.next().filter(|_| claims.next().is_none())?;
+        Some(if second == server { *first } else { second })
     }
 
     /// Returns the expiry time of the certificate that a server presented.

@@ -52,6 +52,18 @@ impl Names {
         }
     }
 
+    /// Names a host by those of its `addresses` that have another IP version than `address`.
+    #[must_use]
+    pub fn in_other_version(address: IpAddr, addresses: &[IpAddr]) -> Self {
+        let others = addresses
+            .iter()
+            .filter(|it| it.is_ipv4() != address.is_ipv4());
+        Self {
+            addresses: others.copied().collect(),
+            ..Self::default()
+        }
+    }
+
     /// Returns true if the configuration entry `host`, which resolves to `address`, refers to this
     /// host.
     #[must_use]

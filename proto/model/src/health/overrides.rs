@@ -200,7 +200,7 @@ impl Health {
 impl Catalog {
     /// Returns true if the key's server is configured and offers the key's service, if there is
     /// one.
-    pub(crate) fn is_configured(&self, key: &OverrideKey) -> bool {
+    pub fn is_configured(&self, key: &OverrideKey) -> bool {
         let Some(current) = &self.current else {
             return false;
         };

@@ -213,13 +213,7 @@ impl ServerSpec {
             Self::with_draining(current, file.config, names, draining)
         };
         let mut spec = find(names)?;
-        let others = addresses
-            .iter()
-            .filter(|it| !same_version(**it, spec.address));
-        let second = find(&Names {
-            addresses: others.copied().collect(),
-            ..Names::default()
-        });
+        let second = find(&Names::in_other_version(spec.address, addresses));
         if let Some(second) = second.filter(|it| it.method == Method::Direct) {
             spec.add_vips(file.config, second.vips);
         }
