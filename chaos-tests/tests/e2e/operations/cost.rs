@@ -1,9 +1,16 @@
-//! Counts the messages that a healthy cluster sends.
+//! Counts the messages, writes and records of a healthy cluster.
 
+use std::fs;
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use crate::common::wait_for_openings;
-use crate::fixture::{Spec, start};
+use chaos_tests::cluster::OPEN_MAX;
+use chaos_tests::lab::{LINES_PORT, read_configuration};
+use conf::Scheduler;
+
+use crate::common::{ensure, retry, wait_for_openings};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// Two backups ask each other for their status once a second. Idle ones send up to 35 segments a
 /// second, and 200 if each entry causes a query.
@@ -11,7 +18,7 @@ const SEGMENTS_PER_SECOND_MAX: u64 = 60;
 
 #[test]
 fn log_entries_cause_no_traffic_between_backups() {
-    let cluster = start!(Spec::new(3, 1).patient().scheduler(conf::Scheduler::Wrr));
+    let cluster = start!(Spec::new(3, 1).patient().scheduler(Scheduler::Wrr));
     let backups = cluster.others(&cluster.active().0);
     let other = cluster.host(&backups[1]).address();
     let rule = format!("type filter hook output priority 0; ip daddr {other} ip protocol tcp");
@@ -25,4 +32,88 @@ fn log_entries_cause_no_traffic_between_backups() {
     let sent: u64 = words.nth(1).unwrap().parse().unwrap();
     let allowed = SEGMENTS_PER_SECOND_MAX * (began.elapsed().as_secs() + 1);
     assert!(sent <= allowed, "{sent} segments, of {allowed} allowed");
+}
+
+#[test]
+fn a_choice_that_every_atm_can_derive_needs_no_record() {
+    let cluster = start!(Spec::healthy(1, 2).replace(" tunnel", " direct"));
+    let mut config = read_configuration("lab", &cluster.text).unwrap();
+    for (scheduler, sticky) in [
+        (Scheduler::Maglev, false),
+        (Scheduler::Sh, false),
+        (Scheduler::Wlc, true),
+    ] {
+        (config.services[0].scheduler, config.services[0].sticky) = (scheduler, sticky);
+        cluster.put_in_force(&conf::print(&config));
+        retry("100 connections with few records", || {
+            let before = cluster.counter("atm1", "replicator-committed");
+            visit(&cluster, 100);
+            let records = cluster.counter("atm1", "replicator-committed") - before;
+            ensure(records < 10, format!("{records} with {scheduler:?}"))
+        });
+    }
+}
+
+/// The limits for three ATMs together: for one log entry, and for a second without any.
+const BUDGETS: [(&str, f64, f64); 4] = [
+    ("segments", 7.0, 500.0),
+    ("wakeups", 30.0, 2000.0),
+    ("writes", 24.0, 1000.0),
+    ("disk bytes", 13_500.0, 30_000.0),
+];
+
+#[test]
+fn a_log_entry_stays_within_its_budget() {
+    const ENTRIES: u16 = 300;
+    let cluster = start!(Spec::healthy(3, 1).patient().scheduler(Scheduler::Wrr));
+    let pids = Vec::from_iter(
+        cluster
+            .atms()
+            .iter()
+            .map(|it| cluster.process_status(it, "Pid").unwrap()),
+    );
+    retry("a round within the budget", || {
+        let (began, before) = (Instant::now(), kernel_counts(&pids));
+        visit(&cluster, ENTRIES);
+        let (after, seconds) = (kernel_counts(&pids), began.elapsed().as_secs_f64());
+        BUDGETS
+            .into_iter()
+            .enumerate()
+            .try_for_each(|(at, (name, budget, idle))| {
+                let each = (after[at] - before[at] - idle * seconds) / f64::from(ENTRIES);
+                println!("{each:.1} {name} for an entry, in a round of {seconds:.1} s");
+                ensure(each <= budget, format!("{each:.1} {name} for an entry"))
+            })
+    });
+}
+
+/// Opens and closes connections, one after the other.
+fn visit(cluster: &TestCluster, count: u16) {
+    let to = (cluster.target(), LINES_PORT).into();
+    let connect = || TcpStream::connect_timeout(&to, OPEN_MAX).map_err(|it| it.to_string());
+    cluster.inside("client", || {
+        (0..count).for_each(|_| drop(retry("a connection", connect)))
+    });
+}
+
+/// Returns the totals of these processes, in the order of [`BUDGETS`].
+fn kernel_counts(pids: &[String]) -> [f64; 4] {
+    let field = |path: PathBuf, name: &str, column: usize| -> f64 {
+        // A thread may have ended.
+        let text = fs::read_to_string(path).unwrap_or_default();
+        let line = text.lines().rfind(|it| it.starts_with(name));
+        line.map_or(0.0, |it| {
+            it.split_whitespace().nth(column).unwrap().parse().unwrap()
+        })
+    };
+    let mut sums = [0.0; 4];
+    for process in pids.iter().map(|pid| Path::new("/proc").join(pid.trim())) {
+        sums[0] += field(process.join("net/snmp"), "Tcp:", 11);
+        for thread in fs::read_dir(process.join("task")).unwrap().flatten() {
+            sums[1] += field(thread.path().join("status"), "voluntary_ctxt_switches:", 1);
+        }
+        sums[2] += field(process.join("io"), "syscw:", 1);
+        sums[3] += field(process.join("io"), "write_bytes:", 1);
+    }
+    sums
 }
