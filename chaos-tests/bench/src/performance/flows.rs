@@ -77,7 +77,17 @@ impl<'a> Flows<'a> {
 
     /// Like [`Self::cpu_per_packet`], for SYNs of new clients during one second.
     pub(crate) fn cpu_per_syn(&self) -> f64 {
-        self.cpu_per_arrival(self.warm_syn_sender(self.rate), self.rate)
+        self.cpu_per_syn_during(1, || ())
+    }
+
+    /// Like [`Self::cpu_per_syn`] for longer, and with the time of `clean_up` afterwards.
+    pub(crate) fn cpu_per_syn_during(&self, seconds: u32, clean_up: impl Fn()) -> f64 {
+        let send = self.warm_syn_sender(self.rate * seconds);
+        let work = |rate| {
+            send(rate);
+            clean_up();
+        };
+        self.cpu_per_arrival(work, self.rate * seconds)
     }
 
     /// Like [`Self::cpu_per_packet`], for the first datagrams of new flows during one second. The

@@ -19,6 +19,12 @@ for service in '-u 10.1.0.114:9' '-t 10.1.0.114:5004'; do
   ipvsadm -a $service -r 10.1.0.11 -i
 done";
 
+/// Ends the connections of IPVS. A minute later, that work would count for another router.
+const EXPIRE: &str = "sysctl -qw net.ipv4.vs.expire_nodest_conn=1
+ipvsadm -d -t 10.1.0.114:5004 -r 10.1.0.11
+sleep 1
+ipvsadm -a -t 10.1.0.114:5004 -r 10.1.0.11 -i";
+
 /// Runs `part` of this program in the guest, and collects its samples.
 pub(super) fn measure(part: Part, rounds: u8, samples: &mut Samples) {
     eprintln!("{part}, in qemu: some minutes");
@@ -77,8 +83,15 @@ pub(super) fn measure_syns_in_guest(rounds: u8) {
         flows.syn_sender(count)(rate);
         flows
     });
-    for _ in 0..rounds {
-        let [ipvs, atm, bridge] = routes.each_ref().map(|flows| flows.cpu_per_syn() * 1e3);
+    for round in 0..usize::from(rounds) {
+        let mut costs = [0.0; 3];
+        for at in (0..3).map(|turn| (round + turn * (1 + round % 2)) % 3) {
+            let expire = || {
+                run_script(rig.lab(), "director", EXPIRE);
+            };
+            costs[at] = routes[at].cpu_per_syn_during(if IS_DEBUG { 1 } else { 10 }, expire) * 1e3;
+        }
+        let [ipvs, atm, bridge] = costs;
         for (route, instructions) in [(IPVS, ipvs), (TUNNEL, atm)] {
             // Subtract the sender's cost, which would hide the difference between routers.
             let syns = 1e9 / (instructions - bridge);
