@@ -99,7 +99,8 @@ lint: $(BUF) $(DENY) ## static checks of Rust, its documentation, BPF, the API a
 ##@ Before a release
 
 # A part is a target, or TARGET:NAME for that target with ONLY=NAME.
-ACCEPTANCE = import clients notify console monitoring package setup ansible container upgrade systems
+ACCEPTANCE = import clients connections notify console monitoring package setup ansible \
+	container upgrade systems
 EXTRA = scripts bench capture instructions offload-off pnet
 PARTS = test $(EXTRA:%=test-extra:%) bugs test-slow matrix steady test-guest \
   $(ACCEPTANCE:%=acceptance:%) test-kubernetes
@@ -155,6 +156,8 @@ accept = $(if $(CASE),{ grep -qE '^ *(def|class) \w*$(lastword $(subst ., ,$(CAS
 accept-import = $(call accept,vrrp,import keepalived)
 accept-clients = $(call accept,python3-grpcio python3-protobuf protobuf-compiler-grpc golang-go \
   golang-github-golang-protobuf-1-5-dev golang-google-grpc-dev protoc-gen-go protoc-gen-go-grpc,clients)
+accept-connections = export ATM_QUIET_SECONDS=$(QUIET); $(call accept,nginx dnsmasq-base \
+  dovecot-imapd postgresql mosquitto mosquitto-clients,connections)
 accept-notify = $(call accept,python3-aiosmtpd,notify)
 accept-console = $(call accept,routing browser libnss3-tools openssl,console console_size console_routed)
 accept-monitoring = export ATM_QUIET_SECONDS=$(QUIET); $(call accept,prometheus faketime,monitoring)
