@@ -12,8 +12,11 @@ impl Sum {
     /// §4.1), so only the last chunk of a packet may have an odd length.
     #[inline]
     pub fn bytes(self, bytes: &[u8]) -> Self {
+        let (mut sum, bytes) = match bytes.as_chunks() {
+            ([], _) => (self.0, bytes),
+            (blocks, rest) => (self.word(sum_blocks(blocks)).0, rest),
+        };
         let (words, rest) = bytes.as_chunks::<4>();
-        let mut sum = self.0;
         for word in words {
             sum += u64::from(u32::from_be_bytes(*word));
         }
@@ -72,4 +75,10 @@ impl Sum {
 #[inline]
 pub fn update(checksum: u16, old: u16, new: u16) -> u16 {
     Sum::default().word(!checksum).word(!old).word(new).finish()
+}
+
+/// Sums in the host's byte order, which vectorises, and swaps only the result (RFC 1071 §2 (B)).
+fn sum_blocks(blocks: &[[u8; 64]]) -> u16 {
+    let words = blocks.as_flattened().as_chunks().0.iter();
+    u16::from_be(Sum(words.map(|word| u64::from(u32::from_ne_bytes(*word))).sum()).folded())
 }

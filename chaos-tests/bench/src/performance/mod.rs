@@ -28,7 +28,9 @@ use serde::Serialize;
 
 use crate::Result;
 use crate::report::Samples;
-use crate::rig::{BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, ROUTING, Rig, Route, Setup, TUNNEL};
+use crate::rig::{
+    BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, ROUTING, Rig, Route, Setup, TUNNEL, run_script,
+};
 
 /// A debug build only shows that the benchmark works. It cannot keep up with every load.
 const IS_DEBUG: bool = cfg!(debug_assertions);
@@ -222,6 +224,15 @@ fn measure_bulk(samples: &mut Samples) {
             &[ROUTING, BRIDGE, DIRECT],
             sockets::round_trip,
         );
+        if offload == "auto" {
+            // A packet socket cannot pass on a tunnel's large frames, so this is the limit of one.
+            run_script(rig.lab(), "router2", "ethtool -K eth0 tso off");
+            samples.add(
+                UPLOAD,
+                "routing, segments of 1,500 bytes",
+                sockets::upload(&rig, ROUTING),
+            );
+        }
         rig.assert_no_failover();
     }
 }
