@@ -196,9 +196,14 @@ impl FlowState {
         self.lingers() || matches!(self, Self::Closing)
     }
 
-    /// Returns whether the connection keeps a sticky client on its server.
+    /// Returns whether the connection may still be in use.
     pub(super) const fn is_open(self) -> bool {
         self.is_live() || matches!(self, Self::Idle | Self::Remote)
+    }
+
+    /// Returns whether the connection keeps a sticky client on its server.
+    pub(super) const fn keeps_client(self, protocol: Protocol) -> bool {
+        self.is_open() && !matches!((self, protocol), (Self::Idle, Protocol::Tcp))
     }
 
     /// Returns the expiry queue for this state, or `None` if it uses the timer wheel.
@@ -398,6 +403,10 @@ impl Connection {
 
     pub(crate) const fn is_open(&self) -> bool {
         self.state.is_open()
+    }
+
+    pub(crate) const fn keeps_client(&self) -> bool {
+        self.state.keeps_client(self.protocol)
     }
 
     /// Returns the state after a client packet of this kind. Further traffic revives a closed

@@ -410,7 +410,7 @@ impl Connections {
 
     /// Counts a connection towards its sticky client's total, after a snapshot has been loaded.
     pub(crate) fn count_for_sticky(&mut self, id: u32, now: Instant) {
-        if self[id].is_open() {
+        if self[id].keeps_client() {
             self.sticky.add_connection(self.entries[id].flow, now);
         }
     }
@@ -580,7 +580,8 @@ impl Connections {
             *pending += usize::from(after == FlowState::Pending);
             *pending -= usize::from(before == FlowState::Pending);
         }
-        match (before.is_open(), after.is_open()) {
+        let protocol = self.entries[id].protocol;
+        match (before.keeps_client(protocol), after.keeps_client(protocol)) {
             (false, true) => self.sticky.add_connection(flow, self.latest),
             (true, false) => self.sticky.remove_connection(flow, self.latest),
             (true, true) | (false, false) => {}

@@ -89,7 +89,7 @@ impl Exclusive {
             .drop_if_rebound(table, cx.counters, id, flow, binding);
         cx.flows.connections.confirm(id, binding, now);
         cx.link(id);
-        let is_open = cx.flows.connections[id].is_open();
+        let is_open = cx.flows.connections[id].keeps_client();
         bind_client(cx, flow, binding, is_open, now);
         Some(Resolution::Release(id))
     }

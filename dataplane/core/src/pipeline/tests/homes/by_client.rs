@@ -306,6 +306,16 @@ fn a_udp_flow_keeps_its_server_in_a_crash_after_its_client_has_moved() {
 }
 
 #[test]
+fn a_client_expires_after_it_has_closed_an_inherited_connection() {
+    let mut cluster = Cluster::new(STICKY);
+    cluster.connect(1);
+    cluster.crash();
+    cluster.send(1, FIN | ACK);
+    cluster.pass(130);
+    assert!(cluster.state.sticky().is_empty());
+}
+
+#[test]
 fn a_merge_brings_the_homes_of_the_fork() {
     let mut cluster = moved();
     let mut group = cluster.state.clone();
