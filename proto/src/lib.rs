@@ -23,12 +23,13 @@ pub const DRILL_SILENCE: RangeInclusive<Duration> = Duration::from_secs(5)..=Dur
 pub const NOT_ELIGIBLE: &str = "NOT_ELIGIBLE";
 
 /// The values of `Connection.state` in the public API.
-pub const CONNECTION_STATES: [&str; 9] = [
+pub const CONNECTION_STATES: [&str; 10] = [
     "pending",
     "half-open",
     "exchange",
     "established",
     "inherited",
+    "silent",
     "idle",
     "closing",
     "reset",

@@ -173,7 +173,7 @@ async fn check_idle(
             let request = v1::ListConnectionsRequest {
                 server: server.clone(),
                 service: service.unwrap_or_default().to_owned(),
-                states: ["closing", "idle"].map(str::to_owned).into(),
+                states: ["closing", "silent", "idle"].map(str::to_owned).into(),
                 ..Default::default()
             };
             let mut pages = admin.list_connections(request).await?.into_inner();

@@ -203,7 +203,7 @@ fn the_first_call_names_the_servers_that_follow() {
 #[test]
 fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
     // Closed connections and UDP exchanges are idle, and delay nothing even just after a failover.
-    let (closed, download, silent) = (("closing", 9000), ("closing", 500), ("idle", 9000));
+    let (closed, download, silent) = (("closing", 9000), ("closing", 500), ("silent", 9000));
     for (mode, connections, quiet, (state, idle_ms), code, message) in [
         ("draining", 0, Some(0), closed, 0, ""),
         ("draining", 0, Some(0), silent, 0, "1 silent connection may"),
