@@ -94,8 +94,7 @@ pub enum Need {
     PeerPort,
     /// The kernel accepts the floating addresses, routes and rules.
     Floating,
-    /// The disk completes its writes in time.
-    Disk,
+
     /// No tracked check of `AtmPool` is down, except those with a weight.
     Tracked,
     /// Changes of the host firewall complete in time.
@@ -112,6 +111,8 @@ pub enum Need {
     LowLoss,
     /// Every server that the cluster considers up passes this ATM's checks.
     AllServers,
+    /// The disk neither hangs nor fails.
+    Disk,
     /// The disk syncs quickly.
     FastDisk,
 }
@@ -119,7 +120,8 @@ pub enum Need {
 impl Need {
     /// The requirements without which an ATM serves badly, but still serves. The most serious comes
     /// first.
-    pub const DEGRADATIONS: [Self; 3] = [Self::LowLoss, Self::AllServers, Self::FastDisk];
+    pub const DEGRADATIONS: [Self; 4] =
+        [Self::LowLoss, Self::AllServers, Self::Disk, Self::FastDisk];
 
     /// Returns true for the requirements in [`Self::DEGRADATIONS`].
     pub fn is_degradation(self) -> bool {

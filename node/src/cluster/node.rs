@@ -139,7 +139,13 @@ impl Node {
         let bar = self.read(|state| state.ineligibility(&self.local.name));
         let fault = self.local.readiness.failure().map(|(_, why)| why);
         let fault = fault.filter(|_| bar.is_none() && self.has_caught_up());
-        fault.or_else(|| self.local.vote_fault())
+        // An ATM needs no disk to go on serving.
+        fault.or_else(|| {
+            self.local
+                .readiness
+                .vote_fault()
+                .filter(|_| !self.has_leader_lease())
+        })
     }
 
     /// Returns the addresses that this ATM should serve now.

@@ -159,14 +159,14 @@ impl Readiness {
 
     /// Returns why this ATM cannot vote. No other fault matters on a witness or a disabled ATM.
     pub(crate) fn vote_fault(&self) -> Option<String> {
-        self.lock().faults.get(&Need::Disk).cloned()
+        self.fitness().faults.remove(&Need::Disk)
     }
 
     /// Marks a requirement as unmet for the given reason, or as met if `why` is `None`.
     pub(crate) fn set_fault(&self, need: Need, why: Option<String>) {
         if planted::is(Bug::FaultNeverCleared)
             && why.is_none()
-            && matches!(need, Need::Link | Need::Disk | Need::Tracked)
+            && matches!(need, Need::Link | Need::Tracked)
         {
             return;
         }
@@ -305,7 +305,7 @@ mod tests {
         readiness.set_fault(Need::Permission, Some("it is a witness".to_owned()));
         readiness.set_fault(Need::Link, Some("no cable".to_owned()));
         assert_eq!(readiness.vote_fault(), None);
-        readiness.set_fault(Need::Disk, Some("it hangs".to_owned()));
+        readiness.set_quality(Need::Disk, "disk", Quality::Degraded("it hangs".to_owned()));
         assert_eq!(readiness.vote_fault().as_deref(), Some("it hangs"));
     }
 

@@ -88,11 +88,20 @@ async fn check_host(node: &Node, dataplane: &Dataplane, refuses_connections: &At
 fn check_disk(node: &Node) {
     let (pending, latency) = (node.store.busy_for(), *node.store.latency());
     let readiness = &node.local.readiness;
-    readiness.set_fault(
+    let error = node
+        .store
+        .error()
+        .map(|it| format!("it cannot write to its data_dir: {it}"));
+    let hang = (pending > WRITE_MAX).then(|| DISK_HANGS.to_owned());
+    let fault = error.or(hang).or(node.local.survey.disk_fault());
+    let is_writable = fault.is_none();
+    let fault = fault.map(|why| format!("{} cannot vote: {why}", node.local.name));
+    readiness.set_quality(
         Need::Disk,
-        (pending > WRITE_MAX).then(|| DISK_HANGS.to_owned()),
+        "disk-fault",
+        fault.map_or(Quality::Good, Quality::Degraded),
     );
-    let quality = if latency.is_slow(pending) {
+    let quality = if latency.is_slow(pending) && is_writable {
         Quality::Degraded(format!(
             "the disk of {} is slow: its syncs take over {} ms",
             node.local.name,

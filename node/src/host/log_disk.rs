@@ -10,7 +10,11 @@ use futures_util::future::BoxFuture;
 pub trait LogDisk: Send + Sync {
     /// Stores the changes in order. If `sync` is true, they are durable on return. If the host
     /// crashes before they are durable, any prefix of the changes may survive.
-    fn commit(&mut self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>>;
+    ///
+    /// After an error, the same call may be repeated at once; the disk paces the attempts. Only
+    /// [`io::ErrorKind::InvalidData`] is final: the disk has lost something that was durable.
+    fn commit<'a>(&'a mut self, changes: &'a [Change], sync: bool)
+    -> BoxFuture<'a, io::Result<()>>;
 
     /// Makes sure that the loss of the synced changes is noticed, even if the disk destroys the
     /// whole end of the log. That costs another page with the next sync.

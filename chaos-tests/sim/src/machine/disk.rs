@@ -91,13 +91,17 @@ impl Disk {
 }
 
 impl LogDisk for Disk {
-    fn commit(&mut self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>> {
+    fn commit<'a>(
+        &'a mut self,
+        changes: &'a [Change],
+        sync: bool,
+    ) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             // A crash can happen before the write, or between the write and its acknowledgement.
             let (before, after) = self.state().delays();
             tokio::time::sleep(before).await;
             self.wait_while_hung().await;
-            let written = self.state().write(changes, sync);
+            let written = self.state().write(changes.to_vec(), sync);
             tokio::time::sleep(after).await;
             self.wait_while_hung().await;
             written
@@ -110,7 +114,8 @@ impl DiskState {
     fn delays(&mut self) -> (Duration, Duration) {
         let most = match self.fault {
             Fault::Slow(most) => Duration::from_millis(most),
-            Fault::None | Fault::Hung | Fault::Full | Fault::Error => SYNC_MAX,
+            Fault::Full | Fault::Error => 30 * SYNC_MAX,
+            Fault::None | Fault::Hung => SYNC_MAX,
         };
         let total = most.mul_f64(self.rng.random());
         if self.rng.random_ratio(1, 2) {

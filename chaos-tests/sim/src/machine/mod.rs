@@ -272,7 +272,7 @@ impl Host for Machine {
 
     fn probe_disk(&self, _: &Path) -> BoxFuture<'static, io::Result<()>> {
         let mut disk = self.disk.clone();
-        Box::pin(async move { disk.commit(Vec::new(), false).await })
+        Box::pin(async move { disk.commit(&[], false).await })
     }
 
     /// Creates `directory` to mark that a log exists, as a real store does.

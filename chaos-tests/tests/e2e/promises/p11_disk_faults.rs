@@ -8,7 +8,7 @@ use std::path::Path;
 use chaos_tests::cluster::{SETTLE_MAX, steady_configuration};
 use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
 use chaos_tests::lab::{ATMD, Condition};
-use chaos_tests::nemesis::{DiskFault, Fault, Nemesis, PowerFault, Target, heal_all};
+use chaos_tests::nemesis::{DiskFault, Fault, PowerFault, Target};
 
 use crate::common::{assert_unbroken, ensure, require_lab, retry};
 use crate::fixture::{Spec, TestCluster, start};
@@ -72,7 +72,7 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
     assert!(hanging.hanging > 0, "{hanging:?}");
     // The stalled ATM still responds as a backup, but the status must show that it cannot take
     // over.
-    let notice = format!("{name} cannot serve clients: the disk of its data_dir hangs");
+    let notice = format!("{name} cannot vote: the disk of its data_dir hangs");
     cluster.wait_for_status(&notice, &survivors, |status| {
         status.notices.contains(&notice)
     });
@@ -97,7 +97,7 @@ fn open_connections_go_on_while_all_disks_hang() {
     assert_ne!(refused.code, Some(0));
     for host in cluster.atms() {
         let name = cluster.name_of(&host);
-        let notice = format!("{name} cannot serve clients: the disk of its data_dir hangs");
+        let notice = format!("{name} cannot vote: the disk of its data_dir hangs");
         let asked = std::slice::from_ref(&active);
         cluster.wait_for_status(&notice, asked, |status| status.notices.contains(&notice));
     }
@@ -151,15 +151,7 @@ fn a_backup_whose_disk_is_full_says_so_and_comes_back() {
         cluster.wait_for_log(injected, output);
         cluster.wait_for_flow(&lines);
         ongoing.end();
-        let whole = cluster
-            .fallible()
-            .wait_until_whole(SETTLE_MAX)
-            .or_else(|_| {
-                // The daemon may have exited just as its disk was healed. Restart it.
-                let _tried = heal_all(&Nemesis::new(&cluster));
-                cluster.fallible().wait_until_whole(SETTLE_MAX)
-            });
-        let whole = whole.unwrap();
+        let whole = cluster.wait_until_whole();
         assert_eq!(whole.config_version, version);
         assert_eq!(
             (whole.active, whole.epoch),

@@ -275,12 +275,6 @@ impl LocalNode {
         }
     }
 
-    /// Returns why this ATM could not vote in an election, or `None` if no fault is known.
-    pub(crate) fn vote_fault(&self) -> Option<String> {
-        let fault = self.readiness.vote_fault();
-        fault.or_else(|| self.survey.disk_fault())
-    }
-
     /// Returns the warnings for a Hello response.
     fn warnings(&self) -> Vec<v1::Warning> {
         let warnings = self.readiness.warnings(&self.name).into_iter();
@@ -558,7 +552,7 @@ impl HelloHandler for LocalNode {
                 digest: Bytes::copy_from_slice(&self.digest),
                 incarnation: self.incarnation.clone(),
                 fault: self.readiness.fault().unwrap_or_default(),
-                vote_fault: self.vote_fault().unwrap_or_default(),
+                vote_fault: self.readiness.vote_fault().unwrap_or_default(),
                 reached: self.peer_table.reached(),
                 is_stopping: self.stops.is_own(),
                 hears_tie_breaker,

@@ -77,6 +77,8 @@ struct LogShared {
     /// The start time of the current write in nanoseconds since boot, or 0 if the writer is idle.
     busy_since: AtomicU64,
     latency: Mutex<SyncLatency>,
+    /// The error of the latest write, if that failed.
+    error: Mutex<Option<String>>,
     /// The number of bytes appended since `snapshot_due` last returned true. The stored log counts
     /// too, or an ATM that restarts often would never take a snapshot.
     appended: AtomicU64,
@@ -147,9 +149,7 @@ struct Writer {
     queue: mpsc::Receiver<Job>,
     /// A job that was dequeued while batching appends, and must run next.
     next: Option<Job>,
-    /// The error of the first failed write. All later writes fail with it, because a failed purge
-    /// may go unnoticed, and writing after a partial write would corrupt the log.
-    failure: Option<String>,
+
     is_marked: bool,
     shared: Arc<LogShared>,
 }
@@ -183,6 +183,7 @@ impl LogStore {
             clock: host.clock(),
             busy_since: AtomicU64::new(0),
             latency: Mutex::default(),
+            error: Mutex::default(),
             appended: AtomicU64::new(stored),
             lease: OnceLock::new(),
         });
@@ -191,7 +192,7 @@ impl LogStore {
             disk,
             queue,
             next: None,
-            failure: None,
+
             is_marked: true,
             shared: Arc::clone(&shared),
         };
@@ -211,6 +212,11 @@ impl LogStore {
                 .now()
                 .saturating_since(model::Instant::from_nanos(since)),
         }
+    }
+
+    /// Returns why the current write has failed. The writer repeats it until it succeeds.
+    pub(crate) fn error(&self) -> Option<String> {
+        self.shared.error.lock().clone()
     }
 
     /// Requests a [`LogDisk::mark`] for the sync records so far. Other changes get one at once.
@@ -581,25 +587,32 @@ impl Writer {
     }
 
     fn mark(&mut self) -> io::Result<()> {
-        match std::mem::replace(&mut self.is_marked, true) || self.failure.is_some() {
+        match std::mem::replace(&mut self.is_marked, true) || self.shared.error.lock().is_some() {
             true => Ok(()),
             false => self.disk.mark(),
         }
     }
 
-    /// Writes the changes and syncs them before returning.
+    /// Writes the changes and syncs them before returning. openraft stops at the first error, so
+    /// once it runs, a disk that fails looks to it like one that hangs.
     async fn commit(&mut self, changes: Vec<Change>, needs_mark: bool) -> io::Result<()> {
-        if let Some(failure) = &self.failure {
-            return Err(io::Error::other(failure.clone()));
+        loop {
+            let mut result = self
+                .disk
+                .commit(&changes, !planted::is(Bug::LogNotSynced))
+                .await;
+            if result.is_ok() && needs_mark {
+                result = self.disk.mark();
+            }
+            self.is_marked = needs_mark;
+            *self.shared.error.lock() = result.as_ref().err().map(ToString::to_string);
+            let may_pass = result
+                .as_ref()
+                .is_err_and(|it| it.kind() != io::ErrorKind::InvalidData);
+            if !may_pass || self.shared.lease.get().is_none() || self.queue.is_closed() {
+                return result;
+            }
         }
-        let sync = !planted::is(Bug::LogNotSynced);
-        let mut result = self.disk.commit(changes, sync).await;
-        self.is_marked = false;
-        if result.is_ok() && needs_mark {
-            result = self.mark();
-        }
-        self.failure = result.as_ref().err().map(ToString::to_string);
-        result
     }
 }
 

@@ -23,6 +23,17 @@ pub(crate) const NAME: &str = "snapshot";
 const MAGIC: &[u8; 8] = b"ATMSNAP1";
 const DIGEST_LEN: usize = 32;
 
+/// The errors that can end without a restart.
+const PASSING: [Errno; 7] = [
+    Errno::MFILE,
+    Errno::NFILE,
+    Errno::NOMEM,
+    Errno::NOSPC,
+    Errno::DQUOT,
+    Errno::IO,
+    Errno::ROFS,
+];
+
 /// An error from reading or writing the snapshot file.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
@@ -42,21 +53,9 @@ pub(crate) enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Returns true if the error is a temporary shortage of file descriptors, memory or disk space.
+    /// Returns true if the error is a shortage of resources, or a failure of the disk.
     pub(crate) fn is_transient(&self) -> bool {
-        const PASSING: [Errno; 5] = [
-            Errno::MFILE,
-            Errno::NFILE,
-            Errno::NOMEM,
-            Errno::NOSPC,
-            Errno::DQUOT,
-        ];
-        match self {
-            Self::File { source, .. } => {
-                Errno::from_io_error(source).is_some_and(|error| PASSING.contains(&error))
-            }
-            Self::Damaged { .. } | Self::Unreadable { .. } => false,
-        }
+        matches!(self, Self::File { source, .. } if Errno::from_io_error(source).is_some_and(|it| PASSING.contains(&it)))
     }
 }
 

@@ -277,7 +277,12 @@ impl LeaderMonitor {
         let bar = self.node.read(|state| state.ineligibility(&local.name));
         Candidacy {
             log: self.log_end(),
-            can_serve: bar.is_none() && local.readiness.fault().is_none(),
+            can_serve: bar.is_none()
+                && local
+                    .readiness
+                    .fault()
+                    .or(local.readiness.vote_fault())
+                    .is_none(),
         }
     }
 

@@ -635,7 +635,7 @@ fn index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index())
 }
 
-/// Runs file I/O off the async runtime, and retries while the host is out of resources. Any error
+/// Runs file I/O off the async runtime, and retries while the host or its disk may recover. Any error
 /// returned from here stops Raft on this ATM.
 async fn blocking<T: Send + 'static>(
     host: &dyn Host,
@@ -647,7 +647,7 @@ async fn blocking<T: Send + 'static>(
             Err(error) if error.is_transient() => {
                 if !is_logged {
                     let why = error.source().map(ToString::to_string);
-                    warn!(%error, why, "snapshot I/O failed for lack of resources; retrying");
+                    warn!(%error, why, "snapshot I/O failed; retrying");
                     is_logged = true;
                 }
                 tokio::time::sleep(RETRY).await;

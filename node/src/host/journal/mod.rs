@@ -26,6 +26,9 @@ pub(super) const SEGMENT_BYTES: u64 = 8 << 20;
 /// Limits the attempts to start a segment, because a failed allocation is slow.
 const ATTEMPTS_PER_SEGMENT: u64 = 128;
 
+/// The pause before a write that follows a failed one. Each such attempt reads the whole journal.
+const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
+
 /// The temporary file name of a new segment, used until it is complete and synced.
 const UNFINISHED: &str = "next.new";
 
@@ -38,9 +41,8 @@ pub(super) struct Journal {
     /// The size of the last segment at which the next one is started.
     next_at: u64,
     summary: Summary,
-    /// The first failed write. The state of the file is unknown afterwards, so all later commits
-    /// fail too.
-    failure: Option<String>,
+    /// True after a failed write, which leaves the state of the files unknown.
+    has_failed: bool,
 }
 
 /// The information that is needed to delete old segments.
@@ -94,12 +96,27 @@ impl Journal {
             last,
             next_at: segment_bytes,
             summary,
-            failure: None,
+            has_failed: false,
         };
         Ok((journal, contents))
     }
 
-    fn write(&mut self, changes: Vec<Change>, sync: bool) -> io::Result<()> {
+    /// Opens the journal again as a restart would, which rewrites every page whose sync may have
+    /// failed.
+    fn recover(&mut self) -> io::Result<()> {
+        let (again, _) = Self::open(&self.path, false, self.segment_bytes)?;
+        if (again.last.number(), again.last.synced()) < (self.last.number(), self.last.synced()) {
+            // The mark makes the next start find the damage too.
+            self.last.write_mark()?;
+            return Err(damaged(
+                "the disk has lost records that were synced".to_owned(),
+            ));
+        }
+        *self = again;
+        Ok(())
+    }
+
+    fn write(&mut self, changes: &[Change], sync: bool) -> io::Result<()> {
         if self.last.end() >= self.next_at {
             let path = self.path.join(UNFINISHED);
             if let Ok(file) = File::create(&path)
@@ -112,20 +129,20 @@ impl Journal {
             let _absent = fs::remove_file(path);
             self.next_at = self.last.end() + self.segment_bytes / ATTEMPTS_PER_SEGMENT;
         }
-        for change in &changes {
+        for change in changes {
             self.summary.note(self.last.number(), change);
         }
-        self.last.append(&changes, sync)
+        self.last.append(changes, sync)
     }
 
     /// Writes `changes` to `file`, makes it the last segment, and deletes the segments that hold
     /// only purged entries.
-    fn begin_segment(&mut self, file: File, changes: Vec<Change>) -> io::Result<()> {
+    fn begin_segment(&mut self, file: File, changes: &[Change]) -> io::Result<()> {
         let number = self.last.number() + 1;
         let LogContents { vote, purged, .. } = self.summary.repeated.clone();
         let purged = purged.map(|(upto, id)| Change::Purge(upto, id));
         let repeated = vote.map(Change::Vote).into_iter().chain(purged);
-        let changes: Vec<Change> = repeated.chain(changes).collect();
+        let changes: Vec<Change> = repeated.chain(changes.iter().cloned()).collect();
         for change in &changes {
             self.summary.note(number, change);
         }
@@ -143,19 +160,25 @@ impl Journal {
 }
 
 impl LogDisk for Journal {
-    fn commit(&mut self, changes: Vec<Change>, sync: bool) -> BoxFuture<'_, io::Result<()>> {
+    fn commit<'a>(
+        &'a mut self,
+        changes: &'a [Change],
+        sync: bool,
+    ) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            if let Some(failure) = &self.failure {
-                return Err(io::Error::other(failure.clone()));
+            if self.has_failed {
+                std::thread::sleep(RETRY_DELAY);
+                self.recover()?;
             }
-            let written = self.write(changes, sync);
-            self.failure = written.as_ref().err().map(ToString::to_string);
-            written
+            self.write(changes, sync)
+                .inspect_err(|_| self.has_failed = true)
         })
     }
 
     fn mark(&mut self) -> io::Result<()> {
-        self.last.write_mark()
+        self.last
+            .write_mark()
+            .inspect_err(|_| self.has_failed = true)
     }
 }
 

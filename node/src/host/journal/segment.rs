@@ -201,6 +201,11 @@ impl Segment {
         self.number
     }
 
+    /// Returns the offset up to which the records are durable.
+    pub(super) const fn synced(&self) -> u64 {
+        self.synced
+    }
+
     /// Returns the offset of the next record.
     pub(super) const fn end(&self) -> u64 {
         self.end

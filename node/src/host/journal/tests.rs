@@ -17,7 +17,7 @@ fn create(path: &Path) -> Journal {
 }
 
 fn commit(journal: &mut Journal, changes: &[Change]) {
-    let committed = journal.commit(changes.to_vec(), true).now_or_never();
+    let committed = journal.commit(changes, true).now_or_never();
     committed.unwrap().unwrap();
     journal.mark().unwrap();
 }
@@ -97,7 +97,7 @@ fn damage_to_a_synced_record_is_noticed_without_a_mark() {
     let start = usize::try_from(journal.last.end()).unwrap();
     let header = fs::read(&path).unwrap()[..start].to_vec();
     for index in 0..3 {
-        journal.write(vec![entry(index)], true).unwrap();
+        journal.write(&[entry(index)], true).unwrap();
     }
     let whole = fs::read(&path).unwrap();
     assert_eq!(whole[..start], header);
@@ -133,7 +133,7 @@ fn write_unsynced(path: &Path) -> std::ops::Range<usize> {
     let mut journal = create(path);
     commit(&mut journal, &[entry(0)]);
     let synced = journal.last.end();
-    journal.write(vec![entry(1), entry(2)], false).unwrap();
+    journal.write(&[entry(1), entry(2)], false).unwrap();
     usize::try_from(synced).unwrap()..usize::try_from(journal.last.end()).unwrap()
 }
 
@@ -199,6 +199,29 @@ fn a_crash_while_a_segment_begins_loses_nothing() {
     fs::remove_file(second).unwrap();
     let error = open(dir.path()).err().unwrap();
     assert_eq!(error.to_string(), "1.jnl is missing");
+}
+
+/// Linux may drop the pages of a failed sync, and may or may not have written them.
+#[test]
+fn a_failed_write_can_be_repeated_unless_synced_records_are_gone() {
+    use std::os::unix::fs::FileExt as _;
+    for (lost_bytes, is_intact) in [(0, true), (70, true), (100, false)] {
+        let dir = damage::directory();
+        let mut journal = create(dir.path());
+        journal.write(&[entry(0)], true).unwrap();
+        journal.write(&[entry(1)], false).unwrap();
+        journal.has_failed = true;
+        let file = File::options()
+            .write(true)
+            .open(dir.path().join("0.jnl"))
+            .unwrap();
+        file.write_all_at(&vec![0; lost_bytes], journal.last.end() - lost_bytes as u64)
+            .unwrap();
+        let again = journal.commit(&[entry(1)], true).now_or_never().unwrap();
+        assert_eq!(again.is_ok(), is_intact, "{lost_bytes}");
+        let found = open(dir.path()).map(|(_, it)| it.entries.len());
+        assert_eq!(found.ok(), is_intact.then_some(2), "{lost_bytes}");
+    }
 }
 
 #[test]
