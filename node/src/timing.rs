@@ -19,10 +19,6 @@ const ALLOWANCE_MAX: Duration = Duration::from_millis(50);
 const HEAD_START_MIN: Duration = Duration::from_millis(20);
 const HEAD_START_MAX: Duration = Duration::from_millis(100);
 
-/// The lower bound on the disk stall timeout. A sync on a shared disk sometimes takes 100 to 200
-/// ms. The other ATMs can commit meanwhile, so waiting is cheaper than a switchover.
-const DISK_STALL_TIMEOUT_MIN: Duration = Duration::from_millis(500);
-
 /// Sleeps until `clock` reaches the next multiple of `period`, so that all polls whose periods
 /// divide each other share one wakeup. The sleep takes between 1/4 and 5/4 of the period.
 pub(crate) fn next_poll(clock: &dyn Clock, period: Duration) -> Sleep {
@@ -74,12 +70,6 @@ impl Timing {
             // earliest election, so it never delays a failover after a crash.
             lease: lost * 9 / 10,
         }
-    }
-
-    /// Returns how long a disk sync may take before the active ATM looks for a successor. This is
-    /// half the detection time, but at least [`DISK_STALL_TIMEOUT_MIN`].
-    pub(crate) fn disk_stall_timeout(&self) -> Duration {
-        (self.detection / 2).max(DISK_STALL_TIMEOUT_MIN)
     }
 
     /// Builds the openraft configuration.

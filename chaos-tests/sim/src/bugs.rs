@@ -67,6 +67,7 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::MergeSkipped => Passing(PAIR, "busy=yes,faults=crash"),
         Bug::AddressKept => Passing(PAIR, "atms=3,tie-breaker=no,faults=partition"),
         Bug::NodeLeaseNoWait | Bug::GrantAfterRevoke => Passing(HOLDERS, "faults=cut-from-active"),
+        Bug::ForkWithNodeLeases => Passing(HOLDERS, "faults=hung-disk"),
         Bug::MoveWithoutBarrier => Passing(HOLDERS, "faults=stalled-engine+hold"),
         Bug::HomeIgnoresNext
         | Bug::HomeDespiteRecord

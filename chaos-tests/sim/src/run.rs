@@ -337,6 +337,7 @@ impl<'a> World<'a> {
                 shape: shape.clone(),
                 atms,
                 faults: InjectedFaults::default(),
+                has_had_bad_disk: false,
                 now_ms: 0,
             },
             sim,

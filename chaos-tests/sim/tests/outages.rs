@@ -34,7 +34,7 @@ fn a_switchover_that_the_disks_cannot_commit_stops_nothing() {
 fn an_atm_whose_disk_hangs_hands_over_and_supports_its_successor() {
     let faults = [
         hung(0b001),
-        step(FAULT_MS + 2000, 7000, json!({"Crash": {"atm": 2}})),
+        step(FAULT_MS + 5000, 4000, json!({"Crash": {"atm": 2}})),
     ];
     let outages = outages("witness=yes", &faults, FAULT_MS + 8000);
     assert!(matches!(outages[..], [ms] if ms < 100), "{outages:?}");

@@ -62,6 +62,19 @@ impl Fitness {
             || !group.addresses.is_disjoint(&self.impaired)
     }
 
+    /// Returns the failures that harm the clients of `group` while this ATM serves it. Floating
+    /// addresses need no log, and a leader commits without its own disk unless that stops for good.
+    pub(super) fn harms<'a>(
+        &'a self,
+        group: &'a AddressGroup,
+    ) -> impl Iterator<Item = (&'a Need, &'a String)> {
+        self.failures().filter(move |(need, _)| {
+            self.affects(**need, group)
+                && !(need.is_of_disk() && group.is_floating)
+                && !(**need == Need::FastDisk && group.is_default())
+        })
+    }
+
     /// Returns the checks with a weight that apply to `group`, by name.
     pub(super) fn weighted<'a>(
         &'a self,
@@ -132,6 +145,11 @@ impl Need {
     /// prevent the ATM from becoming active.
     pub const fn is_failure(self) -> bool {
         !matches!(self, Self::Running | Self::Checked)
+    }
+
+    /// Returns true for the requirements that only the log has.
+    pub(super) const fn is_of_disk(self) -> bool {
+        matches!(self, Self::Disk | Self::FastDisk)
     }
 
     /// Returns true if an ATM can serve some addresses without meeting this requirement. Floating

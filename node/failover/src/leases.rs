@@ -174,6 +174,13 @@ impl Leases {
         self.synced.get(&from).is_some_and(|sent| *sent > since)
     }
 
+    /// Returns true if `from` has acknowledged a heartbeat sent after `since`, and had by then been
+    /// waiting for its disk for `least`.
+    pub(crate) fn is_syncing(&self, from: NodeId, since: Instant, least: Duration) -> bool {
+        let heard = self.leader.last_acknowledged(from);
+        heard.is_some_and(|at| at > since && !self.has_synced(from, at.saturating_sub(least)))
+    }
+
     /// Returns the epoch of this process's unrevoked node lease in `state`.
     pub fn own_lease(&self, state: &State) -> Option<Epoch> {
         self.forwarding.own_lease(state)

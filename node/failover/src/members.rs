@@ -49,8 +49,6 @@ pub struct MemberStatus {
     pub caught_up: bool,
     /// Whether the member is shutting down, or has shut down and not started since.
     pub is_stopping: bool,
-    /// Whether the member has a slow disk, while the leader is healthy and will keep running.
-    pub is_slow: bool,
 }
 
 /// The leader's view of the actual and the desired membership.
@@ -98,7 +96,7 @@ impl MembershipView {
             [_, ..] if planted::is(Bug::HalfDoneChange) => return MembershipStep::Idle,
             [_, ..] => return MembershipStep::Finish,
         };
-        if let Some(out) = self.stopping_voter(voters).or(self.slow_voter(voters)) {
+        if let Some(out) = self.stopping_voter(voters) {
             return self.set_voters(voters.iter().copied().filter(|id| *id != out).collect());
         }
         let learners = || self.members.iter().filter(|(id, _)| !voters.contains(id));
@@ -134,12 +132,9 @@ impl MembershipView {
             .filter(|(_, member)| self.is_wanted(member))
             .collect();
         let is_running = |member: &MemberStatus| member.reachable && !member.is_stopping;
-        // With two voters, every commit would wait for the slow one.
-        let is_held_back = |member: &MemberStatus| member.is_slow && self.wanted.len() == 2;
+
         let ready = learning.iter().find(|(_, member)| {
-            is_running(member)
-                && !is_held_back(member)
-                && (member.caught_up || planted::is(Bug::PromotedTooEarly))
+            is_running(member) && (member.caught_up || planted::is(Bug::PromotedTooEarly))
         });
         if let Some((id, member)) = ready {
             let same = leaving().find(|(_, old)| old.peer_addr.is_same_host(&member.peer_addr));
@@ -182,10 +177,7 @@ impl MembershipView {
         if let Some((out, _)) = damaged {
             return self.set_voters(voters.iter().copied().filter(|id| id != out).collect());
         }
-        if let Some((_, member)) = learning.iter().find(|(_, member)| is_held_back(member)) {
-            let name = &member.peer_addr.name;
-            return MembershipStep::Wait(format!("{name} has no vote while its disk is slow"));
-        }
+
         if let Some((_, member)) = learning.iter().find(|(_, member)| is_running(member)) {
             return MembershipStep::Wait(format!(
                 "{} is catching up with the log",
@@ -233,13 +225,6 @@ impl MembershipView {
         let (me, member) = (self.members.get(&self.me)?, self.members.get(&other)?);
         let is_pair = voters.len() == 2 && voters.contains(&self.me);
         (is_pair && member.is_stopping && member.reachable && !me.is_stopping).then_some(other)
-    }
-
-    /// In a pair, returns the other voter if its disk slows down every commit.
-    fn slow_voter(&self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let other = *voters.iter().find(|id| **id != self.me)?;
-        let is_pair = voters.len() == 2 && self.wanted.len() == 2 && voters.contains(&self.me);
-        (is_pair && self.members.get(&other)?.is_slow).then_some(other)
     }
 
     /// Returns true if a learner should be removed now.
@@ -333,7 +318,6 @@ mod tests {
                 reachable: signs[2] != '-',
                 caught_up: signs[2] == '+',
                 is_stopping: signs.contains(&'S'),
-                is_slow: signs.contains(&'D'),
             };
             view.members.insert(NodeId(id), member);
         }
@@ -342,16 +326,6 @@ mod tests {
 
     fn votes(ids: &[u64]) -> MembershipStep {
         SetVoters(ids.iter().copied().map(NodeId).collect())
-    }
-
-    #[test]
-    fn only_in_a_pair_a_slow_disk_costs_the_vote() {
-        let step = |wanted: &[u64], members| view(wanted, members, &[]).next_step();
-        assert_eq!(step(&[1, 2], "1v+ 2v~D"), votes(&[1]));
-        let why = "atm2 has no vote while its disk is slow".to_owned();
-        assert_eq!(step(&[1, 2], "1v+ 2l+D"), Wait(why));
-        assert_eq!(step(&[1, 2], "1v+ 2l+"), votes(&[1, 2]));
-        assert_eq!(step(&[1, 2, 3], "1v+ 2v+D 3v+"), Idle);
     }
 
     #[test]

@@ -46,6 +46,13 @@ pub(super) enum Reason {
     Preferred,
 }
 
+impl Reason {
+    /// Returns true if the owner could go on serving.
+    pub(super) const fn is_voluntary(&self) -> bool {
+        matches!(self, Self::Degraded(_) | Self::Preferred)
+    }
+}
+
 /// The active ATM's record of how long the other ATMs have been fit.
 #[derive(Debug, Default)]
 pub(super) struct Placement {
@@ -189,8 +196,7 @@ fn find_defect(owner: &Candidate<'_>, group: &AddressGroup) -> Option<Reason> {
     let fitness = owner.fitness?;
     let check = group.tracks.iter().find(|it| fitness.check(it).is_down);
     let weighted = fitness.weighted(group).find(|(_, it)| it.is_down);
-    let mut failures = fitness.failures();
-    match failures.find(|(need, _)| fitness.affects(**need, group)) {
+    match fitness.harms(group).next() {
         Some((need, why)) if !need.is_degradation() => Some(Reason::Failed(why.clone())),
         Some((_, why)) if check.is_none() => Some(Reason::Degraded(why.clone())),
         _ => (check.or(weighted.map(|(name, _)| name)).cloned()).map(Reason::CheckFails),
@@ -419,6 +425,24 @@ mod tests {
             let mut rig = Rig(Placement::default(), group(""), None);
             rig.1.addresses.insert([10, 0, 0, vip].into());
             assert_eq!(rig.step("a", "m++", 0), next);
+        }
+    }
+
+    #[test]
+    fn a_slow_disk_moves_only_the_addresses_that_wait_for_it() {
+        let floating = AddressGroup {
+            is_floating: true,
+            ..group("")
+        };
+        for (group, next) in [
+            (group(""), "b"),
+            (floating, "a"),
+            (AddressGroup::default(), "a"),
+        ] {
+            assert_eq!(
+                Rig(Placement::default(), group, None).step("a", "d++", 0),
+                next
+            );
         }
     }
 

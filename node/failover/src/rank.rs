@@ -133,7 +133,7 @@ impl<'a> Candidate<'a> {
 
     /// Returns the optimistic score, which counts unknown results as successes.
     fn presumed(&self, group: &AddressGroup, is_ignored: impl Fn(Need) -> bool) -> Score {
-        let failures = self.fitness.into_iter().flat_map(Fitness::failures);
+        let failures = self.fitness.into_iter().flat_map(|it| it.harms(group));
         let (is_fit, quality) = self.judge(group, failures.map(|(need, _)| *need), is_ignored);
         let passes = !self.required(group).any(|it| it.is_down);
         let weight = Reverse(self.weight_down(group));

@@ -40,6 +40,8 @@ pub struct Serving {
     /// True while this ATM is the survivor of a pair with node leases. It lacks a lease for a
     /// moment, but no other ATM takes its addresses.
     pub is_survivor: bool,
+    /// True while the ATMs hear each other, but commit nothing in time (ADR-0051).
+    pub is_log_stalled: bool,
     /// The address groups. Empty if all addresses belong to the leader.
     pub groups: Arc<[AddressGroup]>,
     /// The status of the addresses of `groups`, and of those that are being released.
@@ -193,6 +195,7 @@ impl Serving {
                 Some(lease) => Status::Owner(token(lease)),
             },
             is_survivor: false,
+            is_log_stalled: cx.was_stalled,
             drops_all,
             is_standby,
             dropped,

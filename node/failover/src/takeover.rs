@@ -25,9 +25,6 @@ use switchover::{StepProgress, SwitchoverState, SwitchoverStep};
 
 use crate::lease::Term;
 
-/// The interval at which an active ATM with a stalled disk looks for a successor.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Timestamps of the phases of this ATM's latest attempt to become active, on its boot-time clock.
 /// A phase that has not been reached has the value `Instant::BOOT`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -53,8 +50,7 @@ pub struct Observation {
     /// The term in which this process is the Raft leader with a committed vote, or `None` if it is
     /// not the leader.
     pub leading: Option<Term>,
-    /// Whether flushing the Raft log to disk is taking too long.
-    pub disk_stalled: bool,
+
     /// Whether the replicated state has a configuration.
     pub configured: bool,
     /// The latest epoch in the replicated state.
@@ -100,11 +96,7 @@ pub enum Action {
     },
     /// End the lease immediately, wait until the dataplane has stopped sending, and report
     /// [`ActionResult::Stopped`].
-    StopForwarding(StopReason),
-    /// Call [`switchover`](Failover::switchover) with any target, because the disk has stalled.
-    /// This action repeats until a successor is found or the disk recovers. The ATM keeps
-    /// forwarding meanwhile.
-    FindSuccessor,
+    StopForwarding,
     /// Commit an entry that has no effect, and report [`ActionResult::Committed`]. Heartbeats are
     /// acknowledged without the disk, so only a commit proves that a majority can write.
     TestCommit,
@@ -118,14 +110,6 @@ pub enum Action {
     AwaitSuccessor(Epoch, Instant),
     /// Send this result to the requester of the switchover.
     Respond(Result<SwitchedOver, SwitchoverError>),
-}
-
-/// The reason why the active ATM deliberately stops forwarding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopReason {
-    /// A switchover was requested.
-    Requested,
-    DiskStalled,
 }
 
 /// The result of an [`Action`].
@@ -159,10 +143,7 @@ pub struct Failover {
     /// Duration of this ATM's lease.
     lease: Duration,
     stage: Stage,
-    /// The earliest time of the next [`Action::FindSuccessor`].
-    search_at: Instant,
-    /// Whether the disk was stalled at the latest observation.
-    is_disk_stalled: bool,
+
     timeline: Timeline,
 }
 
@@ -194,8 +175,7 @@ impl Failover {
             name,
             lease,
             stage: Stage::Backup,
-            search_at: Instant::BOOT,
-            is_disk_stalled: false,
+
             timeline: Timeline::default(),
         }
     }
@@ -224,7 +204,6 @@ impl Failover {
 
     /// Advances the state machine, and returns the next action.
     pub fn step(&mut self, observed: Observation, now: Instant) -> Action {
-        self.is_disk_stalled = observed.disk_stalled;
         if let Some(owned) = self.owned_epoch()
             && observed.leading != Some(owned.term)
         {
@@ -258,10 +237,7 @@ impl Failover {
                 }
             },
             Stage::Claiming(_) => self.claim(observed, now),
-            Stage::Active(_) if observed.disk_stalled && now >= self.search_at => {
-                self.search_at = now + SEARCH_INTERVAL;
-                Action::FindSuccessor
-            }
+
             Stage::Active(_) => Action::Idle,
             Stage::SwitchingOver(switchover) => switchover.next(),
             Stage::Responding(outcome, resumable) => {
@@ -301,11 +277,7 @@ impl Failover {
         let owned = self.owned_epoch().ok_or(SwitchoverError::NotActive)?;
         self.stage = Stage::SwitchingOver(SwitchoverState {
             owned,
-            reason: if self.is_disk_stalled {
-                StopReason::DiskStalled
-            } else {
-                StopReason::Requested
-            },
+
             to,
             name,
             requested_at: now,

@@ -60,11 +60,10 @@ pub struct Observation {
     pub is_eligible: bool,
     /// Whether this ATM has detected a fault that prevents it from serving clients.
     pub has_fault: bool,
-    /// Whether this ATM will get no vote, and so cannot merge its fork, because its disk is slow.
-    pub is_held_back: bool,
+
     /// Whether the state is forked.
     pub is_forked: bool,
-    /// Whether entries have been waiting too long for their commit, or would have to.
+    /// Whether entries have been waiting too long for their commit.
     pub is_stalled: bool,
     /// Whether an earlier [`Task`] is still running.
     pub is_busy: bool,
@@ -433,8 +432,7 @@ impl TieBreakerRules {
         } else if let Some(id) = self.ready_peer(now)
             && self.seen.has_fault
             // Prefer an orderly switchover if the other ATM is reachable.
-            && (self.seen.is_held_back
-                || lease.member_contact().unwrap_or_default() + self.wait() <= now)
+            && lease.member_contact().unwrap_or_default() + self.wait() <= now
         {
             self.give_way(lease, id, YieldReason::Fault, now);
         }
@@ -464,8 +462,8 @@ impl TieBreakerRules {
         if lease.held(now).is_some() {
             let contact = lease.quorum_contact(now).unwrap_or_default();
             let is_cut_off = lease.standalone_lease().is_some() && contact + self.lease <= now;
-            let is_stuck = seen.is_stalled && self.answers();
-            return (!seen.is_forked && (is_cut_off || is_stuck)).then_some(Task::Fork);
+
+            return (!seen.is_forked && (is_cut_off || seen.is_stalled)).then_some(Task::Fork);
         }
         // After the lease expires, keep the fork for the next takeover unless another ATM has
         // served.

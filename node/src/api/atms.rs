@@ -55,7 +55,7 @@ pub(super) async fn switchover(
             )));
         }
     }
-    if node.serves_alone() {
+    if node.serves_alone() && !node.is_log_stalled() {
         let why = "this ATM serves alone, so no other can take over; see `atmctl status`";
         return Err(Status::failed_precondition(why));
     }

@@ -37,7 +37,7 @@ pub(super) async fn commit_command(
     outcome.map_err(|error| match error {
         ProposeError::NotLeader(why) => errors::try_again(why),
         ProposeError::Raft(why) => Status::unavailable(why),
-        ProposeError::Alone => refused_alone(),
+        ProposeError::Alone => refused_alone(node),
         ProposeError::Timeout(_) => Status::deadline_exceeded(late),
     })
 }
@@ -45,18 +45,24 @@ pub(super) async fn commit_command(
 /// Fails immediately if this ATM serves alone. Used for changes that need a quorum.
 pub(super) fn require_group(node: &Node) -> Result<(), Status> {
     if node.serves_alone() {
-        return Err(refused_alone());
+        return Err(refused_alone(node));
     }
     Ok(())
 }
 
-fn refused_alone() -> Status {
+fn refused_alone(node: &Node) -> Status {
+    // Most stalls end within seconds.
+    if node.is_log_stalled() {
+        return errors::try_again(
+            "no majority of the ATMs can write to its log in time; check their disks",
+        );
+    }
     Status::failed_precondition(ProposeError::Alone.to_string())
 }
 
 /// Makes the refusal of an ATM that serves alone retryable, and leaves other errors as they are.
 pub(super) fn retry_if_alone(status: Status) -> Status {
-    match status.message() == refused_alone().message() {
+    match status.message() == ProposeError::Alone.to_string() {
         true => errors::try_again(status.message()),
         false => status,
     }

@@ -18,7 +18,6 @@ use openraft::{ChangeMembers, Instant as _, ServerState};
 use tracing::{debug, info, warn};
 
 use crate::cluster::Node;
-use crate::cluster::peer_table::read_fitness;
 use crate::cluster::raft::{Atm, LogId, Metrics};
 use crate::cluster::readiness::Need;
 use crate::cluster_file::peer_addrs;
@@ -189,15 +188,6 @@ impl Members {
             moved.cloned().unwrap_or_else(|| atm.peer_addr())
         };
         let stops = &self.node.local.stops;
-        // An ATM that may have to switch over needs the other one as a voter.
-        let own = self.node.local.readiness.fitness();
-        let stays = own.faults.is_empty() && !stops.is_own();
-        let statuses = self.node.local.peer_table.statuses();
-        let votes = |id| membership.voter_ids().any(|voter| voter == id);
-        let is_slow = |id: u64| {
-            let status = statuses.iter().find(|it| it.node == id);
-            status.is_some_and(|it| read_fitness(it).faults.contains_key(&Need::FastDisk))
-        };
         let members = membership.nodes().map(|(id, atm)| {
             let is_me = *id == self.node.id.0;
             let member = MemberStatus {
@@ -205,7 +195,6 @@ impl Members {
                 reachable: is_me || has_contact(id).is_some(),
                 caught_up: is_me || matched(id).is_some_and(|at| at + LAG_MAX >= last),
                 is_stopping: (is_me && stops.is_own()) || stops.contains(NodeId(*id)),
-                is_slow: stays && is_slow(*id) && (own.meets(Need::FastDisk) || !votes(*id)),
             };
             (NodeId(*id), member)
         });
@@ -262,7 +251,7 @@ impl Members {
                     what.extend(old.map(|id| {
                         let does = match view.members.get(&id) {
                             Some(member) if member.is_stopping => "stops",
-                            Some(member) if member.is_slow => "has a slow disk",
+
                             Some(_) | None => "leaves",
                         };
                         format!("{} {does}", name(&id))

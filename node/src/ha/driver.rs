@@ -27,7 +27,8 @@ use super::reports::Reporter;
 use crate::cluster::Node;
 use crate::cluster::peer_table::read_fitness;
 use crate::cluster::raft::plausible::Known;
-use crate::cluster::raft::{RoleMetrics, StoredMembership, voters};
+use crate::cluster::raft::{QUEUE_MAX, RoleMetrics, StoredMembership, voters};
+use crate::cluster::sync_latency::SLOW;
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::health::HealthView;
@@ -162,7 +163,7 @@ impl Driver {
         let (fitness, members) = self.describe_members(membership);
         let last_index = node.raft.metrics().borrow_watched().last_log_index;
         let is_registered = local.is_registered();
-        let is_disk_stalled = node.store.busy_for() > node.timing.disk_stall_timeout();
+        let is_disk_stalled = node.store.busy_for() >= SLOW;
         node.state_machine
             .read_with_fork(|replicated, applied, fork| {
                 let seen = Observation {
@@ -178,6 +179,8 @@ impl Driver {
                     is_stopping: local.stops.is_own(),
                     is_enabling: local.enabling.try_lock().is_err(),
                     is_disk_stalled,
+                    // The rest of the queue is left for the merge and the switchover.
+                    is_log_full: node.store.queued() >= QUEUE_MAX / 2,
                     link: (!node.is_portless).then(|| survey.link()),
                 };
                 node.lease

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use failover::controller::Report;
 use failover::leases::Leases;
-use failover::takeover::{StopReason, Timeline};
+use failover::takeover::Timeline;
 use failover::tie_breaker::Change;
 use model::health::EventKind;
 use model::ids::Epoch;
@@ -71,21 +71,20 @@ impl Reporter {
                 let text = format!("{} to {to}: {why}", node.local.name);
                 node.record_event(EventKind::Switchover, text);
             }
-            Report::Releasing(why) => {
+            Report::Releasing => {
                 node.why_elected.set(String::new());
-                match why {
-                    StopReason::DiskStalled => warn!("disk stalled: releasing the lease"),
-                    StopReason::Requested => info!("releasing the lease for a switchover"),
-                }
+                info!("releasing the lease for a switchover");
             }
             // The requester may have disconnected.
             Report::Response(outcome) => drop(self.requester.take().map(|it| it.send(outcome))),
             Report::SwitchedOver(Ok(done)) => info!(to = done.to, "switchover complete"),
             Report::SwitchedOver(Err(error)) => warn!(%error, "switchover failed"),
-            Report::Stuck(error) => {
-                warn!(%error, "disk stalled, and no other ATM can take over yet")
+            Report::Forking { is_stalled: true } => {
+                warn!("log stalled: serving without replication")
             }
-            Report::Forking => warn!("no quorum: serving alone while the tie-breaker answers"),
+            Report::Forking { .. } => {
+                warn!("no quorum: serving alone while the tie-breaker answers")
+            }
             Report::Prepared(timeline) => trace_claim(timeline),
             Report::Standalone(Change::TookOver(Epoch(epoch))) => {
                 let why = "no other ATM was heard, and the tie-breaker answers";

@@ -136,6 +136,8 @@ pub enum Bug {
     FloodFillsLog,
     /// A connection counts as closed although its server's list could not have included it.
     PartialListBelieved,
+    /// A leader with a stalled log takes all addresses, although others renew their node leases.
+    ForkWithNodeLeases,
     /// A first packet that has a home is dropped because the connection table is full.
     OverflowRefused,
     /// The active ATM does not keep track of having forwarded a packet with no connection table
@@ -168,7 +170,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 73] = [
+    pub const ALL: [Self; 74] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -228,6 +230,7 @@ impl Bug {
         Self::UnreportedForgotten,
         Self::FloodFillsLog,
         Self::PartialListBelieved,
+        Self::ForkWithNodeLeases,
         Self::OverflowRefused,
         Self::UntrackedForgotten,
         Self::WatchedGoesHome,
@@ -307,6 +310,7 @@ impl Bug {
             Self::UnreportedForgotten => "unreported-forgotten",
             Self::FloodFillsLog => "flood-fills-log",
             Self::PartialListBelieved => "partial-list-believed",
+            Self::ForkWithNodeLeases => "fork-with-node-leases",
             Self::OverflowRefused => "overflow-refused",
             Self::UntrackedForgotten => "untracked-forgotten",
             Self::WatchedGoesHome => "watched-goes-home",

@@ -25,6 +25,7 @@ pub(super) struct Cluster {
     pub(super) atms: Vec<Atm>,
     pub(super) faults: InjectedFaults,
     pub(super) now_ms: u64,
+    pub(super) has_had_bad_disk: bool,
 }
 
 impl Cluster {
@@ -67,7 +68,11 @@ impl Cluster {
     /// Returns true if the connections that `atm` accepts are not replicated to any other ATM.
     pub(super) fn has_no_backup(&self, atm: usize) -> bool {
         let atm = &self.atms[atm];
-        self.shape.has_tie_breaker && (atm.is_alone() || atm.voters().len() < 2)
+        match self.shape.has_tie_breaker {
+            true => atm.is_alone() || atm.voters().len() < 2,
+            // Only a disk may stop the replication (ADR-0051).
+            false => atm.is_alone() && self.has_had_bad_disk,
+        }
     }
 
     pub(super) fn is_pair(&self) -> bool {

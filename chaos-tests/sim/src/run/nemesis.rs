@@ -222,6 +222,7 @@ impl World<'_> {
                 };
                 (atms & (1 << a) != 0).then_some(fault)
             });
+            self.cluster.has_had_bad_disk |= disk.is_some();
             let conditions = self.cluster.faults.conditions(a);
             let is_lost = |it: &u8| {
                 conditions

@@ -211,13 +211,11 @@ impl Promises {
 impl World<'_> {
     /// Checks the valid leases and everything that depends on them.
     pub(super) fn check_hosts(&mut self, held: &mut [Held]) {
+        let is_alone = self.cluster.atms.iter().any(Atm::is_alone);
+        self.operators.may_be_stale.set(is_alone);
         if self.cluster.shape.has_tie_breaker {
             self.promises.follow_split(&self.cluster, held);
-            self.operators
-                .may_be_stale
-                .set(self.cluster.atms.iter().any(Atm::is_alone));
             self.promises.follow_epochs(&self.cluster, held);
-            self.follow_connections(held);
             let (cluster, checker) = (&self.cluster, &mut self.checker);
             let has_one_address = matches!(&cluster.shape.hosts[..], [it] if !it.uses(Method::Nat));
             match cluster.faults.has(Fault::ForeignOwner) && has_one_address {
@@ -225,6 +223,7 @@ impl World<'_> {
                 false => self.promises.check_takeover(cluster, checker, held),
             }
         }
+        self.follow_connections(held);
         let may_overlap = self.promises.may_overlap();
         self.checker.check_leases(held, may_overlap);
         for atm in 0..self.cluster.atms.len() {
@@ -256,7 +255,11 @@ impl World<'_> {
                 self.connections
                     .abandon(|_, only_at| only_at.is_some_and(is_other));
             }
-            if may_lag && view.is_alone() && !self.cluster.is_pair() {
+            if may_lag
+                && view.is_alone()
+                && self.cluster.shape.has_tie_breaker
+                && !self.cluster.is_pair()
+            {
                 view.state_in_use(|state| {
                     self.connections.abandon(|it, _| {
                         // A reused port's record may belong to the previous connection.

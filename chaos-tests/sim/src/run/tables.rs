@@ -200,6 +200,7 @@ impl World<'_> {
             let (client, host, server) = (connection.client, connection.host, connection.server);
             if self.cluster.shape.hosts[host].is_sticky
                 && !self.cluster.shape.has_tie_breaker
+                && self.promises.alone_ms == 0
                 && let Some(last) = self.tables.sticky.insert((host, client.0), server)
                 && last != server
                 && self.changed_servers.is_disjoint(&[last, server].into())

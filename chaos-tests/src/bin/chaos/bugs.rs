@@ -225,6 +225,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::SilenceEndsConnection
         | Bug::EvictionBeforeFull
         | Bug::NoReserve
+        | Bug::ForkWithNodeLeases
         | Bug::PartialListBelieved
         | Bug::FloodFillsLog
         | Bug::UnreportedForgotten

@@ -83,25 +83,6 @@ fn an_arp_rate_limit_is_not_taken_for_a_lossy_link() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_slow_backup_that_took_over_gives_the_role_back_to_the_only_voter() {
-    let cluster = start!(spec(2));
-    let (active, before) = cluster.active();
-    let backup = cluster.others(&active).remove(0);
-    let ongoing = cluster.begin(Fault::slow_disk(400), &backup);
-    let has_one_voter = |status: &Status| {
-        let is_settled = !status.alone && status.active == before.active;
-        is_settled && status.membership_change.contains("disk is slow")
-    };
-    cluster.wait_for_status("one voter", &[&active], has_one_voter);
-    cluster.inject(Fault::KILL, &active);
-    cluster.wait_until_alone(&backup);
-    cluster.inject(Fault::RESTART, &active);
-    cluster.wait_for_status("one voter again", &[&backup], has_one_voter);
-    ongoing.end();
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
 fn a_pair_serves_new_connections_while_either_disk_hangs() {
     let cluster = start!(spec(2));
     for host in cluster.atms() {

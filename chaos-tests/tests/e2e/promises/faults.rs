@@ -33,7 +33,7 @@ tests! {
             .play(pair().small_disks());
     // Each sync takes longer than the first timeouts of the election and of the claim.
     a_witness_with_a_slow_disk_elects_a_successor:
-        row(Fault::KILL, Failover).during(Fault::slow_disk(1200), Target::Atm(3)).only_open()
+        row(Fault::KILL, Failover).during(Fault::slow_disk(1200), Target::Atm(3))
             .play(Spec::healthy(3, 3).witness().faulty_disks());
 }
 
@@ -60,16 +60,15 @@ slow_tests! {
     a_backup_without_a_link_is_no_outage: row(Fault::LINK_DOWN, Unaffected).on(BACKUP).play(pair());
     a_dead_tie_breaker_is_no_outage: row(Fault::CUT, Unaffected).on(GATEWAY_NAME).play(pair());
 
-    a_backup_has_no_vote_while_its_disk_is_slow:
-        row(Fault::slow_disk(1500), Stays).on(BACKUP)
-            .shows(|it| !it.alone && it.membership_change.contains("disk is slow"))
+    a_pair_does_not_wait_for_the_slow_disk_of_its_backup:
+        row(Fault::slow_disk(1500), Stays).on(BACKUP).shows(|it| it.alone)
             .play(pair().faulty_disks());
     an_active_atm_with_a_slow_disk_serves_alone_in_the_same_epoch:
-        row(Fault::slow_disk(600), Stays).warns("is slow").shows(|it| it.alone)
+        row(Fault::slow_disk(800), Stays).warns("is slow").shows(|it| it.alone)
             .play(pair().faulty_disks());
     // Each sync takes longer than the election timeout.
     backups_with_slow_disks_elect_a_successor:
-        row(Fault::KILL, Failover).during(Fault::slow_disk(800), Target::BackupMajority).only_open()
+        row(Fault::KILL, Failover).during(Fault::slow_disk(800), Target::BackupMajority)
             .play(Spec::healthy(3, 3).faulty_disks());
 
     a_stateful_firewall_is_the_only_thing_that_status_reports:
@@ -138,7 +137,6 @@ struct Row {
     warning: Option<&'static str>,
     logged: &'static str,
     shows: fn(&Status) -> bool,
-    serves_new: bool,
 }
 
 fn row(fault: Fault, effect: Effect) -> Row {
@@ -159,7 +157,6 @@ impl Row {
             warning: None,
             logged: "",
             shows: |_| true,
-            serves_new: true,
         }
     }
 
@@ -188,13 +185,6 @@ impl Row {
     /// Expects a status at the ATM that is active during the fault.
     fn shows(self, shows: fn(&Status) -> bool) -> Self {
         Self { shows, ..self }
-    }
-
-    /// Checks only the open connections during the fault. While a quorum's disks are slow, new ones
-    /// can time out (chaos-tests/matrix/known-failures.txt).
-    fn only_open(mut self) -> Self {
-        self.serves_new = false;
-        self
     }
 
     fn play(self, spec: Spec) {
@@ -236,10 +226,7 @@ impl Row {
         if let Some(text) = self.warning {
             cluster.wait_for_verdict(&owner, 1, text);
         }
-        match self.serves_new {
-            true => drop(assert_served_by(cluster, &owner)),
-            false => cluster.wait_for_all_flows(),
-        }
+        assert_served_by(cluster, &owner);
         assert!(!stays || cluster.status(&active).epoch == epoch);
 
         repair();

@@ -81,7 +81,7 @@ fn an_active_atm_whose_disk_hangs_is_fenced_and_another_takes_over() {
     ongoing.end();
     let whole = cluster.wait_until_whole();
     assert_eq!(whole.config_version, version);
-    cluster.wait_for_log(&active, "disk stalled");
+    cluster.wait_for_log(&active, "switchover begins");
     drop(churn);
     assert_unbroken(lines);
 }
@@ -106,6 +106,32 @@ fn open_connections_go_on_while_all_disks_hang() {
     ongoing.end();
     cluster.wait_until_whole();
     assert_unbroken(lines);
+}
+
+#[test]
+fn new_connections_are_served_while_no_disk_works_and_are_recorded_afterwards() {
+    let cluster = start!(
+        Spec::healthy(3, 3)
+            .scheduler(conf::Scheduler::Wrr)
+            .faulty_disks()
+    );
+    let (active, _) = cluster.active();
+    let faults = [
+        Fault::slow_disk(700),
+        Fault::HUNG_DISK,
+        Fault::Disk(DiskFault::FailSync),
+    ];
+    let lines = faults.map(|fault| {
+        let ongoing = cluster.begin(fault, Target::AllAtms);
+        let lines = cluster.flowing_lines(6);
+        cluster.wait_for_verdict(&active, 1, "would lose the new connections");
+        ongoing.end();
+        cluster.until("the merge", |it| !it.alone);
+        lines
+    });
+    assert!(!cluster.log(&active).contains("switchover begins"));
+    cluster.inject(Fault::KILL, &active);
+    lines.into_iter().for_each(|it| cluster.assert_survived(it));
 }
 
 /// Each sync takes four times the lease duration.

@@ -9,7 +9,6 @@ use model::state::State;
 use model::state::address_groups::AddressGroup;
 
 use super::{Action, Member, Observation, Report, Settings, Step, Task};
-use crate::fitness::Need;
 use crate::leases::Leases;
 use crate::rank::{Candidate, PoolOrder};
 use crate::tie_breaker::next_epoch;
@@ -23,6 +22,11 @@ pub(crate) struct Context<'a> {
     pub(super) pool: PoolOrder,
     /// The standby whose recent beacon says that it has no fault.
     pub(super) ready_peer: Option<NodeId>,
+    /// True if the tie-breaker answers this ATM.
+    pub(super) has_tie_breaker: bool,
+    /// Whether the log is stalled now, and whether it is or recently was.
+    pub(super) is_stalled: bool,
+    pub(crate) was_stalled: bool,
     pub(crate) now: Instant,
     pub(super) step: Step,
 }
@@ -46,6 +50,9 @@ impl<'a> Context<'a> {
             groups: Arc::default(),
             pool: pool.unwrap_or_default(),
             ready_peer: None,
+            has_tie_breaker: false,
+            is_stalled: false,
+            was_stalled: false,
             now,
             step: Step {
                 wake: now + settings.heartbeat / 2,
@@ -104,24 +111,18 @@ impl<'a> Context<'a> {
         member.filter(|_| self.leader_epoch().is_none())
     }
 
-    /// Returns true if this ATM of a pair should serve from a fork, because its only fault is a
-    /// slow disk. A switchover would fail, since the successor's election has to wait for that
-    /// disk.
-    pub(super) fn bypasses_disk(&self) -> bool {
+    /// Returns true unless a bad disk would prolong the gap of a move to `to`.
+    pub(super) fn moves_quickly_to(&self, to: NodeId) -> bool {
         let is_quick = |it: &Member| {
-            it.fitness
-                .as_ref()
-                .is_some_and(|it| it.meets(Need::FastDisk))
+            !it.fitness
+                .iter()
+                .flat_map(|it| it.faults.keys())
+                .any(|it| it.is_of_disk())
         };
-        self.is_pair()
-            && !self.seen.is_stopping
-            && self.seen.fitness.faults.keys().eq([&Need::FastDisk])
-            && self.seen.members.iter().any(is_quick)
-    }
-
-    /// Returns true if the cluster has two members and a usable tie-breaker.
-    pub(super) fn is_pair(&self) -> bool {
-        self.seen.members.len() == 2 && self.seen.link.is_some_and(|it| it.tie_breaker.is_some())
+        let voters = || self.seen.members.iter().filter(|it| it.is_voter);
+        !self.is_forked()
+            && self.member(to).is_some_and(is_quick)
+            && voters().filter(|it| is_quick(it)).count() > voters().count() / 2
     }
 
     pub(super) fn member(&self, id: NodeId) -> Option<&'a Member> {

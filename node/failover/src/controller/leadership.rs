@@ -35,6 +35,8 @@ enum Awaited {
     Barrier,
     Stop,
     TestCommit,
+    /// The merge between a switchover's test commit and its next step.
+    LastMerge,
     CatchUp,
     Transfer,
     /// Waits for a later epoch until the deadline. No action is in flight.
@@ -70,7 +72,7 @@ impl Leadership {
             let may_lead = self.may_lead(cx) && !(is_backup && self.step_down.is_under_way());
             let seen = Observation {
                 leading: cx.seen.leading.filter(|_| may_lead),
-                disk_stalled: cx.seen.is_disk_stalled && !cx.is_forked() && !cx.is_pair(),
+
                 configured: cx.seen.replicated.current().is_some(),
                 latest: cx
                     .seen
@@ -139,8 +141,8 @@ impl Leadership {
                 cx.leases.refresh(now);
                 cx.report(Report::Acquired(term, timeline));
             }
-            Next::StopForwarding(why) => {
-                cx.report(Report::Releasing(why));
+            Next::StopForwarding => {
+                cx.report(Report::Releasing);
                 cx.leases.end_leader_lease(now);
                 // With a node lease, the engine keeps forwarding.
                 let goes_on =
@@ -152,7 +154,7 @@ impl Leadership {
                 };
                 self.run(cx, action, Awaited::Stop);
             }
-            Next::FindSuccessor => self.successors.leave_stalled_disk(cx, &mut self.failover),
+
             Next::TestCommit => self.run(cx, Action::TestCommit, Awaited::TestCommit),
             Next::CatchUp(to, until) => self.run(cx, Action::CatchUp(to, until), Awaited::CatchUp),
             Next::Transfer(to) => self.run(cx, Action::Transfer(to), Awaited::Transfer),
@@ -184,6 +186,15 @@ impl Leadership {
                 }
                 ActionResult::Stopped
             }
+            // Merge while this ATM still forwards, because that takes long on slow disks.
+            Awaited::TestCommit
+                if is_ok
+                    && self.successors.may_leave_fork(cx)
+                    && let Some(merge) = cx.leader_epoch().and_then(|it| plan_merge(cx, it)) =>
+            {
+                return self.run(cx, merge, Awaited::LastMerge);
+            }
+            Awaited::LastMerge => ActionResult::Committed(is_ok),
             Awaited::TestCommit => ActionResult::Committed(is_ok && !cx.is_forked()),
             Awaited::CatchUp => {
                 if is_ok {
@@ -194,6 +205,7 @@ impl Leadership {
             Awaited::Transfer => ActionResult::Transferred(result.map(drop)),
             Awaited::MergeTest(epoch)
                 if is_ok
+                    && !cx.was_stalled
                     && cx.leader_epoch() == Some(epoch)
                     && let Some(merge) = plan_merge(cx, epoch) =>
             {
@@ -270,7 +282,7 @@ impl Leadership {
         if let Some(epoch) = self.failover.active()
             && cx.leader_epoch() == Some(epoch)
             && cx.now >= self.merge_at
-            && !cx.bypasses_disk()
+            && !cx.seen.is_log_full
             && plan_merge(cx, epoch).is_some()
             && cx.has_quorum()
         {

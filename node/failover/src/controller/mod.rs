@@ -11,6 +11,7 @@
 mod context;
 mod leadership;
 mod moves;
+mod stall;
 mod standalone;
 mod successor;
 mod supervision;
@@ -33,7 +34,7 @@ use super::fitness::Fitness;
 use super::leases::Leases;
 use super::serving::Serving;
 use crate::lease::Term;
-use crate::takeover::{StopReason, SwitchedOver, SwitchoverError, Timeline};
+use crate::takeover::{SwitchedOver, SwitchoverError, Timeline};
 use crate::tie_breaker::{Change, TieBreakerRules};
 
 /// Cache lifetime of the address groups, which are slow to derive. Within a configuration version,
@@ -45,6 +46,7 @@ const GROUPS_FOR: Duration = Duration::from_secs(1);
 pub struct Controller {
     settings: Settings,
     leadership: leadership::Leadership,
+    stall: stall::Stall,
     standalone: standalone::Standalone,
     supervision: supervision::Supervision,
     moves: moves::Moves,
@@ -89,8 +91,10 @@ pub struct Observation<'a> {
     /// True while an operator asks this ATM to enable itself without a quorum. It may then take
     /// over although it is disabled.
     pub is_enabling: bool,
-    /// True if flushing the Raft log is taking too long.
+    /// True if the current write of the Raft log is slow.
     pub is_disk_stalled: bool,
+    /// True if so many entries wait for this ATM's disk that it must stop adding to them.
+    pub is_log_full: bool,
     /// `None` on a witness, which has no packet port.
     pub link: Option<Link>,
 }
@@ -224,15 +228,15 @@ pub enum Report {
         to: String,
         why: String,
     },
-    Releasing(StopReason),
+    Releasing,
     /// The result of the latest [`Event::Switchover`].
     Response(Result<SwitchedOver, SwitchoverError>),
     /// The result of an automatic switchover.
     SwitchedOver(Result<SwitchedOver, SwitchoverError>),
-    /// The disk has stalled, and no switchover is possible. This is reported once for each stall.
-    Stuck(SwitchoverError),
-    /// The active ATM has lost its quorum, and continues on a fork.
-    Forking,
+    /// The active ATM continues on a fork. Unless its log is stalled, it has lost its quorum.
+    Forking {
+        is_stalled: bool,
+    },
     /// The fork is ready for a takeover.
     Prepared(Timeline),
     Standalone(Change),
@@ -265,6 +269,7 @@ impl Controller {
         Self {
             leadership: leadership::Leadership::new(&settings),
             standalone: standalone::Standalone::new(&settings, now),
+            stall: Default::default(),
             supervision: Default::default(),
             moves: Default::default(),
             serving: Arc::default(),
@@ -291,6 +296,8 @@ impl Controller {
                 (cx.groups, self.groups_until) = (state.address_groups().into(), now + GROUPS_FOR);
             }
         }
+        cx.has_tie_breaker = self.standalone.rules.answers();
+        self.stall.step(&mut cx);
         for event in events {
             match event {
                 Event::Done(Task::Leadership, result) => self.leadership.complete(&mut cx, result),
@@ -313,7 +320,10 @@ impl Controller {
         cx.ready_peer = self.standalone.rules.ready_peer(now);
         cx.leases.refresh(now);
         self.leadership.step(&mut cx);
-        self.supervision.step(&mut cx);
+        // A lease that is opened now could get into a fork that must not have one.
+        if !self.standalone.is_forking() {
+            self.supervision.step(&mut cx);
+        }
         self.moves.step(&mut cx);
         let lease = cx.leases.refresh(now).filter(|lease| now < lease.until);
         for lease in lease.into_iter().chain(cx.leases.leader_lease()) {

@@ -99,6 +99,7 @@ impl Moves {
         } else if let Some((to, why)) = self
             .placement
             .choose(group, from, candidates, &cx.pool, cx.now)
+            && (!why.is_voluntary() || cx.moves_quickly_to(to.id))
         {
             // A failover from a closed lease is never seen as pending.
             if why != Reason::Preferred {

@@ -12,14 +12,9 @@ use model::ids::Epoch;
 use model::state::{Ineligibility, State};
 
 use super::{Action, Context, Outcome, Report, Settings, Task};
-use crate::fitness::Need;
 use crate::takeover::Timeline;
 use crate::tie_breaker;
 use crate::tie_breaker::{Change, Observation, TieBreakerRules};
-
-/// The state is forked if entries are pending and none is applied for this long. In a two-ATM
-/// cluster, this happens if either disk hangs.
-const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Standalone {
@@ -27,8 +22,7 @@ pub(super) struct Standalone {
     awaited: Option<Awaited>,
     /// After an error, no action starts before this time.
     retry_at: Instant,
-    /// The applied index, and the last time it advanced or had caught up with the log.
-    progress: (u64, Instant),
+
     /// The timeline of the most recently prepared takeover.
     takeover: Timeline,
 }
@@ -50,7 +44,7 @@ impl Standalone {
             rules: TieBreakerRules::new(settings.me, settings.heartbeat, settings.lease, now),
             awaited: None,
             retry_at: now,
-            progress: (0, now),
+
             takeover: Timeline::default(),
         }
     }
@@ -67,12 +61,15 @@ impl Standalone {
         }
     }
 
+    /// Returns true while the state in use may be about to change to or from a fork.
+    pub(super) fn is_forking(&self) -> bool {
+        self.awaited == Some(Awaited::ForkOrDiscard)
+    }
+
     pub(super) fn step(&mut self, cx: &mut Context<'_>) {
         let (seen, now) = (cx.seen, cx.now);
         let Some(link) = seen.link else { return };
-        if seen.applied >= seen.last_index || seen.applied != self.progress.0 {
-            self.progress = (seen.applied, now);
-        }
+
         // Until this process has registered, only a fork shows whether this ATM is still disabled.
         let is_barred = (seen.is_registered || cx.is_forked()) && is_barred(cx, cx.state());
         let last = cx.state().leader_epoch();
@@ -83,11 +80,10 @@ impl Standalone {
             can_be_outvoted: seen.members.len() > 2,
             has_link: link.has_carrier,
             is_eligible: !seen.is_stopping && !is_barred,
-            has_fault: !seen.fitness.faults.is_empty(),
-            is_held_back: seen.fitness.faults.contains_key(&Need::FastDisk)
-                && cx.member(cx.settings.me).is_some_and(|it| !it.is_voter),
+            has_fault: seen.fitness.faults.keys().any(|it| !it.is_of_disk()),
+
             is_forked: cx.is_forked(),
-            is_stalled: now >= self.progress.1 + STALL_TIMEOUT || cx.bypasses_disk(),
+            is_stalled: cx.is_stalled,
             is_busy: self.awaited.is_some() || now < self.retry_at,
             longest_lease: last.map_or(Duration::ZERO, |it| it.lease.max(it.longest_older_lease)),
         };
@@ -106,7 +102,9 @@ impl Standalone {
                 self.run(cx, Action::Fork, Awaited::Fork);
             }
             Some(tie_breaker::Task::Fork) => {
-                cx.report(Report::Forking);
+                cx.report(Report::Forking {
+                    is_stalled: cx.is_stalled,
+                });
                 self.run(cx, Action::Fork, Awaited::ForkOrDiscard);
             }
             Some(tie_breaker::Task::Discard) => {

@@ -49,16 +49,14 @@ pub(super) struct Successors {
     paused_until: Instant,
     /// The earliest time to retry a failed preemption. Fault-triggered switchovers ignore it.
     preempts_at: Instant,
-    /// True once [`Report::Stuck`] has been emitted for the current disk stall.
-    is_stuck: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
     Request,
     Fault,
+    Degradation,
     Preemption,
-    StalledDisk,
 }
 
 impl Successors {
@@ -69,7 +67,6 @@ impl Successors {
     /// Begins a switchover if one is due, and returns true if so. Call this while `failover` is
     /// idle.
     pub(super) fn step(&mut self, cx: &mut Context<'_>, failover: &mut Failover) -> bool {
-        self.is_stuck &= cx.seen.is_disk_stalled;
         let since = self.wanted_since.take().unwrap_or(cx.now);
         let is_active = failover.active().is_some();
         let wanted = match &self.request {
@@ -98,17 +95,9 @@ impl Successors {
         has_begun
     }
 
-    /// Begins a switchover to the best ATM that can write to its log, even if that ATM is unfit.
-    pub(super) fn leave_stalled_disk(&mut self, cx: &mut Context<'_>, failover: &mut Failover) {
-        self.running = Some((Cause::StalledDisk, None));
-        let best = successors(cx)
-            .into_iter()
-            .find(|it| is_reachable(cx, it.id));
-        let best = best.ok_or(SwitchoverError::NoSuccessor);
-        let begun = best.and_then(|to| failover.switchover(to.id, to.name.to_owned(), cx.now));
-        if let Err(error) = begun {
-            self.finish(cx, Err(error));
-        }
+    /// Returns true if the running switchover is needed, although it will be slow.
+    pub(super) fn may_leave_fork(&self, cx: &Context<'_>) -> bool {
+        cx.was_stalled && matches!(self.running, Some((Cause::Request | Cause::Fault, _)))
     }
 
     /// Reports the running switchover, once.
@@ -125,22 +114,20 @@ impl Successors {
         self.placement.restart_delays();
         match (self.running.take().map(|(cause, _)| cause), &outcome) {
             (Some(Cause::Request), _) => return cx.report(Report::Response(outcome)),
-            (Some(Cause::StalledDisk), Err(error)) => {
-                if !std::mem::replace(&mut self.is_stuck, true) {
-                    cx.report(Report::Stuck(error.clone()));
-                }
-                return;
-            }
+
             (Some(Cause::Preemption), Ok(done)) => {
                 self.placement
                     .record_preemption("", cx.settings.me, done.to.clone(), cx.now);
             }
             (Some(Cause::Preemption), Err(_)) => self.preempts_at = cx.now + PAUSE,
-            (Some(Cause::Fault), Err(SwitchoverError::NoQuorum | SwitchoverError::Behind(..))) => {
+            (
+                Some(Cause::Fault | Cause::Degradation),
+                Err(SwitchoverError::NoQuorum | SwitchoverError::Behind(..)),
+            ) => {
                 self.paused_until = cx.now + RETRY_DELAY;
             }
-            (Some(Cause::Fault), _) => self.paused_until = cx.now + PAUSE,
-            (Some(Cause::StalledDisk) | None, _) => {}
+            (Some(Cause::Fault | Cause::Degradation), _) => self.paused_until = cx.now + PAUSE,
+            (None, _) => {}
         }
         cx.report(Report::SwitchedOver(outcome));
     }
@@ -151,13 +138,23 @@ impl Successors {
         cx: &Context<'a>,
         is_active: bool,
     ) -> Option<(Candidate<'a>, Cause, String)> {
-        let may_switch = is_active && cx.leader_epoch().is_some() && !cx.is_forked();
-        if !may_switch || cx.bypasses_disk() || cx.now < self.paused_until {
+        let may_switch =
+            is_active && cx.leader_epoch().is_some() && (!cx.is_forked() || cx.was_stalled);
+        if !may_switch || cx.now < self.paused_until {
             self.placement.restart_delays();
             return None;
         }
-        let (group, mut candidates) = (AddressGroup::default(), successors(cx));
+        let (group, mut candidates) = (default_group(cx), successors(cx));
         candidates.retain(|it| is_reachable(cx, it.id));
+        if cx.seen.is_log_full
+            && let Some(to) = candidates.iter().find(|it| it.is_fit_for(&group))
+        {
+            return Some((
+                *to,
+                Cause::Fault,
+                "its log cannot wait any longer for its disk".to_owned(),
+            ));
+        }
         if planted::is(Bug::SwitchoverForPeerFault) {
             let fit = candidates.iter().filter(|it| it.is_fit_for(&group)).count();
             if (2..cx.seen.members.len()).contains(&(fit + 1)) {
@@ -173,13 +170,21 @@ impl Successors {
         let (to, why) = self
             .placement
             .choose(&group, me, &candidates, &cx.pool, cx.now)?;
+        if why.is_voluntary() && !cx.moves_quickly_to(to.id) {
+            return None;
+        }
+        let cause = if why.is_voluntary() {
+            Cause::Degradation
+        } else {
+            Cause::Fault
+        };
         let fault = match why {
             Reason::Failed(why) | Reason::Degraded(why) => Some(why),
             Reason::CheckFails(check) => Some(format!("the tracked check `{check}` fails")),
             Reason::NoOwner | Reason::Leaving | Reason::Preferred => None,
         };
         if let Some(why) = fault {
-            return (!planted::is(Bug::FaultKeepsRole)).then_some((to, Cause::Fault, why));
+            return (!planted::is(Bug::FaultKeepsRole)).then_some((to, cause, why));
         }
         let why = "it preempts, as it comes earlier in AtmPool";
         // Until the node leases are open, a switchover would move every group of addresses.
@@ -196,7 +201,7 @@ fn choose_requested<'a>(
     is_active: bool,
     since: Instant,
 ) -> Result<Candidate<'a>, SwitchoverError> {
-    if cx.is_forked() && cx.leader_epoch().is_some() {
+    if cx.is_forked() && cx.leader_epoch().is_some() && !cx.was_stalled {
         return Err(SwitchoverError::NoSuccessor);
     } else if !is_active {
         return Err(SwitchoverError::NotActive);
@@ -290,8 +295,13 @@ impl StepDown {
             .map(|_| "that ATM serves alone".to_owned())
             .or(bar);
         let must_go = bar.is_some();
-        let fault = cx.seen.fitness.faults.values().next();
-        let why = bar.or_else(|| fault.filter(|_| !cx.bypasses_disk()).cloned())?;
+        let fault = cx
+            .seen
+            .fitness
+            .faults
+            .iter()
+            .find(|(need, _)| !need.is_of_disk());
+        let why = bar.or_else(|| fault.map(|(_, why)| why.clone()))?;
         let mut attempt = earlier.filter(|it| it.term == term).unwrap_or(Attempt {
             term,
             since: now,
@@ -340,6 +350,14 @@ impl StepDown {
         }
         self.0 = Some(attempt);
         to.map(|it| it.id)
+    }
+}
+
+/// Returns the group that stands for all addresses of the active ATM.
+fn default_group(cx: &Context<'_>) -> AddressGroup {
+    AddressGroup {
+        is_floating: cx.state().services().is_empty(),
+        ..AddressGroup::default()
     }
 }
 

@@ -40,6 +40,9 @@ struct Rig {
     lost_commits: u32,
     link: Link,
     fork: Option<State>,
+    /// The number of entries that wait for their commit.
+    waiting: u64,
+    is_log_full: bool,
     now: Instant,
 }
 
@@ -72,16 +75,19 @@ impl Rig {
             lost_commits: 0,
             link: Link::default(),
             fork: None,
+            waiting: 0,
+            is_log_full: false,
             now,
         }
     }
 
     /// Advances by one tick. In `atms`, `+` is fit, `f` is faulty, `x` is degraded, `?` has not
     /// reported its fitness, `l` is a learner, and `d` is dead but listed as fit in the peer table.
-    /// `L` is a dead learner.
+    /// `L` is a dead learner, `h` waits for its disk, and `s` reports a slow one.
     fn step(&mut self, atms: &str, events: Vec<Event>) -> Step {
         let fault = |atm| match atm {
             'f' => Some((Need::Link, String::new())),
+            's' => Some((Need::FastDisk, String::new())),
             'x' => Some((Need::LowLoss, String::new())),
             _ => None,
         };
@@ -97,19 +103,28 @@ impl Rig {
             }),
         }));
         self.now = self.now + TICK;
-        for (id, _) in (1..)
+        for (id, atm) in (1..)
             .zip(atms.chars())
             .filter(|(_, it)| !"dL".contains(*it))
         {
             let round = self.leases.leader.start_round(self.term, self.now);
-            self.leases.leader.round_acknowledged(round, NodeId(id));
-            self.leases.round_synced(NodeId(id), self.now);
+            if id != 1 {
+                self.leases.leader.response_received(
+                    round,
+                    NodeId(id),
+                    Default::default(),
+                    self.now,
+                );
+            }
+            if atm != 'h' {
+                self.leases.round_synced(NodeId(id), self.now);
+            }
         }
         let seen = Observation {
             replicated: &self.state,
             applied: 0,
             fork: self.fork.as_ref(),
-            last_index: 0,
+            last_index: self.waiting,
             leading: Some(self.term),
             members: &members,
             fitness: members[0].fitness.as_ref().unwrap(),
@@ -118,6 +133,7 @@ impl Rig {
             is_enabling: false,
             is_standby: false,
             is_disk_stalled: false,
+            is_log_full: self.is_log_full,
             link: Some(self.link),
         };
         self.controller
@@ -169,6 +185,9 @@ impl Rig {
                     self.lost_commits -= 1;
                     events.push(Event::Done(task, Err(String::new())));
                     continue;
+                } else if let Action::Merge(..) = action {
+                    assert!(self.controller.serving().leader_token.is_some());
+                    self.fork = None;
                 } else if let Action::Transfer(to) = action {
                     return Ok(to.0);
                 } else if let Action::Propose(control) = action {
@@ -282,6 +301,7 @@ fn a_new_leader_and_an_active_atm_with_a_fault_choose_the_same_successor() {
         ("xx+", 3),
         ("xxx", 1),
         ("ffx", 3),
+        ("s++", 1),
     ] {
         assert_eq!(Rig::new().run(atms, None), Ok(expected), "new: {atms}");
         let mut rig = Rig::new();
@@ -356,4 +376,33 @@ fn failed_proposals_use_up_no_epochs() {
     rig.lost_commits = 3;
     assert_eq!(rig.run("+++", None), Ok(1));
     assert_eq!(rig.controller.active(), Some(Epoch(1)));
+}
+
+#[test]
+fn only_a_disk_makes_a_leader_stop_waiting_for_its_log() {
+    for (atms, forks) in [("+hh", true), ("+dh", true), ("+dd", false), ("+++", false)] {
+        let mut rig = Rig::new();
+        assert_eq!(rig.run("+++", None), Ok(1));
+        rig.waiting = 1;
+        let mut actions = (0..300).flat_map(|_| rig.step(atms, Vec::new()).actions);
+        assert_eq!(actions.any(|it| it.1 == Action::Fork), forks, "{atms}");
+    }
+}
+
+#[test]
+fn only_a_needed_switchover_goes_through_slow_disks() {
+    for (atms, expected) in [("xss", 1), ("xs+", 3), ("fss", 2)] {
+        let mut rig = Rig::new();
+        assert_eq!(rig.run("+++", None), Ok(1));
+        assert_eq!(rig.run(atms, None), Ok(expected), "{atms}");
+    }
+}
+
+#[test]
+fn a_leader_whose_log_is_full_merges_its_fork_and_then_switches_over() {
+    let mut rig = Rig::new();
+    assert_eq!(rig.run("+++", None), Ok(1));
+    (rig.is_log_full, rig.fork) = (true, Some(rig.state.clone()));
+    assert_eq!(rig.run("+++", None), Ok(2));
+    assert!(rig.fork.is_none());
 }

@@ -162,6 +162,11 @@ impl LeaseRules {
         self.latest_of_quorum(&self.standalone.acknowledged, now)
     }
 
+    /// Returns the send time of the latest round that `from` has acknowledged.
+    pub(crate) fn last_acknowledged(&self, from: NodeId) -> Option<Instant> {
+        self.standalone.acknowledged.get(&from).copied()
+    }
+
     /// Returns the time of the last known contact with any other member.
     pub(crate) fn member_contact(&self) -> Option<Instant> {
         let acknowledged = self.standalone.acknowledged.values().copied().max();

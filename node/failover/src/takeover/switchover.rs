@@ -7,7 +7,7 @@ use model::command::{Control, Response};
 use model::connections::handover::Handover;
 use model::ids::{Epoch, NodeId};
 
-use super::{Action, ActionResult, OwnedEpoch, StopReason};
+use super::{Action, ActionResult, OwnedEpoch};
 
 /// Time allowed for the successor to catch up with the log. The active ATM keeps forwarding
 /// meanwhile.
@@ -80,7 +80,7 @@ pub(super) enum StepProgress {
 #[derive(Debug)]
 pub(super) struct SwitchoverState {
     pub(super) owned: OwnedEpoch,
-    pub(super) reason: StopReason,
+
     pub(super) to: NodeId,
     pub(super) name: String,
     pub(super) requested_at: Instant,
@@ -113,7 +113,7 @@ impl SwitchoverState {
             SwitchoverStep::CatchUp => {
                 Action::CatchUp(self.to, self.requested_at + CATCH_UP_TIMEOUT)
             }
-            SwitchoverStep::Stop => Action::StopForwarding(self.reason),
+            SwitchoverStep::Stop => Action::StopForwarding,
             // The driver fills in `handover`, because only the dataplane has that information.
             SwitchoverStep::End => Action::Propose(Control::EndEpoch {
                 epoch,

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use Action::{
-    AwaitSuccessor, Barrier, Begin, CatchUp, Deposed, Elected, FindSuccessor, Idle, Propose,
-    ProposeConfig, QueryLeaseWait, Respond, StopForwarding, TestCommit, Transfer, Wait,
+    AwaitSuccessor, Barrier, Begin, CatchUp, Deposed, Elected, Idle, Propose, ProposeConfig,
+    QueryLeaseWait, Respond, StopForwarding, TestCommit, Transfer, Wait,
 };
 use ActionResult::{
     BarrierPassed, CaughtUp, Committed, LeaseWait, Proposed, Stopped, Successor, Transferred,
@@ -14,7 +14,7 @@ use model::command::{Control, Refusal, Response};
 use model::ids::{Epoch, NodeId};
 use model::testing::{begin_epoch, ms};
 
-use crate::takeover::{Action, ActionResult, Failover, Observation, StopReason, SwitchoverError};
+use crate::takeover::{Action, ActionResult, Failover, Observation, SwitchoverError};
 
 const LEASE: Duration = Duration::from_millis(270);
 const TERM: u64 = 7;
@@ -22,7 +22,7 @@ const TERM: u64 = 7;
 fn leading(term: u64) -> Observation {
     Observation {
         leading: Some(term),
-        disk_stalled: false,
+
         configured: true,
         latest: Epoch(0),
     }
@@ -186,10 +186,7 @@ fn a_switchover_stops_forwarding_then_ends_the_epoch_then_transfers() {
     assert_eq!(first, catch_up(6000), "most of the log");
     assert_eq!(failover.step(see, ms(1001)), Idle);
     failover.complete(CaughtUp(true), ms(1002));
-    assert_eq!(
-        failover.step(see, ms(1002)),
-        StopForwarding(StopReason::Requested)
-    );
+    assert_eq!(failover.step(see, ms(1002)), StopForwarding);
     failover.complete(Stopped, ms(1003));
     let end = Control::EndEpoch {
         epoch: Epoch(3),
@@ -266,44 +263,12 @@ fn a_successor_that_does_not_catch_up_changes_nothing() {
 }
 
 #[test]
-fn an_atm_whose_disk_has_stalled_forwards_until_another_can_take_over() {
-    let stalled = Observation {
-        disk_stalled: true,
-        ..leading(TERM)
-    };
+fn a_switchover_whose_test_commit_fails_stops_nothing() {
     let mut failover = active();
-    assert_eq!(failover.step(stalled, ms(20)), FindSuccessor);
-    assert_eq!(failover.step(stalled, ms(21)), Idle);
-    assert_eq!(failover.active(), Some(Epoch(3)));
-
-    // If only one of the two backups is healthy, there is no majority.
-    assert_eq!(failover.step(stalled, ms(120)), FindSuccessor);
     switch_to(&mut failover, 3, 120);
-    assert_eq!(failover.step(stalled, ms(120)), TestCommit);
+    assert_eq!(failover.step(leading(TERM), ms(120)), TestCommit);
     failover.complete(Committed(false), ms(900));
     let failed = Respond(Err(SwitchoverError::NoQuorum));
-    assert_eq!(failover.step(stalled, ms(900)), failed);
+    assert_eq!(failover.step(leading(TERM), ms(900)), failed);
     assert_eq!(failover.active(), Some(Epoch(3)));
-
-    assert_eq!(failover.step(stalled, ms(1000)), FindSuccessor);
-    switch_to(&mut failover, 3, 1000);
-    pass_test_commit(&mut failover, stalled);
-    let catch_up = CatchUp(NodeId(3), ms(6000));
-    assert_eq!(failover.step(stalled, ms(1000)), catch_up);
-    failover.complete(CaughtUp(true), ms(1001));
-    let stop = StopForwarding(StopReason::DiskStalled);
-    assert_eq!(failover.step(stalled, ms(1001)), stop);
-}
-
-/// The other ATMs can commit the epoch without the leader's disk. If they could not, they would be
-/// unable to elect another leader anyway.
-#[test]
-fn an_elected_atm_whose_disk_has_stalled_claims_the_vips() {
-    let stalled = Observation {
-        disk_stalled: true,
-        ..leading(TERM)
-    };
-    let mut failover = failover();
-    assert_eq!(failover.step(stalled, ms(0)), Elected(TERM));
-    assert_eq!(failover.step(stalled, ms(0)), begin());
 }

@@ -225,7 +225,8 @@ impl Problems {
                 Some(_) => "bring the other ATMs back".to_owned(),
             };
             let text = format!(
-                "{active} serves alone, and accepts no change of the configuration: {remedy}"
+                "{active} serves alone, and accepts no change of the configuration: {remedy}; until \
+                 then, its crash would lose the new connections"
             );
             self.add(Kind::Alone, active, "", text);
         } else if let [first, second] = &status.atms[..]

@@ -201,8 +201,7 @@ impl LogStore {
         Ok(Self { shared, jobs })
     }
 
-    /// Returns how long the current write has taken, or zero if the writer is idle. The active ATM
-    /// looks for a successor if this grows too long.
+    /// Returns how long the current write has taken, or zero if the writer is idle.
     pub(crate) fn busy_for(&self) -> Duration {
         match self.shared.busy_since.load(Ordering::Acquire) {
             0 => Duration::ZERO,

@@ -41,6 +41,11 @@ impl Node {
         self.state_machine.is_forked() && self.has_leader_lease()
     }
 
+    /// Returns true if this ATM serves alone although it hears the others, because of a disk.
+    pub(crate) fn is_log_stalled(&self) -> bool {
+        self.serves_alone() && self.serving.borrow().is_log_stalled
+    }
+
     /// Fails if this ATM has a fork but no lease, so that an operator's change would be lost.
     pub(crate) fn check_writable(&self) -> Result<(), &'static str> {
         if self.state_machine.is_forked() && !self.has_leader_lease() {
@@ -81,15 +86,11 @@ impl Node {
             }
             tokio::select! {
                 biased;
-                () = machine.forked() => {}
+                () = machine.forked(), if Fork::accepts(&command) => {}
                 outcome = to_group => return outcome,
             }
             // The quorum was lost, so fall back to the fork. It may already have applied the
-            // command from the log, but a duplicate is harmless. If the fork refuses the command,
-            // report a timeout, because Raft may still commit it.
-            if !Fork::accepts(&command) {
-                return Err(late());
-            }
+            // command from the log, but a duplicate is harmless.
             let applied = apply_to_fork(&machine, &command, deadline).await;
             applied.ok().flatten().ok_or_else(late)
         }

@@ -23,6 +23,8 @@ pub struct AddressGroup {
     pub virtual_hosts: Vec<String>,
     /// True with `active=all`.
     pub is_ecmp: bool,
+    /// True if no address has a balanced service.
+    pub is_floating: bool,
     /// The ATMs listed in `prefer=`, in order of preference.
     pub prefer: Vec<String>,
     /// The names of the group's own tracked checks, as [`conf::Track`] displays them.
@@ -139,6 +141,10 @@ impl Catalog {
             }
         }
         groups.retain(|group| !group.addresses.is_empty());
+        let balanced = BTreeSet::from_iter(self.services.values().map(|it| it.vip));
+        for group in &mut groups {
+            group.is_floating = group.addresses.is_disjoint(&balanced);
+        }
         groups
     }
 
@@ -160,6 +166,7 @@ fn without_addresses(hosts: &[&VirtualHost]) -> AddressGroup {
         addresses: BTreeSet::new(),
         virtual_hosts: hosts.iter().map(|host| host.host.to_string()).collect(),
         is_ecmp,
+        is_floating: false,
         prefer: preferring.map(|it| it.prefer.clone()).unwrap_or_default(),
         tracks: tracks.map(ToString::to_string).collect(),
     }

@@ -31,6 +31,8 @@ pub(crate) enum Fault {
     Split,
     Reconnect,
     DisksHang,
+    /// The disks of most ATMs fail for long enough to stall the log.
+    DisksFail,
     ApplyHangs,
     EngineHangs,
     /// A tracked check fails.
@@ -187,6 +189,14 @@ impl World {
             Fault::DisksHang => {
                 let hosts = self.hosts.iter_mut().filter(|_| self.rng.random());
                 hosts.for_each(|host| host.disk_hangs_until = until);
+            }
+            Fault::DisksFail => {
+                let until = self.within(3_000 * MS);
+                let hosts = self.hosts.iter_mut().filter(|_| self.rng.random_bool(0.7));
+                hosts.for_each(|host| host.disk_hangs_until = until);
+                self.run_at(self.now, leader, move |it| {
+                    it.propose(leader, Payload::Blank);
+                });
             }
             Fault::ForgetfulElection => {
                 for voter in self.net.others(leader) {

@@ -79,6 +79,7 @@ impl World {
             is_enabling: false,
             is_standby: false,
             is_disk_stalled: true_now < host.disk_hangs_until,
+            is_log_full: false,
             link: Some(Link {
                 is_configured: is_pair,
                 tie_breaker: is_pair.then_some([10, 0, 0, 254].into()),
@@ -119,8 +120,10 @@ impl World {
         let rules = &mut process.leases.leader;
         if let Report::Response(_) = report {
             process.is_switching_over = false;
-        } else if let Report::Releasing(_) = report {
+        } else if let Report::Releasing = report {
             self.checker.count("switchovers");
+        } else if let Report::Forking { is_stalled: true } = report {
+            self.checker.count("stalls");
         } else if let Report::Standalone(Change::TookOver(_)) = report {
             self.checker.count("takeovers");
         } else if let (Report::Elected(term), Some(held)) = (report, process.active)

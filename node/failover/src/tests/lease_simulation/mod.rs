@@ -36,6 +36,7 @@ const RISKY: &[Fault] = &[
     ChangeVoters,
 ];
 const HOSTS: &[Fault] = &[Restart, Pause, DisksHang, Drift];
+const DISKS: &[Fault] = &[DisksFail, DisksFail, DisksFail];
 const LINKS: &[Fault] = &[CutLinks, CutLinks, Split, Reconnect];
 const SLOW: &[Fault] = &[Crash, Stop, ApplyHangs, EngineHangs, Jitter];
 const MOVES: &[Fault] = &[Configure, Configure, Configure, Configure, Unfit];
@@ -86,6 +87,10 @@ promises! {
         ["takeovers", "merges"];
     single_owner_in_partitioned_pairs: 10, 500, plain(&[Pair], OneAtATime, &[&[Partition]]),
         ["takeovers", "merges"];
+    single_owner_while_disks_fail: 150, 3_000,
+        plain(&[One, Three, Five], Moderate, &[ROLES, HOSTS, LINKS, DISKS]), ["stalls", "merges"];
+    one_holder_while_disks_fail: 40, 2_000,
+        placed(&[Pair, Three], Moderate, &[ROLES, HOSTS, MOVES, DISKS]), ["stalls", "merges"];
     every_address_has_one_holder: 40, 2_000,
         placed(&[One, Three, Three, Five, Changing, Changing], Moderate, PLACED),
         ["moves", "closes", "ends", "voter changes"];
