@@ -266,12 +266,20 @@ fn check_ipv4(node: &Node, file: &ClusterFile) -> Result<(), Status> {
 
 /// Refuses an option at whose log entry an ATM of an older release would stop (ADR-0050).
 fn check_level(state: &model::state::State, config: &Config) -> Result<(), Status> {
-    let service = config.services.iter().find(|it| it.idle_timeout.is_some());
+    let service = config
+        .services
+        .iter()
+        .find(|it| it.idle_timeout.is_some() || it.waits_for_log);
     match service.filter(|_| state.level() < Level::SECOND) {
         None => Ok(()),
         Some(service) => Err(Status::failed_precondition(format!(
-            "`timeout=` of service {} needs format level 2: first upgrade and start every ATM, \
+            "`{}` of service {} needs format level 2: first upgrade and start every ATM, \
              or leave the option out",
+            if service.waits_for_log {
+                "on-stall="
+            } else {
+                "timeout="
+            },
             service.name
         ))),
     }

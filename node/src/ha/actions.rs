@@ -72,7 +72,8 @@ impl Driver {
                 node.raft.trigger().transfer_leader(member.0).await?;
             }
             Action::Fork => {
-                let forked = node.state_machine.fork(&node.store).await;
+                let own = node.forwarding_lease().map(|it| it.epoch);
+                let forked = node.state_machine.fork(&node.store, own).await;
                 forked.map_err(|error| format!("cannot fork the state: {error}"))?;
             }
             Action::ApplyToFork(control) => {

@@ -332,6 +332,7 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
     "allow=",
     "slow-start=",
     "timeout=",
+    "on-stall=",
     "observe=",
     "agent-path=",
     "server-name=",

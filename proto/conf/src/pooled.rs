@@ -109,6 +109,7 @@ impl Service {
             max_per_client: None,
             slow_start: None,
             idle_timeout: None,
+            waits_for_log: false,
             passive_checks: true,
             silent: false,
             tls: None,

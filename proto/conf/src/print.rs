@@ -182,6 +182,7 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
         allow,
         slow_start,
         idle_timeout,
+        waits_for_log,
         passive_checks,
         silent,
         tls,
@@ -219,6 +220,9 @@ fn write_service(text: &mut String, service: &Service) -> fmt::Result {
     }
     if *on_down != OnDown::default() {
         write!(text, " on-down={}", on_down.as_str())?;
+    }
+    if *waits_for_log {
+        write!(text, " on-stall=wait")?;
     }
     if !*passive_checks {
         write!(text, " observe=none")?;

@@ -522,6 +522,8 @@ pub struct Service {
     pub slow_start: Option<Duration>,
     /// `timeout=`: the time without a packet after which a connection ends.
     pub idle_timeout: Option<Duration>,
+    /// `on-stall=wait`: accept no connection that a crash of the active ATM would lose.
+    pub waits_for_log: bool,
     /// False with `observe=none`: servers stay in rotation even if handshakes do not complete.
     pub passive_checks: bool,
     /// `reject=silent`: drop packets of unknown connections without sending a reply.

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use chaos_tests::cluster::{SETTLE_MAX, steady_configuration};
 use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page};
-use chaos_tests::lab::{ATMD, Condition};
+use chaos_tests::lab::{ATMD, Condition, LINES_PORT};
 use chaos_tests::nemesis::{DiskFault, Fault, PowerFault, Target};
 
 use crate::common::{assert_unbroken, ensure, require_lab, retry};
@@ -132,6 +132,31 @@ fn new_connections_are_served_while_no_disk_works_and_are_recorded_afterwards() 
     assert!(!cluster.log(&active).contains("switchover begins"));
     cluster.inject(Fault::KILL, &active);
     lines.into_iter().for_each(|it| cluster.assert_survived(it));
+}
+
+#[test]
+fn a_service_can_choose_to_wait_for_the_disks() {
+    let spec = Spec::healthy(3, 3)
+        .scheduler(conf::Scheduler::Wrr)
+        .faulty_disks();
+    let cluster = start!(spec.edit(|it| {
+        it.services
+            .iter_mut()
+            .for_each(|it| it.waits_for_log = true)
+    }));
+    let (lines, (active, _)) = (cluster.flowing_lines(3), cluster.active());
+    let ongoing = cluster.begin(Fault::HUNG_DISK, Target::AllAtms);
+    let patience = std::time::Duration::from_millis(3500);
+    assert!(
+        cluster
+            .connect(cluster.target(), LINES_PORT, patience)
+            .is_err()
+    );
+    cluster.wait_until_alone(&active);
+    ongoing.end();
+    cluster.until("the merge", |it| !it.alone);
+    cluster.flowing_lines(3);
+    cluster.assert_survived(lines);
 }
 
 /// Each sync takes four times the lease duration.

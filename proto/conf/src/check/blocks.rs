@@ -212,6 +212,8 @@ impl<'a> Checker<'a> {
         let idle_timeout = self.reader.value(&options, "timeout=", |text| {
             values::duration("timeout=", text, IDLE_TIMEOUT_MIN..=IDLE_TIMEOUT_MAX)
         });
+        let on_stall = [("forward", false), ("wait", true)];
+        let waits_for_log = self.reader.chosen("on-stall=", &options, &on_stall) == Some(true);
         let observe = [("layer4", true), ("none", false)];
         let passive_checks = self.reader.chosen("observe=", &options, &observe) != Some(false);
         let fallback = options.get("fallback=").copied();
@@ -293,6 +295,7 @@ impl<'a> Checker<'a> {
             allow: allow.unwrap_or_default(),
             slow_start,
             idle_timeout,
+            waits_for_log,
             passive_checks,
             silent,
             tls,

@@ -105,6 +105,7 @@ prop_compose! {
             allow: ["10.0.0.0/8", "192.0.2.1", "::/0"].iter().filter(|_| silent).map(|it| it.parse().unwrap()).collect(),
             name, protocol, ports, agent, check_port, sticky, slow_start,
             idle_timeout: slow_start.map(|it| 5 * it),
+            waits_for_log: observed,
             scheduler, replication, persist, mask, on_down, tls, silent,
             fallback: None, per_packet: per_packet && udp, max_per_client, agent_options,
         }

@@ -86,7 +86,7 @@ impl Fork {
             Some(Control::SetAtmState { name, .. }) => (None, Some(name.clone())),
             Some(_) | None => (None, None),
         };
-        let command = self.without_idle_settles(command);
+        let command = Self::without_waiting(&self.state, self.without_idle_settles(command));
         let response = self.state.apply(command);
         if !matches!(response, Response::Connections { .. }) {
             self.keep_orphans();
@@ -98,6 +98,23 @@ impl Fork {
             self.enabled_atms.extend(atm);
         }
         response
+    }
+
+    /// Removes the records and the settling of services with `on-stall=wait`. Their first packets
+    /// then stay held, or go to a home that the other ATMs know too.
+    pub fn without_waiting(state: &State, mut command: Command) -> Command {
+        let goes_on = |id| {
+            !state
+                .catalog
+                .settings(id)
+                .is_some_and(|it| it.waits_for_log)
+        };
+        if let Command::Connections { changes, .. } = &mut command {
+            changes.retain(|it| goes_on(it.service()));
+        } else if let Command::Control(Control::Settle { services, .. }) = &mut command {
+            services.retain(|(id, _)| goes_on(*id));
+        }
+        command
     }
 
     /// Removes services with unchanged server sets from a `Settle`, so that their orphan flags stay
@@ -260,7 +277,7 @@ fn is_local(control: &Control) -> bool {
 }
 
 /// Returns the epoch of a command that only the active ATM may propose.
-const fn epoch_of(command: &Command) -> Option<Epoch> {
+pub const fn epoch_of(command: &Command) -> Option<Epoch> {
     if let Command::Connections { epoch, .. }
     | Command::Control(
         Control::Verdicts { epoch, .. }

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use model::command::{Command, Response};
-use model::ids::NodeId;
+use model::ids::{Epoch, NodeId};
 use model::planted::{self, Bug};
 use model::state::State;
-use model::state::fork::Fork;
+use model::state::fork::{Fork, epoch_of};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
@@ -68,13 +68,14 @@ impl StateMachine {
     }
 
     /// Forks the state, unless a fork already exists. The fork includes the unapplied entries in
-    /// `store`, because they may have been committed (P2, P3).
-    pub(crate) async fn fork(&self, store: &LogStore) -> io::Result<()> {
+    /// `store`, because they may have been committed (P2, P3). No client relies yet on those of
+    /// the epoch `own`, in which this ATM forwards.
+    pub(crate) async fn fork(&self, store: &LogStore, own: Option<Epoch>) -> io::Result<()> {
         let (this, store) = (self.clone(), store.clone());
-        tokio::spawn(async move { this.begin_fork(&store).await }).await?
+        tokio::spawn(async move { this.begin_fork(&store, own).await }).await?
     }
 
-    async fn begin_fork(&self, store: &LogStore) -> io::Result<()> {
+    async fn begin_fork(&self, store: &LogStore, own: Option<Epoch>) -> io::Result<()> {
         let _delivering = self.shared.delivering.lock().await;
         if self.is_forked() {
             return Ok(());
@@ -100,7 +101,10 @@ impl StateMachine {
                     state.set_members(&membership.nodes().map(|(id, _)| NodeId(*id)).collect());
                 }
                 EntryPayload::Normal(stored) => {
-                    let command = Command::decode(&stored.0).map_err(io::Error::other)?;
+                    let mut command = Command::decode(&stored.0).map_err(io::Error::other)?;
+                    if own.is_some() && epoch_of(&command) == own {
+                        command = Fork::without_waiting(&state, command);
+                    }
                     let response = state.apply(command);
                     deliveries.extend((!is_replaying).then(|| Delivery::after(&response, &state)));
                 }
@@ -353,7 +357,7 @@ mod tests {
             applied.await.unwrap();
         }
         assert!(replayed.0.lock().unwrap().is_empty());
-        starting.fork(&store).await.unwrap();
+        starting.fork(&store, None).await.unwrap();
         assert_eq!(*replayed.0.lock().unwrap(), [1, 2]);
 
         let apply = async |entries: &[Entry]| {
@@ -365,7 +369,7 @@ mod tests {
         apply(&log[..3]).await;
 
         assert!(machine.apply_to_fork(open(3)).await.is_none());
-        machine.fork(&store).await.unwrap();
+        machine.fork(&store, None).await.unwrap();
         machine.apply_to_fork(open(3)).await.unwrap();
         let disable = Control::SetAdminState {
             key: OverrideKey {
@@ -390,7 +394,7 @@ mod tests {
         let mode = |state: &State| state.health().admin_state("a", "web").0;
         assert_eq!(restarted.read(ports), [1, 2, 9]);
         assert_eq!(restarted.read(mode), Mode::Enabled);
-        restarted.fork(&store).await.unwrap();
+        restarted.fork(&store, None).await.unwrap();
         assert_eq!(restarted.read(mode), Mode::Disabled);
 
         machine.drop_fork(None, false).await;

@@ -257,6 +257,7 @@ impl Stored for Service {
             allow,
             slow_start,
             idle_timeout,
+            waits_for_log,
             passive_checks,
             silent,
             tls,
@@ -281,6 +282,7 @@ impl Stored for Service {
             allow: forms(allow),
             slow_start_ms: slow_start.map(millis),
             idle_timeout_ms: idle_timeout.map(millis),
+            waits_for_log: *waits_for_log,
             no_passive_checks: !*passive_checks,
             check_port: check_port.map(Into::into),
             per_packet: *per_packet,
@@ -313,6 +315,7 @@ impl Stored for Service {
             allow: from_forms(form.allow)?,
             slow_start: form.slow_start_ms.map(Duration::from_millis),
             idle_timeout: form.idle_timeout_ms.map(Duration::from_millis),
+            waits_for_log: form.waits_for_log,
             passive_checks: !form.no_passive_checks,
             tls: form.tls.map(Named::from_number).transpose()?,
             check_port: form
