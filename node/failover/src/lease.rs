@@ -219,8 +219,14 @@ impl LeaseRules {
     /// Until [`Self::elected`] is called, a round's age is derived from the ages reported with the
     /// votes. Such rounds cannot extend a lease, so they do not delay the next leader.
     pub fn start_round(&self, term: Term, now: Instant) -> Round {
-        let claims = self.leading.as_ref().is_some_and(|it| it.term == term);
-        let supported = self.supported_before(term).filter(|_| !claims);
+        let claims = self.leading.as_ref().is_some_and(|it| it.term == term)
+            || self.standalone.lease.is_some();
+        // A leader that has resumed its term after a restart has no votes.
+        let has_campaigned = self.campaign.as_ref().is_some_and(|it| it.term == term);
+        let supported = self
+            .supported_before(term)
+            .or(has_campaigned.then_some(self.last_supported));
+        let supported = supported.filter(|_| !claims);
         Round {
             term,
             sent: now,

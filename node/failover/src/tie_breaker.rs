@@ -103,6 +103,8 @@ pub enum YieldReason {
     Unheard,
     #[error("this ATM has a fault, and that one has none")]
     Fault,
+    #[error("the log is stalled, so no switchover can be committed")]
+    Stalled,
 }
 
 /// The result of a [`TieBreakerRules::step`].
@@ -166,6 +168,8 @@ pub struct TieBreakerRules {
     is_vip_taken: bool,
     /// The first and last times that an ATM reported serving although it should have yielded.
     contested: Option<(Instant, Instant)>,
+    /// The time until which this ATM leaves a takeover to the other, after yielding to it.
+    yields_until: Instant,
     change: Option<Change>,
 }
 
@@ -205,6 +209,7 @@ impl TieBreakerRules {
             peer_lease: Duration::ZERO,
             is_vip_taken: false,
             contested: None,
+            yields_until: Instant::BOOT,
             change: None,
         }
     }
@@ -438,6 +443,21 @@ impl TieBreakerRules {
         }
     }
 
+    /// Ends the lease, and lets `to` take over as after a crash. If it does not, this ATM does.
+    pub(crate) fn yield_to(&mut self, lease: &mut LeaseRules, to: NodeId, now: Instant) {
+        self.give_way(lease, to, YieldReason::Stalled, now);
+        self.yields_until = now + 2 * self.wait() + START_GRACE;
+    }
+
+    pub(crate) fn is_yielding(&self, now: Instant) -> bool {
+        now < self.yields_until
+    }
+
+    /// Returns true if this ATM of a pair needs no log to take over.
+    pub(crate) const fn can_serve_alone(&self) -> bool {
+        self.seen.has_peer && !self.seen.can_be_outvoted && self.may_serve() && self.answers()
+    }
+
     fn give_way(&mut self, lease: &mut LeaseRules, to: NodeId, why: YieldReason, now: Instant) {
         if lease.standalone_lease().is_some() && !planted::is(Bug::NoYield) {
             lease.give_up(now);
@@ -615,6 +635,7 @@ impl TieBreakerRules {
     /// Returns true if this ATM could take over, and has seen no recent sign of an active ATM.
     fn is_listening(&self, lease: &LeaseRules, now: Instant) -> bool {
         self.may_serve()
+            && !self.is_yielding(now)
             && lease.standalone_lease().is_none()
             && self.last_heard(lease, now) + self.silence() <= now
     }

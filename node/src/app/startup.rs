@@ -533,6 +533,7 @@ impl Startup {
             data_dir: shared.settings.data_dir.clone(),
             health,
             timeline,
+            unsaved_epoch: Default::default(),
         };
         tasks.spawn(driver.run(requests));
         let firewall = shared.dataplane.firewall().coverage();

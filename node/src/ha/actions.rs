@@ -15,9 +15,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, trace, warn};
 
 use super::driver::{Driver, matched};
-use crate::cluster::peer::identity;
 use crate::cluster::raft::plausible::Known;
-use crate::host;
+use crate::cluster::sync_latency::SLOW;
 
 /// The timeout for one commit. The controller decides again afterwards.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -88,10 +87,9 @@ impl Driver {
                 }
             }
             Action::SaveEpoch(epoch) => {
-                let directory = self.data_dir.clone();
-                let save = move || identity::save_standalone_epoch(&directory, epoch);
-                let saved = host::blocking(&*self.host, save).await.flatten();
-                saved.map_err(|error| format!("cannot save the epoch: {error}"))?;
+                self.unsaved_epoch.send_replace(Some(epoch));
+                let mut unsaved = self.unsaved_epoch.subscribe();
+                let _saved_later = timeout(SLOW, unsaved.wait_for(Option::is_none)).await;
             }
             Action::Merge(epoch, first) => {
                 // Use a separate task, because a large merge would delay lease renewals.

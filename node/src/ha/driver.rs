@@ -59,6 +59,8 @@ pub(crate) struct Driver {
     pub(crate) health: HealthView,
     /// The timestamps of the latest failover, which the API reads.
     pub(crate) timeline: Arc<Mutex<Timeline>>,
+    /// The latest epoch that this ATM has chosen alone, until it is on disk.
+    pub(crate) unsaved_epoch: watch::Sender<Option<model::ids::Epoch>>,
 }
 
 impl Driver {

@@ -22,7 +22,6 @@ use super::driver::Driver;
 use crate::cluster::TieBreakerStatus;
 use crate::cluster::peer::identity;
 use crate::cluster::peer_table::QUERY_INTERVAL;
-use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::ServerRoute;
 use crate::host;
 use crate::timing::next_poll;
@@ -30,13 +29,8 @@ use crate::timing::next_poll;
 /// The interval at which the tie-breaker's address and the members are looked up.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The retry delay after a failure to save the list of members with missing beacons.
+/// The retry delay after a failure to save a file.
 const SAVE_RETRY: Duration = Duration::from_secs(10);
-
-/// The pause between two rehearsed writes of the epoch. Each costs two syncs.
-const EPOCH_INTERVAL: Duration = Duration::from_secs(15);
-/// Replaces [`EPOCH_INTERVAL`] after a failure, so that the warning ends soon after a repair.
-const EPOCH_RETRY: Duration = Duration::from_secs(2);
 
 /// The conditions that change slowly, or take a while to look up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,7 +69,7 @@ impl Driver {
         tokio::join!(
             self.keep_surveying(surveys, hearing, verdicts),
             self.keep_saving(to_save),
-            self.rehearse_epoch(surveys.subscribe()),
+            self.keep_saving_epoch(),
         );
     }
 
@@ -135,32 +129,24 @@ impl Driver {
         }
     }
 
-    /// Regularly writes the epoch as a takeover would, while there is a tie-breaker (ADR-0046).
-    async fn rehearse_epoch(&self, mut surveys: watch::Receiver<Survey>) {
-        let (local, mut pause) = (&self.node.local, EPOCH_INTERVAL);
-        loop {
-            tokio::time::sleep(pause).await;
-            // A real takeover would have to wait for the rehearsal, and a slow disk is reported.
-            if !local.readiness.fitness().meets(Need::FastDisk) {
-                continue;
+    /// Saves each epoch that this ATM begins alone, however long its disk takes.
+    async fn keep_saving_epoch(&self) {
+        let mut unsaved = self.unsaved_epoch.subscribe();
+        while let Some(epoch) = unsaved
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|it| *it)
+        {
+            let directory = self.data_dir.clone();
+            let save = move || identity::save_standalone_epoch(&directory, epoch);
+            if let Err(error) = host::blocking(&*self.host, save).await.flatten() {
+                warn!(%error, "cannot save the epoch");
+                tokio::time::sleep(SAVE_RETRY).await;
+            } else {
+                self.unsaved_epoch
+                    .send_if_modified(|it| it.take_if(|it| *it == epoch).is_some());
             }
-            let mut error = None;
-            if surveys.borrow_and_update().is_configured {
-                let directory = self.data_dir.clone();
-                let save = move || identity::rehearse_standalone_epoch(&directory);
-                error = host::blocking(&*self.host, save).await.flatten().err();
-            }
-            pause = error.as_ref().map_or(EPOCH_INTERVAL, |_| EPOCH_RETRY);
-            let notice = error.map(|error| {
-                format!(
-                    "{} could not take over alone, because it cannot write to {} ({}): \
-                     check its permissions and its disk",
-                    local.name,
-                    self.data_dir.display(),
-                    error.kind()
-                )
-            });
-            local.note("epoch", notice);
         }
     }
 

@@ -196,3 +196,18 @@ fn one_of_three_serves_alone_and_yields_to_a_majority_that_it_cannot_reach() {
     ongoing.end();
     wait_until_merged(&cluster);
 }
+
+#[test]
+fn a_pair_moves_its_addresses_while_both_disks_hang() {
+    let cluster = start!(spec(2));
+    cluster.wait_until_ok("atm1");
+    let (active, backup) = cluster.active_and_backup();
+    let ongoing = cluster.begin(Fault::HUNG_DISK, Target::AllAtms);
+    let moved = cluster.atmctl(&active, &["switchover"]);
+    assert_eq!(moved.code, Some(0), "{moved:?}");
+    cluster.wait_until_alone(&backup);
+    let lines = cluster.flowing_lines(6);
+    ongoing.end();
+    wait_until_merged(&cluster);
+    cluster.assert_survived(lines);
+}

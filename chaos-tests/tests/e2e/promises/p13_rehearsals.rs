@@ -1,7 +1,6 @@
 //! The status shows the faults that would stop a takeover, or that small probes between neighbours
 //! miss, while clients are still served (ADR-0046).
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{self, TryRecvError};
@@ -52,19 +51,6 @@ fn a_switch_that_passes_only_the_idle_rate_of_arp_is_found() {
     );
     cluster.wait_for_verdict("atm1", 1, "misses its requests at the rate of a takeover");
     ongoing.end();
-    cluster.wait_until_ok("atm1");
-}
-
-#[test]
-#[ignore = "slow: make test-full"]
-fn an_epoch_that_cannot_be_written_is_found() {
-    require_lab!();
-    let (cluster, backup) = start(Spec::file(floating("")).gateway());
-    let file = cluster.file(&backup, "data/epoch");
-    fs::remove_file(&file).unwrap();
-    fs::create_dir(&file).unwrap();
-    cluster.wait_for_verdict("atm1", 1, "it cannot write to ");
-    fs::remove_dir(&file).unwrap();
     cluster.wait_until_ok("atm1");
 }
 

@@ -125,6 +125,10 @@ impl<'a> Context<'a> {
             && voters().filter(|it| is_quick(it)).count() > voters().count() / 2
     }
 
+    pub(super) fn has_two_voters(&self) -> bool {
+        matches!(self.seen.members, [a, b] if a.is_voter && b.is_voter)
+    }
+
     pub(super) fn member(&self, id: NodeId) -> Option<&'a Member> {
         self.seen.members.iter().find(|it| it.id == id)
     }

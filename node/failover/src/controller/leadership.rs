@@ -13,6 +13,7 @@ use model::{Instant, planted};
 use super::successor::{StepDown, Successors};
 use super::{Action, Context, Outcome, Report, Settings, Task};
 use crate::takeover::{Action as Next, ActionResult, Failover, Observation};
+use crate::tie_breaker::TieBreakerRules;
 
 #[derive(Debug)]
 pub(super) struct Leadership {
@@ -59,19 +60,30 @@ impl Leadership {
         }
     }
 
-    pub(super) fn step(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn step(&mut self, cx: &mut Context<'_>, alone: &mut TieBreakerRules) {
         loop {
             self.look_for_successor(cx);
             if self.awaited.is_some() {
                 return;
             }
+            if self.failover.is_backup() || self.failover.active().is_some() {
+                self.successors
+                    .yield_if_stalled(cx, alone, !self.failover.is_backup());
+            }
+            // A claim that cannot be committed would keep both ATMs of a pair from serving alone.
+            let abstains = self.failover.active().is_none()
+                && cx.has_two_voters()
+                && (alone.is_yielding(cx.now) || (cx.is_stalled && alone.can_serve_alone()));
             let is_backup = self.failover.is_backup();
+            if is_backup && abstains {
+                cx.leases.leader.deposed();
+            }
             if is_backup && let Some(to) = self.step_down.step(cx, ineligibility(cx)) {
                 return self.run(cx, Action::Transfer(to), Awaited::StepDown);
             }
             let may_lead = self.may_lead(cx) && !(is_backup && self.step_down.is_under_way());
             let seen = Observation {
-                leading: cx.seen.leading.filter(|_| may_lead),
+                leading: cx.seen.leading.filter(|_| may_lead && !abstains),
 
                 configured: cx.seen.replicated.current().is_some(),
                 latest: cx

@@ -190,7 +190,8 @@ pub enum Action {
     Fork,
     /// Apply a command to the fork. Returns [`Outcome::Response`] unless the fork is gone.
     ApplyToFork(Control),
-    /// Persist this epoch, so that it is not reused after a restart.
+    /// Persist this epoch, so that it is not reused after a restart. With a bad disk, this completes
+    /// early, and the write goes on.
     SaveEpoch(Epoch),
     /// Commit the command, if there is one. Then commit the fork's changes, and drop the fork.
     Merge(Epoch, Option<Control>),
@@ -319,7 +320,7 @@ impl Controller {
         self.standalone.step(&mut cx);
         cx.ready_peer = self.standalone.rules.ready_peer(now);
         cx.leases.refresh(now);
-        self.leadership.step(&mut cx);
+        self.leadership.step(&mut cx, &mut self.standalone.rules);
         // A lease that is opened now could get into a fork that must not have one.
         if !self.standalone.is_forking() {
             self.supervision.step(&mut cx);

@@ -1,7 +1,6 @@
 //! Runs [`TieBreakerRules`], and prepares the fork on which an ATM serves without a quorum.
 //!
-//! Invariant: an epoch is persisted before it begins in the fork, and the engine loads the fork
-//! before the lease begins (P3).
+//! Invariant: the engine loads the fork before the lease begins (P3).
 
 use std::time::Duration;
 

@@ -18,6 +18,7 @@ use crate::placement::{Placement, Reason};
 use crate::preemption::preferred;
 use crate::rank::{Candidate, rank};
 use crate::takeover::{Failover, SwitchedOver, SwitchoverError};
+use crate::tie_breaker::TieBreakerRules;
 
 /// Hold-down time after a fault-triggered switchover or a failed preemption. It limits flapping
 /// between two ATMs with bad links.
@@ -42,6 +43,10 @@ static FAULTLESS: LazyLock<Fitness> = LazyLock::new(Fitness::default);
 pub(super) struct Successors {
     placement: Placement,
     request: Option<SwitchoverRequest>,
+    /// True if a needed switchover has just failed for lack of a commit.
+    has_failed: bool,
+    /// The ATM to which this one has yielded on request, and when.
+    yielded: Option<(NodeId, Instant)>,
     /// The time at which a switchover started waiting for the successor's acknowledgement.
     wanted_since: Option<Instant>,
     /// The cause of the running switchover, and its report if not yet emitted.
@@ -95,6 +100,55 @@ impl Successors {
         has_begun
     }
 
+    /// Makes a needed move in a pair whose log is stalled. An election would need both disks, so
+    /// the other ATM takes over by the tie-breaker (ADR-0051).
+    pub(super) fn yield_if_stalled(
+        &mut self,
+        cx: &mut Context<'_>,
+        alone: &mut TieBreakerRules,
+        is_active: bool,
+    ) {
+        if let Some((id, at)) = self.yielded {
+            let to = cx.member(id).map(|it| it.name.clone()).unwrap_or_default();
+            let begun = cx
+                .leases
+                .leader
+                .renewals()
+                .find(|(from, it)| *from == id && it.at > at);
+            let (from, elapsed) = (cx.settings.name.clone(), cx.now.saturating_since(at));
+            cx.report(Report::Response(match begun {
+                Some((_, it)) => Ok(SwitchedOver {
+                    from,
+                    to,
+                    epoch: it.epoch,
+                    elapsed,
+                }),
+                None if alone.is_yielding(cx.now) => return,
+                None => Err(SwitchoverError::Lost(to)),
+            }));
+            self.yielded = None;
+        }
+        let has_failed = std::mem::take(&mut self.has_failed);
+        let Some(peer) = peer_to_yield_to(cx) else {
+            return;
+        };
+        // Yielding loses the fork, so a healthy ATM tries a switchover first.
+        let is_last_resort = has_failed || !is_active || !is_reachable(cx, peer.id);
+        let is_valid = |it: &mut SwitchoverRequest| {
+            is_last_resort && it.to.as_ref().is_none_or(|to| *to == peer.name)
+        };
+        self.yielded = self.request.take_if(is_valid).map(|_| (peer.id, cx.now));
+        let is_broken = cx
+            .seen
+            .fitness
+            .failures()
+            .any(|(need, _)| !need.is_degradation());
+        if is_broken || has_failed || self.yielded.is_some() {
+            alone.yield_to(&mut cx.leases.leader, peer.id, cx.now);
+            cx.leases.refresh(cx.now);
+        }
+    }
+
     /// Returns true if the running switchover is needed, although it will be slow.
     pub(super) fn may_leave_fork(&self, cx: &Context<'_>) -> bool {
         cx.was_stalled && matches!(self.running, Some((Cause::Request | Cause::Fault, _)))
@@ -112,7 +166,16 @@ impl Successors {
         outcome: Result<SwitchedOver, SwitchoverError>,
     ) {
         self.placement.restart_delays();
+        self.has_failed = outcome == Err(SwitchoverError::NoQuorum)
+            && self.may_leave_fork(cx)
+            && peer_to_yield_to(cx).is_some();
         match (self.running.take().map(|(cause, _)| cause), &outcome) {
+            (Some(Cause::Request), _) if self.has_failed => {
+                return self.request(SwitchoverRequest {
+                    to: None,
+                    why: String::new(),
+                });
+            }
             (Some(Cause::Request), _) => return cx.report(Report::Response(outcome)),
 
             (Some(Cause::Preemption), Ok(done)) => {
@@ -191,6 +254,12 @@ impl Successors {
         let is_ready = !cx.state().needs_node_leases() || cx.node_lease(to.id).is_some();
         (is_ready && cx.now >= self.preempts_at).then(|| (to, Cause::Preemption, why.to_owned()))
     }
+}
+
+/// Returns the other ATM of a pair with a stalled log, if it could take over from this one.
+fn peer_to_yield_to<'a>(cx: &Context<'a>) -> Option<&'a Member> {
+    let is_stuck = cx.has_two_voters() && cx.was_stalled && cx.is_forked() && cx.is_standalone();
+    cx.member(cx.ready_peer?).filter(|_| is_stuck)
 }
 
 /// Chooses the successor for a request made at `since`. Skips ATMs that do not respond within the

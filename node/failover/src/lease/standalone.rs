@@ -181,7 +181,12 @@ impl LeaseRules {
         } else {
             self.quorum_contact(now)
         };
-        let latest = acknowledged.max(self.last_append).unwrap_or_default();
+        // Between two voters, only the rounds of a leader that claims the VIPs support a lease.
+        let is_needed = !self.is_sole_voter() && !self.is_quorum(|id| id != self.me);
+        let acknowledged = acknowledged.filter(|_| self.leading.is_some() || !is_needed);
+        let latest = acknowledged
+            .max(self.standalone.successor_heard)
+            .unwrap_or_default();
         latest.max(self.held_until())
     }
 

@@ -437,9 +437,6 @@ pub(crate) fn save_last_version(directory: &Path, stored: &[u8], source: &str) -
 /// The file that stores the highest epoch that this ATM began while serving alone (ADR-0031).
 const LONE_EPOCH: &str = "epoch";
 
-/// Keeps a rehearsal from overwriting a newer epoch.
-static EPOCH_WRITES: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-
 /// Reads the highest epoch that this ATM began while serving alone, or 0 if there is none.
 pub(crate) fn standalone_epoch(directory: &Path) -> io::Result<Epoch> {
     let bytes = match fs::read(directory.join(LONE_EPOCH)) {
@@ -463,21 +460,6 @@ pub(crate) fn reserve_standalone_epoch(directory: &Path) -> io::Result<()> {
 
 /// Saves an epoch for [`standalone_epoch`]. It is on the disk when this returns.
 pub(crate) fn save_standalone_epoch(directory: &Path, epoch: Epoch) -> io::Result<()> {
-    let _lock = EPOCH_WRITES.lock();
-    write_epoch(directory, epoch)
-}
-
-/// Saves the [`standalone_epoch`] again, to see whether a takeover could save the next. A file with
-/// a wrong checksum is left for that takeover to replace.
-pub(crate) fn rehearse_standalone_epoch(directory: &Path) -> io::Result<()> {
-    let _lock = EPOCH_WRITES.lock();
-    match standalone_epoch(directory) {
-        Err(error) if error.kind() == io::ErrorKind::Other => Ok(()),
-        read => write_epoch(directory, read?),
-    }
-}
-
-fn write_epoch(directory: &Path, epoch: Epoch) -> io::Result<()> {
     save(directory, LONE_EPOCH, format!("{:020}\n", epoch.0))
 }
 

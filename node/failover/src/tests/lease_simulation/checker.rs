@@ -59,6 +59,8 @@ pub(crate) struct Checker {
     pub(crate) lengths: BTreeMap<Epoch, Duration>,
     /// The process that was active in each epoch, with its start count.
     epochs: BTreeMap<Epoch, (usize, u64)>,
+    /// The epochs that were begun alone and are not on disk. A restart may lead to their reuse.
+    pub(crate) unsaved: std::collections::BTreeSet<Epoch>,
     tokens: [Epoch; ADDRESSES.len()],
     /// The start count of each process that forwarded at the last check. An ATM can crash and
     /// restart between two checks.
@@ -173,6 +175,9 @@ impl Checker {
         }
         // A pair's epochs never repeat, but may decrease until the ATMs are back in contact.
         let (run, may_fall) = ((me, atms.hosts[me].starts), atms.hosts.len() == 2);
+        if self.unsaved.contains(&epoch) {
+            return Ok(());
+        }
         let epochs = &mut self.epochs;
         let is_reused = *epochs.entry(epoch).or_insert(run) != run;
         match is_reused || (!may_fall && epochs.keys().next_back() > Some(&epoch)) {

@@ -17,7 +17,7 @@ use super::raft::{Payload, process_of};
 use super::world::World;
 use crate::controller::{Action, Event, Link, Observation, Outcome, Report, Task};
 use crate::fitness::{Fitness, Need};
-use crate::tie_breaker::Change;
+use crate::tie_breaker::{Change, YieldReason};
 
 const COMMIT_TIMEOUT: TrueTime = 1_000 * MS;
 
@@ -124,6 +124,8 @@ impl World {
             self.checker.count("switchovers");
         } else if let Report::Forking { is_stalled: true } = report {
             self.checker.count("stalls");
+        } else if let Report::Standalone(Change::Yielded(_, YieldReason::Stalled)) = report {
+            self.checker.count("yields");
         } else if let Report::Standalone(Change::TookOver(_)) = report {
             self.checker.count("takeovers");
         } else if let (Report::Elected(term), Some(held)) = (report, process.active)
@@ -169,10 +171,16 @@ impl World {
                 self.transfer(me, process_of(to));
                 then(self, Some(Outcome::Done));
             }
-            Action::SaveEpoch(epoch) => self.run_at(host.disk_hangs_until, me, move |world| {
-                world.hosts[me].saved_epoch = epoch;
-                then(world, Some(Outcome::Done));
-            }),
+            Action::SaveEpoch(epoch) => {
+                let saved_at = host.disk_hangs_until;
+                self.checker.unsaved.insert(epoch);
+                self.run_at(saved_at, me, move |world| {
+                    world.checker.unsaved.remove(&epoch);
+                    world.hosts[me].saved_epoch = epoch.max(world.hosts[me].saved_epoch);
+                });
+                let done = move |world: &mut Self| then(world, Some(Outcome::Done));
+                self.run_at(saved_at.min(self.now + 30 * MS), me, done);
+            }
             Action::Fork => self.change_fork(me, then, |process, host| {
                 let mut state = process.state.clone();
                 for entry in &host.raft.log[process.applied..] {

@@ -89,6 +89,8 @@ promises! {
         ["takeovers", "merges"];
     single_owner_while_disks_fail: 150, 3_000,
         plain(&[One, Three, Five], Moderate, &[ROLES, HOSTS, LINKS, DISKS]), ["stalls", "merges"];
+    single_owner_in_pairs_whose_disks_fail: 100, 3_000,
+        plain(PAIRS, Moderate, &[ROLES, HOSTS, LINKS, ETHERNET, DISKS, DISKS]), ["yields"];
     one_holder_while_disks_fail: 40, 2_000,
         placed(&[Pair, Three], Moderate, &[ROLES, HOSTS, MOVES, DISKS]), ["stalls", "merges"];
     every_address_has_one_holder: 40, 2_000,
