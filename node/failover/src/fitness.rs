@@ -68,11 +68,21 @@ impl Fitness {
         &'a self,
         group: &'a AddressGroup,
     ) -> impl Iterator<Item = (&'a Need, &'a String)> {
-        self.failures().filter(move |(need, _)| {
-            self.affects(**need, group)
-                && !(need.is_of_disk() && group.is_floating)
-                && !(**need == Need::FastDisk && group.is_default())
-        })
+        self.failures()
+            .filter(move |(need, _)| self.is_harmful(**need, group))
+    }
+
+    /// Returns the degradations that may harm `group`, including the unconfirmed ones.
+    pub(super) fn degradations(&self, group: &AddressGroup) -> BTreeSet<Need> {
+        self.lacks()
+            .filter(|it| it.is_degradation() && self.is_harmful(*it, group))
+            .collect()
+    }
+
+    fn is_harmful(&self, need: Need, group: &AddressGroup) -> bool {
+        self.affects(need, group)
+            && !(need.is_of_disk() && group.is_floating)
+            && !(need == Need::FastDisk && group.is_default())
     }
 
     /// Returns the checks with a weight that apply to `group`, by name.

@@ -7,6 +7,7 @@
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
 pub mod controller;
+mod damping;
 pub mod demotion;
 pub mod fitness;
 pub mod lease;

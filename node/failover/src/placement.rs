@@ -9,6 +9,7 @@ use model::ids::NodeId;
 use model::state::address_groups::AddressGroup;
 
 use super::rank::{Candidate, PoolOrder, rank};
+use crate::damping::Damping;
 use crate::fitness::Need;
 use crate::preemption;
 use crate::preemption::Preemption;
@@ -60,6 +61,7 @@ pub(super) struct Placement {
     records: BTreeMap<String, BTreeMap<NodeId, Record>>,
     /// For each group's name, the end of its [`HOLD_DOWN`].
     held_until: BTreeMap<String, Instant>,
+    damping: BTreeMap<String, Damping>,
 }
 
 #[derive(Debug, Default)]
@@ -77,6 +79,37 @@ impl Placement {
     /// Returns the ATM to which `group` should move, or `None` if it should stay. `owner` is the
     /// current owner, or the target of a pending move. Call this periodically on the active ATM.
     pub(super) fn choose<'a>(
+        &mut self,
+        group: &AddressGroup,
+        owner: Option<NodeId>,
+        candidates: &[Candidate<'a>],
+        pool: &PoolOrder,
+        now: Instant,
+    ) -> Option<(Candidate<'a>, Reason)> {
+        let found = candidates.iter().find(|it| Some(it.id) == owner);
+        let may_move = found.is_none_or(|it| self.observe(group, it, now));
+        let best = self.find_better(group, owner, candidates, pool, now);
+        best.filter(|(_, why)| may_move || !why.is_voluntary())
+    }
+
+    /// Records the owner of `group`, and returns whether a voluntary move is allowed. Call this
+    /// periodically on a backup.
+    pub(super) fn observe(
+        &mut self,
+        group: &AddressGroup,
+        owner: &Candidate<'_>,
+        now: Instant,
+    ) -> bool {
+        let damping = self.damping.entry(group.name().to_owned()).or_default();
+        damping.observe(
+            owner.id,
+            owner.fitness.map(|it| it.degradations(group)),
+            now,
+        );
+        damping.allows_move(now)
+    }
+
+    fn find_better<'a>(
         &mut self,
         group: &AddressGroup,
         owner: Option<NodeId>,
@@ -139,17 +172,12 @@ impl Placement {
             .insert(group.name().to_owned(), now + HOLD_DOWN);
     }
 
-    /// Records that the ATM `to` has preempted `from` as the owner of the group named `group`.
-    pub(super) fn record_preemption(
-        &mut self,
-        group: &str,
-        from: NodeId,
-        to: String,
-        now: Instant,
-    ) {
-        if let Some(record) = self.records.get_mut(group).and_then(|it| it.get_mut(&from)) {
-            record.preemption.record_switchover(to, now);
-        }
+    /// Records that the owner of the group named `group` has been preempted.
+    pub(super) fn record_preemption(&mut self, group: &str) {
+        self.damping
+            .entry(group.to_owned())
+            .or_default()
+            .record_preemption();
     }
 
     /// Resets the fitness timers. Call this whenever [`Self::choose`] is not being polled.
@@ -163,6 +191,7 @@ impl Placement {
         let names: BTreeSet<&str> = groups.iter().map(AddressGroup::name).collect();
         self.held_until
             .retain(|name, _| names.contains(name.as_str()));
+        self.damping.retain(|name, _| names.contains(name.as_str()));
         self.records.retain(|name, records| {
             records.retain(|id, _| is_member(*id));
             names.contains(name.as_str())
@@ -278,7 +307,7 @@ mod tests {
                 return owner.to_owned();
             };
             if why == Reason::Preferred {
-                placement.record_preemption(group.name(), id.unwrap(), to.name.to_owned(), now);
+                placement.record_preemption(group.name());
             }
             to.name.to_owned()
         }
@@ -469,6 +498,19 @@ mod tests {
             taken.extend((owner == "b").then_some(second));
         }
         assert_eq!(taken, [0, 2, 14, 36]);
+    }
+
+    #[test]
+    fn a_degradation_that_follows_the_group_moves_it_ever_more_rarely() {
+        let mut rig = Rig(Placement::default(), group(""), None);
+        let (mut owner, mut moves) = ("a".to_owned(), Vec::new());
+        for second in 0..2200 {
+            let next = rig.step(&owner, if owner == "a" { "x++" } else { "+x+" }, second);
+            moves.extend((next != owner).then_some(second));
+            owner = next;
+        }
+        assert_eq!(moves, [0, 61, 182, 423, 904, 1505, 2106]);
+        assert_eq!(rig.step("b", "+f+", 2200), "a", "a failover does not wait");
     }
 
     #[test]

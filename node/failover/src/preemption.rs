@@ -9,25 +9,12 @@ use std::time::Duration;
 
 use model::Instant;
 
-/// A preemption counts as failed if the ATM loses the active role again within this time.
-const PROBATION: Duration = Duration::from_mins(1);
-
-/// The extra delay after two consecutive failed preemptions. Each further failure doubles it.
-const BACKOFF_MIN: Duration = Duration::from_secs(10);
-
-/// Maximum extra delay, so that a repaired ATM regains the role without operator action.
-const BACKOFF_MAX: Duration = Duration::from_mins(10);
-
 /// One ATM's record of the ATMs that may preempt it.
 #[derive(Debug, Default)]
 pub struct Preemption {
     /// The time since which each preferred ATM has been continuously fit. This is tracked only
     /// while this ATM is active.
     fit_since: BTreeMap<String, Instant>,
-    /// The ATM that last preempted this one, and when. Cleared when this ATM becomes active again.
-    latest: Option<(String, Instant)>,
-    /// For each ATM, the number of consecutive preemptions that failed within [`PROBATION`].
-    losses: BTreeMap<String, u32>,
 }
 
 /// Returns the ATMs of `order` that may preempt the ATM `active`, the most preferred first.
@@ -46,42 +33,19 @@ impl Preemption {
         delay: Duration,
         now: Instant,
     ) -> Option<String> {
-        match self.latest.take() {
-            Some((name, at)) if now < at + PROBATION => {
-                let losses = self.losses.entry(name).or_default();
-                *losses = losses.saturating_add(1);
-            }
-            Some((name, _)) => drop(self.losses.remove(&name)),
-            None => {}
-        }
-        self.losses.retain(|name, _| preferred.contains(name));
         let candidates = || preferred.iter().filter(|name| fit.contains(name));
         let since = |name: &String| self.fit_since.get(name).copied().unwrap_or(now);
         self.fit_since = candidates().map(|it| (it.clone(), since(it))).collect();
         let is_due = |name: &&String| {
             let since = self.fit_since.get(*name);
-            since.is_some_and(|since| now >= *since + delay + self.backoff(name))
+            since.is_some_and(|since| now >= *since + delay)
         };
         candidates().find(is_due).cloned()
-    }
-
-    /// Records that the ATM `to` has preempted this one.
-    pub fn record_switchover(&mut self, to: String, now: Instant) {
-        self.latest = Some((to, now));
-        self.restart_delays();
     }
 
     /// Resets the fitness timers. Call this while fitness is not monitored, such as on a backup.
     pub fn restart_delays(&mut self) {
         self.fit_since.clear();
-    }
-
-    fn backoff(&self, name: &str) -> Duration {
-        let doublings = self.losses.get(name).and_then(|count| count.checked_sub(2));
-        doublings.map_or(Duration::ZERO, |doublings| {
-            let factor = 2_u32.saturating_pow(doublings);
-            BACKOFF_MIN.saturating_mul(factor).min(BACKOFF_MAX)
-        })
     }
 }
 
@@ -108,7 +72,7 @@ mod tests {
     /// Returns the time in seconds at which `a` preempts, if it becomes fit at `from`.
     fn preempt(rules: &mut Preemption, from: u64) -> u64 {
         let due = (from..from + 1000).find(|second| observe(rules, "a", *second).is_some());
-        rules.record_switchover("a".to_owned(), at(due.unwrap()));
+
         due.unwrap()
     }
 
@@ -155,17 +119,5 @@ mod tests {
         observe(&mut rules, "a", 0);
         rules.restart_delays();
         assert_eq!(preempt(&mut rules, 100), 105);
-    }
-
-    #[test]
-    fn an_atm_that_keeps_losing_the_role_waits_longer_each_time() {
-        let (mut rules, mut now) = (Preemption::default(), 0);
-        for backoff in [0, 0, 10, 20, 40, 80, 160, 320, 600, 600] {
-            let due = preempt(&mut rules, now);
-            assert_eq!(due - now, 5 + backoff);
-            now = due + 2;
-        }
-        now += PROBATION.as_secs();
-        assert_eq!(preempt(&mut rules, now), now + 5);
     }
 }

@@ -31,8 +31,8 @@ pub(super) struct Moves {
 #[derive(Debug, Default)]
 struct Proposed {
     report: Option<Report>,
-    /// For a preemption: the group's name, its owner, and the name of the next owner.
-    preemption: Option<(String, NodeId, String)>,
+    /// For a preemption, the group's name.
+    preemption: Option<String>,
 }
 
 impl Moves {
@@ -66,8 +66,8 @@ impl Moves {
             self.retry_at = cx.now + RETRY_DELAY;
             return;
         }
-        if let Some((group, from, to)) = proposed.preemption {
-            self.placement.record_preemption(&group, from, to, cx.now);
+        if let Some(group) = proposed.preemption {
+            self.placement.record_preemption(&group);
         }
         cx.step.reports.extend(proposed.report);
     }
@@ -106,8 +106,7 @@ impl Moves {
                 self.placement.hold_down(group, cx.now);
             }
             proposed.report = Some(describe(group, owner, to, &why));
-            let from = from.filter(|_| why == Reason::Preferred);
-            proposed.preemption = from.map(|it| (group.name().to_owned(), it, to.name.to_owned()));
+            proposed.preemption = (why == Reason::Preferred).then(|| group.name().to_owned());
             to
         } else {
             owner?

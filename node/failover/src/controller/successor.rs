@@ -178,10 +178,8 @@ impl Successors {
             }
             (Some(Cause::Request), _) => return cx.report(Report::Response(outcome)),
 
-            (Some(Cause::Preemption), Ok(done)) => {
-                self.placement
-                    .record_preemption("", cx.settings.me, done.to.clone(), cx.now);
-            }
+            (Some(Cause::Preemption), Ok(_)) => self.placement.record_preemption(""),
+            (Some(Cause::Degradation), Ok(_)) => {}
             (Some(Cause::Preemption), Err(_)) => self.preempts_at = cx.now + PAUSE,
             (
                 Some(Cause::Fault | Cause::Degradation),
@@ -201,6 +199,12 @@ impl Successors {
         cx: &Context<'a>,
         is_active: bool,
     ) -> Option<(Candidate<'a>, Cause, String)> {
+        if !is_active
+            && let Some(owner) = cx.state().leader_epoch().and_then(|it| cx.member(it.node))
+        {
+            self.placement
+                .observe(&default_group(cx), &cx.candidate(owner), cx.now);
+        }
         let may_switch =
             is_active && cx.leader_epoch().is_some() && (!cx.is_forked() || cx.was_stalled);
         if !may_switch || cx.now < self.paused_until {
