@@ -331,9 +331,9 @@ fn time_passes_between_the_frames() {
         rest = &after[length..];
     }
     // Both forms of announcement repeat at the configured interval, from the end of the burst.
-    let due = (150..=7_950)
+    let due = (104..=7_950)
         .step_by(50)
-        .flat_map(|second| [(second, 230_000); 2]);
+        .flat_map(|second| [(second, 730_000); 2]);
     assert_eq!(found, due.collect::<Vec<_>>());
 }
 

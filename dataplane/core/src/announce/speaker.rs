@@ -21,12 +21,14 @@ use crate::table::services::ServiceTable;
 use crate::{MacAddr, Sink};
 
 /// The pauses before the VIP announcements after a failover. The first is immediate, the second
-/// goes out while the switch is still learning, and the last two guard against packet loss.
-const BURST: [Duration; 4] = [
+/// goes out while the switch is still learning, and the next two guard against packet loss. The
+/// last comes after 5 s, like keepalived's `garp_master_delay`, for a port that was still blocked.
+const BURST: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(20),
     Duration::from_millis(80),
     Duration::from_millis(400),
+    Duration::from_millis(4500),
 ];
 /// The two steps of an announcement: a gratuitous ARP request (RFC 5227 §2.3), and then a reply,
 /// because some stacks accept only replies.
@@ -212,7 +214,8 @@ impl Speaker {
                 return;
             }
             (self.done, self.step) = (0, self.step.saturating_add(1));
-            let due = now + pause_before(self.step).unwrap_or(table.arp_interval.max(INTERVAL_MIN));
+            let interval = table.arp_interval.max(INTERVAL_MIN);
+            let due = now + pause_before(self.step).map_or(interval, |it| it.min(interval));
             (self.due, self.deadline) = (Some(due), due + PATIENCE);
         }
     }

@@ -110,7 +110,7 @@ fn a_failover_is_announced_in_a_burst_and_then_regularly() {
     // The fourth to the sixth frame wait for the ARP budget.
     let (burst, regular) = times.split_at(6);
     assert_eq!(burst, [20, 110, 220, 330, 730, 730]);
-    assert_eq!(regular, [20_730, 20_730, 40_730, 40_730]);
+    assert_eq!(regular, [5_230, 5_230, 25_230, 25_230]);
     assert_eq!(rig.counters().event(Event::GratuitousArp), 12);
 }
 
