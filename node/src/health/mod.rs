@@ -435,9 +435,14 @@ impl HealthTask {
     /// most one verdict proposal is in flight, so that verdicts cannot hold up other commands. The
     /// results are recomputed when that proposal completes.
     fn judge(&mut self, leader_epoch: ActivePeriod) {
-        let Some((_, judge)) = &self.judging else {
+        let Some((_, judge)) = &mut self.judging else {
             return;
         };
+        judge.set_owners(self.node.read(|state| {
+            let vips = state.services().values().map(|it| it.vip);
+            vips.filter_map(|it| Some(state.owner_of(it)?.node))
+                .collect()
+        }));
         let atms = self.node.peers.now().len() + 1;
         let judgement = judge.judge(&self.fresh_for, atms, self.node.clock.now());
         self.is_isolated |= judgement.cut_off.contains(&self.node.id);

@@ -3,6 +3,7 @@
 //! - The voters are the ATMs that have reported within [`SILENCE_MAX`] and have fresh results.
 //! - A target is up or down if at least half of the voters say so. Otherwise it keeps its state.
 //!   The active ATM breaks a tie, because the clients' packets take its path to the servers.
+//! - No majority takes out a target that passes the checks of an ATM which owns addresses.
 //! - An ATM that reports but has no result for the target yet counts as an abstention.
 //! - An ATM that sees every target down, while another sees some up, has probably lost its own link
 //!   to the servers. It is marked as suspected and its votes are ignored. This applies even if most
@@ -150,6 +151,8 @@ impl CheckObservation {
 pub struct Judge {
     /// The active ATM, which breaks ties.
     active: NodeId,
+    /// The other ATMs on the clients' path.
+    owners: BTreeSet<NodeId>,
     began: Instant,
     /// The time of each ATM's last report.
     reported: BTreeMap<NodeId, Instant>,
@@ -177,10 +180,16 @@ impl Judge {
     pub const fn new(active: NodeId, now: Instant) -> Self {
         Self {
             active,
+            owners: BTreeSet::new(),
             began: now,
             reported: BTreeMap::new(),
             atms: BTreeMap::new(),
         }
+    }
+
+    /// Sets the ATMs that own addresses under node leases.
+    pub fn set_owners(&mut self, owners: BTreeSet<NodeId>) {
+        self.owners = owners;
     }
 
     /// Replaces all previous reports of `atm`.
@@ -286,8 +295,10 @@ impl Judge {
         }
         let ups = votes.values().filter(|check| check.is_up()).count();
         let downs = votes.len() - ups;
+        let mut on_path = self.owners.iter().chain([&self.active]);
         let is_up = match ups.cmp(&downs) {
             Ordering::Greater => true,
+            _ if on_path.any(|atm| votes.get(atm).is_some_and(|it| it.is_up())) => true,
             Ordering::Less => false,
             Ordering::Equal => votes.get(&self.active)?.is_up(),
         };
@@ -295,7 +306,7 @@ impl Judge {
             true => (ups, None),
             false => (downs, votes.values().find_map(|check| check.down.clone())),
         };
-        (votes * 2 >= voters).then_some(Majority {
+        (ups.max(downs) * 2 >= voters).then_some(Majority {
             down,
             votes,
             voters,
@@ -401,6 +412,7 @@ mod tests {
         for (what, all, verdicts) in [
             ("all agree", &["++-", "++-", "++-"][..], "++-"),
             ("two of three", &["+--", "+--", "+++"], "+--"),
+            ("two that are off the path", &["+++", "+--", "++-"], "+++"),
             ("one of three", &["-++", "+++", "+++"], "+++"),
             ("the active ATM breaks a tie", &["+-+", "++-"], "+-+"),
             ("one of two abstains", &["..+", "+-+"], "+-+"),
