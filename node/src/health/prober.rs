@@ -9,9 +9,8 @@ use dataplane::Clock;
 use model::Instant;
 use model::health::judge::{CheckReport, DownReason, Streak};
 use model::health::role_votes::RoleReport;
-use model::health::{CheckSpec, CheckTarget, Role};
+use model::health::{Check, CheckSpec, CheckTarget, HOST, Role};
 use model::ids::ServerId;
-
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -39,6 +38,8 @@ pub(super) struct CheckResult {
     spec: CheckSpec,
     outcome: Result<Option<Role>, CheckError>,
     passed_at_vip: bool,
+    /// The time since the first of the checks that have failed in a row began.
+    failing_for: Duration,
 }
 
 /// Owns the check tasks and their results.
@@ -161,12 +162,18 @@ impl Prober {
             spec,
             outcome,
             passed_at_vip,
+            failing_for,
         } = result;
         if self.running.get(&target).map(|(now, _)| now) != Some(&spec) {
             return false;
         }
         let outcome = match outcome {
             Ok(role) => Ok(role),
+            Err(CheckError::Failed(_) | CheckError::NoResponse(_))
+                if self.ignores_pings(&target, failing_for) =>
+            {
+                Ok(None)
+            }
             Err(CheckError::Failed(reason) | CheckError::NoResponse(reason)) => Err(reason),
             // Keep the previous result. The judge ignores it once it is stale.
             Err(CheckError::Local(reason)) => {
@@ -193,6 +200,31 @@ impl Prober {
         found.role = outcome.as_ref().ok().copied().flatten();
         found.reason = outcome.err();
         (found.streak.up(), found.role) != before
+    }
+
+    /// Returns true if `target` is a server that has passed a TCP check since its pings began to
+    /// fail. A UDP check or an operator's program may pass without any reply from the server.
+    fn ignores_pings(&self, target: &CheckTarget, failing_for: Duration) -> bool {
+        let since = self.clock.now().saturating_sub(failing_for);
+        let is_built_in = |program: &Option<conf::Program>| {
+            program.iter().all(|it| conf::is_built_in_program(&it.path))
+        };
+        let mut services = self
+            .running
+            .range(target..)
+            .take_while(|(it, _)| it.server == target.server);
+        target.service == HOST
+            && services.any(|(service, (spec, _))| {
+                matches!(
+                    spec.check,
+                    Check::Agent {
+                        protocol: conf::Protocol::Tcp, ref program, .. }
+                        if is_built_in(program))
+                    && self
+                        .found
+                        .get(service)
+                        .is_some_and(|it| it.reason.is_none() && it.at > since)
+            })
     }
 
     /// Reports the roles that the latest checks of single-writer services found.
@@ -289,15 +321,18 @@ async fn check_forever(
     tokio::time::sleep(first).await;
     let mut schedule = Schedule::default();
     let mut history = History::default();
+    let mut failing_since = None;
     loop {
         let begun = tokio::time::Instant::now();
         let outcome = checks.check(&spec, &mut history).await;
+        failing_since = failing_since.or(Some(begun)).filter(|_| outcome.is_err());
         let next = begun + schedule.delay(outcome.is_ok(), spec.frequency, spec.fall);
         let result = CheckResult {
             target: target.clone(),
             spec: spec.clone(),
             outcome,
             passed_at_vip: history.passed_at_vip,
+            failing_for: failing_since.map_or(Duration::ZERO, |it| it.elapsed()),
         };
         if results.send(result).await.is_err() {
             return;

@@ -89,7 +89,7 @@ fn a_drain_waits_for_the_clients_and_the_server_sees_it() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn an_icmp_error_is_no_reply_to_a_ping() {
-    let cluster = start!(Spec::new(3, 3));
+    let cluster = start!(Spec::new(3, 3).replace(" connect", " none"));
     let rules = "add table ip t; add chain ip t input { type filter hook input priority 0; }; \
                  add rule ip t input icmp type echo-request reject with icmp type host-unreachable";
     cluster.exec("serv1", &["nft", rules]);

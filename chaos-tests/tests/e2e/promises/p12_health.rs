@@ -16,7 +16,7 @@ use conf::{Agent, OnDown, Program, Scheduler, UserCheck, print};
 use proto::admin::v1::Event;
 
 use crate::common::{assert_success, assert_unbroken, ensure, has_notice, lines_of, retry, wait};
-use crate::fixture::{Spec, TestCluster};
+use crate::fixture::{Spec, TestCluster, start};
 
 /// Interval between two health checks.
 const FREQUENCY: Duration = Duration::from_millis(300);
@@ -447,4 +447,17 @@ fn a_script_whose_atm_died_is_restarted_with_an_event() {
     });
     assert!(again.contains("nobody can know"));
     cluster.heal(&injected);
+}
+
+#[test]
+fn a_server_that_ignores_pings_is_up_while_its_service_answers() {
+    let cluster = start!(Spec::healthy(3, 3));
+    cluster.filter(&["serv1"], "input", "icmp type echo-request drop");
+    // Once this later fault is found, the first would have been found too.
+    std::thread::sleep(PING_TIMEOUT);
+    cluster.inject(Fault::CUT, "serv2");
+    let status = cluster.until("serv2 to be down", |it| {
+        it.server("serv2").unwrap().down.is_some()
+    });
+    assert_eq!(status.server("serv1").unwrap().down, None);
 }
