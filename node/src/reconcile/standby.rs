@@ -79,17 +79,22 @@ pub(crate) async fn find_owner(
     addresses: &[(IpAddr, &str)],
     wait: Duration,
 ) -> io::Result<Option<(IpAddr, MacAddr)>> {
+    Ok(find_owners(host, addresses, wait).await?.first().copied())
+}
+
+async fn find_owners(
+    host: &Arc<dyn Host>,
+    addresses: &[(IpAddr, &str)],
+    wait: Duration,
+) -> io::Result<Vec<(IpAddr, MacAddr)>> {
     let mut probes = Vec::new();
     for (vip, interface) in addresses {
         let (asking, vip, interface) = (Arc::clone(host), *vip, (*interface).to_owned());
         let probe = move || Ok(asking.who_has(&interface, vip, wait)?.map(|mac| (vip, mac)));
         probes.push(host::blocking::<io::Result<_>>(&**host, probe));
     }
-    let mut owner = None;
-    for reply in join_all(probes).await {
-        owner = owner.or(reply??);
-    }
-    Ok(owner)
+    let replies = join_all(probes).await.into_iter();
+    replies.filter_map(|it| it.flatten().transpose()).collect()
 }
 
 fn find_on_host(host: &dyn Host, vips: &[IpAddr]) -> Option<IpAddr> {
@@ -109,7 +114,6 @@ pub(crate) async fn run(
     }
     info!("standing by, because the addresses are in use");
     let mut watch = Watch {
-        held_elsewhere_at: Some(Instant::now()),
         answered: None,
         runs_keepalived: None,
         probed_at: None,
@@ -140,8 +144,7 @@ struct Watch<'a> {
     node: &'a Node,
     dataplane: &'a Dataplane,
     host: &'a Arc<dyn Host>,
-    /// The last time that another ATM's host had an address. `None` if this host has had one since.
-    held_elsewhere_at: Option<Instant>,
+
     /// The last answer to a probe, from a host that has not reported the address itself.
     answered: Option<(IpAddr, MacAddr, Instant)>,
     /// The result and the time of the last search for keepalived.
@@ -177,7 +180,8 @@ impl Watch<'_> {
             let named = wanted.map(|(vip, iface)| (*vip, self.dataplane.interface_name(*iface)));
             let named = Vec::from_iter(named.take(PROBED_MAX));
             self.probed_at = Some(Instant::now());
-            match find_owner(self.host, &named, PROBE_TIMEOUT).await {
+            let owners = find_owners(self.host, &named, PROBE_TIMEOUT).await;
+            match owners.map(|all| all.into_iter().find(|(_, mac)| !self.is_of_atm(*mac))) {
                 Ok(Some((vip, mac))) => self.answered = Some((vip, mac, Instant::now())),
                 Ok(None) if known.is_none() => return self.compare_hosts(&vips).await,
                 Ok(None) => {}
@@ -186,6 +190,20 @@ impl Watch<'_> {
         }
         let (vip, mac, _) = self.answered?;
         Some(format!("the host at {mac} has {vip}"))
+    }
+
+    /// Returns true if `mac` belongs to an ATM that reports its addresses itself. An answer with it
+    /// may come from the cache of a switch with ARP suppression.
+    fn is_of_atm(&self, mac: MacAddr) -> bool {
+        let statuses = self.node.local.peer_table.statuses();
+        let mut others = statuses.iter().flat_map(|it| &it.standby);
+        others.any(|it| it.macs.contains(&mac.to_string()))
+            || self
+                .dataplane
+                .engine()
+                .interfaces()
+                .iter()
+                .any(|it| it.mac == mac)
     }
 
     /// Returns true if another ATM may own addresses, and does not stand by.
@@ -201,7 +219,7 @@ impl Watch<'_> {
     }
 
     /// Publishes the state of this host. Returns a description if another program on an ATM's host
-    /// has one of the `vips`, or is about to take it.
+    /// has one of the `vips`, or keepalived runs there and may take it at any time.
     async fn compare_hosts(&mut self, vips: &[IpAddr]) -> Option<String> {
         let node = self.node;
         let local = &node.local;
@@ -210,15 +228,16 @@ impl Watch<'_> {
         let others = others.filter_map(|it| Some((&it.name, it.standby.as_ref()?)));
         let mut all = Vec::from_iter(others);
         let address = find_on_host(&**self.host, vips);
-        if address.is_some() {
-            self.held_elsewhere_at = None;
-        } else if all.iter().any(|(_, it)| !it.address.is_empty()) {
-            self.held_elsewhere_at = Some(Instant::now());
-        }
-        let is_backup = (self.held_elsewhere_at).is_some_and(|at| at.elapsed() < VRRP_TAKEOVER_MAX);
         let own = v1::Standby {
             address: address.map(|it| it.to_string()).unwrap_or_default(),
-            may_take_over: is_backup && self.runs_keepalived().await,
+            may_take_over: self.runs_keepalived().await,
+            macs: self
+                .dataplane
+                .engine()
+                .interfaces()
+                .iter()
+                .map(|it| it.mac.to_string())
+                .collect(),
         };
         local.set_standby(Some(own.clone()));
         all.push((&local.name, &own));
@@ -226,7 +245,7 @@ impl Watch<'_> {
             return Some(format!("another program on {atm} has {}", it.address));
         }
         let (atm, _) = all.iter().find(|(_, it)| it.may_take_over)?;
-        Some(format!("keepalived on {atm} may still take them"))
+        Some(format!("keepalived still runs on {atm}"))
     }
 
     async fn runs_keepalived(&mut self) -> bool {

@@ -225,6 +225,14 @@ fn the_cluster_does_not_race_a_failover_of_keepalived() {
         ensure(has_address(&cluster, "atm2"), String::new())
     });
     start_beside_another_program(&cluster, "atm2");
+    // Without a carrier, keepalived has no address, but has not stopped either.
+    let links = ["atm2", "atm1"].map(|host| cluster.begin(Fault::LINK_DOWN, host));
+    sleep(3 * QUIET);
+    links.into_iter().for_each(|it| it.end());
+    retry("keepalived's MASTER", || {
+        ensure(has_address(&cluster, "atm2"), String::new())
+    });
+    expect_standby(&cluster, "atm2");
     let stop = |host| cluster.lab().signal(host, "keepalived", Signal::TERM);
     stop("atm2").unwrap();
     expect_standby(&cluster, "atm1");
