@@ -89,6 +89,22 @@ fn an_atm_that_was_away_follows_a_leader_that_joined_meanwhile() {
 }
 
 #[test]
+fn an_atm_whose_file_names_only_a_backup_joins() {
+    let cluster = start!(Spec::file(with(&["1", "2", "3"])));
+    become_these(&cluster, &["1", "2"]);
+    cluster.retry_atmctl("atm1", &["switchover", "--to", "10.1.0.1"]);
+    cluster.inject(Fault::KILL, "atm3");
+    fs::remove_dir_all(cluster.file("atm3", "data")).unwrap();
+    fs::write(
+        cluster.file("atm3", "clusterserver.conf"),
+        with(&["2", "3"]),
+    )
+    .unwrap();
+    cluster.inject(Fault::RESTART, "atm3");
+    become_these(&cluster, &["1", "2", "3"]);
+}
+
+#[test]
 fn an_atm_that_was_away_while_all_others_were_replaced_finds_them_in_its_file() {
     let all = ["1", "2", "3", "4", "5"];
     let cluster = start!(Spec::file(with(&all)));

@@ -206,7 +206,7 @@ impl LocalNode {
             let mut founders = BTreeMap::from([(self.name.clone(), self.incarnation.clone())]);
             let mut missing = Vec::new();
             let mut has_group = false;
-            let mut without_group = 1;
+            let (mut without_group, mut unlisted) = (1, BTreeSet::new());
             for (other, reply) in peers.hello(self, HelloPurpose::Join).await {
                 let reply = match reply {
                     Ok(reply) => reply,
@@ -226,6 +226,15 @@ impl LocalNode {
                         let member = Member::new(reply.caller_node, &reply.group, level);
                         return Ok(GroupEntry::Member(member));
                     }
+                    self.peer_hint.learn(reply.applied_index, &reply.members);
+                    let is_unlisted = |it: &String| atms.iter().all(|atm| atm.address != *it);
+                    unlisted.extend(
+                        reply
+                            .members
+                            .into_iter()
+                            .filter(is_unlisted)
+                            .take(conf::ATMS_MAX),
+                    );
                     has_group = true;
                     missing.push(format!(
                         "{} has a group: {}",
@@ -256,6 +265,15 @@ impl LocalNode {
                     missing.push(format!("{} has a different configuration", other.name));
                 }
             }
+            // Only the leader admits, and this ATM's file may not name it.
+            join_all(unlisted.into_iter().map(|address| {
+                let name = String::new();
+                peers.ask_at(
+                    PeerAddr { name, address },
+                    self.hello_request(HelloPurpose::Join),
+                )
+            }))
+            .await;
             // Wait for all ATMs: one that has not answered may be serving the VIPs in an existing
             // cluster, which the others should join. A majority is not enough, because new hosts
             // can outnumber that cluster.
