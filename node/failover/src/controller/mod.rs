@@ -190,8 +190,8 @@ pub enum Action {
     Fork,
     /// Apply a command to the fork. Returns [`Outcome::Response`] unless the fork is gone.
     ApplyToFork(Control),
-    /// Persist this epoch, so that it is not reused after a restart. With a bad disk, this completes
-    /// early, and the write goes on.
+    /// Persist this epoch, so that it is not reused after a restart. With a bad disk, this
+    /// completes early, and the write goes on.
     SaveEpoch(Epoch),
     /// Commit the command, if there is one. Then commit the fork's changes, and drop the fork.
     Merge(Epoch, Option<Control>),

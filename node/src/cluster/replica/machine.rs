@@ -635,8 +635,8 @@ fn index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index())
 }
 
-/// Runs file I/O off the async runtime, and retries while the host or its disk may recover. Any error
-/// returned from here stops Raft on this ATM.
+/// Runs file I/O off the async runtime, and retries while the host or its disk may recover. Any
+/// error returned from here stops Raft on this ATM.
 async fn blocking<T: Send + 'static>(
     host: &dyn Host,
     work: impl Fn() -> Result<T, SnapshotError> + Clone + Send + 'static,
