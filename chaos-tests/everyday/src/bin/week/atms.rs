@@ -147,6 +147,14 @@ impl Atms {
         self.forwarders[self.active].connections()
     }
 
+    /// Returns true if an earlier connection from `client` to `port` still has its record.
+    pub(crate) fn has_record(&self, client: std::net::SocketAddrV4, port: u16) -> bool {
+        self.state.connections().iter().any(|(key, _)| {
+            (key.client, key.port) == ((*client.ip()).into(), client.port())
+                && self.state.services()[&key.service].had_port(port)
+        })
+    }
+
     /// Returns each server's number of connections to `port`, as an operator would see it.
     pub(crate) fn counts(&self, port: u16) -> BTreeMap<IpAddr, u32> {
         let loads = self.forwarders[self.active].loads().into_iter();

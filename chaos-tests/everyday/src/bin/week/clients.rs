@@ -40,6 +40,8 @@ pub(crate) struct Clients {
 struct Session {
     visit: Visit,
     began: Instant,
+    /// True if it has the ports of a closed entry, whose server it keeps unscheduled (ADR-0016).
+    is_reuse: bool,
     /// The segment that awaits its reply, or that follows the current silence.
     next: Segment,
     tries: u32,
@@ -66,7 +68,7 @@ impl Clients {
     }
 
     /// Begins a visit, unless its source port is in use.
-    pub(crate) fn begin(&mut self, visit: Visit, now: Instant) {
+    pub(crate) fn begin(&mut self, visit: Visit, is_reuse: bool, now: Instant) {
         if self.sessions.contains_key(&visit.from) {
             return;
         }
@@ -91,6 +93,7 @@ impl Clients {
         let session = Session {
             visit,
             began: now,
+            is_reuse,
             next,
             tries: 1,
             due: now + TIMEOUT,
@@ -251,7 +254,7 @@ impl Clients {
             let is_wrong = rank == chosen && session.began > since;
             let fault = || format!("{kind:?} from {from} went to the drained {server}");
             self.record(Checker::Drained, now, is_wrong.then(fault));
-        } else if port == COUNTED_PORT && host.scheduler() == "scheduler=wlc" {
+        } else if port == COUNTED_PORT && host.scheduler() == "scheduler=wlc" && !session.is_reuse {
             let open = Vec::from_iter((0..SERVERS).map(|rank| self.count(host, Some(rank))));
             let is_wrong = open
                 .iter()

@@ -83,7 +83,9 @@ impl World {
             && self.now + gap < end
         {
             self.run_timers(self.now + gap);
-            self.clients.begin(visit, self.now);
+            let is_reuse =
+                visit.port == site::COUNTED_PORT && self.atms.has_record(visit.from, visit.port);
+            self.clients.begin(visit, is_reuse, self.now);
             self.deliver();
             let most = self.entries_max.entry(phase).or_default();
             *most = self.atms.entries().max(*most);
