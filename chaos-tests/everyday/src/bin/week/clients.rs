@@ -1,7 +1,7 @@
 //! The clients: just enough TCP to connect, ask, keep silent and close. They judge what they get.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use checkers::Checker;
@@ -22,6 +22,10 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const TRIES_MAX: u32 = 3;
 /// The lead over the least loaded server that `wlc` may allow, for handshakes under way.
 const LEAD_MAX: u32 = 2;
+/// A successor may not know of the connections that opened or closed this shortly before a crash.
+const IN_DOUBT: Duration = Duration::from_secs(3);
+/// It counts such a closed one until the idle timeout, because these servers have no agent.
+const COUNTED_FOR: Duration = Duration::from_mins(125);
 
 pub(crate) struct Clients {
     pub(crate) phase: Phase,
@@ -35,6 +39,9 @@ pub(crate) struct Clients {
     /// The client of each UDP flow, by the number that its datagrams carry.
     flows: BTreeMap<u32, SocketAddrV4>,
     serial: u32,
+    /// The times and servers of the latest closes at [`COUNTED_PORT`], and those at the last crash.
+    closes: Vec<(Instant, Ipv4Addr)>,
+    closes_in_doubt: Vec<(Instant, Ipv4Addr)>,
 }
 
 struct Session {
@@ -42,6 +49,8 @@ struct Session {
     began: Instant,
     /// True if it has the ports of a closed entry, whose server it keeps unscheduled (ADR-0016).
     is_reuse: bool,
+    /// True if it began just before a crash, and has been silent since.
+    is_in_doubt: bool,
     /// The segment that awaits its reply, or that follows the current silence.
     next: Segment,
     tries: u32,
@@ -64,6 +73,8 @@ impl Clients {
             timers: BTreeSet::new(),
             flows: BTreeMap::new(),
             serial: 0,
+            closes: Vec::new(),
+            closes_in_doubt: Vec::new(),
         }
     }
 
@@ -93,6 +104,7 @@ impl Clients {
         let session = Session {
             visit,
             began: now,
+            is_in_doubt: false,
             is_reuse,
             next,
             tries: 1,
@@ -165,6 +177,14 @@ impl Clients {
         self.resume(session);
     }
 
+    pub(crate) fn note_crash(&mut self, now: Instant) {
+        self.closes.retain(|(at, _)| now < *at + IN_DOUBT);
+        self.closes_in_doubt = std::mem::take(&mut self.closes);
+        for session in self.sessions.values_mut() {
+            session.is_in_doubt = now < session.began + IN_DOUBT;
+        }
+    }
+
     pub(crate) fn note_eviction(&mut self, key: ConnectionKey) {
         if let IpAddr::V4(client) = key.client
             && let Some(session) = self.sessions.get_mut(&SocketAddrV4::new(client, key.port))
@@ -178,7 +198,17 @@ impl Clients {
         for (host, rank) in Host::all().flat_map(|it| (0..SERVERS).map(move |rank| (it, rank))) {
             let (server, open) = (host.server(rank), self.count(host, Some(rank)));
             let shown = reported.get(&server.into()).copied().unwrap_or(0);
-            let is_right = (open..=open + self.count(host, None)).contains(&shown);
+            let closes = self
+                .closes_in_doubt
+                .iter()
+                .filter(|(at, _)| now < *at + COUNTED_FOR);
+            let closed: u32 = closes.map(|it| u32::from(it.1 == server)).sum();
+            let unknown: u32 = self
+                .counted(host, Some(rank))
+                .map(|it| u32::from(it.is_in_doubt))
+                .sum();
+            let is_right =
+                (open - unknown..=open + closed + self.count(host, None)).contains(&shown);
             let fault = format!("{server} has {open} connections, and the ATM counts {shown}");
             self.record(Checker::Counts, now, (!is_right).then_some(fault));
         }
@@ -192,6 +222,14 @@ impl Clients {
             self.judge_choice(&session, reply.server(), now);
             session.server = Some(reply.server());
         } else if reply.flags & FIN != 0 {
+            if let Some(rank) = session
+                .server
+                .filter(|_| session.visit.port == COUNTED_PORT)
+            {
+                self.closes.retain(|(at, _)| now < *at + IN_DOUBT);
+                self.closes
+                    .push((now, Host::for_port(session.visit.from.port()).server(rank)));
+            }
             self.sent.push(next);
             return self.judge(&session, None, now);
         } else if session.visit.kind == Kind::Vanishing {
@@ -208,6 +246,7 @@ impl Clients {
             next,
             tries: 0,
             due: now + pause,
+            is_in_doubt: false,
             evicted_in: None,
             ..session
         });
@@ -271,11 +310,13 @@ impl Clients {
 
     /// Counts a server's connections to [`COUNTED_PORT`], or with `None` those still connecting.
     fn count(&self, host: Host, server: Option<u8>) -> u32 {
+        self.counted(host, server).map(|_| 1).sum()
+    }
+
+    fn counted(&self, host: Host, server: Option<u8>) -> impl Iterator<Item = &Session> {
         let wanted = (SocketAddrV4::new(host.vip(), COUNTED_PORT), server);
         let sessions = self.sessions.values();
-        sessions
-            .map(|it| u32::from((it.next.to, it.server) == wanted))
-            .sum()
+        sessions.filter(move |it| (it.next.to, it.server) == wanted)
     }
 
     fn take(&mut self, client: SocketAddrV4) -> Option<Session> {

@@ -168,6 +168,7 @@ impl World {
                 self.faults
                     .fact(now.as_nanos(), Op::FaultStart(Box::new(crash)));
                 self.atms.crash(now);
+                self.clients.note_crash(now);
             }
             Step::TakeOver => {
                 self.faults.fact(now.as_nanos(), Op::FaultStop { id: 0 });
