@@ -21,7 +21,7 @@ use crate::network::{Segment, answer_arp, mac};
 use crate::site::ROUTER;
 
 /// The time of a commit: a round trip and a sync.
-const COMMIT: Duration = Duration::from_millis(2);
+pub(crate) const COMMIT: Duration = Duration::from_millis(2);
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 1, 0, 1), Ipv4Addr::new(10, 1, 0, 2)];
 
 pub(crate) struct Atms {

@@ -11,6 +11,7 @@ use everyday::{Kind, Visit};
 use model::Instant;
 use model::connections::ConnectionKey;
 
+use crate::atms::COMMIT;
 use crate::day::Phase;
 use crate::network::Segment;
 use crate::site::{COUNTED_PORT, Host, SERVERS};
@@ -290,7 +291,8 @@ impl Clients {
         let host = Host::for_port(from.port());
         let server = host.server(chosen);
         if let Some((rank, since)) = self.drained {
-            let is_wrong = rank == chosen && session.began > since;
+            // A reused port keeps its server while the record of its closed entry is in flight.
+            let is_wrong = rank == chosen && session.began > since + COMMIT;
             let fault = || format!("{kind:?} from {from} went to the drained {server}");
             self.record(Checker::Drained, now, is_wrong.then(fault));
         } else if port == COUNTED_PORT && host.scheduler() == "scheduler=wlc" && !session.is_reuse {
