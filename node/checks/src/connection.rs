@@ -25,7 +25,7 @@ pub const LINES_MAX: usize = 512;
 /// 64 KiB.
 pub const BYTES_MAX: usize = 64 * 1024;
 
-const CONNECT: Step = Step::new("connect", "a TCP connection");
+pub(crate) const CONNECT: Step = Step::new("connect", "a TCP connection");
 const HANDSHAKE: Step = Step::new("TLS handshake", "a TLS session");
 
 /// A byte stream, with or without TLS.

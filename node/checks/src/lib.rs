@@ -46,6 +46,7 @@ mod agent;
 pub mod command_line;
 mod connection;
 mod failure;
+pub mod half_open;
 mod login;
 mod options;
 pub mod program;

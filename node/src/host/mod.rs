@@ -14,7 +14,6 @@ pub(crate) mod filter;
 mod firewall;
 mod floating;
 pub(crate) mod hairpin_routes;
-pub(crate) mod half_open;
 pub(crate) mod helper;
 mod journal;
 mod keyring;

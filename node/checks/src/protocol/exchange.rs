@@ -1,5 +1,5 @@
 //! The `connect` check: optionally sends a request and searches the reply for a string. If neither
-//! is configured, it only opens a TCP connection.
+//! is configured, it only tests that the TCP port is open.
 
 use std::borrow::Cow;
 
@@ -11,11 +11,16 @@ use crate::failure::{CheckFailure, CurrentStep, Step};
 use crate::options::Options;
 use crate::text::quoted;
 
+/// Returns true if the check neither sends nor expects any data.
+pub(super) const fn is_empty(options: &Options) -> bool {
+    options.send.is_none() && options.expect_text.is_none()
+}
+
 pub(super) async fn over_tcp(
     connection: &mut CheckSession<'_>,
     options: &Options,
 ) -> Result<(), CheckFailure> {
-    if options.send.is_none() && options.expect_text.is_none() {
+    if is_empty(options) {
         return Ok(());
     }
     let step = step(options);

@@ -15,14 +15,15 @@ mod smtp;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 pub(crate) use dns::checked_name;
 pub(crate) use http::checked_path;
 
-use std::time::Duration;
-
 use crate::agent::{BuiltInAgent, Target, Transport};
-use crate::connection::{CheckSession, QuitCommand};
+use crate::connection::{CONNECT, CheckSession, QuitCommand};
 use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
+use crate::half_open;
 use crate::options::{Options, Tls};
 
 const TRANSPORT: Step = Step::new("transport", "one that the agent speaks");
@@ -54,6 +55,12 @@ pub(crate) async fn run_check<'p>(
     if options.tls == Tls::StartTls && !agent.has_starttls() {
         let why = "this protocol has no request that starts TLS: choose TLS from the first byte (tls=implicit, --tls)";
         return Finished::alone(Err(TRANSPORT.failed(Cause::Local(why.to_owned()))));
+    }
+    // MariaDB blocks a host after 100 connections without a login, and postfix logs each one.
+    if agent == BuiltInAgent::Connect && options.tls == Tls::None && exchange::is_empty(options) {
+        progress.set(&CONNECT);
+        let outcome = half_open::handshake(target.socket_address(), 0, None).await;
+        return Finished::alone(outcome.map_err(|error| CONNECT.failed(Cause::Io(error))));
     }
     let mut connection = match CheckSession::open(target, options, progress).await {
         Ok(connection) => connection,

@@ -133,3 +133,23 @@ fn the_fragments_reach_the_end() {
     }
     run_against(Ldap, FRAGMENTS[21], 1).unwrap();
 }
+
+#[tokio::test]
+async fn a_bare_connect_check_is_invisible_to_the_program() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let at = listener.local_addr().unwrap();
+    let target = Target {
+        address: at.ip(),
+        port: at.port(),
+        transport: Transport::Tcp,
+    };
+    for _ in 0..10 {
+        let (options, limit) = (Options::default(), Duration::from_secs(10));
+        crate::check_within(BuiltInAgent::Connect, &target, &options, limit)
+            .await
+            .unwrap();
+    }
+    // The kernel completes a handshake if this thread is held up for 200 ms.
+    assert!(listener.incoming().map_while(Result::ok).count() < 5);
+}

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use checks::half_open::handshake;
 use conf::Protocol;
 use dataplane_core::PROBE_PORT;
 use futures_util::future::try_join_all;
@@ -15,7 +16,6 @@ use super::{Endpoint, Kind};
 use crate::forwarding::dataplane::{Dataplane, ServerRoute};
 use crate::health::check::agent_target;
 use crate::health::ping::Pinger;
-use crate::host::half_open::handshake;
 use crate::host::{self, Host};
 
 /// The timeout of one probe. It ends before the kernel would retransmit the SYN (RFC 6298 §2.1).

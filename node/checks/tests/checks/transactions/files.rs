@@ -115,15 +115,6 @@ async fn nntp() {
 }
 
 #[tokio::test]
-async fn a_connection_is_enough_for_connect() {
-    let cases = [
-        healthy("silence", []),
-        healthy("anything", "S: 554 no").flooded(),
-    ];
-    play_all(Connect, "", cases).await;
-}
-
-#[tokio::test]
 async fn nobody_there() {
     let address = Ipv4Addr::new(127, 0, 0, 2);
     // Bind without listening to get a closed port. A dropped listener could stay open in a child

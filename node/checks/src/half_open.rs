@@ -9,11 +9,10 @@ use tokio::net::TcpSocket;
 
 /// Sends a SYN to `to`, waits for the SYN-ACK, and replies with an RST. The caller must set a
 /// timeout. With `port` 0 or without an `interface`, the kernel makes that choice.
-pub(crate) async fn handshake(
-    to: SocketAddr,
-    port: u16,
-    interface: Option<&str>,
-) -> io::Result<()> {
+///
+/// # Errors
+/// Fails if the port is closed or unreachable, or if no socket can be opened.
+pub async fn handshake(to: SocketAddr, port: u16, interface: Option<&str>) -> io::Result<()> {
     let (socket, any): (_, IpAddr) = match to {
         SocketAddr::V4(_) => (TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into()),
         SocketAddr::V6(_) => (TcpSocket::new_v6()?, Ipv6Addr::UNSPECIFIED.into()),
