@@ -25,17 +25,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conf::ATMS_MAX;
-use futures_util::future::BoxFuture;
+use dissent::Dissent;
+use error::Reason;
+use evidence::Evidence;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
-use model::health::judge::{CheckReport, Judge, Majority, REPORT_INTERVAL};
+use model::health::judge::{
+    CheckReport, DownReason, Judge, Majority, REPORT_INTERVAL, SILENCE_MAX,
+};
 use model::health::role_votes::RoleVotes;
 use model::health::{CheckPlan, CheckTarget, EventKind, HealthVerdict, ScriptStep};
 use model::ids::{ConfigNumber, Epoch, NodeId, ServerId};
+use model::level::Level;
 use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
+use prober::Prober;
 use proto::peer::v1;
+use reports::{PeerReport, from_wire};
+use scripts::{ActivePeriod, Next, Scripts};
+use throttle::Throttle;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
@@ -44,13 +54,6 @@ use crate::cluster::Node;
 use crate::cluster::readiness::Need;
 use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
-use dissent::Dissent;
-use error::Reason;
-use evidence::Evidence;
-use prober::Prober;
-use reports::{PeerReport, from_wire};
-use scripts::{ActivePeriod, Next, Scripts};
-use throttle::Throttle;
 
 /// The capacity of the queue of incoming reports: two from each ATM.
 pub(crate) const REPORTS_MAX: usize = 2 * ATMS_MAX;
@@ -164,6 +167,8 @@ struct HealthTask {
     /// True if no server has responded for a long time, or servers respond only to other ATMs.
     is_isolated: bool,
     dissent: Dissent,
+    /// The targets that the active ATM has last doubted, and the time until which that counts.
+    doubted: (BTreeSet<CheckTarget>, tokio::time::Instant),
     /// The generation of the configuration that the checks follow.
     generation: Option<u64>,
     /// The inputs of the checks, and the generation in which they last changed.
@@ -214,6 +219,7 @@ pub(crate) async fn run(
         isolated_since: None,
         is_isolated: false,
         dissent: Dissent::default(),
+        doubted: (BTreeSet::new(), now),
         generation: None,
         plan: None,
         version: None,
@@ -269,12 +275,14 @@ pub(crate) async fn run(
                     task.report.request();
                 }
             }
-            Some(mut arrived) = arrived.recv() => {
+            Some(mut arrived) = arrived.recv() => if arrived.is_doubt {
+                task.receive_doubts(from_wire(arrived));
+            } else {
                 let endpoints = std::mem::take(&mut arrived.endpoints);
                 let atm = node.name_of(NodeId(arrived.from));
                 evidence.receive(atm, endpoints, node.clock.now());
                 task.receive(from_wire(arrived));
-            }
+            },
             () = evidence.news() => task.report.request(),
             () = task.scripts.ended() => {
                 task.report.request();
@@ -576,13 +584,14 @@ impl HealthTask {
     /// Passes the check results to the local judge if this ATM is active, and otherwise sends them
     /// to the leader.
     fn send_report(&mut self) {
+        let doubts = self.adjust_pace();
         if let Some((leader_epoch, judge)) = &mut self.judging {
             let reports = self.prober.reports(&self.servers.gone());
             judge.receive(leader_epoch.me, reports, self.node.clock.now());
             self.role_votes
                 .receive(leader_epoch.me, self.prober.roles(), self.node.clock.now());
             self.judgement.request();
-            return;
+            return self.send_doubts(doubts);
         }
         let leader = {
             let metrics = self.node.raft.metrics();
@@ -611,6 +620,65 @@ impl HealthTask {
                 debug!(to = other.name, %status, "health report not delivered");
             }
         }));
+    }
+
+    /// Lets a backup check less often while nothing is in doubt. Returns the targets that are up
+    /// although this ATM doubts them.
+    fn adjust_pace(&mut self) -> Vec<CheckTarget> {
+        let mut doubts = Vec::from_iter(self.prober.doubts().cloned());
+        self.node
+            .read(|state| doubts.retain(|it| !state.health().is_down(it)));
+        let (doubted, until) = &mut self.doubted;
+        if tokio::time::Instant::now() >= *until {
+            doubted.clear();
+        }
+        // An active ATM of an older release does not send its doubts.
+        let is_backup = self.node.serving().lease.is_none()
+            && self.node.read(|state| state.level() >= Level::SECOND);
+        self.prober.set_pace(prober::Pace {
+            is_slow: is_backup && doubts.is_empty() && doubted.is_empty(),
+            doubted: doubted.clone(),
+        });
+        doubts
+    }
+
+    /// Asks the backups to check these targets now, so that their slower pace hardly matters.
+    fn send_doubts(&mut self, doubts: Vec<CheckTarget>) {
+        if doubts.is_empty() {
+            return;
+        }
+        let doubts = Vec::from_iter(doubts.into_iter().map(|target| CheckReport {
+            target,
+            down: Some(DownReason::CheckFailed(String::new())),
+            age: Duration::ZERO,
+        }));
+        let (node, version) = (&self.node, ConfigNumber(self.generation.unwrap_or(0)));
+        let calls = node
+            .state_machine
+            .members()
+            .into_iter()
+            .filter_map(|(id, atm)| {
+                let (other, address) = (
+                    node.peers.named(&atm.name)?,
+                    (node.group.clone(), id, node.id.0),
+                );
+                let mut report =
+                    reports::to_wire(address, version, doubts.clone(), Vec::new(), Vec::new());
+                report.is_doubt = true;
+                Some(async move { other.report(report, REPORT_TIMEOUT).await })
+            });
+        let calls = join_all(calls);
+        // The next report repeats the doubts.
+        self.reporting = Some(Box::pin(async { drop(calls.await) }));
+    }
+
+    fn receive_doubts(&mut self, arrived: PeerReport) {
+        let targets = arrived.reports.into_iter().map(|it| it.target);
+        let known = targets
+            .filter(|it| self.fresh_for.contains_key(it))
+            .collect();
+        self.doubted = (known, tokio::time::Instant::now() + SILENCE_MAX);
+        self.adjust_pace();
     }
 
     /// Returns the script runs that have not ended according to the replicated state.

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use dataplane::Clock;
 use model::Instant;
-use model::health::judge::{CheckReport, DownReason, Streak};
+use model::health::judge::{BACKUP_SLOWDOWN, CheckReport, DownReason, Streak};
 use model::health::role_votes::RoleReport;
 use model::health::{Check, CheckSpec, CheckTarget, HOST, Role};
 use model::ids::ServerId;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::check::{Checks, History, phase};
@@ -42,6 +42,15 @@ pub(super) struct CheckResult {
     failing_for: Duration,
 }
 
+/// The rate at which the services that pass their checks are checked.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Pace {
+    /// True on a backup while no target is in doubt, neither here nor on the active ATM.
+    pub(super) is_slow: bool,
+    /// The targets that the active ATM doubts. Each is checked as soon as it is added.
+    pub(super) doubted: BTreeSet<CheckTarget>,
+}
+
 /// Owns the check tasks and their results.
 pub(super) struct Prober {
     checks: Checks,
@@ -49,6 +58,7 @@ pub(super) struct Prober {
     /// This ATM's node ID, which seeds the check schedule so that the ATMs' checks are staggered.
     me: u64,
     tasks: JoinSet<()>,
+    pace: watch::Sender<Pace>,
     running: BTreeMap<CheckTarget, (CheckSpec, AbortHandle)>,
     found: BTreeMap<CheckTarget, LastCheck>,
     /// The targets that this ATM cannot check, with the reason.
@@ -66,6 +76,8 @@ struct LastCheck {
     /// The role that the latest check found, if it passed and the service has a single writer.
     role: Option<Role>,
     passed_at_vip: bool,
+    /// True unless the latest check passed in the way that clients take.
+    is_doubtful: bool,
 }
 
 impl LastCheck {
@@ -90,6 +102,7 @@ impl Prober {
             firewall,
             me,
             tasks: JoinSet::new(),
+            pace: watch::Sender::default(),
             running: BTreeMap::new(),
             found: BTreeMap::new(),
             unable: BTreeMap::new(),
@@ -138,11 +151,26 @@ impl Prober {
                 target.clone(),
                 spec.clone(),
                 first,
+                self.pace.subscribe(),
                 self.sender.clone(),
             ));
             self.running.insert(target.clone(), (spec.clone(), task));
         }
         while self.tasks.try_join_next().is_some() {}
+    }
+
+    pub(super) fn set_pace(&self, pace: Pace) {
+        if *self.pace.borrow() != pace {
+            self.pace.send_replace(pace);
+        }
+    }
+
+    /// Returns the targets whose latest check has failed, or has not passed at the VIP.
+    pub(super) fn doubts(&self) -> impl Iterator<Item = &CheckTarget> {
+        self.found
+            .iter()
+            .filter(|(_, it)| it.is_doubtful)
+            .map(|(target, _)| target)
     }
 
     /// Waits for the next result.
@@ -154,8 +182,7 @@ impl Prober {
         }
     }
 
-    /// Records a check result. Returns true if the target's up/down state or role has changed, as
-    /// seen by this ATM.
+    /// Records a check result. Returns true if there is news for a health report.
     pub(super) fn note(&mut self, result: CheckResult) -> bool {
         let CheckResult {
             target,
@@ -167,6 +194,7 @@ impl Prober {
         if self.running.get(&target).map(|(now, _)| now) != Some(&spec) {
             return false;
         }
+        let is_doubtful = outcome.is_err() || passed_at_vip != spec.vip.is_some();
         let outcome = match outcome {
             Ok(role) => Ok(role),
             Err(CheckError::Failed(_) | CheckError::NoResponse(_))
@@ -193,13 +221,15 @@ impl Prober {
             reason: None,
             role: None,
             passed_at_vip,
+            is_doubtful,
         });
-        let before = (found.streak.up(), found.role);
+        let before = (found.streak.up(), found.role, found.is_doubtful);
+        found.is_doubtful = is_doubtful;
         (found.at, found.passed_at_vip) = (self.clock.now(), passed_at_vip);
         found.streak.note(outcome.is_ok(), spec.rise, spec.fall);
         found.role = outcome.as_ref().ok().copied().flatten();
         found.reason = outcome.err();
-        (found.streak.up(), found.role) != before
+        (found.streak.up(), found.role, is_doubtful) != before
     }
 
     /// Returns true if `target` is a server that has passed a TCP check since its pings began to
@@ -313,6 +343,7 @@ async fn check_forever(
     target: CheckTarget,
     spec: CheckSpec,
     first: Duration,
+    mut pace: watch::Receiver<Pace>,
     results: mpsc::Sender<CheckResult>,
 ) {
     if let Some(vip) = spec.vip {
@@ -321,11 +352,18 @@ async fn check_forever(
     tokio::time::sleep(first).await;
     let mut schedule = Schedule::default();
     let mut history = History::default();
-    let mut failing_since = None;
+    let (mut failing_since, mut passes) = (None, 0_u32);
+    // No server logs a ping, and a change of the primary must be found at once.
+    let may_rest = spec.check != Check::Ping && spec.standby_text().is_none();
     loop {
         let begun = tokio::time::Instant::now();
         let outcome = checks.check(&spec, &mut history).await;
         failing_since = failing_since.or(Some(begun)).filter(|_| outcome.is_err());
+        passes = if outcome.is_ok() {
+            passes.saturating_add(1)
+        } else {
+            0
+        };
         let next = begun + schedule.delay(outcome.is_ok(), spec.frequency, spec.fall);
         let result = CheckResult {
             target: target.clone(),
@@ -337,7 +375,29 @@ async fn check_forever(
         if results.send(result).await.is_err() {
             return;
         }
-        tokio::time::sleep_until(next).await;
+        match may_rest && passes >= spec.rise {
+            true => rest(&mut pace, &target, next, spec.frequency).await,
+            false => tokio::time::sleep_until(next).await,
+        }
+    }
+}
+
+/// Waits for the next check of a target that passes. It is due at `next`, unless the pace is slow.
+async fn rest(
+    pace: &mut watch::Receiver<Pace>,
+    target: &CheckTarget,
+    next: tokio::time::Instant,
+    frequency: Duration,
+) {
+    let was_doubted = pace.borrow().doubted.contains(target);
+    for skipped in 0..BACKUP_SLOWDOWN {
+        let doubt = pace.wait_for(|it| !was_doubted && it.doubted.contains(target));
+        let is_urgent = tokio::time::timeout_at(next + frequency * skipped, doubt)
+            .await
+            .is_ok();
+        if is_urgent || !pace.borrow().is_slow {
+            return;
+        }
     }
 }
 
@@ -386,5 +446,31 @@ mod tests {
             let delays: Vec<u128> = results.chars().map(delay).collect();
             assert_eq!(delays, delays_ms, "{results} with fall={fall}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backup_skips_checks_until_something_is_in_doubt() {
+        let target = CheckTarget::new(ServerId(1), "smtp");
+        let (pace, ms) = (watch::Sender::default(), Duration::from_millis);
+        // Returns the time until the next check, if the pace changes after 2.5 s.
+        let wait = async |is_slow, doubted| {
+            pace.send_replace(Pace {
+                is_slow: true,
+                ..Pace::default()
+            });
+            let (begun, mut paces) = (tokio::time::Instant::now(), pace.subscribe());
+            let change = async {
+                tokio::time::sleep(ms(2500)).await;
+                pace.send_replace(Pace { is_slow, doubted });
+            };
+            tokio::join!(
+                rest(&mut paces, &target, begun + ms(2000), ms(2000)),
+                change
+            );
+            begun.elapsed()
+        };
+        assert_eq!(wait(true, [].into()).await, ms(10_000));
+        assert_eq!(wait(false, [].into()).await, ms(4000));
+        assert_eq!(wait(false, [target.clone()].into()).await, ms(2500));
     }
 }

@@ -66,6 +66,7 @@ pub(super) fn to_wire(
         roles: roles.collect(),
         scripts: scripts.collect(),
         endpoints: Vec::new(),
+        is_doubt: false,
     }
 }
 

@@ -34,6 +34,9 @@ pub const GRACE: Duration = Duration::from_secs(5);
 /// allows for one lost report.
 pub const SILENCE_MAX: Duration = Duration::from_secs(5);
 
+/// While nothing is in doubt, a backup makes only one in this many checks of a service.
+pub const BACKUP_SLOWDOWN: u32 = 5;
+
 /// The minimum number of targets that an ATM must report as down before it is suspected of having
 /// lost its link.
 const EVERYTHING_MIN: usize = 2;
@@ -235,9 +238,17 @@ impl Judge {
             .filter(|(atm, _)| self.is_reachable(**atm, now))
             .map(|(atm, reports)| {
                 let fresh = reports.iter().filter(|(target, check)| {
-                    targets
-                        .get(*target)
-                        .is_some_and(|fresh_for| now <= check.at + *fresh_for + 2 * REPORT_INTERVAL)
+                    let may_rest =
+                        check.is_up() && *atm != self.active && !self.owners.contains(atm);
+                    // A result is fresh for two intervals.
+                    let factor = if may_rest {
+                        BACKUP_SLOWDOWN.div_ceil(2)
+                    } else {
+                        1
+                    };
+                    targets.get(*target).is_some_and(|fresh_for| {
+                        now <= check.at + *fresh_for * factor + 2 * REPORT_INTERVAL
+                    })
                 });
                 (*atm, fresh.collect())
             })
@@ -520,7 +531,7 @@ mod tests {
     fn stale_results_are_ignored() {
         let mut judge = Judge::new(NodeId(1), at(0));
         for (seconds, verdicts) in [(1, "+++"), (8, "--+"), (16, "...")] {
-            for (atm, text, age) in [(1, "--+", 0), (2, "+++", 8), (3, "+++", 8)] {
+            for (atm, text, age) in [(1, "--+", 0), (2, "+++", 28), (3, "+++", 28)] {
                 let age = Duration::from_secs(age + seconds);
                 judge.receive(NodeId(atm), reports(text, age), at(seconds));
             }
