@@ -446,6 +446,13 @@ fn conclusion<'f>(
         (true, None, Some(limit)) => {
             format!("{server} gets new connections of {service}, but see {limit}")
         }
+        (true, Some(obstacle), _)
+            if facts
+                .iter()
+                .all(|it| it.effect() != Effect::Blocks || it.topic == "check") =>
+        {
+            format!("{server} gets new connections of {service} in panic mode, despite {obstacle}")
+        }
         (true, Some(obstacle), _) => format!(
             "{server} is chosen for new connections of {service}, and they fail: {obstacle}"
         ),

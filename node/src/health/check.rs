@@ -404,7 +404,10 @@ impl Checks {
                 if matches!(failure.cause, Cause::Standby) {
                     return Ok(Some(Role::Standby));
                 }
-                let reason = Reason::Agent(failure.to_string());
+                let reason = match failure.step.name {
+                    "connect" => Reason::Connect(failure.to_string()),
+                    _ => Reason::Agent(failure.to_string()),
+                };
                 Err(match failure.is_local_error() {
                     true => CheckError::Local(reason),
                     false if failure.was_answered() => CheckError::Failed(reason),

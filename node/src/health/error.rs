@@ -29,6 +29,9 @@ pub(super) enum Reason {
     /// A step of a built-in protocol check failed.
     #[error("{0}")]
     Agent(String),
+    /// A built-in check could not open its TCP connection.
+    #[error("{0}")]
+    Connect(String),
     #[error("{path} cannot be started: {error}")]
     ProgramNotStarted { path: String, error: String },
     #[error("{path}: {exit}")]

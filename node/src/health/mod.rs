@@ -20,6 +20,7 @@ mod silence;
 mod throttle;
 pub(crate) mod tracked;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,7 +73,7 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(100);
 /// The maximum number of proposals in flight.
 const PROPOSALS_MAX: usize = 64;
 
-/// The maximum number of verdicts per log entry, which limits an entry to about 100 kB.
+/// The maximum number of new verdicts per log entry, which limits it to about 100 kB.
 const VERDICTS_MAX: usize = 256;
 
 /// A shared handle through which the API reads health details that are not replicated.
@@ -469,9 +470,30 @@ impl HealthTask {
             let new = new.map(|(target, majority)| HealthVerdict {
                 target,
                 healthy: majority.down.is_none(),
+                is_kept: false,
                 reason: majority.describe(),
             });
-            new.take(VERDICTS_MAX).collect()
+            let mut verdicts = new.take(VERDICTS_MAX).collect();
+            if state.level() >= Level::SECOND {
+                let working =
+                    LazyCell::new(|| self.evidence.working_services(state, self.node.clock.now()));
+                let unreachable = self
+                    .prober
+                    .failures()
+                    .filter(|(_, why)| matches!(why, Some(Reason::Connect(_))));
+                let unreachable = unreachable.map(|(target, _)| target.clone()).collect();
+                let works = |id, is_kept| {
+                    working
+                        .get(&id)
+                        .is_some_and(|may_begin| is_kept || *may_begin)
+                };
+                state
+                    .availability()
+                    .keep_last_servers(&mut verdicts, at_ms, &unreachable, works);
+            }
+            // The next judgement finds the rest.
+            verdicts.truncate(2 * VERDICTS_MAX);
+            verdicts
         });
         if !verdicts.is_empty() {
             let epoch = leader_epoch.epoch;
@@ -752,6 +774,7 @@ impl HealthTask {
                     target,
                     healthy,
                     reason,
+                    ..
                 } in verdicts
                 {
                     let name = self.node.read(|state| {

@@ -461,3 +461,20 @@ fn a_server_that_ignores_pings_is_up_while_its_service_answers() {
     });
     assert_eq!(status.server("serv1").unwrap().down, None);
 }
+
+#[test]
+fn servers_that_have_banned_the_atms_keep_their_clients() {
+    let cluster = start!(Spec::healthy(3, 2).only_lines());
+    let (_churn, servers) = (cluster.churn(20, 1), ["serv1", "serv2"]);
+    cluster.flowing_lines(2);
+    let ban = format!("tcp dport {LINES_PORT} ip saddr 10.1.0.1-10.1.0.3 reject with tcp reset");
+    cluster.filter(&servers, "input", &ban);
+    cluster.wait_for_verdict("atm1", 1, "panic mode");
+    cluster.flowing_lines(4);
+    cluster.filter(
+        &servers,
+        "input",
+        &format!("tcp dport {LINES_PORT} reject with tcp reset"),
+    );
+    cluster.wait_for_verdict("atm1", 2, "no server of lines is up");
+}

@@ -16,6 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 use model::planted::{self, Bug};
 use proto::admin::v1::assessment::Level;
 use proto::admin::v1::atm_status::Role;
+use proto::admin::v1::evidence::State as EvidenceState;
 use proto::admin::v1::problem::Kind;
 use proto::admin::v1::{
     Assessment, AtmStatus, GetStatusResponse, Problem, ServerServiceStatus, ServerStatus,
@@ -296,6 +297,27 @@ impl Problems {
                     ),
                 };
                 self.add(Kind::NoServer, "", &subject, text);
+            } else if service.servers_up == 0 {
+                let text = format!(
+                    "panic mode: every server of {name} fails its checks at {vip}, but the last \
+                     ones are kept while clients can connect"
+                );
+                let is_proven = service.evidence.as_ref().is_some_and(|it| {
+                    matches!(
+                        it.state(),
+                        EvidenceState::Handshake | EvidenceState::Probe | EvidenceState::Accepted
+                    )
+                });
+                self.add(
+                    if is_proven {
+                        Kind::ServerDown
+                    } else {
+                        Kind::NoServer
+                    },
+                    "",
+                    &subject,
+                    text,
+                );
             } else if service.single_writer && service.servers_up > 1 {
                 // A single primary is not a problem here, because a standby can be promoted.
                 continue;

@@ -3,8 +3,8 @@
 //! Each ATM probes the addresses that it does not hold, and watches the handshakes at those that it
 //! does. Its health reports carry the results to the active ATM.
 //!
-//! Invariant: only the status and the record of outages use the evidence. It takes no server out of
-//! rotation, and moves no address.
+//! Invariant: the evidence takes no server out of rotation that passes its checks, and moves no
+//! address.
 
 mod clients;
 mod mtu;
@@ -171,6 +171,33 @@ impl Evidence {
             .get(&address)
             .copied()
             .unwrap_or_default()
+    }
+
+    /// Returns the services that may keep failing servers, because nothing shows that clients fail.
+    /// The value is true if they may begin to, because clients have connected and handshakes still
+    /// complete. With anycast, another site serves instead.
+    pub(super) fn working_services(
+        &self,
+        state: &State,
+        now: Instant,
+    ) -> BTreeMap<VirtualServiceId, bool> {
+        use evidence::State::{ClientsFail, Handshake, Probe, ProbeFails, Stalled};
+        let (vips, shared) = (model::bgp::configured_vips(state), self.shared.lock());
+        let own = shared.own(state, now);
+        let view = shared.view(("this ATM", &own), now);
+        let working = shared.plan.services.iter().filter_map(|(id, planned)| {
+            let endpoint = planned.endpoint;
+            let found = view.judge(endpoint, Verify::All).state();
+            let works = matches!(found, Handshake | Probe | Stalled);
+            let has_clients = view
+                .observations(endpoint)
+                .iter()
+                .any(|(_, it)| it.handshake.is_some());
+            (!matches!(found, ClientsFail | ProbeFails)
+                && vips.get(&endpoint.address)?.0 != conf::Announce::Anycast)
+                .then_some((*id, works && has_clients))
+        });
+        working.collect()
     }
 
     /// Adds the evidence to the services and floating addresses in the active ATM's `status`.

@@ -8,6 +8,7 @@
 
 pub mod judge;
 mod overrides;
+mod panic_mode;
 mod pending;
 pub mod role_votes;
 mod rotation;
@@ -66,6 +67,8 @@ pub struct Outage {
     pub since_ms: u64,
     /// The reason as text for operators, at most [`TEXT_BYTES_MAX`] bytes. It is never parsed.
     pub reason: String,
+    /// True while the server gets clients nevertheless, in panic mode.
+    pub is_kept: bool,
 }
 
 /// The replicated health state.
@@ -104,6 +107,10 @@ impl Health {
     pub(crate) fn for_forwarding(&self) -> Self {
         Self {
             down: self.down.clone(),
+            outages: self
+                .kept()
+                .map(|(target, it)| (target.clone(), it.clone()))
+                .collect(),
             pending: self.pending.clone(),
             overrides: self.overrides.clone(),
             roles: self.roles.clone(),

@@ -47,7 +47,9 @@ impl<'a> Availability<'a> {
                 Some(group) => group.servers.clone(),
                 None => self.catalog.offering(id).into(),
             },
-            serving: match self.catalog.is_single_writer(self.catalog.offered_as(id)) {
+            serving: match self.catalog.is_single_writer(self.catalog.offered_as(id))
+                || self.health.kept().next().is_some()
+            {
                 true => self.serving(id).into(),
                 false => healthy_servers.clone(),
             },

@@ -43,6 +43,8 @@ impl CheckedService<'_> {
 pub struct HealthVerdict {
     pub target: CheckTarget,
     pub healthy: bool,
+    /// Keeps a target that is down in rotation; see [`Availability::keep_last_servers`].
+    pub is_kept: bool,
     /// A human-readable description of the check result that led to the verdict.
     pub reason: String,
 }
@@ -117,6 +119,17 @@ impl<'a> Availability<'a> {
         }
     }
 
+    /// Returns true if a server passes its checks, or is kept in panic mode.
+    fn is_usable(self, server: ServerId, service: CheckedService<'_>) -> bool {
+        let is_kept = |it| self.health.outages.get(it).is_some_and(|it| it.is_kept);
+        self.serves(server, service)
+            || (!self.fails(server, HOST)
+                && self
+                    .health
+                    .failures_at(server, service.name, service.vip)
+                    .all(is_kept))
+    }
+
     /// Returns the servers that get new connections of a virtual service, with their weights, in
     /// configuration order. A server with weight 0 gets only its sticky clients.
     ///
@@ -166,9 +179,11 @@ impl<'a> Availability<'a> {
     }
 
     /// Returns the servers that may keep clients of a virtual service, regardless of admin state,
-    /// sorted. These are the healthy servers, restricted to the writer for a single-writer service.
+    /// sorted. These are the healthy or kept servers, or the writer of a single-writer service.
     pub fn serving(self, service: VirtualServiceId) -> Vec<ServerId> {
-        let mut servers = self.healthy_servers(service);
+        let mut servers = self.catalog.offering(service);
+        let entry = self.checked_service(service);
+        servers.retain(|server| entry.is_some_and(|entry| self.is_usable(*server, entry)));
         let name = self.catalog.offered_as(service);
         if self.catalog.is_single_writer(name) {
             let writer = self.writer(service);
@@ -226,7 +241,7 @@ impl<'a> Availability<'a> {
         service: CheckedService<'_>,
         weight: u16,
     ) -> Option<(ServerId, u16)> {
-        if !self.serves(server, service) {
+        if !self.is_usable(server, service) {
             return None;
         }
         let (mode, override_weight) = self.admin_state(server, service.name);
@@ -276,6 +291,22 @@ impl Health {
         from_first.take_while(move |down| down.server == server && down.service == service)
     }
 
+    /// Returns those of the [`failures`](Self::failures) that apply to `vip`.
+    pub(super) fn failures_at(
+        &self,
+        server: ServerId,
+        service: &str,
+        vip: IpAddr,
+    ) -> impl Iterator<Item = &CheckTarget> {
+        self.failures(server, service)
+            .filter(move |it| it.vip.is_none_or(|it| it == vip))
+    }
+
+    /// Returns the targets that are down but in rotation.
+    pub(super) fn kept(&self) -> impl Iterator<Item = (&CheckTarget, &Outage)> {
+        self.outages.iter().filter(|(_, it)| it.is_kept)
+    }
+
     /// Applies health verdicts, skipping those for unchecked targets. Fails if all are skipped.
     pub(crate) fn apply_verdicts(
         &mut self,
@@ -306,8 +337,16 @@ impl Health {
         let HealthVerdict {
             target,
             healthy,
+            is_kept,
             reason,
         } = verdict;
+        if !healthy
+            && let Some(outage) = self.outages.get_mut(&target)
+            && outage.is_kept != is_kept
+        {
+            outage.is_kept = is_kept;
+            return true;
+        }
         let (server, service) = (target.server, target.service.clone());
         let services = match service.as_str() {
             HOST => catalog.services_of(server),
@@ -342,7 +381,14 @@ impl Health {
         }
         if !healthy {
             let since_ms = at_ms;
-            self.outages.insert(target, Outage { since_ms, reason });
+            self.outages.insert(
+                target,
+                Outage {
+                    since_ms,
+                    reason,
+                    is_kept,
+                },
+            );
         }
         for ((name, was), (_, is)) in before.into_iter().zip(health(self)) {
             if was != is {
@@ -352,7 +398,7 @@ impl Health {
         true
     }
 
-    fn set_down(&mut self, target: CheckTarget, down: bool) -> bool {
+    pub(super) fn set_down(&mut self, target: CheckTarget, down: bool) -> bool {
         if down {
             self.down.insert(target)
         } else {

@@ -87,6 +87,7 @@ fn verdicts(epoch: Epoch, targets: Vec<CheckTarget>, healthy: bool) -> Control {
     let verdict = |target| HealthVerdict {
         target,
         healthy,
+        is_kept: false,
         reason: "said so".to_owned(),
     };
     Control::Verdicts {

@@ -133,6 +133,7 @@ fn one_verdict_takes_a_server_from_all_services_with_that_check() {
     let verdict = HealthVerdict {
         target: CheckTarget::new(ServerId(7), SHARED_CHECK),
         healthy: false,
+        is_kept: false,
         reason: String::new(),
     };
     let verdicts = Control::Verdicts {

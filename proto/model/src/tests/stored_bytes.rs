@@ -139,6 +139,7 @@ fn commands() -> Vec<(&'static str, Command)> {
                 ..CheckTarget::new(ServerId(server), service)
             },
             healthy: false,
+            is_kept: false,
             reason: "refused".to_owned(),
         }],
         at_ms: 1_000,

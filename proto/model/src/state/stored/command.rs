@@ -516,6 +516,7 @@ fn verdict_form(verdict: HealthVerdict) -> store::Verdict {
     store::Verdict {
         target: Some(verdict.target.to_form()),
         healthy: verdict.healthy,
+        is_kept: verdict.is_kept,
         reason: verdict.reason,
     }
 }
@@ -524,6 +525,7 @@ fn verdict_from(form: store::Verdict) -> Result<HealthVerdict, MalformedRecord> 
     Ok(HealthVerdict {
         target: required(form.target, "target")?,
         healthy: form.healthy,
+        is_kept: form.is_kept,
         reason: form.reason,
     })
 }

@@ -237,6 +237,7 @@ fn outage((target, outage): (&CheckTarget, &Outage)) -> store::Outage {
     store::Outage {
         target: Some(target.to_form()),
         since_ms: outage.since_ms,
+        is_kept: outage.is_kept,
         reason: outage.reason.clone(),
     }
 }
@@ -244,6 +245,7 @@ fn outage((target, outage): (&CheckTarget, &Outage)) -> store::Outage {
 fn outage_from(form: store::Outage) -> Result<(CheckTarget, Outage), MalformedRecord> {
     let outage = Outage {
         since_ms: form.since_ms,
+        is_kept: form.is_kept,
         reason: form.reason,
     };
     Ok((required(form.target, "target")?, outage))

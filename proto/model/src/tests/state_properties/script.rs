@@ -276,6 +276,7 @@ impl Step {
                 verdicts: vec![HealthVerdict {
                     target: target(state, ServerId(*server), &service_name(*service), *vip),
                     healthy: *healthy,
+                    is_kept: false,
                     reason: "refused".into(),
                 }],
                 at_ms: 7,

@@ -222,6 +222,7 @@ impl Cluster {
                 verdicts: vec![HealthVerdict {
                     target,
                     healthy,
+                    is_kept: false,
                     reason: String::new(),
                 }],
                 at_ms: 0,
