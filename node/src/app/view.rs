@@ -181,6 +181,14 @@ impl AtmView {
         consensus.is_some_and(|(_, machine)| machine.read_replicated(|_, _| ()).is_none())
     }
 
+    /// Returns true if this ATM records new connections later, although it has no fork.
+    pub fn bypasses_log(&self) -> bool {
+        self.node
+            .get()
+            .and_then(Weak::upgrade)
+            .is_some_and(|node| node.bypasses_log())
+    }
+
     /// Transfers Raft leadership to the ATM named `to` without giving up the lease. Does nothing on
     /// a follower. Only tests call this, to show that such a transfer causes no split brain.
     pub fn transfer_leadership(&self, to: &str) {

@@ -18,6 +18,7 @@ use futures_util::future::BoxFuture;
 use model::Prefix;
 use model::connections::ConnectionChange;
 use model::ha::ownership::AddressRole;
+use model::health::CheckTarget;
 use model::ids::Epoch;
 use model::state::{IfaceEntry, State};
 use proto::admin::v1;
@@ -51,6 +52,8 @@ pub(crate) struct Dataplane {
 
 struct TableInputs {
     last: Option<AppliedState>,
+    /// See [`Dataplane::set_log_bypass`].
+    bypass: Option<BTreeSet<CheckTarget>>,
     /// The kernel's routes and addresses, or `None` if they cannot be read.
     view: Option<View>,
     /// True until `view` has been passed to the firewall.
@@ -126,6 +129,7 @@ impl Dataplane {
     pub(crate) fn new(handle: Handle, interfaces: Vec<String>, host: Arc<dyn Host>) -> Self {
         let inputs = TableInputs {
             last: None,
+            bypass: None,
             view: None,
             is_view_new: true,
             awaiting: None,
@@ -164,6 +168,14 @@ impl Dataplane {
     pub(crate) async fn end_standby(&self) {
         let mut inputs = self.inputs.lock().await;
         self.is_standby.send_replace(false);
+        self.install(&mut inputs).await;
+    }
+
+    /// Makes all tables [bypass the log](ForwardingTable::bypass_log) and avoid the `failing`
+    /// targets. `None` ends that.
+    pub(crate) async fn set_log_bypass(&self, failing: Option<BTreeSet<CheckTarget>>) {
+        let mut inputs = self.inputs.lock().await;
+        inputs.bypass = failing;
         self.install(&mut inputs).await;
     }
 
@@ -539,6 +551,9 @@ impl Dataplane {
         let mut table = ForwardingTable::compile(&last.state, last.index, lease, next, |address| {
             self.is_ours(&own, address)
         });
+        if let Some(failing) = &inputs.bypass {
+            table.bypass_log(&last.state, failing);
+        }
         let named = self.named_ifaces(&last.state, &mut inputs.unknown_interfaces);
         table.vip_ifaces.extend(named);
         let servers = table.servers.iter().map(|it| it.address);

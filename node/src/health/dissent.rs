@@ -43,10 +43,10 @@ impl Dissent {
         prober: &Prober,
         fresh_for: &BTreeMap<CheckTarget, Duration>,
     ) {
-        // Without a leader the verdicts are stale. Losing all servers is a fault of its own.
+        // Without a log the verdicts are stale. Losing all servers is a fault of its own.
         let has_leader =
             node.has_leader_lease() || node.lease.silence().is_some_and(|it| it < SILENCE);
-        let is_compared = has_leader && !prober.sees_all_down();
+        let is_compared = has_leader && !node.bypasses_log() && !prober.sees_all_down();
         let (before, now) = (std::mem::take(&mut self.targets), Instant::now());
         let (warning, mut vips): (_, BTreeSet<IpAddr>) = node.read(|state| {
             let mut warning = None;

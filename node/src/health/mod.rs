@@ -168,6 +168,8 @@ struct HealthTask {
     /// True if no server has responded for a long time, or servers respond only to other ATMs.
     is_isolated: bool,
     dissent: Dissent,
+    /// The targets that the dataplane avoids while it bypasses the log.
+    bypass: Option<BTreeSet<CheckTarget>>,
     /// The targets that the active ATM has last doubted, and the time until which that counts.
     doubted: (BTreeSet<CheckTarget>, tokio::time::Instant),
     /// The generation of the configuration that the checks follow.
@@ -206,12 +208,12 @@ pub(crate) async fn run(
     evidence: Evidence,
     mut arrived: mpsc::Receiver<v1::ReportHealthRequest>,
 ) {
-    let mut state_watches = node.state_machine.watch();
+    let (mut state_watches, mut serving) = (node.state_machine.watch(), node.serving.subscribe());
     let now = tokio::time::Instant::now();
     let mut task = HealthTask {
         prober: Prober::new(
             node.id.0,
-            dataplane,
+            Arc::clone(&dataplane),
             Arc::clone(&node.clock),
             node.programs.clone(),
         ),
@@ -220,6 +222,7 @@ pub(crate) async fn run(
         isolated_since: None,
         is_isolated: false,
         dissent: Dissent::default(),
+        bypass: None,
         doubted: (BTreeSet::new(), now),
         generation: None,
         plan: None,
@@ -259,9 +262,11 @@ pub(crate) async fn run(
             task.follow_config();
         }
         task.act();
+        task.follow_stall(&dataplane).await;
         tokio::select! {
             () = node.stop.cancelled() => return,
             changed = state_watches.changed() => if changed.is_err() { return },
+            Ok(()) = serving.changed() => {}
             _ = tick.tick() => {
                 task.publish_readiness();
                 task.report.request();
@@ -373,6 +378,28 @@ impl HealthTask {
             self.propose_roles(leader_epoch);
             self.judgement.finish(now);
         }
+    }
+
+    /// Gives the dataplane this ATM's own results while no verdict can be committed.
+    async fn follow_stall(&mut self, dataplane: &Dataplane) {
+        let failing = self.prober.failures().map(|(target, _)| target.clone());
+        let bypass = self.node.bypasses_log().then(|| failing.collect());
+        if bypass == self.bypass {
+            return;
+        }
+        let local = &self.node.local;
+        local.note(
+            "stall",
+            bypass.as_ref().map(|_| {
+                format!(
+                    "the log of {} is stalled, so its crash would lose the new connections, and \
+                     another ATM may not take over: check the disks",
+                    local.name
+                )
+            }),
+        );
+        self.bypass.clone_from(&bypass);
+        dataplane.set_log_bypass(bypass).await;
     }
 
     /// Updates this ATM's readiness according to whether it can reach any server. Also publishes a

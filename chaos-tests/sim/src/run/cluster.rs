@@ -68,6 +68,9 @@ impl Cluster {
     /// Returns true if the connections that `atm` accepts are not replicated to any other ATM.
     pub(super) fn has_no_backup(&self, atm: usize) -> bool {
         let atm = &self.atms[atm];
+        if self.has_had_bad_disk && atm.machine.atm().is_some_and(|it| it.bypasses_log()) {
+            return true;
+        }
         match self.shape.has_tie_breaker {
             true => atm.is_alone() || atm.voters().len() < 2,
             // Only a disk may stop the replication (ADR-0051).

@@ -10,7 +10,7 @@ use chaos_tests::injectors::{Class, Count, Disk, DiskKind, Injectors, disk_page}
 use chaos_tests::lab::{ATMD, Condition, LINES_PORT};
 use chaos_tests::nemesis::{DiskFault, Fault, PowerFault, Target};
 
-use crate::common::{assert_unbroken, ensure, require_lab, retry};
+use crate::common::{assert_unbroken, ensure, has_notice, require_lab, retry, wait};
 use crate::fixture::{Spec, TestCluster, start};
 
 /// Applies one more version of the configuration and returns its number.
@@ -132,6 +132,41 @@ fn new_connections_are_served_while_no_disk_works_and_are_recorded_afterwards() 
     assert!(!cluster.log(&active).contains("switchover begins"));
     cluster.inject(Fault::KILL, &active);
     lines.into_iter().for_each(|it| cluster.assert_survived(it));
+}
+
+#[test]
+fn a_follower_serves_its_address_and_avoids_a_dead_server_while_all_disks_hang() {
+    for scheduler in [conf::Scheduler::Wrr, conf::Scheduler::Maglev] {
+        let spec = Spec::healthy(3, 3).scheduler(scheduler).faulty_disks();
+        let cluster =
+            start!(spec.edit(|it| it.virtual_hosts[0].prefer = vec!["10.1.0.2".to_owned()]));
+        cluster.switchover("atm1");
+        cluster.until("the preferred owner", |it| {
+            it.placed_addresses().any(|it| it.holder == "10.1.0.2")
+        });
+        let ongoing = cluster.begin(Fault::HUNG_DISK, Target::AllAtms);
+        cluster.filter(
+            &["serv1"],
+            "input",
+            &format!("tcp dport {LINES_PORT} reject with tcp reset"),
+        );
+        let connects = |_| {
+            cluster
+                .connect(
+                    cluster.target(),
+                    LINES_PORT,
+                    std::time::Duration::from_secs(2),
+                )
+                .is_ok()
+        };
+        wait("thirty connections in a row", || (0..30).all(connects));
+        cluster.wait_for_notice(&["atm1"], "the log of 10.1.0.2 is stalled");
+        let lines = cluster.flowing_lines(6);
+        ongoing.end();
+        cluster.until("the end of the stall", |it| !has_notice(it, "is stalled"));
+        cluster.inject(Fault::KILL, "atm2");
+        cluster.assert_survived(lines);
+    }
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Records the connections that this ATM knows at their homes, when the servers change (ADR-0032,
-//! ADR-0037). Their packets are forwarded meanwhile.
+//! ADR-0037), and those that have bypassed the log (ADR-0051). Their packets flow meanwhile.
 //!
 //! Invariant: once this ATM has confirmed a version of an ECMP service, it has joined a record of
 //! each connection that it knows in a remapped slot.
@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use conf::Replication;
 use model::Instant;
 use model::connections::ecmp::{EcmpChange, Outcome, Proposal};
 use model::ha::node_leases::is_at_least;
@@ -15,9 +16,10 @@ use model::planted::{self, Bug};
 use super::ecmp::records::Waits;
 use super::exclusive::Exclusive;
 use crate::Sink;
-use crate::conntrack::{ECMP_HOLD_MAX, Flow, SyncEvent, SyncState};
+use crate::conntrack::{Connection, ECMP_HOLD_MAX, Flow, SyncEvent, SyncState};
 use crate::pipeline::track::Context;
 use crate::table::homes::ServiceHomes;
+use crate::table::services::ServiceTable;
 
 /// The number of entries examined per call, which takes about 100 µs.
 const SLICE: usize = 512;
@@ -34,6 +36,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Recorder {
     confirmed: Option<u32>,
     had_ecmp: bool,
+    /// Set from a bypass of the log until a later pass finds all of its connections recorded.
+    owes_records: bool,
     /// Set from the log's refusal of an ECMP record until the next pass.
     is_refused: bool,
     pass: Option<Pass>,
@@ -52,6 +56,8 @@ struct Pass {
     has_failed: bool,
     /// Set if a connection of another address still lacked its record.
     has_unrecorded: bool,
+    /// Set if a connection that has bypassed the log may still lack its record.
+    owes_records: bool,
 }
 
 impl Recorder {
@@ -86,6 +92,10 @@ impl Recorder {
             self.abandon_pass(now);
         }
         self.had_ecmp = table.has_ecmp;
+        self.owes_records |= table.roles.bypasses_log;
+        if let Some(pass) = &mut self.pass {
+            pass.owes_records |= table.roles.bypasses_log;
+        }
         let mut ecmp = table.services().iter().filter(|it| it.homes.is_ecmp());
         if ecmp.all(|it| self.has_confirmed(&it.homes)) {
             self.confirmed = Some(table.roles.homes_version);
@@ -107,7 +117,8 @@ impl Recorder {
         let is_moving =
             held.any(|it| unrecorded.count(it.id) > 0 && it.homes.agreed().is_remapped());
         self.confirmed != Some(table.roles.homes_version)
-            || (cx.gate.lease().is_some() && is_moving)
+            || (cx.gate.lease().is_some()
+                && (is_moving || (self.owes_records && !table.roles.bypasses_log)))
     }
 
     /// Takes the next step of a pass, if one is due.
@@ -132,6 +143,7 @@ impl Recorder {
                 next: 0,
                 has_failed: false,
                 has_unrecorded: false,
+                owes_records: cx.routing.table.roles.bypasses_log,
             }
         });
         // A pass that waits for replies is due only when they are overdue.
@@ -203,6 +215,17 @@ impl Recorder {
                     }
                     true
                 }
+                Ok(_) if self.owes_records && has_bypassed_log(table, entry) => {
+                    pass.owes_records = true;
+                    if entry.record == SyncState::Local
+                        && permit
+                            .as_mut()
+                            .is_some_and(|it| it.open(flow.key(), binding))
+                    {
+                        connections.sync(id, SyncEvent::OpenRequested);
+                    }
+                    true
+                }
                 Ok(_) | Err(_) => true,
             };
             if !is_sent {
@@ -226,7 +249,9 @@ impl Recorder {
         }
         let version = cx.routing.table.roles.homes_version;
         let is_urgent = self.confirmed != Some(version) && !self.is_refused;
-        let is_unfinished = pass.has_unrecorded || pass.version != version || self.is_refused;
+        self.owes_records = pass.owes_records;
+        let is_unfinished =
+            self.owes_records || pass.has_unrecorded || pass.version != version || self.is_refused;
         self.due = match is_urgent {
             true => Some(now + RETRY_INTERVAL),
             false => (is_unfinished && self.is_needed(cx)).then_some(now + REPEAT_INTERVAL),
@@ -270,6 +295,16 @@ impl Recorder {
         let goes_on = !is_scanned || self.in_flight.is_empty();
         self.due = Some(if goes_on { now } else { now + ECMP_HOLD_MAX });
     }
+}
+
+/// Returns true if a live connection is forwarded without the record that its service asks for.
+fn has_bypassed_log(table: &ServiceTable, entry: &Connection) -> bool {
+    matches!(entry.record, SyncState::Local | SyncState::Requested)
+        && entry.is_live()
+        && !entry.waits()
+        && table
+            .service_of(entry.flow.service())
+            .is_ok_and(|it| it.replication != Replication::None)
 }
 
 /// Reports the ECMP services that may have connections without an entry, so that their homes do not

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use conf::{ForwardingMethod, Ports, Protocol};
+use conf::{ForwardingMethod, Ports, Protocol, Replication};
+use model::ha::ownership::AddressRole;
+use model::health::{CheckTarget, HOST};
 use model::homes::Homes;
 use model::ids::{Epoch, ServerId};
 use model::level::Level;
@@ -12,6 +14,51 @@ use model::state::{ServiceEntry, State};
 use crate::{ForwardingTable, IfaceId, NextHop, RealServer, Roles, VirtualService};
 
 impl ForwardingTable {
+    /// Lets this ATM's own addresses do without a log that is stalled and cannot be forked
+    /// (ADR-0051). New connections are recorded later, and avoid the `failing` targets if another
+    /// server is left. `state` must be the one that was compiled.
+    pub fn bypass_log(&mut self, state: &State, failing: &BTreeSet<CheckTarget>) {
+        self.roles.bypasses_log = true;
+        for service in &mut self.services {
+            let is_own = matches!(self.roles.get(service.vip), AddressRole::Owner { .. });
+            if !is_own
+                || state
+                    .catalog()
+                    .settings(service.id)
+                    .is_none_or(|it| it.waits_for_log)
+            {
+                continue;
+            }
+            if service.replication == Replication::Quorum {
+                service.replication = Replication::Async;
+            }
+            let name = state.catalog().offered_as(service.id);
+            let of_service = failing.iter().filter(|it| {
+                [HOST, name].contains(&it.service.as_str())
+                    && it.vip.is_none_or(|vip| vip == service.vip)
+            });
+            let down = BTreeSet::from_iter(of_service.map(|it| it.server));
+            let share = Vec::from_iter(
+                service
+                    .share
+                    .iter()
+                    .copied()
+                    .filter(|it| !down.contains(&it.0)),
+            );
+            if share.len() < service.share.len() && share.iter().any(|(_, weight)| *weight > 0) {
+                service.share = share.into();
+                service.serving = Vec::from_iter(
+                    service
+                        .serving
+                        .iter()
+                        .copied()
+                        .filter(|it| !down.contains(it)),
+                )
+                .into();
+            }
+        }
+    }
+
     /// Builds this ATM's table from the replicated state at Raft index `index`. `lease` is the
     /// epoch of this process's node lease, `next_hop` is the host's routing table, and `ours`
     /// returns whether an address belongs to this host.
@@ -157,6 +204,7 @@ impl ForwardingTable {
             default: leases.default_role(),
             open_slots: leases.open_slots(),
             last_epoch: leases.last_epoch_bits(),
+            bypasses_log: false,
             homes_version: state.homes_version(),
             spreading: spreading.map(|service| service.id).collect(),
         };

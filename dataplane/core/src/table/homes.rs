@@ -54,6 +54,8 @@ pub(crate) struct ServiceHomes {
     is_auto: bool,
     /// The hashing scheduler that `auto` switches to.
     by_hash: Picker,
+    /// Set if `next` has a server that failed while the log was stalled (ADR-0051).
+    is_outdated: bool,
     /// Set if the most recent new connection was scheduled by hashing over the `next` set.
     is_hashing: bool,
     /// Set if the most recent new connection may be forwarded without a sync record.
@@ -135,6 +137,8 @@ impl ServiceHomes {
             known_since: is_known.then(|| known_before.unwrap_or(now)),
             postponed: same_version.and_then(|old| old.postponed),
             by_hash: Picker::Maglev(next.clone()),
+            is_outdated: table.roles.bypasses_log
+                && service.share.iter().filter(|it| it.1 > 0).count() < agreed.next.len(),
             current,
             next,
             protocol: service.protocol,
@@ -336,7 +340,7 @@ impl ServiceHomes {
     /// Returns the scheduler that overrides the configured one for the most recent new connection,
     /// if any.
     pub(super) fn picker(&mut self) -> Option<&mut Picker> {
-        self.is_hashing.then_some(&mut self.by_hash)
+        (self.is_hashing && !self.is_outdated).then_some(&mut self.by_hash)
     }
 
     /// Returns a connection's home in the `current` set, if it has one.

@@ -170,6 +170,8 @@ pub struct Roles {
     pub open_slots: RefSet,
     /// The low bits of the last epoch, which changes whenever a lease is opened.
     pub last_epoch: u32,
+    /// See [`ForwardingTable::bypass_log`].
+    pub bypasses_log: bool,
     /// The latest version assigned to the homes of any service.
     pub homes_version: u32,
     /// The services whose latest homes not every ATM has confirmed yet, sorted.
@@ -183,6 +185,7 @@ impl Default for Roles {
             default: AddressRole::LEADER,
             open_slots: RefSet::NONE,
             last_epoch: 0,
+            bypasses_log: false,
             homes_version: 0,
             spreading: Vec::new(),
         }

@@ -24,7 +24,7 @@ pub(crate) struct Context<'a> {
     pub(super) ready_peer: Option<NodeId>,
     /// True if the tie-breaker answers this ATM.
     pub(super) has_tie_breaker: bool,
-    /// Whether the log is stalled now, and whether it is or recently was.
+    /// Whether the log is stalled now and may be forked, and whether it is or recently was stalled.
     pub(super) is_stalled: bool,
     pub(crate) was_stalled: bool,
     pub(crate) now: Instant,

@@ -13,8 +13,8 @@ use super::Context;
 /// The time for which entries may wait for a disk. A first packet is held for twice as long.
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The time for which entries may wait for any reason, if there is a tie-breaker. A stall is also
-/// remembered for this long, so that a slow disk causes one fork and not many.
+/// The time for which entries may wait for any reason, with a tie-breaker or a node lease. A stall
+/// is also remembered for this long, so that a slow disk causes one fork and not many.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,14 +43,19 @@ impl Stall {
         // A fork takes all addresses, and only in a pair can it tell when the other leases end.
         let is_plain = !cx.leases.uses_node_leases() || planted::is(Bug::ForkWithNodeLeases);
         let has_waited = |timeout| waits && now >= since + timeout;
-        if (is_plain && (seen.is_log_full || (is_disk && has_waited(DISK_TIMEOUT))))
-            || (cx.has_tie_breaker && has_waited(TIMEOUT))
+        let is_lasting = cx.has_tie_breaker && has_waited(TIMEOUT);
+        // A follower cannot see the other disks, but its node lease shows that a quorum hears it.
+        let is_heard = !is_plain && cx.leases.refresh(now).is_some_and(|it| now < it.until);
+        if seen.is_log_full
+            || (is_disk && has_waited(DISK_TIMEOUT))
+            || is_lasting
+            || (is_heard && has_waited(TIMEOUT))
         {
             self.last_at = Some(now);
         } else if waits {
             cx.wake_at(since + DISK_TIMEOUT);
         }
-        cx.is_stalled = self.last_at == Some(now);
+        cx.is_stalled = self.last_at == Some(now) && (is_plain || is_lasting);
         cx.was_stalled = self.last_at.is_some_and(|at| now < at + TIMEOUT);
     }
 }

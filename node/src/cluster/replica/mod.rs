@@ -46,6 +46,15 @@ impl Node {
         self.serves_alone() && self.serving.borrow().is_log_stalled
     }
 
+    /// Returns true if this ATM forwards under a node lease while its log is stalled (ADR-0051).
+    pub(crate) fn bypasses_log(&self) -> bool {
+        let serving = self.serving();
+        serving.is_log_stalled
+            && serving.lease.is_some()
+            && !serving.groups.is_empty()
+            && !self.state_machine.is_forked()
+    }
+
     /// Fails if this ATM has a fork but no lease, so that an operator's change would be lost.
     pub(crate) fn check_writable(&self) -> Result<(), &'static str> {
         if self.state_machine.is_forked() && !self.has_leader_lease() {

@@ -38,14 +38,21 @@ impl Exclusive {
             self.evict(cx, displaced, now, permit)?;
             cx.counters.count_event(event);
         }
-        if opening.record == SyncState::Requested
-            && !request_open(cx, flow, opening.binding, permit)
-        {
-            return Err(DropReason::ReplicatorFull);
+        let mut record = opening.record;
+        if record == SyncState::Requested {
+            // The recorder makes up for a missing record when the bypass has ended.
+            let may_skip = cx.routing.table.roles.bypasses_log && !opening.holds;
+            if (may_skip && !self.in_doubt.has_capacity_for(flow))
+                || !request_open(cx, flow, opening.binding, permit)
+            {
+                record = may_skip
+                    .then_some(SyncState::Local)
+                    .ok_or(DropReason::ReplicatorFull)?;
+            }
         }
         cx.flows.has_gone_home |= opening.record == SyncState::Home;
         let held = opening.holds.then_some(packet);
-        let id = cx.open((flow, opening.binding), first, opening.record, held, now)?;
+        let id = cx.open((flow, opening.binding), first, record, held, now)?;
         cx.link(id);
         Ok(id)
     }

@@ -102,6 +102,26 @@ fn a_full_replicator_is_a_named_refusal_and_leaves_nothing_behind() {
 }
 
 #[test]
+fn connections_that_have_bypassed_the_log_are_recorded_afterwards() {
+    let (mut rig, mut bypassing) = (Rig::active(), table());
+    bypassing.roles.bypasses_log = true;
+    rig.install(bypassing);
+    for (port, is_full) in [(1, false), (2, true)] {
+        rig.out.full = is_full;
+        assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
+    }
+    rig.forwarder.refuse(key(1, 2), rig.now);
+    rig.out.full = false;
+    rig.out.opened.clear();
+    rig.install(table());
+    rig.sleep(3 * SECOND);
+    assert_eq!(
+        Vec::from_iter(rig.out.opened.iter().map(|it| it.0)),
+        [key(1, 2), key(2, 2)]
+    );
+}
+
+#[test]
 fn each_limit_has_its_name_and_spares_what_is_established() {
     let mut rig = Rig::active();
     rig.established(1000);
