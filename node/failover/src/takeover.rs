@@ -281,11 +281,28 @@ impl Failover {
             to,
             name,
             requested_at: now,
+            patience: Duration::ZERO,
             stopped_at: now,
             step: SwitchoverStep::TestCommit,
             progress: StepProgress::NotStarted,
         });
         Ok(())
+    }
+
+    /// Lets the running switchover wait for slow disks.
+    pub(crate) const fn allow_slow_commits(&mut self) {
+        if let Stage::SwitchingOver(it) = &mut self.stage {
+            it.patience = switchover::SLOW_COMMIT;
+        }
+    }
+
+    /// Returns the time by which the timeout of each commit is extended.
+    pub(crate) const fn patience(&self) -> Duration {
+        if let Stage::SwitchingOver(it) = &self.stage {
+            it.patience
+        } else {
+            Duration::ZERO
+        }
     }
 
     fn owned_epoch(&self) -> Option<OwnedEpoch> {

@@ -21,13 +21,22 @@ use crate::cluster::sync_latency::SLOW;
 /// The timeout for one commit. The controller decides again afterwards.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The timeout for each entry of a merge. New connections wait at most this long if the quorum is
+/// lost again during the last step.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The shortest time for which a switchover waits until the engine has stopped forwarding.
 const STOP_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
 impl Driver {
-    pub(super) async fn perform(&self, action: Action) -> Result<Outcome, Failure> {
+    pub(super) async fn perform(
+        &self,
+        action: Action,
+        patience: Duration,
+    ) -> Result<Outcome, Failure> {
+        let limit = COMMIT_TIMEOUT + patience;
         let (node, name) = (&self.node, self.node.local.name.as_str());
         // After a lease wait, an engine that has not confirmed its stop is fenced, as in a
         // failover.
@@ -37,7 +46,7 @@ impl Driver {
             Action::ProposeConfig => {
                 let file = self.file.clone();
                 let first = file.proposal(Some(ConfigNumber(0)), name, node.unix_ms());
-                let response = self.propose(first).await?;
+                let response = self.propose(first, limit).await?;
                 if let Response::Applied(number) = response {
                     info!(version = number.0, "first configuration committed");
                 } else {
@@ -47,17 +56,17 @@ impl Driver {
             }
             Action::Propose(control) => {
                 let is_claim = matches!(control, Control::BeginEpoch { .. });
-                let response = self.propose(control).await?;
+                let response = self.propose(control, limit).await?;
                 if is_claim && let Response::Refused(why) = &response {
                     warn!(%why, "ownership refused");
                 }
                 return Ok(Outcome::Response(response));
             }
-            Action::AwaitCommit => self.await_commit().await?,
+            Action::AwaitCommit => self.await_commit(limit).await?,
             Action::TestCommit => {
                 // This wait keeps repeated attempts from filling the log.
-                self.await_commit().await?;
-                timeout(COMMIT_TIMEOUT, node.raft.write_blank()).await??;
+                self.await_commit(limit).await?;
+                timeout(limit, node.raft.write_blank()).await??;
             }
             Action::Barrier => self.dataplane.barrier().await?,
             Action::Flush => timeout(stop_timeout, engine.barrier()).await??,
@@ -94,7 +103,9 @@ impl Driver {
             Action::Merge(epoch, first) => {
                 // Use a separate task, because a large merge would delay lease renewals.
                 let node = Arc::clone(node);
-                let merge = tokio::spawn(async move { node.rejoin(epoch, first).await });
+                let merge = tokio::spawn(async move {
+                    node.rejoin(epoch, first, MERGE_TIMEOUT + patience).await
+                });
                 let merged = AbortOnDropHandle::new(merge).await?;
                 merged.inspect_err(|error| info!(%error, "not merged with the group yet"))?;
                 info!(epoch = epoch.0, "quorum restored: no longer alone");
@@ -107,8 +118,8 @@ impl Driver {
         Ok(Outcome::Done)
     }
 
-    async fn propose(&self, control: Control) -> Result<Response, Failure> {
-        let (node, mut limit) = (&self.node, COMMIT_TIMEOUT);
+    async fn propose(&self, control: Control, mut limit: Duration) -> Result<Response, Failure> {
+        let node = &self.node;
         if matches!(control, Control::BeginEpoch { .. }) {
             limit = node
                 .store
@@ -119,9 +130,9 @@ impl Driver {
         Ok(node.propose_to_group(&command, limit).await?.0)
     }
 
-    async fn await_commit(&self) -> Result<(), Failure> {
+    async fn await_commit(&self, limit: Duration) -> Result<(), Failure> {
         let last = self.node.raft.metrics().borrow_watched().last_log_index;
-        let wait = self.node.raft.wait(Some(COMMIT_TIMEOUT));
+        let wait = self.node.raft.wait(Some(limit));
         wait.applied_index_at_least(last, "commit").await?;
         Ok(())
     }

@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use dataplane_core::{Hop, LinkReplies};
 use failover::controller;
@@ -127,7 +128,11 @@ impl Driver {
                 node.serving.send_replace(Arc::clone(controller.serving()));
             }
             self.publish_link(survey, controller.tie_breaker(), &heard);
-            running.extend(step.actions.into_iter().map(|it| self.run_action(it)));
+            running.extend(
+                step.actions
+                    .into_iter()
+                    .map(|it| self.run_action(it, step.patience)),
+            );
             tokio::select! {
                 biased;
                 Some(done) = running.next() => events.push(done),
@@ -239,8 +244,11 @@ impl Driver {
         (own, members)
     }
 
-    async fn run_action(&self, (task, action): (Task, Action)) -> Event {
-        let result = self.perform(action).await.map_err(|it| it.to_string());
+    async fn run_action(&self, (task, action): (Task, Action), patience: Duration) -> Event {
+        let result = self
+            .perform(action, patience)
+            .await
+            .map_err(|it| it.to_string());
         match &result {
             Err(error) if task == Task::Standalone => warn!(error, "cannot serve alone"),
             Err(error) => debug!(?task, error, "action failed"),

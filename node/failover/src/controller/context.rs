@@ -113,16 +113,14 @@ impl<'a> Context<'a> {
 
     /// Returns true unless a bad disk would prolong the gap of a move to `to`.
     pub(super) fn moves_quickly_to(&self, to: NodeId) -> bool {
-        let is_quick = |it: &Member| {
-            !it.fitness
-                .iter()
-                .flat_map(|it| it.faults.keys())
-                .any(|it| it.is_of_disk())
-        };
-        let voters = || self.seen.members.iter().filter(|it| it.is_voter);
         !self.is_forked()
-            && self.member(to).is_some_and(is_quick)
-            && voters().filter(|it| is_quick(it)).count() > voters().count() / 2
+            && self.member(to).is_some_and(has_quick_disk)
+            && self.has_quick_majority()
+    }
+
+    pub(super) fn has_quick_majority(&self) -> bool {
+        let voters = || self.seen.members.iter().filter(|it| it.is_voter);
+        voters().filter(|it| has_quick_disk(it)).count() > voters().count() / 2
     }
 
     pub(super) fn has_two_voters(&self) -> bool {
@@ -191,4 +189,12 @@ impl<'a> Context<'a> {
     pub(super) fn wake_in(&mut self, delay: Duration) {
         self.wake_at(self.now + delay);
     }
+}
+
+fn has_quick_disk(member: &Member) -> bool {
+    !member
+        .fitness
+        .iter()
+        .flat_map(|it| it.faults.keys())
+        .any(|it| it.is_of_disk())
 }

@@ -254,6 +254,8 @@ pub enum Report {
 #[derive(Debug, Default)]
 pub struct Step {
     pub actions: Vec<(Task, Action)>,
+    /// The time by which the timeout of each commit in these actions is extended.
+    pub patience: Duration,
     /// A beacon and a request for the tie-breaker, to be sent now.
     pub request: Option<Request>,
     /// True to send a renewal now. The replies show when a revoked lease expires.
@@ -337,6 +339,7 @@ impl Controller {
         if serving != *self.serving {
             self.serving = Arc::new(serving);
         }
+        cx.step.patience = self.leadership.failover.patience();
         cx.step
     }
 

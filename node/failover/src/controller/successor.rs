@@ -12,7 +12,7 @@ use model::state::address_groups::AddressGroup;
 use model::{Instant, planted};
 
 use super::{Context, Member, Report, SwitchoverRequest};
-use crate::fitness::Fitness;
+use crate::fitness::{Fitness, Need};
 use crate::lease::Term;
 use crate::placement::{Placement, Reason};
 use crate::preemption::preferred;
@@ -88,13 +88,16 @@ impl Successors {
         let Some((to, cause, why)) = wanted else {
             return false;
         };
-        if !cx.leases.has_synced(to.id, since) {
+        if !has_answered(cx, to.id, since) {
             self.wanted_since = Some(since);
             cx.wake_in(cx.settings.heartbeat / 8);
             return false;
         }
         let (id, to) = (to.id, to.name.to_owned());
         let has_begun = failover.switchover(id, to.clone(), cx.now).is_ok();
+        if needs_slow_disks(cx) && matches!(cause, Cause::Request | Cause::Fault) {
+            failover.allow_slow_commits();
+        }
         self.running = Some((cause, Some(Report::SwitchingOver { to, why })));
         self.request = None;
         has_begun
@@ -280,7 +283,7 @@ fn choose_requested<'a>(
         return Err(SwitchoverError::NotActive);
     }
     let may_answer = |it: &Candidate<'_>| {
-        cx.now < since + cx.settings.detection || cx.leases.has_synced(it.id, since)
+        cx.now < since + cx.settings.detection || has_answered(cx, it.id, since)
     };
     let Some(name) = to.map(str::to_owned) else {
         let best = successors(cx).into_iter().find(may_answer);
@@ -465,6 +468,21 @@ fn why_ineligible(cx: &Context<'_>, member: &Member) -> Option<String> {
 }
 
 fn is_reachable(cx: &Context<'_>, id: NodeId) -> bool {
-    cx.leases
-        .has_synced(id, cx.now.saturating_sub(cx.settings.detection))
+    has_answered(cx, id, cx.now.saturating_sub(cx.settings.detection))
+}
+
+/// Returns true if a member has acknowledged a heartbeat that was sent after `since`, with its log
+/// synced. A slow disk is hardly ever idle, so the test commit alone has to prove that it works.
+fn has_answered(cx: &Context<'_>, id: NodeId, since: Instant) -> bool {
+    let is_slow = cx
+        .member(id)
+        .and_then(|it| it.fitness.as_ref())
+        .is_some_and(|it| it.faults.contains_key(&Need::FastDisk));
+    cx.leases.has_synced(id, since)
+        || (is_slow && needs_slow_disks(cx) && cx.leases.leader.last_acknowledged(id) > Some(since))
+}
+
+/// Returns true if commits are slow, and no tie-breaker offers a move without them.
+fn needs_slow_disks(cx: &Context<'_>) -> bool {
+    (cx.was_stalled || !cx.has_quick_majority()) && !(cx.has_two_voters() && cx.has_tie_breaker)
 }

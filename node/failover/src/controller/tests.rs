@@ -406,3 +406,14 @@ fn a_leader_whose_log_is_full_merges_its_fork_and_then_switches_over() {
     assert_eq!(rig.run("+++", None), Ok(2));
     assert!(rig.fork.is_none());
 }
+
+#[test]
+fn a_needed_switchover_gives_slow_disks_more_time() {
+    for (atms, is_patient) in [("f++", false), ("fss", true)] {
+        let mut rig = Rig::new();
+        rig.run("+++", None).unwrap();
+        let mut steps = std::iter::repeat_with(|| rig.step(atms, Vec::new())).take(200);
+        let step = steps.find(|it| it.actions == [(Task::Leadership, Action::TestCommit)]);
+        assert_eq!(!step.unwrap().patience.is_zero(), is_patient);
+    }
+}

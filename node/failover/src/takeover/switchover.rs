@@ -21,6 +21,9 @@ const LAST_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// switchover fails, and the winner of the next election claims the VIPs.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The extra time for each commit of a switchover that is needed although the log is stalled.
+pub(crate) const SLOW_COMMIT: Duration = Duration::from_secs(4);
+
 /// The reason why a switchover failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SwitchoverError {
@@ -84,6 +87,8 @@ pub(super) struct SwitchoverState {
     pub(super) to: NodeId,
     pub(super) name: String,
     pub(super) requested_at: Instant,
+    /// The extra time for each commit.
+    pub(super) patience: Duration,
     /// Time at which the dataplane stopped forwarding.
     pub(super) stopped_at: Instant,
     pub(super) step: SwitchoverStep,
@@ -110,22 +115,25 @@ impl SwitchoverState {
         let epoch = self.owned.epoch;
         match self.step {
             SwitchoverStep::TestCommit => Action::TestCommit,
-            SwitchoverStep::CatchUp => {
-                Action::CatchUp(self.to, self.requested_at + CATCH_UP_TIMEOUT)
-            }
+            SwitchoverStep::CatchUp => Action::CatchUp(
+                self.to,
+                self.requested_at + CATCH_UP_TIMEOUT + 4 * self.patience,
+            ),
             SwitchoverStep::Stop => Action::StopForwarding,
             // The driver fills in `handover`, because only the dataplane has that information.
             SwitchoverStep::End => Action::Propose(Control::EndEpoch {
                 epoch,
                 handover: Handover::default(),
             }),
-            SwitchoverStep::CatchUpAgain => {
-                Action::CatchUp(self.to, self.stopped_at + LAST_ENTRY_TIMEOUT)
-            }
+            SwitchoverStep::CatchUpAgain => Action::CatchUp(
+                self.to,
+                self.stopped_at + LAST_ENTRY_TIMEOUT + self.patience,
+            ),
             SwitchoverStep::Transfer => Action::Transfer(self.to),
-            SwitchoverStep::Await => {
-                Action::AwaitSuccessor(epoch, self.stopped_at + SUCCESSOR_TIMEOUT)
-            }
+            SwitchoverStep::Await => Action::AwaitSuccessor(
+                epoch,
+                self.stopped_at + SUCCESSOR_TIMEOUT + 4 * self.patience,
+            ),
         }
     }
 

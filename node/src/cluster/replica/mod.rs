@@ -22,10 +22,6 @@ use tracing::{info, warn};
 use super::{Node, ProposeError};
 pub(crate) use machine::{Applied, NoopApplied, SnapshotImage, StateMachine, StateWatch};
 
-/// The timeout for each entry of a merge. New connections wait at most this long if the quorum is
-/// lost again during the last step.
-const MERGE_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The timeout for saving an admin state change to disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -107,13 +103,14 @@ impl Node {
 
     /// Commits the fork's changes and drops the fork. Call this on the Raft leader, once it owns
     /// `epoch` in the cluster's state. `first` is committed before anything else. New connections
-    /// wait only for the short final step.
+    /// wait only for the short final step. `limit` is the timeout of each entry.
     ///
     /// After an error or a cancellation, the fork is kept and the call can be retried.
     pub(crate) async fn rejoin(
         &self,
         epoch: Epoch,
         first: Option<Control>,
+        limit: Duration,
     ) -> Result<(), ProposeError> {
         let (machine, began) = (&self.state_machine, Instant::now());
         if planted::is(Bug::MergeSkipped) {
@@ -123,11 +120,11 @@ impl Node {
             return Ok(());
         };
         if let Some(first) = first {
-            self.commit_merge(&Command::Control(first)).await?;
+            self.commit_merge(&Command::Control(first), limit).await?;
         }
         let merger = Arc::new(Merger::new(fork.state(), &group));
         // Once this command is applied, all entries from any earlier merge attempt are applied too.
-        self.commit_merge(&merger.command(&fork, &group, epoch))
+        self.commit_merge(&merger.command(&fork, &group, epoch), limit)
             .await?;
         drop((fork, group));
         let (mut merged, mut records) = (None::<Fork>, 0);
@@ -143,7 +140,7 @@ impl Node {
             let compared = machine.compute(compare).await;
             let (changes, fork) =
                 compared.map_err(|error| ProposeError::Raft(error.to_string()))?;
-            self.commit_records(epoch, &changes).await?;
+            self.commit_records(epoch, &changes, limit).await?;
             (merged, records) = (Some(fork), records + changes.len());
             if changes.len() <= BATCH_CHANGES_MAX {
                 break;
@@ -156,8 +153,8 @@ impl Node {
         };
         let before = merged.as_ref().map(Fork::state);
         let changes = merger.records(fork.state(), &group, before);
-        self.commit_records(epoch, &changes).await?;
-        self.commit_merge(&merger.command(&fork, &group, epoch))
+        self.commit_records(epoch, &changes, limit).await?;
+        self.commit_merge(&merger.command(&fork, &group, epoch), limit)
             .await?;
         machine.drop_fork(Some(turn), merger.keeps_ids()).await;
         info!(
@@ -179,12 +176,15 @@ impl Node {
         &self,
         epoch: Epoch,
         records: &[ConnectionChange],
+        limit: Duration,
     ) -> Result<(), ProposeError> {
         let mut lost = 0;
         for batch in records.chunks(BATCH_CHANGES_MAX) {
             let changes = batch.to_vec();
             let command = Command::connections(epoch, changes);
-            if let Response::Connections { refused, .. } = self.commit_merge(&command).await? {
+            if let Response::Connections { refused, .. } =
+                self.commit_merge(&command, limit).await?
+            {
                 lost += refused.len();
             }
         }
@@ -197,8 +197,12 @@ impl Node {
         Ok(())
     }
 
-    async fn commit_merge(&self, command: &Command) -> Result<Response, ProposeError> {
-        let (response, _) = self.propose_to_group(command, MERGE_TIMEOUT).await?;
+    async fn commit_merge(
+        &self,
+        command: &Command,
+        limit: Duration,
+    ) -> Result<Response, ProposeError> {
+        let (response, _) = self.propose_to_group(command, limit).await?;
         if let Response::Refused(refusal) = response {
             let why = format!("the group refused the merge: {refusal}");
             return Err(ProposeError::Raft(why));
