@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::connections;
 use super::silence::SilenceCheck;
 use crate::cluster::Node;
+use crate::cluster::peer_table::read_fitness;
 use crate::cluster::readiness::{Need, Quality};
 use crate::cluster::survey::{DISK_HANGS, WRITE_MAX};
 use crate::cluster::sync_latency::SLOW;
@@ -113,6 +114,29 @@ fn check_disk(node: &Node) {
         Quality::Good
     };
     readiness.set_quality(Need::FastDisk, "disk", quality);
+    node.local.note("election", find_slow_election(node));
+}
+
+/// Returns a warning on the active ATM if the election of its successor would need a bad disk. A
+/// vote must be stored, and only a tie-breaker can replace it (ADR-0051).
+fn find_slow_election(node: &Node) -> Option<String> {
+    let statuses = node.local.peer_table.statuses();
+    let is_bad = |need: &Need| matches!(need, Need::Disk | Need::FastDisk);
+    let (bad, good): (Vec<_>, Vec<_>) = statuses
+        .iter()
+        .partition(|it| read_fitness(it).faults.keys().any(is_bad));
+    let is_needed = !bad.is_empty()
+        && node.has_leader_lease()
+        && good.len() <= node.state_machine.members().len() / 2
+        && !statuses.iter().any(|it| it.hears_tie_breaker);
+    let names = Vec::from_iter(bad.iter().map(|it| it.name.as_str())).join(" and ");
+    is_needed.then(|| {
+        format!(
+            "another ATM would not take over from {} in time, because its election needs the disk \
+             of {names}",
+            node.local.name
+        )
+    })
 }
 
 fn check_loss(node: &Node, dataplane: &Dataplane) {
