@@ -188,27 +188,40 @@ impl ClusterFile {
     /// Returns true if the named ATM is a witness.
     pub(crate) fn has_witness(&self, name: &str) -> bool {
         let mut atms = self.config.atm_pool.atms.iter();
-        atms.any(|atm| atm.witness && atm.host.to_string() == name)
+        atms.any(|atm| atm.witness && atm.name() == name)
     }
 
     /// Returns the roles of the host identified by `own`. A host that matches as an ATM is also a
     /// server if a `Server` line uses any of its addresses, and vice versa.
     pub(crate) fn part(&self, own: &Names) -> Part {
-        let atms = || self.config.atm_pool.atms.iter().map(|atm| &atm.host);
-        let atm = atms().find(|host| own.matches(host, self.address(host)));
+        let atms = || self.config.atm_pool.atms.iter();
+        let named = atms().find(|it| {
+            own.given
+                .as_ref()
+                .is_some_and(|own| own.eq_ignore_ascii_case(&it.name()))
+        });
+        let atm = named.or_else(|| atms().find(|it| own.matches(&it.host, self.address(&it.host))));
         let server = match atm {
             Some(_) => self.server_of_atm(own),
             None => own.server(&self.resolved()).map(|it| it.name.clone()),
         };
-        let atm = atm.or_else(|| atms().find(|host| server.is_some() && self.is_at(host, own)));
-        let atm = atm.map(ToString::to_string);
+        let atm = atm.or_else(|| atms().find(|it| server.is_some() && self.is_at(&it.host, own)));
+        let atm = atm.map(conf::AddAtm::name);
         Part { atm, server }
     }
 
     /// Returns the name of the first `Server` line that matches any name or address of this ATM.
     pub(crate) fn server_of_atm(&self, own: &Names) -> Option<String> {
         let mut servers = self.config.servers.iter();
-        let named = own.server(&self.resolved());
+        // The name of a renumbered ATM is an address that a server may have by now.
+        let is_renumbered = own.given.is_some()
+            && self
+                .config
+                .atm_pool
+                .atms
+                .iter()
+                .any(|it| it.given_name == own.given);
+        let named = own.server(&self.resolved()).filter(|_| !is_renumbered);
         let server = named.or_else(|| servers.find(|it| self.is_at(&it.host, own)))?;
         Some(server.name.clone())
     }
@@ -223,7 +236,12 @@ impl ClusterFile {
 pub(crate) type ConfigDigest = [u8; 32];
 
 pub(crate) fn digest_of(config: &Config) -> ConfigDigest {
-    Sha256::digest(conf::print(config)).into()
+    // The cluster adds the names of renumbered ATMs to a file that lacks them.
+    let mut config = config.clone();
+    for atm in &mut config.atm_pool.atms {
+        atm.given_name.take_if(|it| it.parse::<IpAddr>().is_ok());
+    }
+    Sha256::digest(conf::print(&config)).into()
 }
 
 /// The roles that the configuration assigns to this host.

@@ -70,6 +70,7 @@ pub fn default_configuration(
     config.atm_pool.atms = (1..)
         .take(atms)
         .map(|n| AddAtm {
+            given_name: None,
             host: match networks {
                 3.. => HostAddr::Address([10, 3, 0, n].into()),
                 _ => address(n),

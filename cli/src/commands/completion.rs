@@ -178,7 +178,7 @@ fn candidates(kind: Kind, current: &v1::GetConfigResponse) -> BTreeSet<String> {
             .atm_pool
             .atms
             .iter()
-            .map(|it| it.host.to_string())
+            .map(conf::AddAtm::name)
             .collect(),
         Kind::Vip => vips(&config, current),
         Kind::Version => current.versions.iter().map(u64::to_string).collect(),

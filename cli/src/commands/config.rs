@@ -134,7 +134,7 @@ async fn rollback(
     let hosts = |source: &str| {
         let atms = conf::check("", source).config?.atm_pool.atms;
         Some(BTreeSet::from_iter(
-            atms.iter().map(|atm| atm.host.to_string()),
+            atms.iter().map(|it| (it.name(), it.host.to_string())),
         ))
     };
     if !force && !file.has_errors() && hosts(&earlier.source) != hosts(&current.source) {

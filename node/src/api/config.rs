@@ -25,8 +25,14 @@ use crate::timing::Timing;
 pub(super) async fn apply_config(
     node: &Node,
     dataplane: &Dataplane,
-    request: v1::ApplyConfigRequest,
+    mut request: v1::ApplyConfigRequest,
 ) -> Result<v1::ApplyConfigResponse, Status> {
+    let before = node.read(|state| state.current().map(|it| it.config.atm_pool.atms.clone()));
+    if let Some(before) = before.filter(|all| all.iter().any(|it| it.given_name.is_some()))
+        && let Some(document) = conf::Document::parse(&request.source, [].into())
+    {
+        request.source = document.keep_atm_names(&before, false);
+    }
     let by = author(node, &request.comment)?;
     if !matches!(request.confirm_within_ms, 0 | 1000..=86_400_000) {
         return Err(errors::invalid_field(
@@ -266,21 +272,24 @@ fn check_ipv4(node: &Node, file: &ClusterFile) -> Result<(), Status> {
 
 /// Refuses an option at whose log entry an ATM of an older release would stop (ADR-0050).
 fn check_level(state: &model::state::State, config: &Config) -> Result<(), Status> {
-    let service = config
-        .services
+    let of_services = config.services.iter().filter_map(|it| {
+        let option = it
+            .waits_for_log
+            .then_some("on-stall=")
+            .or(it.idle_timeout.map(|_| "timeout="))?;
+        Some(format!("`{option}` of service {}", it.name))
+    });
+    let named = config
+        .atm_pool
+        .atms
         .iter()
-        .find(|it| it.idle_timeout.is_some() || it.waits_for_log);
-    match service.filter(|_| state.level() < Level::SECOND) {
+        .filter(|it| it.given_name.is_some());
+    let mut options = of_services.chain(named.map(|it| format!("`name=` of ATM {}", it.host)));
+    match options.next().filter(|_| state.level() < Level::SECOND) {
         None => Ok(()),
-        Some(service) => Err(Status::failed_precondition(format!(
-            "`{}` of service {} needs format level 2: first upgrade and start every ATM, \
-             or leave the option out",
-            if service.waits_for_log {
-                "on-stall="
-            } else {
-                "timeout="
-            },
-            service.name
+        Some(option) => Err(Status::failed_precondition(format!(
+            "{option} needs format level 2: first upgrade and start every ATM, or leave the option \
+             out"
         ))),
     }
 }

@@ -29,6 +29,7 @@ mod parts;
 
 mod relay;
 mod reload;
+pub(crate) mod renumbering;
 mod report;
 mod rotation;
 mod service;

@@ -13,6 +13,7 @@ use super::audit::Audit;
 use super::events::EventPages;
 use super::lists::Pages;
 use super::relay::{self, Client, Leadership, READ_TIMEOUT};
+use super::renumbering::Renumbering;
 use super::trace::Decisions;
 use super::{
     Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, drill,
@@ -27,14 +28,20 @@ pub(crate) struct AdminService {
     api: Arc<OnceLock<Api>>,
     sessions: Arc<Sessions>,
     pub(crate) reloader: Arc<Reloader>,
+    pub(super) renumbering: Arc<Renumbering>,
 }
 
 impl AdminService {
-    pub(crate) fn new(sessions: Arc<Sessions>, reloader: Reloader) -> Self {
+    pub(crate) fn new(
+        sessions: Arc<Sessions>,
+        reloader: Reloader,
+        renumbering: Renumbering,
+    ) -> Self {
         Self {
             api: Arc::default(),
             sessions,
             reloader: Arc::new(reloader),
+            renumbering: Arc::new(renumbering),
         }
     }
 
@@ -48,8 +55,8 @@ impl AdminService {
         self.api.get().ok_or_else(|| {
             errors::try_again(
                 "an ATM that was asked does not belong to a group yet: it waits for all ATMs to \
-                 start with the same configuration, for another host to release a VIP, or to be \
-                 added to a group; its log says which",
+                 start with the same configuration, for another host to release a VIP, for its own \
+                 address, or to be added to a group; its log says which",
             )
         })
     }
@@ -165,9 +172,8 @@ impl admin_service_server::AdminService for AdminService {
 
     async fn apply_config(
         &self,
-        request: Request<v1::ApplyConfigRequest>,
+        mut request: Request<v1::ApplyConfigRequest>,
     ) -> Result<Response<v1::ApplyConfigResponse>, Status> {
-        let api = self.api()?;
         let there = |mut client: Client, request| async move { client.apply_config(request).await };
         // Keep the configuration text out of the audit log. The version history already stores it.
         let shown = v1::ApplyConfigRequest {
@@ -175,6 +181,14 @@ impl admin_service_server::AdminService for AdminService {
             ..request.get_ref().clone()
         };
         let audit = Audit::begin_as(&request, &shown);
+        let api = match self
+            .renumber(request.get_mut())
+            .await
+            .and_then(|()| self.api())
+        {
+            Ok(api) => api,
+            Err(status) => return audit.end(Err(status)),
+        };
         let here = |message| config::apply_config(&api.node, &api.dataplane, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }

@@ -83,11 +83,15 @@ impl Failure {
     }
 
     /// Returns true if the daemon should restart at once. That is the case when its ATM was removed
-    /// from the cluster, or the cluster never formed, and it has to join again.
+    /// from the cluster, or the cluster never formed, or the ATM's address came late.
     pub fn needs_restart(&self) -> bool {
         matches!(
             self.0,
-            ExitReason::Bootstrap(BootstrapError::Left | BootstrapError::NeverStarted)
+            ExitReason::Bootstrap(
+                BootstrapError::Left
+                    | BootstrapError::NeverStarted
+                    | BootstrapError::AddressArrived
+            )
         )
     }
 

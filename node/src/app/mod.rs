@@ -87,12 +87,16 @@ impl App {
 
     /// Starts every role that the configuration assigns to `host`.
     pub async fn start(settings: Settings, host: Arc<dyn Host>) -> Result<Self, Failure> {
+        let (given, mut settings) = (settings.clone(), settings);
+        settings.name = given
+            .name
+            .clone()
+            .or_else(|| name_of_moved_member(&given, &*host));
         let file = configuration(&settings, &*host).await;
         let HostRoles { file, part } = HostRoles::find(&settings, &*host, file)?;
         let last = atm_role::last_in_force(&settings.data_dir).filter(|_| part.atm.is_some());
         let files: Vec<&ClusterFile> = last.iter().chain(&file).collect();
-        let given = settings;
-        let settings = interfaces::complete(&given, &*host, &files, &part)?;
+        let settings = interfaces::complete(&settings, &*host, &files, &part)?;
         if settings.has_chosen_interfaces && !settings.interfaces.is_empty() {
             info!(
                 interfaces = settings.interfaces.join(", "),
@@ -194,6 +198,9 @@ impl App {
             Err(ExitReason::Bootstrap(BootstrapError::Left | BootstrapError::NeverStarted)) => {
                 info!("beginning anew: this ATM is no longer a member of the group");
             }
+            Err(failure @ ExitReason::Bootstrap(BootstrapError::AddressArrived)) => {
+                info!("{failure}")
+            }
             Err(failure) => error!(%failure, "fatal error"),
         }
         let guarded = match self.atm {
@@ -287,6 +294,15 @@ async fn configuration(
         }
     }
     Ok(last)
+}
+
+/// Returns the name in the data directory, if this host's addresses no longer identify that ATM.
+fn name_of_moved_member(settings: &Settings, host: &dyn Host) -> Option<String> {
+    let name = identity::member_name(&settings.data_dir)?;
+    let last = atm_role::last_in_force(&settings.data_dir)?;
+    // The only ATM would not wait for an address that comes late.
+    let is_listed = last.atms().len() > 1 && last.atms().iter().any(|(atm, _)| *atm == name);
+    (is_listed && last.part(&own_names(host, None)).atm.as_ref() != Some(&name)).then_some(name)
 }
 
 /// Returns true for a link-local address, which a host has even without a network.

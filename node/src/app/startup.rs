@@ -23,6 +23,7 @@ use tonic_health::ServingStatus;
 use tracing::{error, info, warn};
 
 use crate::api::http::Web;
+use crate::api::renumbering::Renumbering;
 use crate::api::{self, AdminService, Api, JoinService, Reloader, StatusSources};
 use crate::app::atm_role::{Prepared, Resources};
 use crate::app::failure::ExitReason;
@@ -198,10 +199,15 @@ impl Startup {
         local.set_standby(shared.dataplane.is_standby().then(Default::default));
         let sessions = Arc::new(Sessions::new(shared.keyring.clone()));
         let host = Arc::clone(&shared.host);
+        let renumbering = Renumbering {
+            host: Arc::clone(&host),
+            local: Arc::clone(&local),
+            file: shared.file.clone(),
+        };
         let reloader = Reloader::new(shared.settings.clone(), host, Arc::clone(&local));
         Self {
             peer_service: PeerService::new(Arc::<LocalNode>::clone(&local)),
-            admin_service: AdminService::new(Arc::clone(&sessions), reloader),
+            admin_service: AdminService::new(Arc::clone(&sessions), reloader, renumbering),
             plan_service: PlanService::default(),
             tasks: JoinSet::new(),
             shared,
@@ -658,6 +664,7 @@ fn give_up(data: &mut DataDir, error: BootstrapError) -> ExitReason {
         BootstrapError::NeverStarted => data.give_up(),
         BootstrapError::OldCopy { .. }
         | BootstrapError::Cloned { .. }
+        | BootstrapError::AddressArrived
         | BootstrapError::OtherGroup { .. }
         | BootstrapError::Newer { .. }
         | BootstrapError::DataDir(_) => Ok(()),

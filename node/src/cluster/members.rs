@@ -20,7 +20,7 @@ use tracing::{debug, info, warn};
 use crate::cluster::Node;
 use crate::cluster::raft::{Atm, LogId, Metrics};
 use crate::cluster::readiness::Need;
-use crate::cluster_file::peer_addrs;
+use crate::cluster_file::{peer_addrs, peer_addrs_of};
 use crate::timing::next_poll;
 
 /// The interval between two membership checks.
@@ -95,8 +95,13 @@ impl Members {
         let members = self.node.state_machine.members().into_iter();
         let members = members.filter(|(id, _)| *id != self.node.id.0);
         let members = members.map(|(_, atm)| atm.peer_addr());
-        let known: Vec<PeerAddr> = wanted.iter().cloned().chain(members).collect();
-        if !wanted.is_empty() {
+        let local = &self.node.local;
+        if local.is_registered() {
+            local.new_addresses.follow(&wanted);
+        }
+        let new = peer_addrs_of(local.new_addresses.get(), self.node.peer_port);
+        let known: Vec<PeerAddr> = new.iter().chain(&wanted).cloned().chain(members).collect();
+        if !wanted.is_empty() || !new.is_empty() {
             self.node.channels.set_addresses(known.iter().cloned());
         }
         let peers = known

@@ -24,7 +24,7 @@ pub(crate) async fn notice(node: &Node, dataplane: &Dataplane) -> Option<String>
             return Vec::new();
         };
         let atms = current.config.atm_pool.atms.iter();
-        let atms = atms.filter_map(|it| Some((it.host.to_string(), current.address(&it.host)?)));
+        let atms = atms.filter_map(|it| Some((it.name(), current.address(&it.host)?)));
         let atms = atms.filter(|(name, _)| state.ineligibility(name).is_none());
         atms.collect()
     });

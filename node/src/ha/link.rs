@@ -236,7 +236,7 @@ impl Driver {
             let current = state.current().filter(|_| is_current);
             let config = current.map_or(&self.file.config, |current| &current.config);
             let atms = config.atm_pool.atms.iter().filter(|atm| !atm.witness);
-            let atms = atms.map(|atm| (atm, atm.host.to_string()));
+            let atms = atms.map(|atm| (atm, atm.name()));
             let others = atms.filter(|(_, name)| *name != self.node.local.name);
             let addresses = others.map(|(atm, name)| {
                 let configured = match current {
@@ -267,7 +267,7 @@ impl Driver {
         self.node.read(|state| {
             let atms = state.current().map(|current| &current.config.atm_pool.atms);
             let atms = atms.into_iter().flatten().filter(|atm| !atm.witness);
-            let names: Vec<String> = atms.map(|atm| atm.host.to_string()).collect();
+            let names: Vec<String> = atms.map(conf::AddAtm::name).collect();
             let mut members = state.members().iter();
             members.any(|(id, member)| *id != self.node.id && names.contains(&member.name))
         })

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
+use super::AddAtm;
 use super::places::{ConfigPath, SourceMap};
 use super::types::{Config, Offer, Server, ServerPool};
 
@@ -114,13 +115,53 @@ impl Document {
         self.with(vec![self.after(&last, "", &format!("AddAtm {host}{flag}"))])
     }
 
+    /// Returns the text with `name=` on each `AddAtm` line that continues one of `before` under
+    /// another name. That is a line with the same host. If the hosts `have_moved`, the new lines
+    /// also continue the missing ones in their order, provided that they are equally many.
+    #[must_use]
+    pub fn keep_atm_names(&self, before: &[AddAtm], have_moved: bool) -> String {
+        let atms = &self.config.atm_pool.atms;
+        let mut missing = Vec::from_iter(
+            before
+                .iter()
+                .filter(|old| atms.iter().all(|it| it.name() != old.name())),
+        );
+        let (mut same, mut new) = (Vec::new(), Vec::new());
+        for (at, atm) in atms
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| it.given_name.is_none())
+        {
+            // If another line has taken the name, the result is refused as a duplicate.
+            if let Some(old) = before
+                .iter()
+                .find(|old| old.host == atm.host && old.name() != atm.name())
+            {
+                missing.retain(|it| *it != old);
+                same.push((at, old));
+            } else if before.iter().all(|old| old.name() != atm.name()) {
+                new.push(at);
+            }
+        }
+        if have_moved && new.len() == missing.len() {
+            same.extend(new.into_iter().zip(missing));
+        }
+        let insertions = same.into_iter().map(|(at, old)| {
+            (
+                self.places.span(ConfigPath::Atm(at)).end,
+                format!(" name={}", old.name()),
+            )
+        });
+        self.with(insertions.collect())
+    }
+
     /// Returns the text without the `AddAtm` line of `host`, if it has one.
     ///
     /// # Errors
     /// Fails if no other ATM could be active.
     pub fn remove_atm(&self, host: &str) -> Result<String, String> {
         let (atms, mut text) = (&self.config.atm_pool.atms, self.source.clone());
-        let own = atms.iter().position(|atm| atm.host.to_string() == host);
+        let own = atms.iter().position(|atm| atm.name() == host);
         let mut others = atms.iter().enumerate().filter(|(at, _)| Some(*at) != own);
         if others.all(|(_, atm)| atm.witness) {
             return Err(format!("{host} is the last ATM that can serve clients"));
@@ -451,5 +492,34 @@ EndVirtualHost
         let fallback = FILE.replace("tcp:21 none", "tcp:21 none fallback=b");
         let refusal = document(&fallback).remove(&["b"].into()).unwrap_err();
         assert!(refusal.contains("fallback server of ftp"), "{refusal}");
+    }
+
+    #[test]
+    fn atms_keep_their_names_at_new_addresses() {
+        let file = |atms: &str| {
+            format!(
+                "AtmPool\nAddAtm {}\nEndAtmPool\n",
+                atms.replace(',', "\nAddAtm ")
+            )
+        };
+        let parse = |atms| Document::parse(&file(atms), BTreeMap::new()).unwrap();
+        for (before, new, have_moved, result) in [
+            (
+                "a,b,c",
+                "x,b,y witness",
+                true,
+                "x name=a,b,y name=c witness",
+            ),
+            ("a,b", "x,y", false, "x,y"),
+            ("a,b", "x,y,z", true, "x,y,z"),
+            ("a,b", "b name=a,a name=b", true, "b name=a,a name=b"),
+            ("x name=a,y name=b", "y,x", false, "y name=b,x name=a"),
+            ("x name=a,y name=b", "a,b", true, "a,b"),
+            ("x name=a,y", "x,y,a", false, "x name=a,y,a"),
+        ] {
+            let before = parse(before).config.atm_pool.atms;
+            assert_eq!(parse(new).keep_atm_names(&before, have_moved), file(result));
+        }
+        assert!(Document::parse(&file("a,b name=a"), BTreeMap::new()).is_none());
     }
 }

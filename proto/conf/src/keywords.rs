@@ -172,7 +172,7 @@ impl Directive {
             Self::CheckServerTimeout => "CheckServerTimeout <duration>",
             Self::CheckPortFrequency => "CheckPortFrequency <duration>",
             Self::CheckPortTimeout => "CheckPortTimeout <duration>",
-            Self::AddAtm => "AddAtm <host-or-ip> [witness]",
+            Self::AddAtm => "AddAtm <host-or-ip> [name=<name>] [witness]",
             Self::TieBreaker => "TieBreaker <ip>|gateway|none",
             Self::Preempt => "Preempt [<duration>]",
             Self::Track => {
@@ -344,7 +344,7 @@ pub(super) const SERVICE_OPTIONS: &[&str] = &[
 ];
 pub(super) const POOL_OPTIONS: &[&str] = &["rise=", "fall="];
 pub(super) const SERVER_OPTIONS: &[&str] = &["port=", "source=", "noping"];
-pub(super) const ATM_OPTIONS: &[&str] = &["witness"];
+pub(super) const ATM_OPTIONS: &[&str] = &["witness", "name="];
 pub(super) const TRACK_OPTIONS: &[&str] = &[
     "interval=",
     "timeout=",

@@ -361,10 +361,12 @@ fn write_atm_pool(text: &mut String, config: &Config) -> fmt::Result {
     let pool = &config.atm_pool;
     writeln!(text, "AtmPool {}", pool.name)?;
     for atm in &pool.atms {
+        let name = atm.given_name.as_ref().map(|it| format!(" name={it}"));
         writeln!(
             text,
-            "  AddAtm {}{}",
+            "  AddAtm {}{}{}",
             atm.host,
+            name.unwrap_or_default(),
             if atm.witness { " witness" } else { "" }
         )?;
     }

@@ -700,13 +700,25 @@ impl ServerPool {
     }
 }
 
-/// A line of the form `AddAtm <host> [witness]`.
+/// A line of the form `AddAtm <host> [name=<name>] [witness]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddAtm {
-    /// The ATM's host name or address, which also serves as the ATM's name.
+    /// The ATM's host name or address.
     pub host: HostAddr,
+    /// The value of `name=`, with which an ATM keeps its identity at a new address.
+    pub given_name: Option<String>,
     /// Whether the ATM only votes and never forwards traffic.
     pub witness: bool,
+}
+
+impl AddAtm {
+    /// Returns the name of the member, of its key and of its data directory.
+    #[must_use]
+    pub fn name(&self) -> String {
+        self.given_name
+            .clone()
+            .unwrap_or_else(|| self.host.to_string())
+    }
 }
 
 /// The `AtmPool` block: the cluster's ATMs, timers and limits.

@@ -7,7 +7,7 @@ use chaos_tests::lab::{Lab, ROGUE_NAME, with_note};
 use chaos_tests::nemesis::{CLONE, Fault, OperationFault, Target};
 use trust::Authority;
 
-use crate::common::{assert_success, require_lab, retry, wait_for_output};
+use crate::common::{assert_success, require_lab, retry, wait, wait_for_output, without_lines};
 use crate::fixture::{Spec, TestCluster};
 
 const WAITS: &str = "this host does not have the address of its ATM";
@@ -96,4 +96,44 @@ fn an_atm_that_has_moved_takes_part_once_its_new_address_is_applied() {
         after.atm("atm3").unwrap().node,
         before.atm("atm3").unwrap().node
     );
+}
+
+#[test]
+fn one_command_brings_back_a_cluster_whose_hosts_all_have_new_addresses() {
+    require_lab!();
+    let keys = |lab: &Lab| lab.give_keys(&Authority::create().unwrap());
+    let cluster = Spec::new(3, 1).start_after(keys);
+    for host in cluster.atms() {
+        wait("a saved version", || {
+            cluster.file(&host, "data/version").exists()
+        });
+    }
+    cluster
+        .atms()
+        .iter()
+        .for_each(|host| cluster.inject(Fault::KILL, host));
+    for (n, host) in (51..).zip(cluster.atms()) {
+        cluster.run_script(
+            &host,
+            &format!("ip -4 address flush eth0; ip address add 10.1.0.{n}/24 dev eth0"),
+        );
+        // The package's settings name neither the host nor its address.
+        cluster.edit_file(&host, "atmd.toml", |it| {
+            without_lines(&without_lines(it, "peer_listen"), "name =")
+        });
+        cluster.spawn_atmd(&host);
+        cluster.wait_for_log(&host, WAITS);
+    }
+    let moved = cluster.text.replace("AddAtm 10.1.0.", "AddAtm 10.1.0.5");
+    for _ in 0..2 {
+        assert_success(cluster.apply("atm2", &moved, &[]));
+        let status = cluster.wait_until_whole();
+        assert!(
+            status
+                .atm("10.1.0.3")
+                .unwrap()
+                .address
+                .starts_with("10.1.0.53:")
+        );
+    }
 }

@@ -83,7 +83,7 @@ impl OtherAtms {
             .filter(|leader_epoch| !leader_epoch.ended);
         let mut by_name = BTreeMap::new();
         for atm in &current.config.atm_pool.atms {
-            let name = atm.host.to_string();
+            let name = atm.name();
             let configured = current.address(&atm.host);
             let mut members = state.members().values();
             let member = members.find(|member| member.name == name);

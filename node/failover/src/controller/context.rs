@@ -40,7 +40,7 @@ impl<'a> Context<'a> {
     ) -> Self {
         let current = seen.fork.unwrap_or(seen.replicated).current();
         let pool = current.map(|it| &it.config.atm_pool).map(|pool| PoolOrder {
-            atms: pool.atms.iter().map(|atm| atm.host.to_string()).collect(),
+            atms: pool.atms.iter().map(conf::AddAtm::name).collect(),
             preempt: pool.preempt,
         });
         Self {

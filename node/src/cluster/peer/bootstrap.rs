@@ -81,6 +81,9 @@ pub(crate) enum BootstrapError {
     /// The bootstrap of this data directory's cluster never completed.
     #[error("cluster bootstrap never completed; restarting with an empty data directory")]
     NeverStarted,
+    /// The host got its address only after the interfaces were chosen and opened.
+    #[error("the address of this ATM has arrived; starting again")]
+    AddressArrived,
     /// The data directory cannot be updated.
     #[error(transparent)]
     DataDir(#[from] DataDirError),

@@ -3,10 +3,11 @@
 //! Invariant: a clone is stopped before it increments the start count or runs Raft. It would
 //! otherwise vote as the original, and make the original's directory look outdated.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use failover::members::PeerAddr;
+use parking_lot::Mutex;
 use proto::peer::v1;
 use tracing::warn;
 
@@ -43,6 +44,78 @@ impl Addresses {
     }
 }
 
+/// The addresses of ATMs in a version that cannot be committed without using them.
+#[derive(Debug, Default)]
+pub(crate) struct NewAddresses(Mutex<Uncommitted>);
+
+#[derive(Debug, Default)]
+struct Uncommitted {
+    atms: Vec<v1::NewAddress>,
+    /// True if an operator has given them to this ATM, which then passes them on.
+    is_announced: bool,
+}
+
+impl NewAddresses {
+    /// Takes the addresses that an operator has changed. Both lists have each ATM's name.
+    pub(crate) fn announce(&self, before: &[(String, IpAddr)], after: &[(String, IpAddr)]) {
+        let moved = before.iter().filter_map(|(name, old)| {
+            let (_, new) = after.iter().find(|it| it.0 == *name && it.1 != *old)?;
+            Some(v1::NewAddress {
+                name: name.clone(),
+                address: new.to_string(),
+                replaces: old.to_string(),
+            })
+        });
+        *self.0.lock() = Uncommitted {
+            atms: moved.collect(),
+            is_announced: true,
+        };
+    }
+
+    /// Takes the addresses from another ATM's Hello request, if it has any.
+    pub(super) fn receive(&self, atms: &[v1::NewAddress]) {
+        let mut known = self.0.lock();
+        if (1..=conf::ATMS_MAX).contains(&atms.len()) && !known.is_announced {
+            known.atms = atms.to_vec();
+        }
+    }
+
+    /// Returns the addresses for this ATM's Hello requests.
+    pub(super) fn announced(&self) -> Vec<v1::NewAddress> {
+        let known = self.0.lock();
+        known
+            .atms
+            .iter()
+            .filter(|_| known.is_announced)
+            .cloned()
+            .collect()
+    }
+
+    pub(crate) fn get(&self) -> Vec<(String, IpAddr)> {
+        let known = self.0.lock();
+        known
+            .atms
+            .iter()
+            .filter_map(|it| Some((it.name.clone(), it.address.parse().ok()?)))
+            .collect()
+    }
+
+    /// Drops each address whose ATM is no longer `configured` at the one that it replaces.
+    pub(crate) fn follow(&self, configured: &[PeerAddr]) {
+        let mut known = self.0.lock();
+        known.atms.retain(|new| {
+            configured.iter().any(|it| {
+                it.name == new.name
+                    && it
+                        .address
+                        .parse()
+                        .is_ok_and(|at: SocketAddr| new.replaces.parse() == Ok(at.ip()))
+            })
+        });
+        known.is_announced &= !known.atms.is_empty();
+    }
+}
+
 /// The result of the check for a clone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placement {
@@ -54,8 +127,9 @@ pub(crate) enum Placement {
 }
 
 impl LocalNode {
-    /// Waits until this host is confirmed not to be a clone: either it has the member's address, or
-    /// another ATM's request for the member arrives here. Fails if the member runs on another host.
+    /// Waits until this host is confirmed not to be a clone: it has the member's old or new
+    /// address, or another ATM's request for the member arrives here. Fails if the member runs
+    /// elsewhere.
     pub(crate) async fn rule_out_clone(
         &self,
         member: Option<&Member>,
@@ -90,6 +164,15 @@ impl LocalNode {
                 }
             }
             let here = addresses.find_among(&own);
+            if here.is_some() && has_warned {
+                return Err(BootstrapError::AddressArrived);
+            }
+            let new = self
+                .new_addresses
+                .get()
+                .into_iter()
+                .find(|(name, address)| *name == self.name && own.contains(address));
+            let here = new.map(|(_, address)| address).or(here);
             if here.is_some() || self.is_reached() {
                 return Ok(Placement::Confirmed(here));
             }

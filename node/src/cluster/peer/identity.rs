@@ -388,6 +388,15 @@ pub(crate) fn is_member(directory: &Path) -> bool {
     peek(directory).is_some_and(|identity| identity.member.is_some())
 }
 
+/// Returns the name of the member in `directory`, if its last address is known. Takes no lock.
+pub(crate) fn member_name(directory: &Path) -> Option<String> {
+    let identity = peek(directory)?;
+    identity
+        .member
+        .and(identity.address)
+        .and(Some(identity.name))
+}
+
 /// Returns the address that the member in `directory` used in its last run. Takes no lock.
 pub(crate) fn member_address(directory: &Path) -> Option<IpAddr> {
     peek(directory)

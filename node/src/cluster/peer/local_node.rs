@@ -17,6 +17,7 @@ use prost::bytes::Bytes;
 use proto::peer::v1;
 use tonic::Status;
 
+use super::clones::NewAddresses;
 use crate::cluster::TieBreakerStatus;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::SILENCE;
@@ -83,6 +84,7 @@ pub(crate) struct LocalNode {
     unapplied_file: Mutex<Bytes>,
     /// True once another ATM has reached this one at its expected address.
     is_reached: AtomicBool,
+    pub(crate) new_addresses: NewAddresses,
     /// True once this ATM is about to found a cluster. No other ATM may then found one.
     is_founding: AtomicBool,
     /// True while this cluster yields a VIP to another cluster.
@@ -185,6 +187,7 @@ impl LocalNode {
             waiting: Mutex::default(),
             unapplied_file: Mutex::default(),
             is_reached: AtomicBool::new(false),
+            new_addresses: NewAddresses::default(),
             is_founding: AtomicBool::new(false),
             is_yielding: AtomicBool::new(false),
             promoted: Mutex::default(),
@@ -321,6 +324,7 @@ impl LocalNode {
             start_id: self.start.mark.clone(),
             interfaces: self.ifaces.iter().map(iface_to).collect(),
             callee: String::new(),
+            new_addresses: self.new_addresses.announced(),
             was_damaged: self.was_damaged(),
             is_stopping: self.stops.is_own(),
         }
@@ -479,7 +483,7 @@ impl Participation {
         let is_configured = self.state_machine.read_group(|state| {
             let atms = state.current().map(|current| &current.config.atm_pool.atms);
             let mut atms = atms.into_iter().flatten();
-            atms.any(|atm| atm.host.to_string() == name)
+            atms.any(|atm| atm.name() == name)
         });
         if !is_configured {
             return format!(
@@ -514,6 +518,7 @@ impl HelloHandler for LocalNode {
             // its membership status, but cannot change anything.
             let wants_to_join = request.join && unauthorized.is_none();
             if unauthorized.is_none() && request.callee == self.name && request.name != self.name {
+                self.new_addresses.receive(&request.new_addresses);
                 self.is_reached.store(true, Ordering::Relaxed);
             }
             let is_authorized = unauthorized.is_none();

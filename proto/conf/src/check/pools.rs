@@ -296,6 +296,7 @@ impl<'a> Checker<'a> {
             .statements
             .iter()
             .filter(|statement| statement.directive == Directive::AddAtm);
+        let mut names = seen.clone();
         for statement in lines {
             self.reader.count(statement, 1, usize::MAX);
             let Some(word) = statement.arguments.first().copied() else {
@@ -310,13 +311,16 @@ impl<'a> Checker<'a> {
                 // Add a placeholder, so that a mistyped ATM is not also reported as missing.
                 pool.atms.push(AddAtm {
                     host: super::no_host(),
+                    given_name: None,
                     witness: false,
                 });
                 places.push(word.span());
                 continue;
             };
-            if let Some(first) = seen.get(&host) {
-                let message = format!("the ATM `{host}` is added twice");
+            let given = self.reader.value(&options, "name=", values::host);
+            let name = given.clone().unwrap_or_else(|| host.clone());
+            if let Some((same, first)) = seen.get_key_value(&host).or(names.get_key_value(&name)) {
+                let message = format!("the ATM `{same}` is added twice");
                 self.reader.findings.push(
                     Finding::error(Code::DuplicateName, word.span(), message)
                         .label("again here")
@@ -326,9 +330,11 @@ impl<'a> Checker<'a> {
                 continue;
             }
             seen.insert(host.clone(), word.span());
+            names.insert(name, word.span());
             places.push(word.span());
             pool.atms.push(AddAtm {
                 host,
+                given_name: given.map(|it| it.to_string()),
                 witness: options.contains_key("witness"),
             });
         }

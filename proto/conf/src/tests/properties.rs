@@ -147,6 +147,7 @@ prop_compose! {
     ) -> AtmPool {
         let atms = atms.into_iter().enumerate().map(|(i, (named, v6, witness))| AddAtm {
             host: host([10, 3], i, named, v6),
+            given_name: (named && v6).then(|| format!("old{i}")),
             witness: witness && i > 0,
         });
         AtmPool {

@@ -151,7 +151,7 @@ impl Applicant<'_> {
                 true => HostRole::Witness,
                 false => HostRole::Atm,
             };
-            Some((role, atm.host.to_string(), own(&atm.host)?))
+            Some((role, atm.name(), own(&atm.host)?))
         });
         let mut servers = config.servers.iter();
         let server =
@@ -211,7 +211,11 @@ impl Applicant<'_> {
         // matches both the name and the host on a `Server` line.
         let names = Names::from_host(Some(&name), "", Vec::new());
         let config = version.config;
-        let atms = config.atm_pool.atms.iter().map(|atm| (&atm.host, ""));
+        let atms = config
+            .atm_pool
+            .atms
+            .iter()
+            .map(|atm| (&atm.host, atm.given_name.as_deref().unwrap_or_default()));
         let servers = config.servers.iter().map(|it| (&it.host, it.name.as_str()));
         for (host, server) in atms.chain(servers) {
             let other = version.address(host);

@@ -142,7 +142,7 @@ impl Catalog {
 
     pub(crate) fn atm_names(&self) -> Vec<String> {
         let atms = self.current.iter().flat_map(|it| &it.config.atm_pool.atms);
-        atms.map(|atm| atm.host.to_string()).collect()
+        atms.map(conf::AddAtm::name).collect()
     }
 
     /// Returns a copy without the history and the parts.

@@ -24,7 +24,7 @@ impl Resolved<'_> {
     pub fn atms(&self) -> Vec<(String, IpAddr)> {
         let atms = &self.config.atm_pool.atms;
         atms.iter()
-            .filter_map(|atm| Some((atm.host.to_string(), self.address(&atm.host)?)))
+            .filter_map(|atm| Some((atm.name(), self.address(&atm.host)?)))
             .collect()
     }
 }

@@ -82,7 +82,7 @@ impl Roster {
     /// it is not configured.
     pub fn ineligibility(&self, catalog: &Catalog, name: &str) -> Option<Ineligibility> {
         let atms = &catalog.current.as_ref()?.config.atm_pool.atms;
-        let atm = atms.iter().find(|atm| atm.host.to_string() == name)?;
+        let atm = atms.iter().find(|atm| atm.name() == name)?;
         if atm.witness {
             return Some(Ineligibility::Witness);
         }

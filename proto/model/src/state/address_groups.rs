@@ -59,7 +59,21 @@ impl State {
     /// them together.
     #[must_use]
     pub fn address_groups(&self) -> Vec<AddressGroup> {
-        self.catalog.address_groups(self.usage())
+        let mut groups = self.catalog.address_groups(self.usage());
+        let atms = || {
+            self.current()
+                .into_iter()
+                .flat_map(|it| &it.config.atm_pool.atms)
+        };
+        // `prefer=` lists hosts, and a renumbered ATM has another name.
+        for host in groups.iter_mut().flat_map(|it| &mut it.prefer) {
+            if let Some(atm) =
+                atms().find(|it| it.given_name.is_some() && it.host.to_string() == *host)
+            {
+                *host = atm.name();
+            }
+        }
+        groups
     }
 
     /// Returns the addresses of all address groups.

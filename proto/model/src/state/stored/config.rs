@@ -469,6 +469,7 @@ impl Stored for AddAtm {
         store::AddAtm {
             host: Some(self.host.to_form()),
             witness: self.witness,
+            name: self.given_name.clone(),
         }
     }
 
@@ -476,6 +477,7 @@ impl Stored for AddAtm {
         Ok(Self {
             host: required(form.host, "host")?,
             witness: form.witness,
+            given_name: form.name,
         })
     }
 }
