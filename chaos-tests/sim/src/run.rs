@@ -4,6 +4,7 @@ mod addresses;
 mod cluster;
 mod ethernet;
 mod liveness;
+mod migration;
 mod nemesis;
 mod notify;
 mod observe;
@@ -78,13 +79,15 @@ pub(crate) struct Plan {
     pub(crate) verbose: bool,
 }
 
-/// The two modes of the simulator.
+/// The modes of the simulator.
 #[derive(Clone, Debug)]
 pub(crate) enum Faults {
     /// Many faults come and go, and all are healed after `for_ms`.
     Passing { schedule: Schedule, for_ms: u64 },
     /// One fault persists, and clients must still be served.
     Lasting(Kind, Victim),
+    /// The cluster starts beside keepalived.
+    Migration,
 }
 
 impl Plan {
@@ -106,6 +109,7 @@ impl Plan {
                     "{kind} cannot stay on the {victim} ATM of this shape"
                 ));
             }
+            None if draws.pinned_or("keepalived", "no") == "yes" => Faults::Migration,
             None => {
                 let schedule = Schedule::draw(&mut draws, &shape, FORMING_MS..FORMING_MS + for_ms)?;
                 Faults::Passing { schedule, for_ms }
@@ -171,10 +175,15 @@ pub(crate) fn run(plan: &Plan) -> io::Result<Summary> {
         .prefix("sim")
         .tempdir_in("/dev/shm")?;
     let mut world = World::new(plan, directory.path())?;
-    let _stopped_early = world.form().and_then(|()| match &plan.faults {
-        Faults::Passing { schedule, for_ms } => world.run_schedule(schedule, FORMING_MS + for_ms),
-        Faults::Lasting(kind, victim) => world.run_lasting_fault(*kind, *victim),
-    });
+    let _stopped_early = match &plan.faults {
+        Faults::Passing { schedule, for_ms } => world
+            .form()
+            .and_then(|()| world.run_schedule(schedule, FORMING_MS + for_ms)),
+        Faults::Lasting(kind, victim) => world
+            .form()
+            .and_then(|()| world.run_lasting_fault(*kind, *victim)),
+        Faults::Migration => world.migrate(),
+    };
     Ok(world.summary())
 }
 
@@ -310,7 +319,7 @@ impl<'a> World<'a> {
             .epoch(std::time::UNIX_EPOCH + Duration::from_secs(1_700_000_000))
             .enable_random_order()
             .build();
-        let is_lasting = matches!(plan.faults, Faults::Lasting(..));
+        let is_lasting = !matches!(plan.faults, Faults::Passing { .. });
         let mut pool = Pool::new(shape.clone());
         pool.rotates = !is_lasting;
         let atms =
@@ -420,6 +429,10 @@ impl<'a> World<'a> {
 
     /// Opens connections to each service in turn, and sends the packets that are due.
     fn send_client_packets(&mut self) {
+        // The simulated keepalived serves nobody.
+        if matches!(self.plan.faults, Faults::Migration) {
+            return;
+        }
         let interval_ms = if self.cluster.shape.is_busy {
             CONNECT_MS.0
         } else {

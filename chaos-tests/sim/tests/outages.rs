@@ -54,6 +54,16 @@ fn a_witness_does_not_slow_a_failover() {
     }
 }
 
+#[test]
+fn standby_ends_when_the_last_keepalived_has_stopped() {
+    for shape in ["pair", "tunnel,witness=yes"] {
+        let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
+        program.args(["run", "--shape", &format!("{shape},busy=no,keepalived=yes")]);
+        let output = program.output().expect("it is built");
+        assert!(output.status.success(), "{output:?}");
+    }
+}
+
 fn hung(atms: u16) -> Value {
     step(
         FAULT_MS,

@@ -196,7 +196,12 @@ impl Startup {
             start,
         ));
         local.set_damage(data.damage());
-        local.set_standby(shared.dataplane.is_standby().then(Default::default));
+        // Assume the worst until the host has been examined.
+        let unknown = proto::peer::v1::Standby {
+            may_take_over: true,
+            ..Default::default()
+        };
+        local.set_standby(shared.dataplane.is_standby().then_some(unknown));
         let sessions = Arc::new(Sessions::new(shared.keyring.clone()));
         let host = Arc::clone(&shared.host);
         let renumbering = Renumbering {

@@ -112,7 +112,8 @@ impl AtmView {
                     .address_role(address, leases.own_lease(state))
             })
         });
-        role.unwrap_or(AddressRole::None)
+        role.filter(|_| !self.is_standby())
+            .unwrap_or(AddressRole::None)
     }
 
     /// Returns the latest lease that this ATM held while active. It may have expired.
@@ -187,6 +188,14 @@ impl AtmView {
             .get()
             .and_then(Weak::upgrade)
             .is_some_and(|node| node.bypasses_log())
+    }
+
+    /// Returns true while another program has the addresses (ADR-0047).
+    pub fn is_standby(&self) -> bool {
+        self.node
+            .get()
+            .and_then(Weak::upgrade)
+            .is_some_and(|node| node.serving().is_standby)
     }
 
     /// Transfers Raft leadership to the ATM named `to` without giving up the lease. Does nothing on

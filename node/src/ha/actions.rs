@@ -17,6 +17,7 @@ use tracing::{info, trace, warn};
 use super::driver::{Driver, matched};
 use crate::cluster::raft::plausible::Known;
 use crate::cluster::sync_latency::SLOW;
+use crate::reconcile::standby;
 
 /// The timeout for one commit. The controller decides again afterwards.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -110,6 +111,12 @@ impl Driver {
                 merged.inspect_err(|error| info!(%error, "not merged with the group yet"))?;
                 info!(epoch = epoch.0, "quorum restored: no longer alone");
             }
+            Action::ProbeAddresses(only) => {
+                return Ok(Outcome::Answers(
+                    standby::probe(&self.host, &self.dataplane, only).await?,
+                ));
+            }
+            Action::EndStandby => self.dataplane.end_standby().await,
             Action::DiscardFork => {
                 info!("another ATM serves: dropping the changes that were made while alone");
                 node.discard_fork().await;

@@ -227,9 +227,13 @@ impl Driver {
                 fitness
             });
             let is_stopping = local.stops.contains(id) || status.is_some_and(|it| it.is_stopping);
-            let (is_stopping, fitness) = match id == node.id {
-                true => (local.stops.is_own(), Some(own.clone())),
-                false => (is_stopping, fitness),
+            let (is_stopping, fitness, standby) = match id == node.id {
+                true => (local.stops.is_own(), Some(own.clone()), local.standby()),
+                false => (
+                    is_stopping,
+                    fitness,
+                    status.and_then(|it| it.standby.clone()),
+                ),
             };
             Member {
                 id,
@@ -238,6 +242,11 @@ impl Driver {
                 is_stopping,
                 matched: matched(&node.raft.metrics().borrow_watched(), id.0),
                 fitness,
+                standby: standby.map(|it| controller::StandbyHost {
+                    address: it.address.parse().ok(),
+                    runs_keepalived: it.may_take_over,
+                    macs: it.macs,
+                }),
             }
         });
         let members = members.collect();

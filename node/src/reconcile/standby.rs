@@ -1,5 +1,5 @@
 //! Keeps a starting ATM from serving while another program, such as keepalived, has the cluster's
-//! addresses (ADR-0047).
+//! addresses (ADR-0047). This module observes, and the controller decides when that ends.
 //!
 //! Invariant: a process stands by only from its start. Once it has stopped doing so, it never
 //! stands by again, so no other host can take the addresses from a cluster that serves.
@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::cluster::Node;
-use crate::cluster::readiness::STANDBY_TOPIC;
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::{self, Host};
 
@@ -30,16 +29,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The interval for looking for keepalived among the processes.
 const PROCESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The time that a host gets to answer for an address, and the pause after it has answered.
+/// The time that a host gets to answer for an address.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(120);
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of addresses that are probed. Each probe needs a socket and a broadcast.
 const PROBED_MAX: usize = 32;
-
-/// The time that a VRRP backup may need to take over. With the default advertisement interval, it
-/// is less than 4 s (RFC 9568, section 6.1).
-const VRRP_TAKEOVER_MAX: Duration = Duration::from_secs(5);
 
 /// Decides at startup whether this ATM stands by, and records that in `data_dir`. `vips` are the
 /// addresses that are announced by ARP or NDP.
@@ -102,159 +96,65 @@ fn find_on_host(host: &dyn Host, vips: &[IpAddr]) -> Option<IpAddr> {
     vips.iter().copied().find(|vip| added.contains(vip))
 }
 
-/// Waits until the addresses are free or the cluster serves them, and then lets this ATM serve.
+/// Probes one of the addresses, or all. Returns those that a host answers for, with its MAC
+/// address.
+pub(crate) async fn probe(
+    host: &Arc<dyn Host>,
+    dataplane: &Dataplane,
+    only: Option<IpAddr>,
+) -> io::Result<Vec<(IpAddr, String)>> {
+    let addresses = dataplane.announced().await.into_iter();
+    let wanted = addresses.filter(|(vip, _)| only.is_none_or(|it| it == *vip));
+    let named = wanted.map(|(vip, iface)| (vip, dataplane.interface_name(iface)));
+    let named = Vec::from_iter(named.take(PROBED_MAX));
+    let owners = find_owners(host, &named, PROBE_TIMEOUT).await?;
+    Ok(owners
+        .into_iter()
+        .map(|(vip, mac)| (vip, mac.to_string()))
+        .collect())
+}
+
+/// Publishes the state of this host for as long as this ATM stands by.
 pub(crate) async fn run(
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
     host: Arc<dyn Host>,
     data_dir: PathBuf,
 ) {
-    if !dataplane.is_standby() {
+    if node.local.standby().is_none() {
         return;
     }
     info!("standing by, because the addresses are in use");
-    let mut watch = Watch {
-        answered: None,
-        runs_keepalived: None,
-        probed_at: None,
-        node: &node,
-        dataplane: &dataplane,
-        host: &host,
-    };
-    let (local, name) = (&node.local, &node.local.name);
-    while let Some(why) = watch.find_obstacle().await {
-        let notice = (!why.is_empty() && node.has_leader_lease()).then(|| {
-            format!("the cluster stands by, and {name} will take over the addresses: {why}")
-        });
-        local.note(STANDBY_TOPIC, notice);
+    let macs = Vec::from_iter(
+        dataplane
+            .engine()
+            .interfaces()
+            .iter()
+            .map(|it| it.mac.to_string()),
+    );
+    let (mut may_take_over, mut search_at) = (true, Instant::now());
+    while dataplane.is_standby() {
+        if Instant::now() >= search_at {
+            (may_take_over, search_at) = (
+                host.runs_keepalived().await,
+                Instant::now() + PROCESS_INTERVAL,
+            );
+        }
+        let vips = Vec::from_iter(dataplane.announced().await.into_iter().map(|(vip, _)| vip));
+        let address = find_on_host(&*host, &vips)
+            .map(|it| it.to_string())
+            .unwrap_or_default();
+        node.local.set_standby(Some(v1::Standby {
+            address,
+            may_take_over,
+            macs: macs.clone(),
+        }));
         sleep(POLL_INTERVAL).await;
     }
-    dataplane.end_standby().await;
-    local.set_standby(None);
-    local.note(STANDBY_TOPIC, None);
+    node.local.set_standby(None);
     info!("no longer standing by");
     let removed = host::blocking(&*host, move || fs::remove_file(data_dir.join(MARKER))).await;
-    if let Err(error) = removed.and_then(|removed| removed) {
+    if let Err(error) = removed.flatten() {
         warn!(%error, "cannot record whether this ATM stands by");
-    }
-}
-
-/// This ATM's knowledge of the other program.
-struct Watch<'a> {
-    node: &'a Node,
-    dataplane: &'a Dataplane,
-    host: &'a Arc<dyn Host>,
-
-    /// The last answer to a probe, from a host that has not reported the address itself.
-    answered: Option<(IpAddr, MacAddr, Instant)>,
-    /// The result and the time of the last search for keepalived.
-    runs_keepalived: Option<(bool, Instant)>,
-    probed_at: Option<Instant>,
-}
-
-impl Watch<'_> {
-    /// Returns the reason to go on standing by, if there is one.
-    async fn find_obstacle(&mut self) -> Option<String> {
-        if self.is_cluster_serving() {
-            return None;
-        }
-        let addresses = self.dataplane.announced().await;
-        let vips = Vec::from_iter(addresses.iter().map(|(vip, _)| *vip));
-        if let Some(why) = self.compare_hosts(&vips).await {
-            self.answered = None;
-            return Some(why);
-        }
-        // Only the active ATM decides. The others follow it.
-        if !self.node.has_leader_lease() {
-            return Some(String::new());
-        }
-        let is_due = self
-            .probed_at
-            .is_none_or(|at| at.elapsed() >= PROBE_INTERVAL);
-        let is_recent = |(.., at): &(_, _, Instant)| at.elapsed() < VRRP_TAKEOVER_MAX;
-        let known = self.answered.filter(is_recent);
-        if is_due || known.is_none() {
-            // While one address is answered for, the others need no broadcasts.
-            let is_wanted = |vip: IpAddr| known.is_none_or(|(answered, ..)| answered == vip);
-            let wanted = addresses.iter().filter(|(vip, _)| is_wanted(*vip));
-            let named = wanted.map(|(vip, iface)| (*vip, self.dataplane.interface_name(*iface)));
-            let named = Vec::from_iter(named.take(PROBED_MAX));
-            self.probed_at = Some(Instant::now());
-            let owners = find_owners(self.host, &named, PROBE_TIMEOUT).await;
-            match owners.map(|all| all.into_iter().find(|(_, mac)| !self.is_of_atm(*mac))) {
-                Ok(Some((vip, mac))) => self.answered = Some((vip, mac, Instant::now())),
-                Ok(None) if known.is_none() => return self.compare_hosts(&vips).await,
-                Ok(None) => {}
-                Err(error) => return Some(format!("it cannot probe them: {error}")),
-            }
-        }
-        let (vip, mac, _) = self.answered?;
-        Some(format!("the host at {mac} has {vip}"))
-    }
-
-    /// Returns true if `mac` belongs to an ATM that reports its addresses itself. An answer with it
-    /// may come from the cache of a switch with ARP suppression.
-    fn is_of_atm(&self, mac: MacAddr) -> bool {
-        let statuses = self.node.local.peer_table.statuses();
-        let mut others = statuses.iter().flat_map(|it| &it.standby);
-        others.any(|it| it.macs.contains(&mac.to_string()))
-            || self
-                .dataplane
-                .engine()
-                .interfaces()
-                .iter()
-                .any(|it| it.mac == mac)
-    }
-
-    /// Returns true if another ATM may own addresses, and does not stand by.
-    fn is_cluster_serving(&self) -> bool {
-        let statuses = self.node.local.peer_table.statuses();
-        let mut serving = statuses.iter().filter(|it| it.standby.is_none());
-        self.node.read(|state| {
-            serving.any(|atm| {
-                state.leader_epoch().is_some_and(|it| it.name == atm.name)
-                    || state.node_leases().any(|it| it.name == atm.name)
-            })
-        })
-    }
-
-    /// Publishes the state of this host. Returns a description if another program on an ATM's host
-    /// has one of the `vips`, or keepalived runs there and may take it at any time.
-    async fn compare_hosts(&mut self, vips: &[IpAddr]) -> Option<String> {
-        let node = self.node;
-        let local = &node.local;
-        let statuses = local.peer_table.statuses();
-        let others = statuses.iter();
-        let others = others.filter_map(|it| Some((&it.name, it.standby.as_ref()?)));
-        let mut all = Vec::from_iter(others);
-        let address = find_on_host(&**self.host, vips);
-        let own = v1::Standby {
-            address: address.map(|it| it.to_string()).unwrap_or_default(),
-            may_take_over: self.runs_keepalived().await,
-            macs: self
-                .dataplane
-                .engine()
-                .interfaces()
-                .iter()
-                .map(|it| it.mac.to_string())
-                .collect(),
-        };
-        local.set_standby(Some(own.clone()));
-        all.push((&local.name, &own));
-        if let Some((atm, it)) = all.iter().find(|(_, it)| !it.address.is_empty()) {
-            return Some(format!("another program on {atm} has {}", it.address));
-        }
-        let (atm, _) = all.iter().find(|(_, it)| it.may_take_over)?;
-        Some(format!("keepalived still runs on {atm}"))
-    }
-
-    async fn runs_keepalived(&mut self) -> bool {
-        let known = self.runs_keepalived;
-        if let Some((runs, _)) = known.filter(|(_, at)| at.elapsed() < PROCESS_INTERVAL) {
-            return runs;
-        }
-        let runs = self.host.runs_keepalived().await;
-        self.runs_keepalived = Some((runs, Instant::now()));
-        runs
     }
 }

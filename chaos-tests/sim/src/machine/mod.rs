@@ -13,29 +13,29 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use checks::program::ProgramExit;
+pub(crate) use clock::Clock;
 use dataplane::network::RouteTable;
 use dataplane::{EngineConfig, Handle, LeaseCell, Port, StartError, SyncEvents};
-use dataplane_core::Interface;
+use dataplane_core::{Interface, MacAddr};
+pub(crate) use disk::{Disk, Fault as DiskFault};
 use futures_util::future::BoxFuture;
+pub(crate) use kernel::Kernel;
+pub(crate) use net::connect;
 use node::{
     App, AtmView, BgpStream, Host, HostFirewall, HostFloating, IfaceView, Keyring, Listener,
     LogContents, LogDisk, LogLimits, Pings, Routes, Rules, Run, Settings, View,
 };
+pub(crate) use port::SimPort;
+pub(crate) use programs::RoleChange;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
 use tokio::sync::{Notify, watch};
 use tonic::transport::{Channel, Endpoint};
-
-pub(crate) use clock::Clock;
-pub(crate) use disk::{Disk, Fault as DiskFault};
-pub(crate) use kernel::Kernel;
-pub(crate) use net::connect;
-pub(crate) use port::SimPort;
-pub(crate) use programs::RoleChange;
 
 /// The shortest time between two batches of the packet engine.
 const ENGINE_STEP: Duration = Duration::from_millis(1);
@@ -85,6 +85,9 @@ pub(crate) struct Machine {
     routes: Arc<Mutex<BTreeSet<Ipv4Addr>>>,
     role_changes: Arc<Mutex<Vec<RoleChange>>>,
     longest_silence: Option<Duration>,
+    /// The addresses that keepalived has on this machine, or `None` if it does not run.
+    pub(crate) keepalived: watch::Sender<Option<Vec<IpAddr>>>,
+    pub(crate) has_cached_reply: AtomicBool,
     /// Wakes the task that forces an election.
     pub(crate) election: Notify,
     /// Starts an orderly shutdown.
@@ -129,6 +132,8 @@ impl Machine {
             role_changes: Arc::default(),
             longest_silence,
             election: Notify::new(),
+            has_cached_reply: AtomicBool::new(false),
+            keepalived: watch::Sender::default(),
             terminate: Notify::new(),
         })
     }
@@ -315,6 +320,22 @@ impl Host for Machine {
 
     fn floating(&self, _: &[String], _: &Handle) -> Box<dyn HostFloating> {
         Box::new(self.kernel.clone())
+    }
+
+    fn answering_addresses(&self) -> Vec<IpAddr> {
+        self.keepalived.borrow().clone().unwrap_or_default()
+    }
+
+    fn runs_keepalived(&self) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(self.keepalived.borrow().is_some()))
+    }
+
+    /// Replies like a switch that keeps the first ATM's MAC address in its cache for good.
+    fn who_has(&self, _: &str, _: IpAddr, _: Duration) -> io::Result<Option<MacAddr>> {
+        Ok(self
+            .has_cached_reply
+            .load(Ordering::Relaxed)
+            .then(|| crate::configuration::atm_mac(0)))
     }
 
     fn pings(&self) -> Option<Pings> {

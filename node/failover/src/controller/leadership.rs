@@ -186,7 +186,7 @@ impl Leadership {
             Awaited::Proposal | Awaited::Precondition(_) => {
                 ActionResult::Proposed(result.map(|outcome| match outcome {
                     Outcome::Response(response) => response,
-                    Outcome::Done | Outcome::Recorded(_) => Response::None,
+                    Outcome::Done | Outcome::Recorded(_) | Outcome::Answers(_) => Response::None,
                 }))
             }
             Awaited::Barrier => ActionResult::BarrierPassed(is_ok),

@@ -13,6 +13,7 @@ mod leadership;
 mod moves;
 mod stall;
 mod standalone;
+mod standby;
 mod successor;
 mod supervision;
 #[cfg(test)]
@@ -48,6 +49,7 @@ pub struct Controller {
     leadership: leadership::Leadership,
     stall: stall::Stall,
     standalone: standalone::Standalone,
+    standby: standby::Standby,
     supervision: supervision::Supervision,
     moves: moves::Moves,
     serving: Arc<Serving>,
@@ -110,6 +112,18 @@ pub struct Member {
     pub matched: Option<u64>,
     /// `None` if the member has not replied to the latest query.
     pub fitness: Option<Fitness>,
+    /// `None` unless the member has replied that it stands by.
+    pub standby: Option<StandbyHost>,
+}
+
+/// The host of an ATM that stands by (ADR-0047).
+#[derive(Clone, Debug, Default)]
+pub struct StandbyHost {
+    /// An address of the cluster that another program has there.
+    pub address: Option<IpAddr>,
+    pub runs_keepalived: bool,
+    /// The MAC addresses of the ATM's interfaces, as in [`Outcome::Answers`].
+    pub macs: Vec<String>,
 }
 
 /// The conditions for serving without a quorum (ADR-0031).
@@ -161,6 +175,8 @@ pub enum Task {
     Supervision,
     /// Moves the address group with this index.
     Move(usize),
+    /// Waits for another program to give up the addresses.
+    Standby,
 }
 
 /// Work for the caller, which reports completion with [`Event::Done`]. Raft calls need a timeout.
@@ -196,6 +212,10 @@ pub enum Action {
     /// Commit the command, if there is one. Then commit the fork's changes, and drop the fork.
     Merge(Epoch, Option<Control>),
     DiscardFork,
+    /// Ask by ARP or NDP for this address, or for all. Returns [`Outcome::Answers`].
+    ProbeAddresses(Option<IpAddr>),
+    /// Install the roles and the firewall rules for the addresses.
+    EndStandby,
 }
 
 /// The result of an [`Action`] that has succeeded.
@@ -205,6 +225,8 @@ pub enum Outcome {
     Response(Response),
     /// The services that had no live unrecorded connection when forwarding stopped.
     Recorded(Handover),
+    /// The addresses for which a host has answered, each with its MAC address.
+    Answers(Vec<(IpAddr, String)>),
 }
 
 /// A decision to publish in the log, as an event, or through the API.
@@ -248,6 +270,8 @@ pub enum Report {
     },
     /// A description of an address group's move.
     Moved(String),
+    /// The reason why the active ATM stands by has changed.
+    StandingBy(Option<String>),
 }
 
 /// The result of [`Controller::step`].
@@ -273,6 +297,7 @@ impl Controller {
             leadership: leadership::Leadership::new(&settings),
             standalone: standalone::Standalone::new(&settings, now),
             stall: Default::default(),
+            standby: Default::default(),
             supervision: Default::default(),
             moves: Default::default(),
             serving: Arc::default(),
@@ -309,6 +334,7 @@ impl Controller {
                     self.supervision.complete(&mut cx, &result)
                 }
                 Event::Done(Task::Move(at), result) => self.moves.complete(&mut cx, at, &result),
+                Event::Done(Task::Standby, result) => self.standby.complete(&cx, result),
                 Event::Switchover(request) => self.leadership.successors.request(request),
                 Event::Beacon(beacon) => self.standalone.beacon_received(&mut cx, beacon),
                 Event::VipClaimed => self.standalone.rules.vip_claimed(),
@@ -328,6 +354,7 @@ impl Controller {
             self.supervision.step(&mut cx);
         }
         self.moves.step(&mut cx);
+        self.standby.step(&mut cx);
         let lease = cx.leases.refresh(now).filter(|lease| now < lease.until);
         for lease in lease.into_iter().chain(cx.leases.leader_lease()) {
             cx.wake_at(lease.until);

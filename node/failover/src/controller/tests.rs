@@ -43,6 +43,7 @@ struct Rig {
     /// The number of entries that wait for their commit.
     waiting: u64,
     is_log_full: bool,
+    is_standby: bool,
     now: Instant,
 }
 
@@ -77,13 +78,15 @@ impl Rig {
             fork: None,
             waiting: 0,
             is_log_full: false,
+            is_standby: false,
             now,
         }
     }
 
     /// Advances by one tick. In `atms`, `+` is fit, `f` is faulty, `x` is degraded, `?` has not
     /// reported its fitness, `l` is a learner, and `d` is dead but listed as fit in the peer table.
-    /// `L` is a dead learner, `h` waits for its disk, and `s` reports a slow one.
+    /// `L` is a dead learner, `h` waits for its disk, `s` reports a slow one, and `k` runs
+    /// keepalived.
     fn step(&mut self, atms: &str, events: Vec<Event>) -> Step {
         let fault = |atm| match atm {
             'f' => Some((Need::Link, String::new())),
@@ -97,6 +100,11 @@ impl Rig {
             is_voter: !"lL".contains(atm),
             is_stopping: false,
             matched: Some(0),
+            standby: self.is_standby.then(|| StandbyHost {
+                runs_keepalived: atm == 'k',
+                macs: vec![name(id)],
+                address: None,
+            }),
             fitness: (atm != '?').then(|| Fitness {
                 faults: BTreeMap::from_iter(fault(atm)),
                 ..Fitness::default()
@@ -131,7 +139,7 @@ impl Rig {
             is_registered: true,
             is_stopping: false,
             is_enabling: false,
-            is_standby: false,
+            is_standby: self.is_standby,
             is_disk_stalled: false,
             is_log_full: self.is_log_full,
             link: Some(self.link),
@@ -415,5 +423,30 @@ fn a_needed_switchover_gives_slow_disks_more_time() {
         let mut steps = std::iter::repeat_with(|| rig.step(atms, Vec::new())).take(200);
         let step = steps.find(|it| it.actions == [(Task::Leadership, Action::TestCommit)]);
         assert_eq!(!step.unwrap().patience.is_zero(), is_patient);
+    }
+}
+
+#[test]
+fn standby_outlasts_keepalived_and_a_foreign_host_but_not_a_cached_reply() {
+    // The host with this MAC address answers for the first second.
+    for (atms, mac, seconds) in [
+        ("+++", name(2), Some(0)),
+        ("+++", "foreign".to_owned(), Some(5)),
+        ("++k", name(2), None),
+    ] {
+        let mut rig = Rig::new();
+        rig.run("+++", None).unwrap();
+        rig.is_standby = true;
+        let mut events = Vec::new();
+        let ended = (0..1000).find(|tick| {
+            let actions = rig.step(atms, events.split_off(0)).actions;
+            if matches!(actions[..], [(_, Action::ProbeAddresses(_))]) {
+                let answers =
+                    Vec::from_iter((*tick < 100).then(|| ([10, 0, 0, 100].into(), mac.clone())));
+                events.push(Event::Done(Task::Standby, Ok(Outcome::Answers(answers))));
+            }
+            actions == [(Task::Standby, Action::EndStandby)]
+        });
+        assert_eq!(ended.map(|tick| tick / 100), seconds, "{atms} {mac}");
     }
 }

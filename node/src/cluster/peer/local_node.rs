@@ -197,6 +197,10 @@ impl LocalNode {
         }
     }
 
+    pub(crate) fn standby(&self) -> Option<v1::Standby> {
+        self.standby.lock().clone()
+    }
+
     /// Publishes the state of this host while this ATM stands by, or `None` at the end of that.
     pub(crate) fn set_standby(&self, standby: Option<v1::Standby>) {
         let before = std::mem::replace(&mut *self.standby.lock(), standby.clone());

@@ -194,6 +194,7 @@ impl World {
                 Some(fork.apply(Command::Control(control), &process.state))
             }),
             Action::DiscardFork => self.change_fork(me, then, |it, _| it.fork.take().and(None)),
+            Action::ProbeAddresses(_) | Action::EndStandby => unreachable!("no ATM stands by"),
             Action::Merge(epoch, None) => self.merge(me, epoch, then),
             Action::Merge(epoch, Some(first)) => {
                 let then = and_then(then, move |world, then| world.merge(me, epoch, then));

@@ -148,6 +148,7 @@ impl Process {
             is_voter: false,
             is_stopping: false,
             matched: None,
+            standby: None,
             fitness: (node_id(process) == me).then(Fitness::default),
         };
         Self {
