@@ -10,6 +10,7 @@ use model::ha::beacon::Beacon;
 use model::ids::Epoch;
 use model::state::{Ineligibility, State};
 
+use super::supervision::end_leases;
 use super::{Action, Context, Outcome, Report, Settings, Task};
 use crate::takeover::Timeline;
 use crate::tie_breaker;
@@ -34,6 +35,9 @@ enum Awaited {
     Fork,
     Save(Epoch),
     Begin,
+    /// Waits for the end of the other ATM's node lease. No action is in flight.
+    Grants,
+    EndLeases,
     Barrier,
 }
 
@@ -68,6 +72,9 @@ impl Standalone {
     pub(super) fn step(&mut self, cx: &mut Context<'_>) {
         let (seen, now) = (cx.seen, cx.now);
         let Some(link) = seen.link else { return };
+        if self.awaited == Some(Awaited::Grants) {
+            self.end_node_leases(cx);
+        }
 
         // Until this process has registered, only a fork shows whether this ATM is still disabled.
         let is_barred = (seen.is_registered || cx.is_forked()) && is_barred(cx, cx.state());
@@ -134,8 +141,9 @@ impl Standalone {
             }
             (Some(Awaited::Begin), Ok(Outcome::Response(Response::EpochBegun { epoch, .. }))) => {
                 (self.takeover.epoch, self.takeover.begun) = (epoch, cx.now);
-                self.run(cx, Action::Barrier, Awaited::Barrier);
+                self.awaited = Some(Awaited::Grants);
             }
+            (Some(Awaited::EndLeases), Ok(_)) => self.run(cx, Action::Barrier, Awaited::Barrier),
             (Some(Awaited::Barrier), Ok(_)) => {
                 (self.takeover.table, self.takeover.claimed) = (cx.now, cx.now);
                 self.takeover.last_heard = cx.leases.leader.last_append().unwrap_or_default();
@@ -144,6 +152,23 @@ impl Standalone {
             }
             // Preparation failed, for example because the quorum returned and the fork was dropped.
             (Some(_), _) => self.rules.prepared(None, cx.now),
+        }
+    }
+
+    /// Takes all addresses before the lease begins. The roles in the fork may be ones that a sole
+    /// voter has since changed without this ATM (P3).
+    fn end_node_leases(&mut self, cx: &mut Context<'_>) {
+        let Some(fork) = cx.seen.fork.filter(|it| it.has_node_leases()) else {
+            return self.run(cx, Action::Barrier, Awaited::Barrier);
+        };
+        let expiry = cx.leases.grantor.expiry(cx.settings.me, fork);
+        match cx.now < expiry {
+            true => cx.wake_at(expiry),
+            false => self.run(
+                cx,
+                Action::ApplyToFork(end_leases(self.takeover.epoch)),
+                Awaited::EndLeases,
+            ),
         }
     }
 

@@ -91,7 +91,7 @@ impl Supervision {
     }
 }
 
-const fn end_leases(epoch: Epoch) -> Control {
+pub(super) const fn end_leases(epoch: Epoch) -> Control {
     let change = LeaseChange::End { above: Epoch(0) };
     Control::Lease { epoch, change }
 }

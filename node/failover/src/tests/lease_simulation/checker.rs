@@ -66,7 +66,7 @@ pub(crate) struct Checker {
     /// restart between two checks.
     was_forwarding: [Option<u64>; PROCESSES_MAX],
     pub(crate) stats: Stats,
-    pub(crate) is_changing_pair: bool,
+
     /// A violation in the log, which the next check returns.
     found: Option<Violation>,
 }
@@ -189,8 +189,7 @@ impl Checker {
     fn check_addresses(&self, atms: Atms<'_>, me: usize) -> Result<(), Violation> {
         let table = &atms.processes[me].table;
         let version = table.sent.map(|it| it.progress.version);
-        // A learner that serves alone may lack entries that the sole voter has committed.
-        let may_lag = table.is_of_fork && self.is_changing_pair;
+
         for (at, role) in atms.roles(me).into_iter().enumerate() {
             let forwards = |it| atms.roles(it)[at] != AddressRole::None;
             let owns = |it| atms.status(it, at).token().is_some();
@@ -199,7 +198,6 @@ impl Checker {
             } else if owns(me) && atms.others(me).any(owns) {
                 return Err(Violation::TwoOwners(node_id(me), ADDRESSES[at].into()));
             } else if matches!(role, AddressRole::Ecmp { .. })
-                && !may_lag
                 && version < Some(self.truth.leases().known_version())
             {
                 return Err(Violation::OldHomes(node_id(me)));

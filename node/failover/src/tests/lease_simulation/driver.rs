@@ -189,6 +189,12 @@ impl World {
                 process.fork.get_or_insert(Fork::new(state));
                 None
             }),
+            Action::ApplyToFork(Control::Lease { .. })
+                if self.planted == Planted::KeepsOldRoles
+                    && process.controller.serving().leader_token.is_none() =>
+            {
+                then(self, Some(Outcome::Done))
+            }
             Action::ApplyToFork(control) => self.change_fork(me, then, |process, _| {
                 let fork = process.fork.as_mut()?;
                 Some(fork.apply(Command::Control(control), &process.state))

@@ -78,4 +78,6 @@ pub(crate) enum Planted {
     IgnoresLostReplies,
     /// Any neighbour counts as the tie-breaker, although the other ATM was just heard.
     SubstitutesAtOnce,
+    /// An ATM takes over alone with the roles that it last knew.
+    KeepsOldRoles,
 }

@@ -146,6 +146,8 @@ detected! {
     without_the_wait_after_new_voters: NoWaitAfterNewVoters, Changing, [Unheard, ChangeVoters];
     without_the_barrier_of_a_move: NoMoveBarrier, Three, [EngineHangs, Unfit];
     without_the_barrier_of_a_version: NoVersionBarrier, Three, [EngineHangs, Configure];
+    with_the_old_roles_of_a_learner: KeepsOldRoles, ChangingPair,
+        [ChangeVoters, Configure, Unplug, Unplug];
     without_stopping_before_the_end: NoStopBeforeEnd, Three, [Configure, Drift];
 }
 
@@ -228,7 +230,7 @@ fn assert_detected(planted: Planted, scenario: Scenario) {
                 !scenario.has_node_leases && planted != Planted::NoCatchUpBarrier,
             TwoHolders(..) | TwoOwners(..) | ClosedLease(..) => scenario.has_node_leases,
             OldTable(..) => planted == Planted::NoCatchUpBarrier,
-            OldHomes(_) => planted == Planted::NoVersionBarrier,
+            OldHomes(_) => matches!(planted, Planted::NoVersionBarrier | Planted::KeepsOldRoles),
             OldToken(_) | Diverged(_) | Interrupted(_) | NotRecovered => false,
         });
         World::new(seed, scenario, Planted::Nothing).run().unwrap();

@@ -144,7 +144,7 @@ impl World {
             queue: BTreeMap::new(),
             pushed: 0,
         };
-        world.checker.is_changing_pair = group == Group::ChangingPair;
+
         (0..count).for_each(|me| world.start_tasks(me));
         world.schedule(first_fault, None, Self::chaos);
         world
