@@ -1,10 +1,13 @@
 //! Random faults and operator actions.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use model::command::Control;
 use model::testing::{ADDRESSES, with_hosts};
 use rand::prelude::*;
 
-use super::checker::Atms;
+use super::checker::{Atms, Violation};
 use super::clock::{MS, TrueTime};
 use super::pick;
 use super::process::name;
@@ -61,6 +64,14 @@ pub(crate) enum Fault {
     Unanswered,
     /// An ATM can receive, but not send.
     Mute,
+    /// All disks hang. The active ATM must serve without its log, although a switchover is
+    /// requested.
+    StorageFails,
+    /// All disks of a pair hang, and the active ATM's tracked check fails. The other must take
+    /// over.
+    StorageAndOwnerFail,
+    /// The link of whichever ATM is active loses frames. The addresses may move only once.
+    Overload,
 }
 
 impl World {
@@ -68,7 +79,7 @@ impl World {
     pub(crate) fn chaos(&mut self) {
         let pause = match self.scenario.pace {
             _ if self.is_healed() => return,
-            Pace::OneAtATime => return self.inject_after_recovery(0),
+            Pace::OneAtATime | Pace::Lasting => return self.inject_after_recovery(0),
             Pace::Rapid => 50 * MS,
             Pace::Moderate if self.net.is_pair() => 300 * MS,
             Pace::Moderate => 130 * MS,
@@ -108,13 +119,20 @@ impl World {
 
     /// Returns a configuration version with random address placement.
     pub(crate) fn configuration(&mut self, needs_leases: bool) -> Control {
+        let atms = self.hosts.iter().filter(|it| !it.is_witness).count();
         let hosts = ADDRESSES.map(|address| match self.rng.random_range(0..4) {
             _ if !needs_leases => address.to_string(),
             0 if address == ADDRESSES[0] => address.to_string(),
             1 => format!("{address} announce=bgp active=all"),
-            _ => format!("{address} prefer={}", name(self.any_process())),
+            _ => format!("{address} prefer={}", name(self.rng.random_range(0..atms))),
         });
-        with_hosts(self.hosts.len(), hosts)
+        let mut control = with_hosts(self.hosts.len(), hosts);
+        if let Control::ApplyConfig { config, .. } = &mut control {
+            for atm in &mut Arc::make_mut(config).atm_pool.atms[atms..] {
+                atm.witness = true;
+            }
+        }
+        control
     }
 
     /// Returns the leader with the highest term.
@@ -132,6 +150,9 @@ impl World {
         let is_due = is_idle && self.checker.is_whole(atms) && !self.is_healed();
         if is_due {
             self.inject();
+            if self.scenario.pace == Pace::Lasting {
+                return;
+            }
         }
         let (next, length) = (self.now + 40 * MS, if is_due { 0 } else { committed });
         self.schedule(next, None, move |world| world.inject_after_recovery(length));
@@ -198,6 +219,9 @@ impl World {
                     it.propose(leader, Payload::Blank);
                 });
             }
+            Fault::StorageFails | Fault::StorageAndOwnerFail | Fault::Overload => {
+                self.inject_lasting(fault, leader)
+            }
             Fault::ForgetfulElection => {
                 for voter in self.net.others(leader) {
                     if self.rng.random_ratio(70, 100) {
@@ -239,6 +263,55 @@ impl World {
                 self.run_at(self.now, leader, move |it| it.operate(fault, leader, me));
             }
         }
+    }
+
+    /// Lets a fault stay for six seconds, and checks the cluster just before it ends.
+    fn inject_lasting(&mut self, fault: Fault, leader: usize) {
+        let until = self.now + 6_000 * MS;
+        self.heal_at = until;
+        self.checker.stats.clear();
+        if fault == Fault::Overload {
+            self.overloaded = self.now..until;
+        } else {
+            self.hosts
+                .iter_mut()
+                .for_each(|it| it.disk_hangs_until = until);
+            self.run_at(self.now, leader, move |it| {
+                it.submit(leader, Payload::Blank)
+            });
+        }
+        if fault == Fault::StorageAndOwnerFail {
+            self.hosts[leader].unfit_until = until;
+        } else if fault == Fault::StorageFails {
+            // The request comes first, so that the successor's disk still seems to work.
+            let (process, _, now) = self.atm(leader);
+            process.request_switchover(None);
+            for member in &process.members {
+                process
+                    .leases
+                    .round_synced(member.id, now + Duration::from_millis(50));
+            }
+        }
+        self.schedule(until - MS, None, move |world| {
+            let atms = Atms::new(&world.hosts, &world.processes, world.now);
+            let harm = match (0..world.hosts.len()).find(|it| atms.active(*it).is_some()) {
+                None => "no ATM is active",
+                Some(it) if fault == Fault::StorageAndOwnerFail && it == leader => {
+                    "a needed move was refused"
+                }
+                Some(it)
+                    if fault == Fault::StorageFails
+                        && !world.processes[it].controller.serving().is_log_stalled =>
+                {
+                    "new connections wait for the log"
+                }
+                Some(_) if world.checker.stats.get("switchovers") > Some(&1) => {
+                    "the addresses flap"
+                }
+                Some(_) => return world.checker.count("lasting faults"),
+            };
+            world.checker.found = Some(Violation::Harm(harm));
+        });
     }
 
     /// Handles an operator's request on the leader `me`.

@@ -12,7 +12,7 @@ use model::ha::node_leases::LeaseChange;
 use model::ha::ownership::AddressRole;
 use model::ids::{Epoch, NodeId};
 use model::lease::Lease;
-use model::state::State;
+use model::state::{Ineligibility, State};
 use model::testing::ADDRESSES;
 
 use super::clock::TrueTime;
@@ -46,6 +46,10 @@ pub(crate) enum Violation {
     Interrupted(NodeId),
     #[error("the cluster has not recovered after the faults")]
     NotRecovered,
+    #[error("P15: {0}")]
+    Harm(&'static str),
+    #[error("the witness is active")]
+    ActiveWitness,
 }
 
 /// The state of an observer that sees all processes.
@@ -67,8 +71,8 @@ pub(crate) struct Checker {
     was_forwarding: [Option<u64>; PROCESSES_MAX],
     pub(crate) stats: Stats,
 
-    /// A violation in the log, which the next check returns.
-    found: Option<Violation>,
+    /// A violation that the next check returns.
+    pub(crate) found: Option<Violation>,
 }
 
 impl Checker {
@@ -83,7 +87,10 @@ impl Checker {
     }
 
     pub(crate) fn is_disabled(&self, process: usize) -> bool {
-        self.truth.ineligibility(&name(process)).is_some()
+        matches!(
+            self.truth.ineligibility(&name(process)),
+            Some(Ineligibility::Disabled(_))
+        )
     }
 
     /// Checks an entry that a process has just applied.
@@ -149,12 +156,18 @@ impl Checker {
         let is_needed = self.needs_node_leases();
         let is_back = |(me, it): (usize, &Process)| {
             let runs = atms.hosts[me].is_up && it.is_registered && !it.is_stopping;
-            runs && it.fork.is_none() && (!is_needed || atms.valid(me, it.cell).is_some())
+            runs && it.fork.is_none()
+                && (!is_needed || atms.hosts[me].is_witness || atms.valid(me, it.cell).is_some())
         };
         let serves =
             |me, at| atms.status(me, at).is_announced() && atms.roles(me)[at] != AddressRole::None;
         all().any(|me| atms.active(me).is_some())
-            && truth.node_leases().count() == if is_needed { atms.hosts.len() } else { 0 }
+            && truth.node_leases().count()
+                == atms
+                    .hosts
+                    .iter()
+                    .filter(|it| is_needed && !it.is_witness)
+                    .count()
             && atms.processes.iter().enumerate().all(is_back)
             && (0..ADDRESSES.len()).all(|at| all().any(|me| serves(me, at)))
     }
@@ -168,7 +181,9 @@ impl Checker {
         };
         // A forked ATM's lease enters a new cluster epoch before the fork does.
         let is_behind = process.table.epoch < epoch && !process.table.is_of_fork;
-        if is_behind && !self.epochs.contains_key(&epoch) {
+        if atms.hosts[me].is_witness {
+            return Err(Violation::ActiveWitness);
+        } else if is_behind && !self.epochs.contains_key(&epoch) {
             return Err(Violation::OldTable(id, epoch));
         } else if let Some(other) = atms.others(me).find(|it| atms.active(*it).is_some()) {
             return Err(Violation::SplitBrain(id, node_id(other)));
@@ -244,7 +259,7 @@ impl<'a> Atms<'a> {
         }
     }
 
-    fn active(&self, me: usize) -> Option<Epoch> {
+    pub(crate) fn active(&self, me: usize) -> Option<Epoch> {
         self.valid(me, self.processes[me].active)
     }
 

@@ -53,6 +53,19 @@ impl World {
             let mut fitness = Fitness::default();
             let fault = (self.now < host.unfit_until).then(|| (Need::Tracked, String::new()));
             fitness.faults.extend(fault);
+            let owner = self.processes[me]
+                .state
+                .leader_epoch()
+                .map(|it| process_of(it.node));
+            let is_loaded = self.overloaded.contains(&self.now) && owner == Some(peer);
+            if is_loaded && (peer == me || self.planted != Planted::NoDamping) {
+                // Loss is suspected for a while before it is confirmed.
+                fitness.unproven.insert(Need::LowLoss);
+                let is_confirmed = self.now >= self.overloaded.start + 100 * MS;
+                fitness
+                    .faults
+                    .extend(is_confirmed.then(|| (Need::LowLoss, String::new())));
+            }
             let is_stopping = answers && self.processes[peer].is_stopping;
             let member = &mut self.processes[me].members[peer];
             (member.fitness, member.is_stopping) = (answers.then_some(fitness), is_stopping);
@@ -70,7 +83,11 @@ impl World {
             replicated: &process.state,
             applied: process.applied as u64,
             fork: process.fork.as_ref().map(Fork::state),
-            last_index: host.raft.log.len() as u64,
+            last_index: if planted == Planted::WaitsForLog {
+                0
+            } else {
+                host.raft.log.len() as u64
+            },
             leading: process.leading,
             members: &process.members,
             fitness: process.members[me].fitness.as_ref().unwrap(),
@@ -80,7 +97,7 @@ impl World {
             is_standby: false,
             is_disk_stalled: true_now < host.disk_hangs_until,
             is_log_full: false,
-            link: Some(Link {
+            link: (!host.is_witness).then_some(Link {
                 is_configured: is_pair,
                 tie_breaker: is_pair.then_some([10, 0, 0, 254].into()),
                 has_peer: is_pair,
@@ -89,11 +106,21 @@ impl World {
                 is_deaf: false,
             }),
         };
+        for event in &mut process.events {
+            if let Event::Beacon(beacon) = event {
+                beacon.is_ready &= planted != Planted::NeverYields;
+            }
+        }
         let (events, leases) = (std::mem::take(&mut process.events), &mut process.leases);
         let step = process.controller.step(events, leases, seen, now);
         if planted == Planted::NoStopBeforeEnd {
             leases.forwarding.begin_ending(Epoch(0));
         }
+        let serving = process.controller.serving();
+        let forks = planted == Planted::ForksWithNodeLeases
+            && serving.is_log_stalled
+            && serving.leader_token.is_some()
+            && process.fork.is_none();
         let wake = host.clock.when(step.wake, true_now + 1);
         (process.has_news, process.wake) = (false, wake);
         self.run_at(wake, me, |_| {});
@@ -101,6 +128,9 @@ impl World {
         self.update_renewal(me);
         if let Some(request) = step.request {
             self.broadcast(me, request);
+        }
+        if forks {
+            self.perform(me, Action::Fork, Box::new(|_, _| {}));
         }
         if step.renews_now {
             self.renew(me, 0..self.hosts.len());
@@ -153,6 +183,11 @@ impl World {
                 self.commit(me, control.into(), then);
             }
             Action::AwaitCommit => self.wait(me, timeout, then, move |it, _| it.applied >= last),
+            Action::TestCommit | Action::CatchUp(..)
+                if self.planted == Planted::BreaksBeforeMake =>
+            {
+                then(self, Some(Outcome::Done))
+            }
             Action::TestCommit => {
                 let then = and_then(then, move |it, then| it.commit(me, Payload::Blank, then));
                 self.perform(me, Action::AwaitCommit, then);

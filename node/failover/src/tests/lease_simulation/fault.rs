@@ -80,4 +80,22 @@ pub(crate) enum Planted {
     SubstitutesAtOnce,
     /// An ATM takes over alone with the roles that it last knew.
     KeepsOldRoles,
+
+    // Bugs in the rules for bad disks and useless moves (ADR-0051, ADR-0040).
+    /// A follower acknowledges entries that its disk has not stored.
+    AcknowledgesUnstored,
+    /// A follower whose disk hangs acknowledges no heartbeat.
+    HeartbeatsNeedDisk,
+    /// The active ATM does not notice that its log is stalled.
+    WaitsForLog,
+    /// The active ATM of three forks a stalled log although the others have node leases.
+    ForksWithNodeLeases,
+    /// A switchover stops forwarding without proof that the successor can write.
+    BreaksBeforeMake,
+    /// The owner in a pair never learns that the other ATM could take over without the log.
+    NeverYields,
+    /// A backup forgets why the addresses came to it.
+    NoDamping,
+    /// A witness leaves the appends that it has acknowledged out of its votes.
+    WitnessForgetsAppends,
 }

@@ -93,6 +93,16 @@ promises! {
         plain(PAIRS, Moderate, &[ROLES, HOSTS, LINKS, ETHERNET, DISKS, DISKS]), ["yields"];
     one_holder_while_disks_fail: 40, 2_000,
         placed(&[Pair, Three], Moderate, &[ROLES, HOSTS, MOVES, DISKS]), ["stalls", "merges"];
+    single_owner_with_a_witness: 150, 3_000,
+        plain(&[Witnessed], Moderate, &[ROLES, RISKY, HOSTS, LINKS, SLOW, DISKS]),
+        ["stalls", "switchovers", "dead leaders"];
+    one_holder_with_a_witness: 40, 2_000,
+        placed(&[Witnessed], Moderate, &[ROLES, HOSTS, LINKS, SLOW, MOVES, GRANTS, DISKS]),
+        ["moves", "closes"];
+    lasting_faults_do_no_harm: 30, 500,
+        plain(&[Three, Witnessed, Five], Lasting, &[&[StorageFails, Overload]]), ["lasting faults"];
+    lasting_faults_do_no_harm_to_pairs: 30, 500,
+        plain(&[Pair], Lasting, &[&[StorageAndOwnerFail, Overload]]), ["lasting faults", "yields"];
     every_address_has_one_holder: 40, 2_000,
         placed(&[One, Three, Three, Five, Changing, Changing], Moderate, PLACED),
         ["moves", "closes", "ends", "voter changes"];
@@ -115,6 +125,8 @@ macro_rules! detected {
 detected! {
     plain, Rapid;
     appends_left_out_of_the_age_are_found: NoAppendStamp, Three, [Split, Drift];
+    a_forgetful_witness_is_found: WitnessForgetsAppends, Witnessed, [Split, Drift];
+    an_unstored_entry_is_found: AcknowledgesUnstored, Three, [DisksHang, Election, Split];
     own_lease_left_out_of_the_age_is_found: NoOwnLease, Three, [UninformedElection, Drift];
     start_left_out_of_the_age_is_found: NoStart, Three, [ForgetfulElection, Reconnect, Drift];
     a_vote_that_does_not_fence_is_found: NoFence, Three, [UninformedElection, Reconnect, Drift];
@@ -148,6 +160,7 @@ detected! {
     without_the_barrier_of_a_version: NoVersionBarrier, Three, [EngineHangs, Configure];
     with_the_old_roles_of_a_learner: KeepsOldRoles, ChangingPair,
         [ChangeVoters, Configure, Unplug, Unplug];
+    with_a_fork_beside_node_leases: ForksWithNodeLeases, Three, [DisksFail];
     without_stopping_before_the_end: NoStopBeforeEnd, Three, [Configure, Drift];
 }
 
@@ -163,6 +176,15 @@ detected! {
 detected! {
     plain, OneAtATime;
     with_a_substitute_accepted_at_once: SubstitutesAtOnce, Pair, [Partition];
+}
+
+detected! {
+    plain, Lasting;
+    with_heartbeats_that_need_a_disk: HeartbeatsNeedDisk, Witnessed, [StorageFails];
+    without_noticing_a_stall: WaitsForLog, Witnessed, [StorageFails];
+    without_make_before_break: BreaksBeforeMake, Witnessed, [StorageFails];
+    without_yielding: NeverYields, Pair, [StorageAndOwnerFail];
+    without_damping: NoDamping, Pair, [Overload];
 }
 
 #[test]
@@ -231,7 +253,9 @@ fn assert_detected(planted: Planted, scenario: Scenario) {
             TwoHolders(..) | TwoOwners(..) | ClosedLease(..) => scenario.has_node_leases,
             OldTable(..) => planted == Planted::NoCatchUpBarrier,
             OldHomes(_) => matches!(planted, Planted::NoVersionBarrier | Planted::KeepsOldRoles),
-            OldToken(_) | Diverged(_) | Interrupted(_) | NotRecovered => false,
+            Harm(_) => scenario.pace == Lasting,
+            Diverged(_) => planted == Planted::AcknowledgesUnstored,
+            OldToken(_) | ActiveWitness | Interrupted(_) | NotRecovered => false,
         });
         World::new(seed, scenario, Planted::Nothing).run().unwrap();
         return;

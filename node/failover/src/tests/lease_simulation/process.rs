@@ -38,6 +38,7 @@ pub(crate) struct Host {
     pub(crate) saved_epoch: Epoch,
     pub(crate) starts: u64,
     pub(crate) is_up: bool,
+    pub(crate) is_witness: bool,
     pub(crate) paused_until: TrueTime,
     /// Raft accepts no appends and casts no votes before this time.
     pub(crate) disk_hangs_until: TrueTime,
@@ -115,6 +116,7 @@ impl Host {
             saved_epoch: Epoch(0),
             starts: 1,
             is_up: true,
+            is_witness: false,
             paused_until: 0,
             disk_hangs_until: 0,
             apply_hangs_until: 0,

@@ -113,7 +113,7 @@ pub(crate) struct VoteRequest {
 #[derive(Clone, Debug)]
 pub(crate) struct Append {
     pub(crate) term: Term,
-    log: Rc<Vec<Entry>>,
+    pub(crate) log: Rc<Vec<Entry>>,
     commit: usize,
 }
 

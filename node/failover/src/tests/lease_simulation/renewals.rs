@@ -55,6 +55,9 @@ impl World {
     }
 
     pub(crate) fn renew(&mut self, me: usize, members: impl IntoIterator<Item = usize>) {
+        if self.hosts[me].is_witness {
+            return;
+        }
         let (process, _, now) = self.atm(me);
         let Some(mut renewal) = process.renewal.clone().filter(|_| process.fork.is_none()) else {
             return;

@@ -167,7 +167,9 @@ impl World {
         };
         if self.planted == Planted::LateStamp {
             self.defer(me, stamp);
-        } else if self.planted != Planted::NoAppendStamp {
+        } else if self.planted != Planted::NoAppendStamp
+            && !(self.planted == Planted::WitnessForgetsAppends && self.hosts[me].is_witness)
+        {
             stamp(self);
         }
     }
@@ -183,8 +185,14 @@ impl World {
         report
             .serving
             .take_if(|_| planted == Planted::NoStandaloneReport);
-        let matched = (!hangs).then(|| host.raft.append(append)).flatten();
-        if matched.is_some() || (hangs && needs_no_disk) {
+        let matched = match hangs {
+            true if planted == Planted::AcknowledgesUnstored => {
+                needs_no_disk.then_some(append.log.len())
+            }
+            true => None,
+            false => host.raft.append(append),
+        };
+        if matched.is_some() || (hangs && needs_no_disk && planted != Planted::HeartbeatsNeedDisk) {
             self.processes[me].follow_members(&self.hosts[me], self.now);
             self.reset_election_timer(me);
             self.send(me, from, move |world| {

@@ -29,6 +29,8 @@ pub(crate) enum Group {
     /// A pair in which either ATM may lose its vote, as in a planned stop.
     ChangingPair,
     Three,
+    /// Two ATMs and a witness.
+    Witnessed,
     Five,
     /// Five processes with changing membership, of which three vote at first.
     Changing,
@@ -44,6 +46,8 @@ pub(crate) enum Pace {
     /// Each fault is injected after the cluster has recovered, and must not interrupt another ATM's
     /// lease.
     OneAtATime,
+    /// One fault stays in a whole cluster, which must serve as that fault expects.
+    Lasting,
 }
 
 /// The parameters of a run. The seed determines which entries are picked from each list.
@@ -91,6 +95,8 @@ pub(crate) struct World {
     pub(crate) processes: Vec<Process>,
     pub(crate) net: Network,
     pub(crate) jitter_until: TrueTime,
+    /// The active ATM loses frames during this time.
+    pub(crate) overloaded: std::ops::Range<TrueTime>,
     /// The end of the fault phase.
     pub(crate) heal_at: TrueTime,
     pub(crate) checker: Checker,
@@ -107,7 +113,7 @@ impl World {
         let (count, voters) = match group {
             Group::One => (1, 0b1),
             Group::Pair | Group::ChangingPair => (2, 0b11),
-            Group::Three => (3, 0b111),
+            Group::Three | Group::Witnessed => (3, 0b111),
             Group::Five => (5, 0b1_1111),
             Group::Changing => (5, 0b111),
         };
@@ -139,12 +145,14 @@ impl World {
             hosts,
             jitter_until: if is_rapid { heal_at } else { 0 },
             heal_at,
+            overloaded: 0..0,
             checker: Checker::default(),
             verbose: false,
             queue: BTreeMap::new(),
             pushed: 0,
         };
 
+        world.hosts[count - 1].is_witness = group == Group::Witnessed;
         (0..count).for_each(|me| world.start_tasks(me));
         world.schedule(first_fault, None, Self::chaos);
         world
