@@ -181,6 +181,7 @@ pub struct ElectionBackoff {
     last_vote: Option<Instant>,
     /// The number of votes since this voter last had a leader.
     undecided: u32,
+    syncs_until: Instant,
 }
 
 impl ElectionBackoff {
@@ -193,12 +194,23 @@ impl ElectionBackoff {
         };
     }
 
+    /// Records that a slow disk `took` this long for that vote. The other voters' disks are
+    /// probably as slow, and the election needs up to three more syncs.
+    pub fn record_slow_sync(&mut self, took: Duration, now: Instant) {
+        self.syncs_until = now + 3 * took.min(ELECTION_WAIT_MAX);
+    }
+
+    /// Returns true while slow disks explain the silence of the other voters.
+    pub fn awaits_syncs(&self, now: Instant) -> bool {
+        now < self.syncs_until
+    }
+
     /// Returns true if the latest election has had its time. The first gets `timeout`, and each
     /// further one twice as much, up to [`ELECTION_WAIT_MAX`].
     pub fn has_elapsed(&self, timeout: Duration, now: Instant) -> bool {
         let factor = 2_u32.saturating_pow(self.undecided.saturating_sub(1));
         let wait = timeout.saturating_mul(factor).min(ELECTION_WAIT_MAX);
-        self.last_vote.is_none_or(|at| now >= at + wait)
+        self.last_vote.is_none_or(|at| now >= at + wait) && !self.awaits_syncs(now)
     }
 
     /// Returns how long the winner waits for its claim to be committed, which needs the same disks.
@@ -377,5 +389,14 @@ mod tests {
             }
             assert_eq!(stood, 1, "{own} {others}");
         }
+    }
+
+    #[test]
+    fn the_first_election_on_slow_disks_gets_three_syncs() {
+        let (mut backoff, timeout) = (ElectionBackoff::default(), Duration::from_millis(300));
+        backoff.record_vote(false, ms(0));
+        backoff.record_slow_sync(Duration::from_secs(1), ms(0));
+        assert!(!backoff.has_elapsed(timeout, ms(2999)));
+        assert!(backoff.has_elapsed(timeout, ms(3000)));
     }
 }

@@ -527,7 +527,13 @@ impl Startup {
             }
             .run(),
         );
-        tasks.spawn(pause.run(this.id, this.raft.metrics(), this.timing, this.stop.clone()));
+        tasks.spawn(pause.run(
+            this.id,
+            this.raft.metrics(),
+            this.timing,
+            this.store.clone(),
+            this.stop.clone(),
+        ));
         tasks.spawn(health::run(
             node(),
             dataplane(),

@@ -243,6 +243,12 @@ impl LogStore {
         self.memory().backoff
     }
 
+    /// See [`ElectionBackoff::awaits_syncs`].
+    pub(crate) fn awaits_syncs(&self) -> bool {
+        self.election_backoff()
+            .awaits_syncs(self.shared.clock.now())
+    }
+
     /// Registers the lease keeper, which is then notified of each membership entry when it is
     /// appended, before the entry can be sent (ADR-0001).
     pub(crate) fn set_lease(&self, lease: LeaseKeeper) {
@@ -424,10 +430,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let bytes = codec::vote_to(vote).encode_to_vec();
+        let begun = self.shared.clock.now();
         self.submit_and_wait(|done| Job::Vote(bytes, done)).await?;
+        let is_slow = self.latency().is_slow(Duration::ZERO);
         let (mut memory, now) = (self.memory(), self.shared.clock.now());
         memory.vote = Some(*vote);
         memory.backoff.record_vote(vote.is_committed(), now);
+        if is_slow {
+            memory
+                .backoff
+                .record_slow_sync(now.saturating_since(begun), now);
+        }
         Ok(())
     }
 

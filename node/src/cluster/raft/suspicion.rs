@@ -124,7 +124,7 @@ impl LeaderMonitor {
                     if wake.send_due {
                         self.broadcast(leader, &peers, &mut sending, resend);
                     }
-                    if rules.try_campaign(wake.now) {
+                    if !self.node.store.awaits_syncs() && rules.try_campaign(wake.now) {
                         let suspecting = rules.suspecting(wake.now).into_keys().collect();
                         self.start_election(leader, suspecting).await;
                     }

@@ -16,7 +16,7 @@ use openraft::{RaftMetrics, ServerState};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Metrics, TypeConfig, Vote};
+use super::{LogStore, Metrics, TypeConfig, Vote};
 use crate::timing::Timing;
 
 type RaftInstant = InstantOf<TypeConfig>;
@@ -40,6 +40,7 @@ impl HeartbeatPause {
         me: NodeId,
         mut metrics: Metrics,
         timing: Timing,
+        store: LogStore,
         stop: CancellationToken,
     ) {
         let watching = async {
@@ -54,6 +55,10 @@ impl HeartbeatPause {
                 TypeConfig::sleep_until(since + timing.detection).await;
                 let has_news = |now: &RaftMetrics<TypeConfig>| last_response(me, now) != before;
                 if has_news(&metrics.borrow_watched()) {
+                    continue;
+                }
+                if store.awaits_syncs() {
+                    resumed = TypeConfig::now();
                     continue;
                 }
                 self.0.store(true, Ordering::Relaxed);
