@@ -218,7 +218,7 @@ impl Record {
 }
 
 /// Returns why `owner` should give up `group`.
-fn find_defect(owner: &Candidate<'_>, group: &AddressGroup) -> Option<Reason> {
+pub(super) fn find_defect(owner: &Candidate<'_>, group: &AddressGroup) -> Option<Reason> {
     if owner.is_leaving {
         return Some(Reason::Leaving);
     }

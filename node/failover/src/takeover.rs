@@ -296,6 +296,17 @@ impl Failover {
         }
     }
 
+    /// Abandons a switchover that has not stopped the forwarding, and returns whether there was
+    /// one.
+    pub(crate) fn cancel_switchover(&mut self) -> bool {
+        let Stage::SwitchingOver(it) = &self.stage else {
+            return false;
+        };
+        it.resumable()
+            .map(|owned| self.stage = Stage::Active(owned))
+            .is_some()
+    }
+
     /// Returns the time by which the timeout of each commit is extended.
     pub(crate) const fn patience(&self) -> Duration {
         if let Stage::SwitchingOver(it) = &self.stage {

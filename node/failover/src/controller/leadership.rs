@@ -208,6 +208,9 @@ impl Leadership {
             }
             Awaited::LastMerge => ActionResult::Committed(is_ok),
             Awaited::TestCommit => ActionResult::Committed(is_ok && !cx.is_forked()),
+            Awaited::CatchUp if self.successors.cancel_if_needless(cx, &mut self.failover) => {
+                return;
+            }
             Awaited::CatchUp => {
                 if is_ok {
                     self.successors.announce(cx);

@@ -14,7 +14,7 @@ use model::{Instant, planted};
 use super::{Context, Member, Report, SwitchoverRequest};
 use crate::fitness::{Fitness, Need};
 use crate::lease::Term;
-use crate::placement::{Placement, Reason};
+use crate::placement::{Placement, Reason, find_defect};
 use crate::preemption::preferred;
 use crate::rank::{Candidate, rank};
 use crate::takeover::{Failover, SwitchedOver, SwitchoverError};
@@ -155,6 +155,19 @@ impl Successors {
     /// Returns true if the running switchover is needed, although it will be slow.
     pub(super) fn may_leave_fork(&self, cx: &Context<'_>) -> bool {
         cx.was_stalled && matches!(self.running, Some((Cause::Request | Cause::Fault, _)))
+    }
+
+    /// Cancels a slow switchover whose fault has passed meanwhile, and returns true if so.
+    pub(super) fn cancel_if_needless(&mut self, cx: &Context<'_>, failover: &mut Failover) -> bool {
+        let defect = find_defect(&own_candidate(cx), &default_group(cx));
+        let is_needless = !failover.patience().is_zero()
+            && !cx.seen.is_log_full
+            && defect.is_none_or(|it| it.is_voluntary());
+        self.running
+            .take_if(|(cause, _)| {
+                *cause == Cause::Fault && is_needless && failover.cancel_switchover()
+            })
+            .is_some()
     }
 
     /// Reports the running switchover, once.

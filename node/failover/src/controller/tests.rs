@@ -450,3 +450,14 @@ fn standby_outlasts_keepalived_and_a_foreign_host_but_not_a_cached_reply() {
         assert_eq!(ended.map(|tick| tick / 100), seconds, "{atms} {mac}");
     }
 }
+
+#[test]
+fn a_slow_switchover_is_cancelled_if_its_fault_passes() {
+    for (later, active) in [("fss", 2), ("sss", 1)] {
+        let mut rig = Rig::new();
+        rig.run("+++", None).unwrap();
+        assert!((0..200).any(|_| !rig.step("fss", Vec::new()).actions.is_empty()));
+        let committed = Event::Done(Task::Leadership, Ok(Outcome::Done));
+        assert_eq!(rig.run(later, Some(committed)), Ok(active));
+    }
+}
