@@ -10,11 +10,12 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
 use proto::admin::v1;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tonic::Status;
 use tracing::warn;
 
 use super::commit::{author, check_revision, commit, refusal_status, require_group};
-use super::relay::{CHANGE_TIMEOUT, no_majority};
+use super::relay::{self, CHANGE_TIMEOUT, Client, Leadership, no_majority};
 use super::{convert, errors};
 use crate::cluster::Node;
 use crate::cluster::raft::force_sole_member;
@@ -59,6 +60,7 @@ pub(super) async fn switchover(
         let why = "this ATM serves alone, so no other can take over; see `atmctl status`";
         return Err(Status::failed_precondition(why));
     }
+    let begun = Instant::now();
     let (respond_to, wait) = oneshot::channel();
     let to = (!request.to.is_empty()).then_some(request.to);
     let why = format!("asked for by {by}");
@@ -74,6 +76,25 @@ pub(super) async fn switchover(
     let outcome = outcome
         .map_err(|_| Status::deadline_exceeded("the switchover is still under way"))?
         .map_err(|_| Status::unavailable("this ATM is shutting down"))?;
+    // With a hung disk, this ATM never applies the epoch of its successor.
+    if let Err(SwitchoverError::Lost(to)) = &outcome
+        && let Leadership::Other(leader) = relay::leadership(node)
+        && leader.name == *to
+    {
+        // The active ATM answers a request for itself with its epoch.
+        let again = v1::SwitchoverRequest {
+            to: to.clone(),
+            ..Default::default()
+        };
+        let call = |mut client: Client, request| async move { client.switchover(request).await };
+        if let Ok(done) = leader.relay(again, CHANGE_TIMEOUT, call).await {
+            return Ok(v1::SwitchoverResponse {
+                from: node.local.name.clone(),
+                elapsed_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
+                ..done.into_inner()
+            });
+        }
+    }
     if let Ok(done) = &outcome {
         moves::await_default_group(node, &done.to).await;
     }

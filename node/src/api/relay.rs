@@ -51,9 +51,16 @@ pub(super) fn leadership(node: &Node) -> Leadership {
     if node.serves_alone() {
         return Leadership::Mine;
     }
+    // An ATM that cannot store a new term still names the old leader, which may be itself.
+    let is_stuck = node.local.readiness.vote_fault().is_some() && !node.has_leader_lease();
+    let statuses = is_stuck.then(|| node.local.peer_table.statuses());
+    let reported = statuses
+        .iter()
+        .flatten()
+        .find(|it| it.leader != 0 && it.leader == it.node);
     let metrics = node.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let Some(id) = metrics.current_leader else {
+    let Some(id) = reported.map(|it| it.node).or(metrics.current_leader) else {
         return Leadership::Unknown;
     };
     if id == metrics.id {

@@ -170,6 +170,21 @@ fn a_follower_serves_its_address_and_avoids_a_dead_server_while_all_disks_hang()
 }
 
 #[test]
+fn a_former_leader_whose_disk_hangs_names_its_successor() {
+    let cluster = start!(Spec::healthy(3, 3).faulty_disks());
+    let (old, _) = cluster.active();
+    let ongoing = cluster.begin(Fault::HUNG_DISK, Target::Host(old.clone()));
+    let new = cluster.name_of(&cluster.wait_for_successor(&old));
+    wait("the successor in its status", || {
+        cluster
+            .fallible()
+            .status(&old)
+            .is_ok_and(|it| it.active.as_ref() == Some(&new))
+    });
+    ongoing.end();
+}
+
+#[test]
 fn a_service_can_choose_to_wait_for_the_disks() {
     let spec = Spec::healthy(3, 3)
         .scheduler(conf::Scheduler::Wrr)
