@@ -6,7 +6,7 @@ use model::Instant;
 use model::connections::ecmp::RefSet;
 use model::connections::phase::Phase;
 use model::connections::sticky::StickyKey;
-use model::connections::{Binding, ConnectionKey, ConnectionTable};
+use model::connections::{Binding, ConnectionKey, ConnectionTable, Record};
 use model::ids::ServerId;
 use model::state::State;
 
@@ -22,8 +22,7 @@ const SLICE: usize = 256;
 /// The connections and sticky clients of a snapshot that a [`Forwarder`] is loading.
 pub struct Replacement {
     table: ConnectionTable,
-    connections: Box<dyn Iterator<Item = (ConnectionKey, (Binding, RefSet))> + Send>,
-    phases: Box<dyn Iterator<Item = (ConnectionKey, Phase)> + Send>,
+    connections: Box<dyn Iterator<Item = (ConnectionKey, Record)> + Send>,
     clients: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
     client_homes: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
     step: usize,
@@ -37,17 +36,15 @@ enum ReplaceStep {
     /// table never holds both the old and the new connections.
     Sweep,
     Connections,
-    Phases,
     ForgetClients,
     Clients,
     CountClients,
     ClientHomes,
 }
 
-const STEPS: [ReplaceStep; 7] = [
+const STEPS: [ReplaceStep; 6] = [
     ReplaceStep::Sweep,
     ReplaceStep::Connections,
-    ReplaceStep::Phases,
     ReplaceStep::ForgetClients,
     ReplaceStep::Clients,
     ReplaceStep::CountClients,
@@ -73,7 +70,6 @@ impl Replacement {
     ) -> Self {
         Self {
             connections: Box::new(table.clone().into_records()),
-            phases: Box::new(table.phases()),
             table,
             clients: Box::new(clients.into_iter()),
             client_homes: Box::new(std::iter::empty()),
@@ -169,19 +165,14 @@ impl FlowTracker {
                         return true;
                     };
                     // Skip evicted connections, whose close records may follow the snapshot.
-                    if !evicted.contains_key(&Flow::from_key(&key)) {
-                        self.assign(table, counters, &key, record, now);
+                    let flow = Flow::from_key(&key);
+                    if !evicted.contains_key(&flow) {
+                        self.assign(table, counters, &key, (record.binding, record.users), now);
                     }
-                }
-                return false;
-            }
-            ReplaceStep::Phases => {
-                for _ in 0..SLICE {
-                    let Some((key, phase)) = with.phases.next() else {
-                        return true;
-                    };
-                    if let Some(id) = connections.find(Flow::from_key(&key)) {
-                        connections.apply_update(id, phase.into(), now);
+                    if record.phase != Phase::Active
+                        && let Some(id) = self.connections.find(flow)
+                    {
+                        self.connections.apply_update(id, record.phase.into(), now);
                     }
                 }
                 return false;

@@ -360,16 +360,25 @@ pub(crate) const fn to_ipv6_bytes(address: IpAddr) -> [u8; 16] {
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionTable {
     /// Connections of IPv4 clients, stored separately because their entries are half the size.
-    bindings4: Sharded<Key4, (Binding, RefSet)>,
-    bindings6: Sharded<ConnectionKey, (Binding, RefSet)>,
-    /// The phases other than `Active`.
-    phases: Sharded<ConnectionKey, Phase>,
+    bindings4: Sharded<Key4, Record>,
+    bindings6: Sharded<ConnectionKey, Record>,
     /// Number of live connections per service and server. Entries are removed when they reach zero.
     counts: BTreeMap<(VirtualServiceId, ServerId), u64>,
     /// Number of live connections that have a source port, per service and server. Entries are
     /// removed when they reach zero.
     with_source_port: BTreeMap<(VirtualServiceId, ServerId), u64>,
 }
+
+/// The replicated state of one connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Record {
+    pub binding: Binding,
+    /// The leases that use the connection (ADR-0037).
+    pub users: RefSet,
+    pub phase: Phase,
+}
+
+const _: () = assert!(size_of::<(Key4, Record)>() == 16, "four in a cache line");
 
 impl ConnectionTable {
     /// Returns a copy that has the connection counts but not the connections themselves.
@@ -390,46 +399,50 @@ impl ConnectionTable {
     }
 
     pub fn get(&self, key: &ConnectionKey) -> Option<Binding> {
-        self.record(key).map(|(binding, _)| binding)
+        self.find(key).map(|it| it.binding)
     }
 
     /// Returns a connection's binding, and the leases that use it (ADR-0037).
     pub fn record(&self, key: &ConnectionKey) -> Option<(Binding, RefSet)> {
+        self.find(key).map(|it| (it.binding, it.users))
+    }
+
+    /// Returns a connection's phase, or `Active` if it is not in the table.
+    pub fn phase(&self, key: &ConnectionKey) -> Phase {
+        self.find(key).map_or(Phase::Active, |it| it.phase)
+    }
+
+    /// Sets the phase of a connection, if it is in the table.
+    pub(crate) fn set_phase(&mut self, key: &ConnectionKey, phase: Phase) {
+        self.change(key, |record| Record { phase, ..record });
+    }
+
+    /// Replaces the users of a connection, if it is in the table, and makes it active.
+    pub(crate) fn set_users(&mut self, key: &ConnectionKey, users: RefSet) {
+        self.change(key, |record| Record {
+            users,
+            phase: Phase::Active,
+            ..record
+        });
+    }
+
+    /// Writes only a record that differs, because a write copies a leaf that a clone shares.
+    fn change(&mut self, key: &ConnectionKey, change: impl Fn(Record) -> Record) {
+        if let Some(before) = self.find(key)
+            && change(before) != before
+        {
+            self.put(*key, change(before));
+        }
+    }
+
+    fn find(&self, key: &ConnectionKey) -> Option<Record> {
         match Key4::new(key) {
             Some(key) => self.bindings4.get(&key),
             None => self.bindings6.get(key),
         }
     }
 
-    pub fn phase(&self, key: &ConnectionKey) -> Phase {
-        self.phases.get(key).unwrap_or_default()
-    }
-
-    /// Sets the phase of a connection. It must be in the table, unless `phase` is `Active`.
-    pub(crate) fn set_phase(&mut self, key: &ConnectionKey, phase: Phase) {
-        if phase != Phase::Active {
-            self.phases.insert(*key, phase);
-        } else if self.phases.get(key).is_some() {
-            self.phases.remove(key);
-        }
-    }
-
-    /// Lists the phases other than `Active`. The order depends only on their keys.
-    pub fn phases(&self) -> impl Iterator<Item = (ConnectionKey, Phase)> + use<> {
-        self.phases.clone().into_shards().flatten()
-    }
-
-    /// Replaces the users of a connection, if it is in the table, and makes it active.
-    pub(crate) fn set_users(&mut self, key: &ConnectionKey, users: RefSet) {
-        self.set_phase(key, Phase::Active);
-        if let Some((binding, before)) = self.record(key)
-            && before != users
-        {
-            self.put(*key, (binding, users));
-        }
-    }
-
-    fn put(&mut self, key: ConnectionKey, record: (Binding, RefSet)) -> Option<(Binding, RefSet)> {
+    fn put(&mut self, key: ConnectionKey, record: Record) -> Option<Record> {
         match Key4::new(&key) {
             Some(key) => self.bindings4.insert(key, record),
             None => self.bindings6.insert(key, record),
@@ -442,12 +455,12 @@ impl ConnectionTable {
             .shards()
             .zip(self.bindings6.shards())
             .flat_map(merge)
-            .map(|(key, (binding, _))| (key, binding))
+            .map(|(key, record)| (key, record.binding))
     }
 
     /// Iterates in the same order as [`iter`](Self::iter), freeing each shard once it has been
     /// read.
-    pub fn into_records(self) -> impl Iterator<Item = (ConnectionKey, (Binding, RefSet))> {
+    pub fn into_records(self) -> impl Iterator<Item = (ConnectionKey, Record)> {
         self.bindings4
             .into_shards()
             .zip(self.bindings6.into_shards())
@@ -458,9 +471,7 @@ impl ConnectionTable {
     pub(crate) fn changed_keys(&self, other: &Self) -> impl Iterator<Item = ConnectionKey> {
         let four = self.bindings4.changed_keys(&other.bindings4);
         let six = self.bindings6.changed_keys(&other.bindings6);
-        let mut phases = self.phases.changed_keys(&other.phases);
-        phases.retain(|key| self.record(key) == other.record(key));
-        four.into_iter().map(Key4::widen).chain(six).chain(phases)
+        four.into_iter().map(Key4::widen).chain(six)
     }
 
     /// Returns the number of live connections per service and server.
@@ -475,7 +486,12 @@ impl ConnectionTable {
 
     /// Inserts a connection. The key must not be in the table yet.
     pub(crate) fn insert(&mut self, key: ConnectionKey, binding: Binding) {
-        let old = self.put(key, (binding, RefSet::EXCLUSIVE));
+        let record = Record {
+            binding,
+            users: RefSet::EXCLUSIVE,
+            phase: Phase::Active,
+        };
+        let old = self.put(key, record);
         debug_assert_eq!(old, None, "a connection keeps its server");
         let pair = (key.service, binding.server);
         *self.counts.entry(pair).or_default() += 1;
@@ -486,11 +502,10 @@ impl ConnectionTable {
 
     /// Removes a connection and returns its binding, if it was in the table.
     pub(crate) fn remove(&mut self, key: &ConnectionKey) -> Option<Binding> {
-        let (binding, _) = match Key4::new(key) {
+        let Record { binding, .. } = match Key4::new(key) {
             Some(key) => self.bindings4.remove(&key)?,
             None => self.bindings6.remove(key)?,
         };
-        self.set_phase(key, Phase::Active);
         let pair = (key.service, binding.server);
         count_down(&mut self.counts, pair);
         if binding.source_port.is_some() {
@@ -515,9 +530,7 @@ impl FromIterator<(ConnectionKey, Binding)> for ConnectionTable {
 
 impl PartialEq for ConnectionTable {
     fn eq(&self, other: &Self) -> bool {
-        self.bindings4 == other.bindings4
-            && self.bindings6 == other.bindings6
-            && self.phases == other.phases
+        self.bindings4 == other.bindings4 && self.bindings6 == other.bindings6
     }
 }
 

@@ -57,9 +57,10 @@ impl State {
         write(&head);
         let left_out = usize::from(planted::is(Bug::SnapshotMissingAnEntry));
         let carried = self.records.connections.len().saturating_sub(left_out);
-        let phases = self.records.connections.phases().filter(|_| left_out == 0);
-        for (key, (binding, users)) in self.records.connections.into_records().take(carried) {
-            write(&SnapshotRecord::Connection(key, binding, users).encode());
+        let mut phases = Vec::new();
+        for (key, record) in self.records.connections.into_records().take(carried) {
+            write(&SnapshotRecord::Connection(key, record.binding, record.users).encode());
+            phases.extend((record.phase != Phase::Active).then_some((key, record.phase)));
         }
         for (key, phase) in phases {
             write(&SnapshotRecord::Phase(key, phase).encode());

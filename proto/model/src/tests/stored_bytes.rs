@@ -395,11 +395,8 @@ fn the_second_level_adds_phases_and_timeouts() {
         state.apply(command);
     }
     state.apply(batch.clone());
-    assert_eq!(
-        state.connections().phases().count(),
-        0,
-        "at the first level"
-    );
+    let phases = [1, 2, 3, 4, 5].map(|port| state.connections().phase(&key(port)));
+    assert_eq!(phases, [Phase::Active; 5], "at the first level");
 
     for (_, mut command) in commands() {
         if let Command::Control(Control::Register { member, .. }) = &mut command {
