@@ -432,7 +432,61 @@ fn the_second_level_adds_phases_and_timeouts() {
     assert_eq!([2, 3, 4, 5].map(phase), Phase::ALL[1..]);
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
     line(&mut written, "snapshot", &state.encode());
+
+    for (name, command) in further_commands_of_the_second_level() {
+        let bytes = command.encode(Level::SECOND);
+        assert_eq!(Command::decode(&bytes).unwrap(), command, "{name}");
+        line(&mut written, name, &bytes);
+        let response = state.apply(command.clone());
+        if let Command::Connections { changes, .. } = command {
+            assert_eq!(response.records(), changes);
+        }
+        assert!(!matches!(response, Response::Refused(_)), "{response:?}");
+    }
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
+    line(&mut written, "snapshot", &state.encode());
     compare(Level::SECOND, &written);
+}
+
+/// Uses `on-stall=`, `name=`, the homes of sticky clients, and panic mode.
+fn further_commands_of_the_second_level() -> [(&'static str, Command); 4] {
+    let config = CONFIG.replace("scheduler=wrr", "scheduler=sh on-stall=wait");
+    let config = config.replace("AddAtm atm2.my.org", "AddAtm 10.1.0.2 name=atm2.my.org");
+    let config = config.replace("web/0", "web/1");
+    let config = Control::apply_text(config, hosts(), None, "root").unwrap();
+    let begin = Control::BeginEpoch {
+        node: NodeId(1),
+        name: "10.1.0.1".to_owned(),
+        term: 5,
+        lease: Duration::from_millis(360),
+        above: Default::default(),
+    };
+    let (epoch, server) = (Epoch(2), ServerId(3));
+    let client = |network| StickyKey {
+        service: VirtualServiceId(1),
+        client: [198, 51, network, 0].into(),
+    };
+    let changes = vec![
+        ConnectionChange::Stick(client(100), server),
+        ConnectionChange::ClientHome(client(100), Some(server)),
+        ConnectionChange::ClientHome(client(101), None),
+    ];
+    let verdicts = Control::Verdicts {
+        epoch,
+        verdicts: vec![HealthVerdict {
+            target: CheckTarget::new(ServerId(1), "app"),
+            healthy: false,
+            is_kept: true,
+            reason: "refused".to_owned(),
+        }],
+        at_ms: 1_000,
+    };
+    [
+        ("apply-config", Command::Control(config)),
+        ("begin-epoch", Command::Control(begin)),
+        ("connections", Command::connections(epoch, changes)),
+        ("verdict", Command::Control(verdicts)),
+    ]
 }
 
 /// Asserts that `written` matches the golden file in `data`.
