@@ -149,9 +149,14 @@ impl Atms {
 
     /// Returns true if an earlier connection from `client` to `port` still has its record.
     pub(crate) fn has_record(&self, client: std::net::SocketAddrV4, port: u16) -> bool {
-        self.state.connections().iter().any(|(key, _)| {
-            (key.client, key.port) == ((*client.ip()).into(), client.port())
-                && self.state.services()[&key.service].had_port(port)
+        self.state.services().keys().any(|&service| {
+            let key = ConnectionKey {
+                client: (*client.ip()).into(),
+                port: client.port(),
+                service,
+                vip_port: port,
+            };
+            self.state.connections().get(&key).is_some()
         })
     }
 
