@@ -126,6 +126,7 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::LateRecordBinds
         | Bug::HomeBeforeBinding
         | Bug::PhaseNotInherited
+        | Bug::OldRecordsCounted
         | Bug::UpdatesNotHandedOver
         | Bug::RevivalNotReplicated
         | Bug::ReuseNotRecorded

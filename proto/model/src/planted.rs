@@ -114,6 +114,8 @@ pub enum Bug {
     NoReserve,
     /// A successor takes every recorded connection for an active one.
     PhaseNotInherited,
+    /// A successor at format level 1 takes every record for an open connection.
+    OldRecordsCounted,
     /// A handover leaves out the updates that are not committed yet.
     UpdatesNotHandedOver,
     /// A connection stays recorded as idle or closed after its next packet.
@@ -170,7 +172,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Self; 74] = [
+    pub const ALL: [Self; 75] = [
         Self::LeaseOff,
         Self::ClaimBeforeApply,
         Self::NoLeaseWait,
@@ -219,6 +221,7 @@ impl Bug {
         Self::EvictionBeforeFull,
         Self::NoReserve,
         Self::PhaseNotInherited,
+        Self::OldRecordsCounted,
         Self::UpdatesNotHandedOver,
         Self::RevivalNotReplicated,
         Self::ReuseNotRecorded,
@@ -299,6 +302,7 @@ impl Bug {
             Self::EvictionBeforeFull => "eviction-before-full",
             Self::NoReserve => "no-reserve",
             Self::PhaseNotInherited => "phase-not-inherited",
+            Self::OldRecordsCounted => "old-records-counted",
             Self::UpdatesNotHandedOver => "updates-not-handed-over",
             Self::RevivalNotReplicated => "revival-not-replicated",
             Self::ReuseNotRecorded => "reuse-not-recorded",

@@ -235,6 +235,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::LateRecordBinds
         | Bug::HomeBeforeBinding
         | Bug::PhaseNotInherited
+        | Bug::OldRecordsCounted
         | Bug::UpdatesNotHandedOver
         | Bug::RevivalNotReplicated
         | Bug::ReuseNotRecorded

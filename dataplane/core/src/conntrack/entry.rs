@@ -132,6 +132,9 @@ pub(crate) enum FlowState {
     Established,
     /// The connection was taken over as active, and has had no packet since. It cannot be evicted.
     Inherited,
+    /// Like `Inherited`, for a TCP connection that was taken over at format level 1. Its record
+    /// would look the same after a close, so it becomes `Idle` unless a packet arrives.
+    Unconfirmed,
     /// An open TCP connection without a packet for `ConnectionTimeout`. Only a full table evicts
     /// it.
     Silent,
@@ -163,7 +166,7 @@ impl FlowState {
             Self::HalfOpen => "half-open",
             Self::Exchange => "exchange",
             Self::Established => "established",
-            Self::Inherited => "inherited",
+            Self::Inherited | Self::Unconfirmed => "inherited",
             Self::Idle if matches!(protocol, Protocol::Tcp) => "closing",
             Self::Silent => "silent",
             Self::Idle => "idle",
@@ -183,8 +186,14 @@ impl FlowState {
                 | Self::Exchange
                 | Self::Established
                 | Self::Inherited
+                | Self::Unconfirmed
                 | Self::Silent
         )
+    }
+
+    /// Returns whether the connection was taken over as live, and has had no packet since.
+    pub(super) const fn is_inherited(self) -> bool {
+        matches!(self, Self::Inherited | Self::Unconfirmed)
     }
 
     /// Returns whether the state becomes `Closing` after [`LINGER`] without a packet.
@@ -217,7 +226,7 @@ impl FlowState {
             Self::Silent => Some(ExpiryQueue::Silent),
             Self::Leaving => Some(ExpiryQueue::Leaving),
             Self::Gone | Self::Pending | Self::Established | Self::Inherited => None,
-            Self::Finishing | Self::HalfClosed | Self::Remote => None,
+            Self::Unconfirmed | Self::Finishing | Self::HalfClosed | Self::Remote => None,
         }
     }
 
@@ -371,8 +380,7 @@ impl Connection {
     /// Returns whether the connection had a packet within the last 500 ms. If so, a new SYN may be
     /// a delayed duplicate, or a SYN-ACK may still be in flight.
     pub(crate) fn is_busy(&self, now: Instant) -> bool {
-        use FlowState::{Established, HalfOpen, Inherited};
-        let is_active = matches!(self.state, HalfOpen | Established | Inherited);
+        let is_active = self.is_half_open() || self.is_established() || self.state.is_inherited();
         is_active && now < self.seen + MOMENT
     }
 

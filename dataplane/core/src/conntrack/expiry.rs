@@ -364,7 +364,7 @@ impl Connections {
                 return Some((id, Expiry::Idle));
             } else if entry.protocol == Protocol::Tcp
                 && entry.is_live()
-                && !entry.is_half_open()
+                && !matches!(entry.state, FlowState::HalfOpen | FlowState::Unconfirmed)
                 && !planted::is(Bug::SilenceEndsConnection)
             {
                 self.set_state(id, FlowState::Silent, seen);

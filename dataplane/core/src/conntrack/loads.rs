@@ -89,7 +89,7 @@ impl Class {
         match state {
             FlowState::Gone | FlowState::Remote => None,
             FlowState::Exchange => Some(Self::Exchange),
-            FlowState::Inherited => Some(Self::Inherited),
+            FlowState::Inherited | FlowState::Unconfirmed => Some(Self::Inherited),
             FlowState::Silent => Some(Self::Silent),
             FlowState::Pending | FlowState::HalfOpen | FlowState::Established => Some(Self::Live),
             FlowState::Idle
@@ -172,7 +172,7 @@ mod tests {
             let load: &mut Load = loads.entry((service, entry.binding.server)).or_default();
             if entry.state.is_live() {
                 load.live += 1;
-                load.inherited += u32::from(entry.state == FlowState::Inherited);
+                load.inherited += u32::from(entry.state.is_inherited());
                 load.silent += u32::from(entry.state == FlowState::Silent);
                 *clients.entry(service.0).or_insert(0) += 1;
             } else {

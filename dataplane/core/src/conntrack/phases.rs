@@ -87,6 +87,7 @@ impl Connection {
             _ if self.may_be_alive() => Phase::Unconfirmed,
             Gone | Pending | Established | Inherited | Remote => Phase::Active,
             HalfOpen | Exchange => Phase::Starting,
+            Unconfirmed => Phase::Unconfirmed,
             Idle if self.protocol == Protocol::Tcp => Phase::Unconfirmed,
             Silent | Idle => Phase::Idle,
             Leaving if self.protocol == Protocol::Udp => Phase::Starting,
@@ -229,6 +230,11 @@ impl Connections {
             _ if is_revived || planted::is(Bug::PhaseNotInherited) => {
                 (FlowState::Inherited, Trust::None)
             }
+            (Phase::Active, Protocol::Tcp)
+                if !self.phases.is_enabled && !planted::is(Bug::OldRecordsCounted) =>
+            {
+                (FlowState::Unconfirmed, Trust::None)
+            }
             (Phase::Active, _) => (FlowState::Inherited, Trust::None),
             (Phase::Starting, Protocol::Udp) => (FlowState::Exchange, Trust::None),
             (_, Protocol::Udp) => (FlowState::Idle, Trust::None),
@@ -239,7 +245,7 @@ impl Connections {
             _ => (FlowState::Idle, Trust::None),
         };
         // A handshake could not complete during the outage, so it gets its time again.
-        let starts_again = matches!(state, FlowState::Inherited | FlowState::HalfOpen);
+        let starts_again = state.is_inherited() || state == FlowState::HalfOpen;
         let seen = if starts_again { now } else { entry.seen };
         let entry = &mut self.entries[id];
         (entry.trust, entry.requested_phase) = (trust, entry.recorded_phase);

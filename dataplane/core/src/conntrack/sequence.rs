@@ -72,7 +72,7 @@ impl Connections {
     pub(crate) fn is_doubtful(&self, id: u32, syn: u32, now: Instant) -> bool {
         let entry = &self[id];
         // Another ATM may have forwarded the first SYN, whose SYN-ACK can still arrive.
-        let is_foreign = matches!(entry.state, FlowState::Inherited | FlowState::Remote);
+        let is_foreign = entry.state.is_inherited() || entry.state == FlowState::Remote;
         let is_repeated = (entry.trust != Trust::None && entry.sequence == syn)
             || (is_foreign && now < entry.seen + REPEAT_WINDOW);
         let may_live = entry.may_be_alive() || (entry.is_open() && !entry.is_half_open());

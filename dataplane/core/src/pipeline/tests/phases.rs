@@ -241,6 +241,34 @@ fn no_update_is_sent_before_every_atm_can_read_it() {
     assert_eq!(pair.active.out.updated.len(), 1);
 }
 
+/// The upgrade of the last ATM is a switchover at level 1, after which the level rises.
+#[test]
+fn an_upgrade_counts_no_connection_that_had_closed_and_ends_no_silent_one() {
+    for switches_back in [false, true] {
+        let mut pair = Pair::with(|table| table.replicates_phases = false);
+        pair.open(1);
+        pair.open(2);
+        pair.visit(3);
+        pair.switch_over();
+        assert_eq!(pair.send(1, QUORUM, &[ACK]), Verdict::Transmit);
+        for atm in [&mut pair.active, &mut pair.backup] {
+            atm.install(ForwardingTable {
+                replicates_phases: true,
+                ..table()
+            });
+        }
+        pair.sleep(SECOND);
+        if switches_back {
+            pair.switch_over();
+        }
+        pair.sleep(120 * MINUTE);
+        assert_eq!(pair.counts().0, 1, "{switches_back}");
+        let request = tcp(2, QUORUM, ACK, b"x");
+        assert_eq!(pair.active.packet(&request), Verdict::Transmit);
+        assert_eq!(pair.counts().0, 2, "{switches_back}");
+    }
+}
+
 #[test]
 fn only_a_full_table_evicts_and_the_longest_idle_first_also_after_a_switchover() {
     let mut pair = Pair::with(|table| table.services.truncate(1));
@@ -351,6 +379,10 @@ fn each_planted_bug_fails_its_test() {
         (
             Bug::PhaseNotInherited,
             a_successor_tells_closed_connections_from_open_ones,
+        ),
+        (
+            Bug::OldRecordsCounted,
+            an_upgrade_counts_no_connection_that_had_closed_and_ends_no_silent_one,
         ),
         (
             Bug::UpdatesNotHandedOver,
