@@ -8,16 +8,19 @@ It defaults to the last release. machines.py says which package is the new one.
 
 import os
 import shutil
+import socket
 import subprocess
 import unittest
 from pathlib import Path
 
-from cluster_case import FLOATING, ClusterCase, configuration
+from cluster_case import FLOATING, VIP, ClusterCase, configuration
 from lab import ROOT, TARGET, read_blocks, run, wait_for
 from machines import build_newer_package
-from traffic import find_holders
+from traffic import PATIENCE, Traffic, find_holders, serve_echo
 
 PAGE = "how-to/upgrade.md"
+# Further services by port, because each of these keeps its connections in a different way.
+OPTIONS = {7001: "sticky", 7002: "scheduler=sh", 7003: "scheduler=wlc"}
 
 
 def git(*argv, **options):
@@ -47,6 +50,14 @@ def build_old_package(wanted):
     return package
 
 
+def add_services(conf):
+    for port, options in OPTIONS.items():
+        line = f"  Service echo{port} tcp:{port} none {options}\n"
+        conf = conf.replace("EndServices", f"{line}EndServices")
+        conf = conf.replace(" echo/1", f" echo/1 echo{port}/1")
+    return conf
+
+
 def setUpModule():
     global OLD, NEW
     if os.geteuid() != 0:
@@ -62,8 +73,14 @@ class Upgrade(ClusterCase):
         self.go_there_and_back(atms=3)
 
     def go_there_and_back(self, atms):
-        self.boot(configuration(atms), OLD)
+        self.boot(add_services(configuration(atms)), OLD)
+        for server in self.servers:
+            for port in OPTIONS:
+                serve_echo(self.lab, server.name, port)
         self.start()
+        self.clients = [self.traffic] + [
+            self.enterContext(Traffic(self.lab, VIP, held=2, pause=0.2, port=port))
+            for port in OPTIONS]
         self.steps = 0
         *others, last = self.active_last()
         level = last.status()["format_level"]
@@ -76,32 +93,45 @@ class Upgrade(ClusterCase):
             self.replace_everywhere(OLD)
         else:
             print("\nthe format level has risen, so there is no way back after the last ATM")
-        traffic = self.traffic
-        print(f"\n{atms} ATMs: {self.steps} installations, {traffic.opened} connections, none "
-              f"lost; the longest wait for a reply was {traffic.longest_wait:.2f} s", flush=True)
+        opened = sum(it.opened for it in self.clients)
+        longest = max(it.longest_wait for it in self.clients)
+        print(f"\n{atms} ATMs: {self.steps} installations, {opened} connections, none lost; the "
+              f"longest wait for a reply was {longest:.2f} s", flush=True)
 
     def replace_everywhere(self, package):
-        self.traffic.is_holding = True
+        for traffic in self.clients:
+            traffic.is_holding = True
+        with self.lab.inside("client"):
+            silent = [socket.create_connection((VIP, it.port), PATIENCE) for it in self.clients]
         for atm in self.active_last():
             self.replace_on_atm(atm, package)
         # A drain waits for the connections, so they must end.
-        self.traffic.is_holding = False
+        for connection in silent:
+            with connection:
+                connection.sendall(b"\n")
+                self.assertEqual(connection.recv(1), b"\n")
+        for traffic in self.clients:
+            traffic.is_holding = False
         drain, install, enable = read_blocks(PAGE, "The servers")
         for server in self.servers:
             self.atms[0].sh(drain.replace("serv2", server.name))
             self.install(server, package, install)
             self.atms[0].sh(enable.replace("serv2", server.name))
-            self.traffic.wait_for_replies()
+            self.wait_for_replies()
 
     def replace_on_atm(self, atm, package):
         self.install(atm, package, *read_blocks(PAGE, "The ATMs"))
-        self.traffic.wait_for_replies()
+        self.wait_for_replies()
         # In a mixed cluster, each build must be able to lead, and to read the other's entries.
         for host in self.atms[:2]:
             host.sh(f"atmctl config show > new.conf; echo '# step {self.steps}' >> new.conf\n"
                     "atmctl config apply new.conf; atmctl switchover; atmctl wait ok")
-        self.traffic.wait_for_replies()
+        self.wait_for_replies()
         wait_for("one holder", lambda: len(find_holders(self.lab, FLOATING)) == 1)
+
+    def wait_for_replies(self):
+        for traffic in self.clients:
+            traffic.wait_for_replies()
 
     def install(self, host, package, commands):
         host.sh("rm *.deb")

@@ -8,21 +8,21 @@ import time
 from lab import wait_for
 
 PORT = 7000
-ECHO = f"""
-import socketserver
+ECHO = """
+import socketserver, sys
 class Echo(socketserver.StreamRequestHandler):
     def handle(self):
         for line in self.rfile:
             self.wfile.write(line)
 socketserver.ThreadingTCPServer.request_queue_size = 128
-socketserver.ThreadingTCPServer(("", {PORT}), Echo).serve_forever()
+socketserver.ThreadingTCPServer(("", int(sys.argv[1])), Echo).serve_forever()
 """
 # A client gives up after this many seconds without a reply. TCP's backoff doubles an outage.
 PATIENCE = 120
 
 
-def serve_echo(lab, host):
-    lab.start(host, "python3", "-c", ECHO, stderr=subprocess.DEVNULL)
+def serve_echo(lab, host, port=PORT):
+    lab.start(host, "python3", "-c", ECHO, str(port), stderr=subprocess.DEVNULL)
 
 
 class Traffic:
@@ -32,8 +32,8 @@ class Traffic:
     waits `pause` seconds between two requests.
     """
 
-    def __init__(self, lab, vip, held=8, pause=0.05):
-        self.lab, self.vip, self.pause = lab, vip, pause
+    def __init__(self, lab, vip, held=8, pause=0.05, port=PORT):
+        self.lab, self.vip, self.pause, self.port = lab, vip, pause, port
         self.is_holding, self._is_running = True, True
         self.opened, self.lost, self.longest_wait = 0, [], 0
         self._replies = [0] * (held + 1)
@@ -68,7 +68,7 @@ class Traffic:
 
     def _talk(self, number):
         began = asked = time.monotonic()
-        with socket.create_connection((self.vip, PORT), PATIENCE) as connection:
+        with socket.create_connection((self.vip, self.port), PATIENCE) as connection:
             lines = connection.makefile("rb")
             while self._is_running:
                 line = b"%d\n" % self._replies[number]
