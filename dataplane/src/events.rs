@@ -1,10 +1,14 @@
 //! The bounded queue through which the engine requests sync records.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
 use dataplane_core::DatagramKey;
 use model::connections::ecmp::EcmpChange;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ids::{Epoch, ServerId, VirtualServiceId};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 /// A change that the engine asks the node to replicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,20 +36,52 @@ pub enum SyncEvent {
     Watch(VirtualServiceId, ServerId),
 }
 
+impl SyncEvent {
+    /// Returns whether the event asks for the record of a new connection, whose client usually
+    /// waits for it.
+    pub const fn is_open(&self) -> bool {
+        matches!(
+            self,
+            Self::Record(_, ConnectionChange::Open(..))
+                | Self::Ecmp {
+                    change: EcmpChange::Acquire { .. },
+                    ..
+                }
+        )
+    }
+}
+
 /// The receiving end of the event queue.
 #[derive(Debug)]
 pub struct SyncEvents {
     queue: mpsc::Receiver<SyncEvent>,
+    opens: Arc<Countdown>,
 }
 
 /// A sending end of the event queue.
 #[derive(Clone, Debug)]
-pub struct EventSender(mpsc::Sender<SyncEvent>);
+pub struct EventSender {
+    queue: mpsc::Sender<SyncEvent>,
+    opens: Arc<Countdown>,
+}
+
+/// The number of events that the receiver still waits for. A semaphore would make the engine take a
+/// lock for each of them.
+#[derive(Debug, Default)]
+struct Countdown {
+    left: AtomicUsize,
+    ended: Notify,
+}
 
 /// Creates a queue for up to `capacity` events.
 pub fn queue(capacity: usize) -> (EventSender, SyncEvents) {
     let (sender, queue) = mpsc::channel(capacity);
-    (EventSender(sender), SyncEvents { queue })
+    let opens = Arc::default();
+    let sender = EventSender {
+        queue: sender,
+        opens: Arc::clone(&opens),
+    };
+    (sender, SyncEvents { queue, opens })
 }
 
 impl SyncEvents {
@@ -59,11 +95,25 @@ impl SyncEvents {
     pub async fn recv_many(&mut self, batch: &mut Vec<SyncEvent>, limit: usize) -> usize {
         self.queue.recv_many(batch, limit).await
     }
+
+    /// Waits until `count` further [opens](SyncEvent::is_open) have been queued. Only the last of
+    /// them wakes the task.
+    pub async fn wait_for_opens(&mut self, count: usize) {
+        self.opens.left.store(count, Relaxed);
+        while self.opens.left.load(Relaxed) > 0 {
+            self.opens.ended.notified().await;
+        }
+    }
 }
 
 impl EventSender {
     /// Queues an event. Returns `false` if the queue is full.
     pub fn send(&self, event: SyncEvent) -> bool {
-        self.0.try_send(event).is_ok()
+        let is_queued = self.queue.try_send(event).is_ok();
+        let Countdown { left, ended } = &*self.opens;
+        if event.is_open() && left.fetch_update(Relaxed, Relaxed, |it| it.checked_sub(1)) == Ok(1) {
+            ended.notify_one();
+        }
+        is_queued
     }
 }

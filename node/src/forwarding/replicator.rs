@@ -1,7 +1,7 @@
 //! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
 //! Changes that arrive while an entry is in flight go into the next one. An entry costs as much as
-//! a hundred records, so see also [`pause_after`] and [`CLOSE_DELAY`] (ADR-0032). Requests to
+//! a hundred records, so see also [`pause`] and [`CLOSE_DELAY`] (ADR-0032). Requests to
 //! settle homes (ADR-0032), to watch them or to mark a service as hashed use separate entries, so
 //! sync records never wait for them.
 
@@ -20,7 +20,7 @@ use model::connections::phase::Phase;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::lease::Lease;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tracing::debug;
 
 use crate::cluster::Node;
@@ -109,7 +109,7 @@ impl Replicator {
             await_urgent(&mut events, &mut batch).await;
             let current = self.node.forwarding_lease().map(|lease| lease.epoch);
             self.refuse(&take_stale(&mut batch, current)).await;
-            let mut oldest_seen = None;
+            let (clients, mut oldest_seen) = (count_clients(&batch), None);
             let (mut changes, mut requests) = (Vec::with_capacity(batch.len()), Vec::new());
             for event in batch.drain(..) {
                 match event {
@@ -138,7 +138,6 @@ impl Replicator {
                     }
                 }
             }
-            let pause = pause_after(&changes);
             if !changes.is_empty() {
                 number += 1;
                 self.propose(current, number, oldest_seen.unwrap_or(0), changes)
@@ -147,9 +146,7 @@ impl Replicator {
             for request in requests {
                 let _repeated_if_full = settles.try_send(request);
             }
-            if !pause.is_zero() {
-                sleep(pause).await;
-            }
+            pause(&mut events, clients).await;
         }
     }
 
@@ -300,21 +297,25 @@ fn take_stale(batch: &mut Vec<SyncEvent>, current: Option<Epoch>) -> Vec<Connect
     stale
 }
 
-/// Returns the pause between an entry with `changes` and the next one: 1 ms for every three clients
-/// that waited for it. A lone client is never delayed, and a crowd shares fewer entries. A full
-/// entry gains nothing from a pause.
-fn pause_after(changes: &[ConnectionChange]) -> Duration {
-    let is_awaited = |change: &&ConnectionChange| {
-        matches!(
-            change,
-            ConnectionChange::Open(..) | ConnectionChange::Ecmp(_, EcmpChange::Acquire { .. })
-        )
-    };
-    match changes.len() < BATCH_CHANGES_MAX {
-        true => Duration::from_millis(changes.iter().filter(is_awaited).count() as u64 / 3),
-        false => Duration::ZERO,
+/// Returns the number of clients that wait for `batch`, or 0 if it is full and so gains nothing
+/// from a [`pause`].
+fn count_clients(batch: &[SyncEvent]) -> usize {
+    match batch.len() < BATCH_CHANGES_MAX {
+        true => batch.iter().filter(|event| event.is_open()).count(),
+        false => 0,
     }
-    .min(PAUSE_MAX)
+}
+
+/// Delays the next entry by 1 ms for every three `clients` of the last one. A lone client is never
+/// delayed, and a crowd shares fewer entries.
+///
+/// The pause ends once as many new connections have arrived. A pool of clients opens its next
+/// connections only after the last ones, so no further one would come.
+async fn pause(events: &mut SyncEvents, clients: usize) {
+    let longest = Duration::from_millis(clients as u64 / 3).min(PAUSE_MAX);
+    if !longest.is_zero() {
+        let _either_ends_it = timeout(longest, events.wait_for_opens(clients)).await;
+    }
 }
 
 /// Builds one command from each service's latest request in `epoch`. Returns `None` if there is no
@@ -341,18 +342,40 @@ mod tests {
         }
     }
 
-    #[test]
-    fn only_an_entry_for_several_clients_is_followed_by_a_pause() {
-        let pause = |opens: u16, closes: u16| {
-            let opens = (0..opens).map(|it| ConnectionChange::Open(key(it), ServerId(1).into()));
-            let closes = (0..closes).map(|it| ConnectionChange::Close(key(it)));
-            pause_after(&Vec::from_iter(opens.chain(closes))).as_millis()
-        };
-        let found = [(1, 0), (2, 500), (3, 0), (500, 500), (1024, 1024)];
-        assert_eq!(
-            found.map(|(opens, closes)| pause(opens, closes)),
-            [0, 0, 1, 3, 0]
-        );
+    fn batch(opens: u16, closes: u16) -> Vec<SyncEvent> {
+        let opens = (0..opens).map(|it| ConnectionChange::Open(key(it), ServerId(1).into()));
+        let closes = (0..closes).map(|it| ConnectionChange::Close(key(it)));
+        Vec::from_iter(
+            opens
+                .chain(closes)
+                .map(|it| SyncEvent::Record(Epoch(1), it)),
+        )
+    }
+
+    /// Returns the pause in milliseconds after the entry `last`, if `next` arrives after 1 ms.
+    async fn time_pause(last: &[SyncEvent], next: Vec<SyncEvent>) -> u128 {
+        let ((sender, mut events), start) = (dataplane::event_queue(64), Instant::now());
+        tokio::spawn(async move {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            assert!(next.into_iter().all(|event| sender.send(event)));
+        });
+        pause(&mut events, count_clients(last)).await;
+        start.elapsed().as_millis()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_entry_for_several_clients_is_followed_by_a_pause() {
+        let cases = [(1, 0), (2, 500), (3, 0), (500, 500), (1024, 1024)];
+        for ((opens, closes), ms) in cases.into_iter().zip([0, 0, 1, 3, 0]) {
+            let found = time_pause(&batch(opens, closes), Vec::new()).await;
+            assert_eq!(found, ms, "{opens} opens and {closes} closes");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pause_ends_once_as_many_clients_wait_again() {
+        assert_eq!(time_pause(&batch(32, 0), batch(32, 0)).await, 1);
+        assert_eq!(time_pause(&batch(32, 0), batch(31, 32)).await, 3);
     }
 
     #[tokio::test(start_paused = true)]
