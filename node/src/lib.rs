@@ -26,7 +26,7 @@ pub use app::{
     App, AtmView, Failure, GroupMember, Hangup, RaftRole, drop_root, hangup, helper_failure,
     run_as_first_process, run_helper, run_process, stop_signals,
 };
-pub use host::realtime::runtime;
+pub use host::workers::runtime;
 pub use host::{
     BgpStream, Caller, Change, ConnectionInfo, EthernetLink, Host, HostFirewall, HostFloating,
     IfaceView, Keyring, Linux, Listener, LogContents, LogDisk, LogLimits, Pings, Routes,

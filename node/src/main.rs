@@ -65,7 +65,7 @@ fn try_main(args: &Args) -> Result<(), Failure> {
     if !args.check && !args.reload {
         node::drop_root(&settings)?;
     }
-    let runtime = node::runtime().map_err(Failure::runtime)?;
+    let runtime = node::runtime(&settings).map_err(Failure::runtime)?;
     runtime.block_on(async {
         if args.check {
             print(&App::check(&settings, &Linux).await?);

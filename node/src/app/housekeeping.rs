@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use crate::cluster::Node;
 use crate::cluster::peer::identity::{self, DataDir};
+use crate::host::workers::block_in_place;
 use crate::host::{self, Host, LogLimits};
 
 /// The allowed log size per connection, in bytes. The limit grows with the connection table because
@@ -54,7 +55,7 @@ pub(crate) async fn run_housekeeping(
                 .member()
                 .is_some_and(|member| member.format_level != level)
             {
-                save_level(&mut data, level);
+                block_in_place(|| save_level(&mut data, level));
             }
             data.path().to_owned()
         };

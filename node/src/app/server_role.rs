@@ -20,6 +20,7 @@ use crate::cluster::Node;
 use crate::cluster_file::{ClusterFile, Part, own_names};
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::Host;
+use crate::host::workers::may_block;
 use crate::real_server::agent::{AgentView, ServerAgent};
 use crate::real_server::role;
 use crate::settings::Settings;
@@ -132,7 +133,7 @@ impl AgentSupervisor {
             if version == reached {
                 continue;
             }
-            let outcome = self.reconcile(&node).await;
+            let outcome = may_block(self.reconcile(&node)).await;
             (reached, pause) = match outcome {
                 Ok(true) => (version, POLL_INTERVAL),
                 Ok(false) | Err(_) => (None, RETRY_INTERVAL),

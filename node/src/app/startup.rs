@@ -49,6 +49,7 @@ use crate::ha::driver::{Driver, SwitchoverRequest};
 use crate::health::evidence::{self, Evidence};
 use crate::health::tracked::Tracker;
 use crate::health::{self, HealthView, REPORTS_MAX, self_check};
+use crate::host::workers::block_in_place;
 use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::reconcile::notify::{StopPhase, notify};
@@ -142,8 +143,7 @@ pub(super) async fn run_atm(
         () = stop.cancelled() => Ok(()),
         reason = consensus_end(&node.raft) => Err(ExitReason::ConsensusEnded(reason)),
         error = stay_member(&node, &member, founders, needed, &unknown) => {
-            let mut data = data.lock();
-            Err(give_up(&mut data, error))
+            Err(block_in_place(|| give_up(&mut data.lock(), error)))
         }
     };
     if let Err(error) = node.raft.shutdown().await {

@@ -29,6 +29,7 @@ use tracing::{info, warn};
 use super::firewall::{Firewall, nat_servers, snat_sources};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::replica::Applied;
+use crate::host::workers::block_in_place;
 use crate::host::{Host, HostFloating, Routes, View};
 
 /// The packet engine, together with the firewall that keeps the kernel from answering for VIPs.
@@ -548,8 +549,9 @@ impl Dataplane {
         let routers = view.into_iter().flat_map(|view| view.routes.routers());
         let next_hop = next_hop.with_routers(routers.filter(|hop| !own.contains(&hop.address)));
         let (next, lease) = (next_hop.clone(), self.own_lease(&last.state));
-        let mut table = ForwardingTable::compile(&last.state, last.index, lease, next, |address| {
-            self.is_ours(&own, address)
+        let is_ours = |address| self.is_ours(&own, address);
+        let mut table = block_in_place(|| {
+            ForwardingTable::compile(&last.state, last.index, lease, next, is_ours)
         });
         if let Some(failing) = &inputs.bypass {
             table.bypass_log(&last.state, failing);

@@ -24,6 +24,7 @@ use crate::cluster::peer::identity;
 use crate::cluster::peer_table::QUERY_INTERVAL;
 use crate::forwarding::dataplane::ServerRoute;
 use crate::host;
+use crate::host::workers::block_in_place;
 use crate::timing::next_poll;
 
 /// The interval at which the tie-breaker's address and the members are looked up.
@@ -63,7 +64,7 @@ impl Driver {
         if self.node.is_portless {
             return surveys.send_modify(|_| {});
         }
-        let mut hearing = Hearing::new(identity::unheard(&self.data_dir));
+        let mut hearing = Hearing::new(block_in_place(|| identity::unheard(&self.data_dir)));
         let (verdicts, to_save) = watch::channel(hearing.unheard().clone());
         surveys.send_replace(self.survey(Survey::default(), &mut hearing).await);
         tokio::join!(

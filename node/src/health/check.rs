@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 
 use super::error::{CheckError, Reason};
 use super::ping::Pinger;
+use crate::host::workers::{block_in_place, lock_in_place};
 use crate::host::{self, Pings, Programs, Run};
 
 /// The maximum number of concurrent built-in checks in each of the two pools, for responsive and
@@ -233,13 +234,13 @@ impl Checks {
         else {
             return None;
         };
-        let path = self.path.lock();
+        let path = lock_in_place(&self.path);
         path.open.as_ref()?.wrong_source((at, *port).into(), since)
     }
 
     /// Records a reply from a VIP, which proves that the probe path works.
     fn note_reply(&self, spec: &CheckSpec, vip: IpAddr) {
-        let mut path = self.path.lock();
+        let mut path = lock_in_place(&self.path);
         path.lacking.remove(&(vip, self.is_local(spec)));
         // A reply from a local server does not cross the network, so it proves nothing about the
         // path to other servers.
@@ -269,7 +270,7 @@ impl Checks {
     ) -> Result<(), CheckError> {
         let method = spec.method.as_str();
         let has_path = self.probe_address(spec, vip).is_some();
-        let mut path = self.path.lock();
+        let mut path = lock_in_place(&self.path);
         let peers = path.worked.get(&kind(spec, vip));
         if has_path && peers.is_some_and(|at| *at > since) {
             path.lacking.remove(&(vip, self.is_local(spec)));
@@ -288,7 +289,7 @@ impl Checks {
                 .opened
                 .is_some_and(|at| at.max(since).elapsed() >= RECREATE_AFTER)
             {
-                path.open = None;
+                block_in_place(|| path.open = None);
             }
         }
         Ok(())
@@ -296,14 +297,14 @@ impl Checks {
 
     /// Discards the probe path errors of all VIPs except `vips`.
     pub(super) fn keep(&self, vips: &BTreeSet<IpAddr>) {
-        let mut path = self.path.lock();
+        let mut path = lock_in_place(&self.path);
         path.lacking.retain(|(vip, _), _| vips.contains(vip));
         path.silent.retain(|vip, _| vips.contains(vip));
     }
 
     /// Returns the VIPs at which no server replies, although some do at their own addresses.
     pub(super) fn silent_vips(&self) -> BTreeSet<IpAddr> {
-        let (silent, now) = (&mut self.path.lock().silent, Instant::now());
+        let (silent, now) = (&mut lock_in_place(&self.path).silent, Instant::now());
         silent.retain(|_, until| now < *until);
         silent.keys().copied().collect()
     }
@@ -311,7 +312,7 @@ impl Checks {
     /// Returns the probe address that reaches `vip` on the server in `spec`, or `None` if the probe
     /// path is unavailable.
     fn probe_address(&self, spec: &CheckSpec, vip: IpAddr) -> Option<IpAddr> {
-        let mut path = self.path.lock();
+        let mut path = lock_in_place(&self.path);
         let found = self.open_probe_address(&mut path, spec, vip);
         match found {
             Ok(at) => Some(at),
@@ -345,7 +346,7 @@ impl Checks {
             {
                 return Err(why.clone());
             }
-            match (self.open_path)() {
+            match block_in_place(&*self.open_path) {
                 Ok(opened) => (path.open, path.opened) = (Some(opened), Some(Instant::now())),
                 Err(error) => {
                     path.failed = Some((Instant::now(), error.to_string()));
@@ -361,7 +362,7 @@ impl Checks {
     /// Returns the error, if any, that forces this ATM to check servers at their own addresses
     /// instead of at a VIP.
     pub(super) fn probe_path_error(&self) -> Option<String> {
-        let path = self.path.lock();
+        let path = lock_in_place(&self.path);
         path.lacking.values().next().cloned()
     }
 

@@ -19,6 +19,7 @@ use tracing::warn;
 use super::HostFirewall;
 use super::filter::NftTable;
 use super::hairpin_routes::KeptHairpinRoutes;
+use super::workers::may_block;
 
 /// The firewall tables of all interfaces, and the hairpin routes.
 pub(super) struct KernelFirewall {
@@ -94,14 +95,14 @@ impl FirewallIface {
 
 impl HostFirewall for KernelFirewall {
     fn put(&self, mut spec: FirewallSpec) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
+        Box::pin(may_block(async move {
             // Find the source address of health checks to each NAT server. Replies to this host's
             // other addresses belong to connections that go through the engine.
             for server in &mut spec.nat_servers {
                 server.checked_from = source_towards(server.address).ok();
             }
             join_all(self.ifaces.iter().map(|iface| iface.put(&spec))).await;
-        })
+        }))
     }
 
     fn put_routes(

@@ -32,6 +32,7 @@ mod static_network;
 pub(crate) mod tcp_sockets;
 pub(crate) mod user;
 pub(crate) mod witness;
+pub(crate) mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

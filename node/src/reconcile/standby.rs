@@ -18,6 +18,7 @@ use tracing::{info, warn};
 
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
+use crate::host::workers::block_in_place;
 use crate::host::{self, Host};
 
 /// The file in the data directory that exists while this ATM stands by. It outlasts a restart.
@@ -141,7 +142,7 @@ pub(crate) async fn run(
             );
         }
         let vips = Vec::from_iter(dataplane.announced().await.into_iter().map(|(vip, _)| vip));
-        let address = find_on_host(&*host, &vips)
+        let address = block_in_place(|| find_on_host(&*host, &vips))
             .map(|it| it.to_string())
             .unwrap_or_default();
         node.local.set_standby(Some(v1::Standby {

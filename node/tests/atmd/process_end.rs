@@ -135,7 +135,7 @@ fn child_process() {
     let settings = toml::from_str("interfaces = ['none']").unwrap();
     let code = node::run_process(|| {
         node::init_telemetry(&settings);
-        let runtime = node::runtime().unwrap();
+        let runtime = node::runtime(&settings).unwrap();
         for order in io::stdin().lines() {
             match order.unwrap().as_str() {
                 "panic in a task" => {

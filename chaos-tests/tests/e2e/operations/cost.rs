@@ -57,7 +57,7 @@ fn a_choice_that_every_atm_can_derive_needs_no_record() {
 /// The limits for three ATMs together: for one log entry, and for a second without any.
 const BUDGETS: [(&str, f64, f64); 4] = [
     ("segments", 7.0, 500.0),
-    ("wakeups", 30.0, 2000.0),
+    ("wakeups", 22.0, 2000.0),
     ("writes", 24.0, 1000.0),
     ("disk bytes", 13_500.0, 30_000.0),
 ];

@@ -35,6 +35,7 @@ use crate::cluster::raft::{
 };
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::Unauthorized;
+use crate::host::workers::block_in_place;
 use crate::host::{Caller, ConnectionInfo};
 
 /// How long a heartbeat waits for a disk sync to finish. This must stay below the shortest
@@ -500,7 +501,7 @@ impl peer_service_server::PeerService for PeerService {
         request: Request<v1::FindProgramsRequest>,
     ) -> Result<Response<v1::FindProgramsResponse>, Status> {
         check_size(&request, PROGRAMS_BYTES_MAX)?;
-        let missing = missing_programs(request.into_inner().paths);
+        let missing = block_in_place(|| missing_programs(request.into_inner().paths));
         Ok(Response::new(v1::FindProgramsResponse { missing }))
     }
 

@@ -191,7 +191,7 @@ fn joint_voters(membership: &Membership) -> failover::lease::Voters {
 }
 
 /// Returns the proposer's epoch if `entry` has sync records.
-fn batch_epoch(entry: &Entry) -> Option<Epoch> {
+pub(super) fn batch_epoch(entry: &Entry) -> Option<Epoch> {
     match &entry.payload {
         EntryPayload::Normal(command) => Command::batch_epoch(&command.0),
         EntryPayload::Blank | EntryPayload::Membership(_) => None,

@@ -43,8 +43,9 @@ use crate::cluster::raft::plausible::{self, Implausible};
 use crate::cluster::raft::snapshot_file::{self, SnapshotError};
 use crate::cluster::raft::{
     Atm, LogId, LogStore, Membership, Snapshot, SnapshotMeta, StoredCommand, StoredMembership,
-    TypeConfig, voters,
+    TypeConfig, batch_epoch, voters,
 };
+use crate::host::workers::{lock_in_place, may_block};
 use crate::host::{self, Host};
 
 /// The delay before a failed snapshot read or write is retried.
@@ -311,7 +312,7 @@ impl StateMachine {
     }
 
     fn core(&self) -> MutexGuard<'_, Core> {
-        self.shared.core.lock()
+        lock_in_place(&self.shared.core)
     }
 
     /// Turns this ATM's state into a new single-member cluster, for `atmd --recover`.
@@ -525,8 +526,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
+        let mut is_backlog = false;
         while let Some((entry, responder)) = entries.try_next().await? {
-            let response = self.apply_one(entry.log_id(), entry.payload).await?;
+            if std::mem::replace(&mut is_backlog, true) {
+                tokio::task::yield_now().await;
+            }
+            let has_records = batch_epoch(&entry).is_some();
+            let apply = self.apply_one(entry.log_id(), entry.payload);
+            // The time of any other entry grows with the size of the configuration.
+            let response = match has_records {
+                true => apply.await?,
+                false => may_block(apply).await?,
+            };
             if let Some(responder) = responder {
                 responder.send(response);
             }

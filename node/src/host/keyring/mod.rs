@@ -29,6 +29,7 @@ use tracing::info;
 use trust::{KeyError, Keys, Role};
 
 use super::helper;
+use crate::host::workers::block_in_place;
 use state::{KeyState, Revocation, Revocations};
 use trial::try_keys;
 
@@ -354,12 +355,12 @@ impl Keyring {
         let LoadedKeys { keys: in_use, file } = ring.loaded.lock().clone();
         let in_use = in_use.as_deref();
         let is_due = in_use.is_some_and(|keys| keys.is_renewal_due(SystemTime::now()));
-        if file == ring.file() && !is_due {
+        if file == block_in_place(|| ring.file()) && !is_due {
             return Ok(());
         }
         let (name, path) = (&ring.name, ring.path.display());
         let last = in_use.map(Keys::certificates);
-        let loaded = ring.read(last).map_err(|error| {
+        let loaded = block_in_place(|| ring.read(last)).map_err(|error| {
             let why = error.in_file(&ring.path);
             format!("{name} cannot load its new keys: {why}")
         })?;

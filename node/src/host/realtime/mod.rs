@@ -19,7 +19,7 @@ use crate::settings::{RealtimePriority, Settings};
 
 /// The name of tokio's threads. The workers exist from startup and run Raft, the lease and
 /// replication. Blocking threads created after startup keep normal priority.
-const RUNTIME: &str = "atmd-runtime";
+pub(super) const RUNTIME: &str = "atmd-runtime";
 /// The name of the thread that writes and syncs the Raft log.
 pub(crate) const LOG_WRITER: &str = "log-writer";
 /// The name prefix of the packet engine threads, one per port.
@@ -54,18 +54,6 @@ pub(crate) enum RealtimeError {
          LimitMEMLOCK=infinity"
     )]
     Memory(#[source] io::Error),
-}
-
-/// Builds the tokio runtime, with named threads so that `realtime` can find them.
-///
-/// # Errors
-///
-/// Fails if the system lacks the resources for the runtime.
-pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name(RUNTIME)
-        .build()
 }
 
 /// Applies the `realtime` and `lock_memory` settings. Call this after the threads have started and
@@ -186,15 +174,6 @@ mod tests {
         for name in [RUNTIME, LOG_WRITER] {
             assert!(name.len() <= 15, "{name}");
         }
-    }
-
-    #[test]
-    fn the_threads_that_run_tasks_are_known_by_name() {
-        let name = runtime().unwrap().block_on(async {
-            let task = tokio::spawn(async { std::thread::current().name().map(str::to_owned) });
-            task.await.unwrap()
-        });
-        assert_eq!(name.as_deref(), Some(RUNTIME));
     }
 
     #[test]

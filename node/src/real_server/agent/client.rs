@@ -19,6 +19,7 @@ use crate::cluster::rpc::channels::{self, Channels};
 use crate::cluster_file::{own_names, peer_address};
 use crate::host::Host;
 use crate::host::Keyring;
+use crate::host::workers::block_in_place;
 use crate::real_server::wire;
 
 /// Bounds of the exponential backoff between connection attempts.
@@ -117,7 +118,8 @@ impl AtmClient {
             .to_atm(&address, from)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let mut client = channels::plan_client(channel);
-        let names = wire::names_to(&own_names(&*self.host, self.given.as_deref()));
+        let names = block_in_place(|| own_names(&*self.host, self.given.as_deref()));
+        let names = wire::names_to(&names);
         // End the report stream on drop, or the connection's task would keep sending it.
         let ended = CancellationToken::new();
         let _end_on_drop = ended.clone().drop_guard();

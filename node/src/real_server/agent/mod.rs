@@ -33,6 +33,7 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::host::Host;
 use crate::host::Keyring;
 use crate::host::client_watch::{self, ClientWatch};
+use crate::host::workers::may_block;
 use crate::real_server::role::{
     self, Decapsulation, Drift, Method, Plan, ServerRole, ServerRoleError,
 };
@@ -150,7 +151,8 @@ impl ServerAgent {
         }
         agent.publish();
         let stop = CancellationToken::new();
-        let task = tokio::spawn(agent.run(stop.clone()));
+        // The kernel takes a quarter of a second to add 2,000 VIPs, and this host may be an ATM.
+        let task = tokio::spawn(may_block(agent.run(stop.clone())));
         Ok(Self { stop, task, view })
     }
 

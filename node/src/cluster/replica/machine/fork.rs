@@ -20,6 +20,7 @@ use tracing::{info, warn};
 use super::{Delivery, StateMachine, index};
 use crate::cluster::raft::{LogStore, snapshot_file};
 use crate::host;
+use crate::host::workers::may_block;
 
 /// The file in the data directory that stores the admin states set on the most recent fork.
 const SAVED: &str = "alone";
@@ -72,7 +73,7 @@ impl StateMachine {
     /// the epoch `own`, in which this ATM forwards.
     pub(crate) async fn fork(&self, store: &LogStore, own: Option<Epoch>) -> io::Result<()> {
         let (this, store) = (self.clone(), store.clone());
-        tokio::spawn(async move { this.begin_fork(&store, own).await }).await?
+        tokio::spawn(async move { may_block(this.begin_fork(&store, own)).await }).await?
     }
 
     async fn begin_fork(&self, store: &LogStore, own: Option<Epoch>) -> io::Result<()> {
