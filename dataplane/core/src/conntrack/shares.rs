@@ -1,19 +1,8 @@
 //! Keeps one service from using up what all services share (ADR-0016).
 
+pub(super) use model::connections::shares::{RESERVE, limit};
 use model::ids::VirtualServiceId;
 use model::planted::{self, Bug};
-
-/// The last 1/`RESERVE` of a resource is kept for the services that have less than an equal share.
-pub(super) const RESERVE: usize = 16;
-
-/// Returns how much of `capacity` may be in use for one of `services`, which has `own`, to get
-/// more.
-pub(super) fn limit(capacity: usize, own: usize, services: usize) -> usize {
-    match services <= 1 || own.saturating_mul(services) < capacity || planted::is(Bug::NoReserve) {
-        true => capacity,
-        false => capacity - capacity / RESERVE,
-    }
-}
 
 /// Two full log entries.
 const HANDSHAKES_MAX: usize = 4096;

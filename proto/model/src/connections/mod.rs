@@ -7,6 +7,7 @@ pub mod ecmp;
 pub mod handover;
 pub mod phase;
 pub(crate) mod sharded;
+pub mod shares;
 pub mod source_ports;
 pub mod sticky;
 

@@ -106,6 +106,11 @@ impl StickyRules {
         self.0.iter().map(|(service, rule)| (*service, rule))
     }
 
+    /// Returns the number of sticky services.
+    pub(crate) fn services(&self) -> usize {
+        self.0.len()
+    }
+
     /// Returns a client's key in the sticky table, or `None` if the service is not sticky.
     #[must_use]
     pub fn key(&self, service: VirtualServiceId, client: IpAddr) -> Option<StickyKey> {
@@ -145,6 +150,13 @@ impl StickyTable {
 
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// Returns the number of clients of `service`.
+    pub(crate) fn len_of(&self, service: VirtualServiceId) -> usize {
+        let servers = (service, ServerId(0))..=(service, ServerId(u16::MAX));
+        let clients: u64 = self.counts.range(servers).map(|(_, count)| count).sum();
+        usize::try_from(clients).unwrap_or(usize::MAX)
     }
 
     /// Returns the server that a sticky client is bound to.

@@ -7,6 +7,7 @@ use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
 use crate::connections::ecmp::{EcmpChange, RefSet};
 use crate::connections::phase::{Phase, Update};
+use crate::connections::shares;
 use crate::connections::source_ports::{ServerTuple, SourcePorts};
 use crate::connections::sticky::{StickyKey, StickyTable};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey, ConnectionTable};
@@ -85,6 +86,8 @@ impl RecordEditor<'_> {
         changes: Vec<ConnectionChange>,
     ) -> Response {
         let checks_roles = batch > 0 && self.leases.node_lease(epoch).is_some();
+        // A merge restores clients that a fork has accepted, and in another order.
+        let has_shares = batch > 0 && self.level >= Level::SECOND;
         let mut accepted = Vec::with_capacity(changes.len());
         let mut refused = Vec::new();
         let mut not_stuck = 0_u32;
@@ -133,7 +136,7 @@ impl RecordEditor<'_> {
                     accepted.push(change);
                     if let Some(client) = self.catalog.sticky_rules.key(key.service, key.client)
                         && !self.homes.has_client_homes(key.service)
-                        && !self.bind_client(client, binding.server)
+                        && !self.bind_client(client, binding.server, has_shares)
                     {
                         accepted.push(ConnectionChange::Unstick(client));
                         not_stuck += 1;
@@ -152,12 +155,14 @@ impl RecordEditor<'_> {
                 ConnectionChange::Stick(client, server) => {
                     let is_masked = self.catalog.sticky_rules.key(client.service, client.client)
                         == Some(client);
-                    accepted.push(if is_masked && self.bind_client(client, server) {
-                        change
-                    } else {
-                        not_stuck += 1;
-                        ConnectionChange::Unstick(client)
-                    });
+                    accepted.push(
+                        if is_masked && self.bind_client(client, server, has_shares) {
+                            change
+                        } else {
+                            not_stuck += 1;
+                            ConnectionChange::Unstick(client)
+                        },
+                    );
                 }
                 ConnectionChange::ClientHome(client, Some(home)) => {
                     accepted.extend(self.add_client_home(client, home).then_some(change));
@@ -221,10 +226,13 @@ impl RecordEditor<'_> {
     }
 
     /// Binds a sticky client to the server of its newest connection. Forgets the client and returns
-    /// false if the sticky table is full or the server no longer offers the service.
-    fn bind_client(&mut self, client: StickyKey, server: ServerId) -> bool {
-        let has_room = self.records.sticky.get(&client).is_some()
-            || self.records.sticky.len() < self.catalog.connections_max();
+    /// false if the sticky table is full for its service, or the server no longer offers that.
+    fn bind_client(&mut self, client: StickyKey, server: ServerId, has_shares: bool) -> bool {
+        let (table, rules) = (&self.records.sticky, &self.catalog.sticky_rules);
+        let services = if has_shares { rules.services() } else { 1 };
+        let (capacity, own) = (self.catalog.connections_max(), table.len_of(client.service));
+        let has_room =
+            table.get(&client).is_some() || table.len() < shares::limit(capacity, own, services);
         if has_room && self.catalog.sticky_rules.allows(client.service, server) {
             self.records.sticky.set(client, server);
             true

@@ -12,6 +12,7 @@ use crate::command::{Command, Refusal, Response};
 use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
+use crate::level::Level;
 use crate::state::State;
 use crate::state::snapshot::BadSnapshot;
 use crate::violation::Violation;
@@ -312,6 +313,29 @@ fn a_client_without_room_is_served_and_not_remembered() {
     // Lowering the limit evicts no sticky clients.
     configure(&mut state, &text(" sticky", &ALL, &["10.1.0.100"], 1));
     assert_eq!(state.sticky().len(), 2);
+}
+
+/// Version 0.1.0 has no shares, and all ATMs must reach the same state (P4).
+#[test]
+fn from_the_second_level_a_service_leaves_room_for_the_clients_of_another() {
+    for (level, expected) in [(Level::FIRST, [64, 0]), (Level::SECOND, [60, 4])] {
+        let mut state = state(&text(" sticky", &ALL, &["10.1.0.100", "10.1.0.101"], 64));
+        state.roster.level = level;
+        let clients = [1, 2].map(VirtualServiceId).map(|service| {
+            let client = |last| [192, 0, 2, last].into();
+            let keys = (0..100)
+                .map(client)
+                .map(|client| StickyKey { service, client });
+            state.apply(Command::Connections {
+                epoch: Epoch(1),
+                batch: service.0.into(),
+                seen: 0,
+                changes: keys.map(|it| ConnectionChange::Stick(it, SERV3)).collect(),
+            });
+            state.sticky().len_of(service)
+        });
+        assert_eq!(clients, expected, "level {level}");
+    }
 }
 
 #[test]
