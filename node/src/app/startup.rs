@@ -269,6 +269,7 @@ impl Startup {
         self.tasks.spawn(Arc::new(web).run());
         let (keys, stop) = (Arc::clone(&access), self.stop.clone());
         let (peers, channels) = (self.peers.clone(), self.channels.clone());
+        let host = Arc::clone(&self.shared.host);
         self.tasks.spawn(async move {
             let others = || {
                 let others = peers.now();
@@ -282,7 +283,7 @@ impl Startup {
             };
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = keys.keyring.keep(others, warn) => {}
+                () = keys.keyring.keep(&*host, others, warn) => {}
                 () = keep_renewed(&channels, others) => {}
             }
         });

@@ -28,8 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 use trust::{KeyError, Keys, Role};
 
-use super::helper;
-use crate::host::workers::block_in_place;
+use super::{Host, blocking, helper};
 use state::{KeyState, Revocation, Revocations};
 use trial::try_keys;
 
@@ -308,13 +307,14 @@ impl Keyring {
     /// whenever the warnings for operators change.
     pub(crate) async fn keep(
         &self,
+        host: &dyn Host,
         atms: impl Fn() -> Vec<SocketAddr>,
         report: impl Fn(Vec<String>),
     ) {
         let poll = async {
             let mut reported = Vec::new();
             loop {
-                let of_keys = self.reload(&atms()).await.err();
+                let of_keys = self.reload(host, &atms()).await.err();
                 let of_state = self.save().await.err().map(|error| {
                     let (name, directory) = (&self.0.name, self.0.state.directory().display());
                     format!("{name} cannot save its key state in {directory}: {error}")
@@ -350,17 +350,19 @@ impl Keyring {
 
     /// Reloads the keys if the file has changed or the certificate is due for renewal. Keeps the
     /// old keys if the new ones are invalid, or would cut this host off from `atms`.
-    async fn reload(&self, atms: &[SocketAddr]) -> Result<(), String> {
+    async fn reload(&self, host: &dyn Host, atms: &[SocketAddr]) -> Result<(), String> {
         let ring = &self.0;
         let LoadedKeys { keys: in_use, file } = ring.loaded.lock().clone();
         let in_use = in_use.as_deref();
         let is_due = in_use.is_some_and(|keys| keys.is_renewal_due(SystemTime::now()));
-        if file == block_in_place(|| ring.file()) && !is_due {
+        let last = in_use.map(|keys| keys.certificates().to_owned());
+        let reader = Arc::clone(ring);
+        let read = move || (is_due || file != reader.file()).then(|| reader.read(last.as_deref()));
+        let Some(loaded) = blocking(host, read).await.map_err(|it| it.to_string())? else {
             return Ok(());
-        }
+        };
         let (name, path) = (&ring.name, ring.path.display());
-        let last = in_use.map(Keys::certificates);
-        let loaded = block_in_place(|| ring.read(last)).map_err(|error| {
+        let loaded = loaded.map_err(|error| {
             let why = error.in_file(&ring.path);
             format!("{name} cannot load its new keys: {why}")
         })?;

@@ -2,13 +2,14 @@
 
 use std::fs;
 
+use rustix::fs::{CWD, Mode, mkfifoat};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use trust::{Authority, Identity};
 
 use super::*;
-use crate::host::damage;
+use crate::host::{Linux, damage};
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -81,11 +82,11 @@ async fn a_host_that_has_had_keys_starts_without_them_only_on_request() {
         running.save().await.unwrap();
         assert!(!files.path("state").exists());
         files.install(&authority);
-        running.reload(&[down()]).await.unwrap();
+        running.reload(&Linux, &[down()]).await.unwrap();
         running.save().await.unwrap();
 
         fs::remove_file(files.path("cluster.key")).unwrap();
-        assert!(running.reload(&[]).await.is_err() && running.now().is_some());
+        assert!(running.reload(&Linux, &[]).await.is_err() && running.now().is_some());
         let Err(KeyringError::Missing { certificates, .. }) = files.open(role) else {
             panic!("a {role} starts without its keys");
         };
@@ -127,7 +128,7 @@ async fn new_keys_are_used_only_if_no_atm_is_lost() {
         let keyring = files.start().await;
         let before = keyring.now().unwrap();
         files.install(&all[file]);
-        let reloaded = keyring.reload(&atms).await;
+        let reloaded = keyring.reload(&Linux, &atms).await;
         let has_changed = !Arc::ptr_eq(&before, &keyring.now().unwrap());
         assert_eq!(
             [reloaded.is_ok(), has_changed],
@@ -143,9 +144,9 @@ async fn first_keys_must_match_those_of_the_other_atms() {
     let files = Files(damage::directory());
     let (keyring, atms) = (files.start().await, [atm(&ours).await, down()]);
     files.install(&other);
-    assert!(keyring.reload(&atms).await.is_err() && keyring.now().is_none());
+    assert!(keyring.reload(&Linux, &atms).await.is_err() && keyring.now().is_none());
     files.install(&ours);
-    keyring.reload(&atms).await.unwrap();
+    keyring.reload(&Linux, &atms).await.unwrap();
 }
 
 #[tokio::test]
@@ -186,6 +187,30 @@ async fn revocations_close_connections_and_survive_a_restart() {
     fs::write(files.path("state/peer-revoked.json"), "{").unwrap();
     let damaged = files.open(Role::Peer);
     assert!(matches!(damaged, Err(KeyringError::State { .. })));
+}
+
+#[tokio::test]
+async fn a_key_file_that_hangs_delays_no_revocation() {
+    let files = Files::with(&Authority::create().unwrap());
+    let (keyring, key) = (files.start().await, files.path("cluster.key"));
+    let revoked = keyring.revocation("a");
+    fs::remove_file(&key).unwrap();
+    mkfifoat(CWD, &key, Mode::RUSR | Mode::WUSR).unwrap();
+    // A read of the pipe hangs for as long as this end is open.
+    let _writer = fs::File::options()
+        .read(true)
+        .write(true)
+        .open(&key)
+        .unwrap();
+    let revoke = async {
+        keyring.revoke("a", "eve (admin)", u64::MAX);
+        revoked.cancelled().await;
+    };
+    tokio::select! {
+        biased;
+        () = keyring.keep(&Linux, Vec::new, drop) => unreachable!(),
+        () = revoke => fs::remove_file(&key).unwrap(),
+    }
 }
 
 #[test]

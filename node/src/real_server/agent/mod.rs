@@ -239,7 +239,8 @@ impl AgentTask {
         let keyring = self.keyring.clone();
         let atms = watch::Sender::new(Vec::new());
         let log = |notices: Vec<String>| notices.iter().for_each(|why| warn!("{why}"));
-        let mut keys = pin!(keyring.keep(|| atms.borrow().clone(), log));
+        let host = Arc::clone(&self.host);
+        let mut keys = pin!(keyring.keep(&*host, || atms.borrow().clone(), log));
         let channels = Channels::new(Arc::clone(&self.host), keyring.clone());
         let mut renewal = pin!(keep_renewed(&channels, || atms.borrow().clone()));
         loop {
