@@ -12,6 +12,9 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use sd_notify::NotifyState;
 
+/// The time that the exit waits for work on files. On a hung file system, that never ends.
+const BLOCKING_WORK_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Run this host as an ATM, a server or both, as the configuration says.
 #[derive(Debug, Parser)]
 #[command(name = "atmd", version)]
@@ -66,7 +69,7 @@ fn try_main(args: &Args) -> Result<(), Failure> {
         node::drop_root(&settings)?;
     }
     let runtime = node::runtime(&settings).map_err(Failure::runtime)?;
-    runtime.block_on(async {
+    let outcome = runtime.block_on(async {
         if args.check {
             print(&App::check(&settings, &Linux).await?);
             return Ok(());
@@ -105,7 +108,9 @@ fn try_main(args: &Args) -> Result<(), Failure> {
         })
         .await?;
         outcome
-    })
+    });
+    runtime.shutdown_timeout(BLOCKING_WORK_TIMEOUT);
+    outcome
 }
 
 /// Keeps the `Status:` line of `systemctl status atmd` up to date. Never returns.

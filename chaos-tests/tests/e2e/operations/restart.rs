@@ -5,6 +5,7 @@ use std::fs;
 use chaos_tests::cluster::{Applied, patient_configuration, steady_configuration};
 use chaos_tests::lab::{ATMD, OBSERVER_INTERFACE, Signal};
 use chaos_tests::nemesis::Fault;
+use rustix::fs::{Mode, OFlags};
 
 use crate::common::{assert_unbroken, ensure, retry, wait};
 use crate::fixture::{Spec, TestCluster, start};
@@ -164,4 +165,24 @@ fn a_restarted_atm_installs_only_the_last_version() {
     let log = cluster.log("atm1");
     let was_compiled = |it: &u8| log[before..].contains(&format!("table compiled version={it} "));
     assert_eq!(Vec::from_iter((1..=5).filter(was_compiled)), [5], "{log}");
+}
+
+#[test]
+fn a_daemon_exits_although_a_read_of_its_configuration_hangs() {
+    let cluster = start!(Spec::new(1, 1).patient());
+    let file = cluster.file("atm1", "clusterserver.conf");
+    let pid = cluster.process_status("atm1", "Pid").unwrap();
+    fs::remove_file(&file).unwrap();
+    cluster.exec("atm1", &["mkfifo", file.to_str().unwrap()]);
+    // The daemon's read hangs while this end is open.
+    let _writer = retry("a reader of the pipe", || {
+        let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        rustix::fs::open(&file, flags, Mode::empty()).map_err(|it| it.to_string())
+    });
+    cluster.lab().signal("atm1", ATMD, Signal::TERM).unwrap();
+    retry("the end of the daemon", || {
+        let threads = fs::read_dir(format!("/proc/{}/task", pid.trim()));
+        let count = threads.map_or(0, Iterator::count);
+        ensure(count <= 1, format!("{count} threads"))
+    });
 }
