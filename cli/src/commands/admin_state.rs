@@ -200,7 +200,7 @@ async fn check_idle(
     for (server, silent) in notes {
         output::log(format_args!(
             "note: {} may still be open: see `atmctl connections --server {server} --state \
-             idle`",
+             silent,idle`",
             count(silent, "silent connection"),
         ));
     }

@@ -207,6 +207,7 @@ fn a_wait_ends_only_when_the_count_of_zero_can_be_trusted() {
     for (mode, connections, quiet, (state, idle_ms), code, message) in [
         ("draining", 0, Some(0), closed, 0, ""),
         ("draining", 0, Some(0), silent, 0, "1 silent connection may"),
+        ("draining", 0, Some(0), silent, 0, "--state silent,"),
         ("draining", 0, Some(0), download, 1, "with recent packets"),
         ("draining", 1, Some(0), closed, 1, "serv1 has 1 connection;"),
         ("draining", 2, Some(1), closed, 1, "1 silent (see `atmctl"),
