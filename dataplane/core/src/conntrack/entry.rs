@@ -18,6 +18,7 @@ use super::wheel::ExpiryQueue;
 use crate::DropReason;
 use crate::conntrack::packed::Packed;
 use crate::offload::fast_path::EntryOwner;
+use crate::table::homes::REPEAT_WINDOW;
 
 /// How long a connection's first packets may wait for its sync record. After 1 s the client
 /// retransmits its SYN (RFC 6298 §2.1), which starts a new attempt.
@@ -133,7 +134,8 @@ pub(crate) enum FlowState {
     /// The connection was taken over as active, and has had no packet since. It cannot be evicted.
     Inherited,
     /// Like `Inherited`, for a TCP connection that was taken over at format level 1. Its record
-    /// would look the same after a close, so it becomes `Idle` unless a packet arrives.
+    /// would look the same after a close, so it becomes `Idle` unless a packet shows that it is
+    /// open. `seen` is the time of the takeover.
     Unconfirmed,
     /// An open TCP connection without a packet for `ConnectionTimeout`. Only a full table evicts
     /// it.
@@ -442,6 +444,12 @@ impl Connection {
                 if state.is_closing() =>
             {
                 state
+            }
+            // This may be the last ACK of a close that the previous ATM has seen.
+            (Protocol::Tcp, FlowState::Unconfirmed, SegmentKind::Ack)
+                if now < self.seen + REPEAT_WINDOW =>
+            {
+                self.state
             }
             (Protocol::Tcp, FlowState::Idle, SegmentKind::Ack)
             | (Protocol::Tcp, _, SegmentKind::Fin(_)) => FlowState::Closing,

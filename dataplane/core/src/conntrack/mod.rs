@@ -441,7 +441,11 @@ impl Connections {
         if entry.state != after
             || !matches!(
                 after,
-                FlowState::Gone | FlowState::Pending | FlowState::Exchange | FlowState::Remote
+                FlowState::Gone
+                    | FlowState::Pending
+                    | FlowState::Exchange
+                    | FlowState::Unconfirmed
+                    | FlowState::Remote
             )
         {
             self.set_state(id, after, now);

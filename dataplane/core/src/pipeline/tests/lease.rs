@@ -126,6 +126,10 @@ fn a_lease_of_an_older_epoch_counts_as_none() {
 #[test]
 fn an_inherited_connection_counts_as_open() {
     let mut rig = Rig::connected();
+    rig.install(ForwardingTable {
+        replicates_phases: true,
+        ..table()
+    });
     rig.established(2);
     rig.sleep(Duration::from_secs(5));
     let progress = |rig: &Rig, port| {

@@ -250,7 +250,12 @@ fn an_upgrade_counts_no_connection_that_had_closed_and_ends_no_silent_one() {
         pair.open(2);
         pair.visit(3);
         pair.switch_over();
-        assert_eq!(pair.send(1, QUORUM, &[ACK]), Verdict::Transmit);
+        // The last ACK of the closed connection comes late. Port 1 is downloading.
+        assert_eq!(pair.send(3, QUORUM, &[ACK]), Verdict::Transmit);
+        for _ in 0..10 {
+            assert_eq!(pair.send(1, QUORUM, &[ACK]), Verdict::Transmit);
+            pair.sleep(SECOND);
+        }
         for atm in [&mut pair.active, &mut pair.backup] {
             atm.install(ForwardingTable {
                 replicates_phases: true,

@@ -183,7 +183,9 @@ fn the_limit_follows_the_configuration_up_and_down() {
 #[test]
 fn a_table_that_is_inherited_in_slices_loses_nothing_meanwhile() {
     const MANY: u16 = 5000;
-    let mut rig = Rig::with(table(), 10, 6000);
+    let mut table = table();
+    table.replicates_phases = true;
+    let mut rig = Rig::with(table, 10, 6000);
     rig.tick();
     rig.resolve_neighbours();
     rig.lease(1, rig.now + TIMEOUT);
