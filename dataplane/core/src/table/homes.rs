@@ -382,6 +382,13 @@ impl ServiceHomes {
         untracked.max(Some(self.activity.orphaned + silence))
     }
 
+    /// Returns whether every connection without an entry has been closed by its client.
+    pub(crate) fn are_unknown_finished(&self, now: Instant) -> bool {
+        let untracked = self.activity.last_untracked;
+        self.agreed.are_orphans_finished
+            && untracked.is_none_or(|last| now >= last + self.longest_silence)
+    }
+
     /// Returns whether a packet without an entry may belong to a live connection.
     pub(crate) fn expects_unknown(&self, now: Instant) -> bool {
         self.unknown_until().is_some_and(|until| now < until)

@@ -400,7 +400,15 @@ impl Exclusive {
         let target = Target::new(cx.service(flow)?, segment, None, home.into());
         if !target.resets {
             let quota = &mut self.adoptions;
-            if !segment.resets() && cx.adopt(flow, home, None, quota, now).is_some() {
+            if !segment.resets()
+                && let Some(id) = cx.adopt(flow, home, None, quota, now)
+            {
+                // The previous ATM has seen its FIN. As an open connection, it would count for
+                // hours because of its last ACK.
+                if cx.service(flow)?.homes.are_unknown_finished(now) {
+                    let fin = SegmentKind::Fin(segment.sequence);
+                    cx.flows.connections.touch(id, fin, now);
+                }
                 return self.decide(cx, flow, segment, frame, now, permit);
             }
             cx.note_untracked(flow, !segment.resets(), now);

@@ -79,6 +79,24 @@ fn an_address_that_moves_away_is_handed_over_unless_it_has_come_back() {
     }
 }
 
+/// The last ACK of a close may reach the successor. After a crash, an ACK may be a keepalive.
+#[test]
+fn the_last_ack_of_a_finished_orphan_does_not_make_it_count() {
+    for (are_orphans_finished, counted) in [(true, 0), (false, 1)] {
+        let mut rig = Rig::hashing(&Homes {
+            are_orphans_finished,
+            ..with_orphans(homes(ALL, ALL, 2))
+        });
+        for _ in 0..2 {
+            assert!(rig.server_of(&segment(1, ACK, 2)).is_some());
+            rig.wait(60 * SECOND);
+            rig.record();
+            let live: u32 = rig.forwarder.loads().values().map(|it| it.live).sum();
+            assert_eq!(live, counted);
+        }
+    }
+}
+
 #[test]
 fn finished_orphans_get_through_and_delay_no_server() {
     let homes = Homes {
