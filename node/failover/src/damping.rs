@@ -9,7 +9,7 @@ use std::time::Duration;
 use model::Instant;
 use model::ids::NodeId;
 
-use crate::fitness::Need;
+use crate::condition::Kind;
 
 /// A move has not helped if, within this time, the new owner loses the addresses or is degraded
 /// like the old one. In the second case, this is also the shortest wait.
@@ -25,10 +25,10 @@ const WAIT_MAX: Duration = Duration::from_mins(10);
 pub(super) struct Damping {
     owner: Option<NodeId>,
     /// The owner's degradations, as far as they are known or suspected.
-    lacks: BTreeSet<Need>,
+    lacks: BTreeSet<Kind>,
     is_preempted: bool,
     /// The time of the voluntary move that is on probation, and the degradations that it fled.
-    probation: Option<(Instant, BTreeSet<Need>)>,
+    probation: Option<(Instant, BTreeSet<Kind>)>,
     /// The wait that the next useless move will cause.
     next_wait: Duration,
     until: Instant,
@@ -36,7 +36,7 @@ pub(super) struct Damping {
 
 impl Damping {
     /// Records the owner and its degradations, which are `None` while it does not answer.
-    pub(super) fn observe(&mut self, owner: NodeId, lacks: Option<BTreeSet<Need>>, now: Instant) {
+    pub(super) fn observe(&mut self, owner: NodeId, lacks: Option<BTreeSet<Kind>>, now: Instant) {
         if self
             .probation
             .take_if(|(at, _)| now >= *at + PROBATION)

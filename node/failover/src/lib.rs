@@ -6,6 +6,7 @@
 // Printing can block if the reader has stalled.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
+pub mod condition;
 pub mod controller;
 mod damping;
 pub mod demotion;
@@ -13,6 +14,7 @@ pub mod fitness;
 pub mod lease;
 pub mod leases;
 pub mod members;
+pub mod monitor;
 pub mod node_leases;
 mod placement;
 pub mod preemption;

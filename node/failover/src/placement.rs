@@ -10,7 +10,6 @@ use model::state::address_groups::AddressGroup;
 
 use super::rank::{Candidate, PoolOrder, rank};
 use crate::damping::Damping;
-use crate::fitness::Need;
 use crate::preemption;
 use crate::preemption::Preemption;
 
@@ -207,7 +206,11 @@ impl Record {
             return false;
         };
         !owner.is_leaving
-            && fitness.faults.keys().eq([&Need::PeerPort])
+            && fitness
+                .faults
+                .keys()
+                .map(|it| it.is_of_peer_port())
+                .eq([true])
             && self.silent_at.is_some_and(|at| now < at + PEER_PORT_GRACE)
     }
 
@@ -226,7 +229,7 @@ pub(super) fn find_defect(owner: &Candidate<'_>, group: &AddressGroup) -> Option
     let check = group.tracks.iter().find(|it| fitness.check(it).is_down);
     let weighted = fitness.weighted(group).find(|(_, it)| it.is_down);
     match fitness.harms(group).next() {
-        Some((need, why)) if !need.is_degradation() => Some(Reason::Failed(why.clone())),
+        Some((kind, why)) if !kind.is_degradation() => Some(Reason::Failed(why.clone())),
         Some((_, why)) if check.is_none() => Some(Reason::Degraded(why.clone())),
         _ => (check.or(weighted.map(|(name, _)| name)).cloned()).map(Reason::CheckFails),
     }
@@ -235,6 +238,7 @@ pub(super) fn find_defect(owner: &Candidate<'_>, group: &AddressGroup) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::condition::Kind;
     use crate::fitness::{Check, Fitness};
 
     fn names(letters: &str) -> Vec<String> {
@@ -259,12 +263,12 @@ mod tests {
         let all = all.filter(|(_, state)| *state != '-');
         let atms = all.map(|((id, name), state)| {
             let faults = [
-                ("fFD", Need::Tracked),
-                ("sF", Need::Servers),
-                ("x", Need::LowLoss),
-                ("p", Need::PeerPort),
-                ("m", Need::AllServers),
-                ("dD", Need::FastDisk),
+                ("fFD", Kind::TrackedDown),
+                ("sF", Kind::NoServers),
+                ("x", Kind::Loss),
+                ("p", Kind::PeerPortClosed),
+                ("m", Kind::LocalCheckFailure),
+                ("dD", Kind::DiskSlow),
             ];
             let faults = faults.into_iter();
             let faults = faults.filter(|(states, _)| states.contains(state));
@@ -274,11 +278,11 @@ mod tests {
                 ..Check::default()
             };
             let fitness = Box::leak(Box::<Fitness>::default());
-            fitness.faults = faults.map(|(_, need)| (need, String::new())).collect();
+            fitness.faults = faults.map(|(_, kind)| (kind, String::new())).collect();
             fitness.checks.insert("t".to_owned(), check);
             fitness
                 .unproven
-                .extend((state == 'y').then_some(Need::LowLoss));
+                .extend((state == 'y').then_some(Kind::Loss));
             fitness.impaired.insert([10, 0, 0, 100].into());
             Candidate {
                 id: NodeId(id),

@@ -10,7 +10,8 @@ use std::time::Duration;
 use model::ids::NodeId;
 use model::state::address_groups::AddressGroup;
 
-use super::fitness::{Check, Fitness, Need};
+use super::condition::Kind;
+use super::fitness::{Check, Fitness};
 
 /// A current or potential owner of an address group.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +56,7 @@ pub(super) fn rank<'a>(
     let goes_by_log = group.is_default() && pool.preempt.is_none();
     ranked.sort_by_key(|it| {
         let ([stays, is_fit, passes], weight, quality) = it.proven(group, |_| false);
-        let ([_, serves_some, _], ..) = it.proven(group, Need::is_partial);
+        let ([_, serves_some, _], ..) = it.proven(group, Kind::is_partial);
         let fitness = [stays, serves_some, is_fit, passes, it.fitness.is_some()];
         let position = order.iter().position(|name| name == it.name);
         (
@@ -67,9 +68,9 @@ pub(super) fn rank<'a>(
 }
 
 /// Whether an ATM is not leaving, has no fault, and passes a group's checks without a weight. Then
-/// come the weight of the other checks that it fails, and whether it meets each of
-/// [`Need::DEGRADATIONS`]. Greater is better.
-type Score = ([bool; 3], Reverse<u32>, [bool; Need::DEGRADATIONS.len()]);
+/// come the weight of the other checks that it fails, and whether it is free of each of
+/// [`Kind::DEGRADATIONS`]. Greater is better.
+type Score = ([bool; 3], Reverse<u32>, [bool; Kind::DEGRADATIONS.len()]);
 
 impl<'a> Candidate<'a> {
     /// Returns true if this ATM is known to be able to serve `group`, even if degraded.
@@ -83,7 +84,7 @@ impl<'a> Candidate<'a> {
     pub(super) fn outranks(&self, other: &Self, group: &AddressGroup, is_serving: bool) -> bool {
         // Ignore partial faults that both ATMs have. For example, dead servers must not keep a
         // floating address on a failed host.
-        let is_shared = |need: Need| need.is_partial() && self.lacks(need) && other.lacks(need);
+        let is_shared = |kind: Kind| kind.is_partial() && self.lacks(kind) && other.lacks(kind);
         let theirs = match is_serving {
             true => other.presumed(group, is_shared),
             false => other.proven(group, is_shared),
@@ -116,12 +117,12 @@ impl<'a> Candidate<'a> {
         group.tracks.iter().map(state).filter(|it| it.weight == 0)
     }
 
-    fn lacks(&self, need: Need) -> bool {
-        self.fitness.is_some_and(|it| !it.meets(need))
+    fn lacks(&self, kind: Kind) -> bool {
+        self.fitness.is_some_and(|it| !it.is_free_of(kind))
     }
 
     /// Returns the pessimistic score, which counts unknown results as failures.
-    fn proven(&self, group: &AddressGroup, is_ignored: impl Fn(Need) -> bool) -> Score {
+    fn proven(&self, group: &AddressGroup, is_ignored: impl Fn(Kind) -> bool) -> Score {
         let unmet = self.fitness.into_iter().flat_map(Fitness::lacks);
         let (is_fit, quality) = self.judge(group, unmet, is_ignored);
         let is_fit = is_fit && self.fitness.is_some();
@@ -132,29 +133,29 @@ impl<'a> Candidate<'a> {
     }
 
     /// Returns the optimistic score, which counts unknown results as successes.
-    fn presumed(&self, group: &AddressGroup, is_ignored: impl Fn(Need) -> bool) -> Score {
+    fn presumed(&self, group: &AddressGroup, is_ignored: impl Fn(Kind) -> bool) -> Score {
         let failures = self.fitness.into_iter().flat_map(|it| it.harms(group));
-        let (is_fit, quality) = self.judge(group, failures.map(|(need, _)| *need), is_ignored);
+        let (is_fit, quality) = self.judge(group, failures.map(|(kind, _)| *kind), is_ignored);
         let passes = !self.required(group).any(|it| it.is_down);
         let weight = Reverse(self.weight_down(group));
         ([!self.is_leaving, is_fit, passes], weight, quality)
     }
 
-    /// Returns whether the ATM can serve `group` despite the `unmet` requirements, and which of
-    /// [`Need::DEGRADATIONS`] it meets.
+    /// Returns whether the ATM can serve `group` despite the conditions `unmet`, and which of
+    /// [`Kind::DEGRADATIONS`] it is free of.
     fn judge(
         &self,
         group: &AddressGroup,
-        unmet: impl Iterator<Item = Need>,
-        is_ignored: impl Fn(Need) -> bool,
-    ) -> (bool, [bool; Need::DEGRADATIONS.len()]) {
-        let affects = |need: &Need| self.fitness.is_some_and(|it| it.affects(*need, group));
+        unmet: impl Iterator<Item = Kind>,
+        is_ignored: impl Fn(Kind) -> bool,
+    ) -> (bool, [bool; Kind::DEGRADATIONS.len()]) {
+        let affects = |kind: &Kind| self.fitness.is_some_and(|it| it.affects(*kind, group));
         let unmet = Vec::from_iter(unmet.filter(affects));
         (
             unmet
                 .iter()
                 .all(|it| it.is_degradation() || is_ignored(*it)),
-            Need::DEGRADATIONS.map(|need| !unmet.contains(&need)),
+            Kind::DEGRADATIONS.map(|kind| !unmet.contains(&kind)),
         )
     }
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use dataplane_core::IfaceId;
+use failover::condition::Conditions;
 use model::ids::NodeId;
 use model::state::{Ineligibility, State};
 use openraft::async_runtime::WatchReceiver;
@@ -13,12 +14,13 @@ use proto::admin::v1::atm_status::Role;
 use proto::peer::v1::HelloResponse;
 
 use super::addresses;
+use super::assessment::Warning;
 use super::relay::{self, Leadership};
 use crate::cluster::Node;
+use crate::cluster::monitor::{Kind, wire};
 use crate::cluster::peer::local_node::address_from;
 use crate::cluster::peer::peers::HelloResults;
 use crate::cluster::raft::Atm;
-use crate::cluster::readiness::Warning;
 use crate::cluster_file::peer_addrs;
 
 /// A point-in-time view of the cluster from this ATM, so that all parts of a status report agree.
@@ -104,11 +106,7 @@ impl<'n> ClusterView<'n> {
         let hello = peer.and_then(|(_, it)| it.as_ref().ok().filter(|it| it.node == id));
         let reachable = mine || hello.is_some();
         let (applied_index, tracked, bgp) = match hello {
-            _ if mine => (
-                self.applied,
-                node.local.readiness.tracked(),
-                node.local.bgp(),
-            ),
+            _ if mine => (self.applied, node.local.monitor.tracked(), node.local.bgp()),
             Some(it) => (it.applied_index, it.tracked.clone(), it.bgp.clone()),
             None => (0, Vec::new(), None),
         };
@@ -177,13 +175,13 @@ impl<'n> ClusterView<'n> {
                 Some(Ineligibility::Disabled(by)) => by.clone(),
                 Some(Ineligibility::Witness) | None => String::new(),
             },
-            fault: match hello {
-                _ if mine => node.fault().unwrap_or_default(),
+            fault: match hello.map(wire::read) {
+                _ if mine => node.fault(),
                 // A witness or a disabled ATM is only expected to vote.
-                Some(hello) if bar.is_some() || hello.fault.is_empty() => hello.vote_fault.clone(),
-                Some(hello) => hello.fault.clone(),
-                None => String::new(),
-            },
+                Some(it) => it.fault().filter(|_| bar.is_none()).or(it.vote_fault()),
+                None => None,
+            }
+            .unwrap_or_default(),
         }
     }
 
@@ -211,15 +209,18 @@ impl<'n> ClusterView<'n> {
             true => "the next step is under way",
             false => "the membership cannot change without a leader",
         };
-        let mut reported = self.node.local.readiness.notices_for("members").into_iter();
-        reported.next().unwrap_or_else(|| pending.to_owned())
+        let own = self.node.local.monitor.conditions();
+        own.text_of(Kind::MembersChanging)
+            .unwrap_or_else(|| pending.to_owned())
     }
 
     /// Returns the notices about the ATMs. `obstacle` explains why the leader was unavailable.
     pub(super) fn notices(&self, atms: &[v1::AtmStatus], obstacle: Option<String>) -> Vec<String> {
         // Several ATMs may report the same notice.
-        let mut reported = BTreeSet::from_iter(self.node.local.readiness.notices());
-        reported.extend(self.hellos().flat_map(|it| it.notices.iter().cloned()));
+        let mut reported = BTreeSet::new();
+        for (_, conditions) in self.conditions() {
+            reported.extend(conditions.notices().map(|it| it.text.clone()));
+        }
         let mut notices = Vec::from_iter(reported);
         notices.extend(held_back(&self.state, &self.members));
         for atm in atms.iter().filter(|atm| !atm.fault.is_empty()) {
@@ -238,15 +239,22 @@ impl<'n> ClusterView<'n> {
 
     /// Returns the notices that need operator action, from all ATMs.
     pub(super) fn warnings(&self) -> Vec<Warning> {
-        let mut warnings = self.node.local.readiness.warnings(&self.node.local.name);
-        for hello in self.hellos() {
-            warnings.extend(hello.warnings.iter().map(|warning| Warning {
-                host: hello.name.clone(),
-                topic: warning.topic.clone(),
-                text: warning.text.clone(),
+        let mut warnings = Vec::new();
+        for (atm, conditions) in self.conditions() {
+            warnings.extend(conditions.warnings().map(|it| Warning {
+                host: atm.to_owned(),
+                topic: it.kind.name(),
+                text: it.text.clone(),
             }));
         }
         warnings
+    }
+
+    /// Returns the name and the conditions of this ATM, and of each that has replied.
+    fn conditions(&self) -> impl Iterator<Item = (&str, Conditions)> {
+        let local = &self.node.local;
+        let others = self.hellos().map(|it| (it.name.as_str(), wire::read(it)));
+        std::iter::once((local.name.as_str(), local.monitor.conditions())).chain(others)
     }
 }
 

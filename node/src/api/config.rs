@@ -16,6 +16,7 @@ use tonic::Status;
 use super::commit::{author, commit, refusal_status, require_group};
 use super::{convert, errors, parts};
 use crate::cluster::Node;
+use crate::cluster::monitor::Kind;
 use crate::cluster::peer::service::missing_programs as missing_here;
 use crate::cluster_file::{ClusterFile, ClusterFileError, peer_addrs_of};
 use crate::forwarding::dataplane::Dataplane;
@@ -195,7 +196,12 @@ async fn off_link_vips(node: &Node, dataplane: &Dataplane, file: &ClusterFile) -
 async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::Warning> {
     let warning = |what| convert::general_warning("members", what);
     let mut found = Vec::new();
-    if let Some(under_way) = node.local.readiness.notices_for("members").first() {
+    if let Some(under_way) = node
+        .local
+        .monitor
+        .conditions()
+        .text_of(Kind::MembersChanging)
+    {
         found.push(warning(format!(
             "the last change of the members is not over ({under_way}); this one takes its place"
         )));

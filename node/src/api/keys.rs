@@ -14,6 +14,7 @@ use super::commit::{author, await_linearizable, check_comment, commit, refusal_s
 use super::errors;
 use super::relay::{self, Client, READ_TIMEOUT};
 use crate::cluster::Node;
+use crate::cluster::monitor::Kind;
 use crate::cluster::rpc::{access, channels};
 use crate::host::Caller;
 
@@ -122,7 +123,7 @@ pub(super) async fn keep_revocations(node: Arc<Node>) {
             if node.has_caught_up() {
                 let restored = restore_revocations(&node);
                 let refusal = access::on_behalf_of(&node.local.name, None, restored).await;
-                node.local.note("revocations", refusal);
+                node.local.monitor.set(Kind::RevocationRefused, refusal);
             }
             sleep(RESTORE_INTERVAL).await;
         }

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::convert::{self, Loads};
 use crate::cluster::Node;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::losses::Losses;
 use crate::host::{self, Host};
@@ -20,19 +21,16 @@ use crate::timing::Timing;
 pub(super) type LimitUsage = watch::Sender<Vec<v1::Limit>>;
 
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The message of [`Kind::NearLimit`] names this share.
 const WARN_PERCENT: u64 = 80;
 
 /// The number of source ports (1024 to 65535) available to SNAT for each server port.
 const SOURCE_PORTS: u64 = 64_512;
 
-fn needs_restart(node: &Node) -> Option<String> {
-    let differs = node.read(|state| {
-        let timing = Timing::from_pool(&state.current()?.config.atm_pool);
-        Some(timing != node.timing)
-    })?;
-    let atm = &node.local.name;
-    (differs && node.has_caught_up())
-        .then(|| format!("{atm} still has the heartbeats of its start: restart its atmd"))
+fn needs_restart(node: &Node) -> bool {
+    let timing = node.read(|state| Some(Timing::from_pool(&state.current()?.config.atm_pool)));
+    timing.is_some_and(|it| it != node.timing) && node.has_caught_up()
 }
 
 /// Periodically publishes the resource usage and updates the related notices. Never returns.
@@ -60,18 +58,14 @@ pub(crate) async fn watch_limits(
         let scarce = limits
             .iter()
             .filter(|limit| limit.used > 0 && limit.used * 100 >= limit.capacity * WARN_PERCENT);
-        let notices = scarce.map(|v1::Limit { name, setting, .. }| {
-            let atm = &node.local.name;
-            format!("{atm} has used {WARN_PERCENT} % of its limit for {name}: make room with `{setting}`")
-        });
-        node.local
-            .readiness
-            .notice("limits", notices.chain(needs_restart(&node)).collect());
+        let monitor = &node.local.monitor;
+        let scarce = scarce.map(|it| Finding::new(&it.name, &it.setting));
+        monitor.observe(Kind::NearLimit, scarce);
+        monitor.set_if(Kind::RestartNeeded, needs_restart(&node));
         published.send_replace(limits);
         // A witness stores every connection, but has no routes and no clients.
         if !node.is_portless {
-            let notices = losses.notices(&node.local.name, &dataplane).await;
-            node.local.readiness.notice("routes", notices);
+            losses.sample(monitor, &dataplane).await;
         }
         tokio::time::sleep(INTERVAL).await;
     }

@@ -52,7 +52,8 @@ pub(super) fn leadership(node: &Node) -> Leadership {
         return Leadership::Mine;
     }
     // An ATM that cannot store a new term still names the old leader, which may be itself.
-    let is_stuck = node.local.readiness.vote_fault().is_some() && !node.has_leader_lease();
+    let is_stuck =
+        node.local.monitor.conditions().vote_fault().is_some() && !node.has_leader_lease();
     let statuses = is_stuck.then(|| node.local.peer_table.statuses());
     let reported = statuses
         .iter()

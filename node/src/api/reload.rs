@@ -20,6 +20,7 @@ use tracing::{info, warn};
 
 use super::{AdminService, errors};
 use crate::cluster::Node;
+use crate::cluster::monitor::Kind;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster_file::{ConfigDigest, digest_of};
 use crate::host::{self, Host};
@@ -320,7 +321,7 @@ impl Reloader {
                 "{path} on {name} cannot be read; version {number} stays in force"
             )),
         };
-        self.local.note("file", notice);
+        self.local.monitor.set(Kind::FileNotInForce, notice);
         Some((number, compared))
     }
 

@@ -18,6 +18,7 @@ use trust::{Authority, KeyError, Stage};
 
 use super::{Api, errors, fan_out, tokens};
 use crate::cluster::Node;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::rpc::access;
 use crate::host::Caller;
 use crate::real_server::plans::{HostProgress, Servers};
@@ -93,10 +94,10 @@ pub(super) async fn finish_steps(node: Arc<Node>, servers: Arc<Servers>) {
         }
         // The hosts need a moment for a step that has only just begun.
         let is_old = surveyed.replace(found.own.stage()) == Some(found.own.stage());
-        let notice = lagging.filter(|_| is_old).map(|LaggingHost { name, .. }| {
-            format!("{name} has not taken the last step of `atmctl pki rotate`: see its log")
-        });
-        node.local.note("rotation", notice);
+        let late = lagging
+            .filter(|_| is_old)
+            .map(|it| Finding::new(&it.name, ""));
+        node.local.monitor.observe(Kind::RotationLate, late);
     }
 }
 

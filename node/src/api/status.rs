@@ -10,14 +10,13 @@ use parking_lot::Mutex;
 use proto::admin::v1;
 
 use super::addresses::{self, Waits};
-use super::assessment::{assess, assess_part};
+use super::assessment::{SERVER_TOPIC, STANDBY_TOPIC, Warning, assess, assess_part};
 use super::cluster_view::ClusterView;
 use super::confirmed_commit::unconfirmed;
 use super::limits::LimitUsage;
 use super::usage::{self, AtmUsage};
 use super::{clients, convert, members};
 use crate::cluster::Node;
-use crate::cluster::readiness::{STANDBY_TOPIC, Warning};
 use crate::forwarding::dataplane::Dataplane;
 use crate::ha::driver::Timeline;
 use crate::health::HealthView;
@@ -97,7 +96,12 @@ impl StatusSources {
         let loads = total.loads;
         let (connections, idle_connections) = convert::sum(&loads);
         let mut servers = convert::servers(state, &loads, &self.health.details());
-        let mut warnings = self.servers.add_reports(&mut servers);
+        let of_servers = self.servers.add_reports(&mut servers).into_iter();
+        let mut warnings = Vec::from_iter(of_servers.map(|(host, text)| Warning {
+            host,
+            topic: SERVER_TOPIC,
+            text,
+        }));
         notices.extend(warnings.iter().map(|warning| warning.text.clone()));
         warnings.extend(view.warnings());
         warnings.extend(self.early_standby_warning(&warnings).filter(|_| is_active));
@@ -183,7 +187,7 @@ impl StatusSources {
         let is_reported = warnings.iter().any(|it| it.topic == STANDBY_TOPIC);
         (self.dataplane.is_standby() && !is_reported).then(|| Warning {
             host: name.clone(),
-            topic: STANDBY_TOPIC.to_owned(),
+            topic: STANDBY_TOPIC,
             text: format!("the cluster stands by until {name} finds the addresses unused"),
         })
     }

@@ -17,6 +17,7 @@ use super::atm_role::{self, Resources};
 use super::failure::ExitReason;
 use super::{AtmView, ended, interfaces};
 use crate::cluster::Node;
+use crate::cluster::monitor::Kind;
 use crate::cluster_file::{ClusterFile, Part, own_names};
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::Host;
@@ -138,10 +139,9 @@ impl AgentSupervisor {
                 Ok(true) => (version, POLL_INTERVAL),
                 Ok(false) | Err(_) => (None, RETRY_INTERVAL),
             };
-            let atm = &node.local.name;
-            let failures = outcome.err().into_iter();
-            let notices = failures.map(|why| format!("{atm} cannot change its server role: {why}"));
-            node.local.readiness.notice("server", notices.collect());
+            node.local
+                .monitor
+                .set(Kind::ServerRoleFailed, outcome.err());
         }
         if self.agent.is_some() || self.name.is_some() {
             self.restore_host().await?;

@@ -30,6 +30,7 @@ use crate::app::failure::ExitReason;
 use crate::app::housekeeping::run_housekeeping;
 use crate::app::recover::find_vip_owner;
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::monitor::Kind;
 use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
 use crate::cluster::peer::clones::{Addresses, Placement};
 use crate::cluster::peer::identity::{self, DataDir, Member};
@@ -106,11 +107,8 @@ pub(super) async fn run_atm(
         () = stop.cancelled() => return Ok(()),
         found = atm.find_group(&mut data) => found?,
     };
-    // Clear the notices about other ATMs. Once the cluster exists, each ATM compares its own file
-    // with the current version.
-    for other in &atm.atms {
-        atm.local.note(&other.name, None);
-    }
+    // Once the cluster exists, each ATM compares its own file with the current version.
+    atm.local.monitor.observe(Kind::FilesDiffer, []);
     // The membership must be on disk before the first vote, and the start count before the cluster
     // learns of this start.
     data.set_member(member.clone())?;
@@ -227,32 +225,23 @@ impl Startup {
 
     /// Starts the gRPC and HTTP servers. They refuse most requests until Raft runs.
     async fn serve(&mut self, listeners: [Box<dyn Listener>; 2]) {
-        let (shared, readiness) = (&self.shared, &self.local.readiness);
+        let (shared, monitor) = (&self.shared, &self.local.monitor);
         let access = Arc::new(Access {
             name: shared.name.clone(),
             trusted: shared.settings.trust.clone(),
             file: shared.file.clone(),
             state_machine: shared.state_machine.clone(),
             keyring: shared.keyring.clone(),
-            readiness: Arc::clone(readiness),
+            monitor: Arc::clone(monitor),
             local: Arc::clone(&self.local),
             budgets: Budgets::default(),
             thread: shared.api_thread.clone(),
         });
-        if !access.trusted.is_empty() {
-            let trusted = access.trusted.iter().map(ToString::to_string);
-            let (name, trusted) = (&shared.name, trusted.collect::<Vec<_>>().join(", "));
-            let warning = format!("{name} lets {trusted} do everything without a key");
-            readiness.advise("trust", [warning].into());
-        }
-        if !shared.keyring.requires_tls() && !shared.host.reserves_low_ports() {
-            let warning = format!(
-                "every user on {} can act as an ATM: create keys, or set \
-                 net.ipv4.ip_unprivileged_port_start to 1024; then restart its atmd",
-                shared.name
-            );
-            readiness.notice("ports", [warning].into());
-        }
+        let trusted = Vec::from_iter(access.trusted.iter().map(ToString::to_string));
+        let trusted = (!trusted.is_empty()).then(|| trusted.join(", "));
+        monitor.set(Kind::TrustedHosts, trusted);
+        let is_open = !shared.keyring.requires_tls() && !shared.host.reserves_low_ports();
+        monitor.set_if(Kind::LowPortsOpen, is_open);
         let (health, health_service) = tonic_health::server::health_reporter();
         health
             .set_service_status("", ServingStatus::NotServing)
@@ -277,9 +266,10 @@ impl Startup {
                 addresses.collect()
             };
             let warn = |why: Vec<String>| {
-                let (advice, warnings) = why.into_iter().partition(|why| why == NO_KEYS);
-                keys.readiness.advise("no-keys", advice);
-                keys.readiness.notice("keys", warnings);
+                let (advice, warnings): (Vec<_>, _) = why.into_iter().partition(|it| it == NO_KEYS);
+                let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
+                keys.monitor.set(Kind::NoKeys, advice.first());
+                keys.monitor.set(Kind::Keys, warning);
             };
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -500,7 +490,7 @@ impl Startup {
             this.state_machine.clone(),
             this.group.clone(),
             &shared.dataplane,
-            Arc::clone(&this.local.readiness),
+            Arc::clone(&this.local.monitor),
             Arc::clone(&this.clock),
         ));
         self.plan_service.start(Arc::clone(&servers));

@@ -18,8 +18,8 @@ use openraft::{ChangeMembers, Instant as _, ServerState};
 use tracing::{debug, info, warn};
 
 use crate::cluster::Node;
+use crate::cluster::monitor::Kind;
 use crate::cluster::raft::{Atm, LogId, Metrics};
-use crate::cluster::readiness::Need;
 use crate::cluster_file::{peer_addrs, peer_addrs_of};
 use crate::timing::next_poll;
 
@@ -74,7 +74,7 @@ impl Members {
                     }
                     None => None,
                 };
-                self.node.local.note("members", notice);
+                self.node.local.monitor.set(Kind::MembersChanging, notice);
                 tokio::select! {
                     () = next_poll(&*self.node.clock, CHECK_INTERVAL) => {}
                     () = self.node.local.stops.asked() => {}
@@ -123,7 +123,7 @@ impl Members {
         }
     }
 
-    /// Records in the readiness state whether this ATM is allowed to become active.
+    /// Tells the monitor whether this ATM is allowed to become active.
     fn update_permission(&self) {
         let node = &self.node;
         // Read the fork, if any, because an operator may have enabled this ATM there.
@@ -146,7 +146,7 @@ impl Members {
                 };
                 self.node.is_portless.then(|| why.to_owned())
             });
-        self.node.local.readiness.set_fault(Need::Permission, why);
+        self.node.local.monitor.set(Kind::Ineligible, why);
     }
 
     /// Returns the planner's input and the log ID of the current membership entry. Returns `None`

@@ -2,13 +2,13 @@
 
 pub(crate) mod lease;
 pub(crate) mod members;
+pub(crate) mod monitor;
 mod node;
 pub(crate) mod node_lease;
 pub(crate) mod peer;
 pub(crate) mod peer_table;
 pub(crate) mod planned_stop;
 pub(crate) mod raft;
-pub(crate) mod readiness;
 pub(crate) mod replica;
 pub(crate) mod rpc;
 pub(crate) mod survey;

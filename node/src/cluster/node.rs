@@ -137,15 +137,11 @@ impl Node {
     /// vote.
     pub(crate) fn fault(&self) -> Option<String> {
         let bar = self.read(|state| state.ineligibility(&self.local.name));
-        let fault = self.local.readiness.failure().map(|(_, why)| why);
+        let conditions = self.local.monitor.conditions();
+        let fault = conditions.failure();
         let fault = fault.filter(|_| bar.is_none() && self.has_caught_up());
         // An ATM needs no disk to go on serving.
-        fault.or_else(|| {
-            self.local
-                .readiness
-                .vote_fault()
-                .filter(|_| !self.has_leader_lease())
-        })
+        fault.or_else(|| conditions.vote_fault().filter(|_| !self.has_leader_lease()))
     }
 
     /// Returns the addresses that this ATM should serve now.

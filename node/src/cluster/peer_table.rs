@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use failover::fitness::{Fitness, Need};
+use failover::fitness::Fitness;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -18,7 +18,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tonic::Status;
 
 use crate::cluster::Node;
-use crate::cluster::peer::local_node::{HelloPurpose, address_from, address_to};
+use crate::cluster::monitor::{Kind, wire};
+use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer::peers::{HelloResults, PeerClient};
 
 /// The interval between two queries of a peer that reports no change.
@@ -33,27 +34,6 @@ const REACHED_FOR: Duration = Duration::from_millis(2500);
 /// The time for which a reply stays in use while this ATM's own link loses frames. TCP backs off on
 /// such a link, so replies can be many seconds apart.
 const KEPT_UNDER_LOSS: Duration = Duration::from_secs(30);
-
-/// Maps each `Need` to its protobuf value.
-const NEEDS: [(Need, v1::fault::Need); 17] = [
-    (Need::Permission, v1::fault::Need::Permission),
-    (Need::Ipv4, v1::fault::Need::Ipv4),
-    (Need::Link, v1::fault::Need::Link),
-    (Need::Port, v1::fault::Need::Port),
-    (Need::Engine, v1::fault::Need::Engine),
-    (Need::PeerPort, v1::fault::Need::PeerPort),
-    (Need::Floating, v1::fault::Need::Floating),
-    (Need::Disk, v1::fault::Need::Disk),
-    (Need::Tracked, v1::fault::Need::Tracked),
-    (Need::Firewall, v1::fault::Need::Firewall),
-    (Need::Servers, v1::fault::Need::Servers),
-    (Need::Running, v1::fault::Need::Running),
-    (Need::Checked, v1::fault::Need::Checked),
-    (Need::Bgp, v1::fault::Need::Bgp),
-    (Need::LowLoss, v1::fault::Need::LowLoss),
-    (Need::AllServers, v1::fault::Need::AllServers),
-    (Need::FastDisk, v1::fault::Need::FastDisk),
-];
 
 /// The replies of the other members of this cluster, by name.
 #[derive(Debug, Default)]
@@ -91,7 +71,7 @@ impl PeerTable {
         let lossy_since = *self.lossy_since.lock();
         self.select(|entry| {
             let is_kept = lossy_since.is_some_and(|since| entry.asked >= since);
-            let is_kept = is_kept && read_fitness(&entry.reply).meets(Need::LowLoss);
+            let is_kept = is_kept && read_fitness(&entry.reply).is_free_of(Kind::Loss);
             entry.is_current() || (is_kept && entry.at.elapsed() < KEPT_UNDER_LOSS)
         })
     }
@@ -224,38 +204,9 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
-/// Writes this ATM's fitness into a Hello response, except for the tracked checks.
-pub(crate) fn write_fitness(mut fitness: Fitness, reply: &mut v1::HelloResponse) {
-    for (need, code) in NEEDS.map(|(need, code)| (need, code.into())) {
-        let why = fitness.faults.remove(&need);
-        reply
-            .faults
-            .extend(why.map(|why| v1::Fault { need: code, why }));
-        reply
-            .doubts
-            .extend(fitness.unproven.contains(&need).then_some(code));
-    }
-    reply.impaired_addresses = fitness.impaired.iter().map(address_to).collect();
-}
-
-/// Reads the fitness in a Hello response, except for the tracked checks. An unknown `Need` counts
-/// as a tracked check.
+/// Reads the fitness in a Hello response, except for the tracked checks.
 pub(crate) fn read_fitness(reply: &v1::HelloResponse) -> Fitness {
-    let need = |code: i32| {
-        let known = NEEDS.iter().find(|(_, known)| i32::from(*known) == code);
-        known.map_or(Need::Tracked, |it| it.0)
-    };
-    let faults = reply.faults.iter();
-    Fitness {
-        faults: faults.map(|it| (need(it.need), it.why.clone())).collect(),
-        unproven: reply.doubts.iter().copied().map(need).collect(),
-        impaired: reply
-            .impaired_addresses
-            .iter()
-            .filter_map(address_from)
-            .collect(),
-        ..Fitness::default()
-    }
+    wire::read(reply).fitness()
 }
 
 #[cfg(test)]
@@ -277,12 +228,16 @@ mod tests {
         sleep(QUERY_INTERVAL).await;
         table.set_lossy(true);
         table.record("after", Instant::now(), Some(Default::default()));
-        let doubts = vec![v1::fault::Need::LowLoss.into()];
+        let conditions = vec![v1::Condition {
+            kind: Kind::Loss.name().to_owned(),
+            is_suspected: true,
+            ..Default::default()
+        }];
         table.record(
             "lossy",
             Instant::now(),
             Some(v1::HelloResponse {
-                doubts,
+                conditions,
                 ..Default::default()
             }),
         );

@@ -97,7 +97,7 @@ impl PlannedStops {
 /// rejoined, waits for that ATM to become a voter, because only a voter can take over.
 pub(crate) async fn announce(node: &Node) {
     node.local.stops.is_own.store(true, Ordering::Relaxed);
-    node.local.readiness.announce_change();
+    node.local.monitor.announce_change();
     if !has_no_spare_voter(node) {
         return;
     }

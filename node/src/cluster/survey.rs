@@ -9,8 +9,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Node;
+use crate::cluster::monitor::Kind;
 use crate::cluster::peer_table::read_fitness;
-use crate::cluster::readiness::Need;
 use crate::host::Host;
 use crate::timing::next_poll;
 
@@ -76,7 +76,7 @@ async fn sample_index(node: &Node) {
 fn may_any_disk_be_slow(node: &Node) -> bool {
     let peers = node.local.peer_table.statuses();
     let mut peers = peers.iter().map(|it| read_fitness(it));
-    peers.any(|it| !it.meets(Need::FastDisk)) || node.store.latency().has_backlog()
+    peers.any(|it| !it.is_free_of(Kind::DiskSlow)) || node.store.latency().has_backlog()
 }
 
 async fn probe_disk(node: &Node, host: &dyn Host, data_dir: &Path) {

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use super::dataplane::{Dataplane, ServerRoute};
 use crate::cluster::Node;
+use crate::cluster::monitor::Finding;
 
 /// Returns true if `address` is on a directly connected network or belongs to this ATM.
 pub(crate) async fn is_on_link(dataplane: &Dataplane, address: IpAddr) -> bool {
@@ -17,8 +18,8 @@ pub(crate) async fn is_on_link(dataplane: &Dataplane, address: IpAddr) -> bool {
     }
 }
 
-/// Returns a warning if another ATM and an ARP-announced VIP are both outside this ATM's networks.
-pub(crate) async fn notice(node: &Node, dataplane: &Dataplane) -> Option<String> {
+/// Returns a finding if another ATM and an ARP-announced VIP are both outside this ATM's networks.
+pub(crate) async fn find(node: &Node, dataplane: &Dataplane) -> Option<Finding> {
     let atms: Vec<(String, IpAddr)> = node.read(|state| {
         let Some(current) = state.current() else {
             return Vec::new();
@@ -58,10 +59,7 @@ pub(crate) async fn notice(node: &Node, dataplane: &Dataplane) -> Option<String>
         }
         for (vip, _) in dataplane.announced().await {
             if !is_on_link(dataplane, vip).await {
-                return Some(format!(
-                    "{vip} is announced by ARP, but is on no network of {own}, and neither is the \
-                     ATM {other}: add announce=bgp to its VirtualHost"
-                ));
+                return Some(Finding::new(vip, other));
             }
         }
     }

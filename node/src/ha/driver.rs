@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::{Hop, LinkReplies};
+use failover::condition::Kind;
 use failover::controller;
 use failover::controller::{Action, Controller, Event, Member, Observation, Settings, Step, Task};
-use failover::fitness::{Check, Fitness, Need};
+use failover::fitness::{Check, Fitness};
 pub(crate) use failover::takeover::{SwitchedOver, SwitchoverError, Timeline};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -104,7 +105,7 @@ impl Driver {
         let mut controller = Controller::new(settings, node.clock.now());
         let (mut roles, mut states) = (node.raft.server_metrics(), node.state_machine.watch());
         let (mut own, mut peers) = (
-            node.local.readiness.changes(),
+            node.local.monitor.changes(),
             node.local.peer_table.changes(),
         );
         let (mut frames, mut heard) = (self.dataplane.engine().heard(), LinkReplies::default());
@@ -198,7 +199,7 @@ impl Driver {
     /// Returns this ATM's fitness, and a list of all members with their fitness.
     fn describe_members(&self, membership: &StoredMembership) -> (Fitness, Vec<Member>) {
         let (node, local) = (&self.node, &self.node.local);
-        let (checks, bgp) = (local.readiness.tracked(), local.bgp());
+        let (checks, bgp) = (local.monitor.tracked(), local.bgp());
         // Require each peer to pass this ATM's tracked checks too, because the peer may not have
         // the latest configuration yet.
         let describe = |fitness, theirs: &[v1::TrackedCheck], session: Option<&v1::BgpSession>| {
@@ -206,14 +207,14 @@ impl Driver {
             let of_pool = checks.iter().chain(theirs).filter(|it| it.is_of_pool());
             let mut required = of_pool.filter(|it| it.weight == 0);
             if !required.all(|it| fitness.check(&it.name).passes) {
-                fitness.unproven.insert(Need::Tracked);
+                fitness.unproven.insert(Kind::TrackedDown);
             }
             if bgp.is_some() && !session.is_some_and(v1::BgpSession::is_usable) {
-                fitness.unproven.insert(Need::Bgp);
+                fitness.unproven.insert(Kind::BgpDown);
             }
             fitness
         };
-        let own = describe(local.readiness.fitness(), &checks, bgp.as_ref());
+        let own = describe(local.monitor.conditions().fitness(), &checks, bgp.as_ref());
         let (statuses, suspected) = (local.peer_table.last_known(), self.health.suspected());
         let members = membership.nodes().map(|(id, atm)| {
             let (status, id) = (statuses.iter().find(|it| it.node == *id), NodeId(*id));
@@ -223,7 +224,7 @@ impl Driver {
                 // noticed the fault itself yet.
                 fitness
                     .unproven
-                    .extend(suspected.get(&id).map(|_| Need::Servers));
+                    .extend(suspected.get(&id).map(|_| Kind::NoServers));
                 fitness
             });
             let is_stopping = local.stops.contains(id) || status.is_some_and(|it| it.is_stopping);

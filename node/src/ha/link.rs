@@ -20,6 +20,7 @@ use tracing::warn;
 
 use super::driver::Driver;
 use crate::cluster::TieBreakerStatus;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::peer::identity;
 use crate::cluster::peer_table::QUERY_INTERVAL;
 use crate::forwarding::dataplane::ServerRoute;
@@ -295,39 +296,19 @@ impl Driver {
             hears_peer,
         });
         *self.node.local.tie_breaker.lock() = status;
-        let deaf = survey.is_deaf.then(|| {
-            let name = &self.node.local.name;
-            let why = if survey.is_apart {
-                "the ATMs share no Ethernet"
-            } else {
-                "the broadcasts of another ATM do not arrive"
-            };
-            format!(
-                "{why}, so {name} does not take over without a majority: add a witness, or let ARP \
-                 broadcasts pass between the ATMs"
-            )
-        });
-        self.node.local.note("beacons", deaf);
-        let limited = rules.has_failed_rehearsal().then(|| {
-            format!(
-                "{} could not take over alone, because the tie-breaker misses its requests at the \
-                 rate of a takeover: let the switch and that host pass 15 ARP packets a second",
-                self.node.local.name
-            )
-        });
-        self.node.local.note("tie-breaker-rate", limited);
+        let monitor = &self.node.local.monitor;
+        let why = match survey.is_apart {
+            true => "the ATMs share no Ethernet",
+            false => "the broadcasts of another ATM do not arrive",
+        };
+        monitor.set(Kind::BeaconsLost, survey.is_deaf.then_some(why));
+        monitor.set_if(Kind::TieBreakerLimited, rules.has_failed_rehearsal());
         // Ignore VIP claims older than one lease period, because they come from the previously
         // active ATM.
         let is_current = |at: Instant| now < at + self.node.timing.lease;
         let claim = heard.claim;
         let claim = claim.filter(|(.., at)| rules.is_probing() && is_current(*at));
-        let notice = claim.map(|(vip, mac, _)| {
-            format!(
-                "{} does not take over, because the host at {mac} answers for {vip}: take the \
-                 address away from that host",
-                self.node.local.name
-            )
-        });
-        self.node.local.note("takeover", notice);
+        let claim = claim.map(|(vip, mac, _)| Finding::new(vip, mac));
+        monitor.observe(Kind::TakeoverBlocked, claim);
     }
 }

@@ -12,7 +12,7 @@ use tracing::{info, trace, warn};
 
 use super::driver::{Driver, Responder};
 use crate::cluster::Node;
-use crate::cluster::readiness::STANDBY_TOPIC;
+use crate::cluster::monitor::Kind;
 
 #[derive(Default)]
 pub(super) struct Reporter {
@@ -80,13 +80,7 @@ impl Reporter {
             Report::Response(outcome) => drop(self.requester.take().map(|it| it.send(outcome))),
             Report::SwitchedOver(Ok(done)) => info!(to = done.to, "switchover complete"),
             Report::SwitchedOver(Err(error)) => warn!(%error, "switchover failed"),
-            Report::StandingBy(why) => {
-                let name = &node.local.name;
-                let notice = why.map(|why| {
-                    format!("the cluster stands by, and {name} will take over the addresses: {why}")
-                });
-                node.local.note(STANDBY_TOPIC, notice);
-            }
+            Report::StandingBy(why) => node.local.monitor.set(Kind::Standby, why),
             Report::Forking { is_stalled: true } => {
                 warn!("log stalled: serving without replication")
             }

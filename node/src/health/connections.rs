@@ -4,8 +4,7 @@
 //! the status queries notice nothing. An election and a restart need new connections, and so do the
 //! clients of a floating address.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use failover::members::PeerAddr;
@@ -13,9 +12,9 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::Node;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer_table::read_fitness;
-use crate::cluster::readiness::Need;
 
 /// The interval between two attempts, and the interval after one has failed.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -32,11 +31,10 @@ const FAILURES_TO_REPORT: u32 = 5;
 /// needs several round trips, so on an overloaded host it times out although nothing blocks it.
 const PROMPT: Duration = Duration::from_millis(100);
 
-/// Runs the check, and keeps `is_own_fault` true while this host accepts no connection even from
-/// itself. Never returns.
-pub(super) async fn run(node: &Node, is_own_fault: &AtomicBool) {
+/// Runs the check. Never returns.
+pub(super) async fn run(node: &Node) {
     let mut failures = BTreeMap::<String, u32>::new();
-    let mut begun = Instant::now();
+    let (mut begun, mut is_own) = (Instant::now(), false);
     loop {
         let is_new = |count: &u32| *count < FAILURES_TO_REPORT;
         let pause = match failures.values().any(is_new) {
@@ -71,26 +69,22 @@ pub(super) async fn run(node: &Node, is_own_fault: &AtomicBool) {
         // A lossy link fails many attempts too, and has a warning of its own.
         let lossy = statuses
             .iter()
-            .filter(|it| !read_fitness(it).meets(Need::LowLoss));
+            .filter(|it| !read_fitness(it).is_free_of(Kind::Loss));
         let lossy = Vec::from_iter(lossy.map(|it| it.name.as_str()));
-        let is_lossless = node.local.readiness.fitness().meets(Need::LowLoss);
+        let monitor = &node.local.monitor;
+        let is_lossless = monitor.conditions().fitness().is_free_of(Kind::Loss);
         blocked.retain(|name| is_lossless && !lossy.contains(name));
-        let was_own = is_own_fault.load(Ordering::Relaxed);
-        let is_own = (was_own || !blocked.is_empty())
+        // The fault is this host's own if it accepts no connection even from itself.
+        is_own = (is_own || !blocked.is_empty())
             && !is_connected
             && !connects(node, own).await
-            && (was_own || replies_promptly(node, blocked[0]).await);
-        is_own_fault.store(is_own, Ordering::Relaxed);
-        let warnings = blocked.iter().filter(|_| !is_own).map(|other| {
-            format!(
-                "{own} cannot open new connections to {other}, although the open ones work: allow \
-                 TCP port {} in the firewalls, and see whether a conntrack table is full",
-                node.peer_port
-            )
-        });
-        node.local
-            .readiness
-            .notice("new-connections", BTreeSet::from_iter(warnings));
+            && (is_own || replies_promptly(node, blocked[0]).await);
+        monitor.set(Kind::NoNewConnections, is_own.then_some(node.peer_port));
+        let others = blocked.iter().filter(|_| !is_own);
+        monitor.observe(
+            Kind::PeerBlocked,
+            others.map(|it| Finding::new(it, node.peer_port)),
+        );
     }
 }
 

@@ -12,9 +12,8 @@ use tokio::time::Instant;
 
 use super::prober::Prober;
 use crate::cluster::Node;
+use crate::cluster::monitor::{Finding, Kind, wire};
 use crate::cluster::peer::bootstrap::SILENCE;
-use crate::cluster::peer_table::read_fitness;
-use crate::cluster::readiness::{Need, Quality};
 
 /// The interval between comparisons while this ATM's results differ from the others'.
 pub(super) const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,7 +34,7 @@ impl Dissent {
         self.targets.is_empty() && self.silent_since.is_none()
     }
 
-    /// Compares this ATM's results with the verdicts, and publishes [`Need::AllServers`].
+    /// Compares this ATM's results with the verdicts, for [`Kind::LocalCheckFailure`].
     /// `fresh_for` has the time for which each target's result stays fresh.
     pub(super) fn publish(
         &mut self,
@@ -78,19 +77,19 @@ impl Dissent {
             .silent_since
             .is_some_and(|since| now >= since + patience);
         let unexplained = silent.first().filter(|_| is_lasting && silence.is_none());
-        let unexplained = unexplained.map(|vip| describe_silence(&node.local.name, *vip));
-        node.local
-            .readiness
-            .notice("silent-vip", unexplained.into_iter().collect());
+        let monitor = &node.local.monitor;
+        monitor.observe(
+            Kind::VipSilent,
+            unexplained.map(|vip| Finding::new(vip, "")),
+        );
         vips.extend(silent);
-        let quality = match warning.or(silence) {
-            Some(why) => Quality::Degraded(why),
-            None if vips.is_empty() => Quality::Good,
-            None => Quality::Doubtful,
-        };
-        let readiness = &node.local.readiness;
-        readiness.set_impaired(vips);
-        readiness.set_quality(Need::AllServers, "servers", quality);
+        let finding = warning.or(silence).map(|why| Finding::new("", why));
+        let finding = finding.or_else(|| (!vips.is_empty()).then(Finding::suspected));
+        let finding = finding.map(|it| Finding {
+            addresses: vips,
+            ..it
+        });
+        monitor.observe(Kind::LocalCheckFailure, finding);
     }
 
     /// Returns a warning if one of the `silent` VIPs has worked for another ATM for `patience`. The
@@ -102,8 +101,9 @@ impl Dissent {
         patience: Duration,
     ) -> Option<String> {
         let (statuses, now) = (node.local.peer_table.statuses(), Instant::now());
-        let serving = statuses.iter().filter(|it| it.fault.is_empty());
-        let peers = Vec::from_iter(serving.map(|it| read_fitness(it).impaired));
+        let serving = statuses.iter().map(|it| wire::read(it));
+        let serving = serving.filter(|it| it.fault().is_none());
+        let peers = Vec::from_iter(serving.map(|it| it.fitness().impaired));
         let own = silent
             .iter()
             .filter(|vip| peers.iter().any(|it| !it.contains(vip)));
@@ -119,16 +119,6 @@ impl Dissent {
             node.local.name
         ))
     }
-}
-
-/// Returns the warning for a VIP at which no server replies to the ATM `atm`. The servers stay in
-/// rotation, but nothing shows that clients are served.
-fn describe_silence(atm: &str, vip: IpAddr) -> String {
-    format!(
-        "the servers reply to {atm} at their own addresses, but none does at {vip}: each needs the \
-         VIP and must accept its packets (IP protocols 4 and 41 for a tunnel), and {atm} must \
-         accept packets on atmchk0"
-    )
 }
 
 /// Returns the time within which the other ATMs see a real failure and report it: about one check.

@@ -52,7 +52,7 @@ use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
 use crate::cluster::Node;
-use crate::cluster::readiness::Need;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
 
@@ -268,7 +268,7 @@ pub(crate) async fn run(
             changed = state_watches.changed() => if changed.is_err() { return },
             Ok(()) = serving.changed() => {}
             _ = tick.tick() => {
-                task.publish_readiness();
+                task.sample_conditions();
                 task.report.request();
                 task.judgement.request();
                 task.scripts_are_due = true;
@@ -387,24 +387,16 @@ impl HealthTask {
         if bypass == self.bypass {
             return;
         }
-        let local = &self.node.local;
-        local.note(
-            "stall",
-            bypass.as_ref().map(|_| {
-                format!(
-                    "the log of {} is stalled, so its crash would lose the new connections, and \
-                     another ATM may not take over: check the disks",
-                    local.name
-                )
-            }),
-        );
+        self.node
+            .local
+            .monitor
+            .set_if(Kind::LogStalled, bypass.is_some());
         self.bypass.clone_from(&bypass);
         dataplane.set_log_bypass(bypass).await;
     }
 
-    /// Updates this ATM's readiness according to whether it can reach any server. Also publishes a
-    /// notice for each error that prevents it from running checks.
-    fn publish_readiness(&mut self) {
+    /// Tells the monitor whether this ATM can reach any server, and which checks it cannot run.
+    fn sample_conditions(&mut self) {
         let now = tokio::time::Instant::now();
         if !self.prober.sees_all_down() {
             (self.isolated_since, self.is_isolated) = (None, false);
@@ -420,43 +412,38 @@ impl HealthTask {
         // `patience` is 0 before the first configuration, but then no target is down either.
         self.is_isolated |= self.prober.sees_all_down() && now.duration_since(since) >= patience;
         let is_isolated = self.prober.sees_all_down() && self.is_isolated;
-        let why = is_isolated.then(|| "no server answers it".to_owned());
-        self.node.local.readiness.set_fault(Need::Servers, why);
+        let monitor = &self.node.local.monitor;
+        monitor.set_if(Kind::NoServers, is_isolated);
         self.dissent
             .publish(&self.node, &self.prober, &self.fresh_for);
         let mut reasons = BTreeMap::<&Reason, Vec<&CheckTarget>>::new();
         for (target, reason) in self.prober.unable() {
             reasons.entry(reason).or_default().push(target);
         }
-        let name = &self.node.local.name;
         // A silent VIP has a warning of its own.
         let is_silent = !self.prober.silent_vips().is_empty();
         let probe_path_error = self.prober.probe_path_error().filter(|_| !is_silent);
-        let probe_path_error = probe_path_error.map(|why| {
-            format!(
-                "{name} checks services at the servers' own addresses, not at virtual ones: {why}"
-            )
-        });
-        let notices = self.node.read(|state| {
-            let notice = |(reason, targets): (&Reason, Vec<&CheckTarget>)| {
+        monitor.set(Kind::NoProbePath, probe_path_error);
+        let (unable, refused) = self.node.read(|state| {
+            let finding = |(reason, targets): (&Reason, Vec<&CheckTarget>)| {
                 let what = dissent::describe(state, targets.first()?);
-                let more = match targets.len() - 1 {
-                    0 => String::new(),
-                    more => format!(" and {more} more"),
-                };
-                Some(format!("{name} cannot check {what}{more}: {reason}"))
+                Some(match targets.len() - 1 {
+                    0 => Finding::new(what, reason),
+                    more => Finding::new(format!("{what} and {more} more"), reason),
+                })
             };
-            let unable = reasons.into_iter().filter_map(notice);
             // Report programs that atmd.toml does not allow right away, because a script may not be
             // needed for months.
             let current = state.current().into_iter();
             let refused = current.flat_map(|current| self.node.programs.refusals(&current.config));
-            let refused = refused.map(|why| format!("{name} will not use {why}"));
-            unable.chain(refused).collect()
+            let unable = reasons.into_iter().filter_map(finding);
+            (Vec::from_iter(unable), Vec::from_iter(refused))
         });
-        let readiness = &self.node.local.readiness;
-        readiness.notice("checks", notices);
-        readiness.advise("probe-path", probe_path_error.into_iter().collect());
+        monitor.observe(Kind::CannotCheck, unable);
+        monitor.observe(
+            Kind::ProgramRefused,
+            refused.iter().map(|it| Finding::new(it, "")),
+        );
     }
 
     fn describe_ownership(&self) -> String {

@@ -4,18 +4,15 @@
 //! interface. If other hosts reply, the fault is elsewhere and this ATM only warns. If no host
 //! replies, the interface is down.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dataplane_core::Silence;
 use failover::tie_breaker::BEACON_VALIDITY;
 use model::ids::NodeId;
 
 use crate::cluster::Node;
+use crate::cluster::monitor::{Finding, Kind, wire};
 use crate::forwarding::dataplane::Dataplane;
-
-/// The number of consecutive self-checks after which a finding is reported, or a backup's fault is
-/// withdrawn. It spans more than one round of probes.
-const CHECKS: u32 = 3;
 
 /// The number of consecutive self-checks in which an ATM must be running before its silence counts.
 /// After a partition heals, the dataplane reports the old silence for up to two rounds of probes.
@@ -24,11 +21,6 @@ const RUNNING_CHECKS: u32 = 6;
 /// The state of one ATM's interfaces across self-checks.
 #[derive(Debug, Default)]
 pub(super) struct SilenceCheck {
-    fault: Option<String>,
-    /// The number of consecutive self-checks that have contradicted `fault`.
-    contradicted: u32,
-    /// The number of consecutive self-checks that produced a warning.
-    warned: u32,
     /// The number of consecutive self-checks in which each other ATM was running, by node ID.
     running: BTreeMap<u64, u32>,
     /// The node IDs of the ATMs that had answered the latest Hello at the last self-check.
@@ -36,13 +28,9 @@ pub(super) struct SilenceCheck {
 }
 
 impl SilenceCheck {
-    /// Runs one self-check. Returns why an interface is down, and the warnings for operators.
-    pub(super) async fn run(
-        &mut self,
-        node: &Node,
-        dataplane: &Dataplane,
-    ) -> (Option<String>, BTreeSet<String>) {
-        let mut warnings = BTreeSet::new();
+    /// Takes one sample of [`Kind::LinkSilent`] and [`Kind::NeighbourSilent`].
+    pub(super) async fn run(&mut self, node: &Node, dataplane: &Dataplane) {
+        let mut unheard = Vec::new();
         // The Peer port may be on the silent interface, so a missing Hello proves nothing.
         let mut heard = beacon_senders(node, dataplane);
         let mut answering = Vec::new();
@@ -59,13 +47,9 @@ impl SilenceCheck {
                 for (interface, silence) in dataplane.silences() {
                     if is_silent(node, &silence, atm.node)
                         && !silence.is_total
-                        && atm.fault.is_empty()
+                        && wire::read(atm).fault().is_none()
                     {
-                        warnings.insert(format!(
-                            "{} gets no reply from {} on {interface}: check the switch ports and \
-                             VLANs of both",
-                            node.local.name, atm.name
-                        ));
+                        unheard.push(Finding::new(format!("{} on {interface}", atm.name), ""));
                     }
                 }
             }
@@ -79,19 +63,10 @@ impl SilenceCheck {
             silence.is_total && steady.any(|(atm, _)| is_silent(node, silence, *atm))
         };
         let fault = dataplane.silences().into_iter().rfind(is_down);
-        let fault = fault.map(|(interface, _)| {
-            format!(
-                "{interface} receives nothing from its neighbours, although other ATMs are \
-                 running: check its switch port and VLAN"
-            )
-        });
-        self.warned = self.warned.saturating_add(1);
-        if warnings.is_empty() {
-            self.warned = 0;
-        } else if self.warned < CHECKS {
-            warnings.clear();
-        }
-        (self.settle(fault, node.has_leader_lease()), warnings)
+        let monitor = &node.local.monitor;
+        monitor.set_active(node.has_leader_lease());
+        monitor.set(Kind::LinkSilent, fault.map(|(interface, _)| interface));
+        monitor.observe(Kind::NeighbourSilent, unheard);
     }
 
     /// Counts one self-check for the ATMs that were `heard` recently or are `answering` now.
@@ -106,21 +81,6 @@ impl SilenceCheck {
         let running = heard.iter().chain(&answering);
         self.running = running.map(|atm| (*atm, checks(atm))).collect();
         self.answering = answering;
-    }
-
-    /// Debounces the fault. The active ATM is the last to report it and the first to clear it, so
-    /// that a network-wide outage or recovery causes no switchover.
-    fn settle(&mut self, found: Option<String>, is_active: bool) -> Option<String> {
-        let needed = match (found.is_some(), is_active) {
-            (true, true) => 2 * CHECKS,
-            (false, true) => 1,
-            (_, false) => CHECKS,
-        };
-        self.contradicted += 1;
-        if found.is_some() == self.fault.is_some() || self.contradicted >= needed {
-            (self.fault, self.contradicted) = (found, 0);
-        }
-        self.fault.clone()
     }
 }
 
@@ -156,16 +116,5 @@ mod tests {
             check.running[&7]
         });
         assert_eq!(counts, [1, 2, 3, 4, 1, 2]);
-    }
-
-    #[test]
-    fn the_active_atm_reports_a_fault_last_and_withdraws_it_first() {
-        let checks_until = |is_active| {
-            let mut check = SilenceCheck::default();
-            [Some("down".to_owned()), None]
-                .map(|found| (1..20).find(|_| check.settle(found.clone(), is_active) == found))
-        };
-        assert_eq!(checks_until(true), [Some(6), Some(1)]);
-        assert_eq!(checks_until(false), [Some(3), Some(3)]);
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the checks of the `Track` lines on this host, and records their changes as events
 //! (ADR-0030).
 //!
-//! Invariant: this module only reports to [`Readiness`](crate::cluster::readiness::Readiness). The
+//! Invariant: this module only reports to the [monitor](crate::cluster::monitor). The
 //! controller decides on a switchover or a move.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -192,7 +192,7 @@ impl Tracker {
             virtual_hosts: check.virtual_hosts.clone(),
             weight: check.track.weight,
         });
-        self.node.local.readiness.set_tracked(checks.collect());
+        self.node.local.monitor.set_tracked(checks.collect());
     }
 }
 
@@ -286,7 +286,7 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
 
 /// Adds every ATM's changed verdicts to the event log while this ATM is active. Never returns.
 async fn record_changes(node: &Node) {
-    let mut tracked = node.local.readiness.watch_tracked();
+    let mut tracked = node.local.monitor.watch_tracked();
     loop {
         let own = tracked.borrow_and_update().clone();
         if !own.is_empty() && node.has_leader_lease() {

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::uplink::{Uplink, UplinkState};
-use crate::cluster::readiness::Need;
+use crate::cluster::monitor::Kind;
 use crate::cluster::replica::StateWatch;
 use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::firewall::Coverage;
@@ -394,7 +394,7 @@ impl Speaker {
     /// this ATM's fault, if it has one.
     fn check_uplinks(&mut self, own: [bool; 2]) -> Option<String> {
         let (local, now) = (&self.node.local, self.node.clock.now());
-        let (statuses, mut fault, mut warning) = (local.peer_table.last_known(), None, None);
+        let (statuses, mut fault, mut lost_by_all) = (local.peer_table.last_known(), None, None);
         for (at, (version, uplink)) in [4, 6].into_iter().zip(&mut self.uplinks).enumerate() {
             let mut sessions = statuses.iter().filter_map(|it| it.bgp.as_ref());
             let has_other = sessions.any(|it| [it.has_default_ipv4, it.has_default_ipv6][at]);
@@ -410,17 +410,10 @@ impl Speaker {
                          unlike another ATM's: check its BGP sessions with them"
                     ));
                 }
-                UplinkState::LostByAll => {
-                    warning = Some(format!(
-                        "{} has lost its IPv{version} default route from the routers, like all \
-                         ATMs: check its BGP sessions with them or, if that is intended, restart \
-                         atmd",
-                        local.name
-                    ));
-                }
+                UplinkState::LostByAll => lost_by_all = Some(version),
             }
         }
-        local.note("uplink", warning);
+        local.monitor.set(Kind::UplinkLost, lost_by_all);
         fault
     }
 
@@ -433,7 +426,7 @@ impl Speaker {
         let [has_default_ipv4, has_default_ipv6] = default_routes;
         let local = &self.node.local;
         let fault = (!error.is_empty()).then(|| error.clone());
-        local.readiness.set_fault(Need::Bgp, fault);
+        local.monitor.set(Kind::BgpDown, fault);
         local.set_bgp(Some(v1::BgpSession {
             state: state.to_owned(),
             peer: self.settings.peer.to_string(),
@@ -446,9 +439,9 @@ impl Speaker {
 
     /// Clears the session state when no address uses BGP.
     fn clear(&mut self) {
-        self.node.local.note("uplink", None);
+        self.node.local.monitor.observe(Kind::UplinkLost, []);
         (self.failure, self.last_error, self.refusal) = (String::new(), None, None);
-        self.node.local.readiness.set_fault(Need::Bgp, None);
+        self.node.local.monitor.observe(Kind::BgpDown, []);
         self.node.local.set_bgp(None);
     }
 }

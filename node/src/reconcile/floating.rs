@@ -17,7 +17,7 @@ use model::server::ServicePorts;
 use model::state::State;
 use tokio::time::sleep;
 
-use crate::cluster::readiness::Need;
+use crate::cluster::monitor::Kind;
 use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::firewall::Coverage;
@@ -119,7 +119,7 @@ async fn report_overdue(node: &Node) {
         sleep(POLL_INTERVAL).await;
     }
     let why = format!("its kernel takes more than {DEADLINE:?} to change addresses: see `dmesg`");
-    node.local.readiness.set_fault(Need::Floating, Some(why));
+    node.local.monitor.set(Kind::FloatingRefused, Some(why));
 }
 
 /// Reconciles the kernel's state once, and publishes the result.
@@ -245,29 +245,18 @@ fn publish(
     inputs: &Inputs,
     unfit: &mut Unfit,
 ) {
-    let (name, readiness) = (&node.local.name, &node.local.readiness);
+    let monitor = &node.local.monitor;
     let failure = report.failures.into_iter().next();
-    readiness.set_fault(
-        Need::Floating,
+    monitor.set(
+        Kind::FloatingRefused,
         unfit.update(failure, &inputs.serving, node.clock.now()),
     );
-    let obstacle = report.obstacles.first();
-    let obstacle = obstacle.map(|why| format!("{name} could not take over, because {why}"));
-    node.local.note("floating-rehearsal", obstacle);
-    let unfenced = report.unfenced.map(|why| {
-        format!(
-            "if atmd on {name} hangs or is killed, its floating addresses answer for up to 3 s \
-             longer: {why}"
-        )
-    });
-    let unfenced = unfenced.into_iter().collect();
-    // On a host without BPF, a missing fence is only an advisory notice. On other hosts it can be
-    // fixed, so it is a warning.
-    if dataplane.engine().gate_dropped().is_none() {
-        readiness.advise("fence", unfenced);
-    } else {
-        readiness.notice("fence", unfenced);
-    }
+    monitor.set(Kind::FloatingObstacle, report.obstacles.first());
+    // Only a host with BPF can be expected to have a fence.
+    let has_bpf = dataplane.engine().gate_dropped().is_some();
+    let unfenced = report.unfenced.as_ref();
+    monitor.set(Kind::FenceMissing, unfenced.filter(|_| has_bpf));
+    monitor.set(Kind::NoFence, unfenced.filter(|_| !has_bpf));
 }
 
 impl Unfit {

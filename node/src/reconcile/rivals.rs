@@ -2,7 +2,7 @@
 //!
 //! The engine detects such clusters, and yields VIPs to them (`dataplane_core::Rival`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use dataplane_core::{Rank, Rival};
 use sha2::{Digest, Sha256};
 
 use crate::cluster::Node;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::reconcile::conflicts::Conflicts;
 use crate::timing::next_poll;
 
@@ -42,7 +43,9 @@ pub(crate) async fn run(node: Arc<Node>, conflicts: Conflicts) {
             let rivals = conflicts.rivals();
             let yields = rivals.iter().any(|rival| rival.is_yielded);
             node.local.set_yielding(yields);
-            node.local.readiness.notice("rivals", notices(&rivals));
+            node.local
+                .monitor
+                .observe(Kind::ForeignCluster, notices(&rivals));
         }
     };
     tokio::select! {
@@ -51,7 +54,7 @@ pub(crate) async fn run(node: Arc<Node>, conflicts: Conflicts) {
     }
 }
 
-fn notices(rivals: &[Rival]) -> BTreeSet<String> {
+fn notices(rivals: &[Rival]) -> Vec<Finding> {
     let mut groups = BTreeMap::<_, Vec<String>>::new();
     for rival in rivals {
         // Yielded VIPs sort first, so that the limit never hides them.
@@ -66,7 +69,7 @@ fn notices(rivals: &[Rival]) -> BTreeSet<String> {
             vips.push(more);
         }
         let vips = vips.join(", ");
-        if is_kept {
+        let text = if is_kept {
             format!(
                 "another group of ATMs also has {vips} (its active ATM is {address}, {mac}), and \
                  this group keeps serving: remove the VIP from one configuration, or stop that \
@@ -78,7 +81,14 @@ fn notices(rivals: &[Rival]) -> BTreeSet<String> {
                  {address}, {mac}): remove the VIP from one configuration, or stop this group's \
                  ATMs and move their data directories away"
             )
-        }
+        };
+        Finding::new(
+            format!(
+                "{address} {mac} {}",
+                if is_kept { "kept" } else { "yielded" }
+            ),
+            text,
+        )
     });
     notices.collect()
 }
@@ -116,7 +126,7 @@ mod tests {
         let real = (100..110).map(|vip| rival(vip, 200, true));
         let notices = notices(&forged.chain(real).collect::<Vec<_>>());
         assert_eq!(notices.len(), NOTICES_MAX);
-        let yielded = notices.last().unwrap();
+        let yielded = &notices[0].detail;
         assert!(
             yielded.contains("10.0.0.103, 6 more to an older"),
             "{yielded}"

@@ -12,7 +12,8 @@ use model::state::address_groups::AddressGroup;
 use model::{Instant, planted};
 
 use super::{Context, Member, Report, SwitchoverRequest};
-use crate::fitness::{Fitness, Need};
+use crate::condition::Kind;
+use crate::fitness::Fitness;
 use crate::lease::Term;
 use crate::placement::{Placement, Reason, find_defect};
 use crate::preemption::preferred;
@@ -145,7 +146,7 @@ impl Successors {
             .seen
             .fitness
             .failures()
-            .any(|(need, _)| !need.is_degradation());
+            .any(|(kind, _)| !kind.is_degradation());
         if is_broken || has_failed || self.yielded.is_some() {
             alone.yield_to(&mut cx.leases.leader, peer.id, cx.now);
             cx.leases.refresh(cx.now);
@@ -389,7 +390,7 @@ impl StepDown {
             .fitness
             .faults
             .iter()
-            .find(|(need, _)| !need.is_of_disk());
+            .find(|(kind, _)| !kind.is_of_disk());
         let why = bar.or_else(|| fault.map(|(_, why)| why.clone()))?;
         let mut attempt = earlier.filter(|it| it.term == term).unwrap_or(Attempt {
             term,
@@ -490,7 +491,7 @@ fn has_answered(cx: &Context<'_>, id: NodeId, since: Instant) -> bool {
     let is_slow = cx
         .member(id)
         .and_then(|it| it.fitness.as_ref())
-        .is_some_and(|it| it.faults.contains_key(&Need::FastDisk));
+        .is_some_and(|it| it.faults.contains_key(&Kind::DiskSlow));
     cx.leases.has_synced(id, since)
         || (is_slow && needs_slow_disks(cx) && cx.leases.leader.last_acknowledged(id) > Some(since))
 }

@@ -9,7 +9,7 @@ use model::ha::node_leases::LeaseChange;
 use model::state::MemberEntry;
 
 use super::*;
-use crate::fitness::Need;
+use crate::condition::Kind;
 
 const LEASE: Duration = Duration::from_millis(900);
 const TICK: Duration = Duration::from_millis(10);
@@ -89,9 +89,9 @@ impl Rig {
     /// keepalived.
     fn step(&mut self, atms: &str, events: Vec<Event>) -> Step {
         let fault = |atm| match atm {
-            'f' => Some((Need::Link, String::new())),
-            's' => Some((Need::FastDisk, String::new())),
-            'x' => Some((Need::LowLoss, String::new())),
+            'f' => Some((Kind::NoCarrier, String::new())),
+            's' => Some((Kind::DiskSlow, String::new())),
+            'x' => Some((Kind::Loss, String::new())),
             _ => None,
         };
         let members = Vec::from_iter((1..).zip(atms.chars()).map(|(id, atm)| Member {

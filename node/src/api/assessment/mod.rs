@@ -25,7 +25,23 @@ use proto::admin::v1::{
 
 pub(super) use self::parts::service_statuses;
 use super::convert::SECOND_PRIMARY;
-use crate::cluster::readiness::{STANDBY_TOPIC, Warning};
+use crate::cluster::monitor::Kind as ConditionKind;
+
+/// A notice that needs an operator. The cluster is not OK while one exists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Warning {
+    /// The name of the ATM or server that is concerned.
+    pub(super) host: String,
+    /// The name of the ATM's condition, or [`SERVER_TOPIC`].
+    pub(super) topic: &'static str,
+    pub(super) text: String,
+}
+
+/// The topic of the warnings about server agents.
+pub(super) const SERVER_TOPIC: &str = "server-agent";
+
+/// The topic of the active ATM's notice that another program still has the addresses (ADR-0047).
+pub(super) const STANDBY_TOPIC: &str = ConditionKind::Standby.name();
 
 /// The minimum number of voters needed to keep a quorum after one fails.
 const VOTERS_MIN: usize = 3;

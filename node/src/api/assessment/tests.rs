@@ -383,7 +383,7 @@ fn a_server_has_problems_only_while_it_is_in_rotation() {
 fn a_warning_of_any_topic_counts() {
     let warning = Warning {
         host: "atm2".into(),
-        topic: "keys".into(),
+        topic: "keys",
         text: "the key of atm2 expires".into(),
     };
     let found = assess(&sound(), &[warning]);

@@ -16,6 +16,7 @@ use tracing::info;
 use trust::{Https, KeyError, Keys};
 
 use super::Web;
+use crate::cluster::monitor::Kind;
 use crate::cluster::rpc::access::Tls;
 use crate::host::helper;
 use crate::settings::Settings;
@@ -30,7 +31,7 @@ impl Web {
     /// Installs the port's certificate, and replaces it when necessary. `address` is the address
     /// used in console links.
     pub(super) async fn keep_certificate(&self, address: IpAddr) -> Option<()> {
-        let (name, readiness) = (&self.access.name, &self.access.readiness);
+        let monitor = &self.access.monitor;
         let names = self.names().into_iter();
         let addresses = [address.to_string(), "127.0.0.1".into(), "::1".into()];
         let mut source = CertificateSource::new(&self.settings, names.chain(addresses).collect());
@@ -41,14 +42,13 @@ impl Web {
             let (update, back) = work.await.ok()?;
             source = back;
             self.sessions.set_tls(source.tls.clone());
-            let named = |text: Option<String>| text.map(|text| format!("{name} {text}"));
-            readiness.notice("console_certificate", named(update).into_iter().collect());
+            monitor.set(Kind::ConsoleCertificate, update);
             // Save last. The port is already serving by now, so a hung disk only delays the next
             // update.
             let work = spawn_blocking(move || (source.save(), source));
             let (saved, back) = work.await.ok()?;
             source = back;
-            readiness.advise("console-state", named(saved.err()).into_iter().collect());
+            monitor.set(Kind::ConsoleStateUnsaved, saved.err());
             let _elapsed = timeout(POLL_INTERVAL, renewed).await;
         }
     }

@@ -95,6 +95,15 @@ impl Scrape {
 
     fn process(&mut self, api: &Api) {
         self.add("atm_self_check_ok", &[], api.node.fault().is_none());
+        let monitor = &api.node.local.monitor;
+        let conditions = monitor.conditions();
+        let raised = Vec::from_iter(conditions.raised());
+        for same in raised.chunk_by(|a, b| a.kind == b.kind) {
+            let (kind, now) = (same[0].kind, monitor.now());
+            let labels: Labels<'_> = &[("effect", kind.effect().name()), ("kind", kind.name())];
+            let age = same.iter().map(|it| now.saturating_since(it.since)).max();
+            self.add_time("atm_condition_seconds", labels, age.unwrap_or_default());
+        }
         self.add_time("atm_lease_remaining_seconds", &[], api.node.lease.left());
         let lapses = api.node.lease.read(|leases| leases.lapses());
         self.add("atm_node_lease_lapses_total", &[], lapses);

@@ -26,6 +26,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::api::AdminService;
+use crate::cluster::monitor::Kind;
 use crate::cluster::rpc::access::{Access, Sessions};
 use crate::host::Host;
 use crate::rules::Rules;
@@ -105,17 +106,15 @@ impl Web {
     }
 
     async fn listen(&self, setting: &str, address: SocketAddr) -> Option<TcpListener> {
+        let monitor = &self.access.monitor;
+        let subject = format!("{address} (see `{setting}` in atmd.toml)");
         loop {
-            let (name, readiness) = (&self.access.name, &self.access.readiness);
             match self.host.listen_web(address) {
                 Err(error) if error.kind() != io::ErrorKind::Unsupported => {
-                    let why = format!(
-                        "{name} cannot listen on {address} (see `{setting}` in atmd.toml): {error}"
-                    );
-                    readiness.notice(setting, [why].into());
+                    monitor.set_subject(Kind::CannotListen, &subject, Some(error));
                 }
                 listener => {
-                    readiness.notice(setting, [].into());
+                    monitor.set_subject(Kind::CannotListen, &subject, None::<&str>);
                     return listener.ok();
                 }
             }

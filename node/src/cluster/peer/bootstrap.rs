@@ -20,6 +20,7 @@ use tonic::Status;
 use tracing::info;
 
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::peer::identity::{DataDir, DataDirError, Member};
 use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
 use crate::cluster::peer::peers::{HelloResults, PeerClient, Peers};
@@ -100,19 +101,14 @@ pub(crate) trait Founding {
 }
 
 /// Returns a notice for each configured ATM that is a member of another cluster.
-fn find_other_groups(member: &Member, replies: HelloResults) -> BTreeSet<String> {
+fn find_other_groups(member: &Member, replies: HelloResults) -> Vec<Finding> {
     let others = replies.into_iter().filter(|(_, reply)| {
         let reply = reply.as_ref();
         reply.is_ok_and(|reply| reply.node != 0 && reply.group != member.group())
     });
-    let notices = others.map(|(other, _)| {
-        format!(
-            "{} is a member of another group: decide which group stays, then stop the ATMs of the \
-             other, move their data directories away and start them again",
-            other.name
-        )
-    });
-    notices.collect()
+    others
+        .map(|(other, _)| Finding::new(other.name, ""))
+        .collect()
 }
 
 /// Creates the ID of a cluster founded at `unix_ms`. Older clusters sort first, which breaks the
@@ -257,11 +253,9 @@ impl LocalNode {
                 }
                 without_group += 1;
                 let is_same = reply.digest[..] == self.digest;
-                let notice = format!(
-                    "{} has a different clusterserver.conf; make them equal",
-                    other.name
-                );
-                self.note(&other.name, (!is_same).then_some(notice));
+                let differs = (!is_same).then_some("");
+                self.monitor
+                    .set_subject(Kind::FilesDiffer, &other.name, differs);
                 if is_same {
                     founders.insert(other.name, reply.incarnation);
                 } else {
@@ -378,7 +372,7 @@ impl LocalNode {
             }
             is_registered |= self.is_registered();
             if surveyed.elapsed() >= SILENCE {
-                let mut notices = BTreeSet::new();
+                let mut foreign = Vec::new();
                 if raft.is_leader() {
                     // The request also confirms to a moved ATM that the cluster expects it at its
                     // new address. A leader that was cut off may have been removed by force.
@@ -387,11 +381,11 @@ impl LocalNode {
                     if known.any(|reply| self.is_removed(member, reply)) {
                         return BootstrapError::Left;
                     }
-                    notices = find_other_groups(member, replies);
+                    foreign = find_other_groups(member, replies);
                 } else if !is_registered {
                     self.ask_unknown_atms(member, peers, unknown).await;
                 }
-                self.readiness.notice("other groups", notices);
+                self.monitor.observe(Kind::ForeignMember, foreign);
                 surveyed = tokio::time::Instant::now();
             }
             if is_registered && (raft.is_leader() || last_contact.elapsed() < SILENCE) {

@@ -20,13 +20,13 @@ use tonic::Status;
 use super::clones::NewAddresses;
 use crate::cluster::TieBreakerStatus;
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::monitor::{self, Kind, SharedMonitor};
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::HELLO_TIMEOUT;
-use crate::cluster::peer_table::{self, PeerTable};
+use crate::cluster::peer_table::PeerTable;
 use crate::cluster::planned_stop::PlannedStops;
 use crate::cluster::raft::{Atm, Raft};
-use crate::cluster::readiness::Readiness;
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::{PeerHint, Unauthorized};
 use crate::cluster::survey::Survey;
@@ -39,9 +39,6 @@ const WAITS_FOR: Duration = Duration::from_secs(3);
 
 /// The maximum number of pending join requests. It is several times the maximum cluster size.
 const WAITING_MAX: usize = 64;
-
-/// The topic of the notice about a damaged data directory.
-const DAMAGE: &str = "damage";
 
 pub(crate) trait HelloHandler: Send + Sync + 'static {
     /// Returns this ATM's identity and status. The leader also acts on a request to join or
@@ -65,7 +62,7 @@ pub(crate) struct LocalNode {
     /// The random ID of the data directory.
     pub(crate) incarnation: String,
     pub(crate) start: Start,
-    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) monitor: Arc<SharedMonitor>,
     pub(crate) survey: Survey,
     pub(crate) peer_table: PeerTable,
     /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
@@ -171,12 +168,12 @@ impl LocalNode {
         start: Start,
     ) -> Self {
         Self {
+            monitor: Arc::new(SharedMonitor::new(&name)),
             name,
             ifaces,
             digest,
             incarnation,
             start,
-            readiness: Arc::default(),
             survey: Survey::default(),
             peer_table: PeerTable::default(),
             tie_breaker: Mutex::default(),
@@ -205,7 +202,7 @@ impl LocalNode {
     pub(crate) fn set_standby(&self, standby: Option<v1::Standby>) {
         let before = std::mem::replace(&mut *self.standby.lock(), standby.clone());
         if before != standby {
-            self.readiness.announce_change();
+            self.monitor.announce_change();
         }
     }
 
@@ -226,11 +223,6 @@ impl LocalNode {
             lease,
             conflicts,
         });
-    }
-
-    /// Sets or clears the operator notice about one ATM or topic.
-    pub(crate) fn note(&self, atm: &str, notice: Option<String>) {
-        self.readiness.notice(atm, notice.into_iter().collect());
     }
 
     /// Publishes the digest of this host's unapplied file, if any, to the other ATMs.
@@ -278,35 +270,37 @@ impl LocalNode {
         let is_usable = session.as_ref().map(v1::BgpSession::is_usable);
         let before = std::mem::replace(&mut *self.bgp.lock(), session);
         if before.as_ref().map(v1::BgpSession::is_usable) != is_usable {
-            self.readiness.announce_change();
+            self.monitor.announce_change();
         }
     }
 
-    /// Returns the warnings for a Hello response.
-    fn warnings(&self) -> Vec<v1::Warning> {
-        let warnings = self.readiness.warnings(&self.name).into_iter();
-        let warnings = warnings.map(|warning| v1::Warning {
-            topic: warning.topic,
-            text: warning.text,
-        });
-        warnings.collect()
+    /// Adds this ATM's conditions to the reply to `request`. A caller that is not `is_trusted` gets
+    /// no notices, because it may be a stranger, or attribute them to its own cluster.
+    fn write_conditions(
+        &self,
+        request: &v1::HelloRequest,
+        is_trusted: bool,
+        reply: &mut v1::HelloResponse,
+    ) {
+        let own = self.monitor.conditions();
+        let shown = own.all().iter();
+        let shown = shown.filter(|it| is_trusted || it.kind.prevents_takeover());
+        let is_legacy = request.format_level <= Level::FIRST.0.into();
+        let now = self.monitor.now();
+        monitor::wire::write(&shown.cloned().collect(), now, is_legacy, reply);
     }
 
     /// Sets or clears the damage that ended this ATM's previous membership. While it is set, this
     /// ATM asks the leader to replace the old member.
     pub(crate) fn set_damage(&self, damage: Option<&str>) {
-        let notice = damage.map(|what| {
-            format!(
-                "the data directory of {} was damaged ({what}); it has no vote until a majority of the ATMs admits it \
-                 again: check its disk",
-                self.name
-            )
-        });
-        self.note(DAMAGE, notice);
+        self.monitor.set(Kind::DataDamaged, damage);
     }
 
     fn was_damaged(&self) -> bool {
-        !self.readiness.notices_for(DAMAGE).is_empty()
+        self.monitor
+            .conditions()
+            .text_of(Kind::DataDamaged)
+            .is_some()
     }
 
     /// Builds this ATM's Hello request.
@@ -526,7 +520,6 @@ impl HelloHandler for LocalNode {
                 self.is_reached.store(true, Ordering::Relaxed);
             }
             let is_authorized = unauthorized.is_none();
-            let notices = unauthorized.is_none().then(|| self.readiness.notices());
             if let Some(Unauthorized(refusal)) = unauthorized
                 && part.is_none_or(|part| part.member.group() != request.group)
             {
@@ -538,10 +531,10 @@ impl HelloHandler for LocalNode {
                     ..Default::default()
                 });
             }
-            // Read the tracked checks before the fault, so that the fault is never older than the
+            // Read the tracked checks before the conditions, so that these are never older than the
             // check results.
-            let mut tracked = self.readiness.tracked();
-            if notices.is_none() {
+            let mut tracked = self.monitor.tracked();
+            if !is_authorized {
                 tracked.clear();
             }
             let promoted = self.promoted().clone();
@@ -560,17 +553,15 @@ impl HelloHandler for LocalNode {
                 name: self.name.clone(),
                 digest: Bytes::copy_from_slice(&self.digest),
                 incarnation: self.incarnation.clone(),
-                fault: self.readiness.fault().unwrap_or_default(),
-                vote_fault: self.readiness.vote_fault().unwrap_or_default(),
                 reached: self.peer_table.reached(),
                 is_stopping: self.stops.is_own(),
                 hears_tie_breaker,
-                warnings: notices.iter().flat_map(|_| self.warnings()).collect(),
-                notices: notices.unwrap_or_default(),
                 ..Default::default()
             };
+            let is_rival = !request.group.is_empty()
+                && part.is_some_and(|part| request.group != part.member.group());
+            self.write_conditions(&request, is_authorized && !is_rival, &mut reply);
             if is_authorized {
-                peer_table::write_fitness(self.readiness.fitness(), &mut reply);
                 reply.recent_clients.clone_from(&self.recent_clients.lock());
                 reply.tie_breaker = tie_breaker.as_ref().map(address_to).unwrap_or_default();
             }
@@ -587,13 +578,7 @@ impl HelloHandler for LocalNode {
             reply.node = part.member.node;
             reply.group = part.member.group();
             reply.unapplied_file = self.unapplied_file().clone();
-            let is_rival = !request.group.is_empty() && request.group != reply.group;
-            if is_rival {
-                // Omit notices and warnings: the caller is in another cluster, and would attribute
-                // them to that cluster.
-                reply.notices.clear();
-                reply.warnings.clear();
-            } else {
+            if !is_rival {
                 reply.conflicts = (part.conflicts)();
             }
             // A yielding cluster does not report its leader. ATMs exit when they find another

@@ -422,7 +422,7 @@ impl peer_service_server::PeerService for PeerService {
             .node
             .upgrade();
         let node = node.ok_or_else(|| Status::unavailable("this ATM is shutting down"))?;
-        let mut changes = node.local.readiness.changes();
+        let mut changes = node.local.monitor.changes();
         changes.mark_changed();
         let changes = stream::unfold(changes, |mut changes| async move {
             changes.changed().await.ok()?;

@@ -275,14 +275,10 @@ impl LeaderMonitor {
     fn candidacy(&self) -> Candidacy {
         let local = &self.node.local;
         let bar = self.node.read(|state| state.ineligibility(&local.name));
+        let conditions = local.monitor.conditions();
         Candidacy {
             log: self.log_end(),
-            can_serve: bar.is_none()
-                && local
-                    .readiness
-                    .fault()
-                    .or(local.readiness.vote_fault())
-                    .is_none(),
+            can_serve: bar.is_none() && conditions.fault().or(conditions.vote_fault()).is_none(),
         }
     }
 

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use super::Evidence;
 use crate::cluster::Node;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::peer::local_node::{address_from, address_to};
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::client_watch::{self, ClientWatch};
@@ -103,18 +104,15 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
             let is_floating = plan.floating.contains_key(&it.vip);
             source_towards(it.address).is_ok() && !(is_floating && is_refused_by_rule(it))
         });
-        let notice = lost.map(|Client { vip, address }| {
-            format!(
-                "{} cannot reply to the clients of {vip}, such as {address}: check its routes and \
-                 routing rules",
-                node.local.name
-            )
-        });
-        node.local.note("client-routes", notice);
+        let monitor = &node.local.monitor;
+        let lost = lost.map(|it| Finding::new(it.vip, it.address));
+        monitor.observe(Kind::NoRouteToClients, lost);
         watch.update(sockets, |client| all.iter().any(|it| it.address == client));
         let fault = watch.fault().filter(|it| plan.verifies(it.endpoint().ip()));
-        let notice = fault.map(|it| it.describe(&node.local.name));
-        node.local.note("clients", notice);
+        monitor.set(
+            Kind::ClientsStuck,
+            fault.map(|it| it.describe(&node.local.name)),
+        );
     }
 }
 

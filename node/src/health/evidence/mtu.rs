@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use super::Evidence;
 use crate::cluster::Node;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::forwarding::dataplane::{Dataplane, ServerRoute};
 use crate::health::ping::Pinger;
 
@@ -24,22 +25,18 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, pinger: &Pinger, evi
     let mut pause = INTERVAL;
     loop {
         sleep(pause).await;
-        let mut notice = None;
+        let mut finding = None;
         let is_wanted = evidence.plan().verifies_any();
         for (atm, address) in find_neighbours(node).into_iter().filter(|_| is_wanted) {
             if dataplane.route_to(address).await == ServerRoute::Via(address)
                 && drops_large_packets(pinger, address).await
             {
-                notice = Some(format!(
-                    "small packets from {} reach {atm} at {address}, but full-sized ones do not: \
-                     give their interfaces and switch ports the same MTU",
-                    node.local.name
-                ));
+                finding = Some(Finding::new(format!("{atm} at {address}"), ""));
                 break;
             }
         }
-        pause = notice.as_ref().map_or(INTERVAL, |_| RETRY);
-        node.local.note("mtu", notice);
+        pause = finding.as_ref().map_or(INTERVAL, |_| RETRY);
+        node.local.monitor.observe(Kind::Mtu, finding);
     }
 }
 

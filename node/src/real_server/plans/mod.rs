@@ -34,7 +34,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::debug;
 use trust::{Identity, Stage};
 
-use crate::cluster::readiness::{Readiness, Warning};
+use crate::cluster::monitor::SharedMonitor;
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::Unauthorized;
 use crate::forwarding::dataplane::Dataplane;
@@ -88,7 +88,7 @@ pub(crate) struct Servers {
     /// session, because a server is often enabled before it is back.
     second_addresses: Mutex<BTreeMap<IpAddr, Option<IpAddr>>>,
     presence: Mutex<Presence>,
-    readiness: Arc<Readiness>,
+    monitor: Arc<SharedMonitor>,
     clock: Arc<dyn Clock>,
 }
 
@@ -279,7 +279,7 @@ impl AgentSession {
             "server {name} shows the key of {}: run `atmctl pki issue --role server {name}`",
             self.names.given.as_deref().unwrap_or_default()
         );
-        self.servers.readiness.record_refusal(address, &why);
+        self.servers.monitor.record_refusal(address, &why);
         Err(Status::permission_denied(why))
     }
 
@@ -375,7 +375,7 @@ impl Servers {
         machine: StateMachine,
         group: Bytes,
         dataplane: &Dataplane,
-        readiness: Arc<Readiness>,
+        monitor: Arc<SharedMonitor>,
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self {
@@ -398,7 +398,7 @@ impl Servers {
             reports: Mutex::default(),
             second_addresses: Mutex::default(),
             presence: Mutex::default(),
-            readiness,
+            monitor,
             clock,
         }
     }
@@ -574,8 +574,9 @@ impl Servers {
         members.filter(|(name, _)| !has_place(name)).collect()
     }
 
-    /// Adds each server's latest report to `servers`, and returns warnings for the operator.
-    pub(crate) fn add_reports(&self, servers: &mut [admin::ServerStatus]) -> Vec<Warning> {
+    /// Adds each server's latest report to `servers`, and returns warnings for the operator. Each
+    /// follows the name of its server.
+    pub(crate) fn add_reports(&self, servers: &mut [admin::ServerStatus]) -> Vec<(String, String)> {
         let (now, in_force) = (self.clock.now(), self.version.borrow().clone());
         let reports = self.reports();
         let mut notices = BTreeMap::new();
@@ -591,11 +592,9 @@ impl Servers {
             });
             if let Some(text) = notice {
                 // Several `Server` lines for one host share a notice.
-                notices.entry(*address).or_insert_with(|| Warning {
-                    host: server.name.clone(),
-                    topic: "server-agent".to_owned(),
-                    text,
-                });
+                notices
+                    .entry(*address)
+                    .or_insert_with(|| (server.name.clone(), text));
             }
         }
         notices.into_values().collect()

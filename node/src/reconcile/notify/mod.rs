@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::cluster::Node;
-use crate::cluster::readiness::Need;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::host::Run;
 
 /// The interval for polling this ATM's registration and the disk probe, because neither signals its
@@ -112,7 +112,7 @@ pub(crate) async fn notify(
             Ok(()) = serving.changed() => {}
         }
     }
-    let mut fitness = node.local.readiness.changes();
+    let mut fitness = node.local.monitor.changes();
     let mut notifier = Notifier {
         started_ms: node.unix_ms(),
         node,
@@ -253,17 +253,16 @@ impl Notifier {
             scope.is_promoted &=
                 scope.is_master() || self.is_stopping || scope.queues.is_changing_role();
         }
-        let (local, name) = (&self.node.local, &self.node.local.name);
+        let local = &self.node.local;
         let promoted = self.scopes.values().filter(|scope| scope.is_promoted);
         local.set_promoted(promoted.map(|scope| scope.name.clone()).collect());
-        let notice = |path| format!("the Notify program {path} fails on {name}: see the log there");
         let failed = self.scopes.values().flat_map(|it| it.queues.failed());
-        let late = self
-            .scopes
-            .values()
-            .filter_map(|it| it.late_promotion(name));
-        let notices = failed.map(notice).chain(late).collect();
-        local.readiness.notice("notify", notices);
+        local.monitor.observe(
+            Kind::NotifyFailed,
+            failed.map(|path| Finding::new(path, "")),
+        );
+        let late = self.scopes.values().filter_map(|it| it.late_promotion());
+        local.monitor.observe(Kind::PromotionLate, late);
         let time = match self.is_stopping {
             true => self.stop_limit(),
             false => RUN_MAX,
@@ -305,8 +304,7 @@ impl Notifier {
     /// Prevents a switchover to this ATM while it shuts down.
     fn begin_stop(&mut self) {
         self.is_stopping = true;
-        let why = Some("its atmd is shutting down".to_owned());
-        self.node.local.readiness.set_fault(Need::Running, why);
+        self.node.local.monitor.set_if(Kind::Stopping, true);
     }
 
     fn stop_limit(&self) -> Duration {

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::order;
 use super::queues::Queues;
 use crate::cluster::Node;
+use crate::cluster::monitor::Finding;
 
 /// The maximum wait for the floating addresses to be added before a promotion, or removed before a
 /// demotion.
@@ -89,7 +90,7 @@ impl Scope {
     }
 
     /// Returns a warning if the ATM `atm` has served for a while, and is not promoted yet.
-    pub(super) fn late_promotion(&self, atm: &str) -> Option<String> {
+    pub(super) fn late_promotion(&self) -> Option<Finding> {
         self.unpromoted_since
             .filter(|since| since.elapsed() >= PROMOTION_MAX)?;
         let role = match &self.name {
@@ -100,9 +101,7 @@ impl Scope {
             true => "its Notify programs are still running",
             false => "it waits for the Notify programs of another ATM",
         };
-        Some(format!(
-            "{atm} {role}, but is not promoted yet: {why}; see its log"
-        ))
+        Some(Finding::new(role, why))
     }
 
     /// Updates `role`, unless the change must be delayed. Any task that waits for other ATMs'
@@ -185,7 +184,7 @@ impl Scope {
             let mut groups = serving.groups.iter().filter(|it| it.tracks.contains(check));
             groups.any(|group| vips.iter().any(|vip| group.addresses.contains(vip)))
         };
-        let mut checks = node.local.readiness.tracked().into_iter();
+        let mut checks = node.local.monitor.tracked().into_iter();
         let down = checks.find(|it| it.is_fault() && is_own(&it.name));
         Standing {
             epoch,

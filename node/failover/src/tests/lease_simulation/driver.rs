@@ -15,8 +15,9 @@ use super::fault::Planted;
 use super::process::{Host, Process};
 use super::raft::{Payload, process_of};
 use super::world::World;
+use crate::condition::Kind;
 use crate::controller::{Action, Event, Link, Observation, Outcome, Report, Task};
-use crate::fitness::{Fitness, Need};
+use crate::fitness::Fitness;
 use crate::tie_breaker::{Change, YieldReason};
 
 const COMMIT_TIMEOUT: TrueTime = 1_000 * MS;
@@ -51,7 +52,7 @@ impl World {
         for (peer, host) in self.hosts.iter().enumerate() {
             let answers = host.is_up && self.net.is_connected(peer, me, self.now);
             let mut fitness = Fitness::default();
-            let fault = (self.now < host.unfit_until).then(|| (Need::Tracked, String::new()));
+            let fault = (self.now < host.unfit_until).then(|| (Kind::TrackedDown, String::new()));
             fitness.faults.extend(fault);
             let owner = self.processes[me]
                 .state
@@ -60,11 +61,11 @@ impl World {
             let is_loaded = self.overloaded.contains(&self.now) && owner == Some(peer);
             if is_loaded && (peer == me || self.planted != Planted::NoDamping) {
                 // Loss is suspected for a while before it is confirmed.
-                fitness.unproven.insert(Need::LowLoss);
+                fitness.unproven.insert(Kind::Loss);
                 let is_confirmed = self.now >= self.overloaded.start + 100 * MS;
                 fitness
                     .faults
-                    .extend(is_confirmed.then(|| (Need::LowLoss, String::new())));
+                    .extend(is_confirmed.then(|| (Kind::Loss, String::new())));
             }
             let is_stopping = answers && self.processes[peer].is_stopping;
             let member = &mut self.processes[me].members[peer];

@@ -31,8 +31,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 use tracing::info;
 use trust::Role;
 
+use crate::cluster::monitor::SharedMonitor;
 use crate::cluster::peer::local_node::LocalNode;
-use crate::cluster::readiness::Readiness;
 use crate::cluster::replica::StateMachine;
 use crate::cluster_file::ClusterFile;
 use crate::host::{ApiThread, Caller, ConnectionInfo, Keyring};
@@ -127,7 +127,7 @@ pub(crate) struct Access {
     /// The cluster keys, which determine whether untrusted hosts need a certificate.
     pub(crate) keyring: Keyring,
     /// Receives refusals, so that operators can see them.
-    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) monitor: Arc<SharedMonitor>,
     /// The remaining memory budget of each caller.
     pub(crate) budgets: Budgets,
     /// Handles every admitted call that does not come from Raft.
@@ -314,7 +314,7 @@ impl Access {
     /// Counts a refusal and shows it to operators. Returns the reason.
     pub(crate) fn refuse(&self, address: IpAddr, why: String) -> String {
         count_refusal();
-        self.readiness.record_refusal(address, &why);
+        self.monitor.record_refusal(address, &why);
         why
     }
 
