@@ -45,10 +45,12 @@ impl Damping {
             self.next_wait = Duration::ZERO;
         }
         if self.owner.replace(owner) != Some(owner) {
-            if self.probation.is_some() {
+            let mut fled = std::mem::take(&mut self.lacks);
+            // The last owner may have been degraded too, without this ATM learning of it.
+            if let Some((_, earlier)) = self.probation.take() {
+                fled.extend(earlier);
                 self.wait(Duration::ZERO, now);
             }
-            let fled = std::mem::take(&mut self.lacks);
             let is_voluntary = std::mem::take(&mut self.is_preempted) || !fled.is_empty();
             self.probation = is_voluntary.then_some((now, fled));
         }

@@ -92,7 +92,7 @@ impl Placement {
     }
 
     /// Records the owner of `group`, and returns whether a voluntary move is allowed. Call this
-    /// periodically on a backup.
+    /// periodically on every ATM.
     pub(super) fn observe(
         &mut self,
         group: &AddressGroup,

@@ -58,9 +58,8 @@ pub struct Observation {
     pub has_link: bool,
     /// Whether this ATM may become active.
     pub is_eligible: bool,
-    /// Whether this ATM has detected a fault that prevents it from serving clients.
+    /// Whether this ATM should leave the addresses to one without a fault.
     pub has_fault: bool,
-
     /// Whether the state is forked.
     pub is_forked: bool,
     /// Whether entries have been waiting too long for their commit.

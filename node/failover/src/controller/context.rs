@@ -27,6 +27,8 @@ pub(crate) struct Context<'a> {
     /// Whether the log is stalled now and may be forked, and whether it is or recently was stalled.
     pub(super) is_stalled: bool,
     pub(crate) was_stalled: bool,
+    /// True if this ATM has the active role, and the damping forbids a voluntary move.
+    pub(super) is_damped: bool,
     pub(crate) now: Instant,
     pub(super) step: Step,
 }
@@ -53,6 +55,7 @@ impl<'a> Context<'a> {
             has_tie_breaker: false,
             is_stalled: false,
             was_stalled: false,
+            is_damped: false,
             now,
             step: Step {
                 wake: now + settings.heartbeat / 2,
@@ -64,6 +67,15 @@ impl<'a> Context<'a> {
     /// Returns the fork if there is one, otherwise the replicated state.
     pub(crate) fn state(&self) -> &'a State {
         self.seen.fork.unwrap_or(self.seen.replicated)
+    }
+
+    /// Returns why this ATM should leave the addresses to a fitter one, if it has no other way than
+    /// to stop serving first. A bad disk is no reason, because forwarding needs none.
+    pub(super) fn reason_to_give_way(&self) -> Option<&'a String> {
+        let mut faults = self.seen.fitness.faults.iter();
+        let found = faults
+            .find(|(kind, _)| !(kind.is_of_disk() || kind.is_degradation() && self.is_damped));
+        found.map(|(_, why)| why)
     }
 
     pub(super) const fn is_forked(&self) -> bool {

@@ -345,6 +345,7 @@ impl Controller {
                 }
             }
         }
+        cx.is_damped = self.leadership.successors.observe_owner(&cx);
         self.standalone.step(&mut cx);
         cx.ready_peer = self.standalone.rules.ready_peer(now);
         cx.leases.refresh(now);

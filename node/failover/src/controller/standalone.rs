@@ -86,8 +86,7 @@ impl Standalone {
             can_be_outvoted: seen.members.len() > 2,
             has_link: link.has_carrier,
             is_eligible: !seen.is_stopping && !is_barred,
-            has_fault: seen.fitness.faults.keys().any(|it| !it.is_of_disk()),
-
+            has_fault: cx.reason_to_give_way().is_some(),
             is_forked: cx.is_forked(),
             is_stalled: cx.is_stalled,
             is_busy: self.awaited.is_some() || now < self.retry_at,

@@ -70,6 +70,23 @@ impl Successors {
         (self.request, self.wanted_since) = (Some(request), None);
     }
 
+    /// Tells the damping which ATM is active. Returns true if that is this ATM, and it must keep
+    /// the addresses although it may be degraded.
+    pub(super) fn observe_owner(&mut self, cx: &Context<'_>) -> bool {
+        // An ATM that serves alone is known only by its beacons.
+        let heard = cx.leases.leader.renewals().map(|(id, it)| (it.epoch, id));
+        let logged = cx.state().leader_epoch().map(|it| (it.epoch, it.node));
+        let Some(owner) = heard.chain(logged).max().and_then(|(_, id)| cx.member(id)) else {
+            return false;
+        };
+        let (mut owner, is_own) = (cx.candidate(owner), owner.id == cx.settings.me);
+        // Remember why this ATM gave way. Without the load, it looks healthy again.
+        owner.fitness = owner
+            .fitness
+            .filter(|_| !is_own || cx.leader_epoch().is_some());
+        !self.placement.observe(&default_group(cx), &owner, cx.now) && is_own
+    }
+
     /// Begins a switchover if one is due, and returns true if so. Call this while `failover` is
     /// idle.
     pub(super) fn step(&mut self, cx: &mut Context<'_>, failover: &mut Failover) -> bool {
@@ -216,12 +233,6 @@ impl Successors {
         cx: &Context<'a>,
         is_active: bool,
     ) -> Option<(Candidate<'a>, Cause, String)> {
-        if !is_active
-            && let Some(owner) = cx.state().leader_epoch().and_then(|it| cx.member(it.node))
-        {
-            self.placement
-                .observe(&default_group(cx), &cx.candidate(owner), cx.now);
-        }
         let may_switch =
             is_active && cx.leader_epoch().is_some() && (!cx.is_forked() || cx.was_stalled);
         if !may_switch || cx.now < self.paused_until {
@@ -385,13 +396,7 @@ impl StepDown {
             .map(|_| "that ATM serves alone".to_owned())
             .or(bar);
         let must_go = bar.is_some();
-        let fault = cx
-            .seen
-            .fitness
-            .faults
-            .iter()
-            .find(|(kind, _)| !kind.is_of_disk());
-        let why = bar.or_else(|| fault.map(|(_, why)| why.clone()))?;
+        let why = bar.or_else(|| cx.reason_to_give_way().cloned())?;
         let mut attempt = earlier.filter(|it| it.term == term).unwrap_or(Attempt {
             term,
             since: now,

@@ -72,6 +72,9 @@ pub(crate) enum Fault {
     StorageAndOwnerFail,
     /// The link of whichever ATM is active loses frames. The addresses may move only once.
     Overload,
+    /// Like `Overload`, but only the beacons of a pair still get through. The backup never learns
+    /// why the addresses came to it, so they may move back once.
+    Congestion,
 }
 
 impl World {
@@ -219,9 +222,10 @@ impl World {
                     it.propose(leader, Payload::Blank);
                 });
             }
-            Fault::StorageFails | Fault::StorageAndOwnerFail | Fault::Overload => {
-                self.inject_lasting(fault, leader)
-            }
+            Fault::StorageFails
+            | Fault::StorageAndOwnerFail
+            | Fault::Overload
+            | Fault::Congestion => self.inject_lasting(fault, leader),
             Fault::ForgetfulElection => {
                 for voter in self.net.others(leader) {
                     if self.rng.random_ratio(70, 100) {
@@ -272,6 +276,9 @@ impl World {
         self.checker.stats.clear();
         if fault == Fault::Overload {
             self.overloaded = self.now..until;
+        } else if fault == Fault::Congestion {
+            self.overloaded = self.now..until;
+            self.net.cut(0, 1, until);
         } else {
             self.hosts
                 .iter_mut()
@@ -294,6 +301,7 @@ impl World {
         }
         self.schedule(until - MS, None, move |world| {
             let atms = Atms::new(&world.hosts, &world.processes, world.now);
+            let count = |what| world.checker.stats.get(what).copied().unwrap_or(0);
             let harm = match (0..world.hosts.len()).find(|it| atms.active(*it).is_some()) {
                 None => "no ATM is active",
                 Some(it) if fault == Fault::StorageAndOwnerFail && it == leader => {
@@ -305,7 +313,7 @@ impl World {
                 {
                     "new connections wait for the log"
                 }
-                Some(_) if world.checker.stats.get("switchovers") > Some(&1) => {
+                Some(_) if count("switchovers") > 1 || count("takeovers") > 2 => {
                     "the addresses flap"
                 }
                 Some(_) => return world.checker.count("lasting faults"),

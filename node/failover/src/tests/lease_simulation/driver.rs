@@ -49,16 +49,32 @@ impl World {
     }
 
     pub(crate) fn refresh_peer_table(&mut self, me: usize) {
+        if self.processes[me]
+            .controller
+            .serving()
+            .leader_token
+            .is_some()
+        {
+            // Loss is measured over a while, so it outlasts the load.
+            self.hosts[me].loaded_until = self.now + 400 * MS;
+        }
         for (peer, host) in self.hosts.iter().enumerate() {
             let answers = host.is_up && self.net.is_connected(peer, me, self.now);
             let mut fitness = Fitness::default();
             let fault = (self.now < host.unfit_until).then(|| (Kind::TrackedDown, String::new()));
             fitness.faults.extend(fault);
-            let owner = self.processes[me]
-                .state
-                .leader_epoch()
-                .map(|it| process_of(it.node));
-            let is_loaded = self.overloaded.contains(&self.now) && owner == Some(peer);
+            let process = &self.processes[me];
+            let owner = process.state.leader_epoch().map(|it| process_of(it.node));
+            // The state of an ATM that is cut off does not name the owner.
+            let is_owner = match self
+                .net
+                .others(me)
+                .any(|it| self.net.is_connected(it, me, self.now))
+            {
+                true => owner == Some(peer),
+                false => peer == me && self.now < host.loaded_until,
+            };
+            let is_loaded = self.overloaded.contains(&self.now) && is_owner;
             if is_loaded && (peer == me || self.planted != Planted::NoDamping) {
                 // Loss is suspected for a while before it is confirmed.
                 fitness.unproven.insert(Kind::Loss);

@@ -103,6 +103,8 @@ promises! {
         plain(&[Three, Witnessed, Five], Lasting, &[&[StorageFails, Overload]]), ["lasting faults"];
     lasting_faults_do_no_harm_to_pairs: 30, 500,
         plain(&[Pair], Lasting, &[&[StorageAndOwnerFail, Overload]]), ["lasting faults", "yields"];
+    congestion_moves_the_addresses_of_a_pair_at_most_twice: 30, 500,
+        plain(&[Pair], Lasting, &[&[Congestion]]), ["lasting faults", "takeovers"];
     every_address_has_one_holder: 40, 2_000,
         placed(&[One, Three, Three, Five, Changing, Changing], Moderate, PLACED),
         ["moves", "closes", "ends", "voter changes"];

@@ -45,6 +45,8 @@ pub(crate) struct Host {
     pub(crate) apply_hangs_until: TrueTime,
     pub(crate) engine_hangs_until: TrueTime,
     pub(crate) unfit_until: TrueTime,
+    /// The time until which the ATM sees the effects of the load on its addresses.
+    pub(crate) loaded_until: TrueTime,
 }
 
 /// One run of atmd.
@@ -122,6 +124,7 @@ impl Host {
             apply_hangs_until: 0,
             engine_hangs_until: 0,
             unfit_until: 0,
+            loaded_until: 0,
         }
     }
     /// Returns the current run of atmd.
