@@ -47,7 +47,7 @@ use proto::admin::v1::{GetCountersRequest, GetCountersResponse};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tonic::Status;
-use tonic_reflection::server::{Builder, v1};
+use tonic_reflection::server::{Builder, v1, v1alpha};
 
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
@@ -134,11 +134,20 @@ impl Api {
     }
 }
 
-/// Builds the gRPC reflection service, so that clients need no `.proto` file.
-pub(crate) fn reflection() -> v1::ServerReflectionServer<impl v1::ServerReflection> {
-    Builder::configure()
-        .register_encoded_file_descriptor_set(proto::admin::FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        .build_v1()
-        .expect("the build script made these bytes of a contract that compiles")
+/// Builds the gRPC reflection services, so that clients need no `.proto` file. Python's client
+/// knows only the older one.
+pub(crate) fn reflection() -> (
+    v1::ServerReflectionServer<impl v1::ServerReflection>,
+    v1alpha::ServerReflectionServer<impl v1alpha::ServerReflection>,
+) {
+    const WHY: &str = "the build script made these bytes of a contract that compiles";
+    let builder = || {
+        Builder::configure()
+            .register_encoded_file_descriptor_set(proto::admin::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    (
+        builder().build_v1().expect(WHY),
+        builder().build_v1alpha().expect(WHY),
+    )
 }

@@ -620,12 +620,14 @@ fn services(
         .max_decoding_message_size(NODE_MESSAGE_MAX)
         .max_encoding_message_size(NODE_MESSAGE_MAX);
     let join = JoinServiceServer::new(JoinService::new(admin.clone(), Arc::clone(access)));
+    let (reflection, older_reflection) = api::reflection();
     channels::server()
         .add_service(Checked::new(peer, access))
         .add_service(Checked::new(plans, access))
         .add_service(Checked::new(join, access))
         .add_service(Checked::new(AdminServiceServer::new(admin.clone()), access))
-        .add_service(Checked::new(api::reflection(), access))
+        .add_service(Checked::new(reflection, access))
+        .add_service(Checked::new(older_reflection, access))
 }
 
 /// Gives the bootstrap code access to the host.

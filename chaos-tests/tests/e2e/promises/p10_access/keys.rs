@@ -405,8 +405,8 @@ fn self_signed(authority: &Authority) -> Keys {
 /// files, independently of the daemon's table.
 fn calls() -> Vec<(String, &'static [Role])> {
     const PEOPLE: &[Role] = &[Role::Viewer, Role::Operator, Role::Admin];
-    let reflection = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
-    let mut calls = vec![(reflection.to_owned(), PEOPLE)];
+    let reflection = |it| format!("/grpc.reflection.{it}.ServerReflection/ServerReflectionInfo");
+    let mut calls = Vec::from(["v1", "v1alpha"].map(|it| (reflection(it), PEOPLE)));
     calls.push(("/grpc.health.v1.Health/Check".to_owned(), PEOPLE));
     let admin = include_str!("../../../../../proto/atm/admin/v1/admin.proto");
     let peer = include_str!("../../../../../proto/atm/peer/v1/peer.proto");

@@ -7,7 +7,7 @@ use trust::Role;
 pub(super) const JOIN: &str = "/atm.join.v1.JoinService/Join";
 
 /// The minimum role for every method of every service.
-const CALLS: [(&str, Role, &[&str]); 9] = [
+const CALLS: [(&str, Role, &[&str]); 10] = [
     (
         "atm.admin.v1.AdminService",
         Role::Viewer,
@@ -58,6 +58,11 @@ const CALLS: [(&str, Role, &[&str]); 9] = [
     ),
     (
         "grpc.reflection.v1.ServerReflection",
+        Role::Viewer,
+        &["ServerReflectionInfo"],
+    ),
+    (
+        "grpc.reflection.v1alpha.ServerReflection",
         Role::Viewer,
         &["ServerReflectionInfo"],
     ),
@@ -138,7 +143,9 @@ mod tests {
                 }
             }
         }
-        paths.insert("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo".to_owned());
+        let reflection =
+            |it| format!("/grpc.reflection.{it}.ServerReflection/ServerReflectionInfo");
+        paths.extend(["v1", "v1alpha"].map(reflection));
         paths.extend(["Check", "Watch"].map(|name| format!("/grpc.health.v1.Health/{name}")));
         let calls = CALLS.iter().flat_map(|(service, _, methods)| {
             methods.iter().map(move |name| format!("/{service}/{name}"))
