@@ -7,9 +7,12 @@ use futures_util::{Stream, StreamExt, stream};
 use model::health::ClusterEvent;
 use proto::admin::v1;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 use tonic::Status;
 
+use super::errors;
 use crate::cluster::Node;
+use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::replica::StateWatch;
 
 /// The maximum number of clients that may follow the event log. Each uses a connection and a task
@@ -37,7 +40,9 @@ pub(super) fn events(
     };
     let pages = stream::unfold(reader, |mut reader| async move {
         let page = reader.next().await?;
-        Some((Ok(page), reader))
+        // An error ends the stream.
+        reader.permit.take_if(|_| page.is_err());
+        Some((page, reader))
     });
     Ok(pages.boxed())
 }
@@ -72,14 +77,13 @@ struct EventReader {
 
 impl EventReader {
     /// Waits for the next batch of events. The first call returns at once, even if there are none.
-    async fn next(&mut self) -> Option<v1::ListEventsResponse> {
+    async fn next(&mut self) -> Option<Result<v1::ListEventsResponse, Status>> {
         let after = self.after;
         if !std::mem::replace(&mut self.first, false) {
             self.permit.as_ref()?;
-            let comes = self
-                .state_watches
-                .wait_for(|state_watch| state_watch.events > after);
-            comes.await.ok()?;
+            if let Err(status) = self.wait().await? {
+                return Some(Err(status));
+            }
         }
         let events: Vec<v1::Event> = self
             .node
@@ -91,7 +95,36 @@ impl EventReader {
             Some(_) | None => 0,
         };
         self.after = events.last().map_or(after, |event| event.number);
-        Some(v1::ListEventsResponse { events, missed })
+        Some(Ok(v1::ListEventsResponse { events, missed }))
+    }
+
+    /// Waits for a new event. Fails if this ATM would miss it, so that the client can turn to
+    /// another. An election takes less than one of the two intervals.
+    async fn wait(&mut self) -> Option<Result<(), Status>> {
+        let (after, mut was_cut_off) = (self.after, false);
+        loop {
+            let comes = self.state_watches.wait_for(|it| it.events > after);
+            if let Ok(came) = timeout(SILENCE, comes).await {
+                return came.is_ok().then_some(Ok(()));
+            }
+            let why = why_cut_off(&self.node);
+            if let Some(why) = why.filter(|_| was_cut_off) {
+                let name = &self.node.local.name;
+                return Some(Err(errors::try_again(format!(
+                    "{name} gets no new events, because {why}: continue after event {after} at \
+                     another ATM"
+                ))));
+            }
+            was_cut_off = why.is_some();
+        }
+    }
+}
+
+fn why_cut_off(node: &Node) -> Option<&'static str> {
+    let cannot_store = node.local.monitor.conditions().vote_fault().is_some();
+    match node.has_leader() {
+        false => Some("it hears no leader"),
+        true => (cannot_store && !node.has_leader_lease()).then_some("it cannot write its log"),
     }
 }
 

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{LogStore, QUEUE_MAX, Raft, WhyElected};
@@ -161,6 +162,11 @@ impl Node {
     /// Returns the state of this ATM's tie-breaker, or `None` if the cluster has none.
     pub(crate) fn tie_breaker(&self) -> Option<TieBreakerStatus> {
         self.local.tie_breaker.lock().clone()
+    }
+
+    /// Returns true if this ATM is active, or has recently had an append from a leader.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.has_leader_lease() || self.lease.silence().is_some_and(|it| it < SILENCE)
     }
 
     /// Returns the name of an ATM whose beacons say that it is active, but whose heartbeats do not

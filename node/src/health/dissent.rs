@@ -13,7 +13,6 @@ use tokio::time::Instant;
 use super::prober::Prober;
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind, wire};
-use crate::cluster::peer::bootstrap::SILENCE;
 
 /// The interval between comparisons while this ATM's results differ from the others'.
 pub(super) const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,9 +42,7 @@ impl Dissent {
         fresh_for: &BTreeMap<CheckTarget, Duration>,
     ) {
         // Without a log the verdicts are stale. Losing all servers is a fault of its own.
-        let has_leader =
-            node.has_leader_lease() || node.lease.silence().is_some_and(|it| it < SILENCE);
-        let is_compared = has_leader && !node.bypasses_log() && !prober.sees_all_down();
+        let is_compared = node.has_leader() && !node.bypasses_log() && !prober.sees_all_down();
         let (before, now) = (std::mem::take(&mut self.targets), Instant::now());
         let (warning, mut vips): (_, BTreeSet<IpAddr>) = node.read(|state| {
             let mut warning = None;

@@ -22,6 +22,18 @@ pub(super) fn expect(cluster: &TestCluster, host: &str, script: &str, text: &str
     wait_for_output(text, || cluster.run_script(host, script));
 }
 
+/// As in etcd-io/etcd#7593, where a watch on a partitioned member stayed silent.
+#[test]
+fn following_the_events_fails_on_an_atm_that_is_cut_off() {
+    let cluster = start!(Spec::file(configuration()));
+    let (_, backup) = cluster.active_and_backup();
+    cluster.inject(Fault::CUT_PEERS, &backup);
+    let follow = "timeout 60 atmctl events --follow 2>&1; echo exit $?";
+    let output = cluster.run_script(&backup, follow);
+    assert!(output.contains("it hears no leader"), "{output}");
+    assert!(output.contains("exit 69"), "{output}");
+}
+
 #[test]
 fn an_unconfirmed_version_is_reverted_although_its_atm_has_died() {
     let cluster = start!(Spec::file(configuration()));
