@@ -2,20 +2,21 @@
 //!
 //! Invariant: logging never blocks. Lines go into a bounded queue, so a full disk, closed pipe or
 //! stalled reader affects only the writer thread. `tracing-appender` is not used because it does
-//! not count failed writes and cannot be flushed during a panic.
+//! not count failed writes and cannot be flushed during a panic. `tracing-journald` is not
+//! used because it waits for the journal, whose disk may hang.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, SyncSender};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{env, fmt, thread};
 
 use parking_lot::Mutex;
-use tracing::error;
+use tracing::{Level, Metadata, error};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
 
 use crate::settings::{LogFormat, Settings};
 
@@ -34,6 +35,13 @@ static LINES: LazyLock<SyncSender<Vec<u8>>> = LazyLock::new(|| {
         .name("stderr".into())
         .spawn(move || write_lines(&queue));
     lines
+});
+
+/// True if stderr is connected to the journal. A child that has redirected its stderr inherits the
+/// variable, so its device and inode must match (systemd.exec(5)).
+static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
+    let own = rustix::fs::fstat(io::stderr()).map(|it| format!("{}:{}", it.st_dev, it.st_ino));
+    own.is_ok_and(|own| env::var("JOURNAL_STREAM") == Ok(own))
 });
 
 /// The number of lines that are queued or being written.
@@ -60,7 +68,7 @@ pub fn init(settings: &Settings) {
         .unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| QueueWriter);
+        .with_writer(QueueWriter(Level::INFO));
     let started = match settings.log_format {
         LogFormat::Text => log.with_ansi(io::stderr().is_terminal()).try_init(),
         LogFormat::Json => log.json().try_init(),
@@ -70,9 +78,9 @@ pub fn init(settings: &Settings) {
     }
 }
 
-/// Writes a line to stderr, bypassing the log filter. Works before [`init`].
+/// Writes an error to stderr, bypassing the log filter. Works before [`init`].
 pub(crate) fn print_line(text: fmt::Arguments<'_>) {
-    queue(format!("{text}\n").into_bytes());
+    queue(Level::ERROR, format!("{text}\n").as_bytes());
 }
 
 /// Waits up to one second for all queued lines to be written.
@@ -84,11 +92,24 @@ pub(crate) fn flush() {
 }
 
 /// The writer that tracing calls once per event.
-struct QueueWriter;
+#[derive(Clone, Copy)]
+struct QueueWriter(Level);
+
+impl MakeWriter<'_> for QueueWriter {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        *self
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self {
+        Self(*event.level())
+    }
+}
 
 impl Write for QueueWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        queue(line.to_vec());
+        queue(self.0, line);
         let mut recent = RECENT.lock();
         recent.extend(line);
         let excess = recent.len().saturating_sub(RECENT_BYTES_MAX);
@@ -101,12 +122,28 @@ impl Write for QueueWriter {
     }
 }
 
-fn queue(line: Vec<u8>) {
+fn queue(level: Level, text: &[u8]) {
+    let line = match *IS_JOURNAL {
+        true => add_priority(level, text),
+        false => text.to_vec(),
+    };
     UNWRITTEN.fetch_add(1, Ordering::Relaxed);
     if LINES.try_send(line).is_err() {
         UNWRITTEN.fetch_sub(1, Ordering::Release);
         LOST.fetch_add(1, Ordering::Relaxed);
     }
+}
+
+/// Begins each line with the syslog priority, which the journal takes off again (sd-daemon(3)).
+fn add_priority(level: Level, text: &[u8]) -> Vec<u8> {
+    let priority: &[u8] = match level {
+        Level::ERROR => b"<3>",
+        Level::WARN => b"<4>",
+        Level::INFO => b"<6>",
+        _ => b"<7>",
+    };
+    let lines = text.split_inclusive(|byte| *byte == b'\n');
+    lines.flat_map(|line| [priority, line].concat()).collect()
 }
 
 fn write_lines(queue: &Receiver<Vec<u8>>) {
@@ -124,5 +161,15 @@ fn write_lines(queue: &Receiver<Vec<u8>>) {
             }
         }
         UNWRITTEN.fetch_sub(1, Ordering::Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_line_of_a_message_has_its_priority() {
+        assert_eq!(add_priority(Level::WARN, b"a\n<0>b\n"), b"<4>a\n<4><0>b\n");
     }
 }

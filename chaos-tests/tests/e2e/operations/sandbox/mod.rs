@@ -80,6 +80,7 @@ timeout 100 tail --pid $daemon -f /dev/null && echo 'the daemon has followed its
 systemctl stop atmd
 timeout 100 sh -c 'while pgrep atmd; do sleep 0.1; done' && pgrep -fx 'sleep 999' && echo 'left on'
 journalctl --no-pager --unit atmd
+journalctl --unit atmd --priority warning --output cat | sed 's/^/urgent: /'
 systemctl exit
 ";
 const PROOF_SERVICE: &str = "\
@@ -170,6 +171,9 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
     }
     line("the daemon has followed its helper");
     line("left on");
+    let urgent = Vec::from_iter(output.lines().filter(|it| it.starts_with("urgent: ")));
+    let has = |text| urgent.iter().any(|it| it.contains(text));
+    assert!(has("without keys") && !has(" INFO "), "{context}");
     let epoch = line("promoted in epoch").rsplit(' ').next().unwrap();
     assert!(epoch.parse::<u64>().is_ok_and(|it| it > 0), "{context}");
     assert!(output.contains("inet 10.1.0.100/32"), "{context}");
