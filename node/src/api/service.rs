@@ -137,7 +137,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::SwitchoverResponse>, Status> {
         let api = self.api()?;
         let there = |mut client: Client, request| async move { client.switchover(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("Switchover", &request);
         let here = |message| atms::switchover(&api.node, &api.switchovers, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
@@ -148,7 +148,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::StartDrillResponse>, Status> {
         let api = self.api()?;
         let there = |mut client: Client, request| async move { client.start_drill(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("StartDrill", &request);
         let here = |message| drill::start(api, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
@@ -180,7 +180,7 @@ impl admin_service_server::AdminService for AdminService {
             source: format!("{} bytes", request.get_ref().source.len()),
             ..request.get_ref().clone()
         };
-        let audit = Audit::begin_as(&request, &shown);
+        let audit = Audit::begin_as("ApplyConfig", &request, &shown);
         let api = match self
             .renumber(request.get_mut())
             .await
@@ -208,7 +208,7 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let there =
             |mut client: Client, request| async move { client.confirm_config(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("ConfirmConfig", &request);
         let here = |message| confirmed_commit::confirm_config(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
@@ -229,7 +229,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::ChangePartResponse>, Status> {
         let node = &self.api()?.node;
         let there = |mut client: Client, request| async move { client.change_part(request).await };
-        let audit = Audit::begin_as(&request, &parts::Summary(request.get_ref()));
+        let audit = Audit::begin_as("ChangePart", &request, &parts::summarize(request.get_ref()));
         let here = |message| parts::change_part(node, message);
         audit.end(relay::at_leader(node, request, there, here).await)
     }
@@ -277,7 +277,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::ForgetAtmResponse>, Status> {
         let api = self.api()?;
         let there = |mut client: Client, request| async move { client.forget_atm(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("ForgetAtm", &request);
         let here = |message| atms::forget_atm(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
@@ -288,7 +288,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::RevokeKeyResponse>, Status> {
         let api = self.api()?;
         let there = |mut client: Client, request| async move { client.revoke_key(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("RevokeKey", &request);
         let here = |message| keys::revoke_key(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
@@ -311,7 +311,7 @@ impl admin_service_server::AdminService for AdminService {
         let keys = (!relay::is_relayed(&request)).then(|| tokens::issuing_keys(node));
         let keys = keys.transpose()?;
         let there = |mut client: Client, request| async move { client.create_token(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("CreateToken", &request);
         let here = |message| tokens::create_token(node, message);
         let mut created = audit.end(relay::at_leader(node, request, there, here).await)?;
         if let Some(authority) = keys.as_deref().and_then(Keys::authority) {
@@ -337,7 +337,7 @@ impl admin_service_server::AdminService for AdminService {
         // Validate before auditing, so that a whole token sent as the ID is never logged.
         tokens::check_id(&request.get_ref().id)?;
         let there = |mut client: Client, request| async move { client.revoke_token(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("RevokeToken", &request);
         let here = |message| tokens::revoke_token(node, message);
         audit.end(relay::at_leader(node, request, there, here).await)
     }
@@ -348,7 +348,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::AdmitHostResponse>, Status> {
         let api = self.api()?;
         let there = |mut client: Client, request| async move { client.admit_host(request).await };
-        let audit = (!request.get_ref().dry_run).then(|| Audit::begin(&request));
+        let audit = (!request.get_ref().dry_run).then(|| Audit::begin("AdmitHost", &request));
         let here = |message| tokens::admit_host(api, message);
         let admitted = relay::at_leader(&api.node, request, there, here).await;
         if let Some(audit) = audit {
@@ -366,7 +366,7 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let there =
             |mut client: Client, request| async move { client.set_atm_state(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("SetAtmState", &request);
         let here = |message| atms::set_atm_state(&api.node, &api.switchovers, message);
         audit.end(
             match atms::take_over_to_enable(&api.node, request.get_ref()).await {
@@ -383,7 +383,7 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let there =
             |mut client: Client, request| async move { client.set_server_state(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("SetServerState", &request);
         let here = |message| {
             let (forwarders, turn) = (&api.status.forwarders, &api.admin_state_turn);
             admin_state::set_server_state(&api.node, forwarders, &api.status.servers, turn, message)
@@ -398,7 +398,7 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let there =
             |mut client: Client, request| async move { client.block_clients(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("BlockClients", &request);
         let here = |message| clients::block_clients(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
@@ -410,7 +410,7 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let there =
             |mut client: Client, request| async move { client.forget_clients(request).await };
-        let audit = Audit::begin(&request);
+        let audit = Audit::begin("ForgetClients", &request);
         let here = |message| clients::forget_clients(&api.node, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }

@@ -44,7 +44,7 @@ fn the_curl_examples_of_the_documentation_work() {
     cluster.expect(drain, r#""changed":"#);
     cluster.expect("atmctl --output json status", "draining");
     let audit = "grep 'alice (operator) at 10.1.0.1' atmd.log";
-    cluster.expect(audit, "SetServerStateRequest");
+    cluster.expect(audit, r#"request="SetServerState" arguments={""#);
     cluster.expect(&format!("timeout 2 {follow}"), "by alice (operator)");
     cluster.expect(token, "EndServers");
 }

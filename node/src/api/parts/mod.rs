@@ -2,12 +2,11 @@
 
 mod objects;
 
-use std::fmt;
-
 use model::command::{Control, Refusal, Response as Outcome};
 use model::config::parts::{PartState, owner_of};
 use model::state::{Current, State};
 use proto::admin::v1;
+use serde_json::{Value, json};
 use tonic::Status;
 use trust::Role;
 
@@ -163,47 +162,44 @@ pub(super) fn owners(state: &State, virtual_host: &str) -> (String, String) {
     owners.unwrap_or_default()
 }
 
-/// A change as the audit log shows it: the names of its objects, without their settings.
-pub(super) struct Summary<'r>(pub(super) &'r v1::ChangePartRequest);
-
-impl fmt::Debug for Summary<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let request = self.0;
-        let mut line = f.debug_struct("ChangePartRequest");
-        line.field("part", &request.part);
-        for (flag, is_set) in [("dry_run", request.dry_run), ("replace", request.replace)] {
-            if is_set {
-                line.field(flag, &true);
-            }
-        }
-        if let Some(is_set) = request.dnat_on_servers {
-            line.field("dnat_on_servers", &is_set);
-        }
-        let deleted = request.delete_servers.iter();
-        let servers = request.put_servers.iter().flat_map(|pool| &pool.servers);
-        let (hosts, pools) = (request.put_virtual_hosts.iter(), request.put_pools.iter());
-        let lists: [(&str, Vec<&String>); 6] = [
-            (
-                "delete_virtual_hosts",
-                request.delete_virtual_hosts.iter().collect(),
-            ),
-            ("delete_pools", request.delete_pools.iter().collect()),
-            ("delete_servers", deleted.map(|it| &it.server).collect()),
-            ("put_virtual_hosts", hosts.map(|it| &it.name).collect()),
-            ("put_pools", pools.map(|it| &it.name).collect()),
-            ("put_servers", servers.map(|it| &it.name).collect()),
-        ];
-        for (field, mut names) in lists {
-            let count = names.len();
-            names.truncate(AUDITED_NAMES_MAX);
-            if count > names.len() {
-                line.field(field, &format_args!("{names:?} of {count}"));
-            } else if count > 0 {
-                line.field(field, &names);
-            }
-        }
-        line.field("comment", &request.comment).finish()
+/// Returns a change as the audit log shows it: the names of its objects, without their settings.
+pub(super) fn summarize(request: &v1::ChangePartRequest) -> Value {
+    let mut line = json!({ "part": request.part });
+    let flags = [
+        ("dry_run", request.dry_run.then_some(true)),
+        ("replace", request.replace.then_some(true)),
+        ("dnat_on_servers", request.dnat_on_servers),
+    ];
+    for (flag, value) in flags.into_iter().filter(|(_, it)| it.is_some()) {
+        line[flag] = json!(value);
     }
+    let deleted = request.delete_servers.iter();
+    let servers = request.put_servers.iter().flat_map(|pool| &pool.servers);
+    let (hosts, pools) = (request.put_virtual_hosts.iter(), request.put_pools.iter());
+    let lists: [(&str, Vec<&String>); 6] = [
+        (
+            "delete_virtual_hosts",
+            request.delete_virtual_hosts.iter().collect(),
+        ),
+        ("delete_pools", request.delete_pools.iter().collect()),
+        ("delete_servers", deleted.map(|it| &it.server).collect()),
+        ("put_virtual_hosts", hosts.map(|it| &it.name).collect()),
+        ("put_pools", pools.map(|it| &it.name).collect()),
+        ("put_servers", servers.map(|it| &it.name).collect()),
+    ];
+    for (field, names) in lists.into_iter().filter(|(_, it)| !it.is_empty()) {
+        let more = format!("{} more", names.len().saturating_sub(AUDITED_NAMES_MAX));
+        let mut shown: Vec<&String> = names;
+        if shown.len() > AUDITED_NAMES_MAX {
+            shown.truncate(AUDITED_NAMES_MAX);
+            shown.push(&more);
+        }
+        line[field] = json!(shown);
+    }
+    if !request.comment.is_empty() {
+        line["comment"] = json!(request.comment);
+    }
+    line
 }
 
 #[cfg(test)]
