@@ -9,12 +9,12 @@ use futures_util::future::join_all;
 use model::command::{Refusal, Response as Outcome};
 use model::ids::ConfigNumber;
 use model::level::Level;
-use model::state::{ConfigVersion, Ineligibility};
+use model::state::{ConfigVersion, Ineligibility, State};
 use proto::admin::v1;
 use tonic::Status;
 
 use super::commit::{author, commit, refusal_status, require_group};
-use super::{convert, errors, parts};
+use super::{convert, errors, parts, stale_file};
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
 use crate::cluster::peer::service::missing_programs as missing_here;
@@ -96,6 +96,10 @@ pub(super) async fn apply_config(
     });
     let expected =
         (request.expected_version != 0).then_some(ConfigNumber(request.expected_version));
+    // A caller that names the version has seen it.
+    if expected.is_none() {
+        warnings.extend(node.read(|state| warn_of_undoing(state, &file.source)));
+    }
     let members = node.state_machine.members().into_values();
     let before = members.map(|atm| PeerAddr {
         address: node.channels.find(&atm.name, &atm.address),
@@ -160,6 +164,17 @@ pub(super) async fn apply_config(
         unchanged: false,
         members,
     })
+}
+
+/// Warns if `source` seems to be older than the latest change.
+fn warn_of_undoing(state: &State, source: &str) -> Option<v1::Warning> {
+    let number = stale_file::find_undone(state, source)?;
+    let by = &state.versions().get(&number)?.by;
+    let what = format!(
+        "this file undoes the change of version {number}, by {by}: if it is only outdated, see \
+         `atmctl config diff {number}`, and return with `atmctl config rollback`"
+    );
+    Some(convert::general_warning("undoes-change", what))
 }
 
 /// Warns about VIPs that `file` newly announces by ARP but that are outside this ATM's networks.
@@ -277,7 +292,7 @@ fn check_ipv4(node: &Node, file: &ClusterFile) -> Result<(), Status> {
 }
 
 /// Refuses an option at whose log entry an ATM of an older release would stop (ADR-0050).
-fn check_level(state: &model::state::State, config: &Config) -> Result<(), Status> {
+fn check_level(state: &State, config: &Config) -> Result<(), Status> {
     let of_services = config.services.iter().filter_map(|it| {
         let option = it
             .waits_for_log

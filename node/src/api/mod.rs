@@ -34,6 +34,7 @@ mod report;
 mod rotation;
 mod service;
 mod shared_lists;
+mod stale_file;
 mod status;
 mod tokens;
 mod trace;

@@ -1,8 +1,7 @@
 //! Compares this host's clusterserver.conf with the current version, and applies the file if it has
 //! been edited.
 //!
-//! Invariant: an unedited file is never applied. It may be outdated, and would undo changes made
-//! through another ATM.
+//! Invariant: a file is never applied if that would undo a change made through another ATM.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,6 +9,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use model::ids::ConfigNumber;
+use model::state::State;
 use proto::admin::v1;
 use proto::admin::v1::admin_service_server::AdminService as _;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Status};
 use tracing::{info, warn};
 
-use super::{AdminService, errors};
+use super::{AdminService, errors, stale_file};
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
 use crate::cluster::peer::local_node::LocalNode;
@@ -94,6 +94,8 @@ enum FileState {
     Edited,
     /// The file has been edited, but the edit is based on an outdated version.
     Conflicting,
+    /// Like `Conflicting`, and the file lacks a change that was made since that version.
+    Stale,
 }
 
 impl Baseline {
@@ -214,7 +216,7 @@ impl Reloader {
             FileState::InForce => return Ok(unchanged(number)),
             FileState::Edited => true,
             FileState::Conflicting => is_on_all_atms(&api.node, file.digest).await,
-            FileState::Outdated => false,
+            FileState::Outdated | FileState::Stale => false,
         };
         if may_apply {
             return self.apply(admin, &file, number, "reload").await;
@@ -296,7 +298,14 @@ impl Reloader {
         let (number, digest) = *tracked.in_force.get_or_insert_with(in_force);
         let mut unapplied = None;
         let compared = read.map(|(file, baseline)| {
-            let state = baseline.compare(file.digest, (number, digest));
+            let is_stale = |state: &State| match baseline.version {
+                Some(base) => stale_file::loses_changes(state, base, &file.source),
+                None => stale_file::find_undone(state, &file.source).is_some(),
+            };
+            let mut state = baseline.compare(file.digest, (number, digest));
+            if state == FileState::Conflicting && node.read(is_stale) {
+                state = FileState::Stale;
+            }
             let was_in_force = file.digest == baseline.digest && baseline.version.is_some();
             unapplied = (state != FileState::InForce && !was_in_force).then_some(file.digest);
             (file, state)
@@ -309,10 +318,13 @@ impl Reloader {
                 None
             }
             Ok((_, FileState::Outdated)) => None,
-            Ok((_, FileState::Edited | FileState::Conflicting)) => Some(format!(
-                "{path} on {name} was edited and differs from version {number} in force: `atmctl \
-                 config diff {path}` shows how, and `atmctl config apply {path}` applies it"
-            )),
+            Ok((_, FileState::Edited | FileState::Conflicting | FileState::Stale)) => {
+                Some(format!(
+                    "{path} on {name} was edited and differs from version {number} in force: \
+                     `atmctl config diff {path}` shows how, and `atmctl config apply {path}` \
+                     applies it"
+                ))
+            }
             Err(FileError::Invalid(_)) => Some(format!(
                 "{path} on {name} has errors (`atmctl config check {path}` shows them); version \
                  {number} stays in force"

@@ -16,16 +16,17 @@ const ATMS: [&str; 3] = ["atm1", "atm2", "atm3"];
 #[test]
 fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     let cluster = start!(Spec::new(3, 3).patient());
-    let copy = |hosts: &[&str], number| {
+    let copy_text = |hosts: &[&str], text: &str| {
         for host in hosts {
             let directory = cluster.host(host).dir();
             // Replace the file atomically. An ATM that read a partial file would discard the edit
             // that it found at startup.
             let new = directory.join("clusterserver.new");
-            fs::write(&new, file(number)).unwrap();
+            fs::write(&new, text).unwrap();
             fs::rename(new, directory.join("clusterserver.conf")).unwrap();
         }
     };
+    let copy = |hosts: &[&str], number| copy_text(hosts, &file(number));
     let reload = |host: &str| atmd(cluster.lab(), host, "--reload");
     let wait_for = |version, is_noted| {
         let what = format!("version {version}, notice {is_noted}");
@@ -61,9 +62,12 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     assert!(refusal.contains("not based on the version"), "{refusal}");
     wait_for(4, false);
 
-    // The same edit on all ATMs overrides the applied version.
+    // An edit on all ATMs is applied only if it keeps the change of the applied version.
     copy(&ATMS, 5);
     wait_for(4, true);
+    let refusal = reload("atm3").unwrap_err();
+    assert!(refusal.contains("not based on the version"), "{refusal}");
+    copy_text(&ATMS, &file(4).replace("255.255.255.0", "255.255.0.0"));
     assert!(
         reload("atm3")
             .unwrap()
@@ -71,6 +75,13 @@ fn reloads_and_restarts_apply_a_copied_file_and_never_an_outdated_one() {
     );
     assert!(reload("atm1").unwrap().contains("already in force"));
     reload("serv1").unwrap();
+
+    // `config apply` cannot know what a file is based on, and so only warns.
+    let undone = cluster.apply("atm1", &file(4), &["--dry-run"]).stderr;
+    assert!(
+        undone.contains("undoes the change of version 5"),
+        "{undone}"
+    );
 
     let settings = cluster.file("atm1", "atmd.toml");
     let changed = "lock_memory = true\n".to_owned() + &fs::read_to_string(&settings).unwrap();
