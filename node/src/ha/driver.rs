@@ -124,7 +124,7 @@ impl Driver {
             for report in step.reports {
                 reporter.report(self, report);
             }
-            reporter.log_lapses(node, controller.active().is_some());
+            reporter.log_lapses(node, controller.active());
             if !Arc::ptr_eq(&node.serving.borrow(), controller.serving()) {
                 node.serving.send_replace(Arc::clone(controller.serving()));
             }

@@ -24,6 +24,8 @@ pub(super) struct Reporter {
     silence: Option<Duration>,
     /// The latest epoch in which this process was active.
     held: Option<Epoch>,
+    /// The latest epoch in which the leader lease was valid. A founder gets its epoch before that.
+    served: Option<Epoch>,
     /// True once the expiry of the leader lease has been logged.
     is_fenced: bool,
     lapses: u64,
@@ -111,9 +113,14 @@ impl Reporter {
         }
     }
 
-    /// Logs when a lease has expired or resumed. `has_epoch` is true if this ATM should be active.
-    pub(super) fn log_lapses(&mut self, node: &Node, has_epoch: bool) {
-        let is_fenced = has_epoch && !node.has_leader_lease();
+    /// Logs when a lease has expired or resumed. `epoch` is set if this ATM should be active.
+    pub(super) fn log_lapses(&mut self, node: &Node, epoch: Option<Epoch>) {
+        let has_lease = node.has_leader_lease();
+        if has_lease {
+            self.served = epoch;
+        }
+        let has_epoch = epoch.is_some() && epoch == self.served;
+        let is_fenced = has_epoch && !has_lease;
         if is_fenced && !self.is_fenced {
             warn!("lost quorum: lease expired, forwarding stopped");
         } else if self.is_fenced && !is_fenced && has_epoch {

@@ -34,6 +34,17 @@ fn latest_term(cluster: &TestCluster) -> u64 {
     terms.map(|(_, term)| term.parse().unwrap()).max().unwrap()
 }
 
+/// The founder gets its epoch before it knows that no other ATM could serve.
+#[test]
+fn the_founder_of_a_pair_loses_no_quorum() {
+    let cluster = start!(Spec::new(2, 1).tie_breaker().patient().daemon(None));
+    cluster.run_atmd("atm1", &[], &["--found"]).is(0, &[]);
+    cluster.spawn_atmd("atm1");
+    cluster.wait_for_notice(&["atm1"], "has not joined yet");
+    let log = cluster.wait_for_log("atm1", "lease acquired");
+    assert!(!log.contains("lost quorum"), "{log}");
+}
+
 #[test]
 #[ignore = "slow: make test-full"]
 fn atms_that_serve_alone_in_turn_never_use_an_epoch_twice() {
