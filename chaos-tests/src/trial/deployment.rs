@@ -11,7 +11,7 @@ use std::{fmt, fs, io};
 use conf::Protocol;
 use serde::{Deserialize, Serialize};
 
-use super::shape::Shape;
+use super::shape::{Shape, spare_vip};
 use super::vrrp;
 use crate::cluster::{Cluster, ClusterError, on_every_address};
 use crate::injectors::{DiskKind, Injectors, StandIn};
@@ -330,11 +330,15 @@ impl StandIns {
             ];
             let mut sockets = BTreeSet::new();
             for endpoint in shape.all_endpoints() {
+                let spare = SocketAddr::new(
+                    spare_vip(endpoint.address.is_ipv6()),
+                    endpoint.address.port(),
+                );
                 for server in endpoint.servers.iter().filter(|it| own.contains(&it.ip())) {
                     sockets.extend(match endpoint.protocol {
                         Protocol::Tcp => vec![(Protocol::Tcp, on_every_address(server.port()))],
                         // A reply's source address must match the request's destination address.
-                        Protocol::Udp => [*server, endpoint.address]
+                        Protocol::Udp => [*server, endpoint.address, spare]
                             .map(|it| (Protocol::Udp, it))
                             .into(),
                     });

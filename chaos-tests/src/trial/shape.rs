@@ -289,12 +289,7 @@ impl Shape {
         let path = StandIn::Script.path(dir).to_string_lossy().into_owned();
         for_each_program(&mut config, |program, _| program.path.clone_from(&path));
         if let Some(first) = config.virtual_hosts.first().filter(|_| has_spare) {
-            let is_ipv6 = vips(first).all(|vip| vip.is_ipv6());
-            let spare = if is_ipv6 {
-                twin(SPARE).into()
-            } else {
-                SPARE.into()
-            };
+            let spare = spare_vip(vips(first).all(|vip| vip.is_ipv6()));
             config.virtual_hosts.push(VirtualHost {
                 is_floating: first.is_floating,
                 announce: if self.is_routed() {
@@ -309,6 +304,14 @@ impl Shape {
             });
         }
         conf::print(&config)
+    }
+}
+
+/// Returns the VIP that a change of the configuration adds.
+pub(super) fn spare_vip(is_ipv6: bool) -> IpAddr {
+    match is_ipv6 {
+        true => twin(SPARE).into(),
+        false => SPARE.into(),
     }
 }
 
