@@ -124,9 +124,11 @@ fn play(
 
 /// Sysctls that make TCP retransmit at least once a second and keep trying for minutes. With the
 /// default backoff, a connection could stay silent for a minute after a long outage.
-const TCP: [(&str, &str); 2] = [
+const TCP: [(&str, &str); 3] = [
     ("/proc/sys/net/ipv4/tcp_rto_max_ms", "1000"),
     ("/proc/sys/net/ipv4/tcp_retries2", "250"),
+    // Without the backoff, a server would give up a handshake after 6 s instead of 63 s.
+    ("/proc/sys/net/ipv4/tcp_synack_retries", "62"),
 ];
 
 fn start(
