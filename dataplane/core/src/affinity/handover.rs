@@ -13,7 +13,9 @@ use model::connections::phase::{Phase, Update};
 use model::connections::{Binding, ConnectionKey};
 use model::ids::{Epoch, VirtualServiceId};
 
+use super::recorder::has_bypassed_log;
 use crate::conntrack::Connections;
+use crate::pipeline::track::Context;
 use crate::table::services::CompiledService;
 
 /// The accounts of some services.
@@ -71,6 +73,28 @@ impl Accounts {
         }
         added.retain(|_, it| connections.may_hand_over(it.half_open));
         self.services.append(&mut added);
+    }
+
+    /// Adds the connections that have bypassed the log (ADR-0051) to the accounts of the `moved`
+    /// services. The log refuses their records by now.
+    pub(crate) fn add_bypassed(
+        &mut self,
+        cx: &Context<'_>,
+        moved: &BTreeSet<VirtualServiceId>,
+        now: Instant,
+    ) {
+        let connections = &cx.flows.connections;
+        for id in connections.entries.ids() {
+            let entry = &connections[id];
+            if has_bypassed_log(&cx.routing.table, entry)
+                && moved.contains(&entry.flow.service())
+                && let Some(account) = self.services.get_mut(&entry.flow.service())
+                && account.records.len() <= BATCH_CHANGES_MAX
+            {
+                account.records.push((entry.flow.key(), entry.binding));
+                self.updates.extend(connections.first_update(id, now));
+            }
+        }
     }
 
     pub(crate) fn remove(&mut self, service: VirtualServiceId) {

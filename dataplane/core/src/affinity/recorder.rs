@@ -79,6 +79,11 @@ impl Recorder {
         self.is_refused
     }
 
+    /// Returns whether any connection may have bypassed the log, and still lack its record.
+    pub(super) const fn owes_records(&self) -> bool {
+        self.owes_records
+    }
+
     pub(super) const fn poll_timeout(&self) -> Option<Instant> {
         self.due
     }
@@ -298,7 +303,7 @@ impl Recorder {
 }
 
 /// Returns true if a live connection is forwarded without the record that its service asks for.
-fn has_bypassed_log(table: &ServiceTable, entry: &Connection) -> bool {
+pub(super) fn has_bypassed_log(table: &ServiceTable, entry: &Connection) -> bool {
     matches!(entry.record, SyncState::Local | SyncState::Requested)
         && entry.is_live()
         && !entry.waits()

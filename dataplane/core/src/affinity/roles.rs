@@ -87,6 +87,9 @@ impl Affinity {
         }
         self.moved_away
             .add(lost.into_iter(), &cx.flows.connections, now);
+        if self.recorder.owes_records() {
+            self.moved_away.add_bypassed(cx, moved, now);
+        }
     }
 
     /// Discards the state from this ATM's previous role for these services.

@@ -122,6 +122,27 @@ fn connections_that_have_bypassed_the_log_are_recorded_afterwards() {
 }
 
 #[test]
+fn connections_that_have_bypassed_the_log_are_handed_over_in_a_move() {
+    use model::command::Control;
+    use model::ha::ownership::AddressRole;
+    let (mut rig, mut owning, mut moved) = (Rig::active(), table(), table());
+    let since = Some(Epoch(7));
+    (owning.roles.default, owning.roles.bypasses_log) = (AddressRole::Owner { since }, true);
+    rig.install(owning);
+    for port in [1, 2] {
+        assert_eq!(rig.tcp(port, ASYNC, SYN), Verdict::Transmit);
+    }
+    rig.forwarder.refuse(key(1, 2), rig.now);
+    moved.roles.default = AddressRole::None;
+    rig.install(moved);
+    let Some(Control::HandOver { handover, .. }) = rig.forwarder.take_handover() else {
+        panic!("no handover");
+    };
+    let keys = handover.records.iter().map(|it| it.0);
+    assert_eq!(Vec::from_iter(keys), [key(1, 2), key(2, 2)]);
+}
+
+#[test]
 fn each_limit_has_its_name_and_spares_what_is_established() {
     let mut rig = Rig::active();
     rig.established(1000);
