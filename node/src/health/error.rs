@@ -42,6 +42,8 @@ pub(super) enum Reason {
          interface-automatic, BIND: listen-on, CoreDNS: bind, OpenVPN: multihome)"
     )]
     WrongSource { vip: IpAddr, address: IpAddr },
+    #[error("replies, but the main routing table has no route to it through atmd's interfaces")]
+    NoRoute,
     /// The service works, but clients cannot reach it.
     #[error("answers at its own address, not at {vip} by {method}: {cause}")]
     NotAtVip {

@@ -16,8 +16,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::check::{Checks, History, phase};
 use super::error::{CheckError, Reason};
-use crate::forwarding::dataplane::Dataplane;
-use crate::forwarding::firewall::Coverage;
+use crate::forwarding::dataplane::{Dataplane, ServerRoute};
 use crate::host::Programs;
 
 /// The capacity of the result queue. Checks wait while it is full.
@@ -54,7 +53,7 @@ pub(super) struct Pace {
 /// Owns the check tasks and their results.
 pub(super) struct Prober {
     checks: Checks,
-    firewall: Coverage,
+    dataplane: Arc<Dataplane>,
     /// This ATM's node ID, which seeds the check schedule so that the ATMs' checks are staggered.
     me: u64,
     tasks: JoinSet<()>,
@@ -95,11 +94,11 @@ impl Prober {
     ) -> Self {
         let (sender, results) = mpsc::channel(RESULTS_MAX);
         let (own, pings) = (dataplane.sends_from(), dataplane.pings());
-        let firewall = dataplane.firewall().coverage();
-        let checks = Checks::new(own, Arc::new(move || dataplane.probe_path()), programs);
+        let opener = Arc::clone(&dataplane);
+        let checks = Checks::new(own, Arc::new(move || opener.probe_path()), programs);
         Self {
             checks: checks.with_pings(pings),
-            firewall,
+            dataplane,
             me,
             tasks: JoinSet::new(),
             pace: watch::Sender::default(),
@@ -147,7 +146,7 @@ impl Prober {
             let first = phase(spread, &(self.me, target));
             let task = self.tasks.spawn(check_forever(
                 self.checks.clone(),
-                self.firewall.clone(),
+                Arc::clone(&self.dataplane),
                 target.clone(),
                 spec.clone(),
                 first,
@@ -339,7 +338,7 @@ impl Prober {
 /// Checks one target periodically until the task is aborted.
 async fn check_forever(
     checks: Checks,
-    mut firewall: Coverage,
+    dataplane: Arc<Dataplane>,
     target: CheckTarget,
     spec: CheckSpec,
     first: Duration,
@@ -347,7 +346,7 @@ async fn check_forever(
     results: mpsc::Sender<CheckResult>,
 ) {
     if let Some(vip) = spec.vip {
-        firewall.wait_for_probes(vip).await;
+        dataplane.firewall().coverage().wait_for_probes(vip).await;
     }
     tokio::time::sleep(first).await;
     let mut schedule = Schedule::default();
@@ -357,7 +356,11 @@ async fn check_forever(
     let may_rest = spec.check != Check::Ping && spec.standby_text().is_none();
     loop {
         let begun = tokio::time::Instant::now();
-        let outcome = checks.check(&spec, &mut history).await;
+        let mut outcome = checks.check(&spec, &mut history).await;
+        // The kernel routes the checks, and may know a route that the clients' packets cannot take.
+        if outcome.is_ok() && dataplane.route_to(spec.address).await == ServerRoute::Unreachable {
+            outcome = Err(CheckError::Failed(Reason::NoRoute));
+        }
         failing_since = failing_since.or(Some(begun)).filter(|_| outcome.is_err());
         passes = if outcome.is_ok() {
             passes.saturating_add(1)

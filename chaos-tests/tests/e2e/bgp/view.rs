@@ -226,3 +226,19 @@ fn a_failed_session_gives_events_and_a_forgotten_option_a_warning() {
     assert!(applied.stdout.contains("vip-off-link"), "{applied:?}");
     cluster.wait_for_verdict("atm1", 1, "add announce=bgp");
 }
+
+/// The checks follow the rule and pass, but the dataplane uses only the main table.
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_atm_that_can_forward_to_no_server_withdraws_its_route() {
+    let Some(cluster) = start_all_active() else {
+        return;
+    };
+    let script = "ip route add default via 10.1.2.254 table 100; \
+                  ip rule add pref 40000 lookup 100; ip route del default";
+    cluster.run_script("atm2", script);
+    let hops = || cluster.lab().next_hops(cluster.target()).unwrap();
+    wait("no route to atm2", || {
+        hops().len() == 2 && !hops().contains(&"atm2".to_owned())
+    });
+}
