@@ -36,6 +36,7 @@ mod service;
 mod shared_lists;
 mod stale_file;
 mod status;
+mod status_events;
 mod tokens;
 mod trace;
 mod traffic;
@@ -70,7 +71,7 @@ pub(crate) struct Api {
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
     host: Arc<dyn Host>,
-    status: StatusSources,
+    status: Arc<StatusSources>,
     traffic: Arc<TrafficHistory>,
     event_followers: EventFollowers,
     switchovers: mpsc::Sender<SwitchoverRequest>,
@@ -96,7 +97,7 @@ impl Api {
             dataplane: Arc::clone(&status.dataplane),
             traffic: Arc::new(TrafficHistory::new(Arc::clone(&status.node))),
             host,
-            status,
+            status: Arc::new(status),
             event_followers: EventFollowers::new(),
             switchovers,
             admin_state_turn: Mutex::default(),
@@ -107,7 +108,7 @@ impl Api {
         }
     }
 
-    /// Starts the tasks that monitor limits and address moves, record traffic and BGP events,
+    /// Starts the tasks that monitor limits and address moves, record traffic and events,
     /// revert unconfirmed commits, sync revocations, and finish the steps of a CA rotation.
     pub(crate) fn spawn(&self, tasks: &mut JoinSet<()>, data_dir: PathBuf) {
         let (node, dataplane) = (|| Arc::clone(&self.node), || Arc::clone(&self.dataplane));
@@ -122,6 +123,7 @@ impl Api {
         tasks.spawn(Arc::clone(&self.traffic).record(Arc::clone(&self.status.forwarders)));
         tasks.spawn(Arc::clone(&self.status.waits).watch(node()));
         tasks.spawn(bgp_events::record(node()));
+        tasks.spawn(status_events::record(Arc::clone(&self.status)));
         tasks.spawn(confirmed_commit::revert_unconfirmed(node()));
         tasks.spawn(keys::keep_revocations(node()));
         tasks.spawn(rotation::finish_steps(

@@ -83,10 +83,12 @@ pub enum EventKind {
     Drill,
     /// Addresses are served again after an outage.
     Outage,
+    /// The level of the status has changed. It exists from format level 2.
+    Status,
 }
 
 impl EventKind {
-    pub const ALL: [Self; 38] = [
+    pub const ALL: [Self; 39] = [
         Self::ServerDown,
         Self::ServerUp,
         Self::ServiceDown,
@@ -125,6 +127,7 @@ impl EventKind {
         Self::LeaseRevoked,
         Self::Drill,
         Self::Outage,
+        Self::Status,
     ];
 
     /// Returns the event kind's kebab-case name. The name is stable, so scripts may depend on it.
@@ -169,6 +172,7 @@ impl EventKind {
             Self::AddressesMoved => "addresses-moved",
             Self::Drill => "drill",
             Self::Outage => "outage",
+            Self::Status => "status",
         }
     }
 }

@@ -268,7 +268,10 @@ fn commands() -> Vec<(&'static str, Command)> {
         kind,
         text: format!("a {}", texts.next().unwrap()),
     };
-    let notes = EventKind::ALL.into_iter().map(|kind| ("note", note(kind)));
+    let kinds = EventKind::ALL
+        .into_iter()
+        .filter(|it| *it != EventKind::Status);
+    let notes = kinds.map(|kind| ("note", note(kind)));
     let mut commands: Vec<_> = control
         .into_iter()
         .chain(notes)

@@ -165,7 +165,7 @@ named! {
         ScriptRefused Active ClientsBlocked ClientsUnblocked ConfigApplied Switchover AtmForgotten
         AtmJoined AtmLeft AtmStateSet KeyRevoked ClientsForgotten ConfigConfirmed ConfigReverted
         RoleChanged WriterChanged TrackDown TrackUp RouteAnnounced RouteWithdrawn
-        TokenCreated TokenRevoked TokenUsed BgpDown BgpUp AddressesMoved Drill Outage;
+        TokenCreated TokenRevoked TokenUsed BgpDown BgpUp AddressesMoved Drill Outage Status;
     HostRole = Atm Witness Server;
     Role = Primary Standby;
     Standing = Writer Waiting Replaced Standby;
