@@ -19,6 +19,8 @@ from traffic import find_holders, wait_for_move
 PAGE = "how-to/container.md"
 FLOATING = "10.1.0.80"
 CONF, INIT = read_blocks(PAGE, "Start the first host")
+# The balanced service needs port 80 on the same hosts.
+CONF = CONF.replace("ports=tcp:80", "ports=tcp:8081")
 (JOIN,) = read_blocks(PAGE, "Start the second host")
 BALANCED = """
 Services
@@ -109,10 +111,10 @@ class Host:
         wait_for(text, lambda: self.sh(f"{script} && echo found"))
 
     def start_proxy(self):
-        """Starts a process called haproxy on the host, outside any container."""
+        """Starts a web server called haproxy on the host, outside any container."""
         (self.dir / "haproxy").unlink(missing_ok=True)
-        (self.dir / "haproxy").symlink_to(shutil.which("sleep"))
-        self.proxy = self.lab.start(self.name, self.dir / "haproxy", "3600")
+        (self.dir / "haproxy").symlink_to("/usr/bin/python3")
+        self.proxy = self.lab.start(self.name, self.dir / "haproxy", "-m", "http.server", "8081")
 
 
 class Pair(unittest.TestCase):

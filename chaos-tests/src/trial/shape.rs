@@ -402,6 +402,7 @@ fn use_stand_ins(config: &mut Config) -> Vec<String> {
         };
         (service.check_port, service.tls, service.max_per_client) = (None, None, None);
         service.allow.clear();
+        service.ports = service.ports.first().into();
     }
     config.user_checks.clear();
     config.parts.clear();
@@ -413,6 +414,9 @@ fn use_stand_ins(config: &mut Config) -> Vec<String> {
     }
     for host in &mut config.virtual_hosts {
         (host.routes, host.rules) = (Vec::new(), Vec::new());
+        if host.is_floating {
+            host.ports = LINES_PORT.into();
+        }
     }
     let mut count = 0;
     for_each_program(config, |program, args| {

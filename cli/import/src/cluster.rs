@@ -377,6 +377,15 @@ fn mark_errors(source: &str) -> (String, usize) {
     let mut todo = BTreeMap::new();
     for problem in conf::check("import", &filled).diagnostics {
         let index = problem.line.saturating_sub(1);
+        if problem.code == conf::Code::PortsUnknown {
+            todo.entry(index).or_insert_with(|| {
+                wrap(
+                    "",
+                    "# Name the TCP ports that clients use here, as in `ports=tcp:80,443`, or add \
+                     `verify=possible` if there are none. Until then, the status is a WARNING.",
+                )
+            });
+        }
         if problem.severity == conf::Severity::Error && gaps.insert(index) {
             let help = problem
                 .help

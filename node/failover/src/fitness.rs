@@ -17,7 +17,7 @@ pub struct Fitness {
     pub unproven: BTreeSet<Kind>,
     /// The tracked checks, by name.
     pub checks: BTreeMap<String, Check>,
-    /// The VIPs that [`Kind::LocalCheckFailure`] affects.
+    /// The VIPs that the kinds [with addresses](Kind::has_addresses) affect.
     pub impaired: BTreeSet<IpAddr>,
 }
 
@@ -59,7 +59,7 @@ impl Fitness {
     /// Returns false if it does not matter to `group` whether this ATM has `kind`. A group
     /// without addresses stands for all of them.
     pub(super) fn affects(&self, kind: Kind, group: &AddressGroup) -> bool {
-        kind != Kind::LocalCheckFailure
+        !kind.has_addresses()
             || group.addresses.is_empty()
             || !group.addresses.is_disjoint(&self.impaired)
     }

@@ -7,6 +7,7 @@ use conf::Config;
 use failover::members::{PeerAddr, describe_changes};
 use futures_util::future::join_all;
 use model::command::{Refusal, Response as Outcome};
+use model::health::EventKind;
 use model::ids::ConfigNumber;
 use model::level::Level;
 use model::state::{ConfigVersion, Ineligibility, State};
@@ -305,7 +306,16 @@ fn check_level(state: &State, config: &Config) -> Result<(), Status> {
         .atms
         .iter()
         .filter(|it| it.given_name.is_some());
-    let mut options = of_services.chain(named.map(|it| format!("`name=` of ATM {}", it.host)));
+    let hosts = config
+        .virtual_hosts
+        .iter()
+        .filter(|it| !it.ports.is_empty());
+    let mut events = config.notify.iter().flat_map(|it| &it.events);
+    let event = events.find(|it| *it == EventKind::Status.as_str());
+    let mut options = of_services
+        .chain(named.map(|it| format!("`name=` of ATM {}", it.host)))
+        .chain(hosts.map(|it| format!("`ports=` of virtual host {}", it.host)))
+        .chain(event.map(|it| format!("`events={it}`")));
     match options.next().filter(|_| state.level() < Level::SECOND) {
         None => Ok(()),
         Some(option) => Err(Status::failed_precondition(format!(

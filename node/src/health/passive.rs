@@ -23,7 +23,7 @@ pub(crate) async fn run(node: Arc<Node>, engine: Handle, evidence: Evidence) {
         while let Ok(snapshot) = engine.snapshot().await {
             let findings = node.read(|state| describe(state, &snapshot.outliers));
             node.local.monitor.observe(Kind::HandshakesFail, findings);
-            evidence.set_activity(snapshot.activity);
+            evidence.set_activity(snapshot.activity, node.clock.now());
             next_poll(&*node.clock, POLL_INTERVAL).await;
         }
         // The engine has stopped. Another task reports this, so just wait for shutdown.

@@ -1,12 +1,11 @@
 //! Finds the addresses of this host whose remote clients complete no handshake, or whose
-//! connections stall after it (ADR-0046).
+//! connections stall after it or are not accepted (ADR-0046).
 //!
 //! The owner of a floating address and each server use this. Only their kernels see that replies
 //! are lost. Probes come from neighbours, carry no data, and so pass nevertheless.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
-use std::ops::RangeInclusive;
 
 use conf::Prefix;
 
@@ -19,11 +18,9 @@ const RETRANSMISSIONS_MIN: u8 = 2;
 /// more.
 const STALL_RETRANSMISSIONS: u8 = 4;
 
-/// This many new handshakes of strangers must be stuck. Fewer may be a scan.
-const STUCK_MIN: usize = 5;
-
-/// A stranger with this many stuck handshakes at one port is a client that tries again.
-const ATTEMPTS_MIN: usize = 3;
+/// The number of served clients that are remembered. Anybody can forge a stranger's SYNs, so only
+/// the stuck handshakes of these count.
+const KNOWN_MAX: usize = 64;
 
 /// The number of samples for which a fault stays, so that a rare client does not make it flap.
 const FAULT_SAMPLES: u8 = 3;
@@ -37,17 +34,6 @@ struct Connection {
     client_port: u16,
 }
 
-impl Connection {
-    /// Returns the range of all connections of this client to this port.
-    fn attempts(self) -> RangeInclusive<Self> {
-        let from = |client_port| Self {
-            client_port,
-            ..self
-        };
-        from(0)..=from(u16::MAX)
-    }
-}
-
 /// The connections of remote clients to this host's addresses, at one time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sample {
@@ -55,6 +41,8 @@ pub(crate) struct Sample {
     stuck: BTreeSet<Connection>,
     /// Those of `completed` that lose their data, in either direction.
     stalled: BTreeSet<Connection>,
+    /// The connections that no program has accepted yet, including those of near clients.
+    queued: BTreeSet<Connection>,
 }
 
 impl Sample {
@@ -64,7 +52,7 @@ impl Sample {
         if addresses.is_empty() {
             return Self::default();
         }
-        let select = |sockets: Vec<TcpSocket>| {
+        let select_outside = |sockets: &[TcpSocket], near: &[Prefix]| {
             let all = sockets.iter().map(|it| Connection {
                 address: it.address.ip().to_canonical(),
                 client: it.peer.ip(),
@@ -83,10 +71,12 @@ impl Sample {
         });
         let mut stalled = completed.clone();
         stalled.retain(|it| it.retransmissions >= STALL_RETRANSMISSIONS || it.has_gap);
+        let queued = Vec::from_iter(completed.iter().copied().filter(TcpSocket::is_queued));
         Self {
-            completed: select(completed),
-            stuck: select(stuck),
-            stalled: select(stalled),
+            completed: select_outside(&completed, near),
+            stuck: select_outside(&stuck, near),
+            stalled: select_outside(&stalled, near),
+            queued: select_outside(&queued, &[]),
         }
     }
 
@@ -100,7 +90,14 @@ impl Sample {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClientFault {
     example: Connection,
-    has_handshakes: bool,
+    symptom: Symptom,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Symptom {
+    Stuck,
+    Stalled,
+    Queued,
 }
 
 impl ClientFault {
@@ -112,16 +109,23 @@ impl ClientFault {
     /// Describes the fault and its remedy. `host` is the name of this host.
     pub(crate) fn describe(&self, host: &str) -> String {
         let Connection {
-            address, client, ..
+            address,
+            client,
+            port,
+            ..
         } = self.example;
-        match self.has_handshakes {
-            true => format!(
+        match self.symptom {
+            Symptom::Stuck => format!(
+                "clients of {address}, such as {client}, complete no handshake with {host}: check \
+                 its router, its neighbour table and its firewall"
+            ),
+            Symptom::Stalled => format!(
                 "clients of {address}, such as {client}, connect to {host} but then lose their \
                  data: check the MTU and the filters between them"
             ),
-            false => format!(
-                "clients of {address}, such as {client}, complete no handshake with {host}: unless \
-                 this is a SYN flood, check its router, its neighbour table and its firewall"
+            Symptom::Queued => format!(
+                "clients of {address} wait in the listen queue of TCP port {port} on {host}: see \
+                 whether its program hangs, or has reached its connection limit"
             ),
         }
     }
@@ -133,6 +137,8 @@ pub(crate) struct ClientWatch {
     before: Sample,
     /// The completed connections that were new in `before`.
     opened: BTreeSet<Connection>,
+    /// The clients that have completed a handshake, newest first.
+    known: VecDeque<IpAddr>,
     /// The latest fault, with the number of samples for which it stays.
     fault: Option<(ClientFault, u8)>,
 }
@@ -142,45 +148,36 @@ impl ClientWatch {
         self.fault.map(|(fault, _)| fault)
     }
 
-    /// Takes the next sample. `is_known` is true for clients that were served before.
-    pub(crate) fn update(&mut self, sample: Sample, is_known: impl Fn(IpAddr) -> bool) {
+    /// Takes the next sample. `was_served` is true for clients that another host has served.
+    pub(crate) fn update(&mut self, sample: Sample, was_served: impl Fn(IpAddr) -> bool) {
         let opened = &sample.completed - &self.before.completed;
-        let fault = |has_handshakes| {
-            move |example| ClientFault {
-                example,
-                has_handshakes,
+        for it in opened.iter().take(KNOWN_MAX) {
+            if !self.known.contains(&it.client) {
+                self.known.push_front(it.client);
             }
-        };
+        }
+        self.known.truncate(KNOWN_MAX);
+        let fault = |symptom| move |example| ClientFault { example, symptom };
         let working = BTreeSet::from_iter(opened.iter().map(|it| it.address));
-        let stuck = self.find_stuck(&sample, &working, is_known);
-        let stalled = || self.find_stalled(&sample, &opened).map(fault(true));
-        let found = stuck.map(fault(false)).or_else(stalled);
-        let earlier = self.fault.filter(|(fault, left)| {
-            *left > 1 && (fault.has_handshakes || !working.contains(&fault.example.address))
-        });
+        let is_known = |client| self.known.contains(&client) || was_served(client);
+        let mut stuck = sample.stuck.difference(&self.before.stuck).copied();
+        let stuck = stuck.find(|it| !working.contains(&it.address) && is_known(it.client));
+        let queued = sample.queued.intersection(&self.before.queued).next();
+        let found = (queued.copied().map(fault(Symptom::Queued)))
+            .or(stuck.map(fault(Symptom::Stuck)))
+            .or_else(|| {
+                self.find_stalled(&sample, &opened)
+                    .map(fault(Symptom::Stalled))
+            });
+        let lasts = |fault: &ClientFault| match fault.symptom {
+            Symptom::Stuck => !working.contains(&fault.example.address),
+            Symptom::Stalled => true,
+            Symptom::Queued => !sample.queued.is_empty(),
+        };
+        let earlier = self.fault.filter(|(fault, left)| *left > 1 && lasts(fault));
         self.fault = (found.map(|it| (it, FAULT_SAMPLES)))
             .or(earlier.map(|(fault, left)| (fault, left - 1)));
         (self.before, self.opened) = (sample, opened);
-    }
-
-    /// Looks for an address at which handshakes have got stuck, while none has completed.
-    fn find_stuck(
-        &self,
-        sample: &Sample,
-        working: &BTreeSet<IpAddr>,
-        is_known: impl Fn(IpAddr) -> bool,
-    ) -> Option<Connection> {
-        let tries_again = |it: &Connection| {
-            let attempts = sample.stuck.range(it.attempts());
-            attempts.take(ATTEMPTS_MIN).count() == ATTEMPTS_MIN
-        };
-        let stuck = sample.stuck.difference(&self.before.stuck);
-        let stuck = Vec::from_iter(stuck.filter(|it| !working.contains(&it.address)));
-        let mut by_address = stuck.chunk_by(|a, b| a.address == b.address);
-        by_address.find_map(|all| {
-            let real = all.iter().find(|it| is_known(it.client) || tries_again(it));
-            real.or(all.get(STUCK_MIN - 1)).map(|it| **it)
-        })
     }
 
     /// Looks for an address at which all connections that were new in the previous sample have
@@ -201,8 +198,8 @@ mod tests {
     use super::*;
 
     /// Returns whether there is a fault after the `samples`, which slashes separate. Each word is a
-    /// connection: its client's number, a letter for its port, and `?` if it is stuck or `!` if it
-    /// has stalled. Client 1 was served before.
+    /// connection: its client's number, a letter for its port, and `?` if it is stuck, `!` if it
+    /// has stalled or `.` if it is queued. Client 1 was served before.
     fn has_fault(samples: &str) -> bool {
         let mut watch = ClientWatch::default();
         for words in samples.split('/') {
@@ -216,6 +213,7 @@ mod tests {
                 };
                 match word.get(2) {
                     Some(b'?') => sample.stuck.insert(connection),
+                    Some(b'.') => sample.queued.insert(connection),
                     _ => sample.completed.insert(connection),
                 };
                 sample
@@ -231,9 +229,8 @@ mod tests {
     fn new_stuck_handshakes_count_unless_another_has_completed() {
         for (what, samples, is_failing) in [
             ("a known client", "9a / 9a 1a?", true),
-            ("many strangers", "/ 2a? 3a? 4a? 5a? 6a?", true),
-            ("a scan", "/ 2a? 3a? 4a? 5a?", false),
-            ("a rare client", "2a? / 2a? 2b? / 2a? 2b? 2c?", true),
+            ("a client of this host", "9a / 9b?", true),
+            ("forged SYNs", "/ 2a? 3a? 4a? 5a? 6a? 6b? 6c?", false),
             ("a flood beside clients", "9a / 8a 9a 1a? 2a?", false),
             ("a pause between attempts", "1a? / 1a? / 1a?", true),
             ("left over from an outage", "1a? / 1a? / 1a? / 1a?", false),
@@ -241,6 +238,13 @@ mod tests {
         ] {
             assert_eq!(has_fault(samples), is_failing, "{what}");
         }
+    }
+
+    #[test]
+    fn a_queue_counts_only_if_the_same_connection_stays_in_it() {
+        assert!(has_fault("2a. / 2a. 2b."));
+        assert!(!has_fault("2a. / 2b. / 2c."));
+        assert!(!has_fault("2a. / 2a. / 2a"));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The daemon's interface to the operating system. Tests substitute a simulated [`Host`].
 
 mod api_thread;
+pub(crate) mod arrivals;
 pub(crate) mod caller;
 pub(crate) mod capabilities;
 pub(crate) mod changes;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
@@ -21,14 +21,6 @@ pub(crate) enum ProcessState {
     Running,
 }
 
-/// Looks for a process called `name`. This blocks while it reads /proc.
-///
-/// If the caller is confined to a network namespace, only processes in that namespace match.
-/// Otherwise processes in containers match too.
-pub(super) fn find(name: &str) -> io::Result<ProcessState> {
-    Ok(find_best(name)?.0)
-}
-
 /// Returns true in a container that sees only its own processes.
 pub(crate) fn is_host_hidden() -> bool {
     /// The inode of the host's PID namespace (`PROC_PID_INIT_INO` in Linux).
@@ -38,26 +30,14 @@ pub(crate) fn is_host_hidden() -> bool {
         && fs::metadata("/proc/self/ns/pid").is_ok_and(|it| it.ino() != HOST)
 }
 
-/// Returns the ID of the control group, such as a systemd unit, in which a process called `name`
-/// runs. This blocks while it reads /proc.
-pub(crate) fn find_cgroup(name: &str) -> Option<u64> {
-    let (_, process) = find_best(name).ok()?;
-    let groups = fs::read_to_string(process?.join("cgroup")).ok()?;
-    let path = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    // The ID is the inode of the group's directory. The first path is that of systemd's hybrid
-    // mode.
-    let roots = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].into_iter();
-    let root = roots
-        .map(Path::new)
-        .find(|it| it.join("cgroup.controllers").exists())?;
-    Some(fs::metadata(root.join(path)).ok()?.ino())
-}
-
-/// Returns the state and the directory of the healthiest process called `name`.
-fn find_best(name: &str) -> io::Result<(ProcessState, Option<PathBuf>)> {
+/// Looks for a process called `name`. This blocks while it reads /proc.
+///
+/// If the caller is confined to a network namespace, only processes in that namespace match.
+/// Otherwise processes in containers match too.
+pub(super) fn find(name: &str) -> io::Result<ProcessState> {
     let own = network_namespace(Path::new("/proc/self"));
     let is_confined = network_namespace(Path::new("/proc/1")) != own;
-    let mut best = (ProcessState::Absent, None);
+    let mut best = ProcessState::Absent;
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().parse::<u32>().is_err() {
@@ -82,9 +62,9 @@ fn find_best(name: &str) -> io::Result<(ProcessState, Option<PathBuf>)> {
             (is_whole || is_command(&command(), name)) && !(is_confined && is_elsewhere())
         };
         if is_match {
-            best = best.max((state, Some(process)));
+            best = best.max(state);
         }
-        if best.0 == ProcessState::Running {
+        if best == ProcessState::Running {
             break;
         }
     }

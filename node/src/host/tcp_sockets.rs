@@ -17,7 +17,6 @@ const REQUEST_LEN: u8 = 72;
 const INET_DIAG_MSG_LEN: usize = 72;
 const INET_DIAG_MEMINFO: u16 = 1;
 const INET_DIAG_SKV6ONLY: u16 = 11;
-const INET_DIAG_CGROUP_ID: u16 = 21;
 const IPPROTO_TCP: u8 = 6;
 /// Sets of the states in net/tcp_states.h. The second has all that follow a handshake:
 /// ESTABLISHED, FIN_WAIT1, FIN_WAIT2, TIME_WAIT, CLOSE_WAIT, LAST_ACK and CLOSING.
@@ -26,6 +25,7 @@ const CONNECTED: u32 = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 8 | 1 << 9 | 1 <
 const SYN_RECEIVED: u32 = 1 << 3;
 const ESTABLISHED: u32 = 1 << 1;
 const TIME_WAIT: u32 = 1 << 6;
+const CLOSE_WAIT: u32 = 1 << 8;
 
 /// The number of sockets of each IP version after which a list ends.
 pub(crate) const SOCKETS_MAX: usize = 4096;
@@ -42,8 +42,6 @@ pub(crate) struct TcpSocket {
     pub(crate) retransmissions: u8,
     /// Set if it holds data that cannot be read, because earlier data is missing.
     pub(crate) has_gap: bool,
-    /// The ID of the control group in which it was created. `None` before Linux 5.8.
-    pub(crate) cgroup: Option<u64>,
     is_v6_only: bool,
     /// 0 unless a program has the socket open.
     pub(crate) inode: u32,
@@ -53,6 +51,11 @@ pub(crate) struct TcpSocket {
 impl TcpSocket {
     pub(crate) fn is_established(&self) -> bool {
         self.is_in(ESTABLISHED)
+    }
+
+    /// Returns true if this connection waits in its listener's queue for accept(2).
+    pub(crate) fn is_queued(&self) -> bool {
+        self.inode == 0 && self.is_in(ESTABLISHED | CLOSE_WAIT)
     }
 
     fn is_in(&self, states: u32) -> bool {
@@ -69,20 +72,6 @@ impl TcpSocket {
             bound @ (IpAddr::V4(_) | IpAddr::V6(_)) => bound.to_canonical() == vip,
         }
     }
-}
-
-/// Returns the listening sockets of all processes but this one. This blocks briefly.
-pub(crate) fn listeners_of_others() -> io::Result<Vec<TcpSocket>> {
-    let mut all = list(LISTENING)?;
-    for entry in std::fs::read_dir("/proc/self/fd")? {
-        // A descriptor may be closed at any time.
-        let target = std::fs::read_link(entry?.path()).unwrap_or_default();
-        let inode = target
-            .to_str()
-            .and_then(|it| it.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok());
-        all.retain(|it| Some(it.inode) != inode);
-    }
-    Ok(all)
 }
 
 /// Returns connections that this host has accepted, also closed ones: all of them, or a sample on a
@@ -174,7 +163,6 @@ fn parse(family: AddressFamily, message: &[u8]) -> Option<TcpSocket> {
         retransmissions: *message.get(3)?,
         state: *message.get(1)?,
         has_gap: false,
-        cgroup: None,
         is_v6_only: false,
         inode: u32::from_ne_bytes(bytes(message, 68)?),
     };
@@ -188,7 +176,6 @@ fn parse(family: AddressFamily, message: &[u8]) -> Option<TcpSocket> {
                 found.has_gap = bytes(value, 0)? != [0; 4] && bytes(message, 56)? == [0; 4];
             }
             INET_DIAG_SKV6ONLY => found.is_v6_only = value != [0],
-            INET_DIAG_CGROUP_ID => found.cgroup = bytes(value, 0).map(u64::from_ne_bytes),
             _ => {}
         }
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -207,12 +194,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_is_found_with_its_address_unless_it_is_our_own() {
+    fn a_listener_is_found_with_its_address() {
         let listener = TcpListener::bind("127.0.0.7:0").unwrap();
         let address = listener.local_addr().unwrap();
         let find = |all: Vec<TcpSocket>| all.into_iter().find(|it| it.address == address);
         let found = find(list(LISTENING).unwrap()).unwrap();
         assert!(found.accepts(address.ip()) && !found.accepts(Ipv4Addr::LOCALHOST.into()));
-        assert_eq!(find(listeners_of_others().unwrap()), None);
+    }
+
+    #[test]
+    fn a_connection_is_queued_until_it_is_accepted() {
+        let listener = TcpListener::bind("127.0.0.7:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let _client = std::net::TcpStream::connect(address).unwrap();
+        let find = || {
+            list_up_to(CONNECTED, usize::MAX)
+                .unwrap()
+                .into_iter()
+                .find(|it| it.address == address)
+        };
+        assert!(find().unwrap().is_queued());
+        let _accepted = listener.accept().unwrap();
+        assert!(!find().unwrap().is_queued());
     }
 }

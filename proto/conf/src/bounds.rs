@@ -18,6 +18,8 @@ pub const VIRTUAL_SERVICES_MAX: usize = 65_535;
 /// Maximum number of ports or port ranges in one service. FTP needs three, and a mail server with
 /// all its protocols needs nine.
 pub const PORT_RANGES_MAX: usize = 16;
+/// Maximum number of ports in `ports=`. Every ATM probes each of them, at each address.
+pub const FLOATING_PORTS_MAX: usize = 16;
 /// Maximum number of networks in a service's `allow=`. About this many IPv4 networks fit within the
 /// line length limit.
 pub const ALLOWED_NETWORKS_MAX: usize = 256;

@@ -123,8 +123,10 @@ codes! {
     TieBreakerRoute = "tie-breaker-route",
     /// The cluster relies on a tie-breaker, but its ATMs seem to be on different networks.
     TieBreakerApart = "tie-breaker-apart",
-    /// A virtual host that is not floating has a `Route` or `Rule` line.
+    /// A virtual host that is not floating has `ports=`, or a `Route` or `Rule` line.
     NotFloating = "not-floating",
+    /// A process is tracked for a floating address, but no line names its ports.
+    PortsUnknown = "ports-unknown",
     /// The `NAT` block lacks the `Gateway` that is required by an `Outbound` line or by a `nat`
     /// server without `source=`.
     NatWithoutGateway = "nat-without-gateway",

@@ -368,6 +368,7 @@ pub(super) const VIRTUAL_HOST_OPTIONS: &[&str] = &[
     "active=",
     "prefer=",
     "verify=",
+    "ports=",
 ];
 pub(super) const ADDRESS_OPTIONS: &[&str] = &["announce="];
 pub(super) const PART_OPTIONS: &[&str] = &["announce=", "active=", "verify=", "rise=", "fall="];

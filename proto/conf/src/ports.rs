@@ -25,6 +25,11 @@ impl Ports {
         self.0.iter().map(|(first, last)| *first..=*last)
     }
 
+    /// Returns the ports in ascending order.
+    pub fn each(&self) -> impl Iterator<Item = u16> + '_ {
+        self.ranges().flatten()
+    }
+
     #[must_use]
     pub fn contains(&self, port: u16) -> bool {
         self.ranges().any(|range| range.contains(&port))

@@ -478,6 +478,9 @@ fn write_virtual_host(text: &mut String, host: &VirtualHost) -> fmt::Result {
     if !host.prefer.is_empty() {
         write!(text, " prefer={}", host.prefer.join(","))?;
     }
+    if !host.ports.is_empty() {
+        write!(text, " ports=tcp:{}", host.ports)?;
+    }
     write_verify(text, host.verify)?;
     writeln!(text)?;
     for address in &host.addresses {

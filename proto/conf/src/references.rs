@@ -295,6 +295,15 @@ fn virtual_hosts(config: &Config, names: &DeclaredNames<'_>, report: &mut Findin
                     .help(format!("write `AddAtmPool {atm_pool}`")),
             );
         }
+        if host.lacks_ports(&config.atm_pool) {
+            let message = "a process is tracked, but the status cannot tell whether it serves here";
+            report(
+                Finding::warning(Code::PortsUnknown, ConfigPath::VirtualHost(h), message).help(
+                    "name its ports on this line, as in `ports=tcp:80,443`, or add \
+                     `verify=possible` if it has no TCP port at this address",
+                ),
+            );
+        }
         let mut here = BTreeMap::new();
         for (p, pool) in host.server_pools.iter().enumerate() {
             used.insert(pool.as_str());

@@ -99,6 +99,20 @@ pub enum TrackedCheck {
     },
 }
 
+impl TrackedCheck {
+    /// Returns the TCP port that this check tests, if it does so at a loopback address.
+    #[must_use]
+    pub fn local_port(&self) -> Option<u16> {
+        match self {
+            Self::Port { address, port } => {
+                address.is_none_or(|it| it.is_loopback()).then_some(*port)
+            }
+            Self::Url { url, .. } => url.address.ip().is_loopback().then_some(url.address.port()),
+            Self::Process(_) | Self::Link(_) | Self::Program { .. } => None,
+        }
+    }
+}
+
 impl fmt::Display for TrackedCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

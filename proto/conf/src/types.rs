@@ -797,6 +797,9 @@ pub struct VirtualHost {
     pub prefer: Vec<String>,
     /// `verify=`: the services that need evidence that clients are served.
     pub verify: Verify,
+    /// `ports=`: the TCP ports at which programs on the owner serve clients. Only a floating
+    /// virtual host has any, and at most [`FLOATING_PORTS_MAX`](crate::FLOATING_PORTS_MAX).
+    pub ports: Ports,
     /// The `Track` lines, in file order. An ATM must pass these checks to own the VIPs.
     pub tracks: Vec<Track>,
     /// The `Notify` lines, whose programs run when ownership of the VIPs changes.
@@ -833,6 +836,7 @@ impl VirtualHost {
             active: Active::One,
             prefer: Vec::new(),
             verify: Verify::All,
+            ports: Ports::default(),
             tracks: Vec::new(),
             notify: Vec::new(),
             addresses: Vec::new(),
@@ -844,6 +848,31 @@ impl VirtualHost {
             server_pools: Vec::new(),
             services: Arc::default(),
         }
+    }
+
+    /// Returns the TCP ports at which the floating addresses are probed: those of `ports=`, or else
+    /// those at which `Track` lines test the ATM's own host. Returns `None` if a tracked process
+    /// serves at ports that no line names.
+    #[must_use]
+    pub fn probed_ports(&self, pool: &AtmPool) -> Option<Ports> {
+        if !self.ports.is_empty() {
+            return Some(self.ports.clone());
+        }
+        let checks = || self.tracks.iter().chain(&pool.tracks).map(|it| &it.check);
+        let tracked = checks().filter_map(TrackedCheck::local_port);
+        let tracked = Ports::from_iter(tracked.map(|port| port..=port));
+        let has_process = checks().any(|it| matches!(it, TrackedCheck::Process(_)));
+        (!tracked.is_empty() || !has_process).then_some(tracked)
+    }
+
+    /// Returns true if only the owner's own programs serve here, and need evidence, but their ports
+    /// are unknown.
+    #[must_use]
+    pub fn lacks_ports(&self, pool: &AtmPool) -> bool {
+        self.is_floating
+            && self.server_pools.is_empty()
+            && self.verify == Verify::All
+            && self.probed_ports(pool).is_none()
     }
 
     /// Returns the VIPs: the `Address` lines if there are any, and otherwise the host itself.

@@ -197,6 +197,11 @@ fn a_failed_check_moves_a_preferred_address_although_no_server_answers() {
 #[ignore = "slow: make test-full"]
 fn a_new_check_moves_nothing_whether_all_pass_or_all_fail() {
     let Some(cluster) = start() else { return };
+    // The metrics port is open only on loopback.
+    let apply = |cluster: &TestCluster, before: &str, lines: &str| {
+        let text = configuration(before, lines).replace("/24", "/24 verify=none");
+        cluster.put_in_force(&text.replace("SCRIPT", cluster.path("script").to_str().unwrap()));
+    };
     let before = switchovers(&cluster);
     for port in 1..=5 {
         apply(&cluster, "", &format!("Track port tcp:{port} fall=1"));

@@ -115,6 +115,11 @@ fn expect_while_remote_clients_fail([fault, repair]: [&str; 2], text: &str) {
     let (lab, (active, _)) = (cluster.lab(), cluster.active());
     let listener = lab.in_netns(&active, || TcpListener::bind("0.0.0.0:8080"));
     let listener = listener.unwrap().unwrap();
+    // Only a client that was served before counts.
+    let _served = cluster.inside("client", || {
+        TcpStream::connect((cluster.vip(), 8080)).unwrap()
+    });
+    let _accepted = listener.accept().unwrap();
     cluster.exec_line(&active, fault);
     let (to, patience) = (
         SocketAddr::from((cluster.vip(), 8080)),

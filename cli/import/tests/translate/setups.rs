@@ -22,7 +22,11 @@ fn an_address_follows_a_local_proxy() {
          Preempt|HeartBeatDelay 1s|Track process haproxy interval=2s on-fail=drop|EndAtmPool|\
          VirtualHost 10.2.0.80/24|EndVirtualHost"
     );
-    expect(&result, 0, &["interfaces = [\"lan0\"]"]);
+    expect(
+        &result,
+        0,
+        &["interfaces = [\"lan0\"]", "Name the TCP ports"],
+    );
 }
 
 #[test]

@@ -61,6 +61,7 @@ fn describe(evidence: &v1::Evidence) -> Cell {
         State::Unspecified | State::Pending => Cell::new("none yet", Tone::Warning),
         State::NoProbe => Cell::new("none: no probe is possible", Tone::Warning),
         State::ProbeFails => Cell::new(format!("the probes from {atm} fail"), Tone::Warning),
+        State::Down => Cell::new(format!("the probes from {atm} no longer pass"), Tone::Bad),
         State::Stalled => Cell::new(
             format!("connections to {} stall", evidence.server),
             Tone::Warning,

@@ -56,16 +56,16 @@ impl Context<'_> {
         match segment.kind {
             SegmentKind::Ack | SegmentKind::Data(_) | SegmentKind::Fin(_) => {
                 let (activity, flow) = (&mut service.activity, entry.flow);
-                activity.record_handshake(flow.client(), is_near, now);
+                activity.record_handshake((flow.client(), is_near), flow.vip_port(), now);
                 if self.flows.samples_transfers
                     && activity.transfers.select(flow, entry.binding.server, now)
                 {
                     self.observe_sample(id, segment, now);
                 }
             }
-            SegmentKind::Syn if !entry.is_busy(now) => {
-                service.activity.record_retransmission(is_near, now)
-            }
+            SegmentKind::Syn if !entry.is_busy(now) => service
+                .activity
+                .record_retransmission(entry.flow.client(), now),
             SegmentKind::Syn | SegmentKind::Reset => {}
         }
     }

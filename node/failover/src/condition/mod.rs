@@ -88,7 +88,8 @@ impl Rule {
 
 impl Kind {
     /// The kinds with which an ATM serves badly, but still serves. The most serious comes first.
-    pub const DEGRADATIONS: [Self; 4] = [
+    pub const DEGRADATIONS: [Self; 5] = [
+        Self::PortDown,
         Self::Loss,
         Self::LocalCheckFailure,
         Self::DiskFailed,
@@ -128,6 +129,11 @@ impl Kind {
         matches!(self, Self::DiskFailed | Self::DiskSlow)
     }
 
+    /// Returns true for the kinds that affect only the addresses that they name.
+    pub const fn has_addresses(self) -> bool {
+        matches!(self, Self::PortDown | Self::LocalCheckFailure)
+    }
+
     /// Returns true for the kinds that keep the other ATMs from calling this one.
     pub(crate) const fn is_of_peer_port(self) -> bool {
         matches!(self, Self::NoNewConnections | Self::PeerPortClosed)
@@ -160,7 +166,7 @@ pub struct Condition {
     pub since: Instant,
     /// The message for operators.
     pub text: String,
-    /// The VIPs that [`Kind::LocalCheckFailure`] affects.
+    /// The VIPs that are affected, if the kind [has addresses](Kind::has_addresses).
     pub addresses: BTreeSet<IpAddr>,
 }
 

@@ -99,6 +99,12 @@ kinds! {
         .says("{detail}")
         .help("An ATM with another version of `atmd` has a fault that this version does not know.");
 
+    PortDown = rule("port-down", Degraded)
+        .suppressed_by(&[Kind::NoCarrier, Kind::TrackedDown, Kind::TrackedPending])
+        .says("{atm} cannot serve {detail}")
+        .help("No program listens on a port of a floating address, or the ATM's firewall blocks \
+               it. Only that address is affected. See \
+               [Evidence](operations/evidence.md#floating-addresses).");
     Loss = rule("loss", Degraded)
         .says("{detail} of {atm} loses many frames: check its cable and switch port")
         .help("The interface loses about one frame in six, or more.");
@@ -183,8 +189,8 @@ kinds! {
         .help("See [Replies to clients](operations/networks.md#replies-to-clients).");
     ClientsStuck = rule("clients", Warning)
         .says("{detail}")
-        .help("The clients of a floating address complete no handshake, or lose their data. See \
-               [Evidence](operations/evidence.md).");
+        .help("The clients of a floating address complete no handshake, are not accepted, or lose \
+               their data. See [Evidence](operations/evidence.md).");
     VipSilent = rule("silent-vip", Warning)
         .says("the servers reply to {atm} at their own addresses, but none does at {subject}: \
                each needs the VIP and must accept its packets (IP protocols 4 and 41 for a \

@@ -450,7 +450,9 @@ impl StepDown {
 
 /// Returns the group that stands for all addresses of the active ATM.
 fn default_group(cx: &Context<'_>) -> AddressGroup {
+    let own = cx.groups.iter().find(|it| it.is_default());
     AddressGroup {
+        addresses: own.map(|it| it.addresses.clone()).unwrap_or_default(),
         is_floating: cx.state().services().is_empty(),
         ..AddressGroup::default()
     }

@@ -28,7 +28,7 @@ impl Problems {
                 let (address, holder) = (&floating.address, &floating.holder);
                 for evidence in &floating.evidence {
                     if let Some(text) = context.judge_floating(address, holder, evidence) {
-                        self.add(Kind::Unverified, "", address, text);
+                        self.add(kind(evidence), "", address, text);
                     }
                 }
                 for ClosedPort { atm, port, failure } in &floating.closed_ports {
@@ -74,6 +74,15 @@ impl Problems {
     }
 }
 
+/// Clients that fail are critical only if the probes fail too. Otherwise some are still served.
+fn kind(evidence: &Evidence) -> Kind {
+    let state = evidence.state();
+    match state == State::Down || (state == State::ClientsFail && !evidence.failure.is_empty()) {
+        true => Kind::ClientsFail,
+        false => Kind::Unverified,
+    }
+}
+
 fn subject(service: &VirtualServiceStatus) -> String {
     format!("{}@{}", service.name, service.vip)
 }
@@ -114,8 +123,7 @@ impl<'a> Context<'a> {
                         .to_owned(),
                     false => self.describe_end(service, evidence),
                 };
-                let text = format!("clients try {what}, but do not get through: {why}");
-                return Some((Kind::ClientsFail, text));
+                format!("clients try {what}, but do not get through: {why}")
             }
             State::Stalled if !evidence.failure.is_empty() => {
                 format!("{}: {}", service.name, evidence.failure)
@@ -140,14 +148,18 @@ impl<'a> Context<'a> {
                 "{what} is unverified, because UDP needs a built-in check for a probe: give it \
                  one, or accept that with verify=possible"
             ),
-            State::ProbeFails => {
+            State::ProbeFails | State::Down => {
+                let port = match service.ports == evidence.port.to_string() {
+                    true => String::new(),
+                    false => format!(" at port {}", evidence.port),
+                };
                 format!(
-                    "probes of {what} fail: {}",
+                    "probes of {what} fail{port}: {}",
                     self.describe_end(service, evidence)
                 )
             }
         };
-        Some((Kind::Unverified, text))
+        Some((kind(evidence), text))
     }
 
     /// Says where a failed probe has ended, and what to check there.
@@ -212,17 +224,21 @@ impl<'a> Context<'a> {
             atm, failure, port, ..
         } = evidence;
         match (evidence.state(), port) {
+            (State::NoProbe, _) => Some(format!(
+                "{address} is unverified, because only a ping has passed: name its ports, as in \
+                 ports=tcp:80,443, or accept that with verify=possible"
+            )),
             _ if !self.has_prober => None,
             (State::Pending, _) => Some(format!("no probe of {address} has passed yet")),
-            (State::ProbeFails, 0) => Some(format!(
+            (State::ProbeFails | State::Down, 0) => Some(format!(
                 "{atm} does not reach {address} on {holder} ({failure}): the firewall of \
                  {holder} and the network must pass the clients' packets to that address, and \
                  ping; verify=none accepts a network in which ATMs cannot be clients"
             )),
-            (State::ProbeFails, _) => Some(format!(
+            (State::ProbeFails | State::Down, _) => Some(format!(
                 "{atm} does not reach TCP port {port} of {address} on {holder} ({failure}): the \
                  firewall of {holder} must allow that port, its program must listen on that \
-                 address, and its replies need a route"
+                 address, and its replies need a route; ports= names the ports that clients use"
             )),
             _ => None,
         }

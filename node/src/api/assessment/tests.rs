@@ -549,7 +549,8 @@ fn ok_needs_evidence_for_every_service() {
         (State::NoProbe, Level::Warning),
         (State::ProbeFails, Level::Warning),
         (State::Stalled, Level::Warning),
-        (State::ClientsFail, Level::Critical),
+        (State::ClientsFail, Level::Warning),
+        (State::Down, Level::Critical),
     ] {
         let mut status = sound();
         web(&mut status).evidence = Some(evidence(state, |_| {}));

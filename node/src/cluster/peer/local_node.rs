@@ -69,6 +69,8 @@ pub(crate) struct LocalNode {
     pub(crate) tie_breaker: Mutex<Option<TieBreakerStatus>>,
     /// A sample of the clients that this ATM has served.
     pub(crate) recent_clients: Mutex<Vec<v1::RecentClient>>,
+    /// The evidence that the other ATMs need. See [`v1::HelloResponse::endpoints`].
+    pub(crate) endpoints: Mutex<Vec<v1::EndpointObservation>>,
     pub(crate) stops: PlannedStops,
     /// Locked while an operator asks this ATM to enable itself without a quorum.
     pub(crate) enabling: tokio::sync::Mutex<()>,
@@ -178,6 +180,7 @@ impl LocalNode {
             peer_table: PeerTable::default(),
             tie_breaker: Mutex::default(),
             recent_clients: Mutex::default(),
+            endpoints: Mutex::default(),
             enabling: tokio::sync::Mutex::default(),
             stops: PlannedStops::default(),
             peer_hint: Arc::default(),
@@ -563,6 +566,7 @@ impl HelloHandler for LocalNode {
             self.write_conditions(&request, is_authorized && !is_rival, &mut reply);
             if is_authorized {
                 reply.recent_clients.clone_from(&self.recent_clients.lock());
+                reply.endpoints.clone_from(&self.endpoints.lock());
                 reply.tie_breaker = tie_breaker.as_ref().map(address_to).unwrap_or_default();
             }
             let Some(part) = self.participation.get() else {

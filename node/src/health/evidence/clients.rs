@@ -108,7 +108,7 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
         let lost = lost.map(|it| Finding::new(it.vip, it.address));
         monitor.observe(Kind::NoRouteToClients, lost);
         watch.update(sockets, |client| all.iter().any(|it| it.address == client));
-        let fault = watch.fault().filter(|it| plan.verifies(it.endpoint().ip()));
+        let fault = watch.fault().filter(|it| plan.verifies_port(it.endpoint()));
         monitor.set(
             Kind::ClientsStuck,
             fault.map(|it| it.describe(&node.local.name)),

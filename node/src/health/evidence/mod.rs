@@ -3,20 +3,21 @@
 //! Each ATM probes the addresses that it does not hold, and watches the handshakes at those that it
 //! does. Its health reports carry the results to the active ATM.
 //!
-//! Invariant: the evidence takes no server out of rotation that passes its checks, and moves no
-//! address.
+//! Invariant: the evidence takes no server out of rotation that passes its checks, and no
+//! stranger's packets make it worse.
 
 mod clients;
 mod mtu;
 mod outages;
 mod plan;
+mod ports;
 mod probe;
 mod schedule;
 mod task;
 mod verdict;
 mod wire;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,19 +26,23 @@ use conf::{ForwardingMethod, Protocol, Verify};
 use dataplane_core::{Activity, Verdict};
 use model::Instant;
 use model::ids::VirtualServiceId;
-use model::state::State;
+use model::state::{ServiceEntry, State};
 use parking_lot::Mutex;
 use proto::admin::v1::{self, evidence};
 use proto::peer::v1::EndpointObservation;
 use tokio::sync::Notify;
 
 use crate::cluster::Node;
-use plan::Plan;
+use plan::{Plan, PlannedService};
+pub(crate) use ports::sample_at_start;
 use schedule::Schedule;
 pub(crate) use task::run;
 
 /// The time for which an ATM's report counts. The next one is due after 2 s.
 const REPORT_VALIDITY: Duration = Duration::from_secs(10);
+
+/// The maximum number of observations in a Hello response.
+const SHARED_MAX: usize = 256;
 
 /// An address and port at which clients are served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +64,10 @@ enum Kind {
 }
 
 impl Endpoint {
+    fn is_floating_port(self) -> bool {
+        self.kind == Kind::Floating && self.port != 0
+    }
+
     /// Returns the same port at an ATM's `own` address.
     const fn on_atm(self, own: IpAddr) -> Self {
         Self {
@@ -84,6 +93,13 @@ struct Observation {
     /// See [`Activity::stalled`]. The server is given by its name.
     stalled: Option<(Instant, String)>,
     arrival: Option<Arrival>,
+}
+
+impl Observation {
+    /// Returns true if the other ATMs should take a closer look at the endpoint `at`.
+    fn has_doubts(&self, at: Endpoint) -> bool {
+        self.unanswered.is_some() || at.is_floating_port() && self.failure.is_some()
+    }
 }
 
 /// A series of failed probes.
@@ -113,6 +129,8 @@ pub(crate) struct Evidence {
     has_news: Arc<Notify>,
     /// Wakes the record of outages.
     changed: Arc<Notify>,
+    /// Wakes the sampling of this ATM's ports.
+    ports_are_due: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -124,14 +142,75 @@ struct Shared {
     activity: BTreeMap<VirtualServiceId, Activity>,
     /// The latest report of each other ATM, with the time of its arrival.
     reports: BTreeMap<String, (Instant, Observations)>,
+    /// The observations in each other ATM's latest Hello response. Unlike the reports, these reach
+    /// the backups too.
+    peers: BTreeMap<String, Observations>,
+    /// The latest SYN of a client at each floating port whose probes have failed.
+    clients: BTreeMap<Endpoint, Instant>,
     /// The time for which each address was not served, if this ATM was active at the end.
     outages: BTreeMap<IpAddr, Duration>,
 }
 
 impl Evidence {
     /// Takes the dataplane's latest record of handshakes and probes.
-    pub(super) fn set_activity(&self, activity: BTreeMap<VirtualServiceId, Activity>) {
+    pub(super) fn set_activity(
+        &self,
+        activity: BTreeMap<VirtualServiceId, Activity>,
+        now: Instant,
+    ) {
+        if activity
+            .values()
+            .any(|it| it.unanswered_since(now).is_some())
+        {
+            self.changed.notify_one();
+        }
         self.shared.lock().activity = activity;
+    }
+
+    /// Returns this ATM's observations.
+    fn own(&self, node: &Node) -> Observations {
+        node.read(|state| self.shared.lock().own(state, node.clock.now()))
+    }
+
+    /// Puts those of the `own` observations that every ATM needs into the Hello responses.
+    fn share(&self, node: &Node, own: &Observations) {
+        let (shared, now) = (self.shared.lock(), node.clock.now());
+        let is_doubted = |at: &Endpoint| {
+            let mut all = shared.peers.values().chain([own]);
+            all.any(|it| it.get(at).is_some_and(|it| it.has_doubts(*at)))
+        };
+        let of_atms = own.iter().filter(|(at, _)| at.kind == Kind::Atm);
+        let doubted = own.iter().filter(|(at, _)| is_doubted(at));
+        let all = doubted.chain(of_atms).take(SHARED_MAX);
+        let all = Vec::from_iter(all.map(|(at, it)| wire::encode(*at, it.clone(), now)));
+        let count = all.len();
+        if std::mem::replace(&mut *node.local.endpoints.lock(), all).len() < count {
+            self.ports_are_due.notify_one();
+            node.local.monitor.announce_change();
+        }
+    }
+
+    /// Takes the observations in the other ATMs' Hello responses, and probes the services at which
+    /// they see unanswered SYNs.
+    fn follow_peers(&self, node: &Node) {
+        let (statuses, now) = (node.local.peer_table.statuses(), node.clock.now());
+        let peers = BTreeMap::from_iter(statuses.iter().map(|status| {
+            let all = status.endpoints.iter().take(SHARED_MAX).cloned();
+            let all = Observations::from_iter(all.filter_map(|it| wire::decode(it, now)));
+            (status.name.clone(), all)
+        }));
+        let mut shared = self.shared.lock();
+        for (at, _) in peers
+            .values()
+            .flatten()
+            .filter(|(at, it)| it.has_doubts(**at))
+        {
+            match at.is_floating_port() {
+                true => self.ports_are_due.notify_one(),
+                false => shared.schedule.doubt(*at, now),
+            }
+        }
+        shared.peers = peers;
     }
 
     fn plan(&self) -> Arc<Plan> {
@@ -146,8 +225,8 @@ impl Evidence {
     /// Returns this ATM's observations, for its health report.
     pub(super) fn report(&self, node: &Node) -> Vec<EndpointObservation> {
         let now = node.clock.now();
-        let own = node.read(|state| self.shared.lock().own(state, now));
-        own.into_iter()
+        self.own(node)
+            .into_iter()
             .map(|(at, seen)| wire::encode(at, seen, now))
             .collect()
     }
@@ -181,19 +260,19 @@ impl Evidence {
         state: &State,
         now: Instant,
     ) -> BTreeMap<VirtualServiceId, bool> {
-        use evidence::State::{ClientsFail, Handshake, Probe, ProbeFails, Stalled};
+        use evidence::State::{ClientsFail, Down, Handshake, Probe, ProbeFails, Stalled};
         let (vips, shared) = (model::bgp::configured_vips(state), self.shared.lock());
         let own = shared.own(state, now);
         let view = shared.view(("this ATM", &own), now);
         let working = shared.plan.services.iter().filter_map(|(id, planned)| {
             let endpoint = planned.endpoint;
-            let found = view.judge(endpoint, Verify::All).state();
+            let found = view.judge_plainly(endpoint).state();
             let works = matches!(found, Handshake | Probe | Stalled);
             let has_clients = view
                 .observations(endpoint)
                 .iter()
                 .any(|(_, it)| it.handshake.is_some());
-            (!matches!(found, ClientsFail | ProbeFails)
+            (!matches!(found, ClientsFail | Down | ProbeFails)
                 && vips.get(&endpoint.address)?.0 != conf::Announce::Anycast)
                 .then_some((*id, works && has_clients))
         });
@@ -205,20 +284,14 @@ impl Evidence {
         // The task's plan may lag behind `state`, and would then lack a new service.
         let plan = Plan::new(state);
         let shared = self.shared.lock();
-        let Some(name) = status.active.as_deref().filter(|_| shared.is_enabled) else {
+        let Some(name) = status.active.clone().filter(|_| shared.is_enabled) else {
             return;
         };
         let own = shared.own(state, now);
-        let view = shared.view((name, &own), now);
+        let view = shared.view((&name, &own), now);
         let (mut of_services, faults) = (BTreeMap::new(), find_faults(status, state));
         for (id, planned) in plan.services.iter().filter(|(_, it)| it.has_server) {
-            let mut found = view.judge(planned.endpoint, planned.verify);
-            if found.state() == evidence::State::Probe
-                && let Some(failing) =
-                    view.judge_without(planned.endpoint, &planned.translating_atms)
-            {
-                found = failing;
-            }
+            let mut found = view.judge_service(planned);
             if planned.method.is_none() && found.state() == evidence::State::Pending {
                 found.set_state(match planned.verify {
                     Verify::All => evidence::State::NoProbe,
@@ -239,6 +312,12 @@ impl Evidence {
                 };
             }
             let entry = state.services().get(id);
+            let seen = view.observations(planned.endpoint);
+            if found.state() == evidence::State::Probe
+                && seen.iter().any(|it| it.1.unanswered.is_some())
+            {
+                status.notices.extend(entry.map(describe_strangers));
+            }
             of_services.extend(entry.map(|it| ((it.vip.to_string(), it.name.clone()), found)));
         }
         for host in &mut status.virtual_hosts {
@@ -252,8 +331,12 @@ impl Evidence {
                     .ok()
                     .and_then(|it| plan.floating.get_key_value(&it));
                 if let Some((address, planned)) = planned {
-                    for endpoint in view.floating_endpoints(*address) {
-                        floating.evidence.push(view.judge(endpoint, planned.verify));
+                    for endpoint in planned.endpoints(*address) {
+                        let mut found = view.judge(endpoint, planned.verify);
+                        if planned.lacks_ports && found.state() == evidence::State::Probe {
+                            found.set_state(evidence::State::NoProbe);
+                        }
+                        floating.evidence.push(found);
                         floating
                             .closed_ports
                             .extend(view.closed_ports(endpoint, &planned.atms));
@@ -262,6 +345,15 @@ impl Evidence {
             }
         }
     }
+}
+
+/// Describes unanswered SYNs at a service whose probes pass. They change no level.
+fn describe_strangers(service: &ServiceEntry) -> String {
+    format!(
+        "SYNs to {} at {} lead to no handshake, although the probes pass: unless they come from \
+         scans or banned clients, check the servers' routes to the clients",
+        service.name, service.vip
+    )
 }
 
 /// Returns the services at which a server says that its clients fail, with that evidence.
@@ -309,26 +401,40 @@ impl Shared {
             let Some(planned) = self.plan.services.get(id) else {
                 continue;
             };
-            let seen = own.entry(planned.endpoint).or_default();
-            seen.handshake = activity.handshake_at;
-            seen.clients_failing = activity.failing_since(now);
-            seen.unanswered = activity.unanswered_since(now);
-            seen.stalled = activity.stalled(now).and_then(|(server, since)| {
-                Some((since, state.servers().get(&server)?.name.clone()))
-            });
-            seen.arrival = activity.probe.map(|probe| {
-                let server = probe.server.and_then(|id| state.servers().get(&id));
-                Arrival {
-                    at: probe.at,
-                    server: server.map(|it| it.name.clone()).unwrap_or_default(),
-                    dropped: probe
-                        .dropped
-                        .map_or("", |it| Verdict::Drop(it).name())
-                        .to_owned(),
-                }
-            });
+            for at in planned.endpoints() {
+                let seen = own.entry(at).or_default();
+                seen.handshake = match planned.has_further_ports() {
+                    true => activity.handshake_at_port(at.port),
+                    false => activity.handshake_at,
+                };
+                seen.clients_failing = activity.failing_since(now);
+                seen.unanswered = activity.unanswered_since(now);
+                seen.stalled = activity.stalled(now).and_then(|(server, since)| {
+                    Some((since, state.servers().get(&server)?.name.clone()))
+                });
+                seen.arrival = activity.probe.map(|probe| {
+                    let server = probe.server.and_then(|id| state.servers().get(&id));
+                    Arrival {
+                        at: probe.at,
+                        server: server.map(|it| it.name.clone()).unwrap_or_default(),
+                        dropped: probe
+                            .dropped
+                            .map_or("", |it| Verdict::Drop(it).name())
+                            .to_owned(),
+                    }
+                });
+            }
+        }
+        for (at, time) in &self.clients {
+            own.entry(*at).or_default().handshake = Some(*time);
         }
         own
+    }
+
+    /// Combines this ATM's name and observations with those in the Hello responses.
+    fn view_of_peers<'a>(&'a self, own: (&'a str, &'a Observations), now: Instant) -> View<'a> {
+        let peers = self.peers.iter().map(|(atm, it)| (atm.as_str(), it));
+        View::new(peers.chain([own]).collect(), now)
     }
 
     /// Combines this ATM's name and observations with the recent reports.
@@ -338,13 +444,7 @@ impl Shared {
             .iter()
             .filter(|(_, (at, _))| now < *at + REPORT_VALIDITY);
         let reports = reports.map(|(atm, (_, observations))| (atm.as_str(), observations));
-        let atms = Vec::from_iter(reports.chain([own]));
-        let endpoints = atms.iter().map(|(_, it)| it.len()).max().unwrap_or(0);
-        View {
-            fresh_for: schedule::fresh_for(endpoints),
-            atms,
-            now,
-        }
+        View::new(reports.chain([own]).collect(), now)
     }
 }
 
@@ -355,7 +455,16 @@ struct View<'a> {
     now: Instant,
 }
 
-impl View<'_> {
+impl<'a> View<'a> {
+    fn new(atms: Vec<(&'a str, &'a Observations)>, now: Instant) -> Self {
+        let endpoints = atms.iter().map(|(_, it)| it.len()).max().unwrap_or(0);
+        Self {
+            fresh_for: schedule::fresh_for(endpoints),
+            atms,
+            now,
+        }
+    }
+
     fn observations(&self, endpoint: Endpoint) -> Vec<(&str, &Observation)> {
         let atms = self.atms.iter();
         atms.filter_map(|(atm, all)| Some((*atm, all.get(&endpoint)?)))
@@ -372,6 +481,35 @@ impl View<'_> {
         found
     }
 
+    fn judge_plainly(&self, endpoint: Endpoint) -> v1::Evidence {
+        self.judge(endpoint, Verify::All)
+    }
+
+    /// See [`verdict::down_since`].
+    fn down_since(&self, endpoint: Endpoint) -> Option<Instant> {
+        verdict::down_since(&self.observations(endpoint), self.fresh_for, self.now)
+    }
+
+    /// Returns the evidence of the service's worst port.
+    fn judge_service(&self, planned: &PlannedService) -> v1::Evidence {
+        use evidence::State::{Accepted, Down, Handshake, Probe};
+        let all = planned.endpoints().map(|at| {
+            let found = self.judge(at, planned.verify);
+            let is_probe = found.state() == Probe;
+            let failing = is_probe.then(|| self.judge_without(at, &planned.translating_atms));
+            failing.flatten().unwrap_or(found)
+        });
+        let worst = all.min_by_key(|it| {
+            let state = it.state();
+            (
+                state != Down,
+                it.failure.is_empty(),
+                matches!(state, Handshake | Probe | Accepted),
+            )
+        });
+        worst.unwrap_or_default()
+    }
+
     /// Returns the verdict without the passed probes of `atms`, if the others fail. kube-proxy
     /// treats a probe from its own host as internal, so it may pass where no client does.
     fn judge_without(&self, endpoint: Endpoint, atms: &[String]) -> Option<v1::Evidence> {
@@ -379,44 +517,27 @@ impl View<'_> {
         seen.retain(|(atm, it)| it.passed.is_none() || !atms.iter().any(|own| own == atm));
         let mut found = verdict::judge(&seen, self.fresh_for, self.now);
         found.port = endpoint.port.into();
-        (found.state() == evidence::State::ProbeFails).then_some(found)
+        (!found.failure.is_empty()).then_some(found)
     }
 
     /// Returns the `atms` at whose own address the port of a floating `endpoint` is closed. That
-    /// counts only if it is open on another, because firewalls and programs may rightly accept it
-    /// at the floating address alone.
+    /// counts only if it has been more open on another since, because firewalls and programs may
+    /// rightly accept it at the floating address alone. A refusal is more open than no reply.
     fn closed_ports(&self, endpoint: Endpoint, atms: &[(String, IpAddr)]) -> Vec<v1::ClosedPort> {
-        let judge = |own: &IpAddr| self.judge(endpoint.on_atm(*own), Verify::All);
+        let judge = |own: &IpAddr| self.judge_plainly(endpoint.on_atm(*own));
         let all = Vec::from_iter(atms.iter().map(|(atm, own)| (atm, judge(own))));
-        let is_open = all
-            .iter()
-            .any(|(_, it)| it.state() == evidence::State::Probe);
-        let closed = all
-            .into_iter()
-            .filter(|(_, it)| is_open && it.state() == evidence::State::ProbeFails);
+        let is_more_open = |other: &v1::Evidence, closed: &v1::Evidence| {
+            other.state() == evidence::State::Probe && other.age_ms < closed.age_ms
+                || probe::is_refusal(&other.failure) && !probe::is_refusal(&closed.failure)
+        };
+        let closed = all.iter().filter(|(_, it)| {
+            !it.failure.is_empty() && all.iter().any(|(_, other)| is_more_open(other, it))
+        });
         let closed = closed.map(|(atm, it)| v1::ClosedPort {
-            atm: atm.clone(),
+            atm: (*atm).clone(),
             port: it.port,
-            failure: it.failure,
+            failure: it.failure.clone(),
         });
         closed.collect()
-    }
-
-    /// Returns the endpoints of a floating address that any ATM probes, or else the address itself.
-    fn floating_endpoints(&self, address: IpAddr) -> BTreeSet<Endpoint> {
-        let at = |port| Endpoint {
-            address,
-            kind: Kind::Floating,
-            port,
-        };
-        let probed = self
-            .atms
-            .iter()
-            .flat_map(|(_, all)| all.range(at(0)..=at(u16::MAX)));
-        let mut endpoints: BTreeSet<Endpoint> = probed.map(|(endpoint, _)| *endpoint).collect();
-        if endpoints.is_empty() {
-            endpoints.insert(at(0));
-        }
-        endpoints
     }
 }

@@ -21,7 +21,7 @@ use openraft::async_runtime::WatchReceiver;
 use tracing::warn;
 
 use super::plan::Plan;
-use super::{Endpoint, Evidence, Observation};
+use super::{Endpoint, Evidence, Observations};
 use crate::cluster::Node;
 
 /// The interval between two updates while nothing changes.
@@ -121,24 +121,24 @@ pub(super) struct Failures {
 
 /// Finds the failures. The services of parts are left out, because a tenant could fill the event
 /// log with them.
-pub(super) fn find_failures(node: &Node, evidence: &Evidence) -> Failures {
+pub(super) fn find_failures(node: &Node, evidence: &Evidence, own: &Observations) -> Failures {
     let (is_active, now) = (node.has_leader_lease(), node.clock.now());
-    let own = node.read(|state| evidence.shared.lock().own(state, now));
     let shared = evidence.shared.lock();
-    let view = shared.view((&node.local.name, &own), now);
+    let view = shared.view((&node.local.name, own), now);
     let probes_fail = |endpoint: Endpoint| {
-        let since = failing_since(&view.observations(endpoint))?;
+        let since = view.down_since(endpoint)?;
         (is_active || now < since + OWN_FAILURE_MAX).then_some((since, Cause::ProbesFailed))
     };
     let services = shared.plan.services.values().filter(|it| !it.is_of_part);
-    let services = services.map(|it| match it.has_server {
-        true => (it.endpoint.address, probes_fail(it.endpoint)),
-        false => (it.endpoint.address, Some((now, Cause::NoServer))),
+    let services = services.flat_map(|it| {
+        it.endpoints().map(|at| match it.has_server {
+            true => (at.address, probes_fail(at)),
+            false => (at.address, Some((now, Cause::NoServer))),
+        })
     });
-    let floating = shared.plan.floating.keys().flat_map(|address| {
-        let endpoints = view.floating_endpoints(*address).into_iter();
-        endpoints.map(|it| (it.address, probes_fail(it)))
-    });
+    let floating = shared.plan.floating.iter();
+    let floating = floating.flat_map(|(address, it)| it.endpoints(*address));
+    let floating = floating.map(|at| (at.address, probes_fail(at)));
     let mut failures = BTreeMap::new();
     for (address, failure) in services.chain(floating) {
         let known = failures.entry(address).or_insert(failure);
@@ -151,22 +151,6 @@ pub(super) fn find_failures(node: &Node, evidence: &Evidence) -> Failures {
             .filter_map(|(address, failure)| Some((address, failure?)))
             .collect(),
     }
-}
-
-/// Returns the time since which probes have failed, if nothing has succeeded meanwhile. A probe
-/// that has never passed does not count, because it may be impossible in this network.
-fn failing_since(seen: &[(&str, &Observation)]) -> Option<Instant> {
-    let success = seen
-        .iter()
-        .filter_map(|(_, it)| it.passed.max(it.handshake))
-        .max()?;
-    let starts = seen
-        .iter()
-        .filter_map(|(_, it)| it.passed.and(it.failure.as_ref()));
-    starts
-        .map(|it| it.since)
-        .filter(|since| *since > success)
-        .min()
 }
 
 /// Updates all addresses, and records the outages that have ended if this ATM is active.
@@ -333,29 +317,6 @@ mod tests {
             (20, OWN, None, 20),
         ];
         assert_eq!(run(&steps), [(10, Cause::ProbesFailed)]);
-    }
-
-    #[test]
-    fn failed_probes_are_no_outage_once_a_client_has_got_through() {
-        let failure = super::super::Failure {
-            since: at(10),
-            why: String::new(),
-        };
-        let prober = Observation {
-            passed: Some(at(5)),
-            failure: Some(failure),
-            ..Observation::default()
-        };
-        for (handshake, since) in [(9, Some(at(10))), (11, None)] {
-            let holder = Observation {
-                handshake: Some(at(handshake)),
-                ..Observation::default()
-            };
-            assert_eq!(
-                failing_since(&[("atm1", &holder), ("atm2", &prober)]),
-                since
-            );
-        }
     }
 
     #[test]

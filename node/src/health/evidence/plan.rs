@@ -1,20 +1,15 @@
 //! Derives from the replicated state which endpoints need evidence, and how each is probed.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use checks::{BuiltInAgent, Options};
-use conf::{Agent, Config, Protocol, Service, TrackedCheck, Verify};
+use conf::{Agent, Config, Protocol, Service, Verify};
 use model::ids::VirtualServiceId;
-use model::state::{ServiceEntry, State};
+use model::state::{Ineligibility, ServiceEntry, State};
 
 use super::{Endpoint, Kind};
 use crate::health::check;
-use crate::host::processes;
-use crate::host::tcp_sockets::{self, TcpSocket};
-
-/// The maximum number of ports that are probed on one floating address.
-const PORTS_MAX: usize = 8;
 
 /// A way to probe an endpoint.
 #[derive(Clone, Debug)]
@@ -38,9 +33,12 @@ pub(super) struct Plan {
 
 #[derive(Debug)]
 pub(super) struct PlannedService {
+    /// The endpoint of its check, or else that of its lowest port.
     pub(super) endpoint: Endpoint,
+    /// The other TCP ports that are listed singly. A range may have ports without a listener.
+    further_ports: Vec<u16>,
     pub(super) verify: Verify,
-    /// `None` if no probe is possible.
+    /// The probe of `endpoint`, or `None` if no probe is possible.
     pub(super) method: Option<Method>,
     pub(super) has_server: bool,
     pub(super) is_of_part: bool,
@@ -48,14 +46,42 @@ pub(super) struct PlannedService {
     pub(super) translating_atms: Vec<String>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PlannedAddress {
     pub(super) verify: Verify,
-    /// The checks of its virtual host and of `AtmPool`.
-    checks: Vec<TrackedCheck>,
-    balanced: conf::Ports,
+    /// The ports that are probed. Port 0 stands for the address itself.
+    pub(super) ports: Vec<u16>,
+    /// True if every ATM must listen at `ports`, because the operator has named them.
+    pub(super) needs_listeners: bool,
+    /// See [`conf::VirtualHost::lacks_ports`].
+    pub(super) lacks_ports: bool,
     /// Each ATM's name, and its own address that is closest to this one.
     pub(super) atms: Vec<(String, IpAddr)>,
+}
+
+impl PlannedService {
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = Endpoint> {
+        let further = self.further_ports.iter().map(|&port| Endpoint {
+            port,
+            ..self.endpoint
+        });
+        std::iter::once(self.endpoint).chain(further)
+    }
+
+    pub(super) const fn has_further_ports(&self) -> bool {
+        !self.further_ports.is_empty()
+    }
+}
+
+impl PlannedAddress {
+    pub(super) fn endpoints(&self, address: IpAddr) -> impl Iterator<Item = Endpoint> {
+        let kind = Kind::Floating;
+        self.ports.iter().map(move |&port| Endpoint {
+            address,
+            kind,
+            port,
+        })
+    }
 }
 
 impl Plan {
@@ -76,7 +102,14 @@ impl Plan {
                 .iter()
                 .filter_map(|it| state.servers().get(&it.0));
             let servers = servers.filter(|_| config.has_dnat_on_servers(entry.vip));
+            let single = entry
+                .ports
+                .ranges()
+                .filter(|it| it.start() == it.end())
+                .flatten();
+            let further = single.filter(|it| *it != endpoint.port && endpoint.kind == Kind::Tcp);
             let planned = PlannedService {
+                further_ports: further.collect(),
                 translating_atms: servers
                     .filter_map(|it| find_atm(state, it.address))
                     .collect(),
@@ -92,11 +125,15 @@ impl Plan {
         let floating = model::floating::addresses(state).into_iter();
         let floating = floating.filter_map(|it| {
             let host = hosts.get(&it.virtual_host)?;
-            let tracks = host.tracks.iter().chain(&config.atm_pool.tracks);
+            let named = host.probed_ports(&config.atm_pool).unwrap_or_default();
+            let mut ports = Vec::from_iter(named.without(&it.ports.tcp).each());
+            let needs_listeners = !ports.is_empty() && needs_listeners(host);
+            ports.extend(ports.is_empty().then_some(0));
             let planned = PlannedAddress {
                 verify: host.verify,
-                checks: tracks.map(|track| track.check.clone()).collect(),
-                balanced: it.ports.tcp,
+                ports,
+                needs_listeners,
+                lacks_ports: host.lacks_ports(&config.atm_pool),
                 atms: find_neighbours(state, it.address),
             };
             Some((it.address, planned))
@@ -124,12 +161,52 @@ impl Plan {
         all.filter_map(|(vip, verify)| (verify != Verify::None).then_some(vip))
     }
 
-    /// Returns the services that are probed.
-    pub(super) fn probed_services(&self) -> impl Iterator<Item = (Endpoint, &Method)> {
-        let services = self.services.values();
-        let probed = services.filter(|it| it.has_server && it.verify != Verify::None);
-        probed.filter_map(|it| Some((it.endpoint, it.method.as_ref()?)))
+    /// Returns true if `at` needs evidence, or may because the ports of its address are unknown.
+    pub(super) fn verifies_port(&self, at: SocketAddr) -> bool {
+        let planned = self.floating.get(&at.ip());
+        planned.is_some_and(|it| {
+            it.verify != Verify::None && (!it.needs_listeners || it.ports.contains(&at.port()))
+        })
     }
+
+    /// Returns the endpoints that the ATM `own_name` probes.
+    pub(super) fn methods(&self, own_name: &str) -> BTreeMap<Endpoint, Method> {
+        let (mut all, syn) = (BTreeMap::new(), Method::Syn { may_refuse: false });
+        let services = self.services.values();
+        for it in services.filter(|it| it.has_server && it.verify != Verify::None) {
+            if let Some(method) = &it.method {
+                all.extend(it.endpoints().map(|at| (at, syn.clone())));
+                all.insert(it.endpoint, method.clone());
+            }
+        }
+        for (address, planned) in self
+            .floating
+            .iter()
+            .filter(|it| it.1.verify != Verify::None)
+        {
+            let others = planned.atms.iter().filter(|(name, _)| name != own_name);
+            let others = others.map(|(_, own)| *own);
+            for at in planned.endpoints(*address) {
+                if at.port == 0 {
+                    all.insert(
+                        at,
+                        Method::Address {
+                            others: others.clone().collect(),
+                        },
+                    );
+                } else {
+                    let endpoints = others.clone().map(|own| at.on_atm(own)).chain([at]);
+                    all.extend(endpoints.map(|it| (it, syn.clone())));
+                }
+            }
+        }
+        all
+    }
+}
+
+/// Returns true if every ATM must listen at the ports of `host`.
+pub(super) fn needs_listeners(host: &conf::VirtualHost) -> bool {
+    !host.ports.is_empty() && host.verify == Verify::All
 }
 
 fn find_atm(state: &State, address: IpAddr) -> Option<String> {
@@ -138,14 +215,17 @@ fn find_atm(state: &State, address: IpAddr) -> Option<String> {
     found.map(|atm| atm.name.clone())
 }
 
-/// Returns, for each ATM, the own address that shares the longest prefix with `vip`.
+/// Returns, for each ATM but the witnesses, the own address that is closest to `vip`.
 fn find_neighbours(state: &State, vip: IpAddr) -> Vec<(String, IpAddr)> {
     let distance = |own: &IpAddr| match (*own, vip) {
         (IpAddr::V4(own), IpAddr::V4(vip)) => Some(u128::from(own.to_bits() ^ vip.to_bits())),
         (IpAddr::V6(own), IpAddr::V6(vip)) => Some(own.to_bits() ^ vip.to_bits()),
         _ => None,
     };
-    let closest = state.members().values().filter_map(|member| {
+    let members = state.members().values();
+    let members =
+        members.filter(|it| state.ineligibility(&it.name) != Some(Ineligibility::Witness));
+    let closest = members.filter_map(|member| {
         let own = member.ifaces.iter().flat_map(|iface| &iface.addresses);
         let (_, address) = own.filter_map(|it| Some((distance(it)?, *it))).min()?;
         Some((member.name.clone(), address))
@@ -193,53 +273,4 @@ fn plan_service(
         },
         method,
     )
-}
-
-/// Returns the endpoints to probe on the floating `addresses`. This blocks while it looks for the
-/// tracked programs on this host, which are taken to listen as they do on the other ATMs.
-pub(super) fn find_ports(addresses: &BTreeMap<IpAddr, PlannedAddress>) -> BTreeSet<Endpoint> {
-    let (mut sockets, mut cgroups) = (None, BTreeMap::new());
-    let mut endpoints = BTreeSet::new();
-    for (&address, planned) in addresses.iter().filter(|(_, it)| it.verify != Verify::None) {
-        let (mut ports, mut groups) = (Vec::new(), Vec::new());
-        for check in &planned.checks {
-            match check {
-                TrackedCheck::Port { port, .. } => ports.push(*port),
-                TrackedCheck::Url { url, .. } => ports.push(url.address.port()),
-                TrackedCheck::Process(name) => {
-                    groups.extend(
-                        *cgroups
-                            .entry(name)
-                            .or_insert_with(|| processes::find_cgroup(name)),
-                    );
-                }
-                TrackedCheck::Link(_) | TrackedCheck::Program { .. } => {}
-            }
-        }
-        let mut select = |is_wanted: &dyn Fn(&TcpSocket) -> bool| {
-            let all = sockets
-                .get_or_insert_with(|| tcp_sockets::listeners_of_others().unwrap_or_default());
-            let wanted = all.iter().filter(|it| it.accepts(address) && is_wanted(it));
-            let ports = wanted.map(|it| it.address.port());
-            BTreeSet::from_iter(ports.filter(|port| !planned.balanced.contains(*port)))
-        };
-        // Named ports take precedence, so that an operator can leave out a port for statistics.
-        let mut found = BTreeSet::new();
-        if !ports.is_empty() {
-            found = select(&|it| ports.contains(&it.address.port()));
-        }
-        if found.is_empty() && !groups.is_empty() {
-            found = select(&|it| it.cgroup.is_some_and(|group| groups.contains(&group)));
-        }
-        if found.is_empty() {
-            found.insert(0);
-        }
-        let kind = Kind::Floating;
-        endpoints.extend(found.into_iter().take(PORTS_MAX).map(|port| Endpoint {
-            address,
-            kind,
-            port,
-        }));
-    }
-    endpoints
 }

@@ -26,6 +26,11 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_millis(250);
 
 const NO_REPLY: &str = "no reply";
 
+/// Returns true if the cause of a failed probe shows that the port is closed, and not filtered.
+pub(super) fn is_refusal(why: &str) -> bool {
+    why == io::ErrorKind::ConnectionRefused.to_string()
+}
+
 /// The way in which a probe leaves this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Egress {

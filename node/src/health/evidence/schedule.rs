@@ -6,8 +6,8 @@ use std::time::Duration;
 use model::Instant;
 use model::ids::Epoch;
 
-use super::probe::Egress;
-use super::{Endpoint, Failure, Observation};
+use super::probe::{Egress, is_refusal};
+use super::{Endpoint, Failure, Kind, Observation};
 
 /// The interval between the probes of an endpoint that works, and of one that does not.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -57,7 +57,19 @@ struct Entry {
     passed: Option<Instant>,
     /// The failures since `passed`, and their number.
     failure: Option<(Failure, u32)>,
+    /// The time at which its latest probe was sent.
+    sent: Instant,
+    /// True if clients seem to fail too, so that one failed probe is enough.
+    is_doubted: bool,
     is_in_flight: bool,
+}
+
+impl Entry {
+    /// Returns the failures if they are enough to be reported.
+    fn reported_failure(&self) -> Option<&Failure> {
+        let (failure, count) = self.failure.as_ref()?;
+        (*count >= FAILURES_MIN || self.is_doubted).then_some(failure)
+    }
 }
 
 /// A probe that is in flight.
@@ -94,6 +106,8 @@ impl Schedule {
                 },
                 passed,
                 failure: None,
+                sent: Instant::BOOT,
+                is_doubted: false,
                 is_in_flight: false,
             };
             self.entries.insert(endpoint, entry);
@@ -101,6 +115,22 @@ impl Schedule {
                 self.queue
                     .insert((passed.map_or(Instant::BOOT, |_| now), endpoint));
             }
+        }
+    }
+
+    /// Probes `endpoint` now, because its clients seem to fail. Anybody can make them seem so, and
+    /// this therefore does nothing within [`RETRY`] of the last probe.
+    pub(super) fn doubt(&mut self, endpoint: Endpoint, now: Instant) {
+        let Some(entry) = self
+            .entries
+            .get_mut(&endpoint)
+            .filter(|it| now >= it.sent + RETRY)
+        else {
+            return;
+        };
+        if self.queue.remove(&(entry.sent + INTERVAL, endpoint)) {
+            entry.is_doubted = true;
+            self.retries.insert((now, endpoint));
         }
     }
 
@@ -128,7 +158,7 @@ impl Schedule {
             Some(_) | None => self.queue.pop_first(),
         }?;
         let entry = self.entries.get_mut(&endpoint)?;
-        (self.last_sent, entry.is_in_flight) = (now, true);
+        (self.last_sent, entry.sent, entry.is_in_flight) = (now, now, true);
         Some(Attempt {
             endpoint,
             egress: entry.egress,
@@ -144,23 +174,39 @@ impl Schedule {
             return false;
         };
         entry.is_in_flight = false;
+        let was_reported = entry.reported_failure().is_some();
         let before = entry.failure.take();
         let count = before.as_ref().map_or(0, |(_, count)| *count);
         let Err(why) = result else {
             self.queue
                 .insert((attempt.sent + INTERVAL, attempt.endpoint));
             let last = entry.passed.replace(attempt.sent);
-            return last.is_none_or(|at| attempt.sent > at + 2 * INTERVAL) || count >= FAILURES_MIN;
+            let was_doubted = std::mem::take(&mut entry.is_doubted);
+            return last.is_none_or(|at| attempt.sent > at + 2 * INTERVAL)
+                || was_reported
+                || was_doubted;
         };
-        let queue = if count < FAILURES_MIN - 1 {
-            &mut self.retries
+        if count < FAILURES_MIN - 1 {
+            self.retries
+                .insert((attempt.sent + RETRY, attempt.endpoint));
         } else {
-            &mut self.queue
-        };
-        queue.insert((attempt.sent + RETRY, attempt.endpoint));
+            // A program may listen at the floating address alone, so its ATM refuses for good.
+            let pause = if attempt.endpoint.kind == Kind::Atm {
+                INTERVAL
+            } else {
+                RETRY
+            };
+            self.queue.insert((attempt.sent + pause, attempt.endpoint));
+        }
+        let has_reply = is_refusal(&why);
         let failure = match before {
             // The alternative egress usually fails for the same cause, in other words.
-            Some((before, _)) if attempt.egress == Egress::Bound && entry.holder != Holder::All => {
+            Some((before, _))
+                if attempt.egress == Egress::Bound
+                    && entry.holder != Holder::All
+                    && !has_reply
+                    && !is_refusal(&before.why) =>
+            {
                 before
             }
             Some((Failure { since, .. }, _)) => Failure { since, why },
@@ -171,27 +217,24 @@ impl Schedule {
         };
         entry.failure = Some((failure, count.saturating_add(1)));
         entry.egress = match entry.egress {
+            works if has_reply => works,
             Egress::Bound if entry.holder != Holder::All => Egress::Routed,
             Egress::Routed | Egress::Bound => Egress::Bound,
         };
-        count.saturating_add(1) == FAILURES_MIN
+        !was_reported && entry.reported_failure().is_some()
     }
 
     /// Returns the results. An endpoint that is no longer probed is included while its last success
-    /// is recent.
+    /// is recent enough to show that a failure is new.
     pub(super) fn results(&self, now: Instant) -> impl Iterator<Item = (Endpoint, Observation)> {
-        let kept_for = fresh_for(self.entries.len()).saturating_sub(INTERVAL);
+        let kept_for = 4 * fresh_for(self.entries.len());
         let entries = self.entries.iter().filter(move |(_, it)| {
             it.holder != Holder::NoOther || it.passed.is_some_and(|at| now < at + kept_for)
         });
         entries.map(|(endpoint, entry)| {
-            let failure = entry
-                .failure
-                .as_ref()
-                .filter(|(_, count)| *count >= FAILURES_MIN);
             let observation = Observation {
                 passed: entry.passed,
-                failure: failure.map(|(failure, _)| failure.clone()),
+                failure: entry.reported_failure().cloned(),
                 ..Observation::default()
             };
             (*endpoint, observation)
@@ -201,7 +244,6 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Kind;
     use super::*;
 
     const OTHER: Holder = Holder::Other(Epoch(1));
@@ -261,6 +303,22 @@ mod tests {
         assert_eq!(failing_since(&schedule), Some(at(10_000)));
         schedule.follow(&endpoints(1, Holder::NoOther), at(13_000));
         assert_eq!((failing_since(&schedule), schedule.due()), (None, None));
+    }
+
+    #[test]
+    fn doubts_start_at_most_one_probe_a_second_and_one_failure_confirms_them() {
+        let (mut schedule, all) = (Schedule::default(), endpoints(1, OTHER));
+        let endpoint = *all.keys().next().unwrap();
+        schedule.follow(&all, at(0));
+        let mut sent = 0;
+        for ms in (0..3000).step_by(100) {
+            schedule.doubt(endpoint, at(ms));
+            sent += run(&mut schedule, (ms, ms + 100), |_| true).len();
+        }
+        assert_eq!(sent, 3);
+        schedule.doubt(endpoint, at(3000));
+        run(&mut schedule, (3000, 3100), |_| false);
+        assert_eq!(failing_since(&schedule), Some(at(3000)));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The task that sends the probes and records the outages.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,17 +13,14 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::outages::{self, Outages};
-use super::plan::{self, Method, Plan};
+use super::plan::{Method, Plan};
 use super::probe::Sender;
 use super::schedule::{Attempt, Holder};
-use super::{Endpoint, Evidence, Kind, clients, mtu};
+use super::{Endpoint, Evidence, Kind, clients, mtu, ports};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::health::ping::Pinger;
-use crate::host::{self, Host};
-
-/// The interval at which the ports of the tracked programs are looked up.
-const PORTS_INTERVAL: Duration = Duration::from_secs(10);
+use crate::host::Host;
 
 /// The pause after a pass, as a multiple of the time that it took, and its limit. It keeps the
 /// passes to a tenth of a CPU during a storm of changes.
@@ -52,6 +49,7 @@ pub(crate) async fn run(
             tokio::join!(
                 clients::run(&node, &sender.dataplane, &*host, &evidence),
                 mtu::run(&node, &sender.dataplane, &sender.pinger, &evidence),
+                ports::run(&node, &*host, &evidence),
             );
         }
     };
@@ -72,7 +70,7 @@ async fn follow_state(
     evidence: &Evidence,
     methods: watch::Sender<Methods>,
 ) {
-    let mut changes = node.state_machine.watch();
+    let (mut changes, mut is_first) = (node.state_machine.watch(), true);
     loop {
         // A stale state may name addresses that now belong to somebody else.
         while !node.has_caught_up() {
@@ -81,44 +79,28 @@ async fn follow_state(
         changes.mark_unchanged();
         let begun = node.clock.now();
         let plan = Arc::new(node.read(Plan::new));
-        evidence.shared.lock().plan = Arc::clone(&plan);
+        let before = std::mem::replace(&mut evidence.shared.lock().plan, Arc::clone(&plan));
+        if std::mem::take(&mut is_first) || before.floating != plan.floating {
+            evidence.ports_are_due.notify_one();
+        }
         if host.can_probe() {
-            let probed = plan.probed_services();
-            let mut all: Methods = probed.map(|(at, method)| (at, method.clone())).collect();
-            for at in find_ports(host, &plan).await {
-                let atms = plan
-                    .floating
-                    .get(&at.address)
-                    .into_iter()
-                    .flat_map(|it| &it.atms);
-                let others = atms.filter(|(name, _)| *name != node.local.name);
-                if at.port == 0 {
-                    let others = others.map(|(_, own)| *own).collect();
-                    all.insert(at, Method::Address { others });
-                    continue;
-                }
-                let endpoints = others.map(|(_, own)| at.on_atm(*own)).chain([at]);
-                all.extend(endpoints.map(|it| (it, Method::Syn { may_refuse: false })));
-            }
+            let all = plan.methods(&node.local.name);
             let holders = node.read(|state| {
                 let endpoints = all.keys();
                 endpoints
                     .map(|at| (*at, holder(node, state, *at)))
                     .collect()
             });
-            evidence
-                .shared
-                .lock()
-                .schedule
-                .follow(&holders, node.clock.now());
+            let mut shared = evidence.shared.lock();
+            shared.schedule.follow(&holders, node.clock.now());
+            shared.clients.retain(|it, _| all.contains_key(it));
+            drop(shared);
             methods.send_replace(all);
         }
         evidence.changed.notify_one();
         rest(node, begun).await;
-        tokio::select! {
-            Ok(()) = changes.changed() => {}
-            () = sleep(PORTS_INTERVAL), if !plan.floating.is_empty() => {}
-            else => return,
+        if changes.changed().await.is_err() {
+            return;
         }
     }
 }
@@ -127,15 +109,6 @@ async fn follow_state(
 async fn rest(node: &Node, begun: Instant) {
     let took = node.clock.now().saturating_since(begun);
     sleep(PAUSE_MAX.min(took * PAUSE_FACTOR)).await;
-}
-
-async fn find_ports(host: &dyn Host, plan: &Arc<Plan>) -> BTreeSet<Endpoint> {
-    if plan.floating.is_empty() {
-        return BTreeSet::new();
-    }
-    let plan = Arc::clone(plan);
-    let found = host::blocking(host, move || plan::find_ports(&plan.floating)).await;
-    found.unwrap_or_default()
 }
 
 fn holder(node: &Node, state: &State, Endpoint { address, kind, .. }: Endpoint) -> Holder {
@@ -161,6 +134,7 @@ async fn send_probes(
     sender: &Sender,
     mut methods: watch::Receiver<Methods>,
 ) {
+    let mut peers = node.local.peer_table.changes();
     let mut probes = JoinSet::<(Attempt, Result<(), String>)>::new();
     loop {
         let now = node.clock.now();
@@ -183,6 +157,7 @@ async fn send_probes(
         }
         tokio::select! {
             changed = methods.changed() => if changed.is_err() { return },
+            Ok(()) = peers.changed() => evidence.follow_peers(node),
             () = sleep(due.unwrap_or(Instant::BOOT).saturating_since(now)), if due.is_some() => {}
             Some(Ok((attempt, result))) = probes.join_next() => {
                 if evidence.shared.lock().schedule.record(attempt, result) {
@@ -208,7 +183,9 @@ async fn record_outages(node: &Node, evidence: &Evidence) {
         };
         let begun = node.clock.now();
         if may_differ {
-            failures = outages::find_failures(node, evidence);
+            let own = evidence.own(node);
+            evidence.share(node, &own);
+            failures = outages::find_failures(node, evidence, &own);
         }
         outages::update(node, evidence, &mut outages, &failures);
         rest(node, begun).await;

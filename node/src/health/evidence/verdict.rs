@@ -6,7 +6,39 @@ use model::Instant;
 use proto::admin::v1::Evidence;
 use proto::admin::v1::evidence::State;
 
-use super::Observation;
+use super::{Failure, Observation};
+
+/// Probes must fail for this long to prove an outage. By then the owner has looked for clients.
+const PROOF: Duration = Duration::from_secs(6);
+
+/// Returns the failure of the probes if it has lasted for [`PROOF`], and neither a probe nor a
+/// client has got through since it began.
+pub(super) fn lasting_failure<'a>(
+    seen: &[(&str, &'a Observation)],
+    now: Instant,
+) -> Option<&'a Failure> {
+    let success = seen
+        .iter()
+        .filter_map(|(_, it)| it.passed.max(it.handshake))
+        .max();
+    let failures = seen.iter().filter_map(|(_, it)| it.failure.as_ref());
+    let first = failures
+        .filter(|it| Some(it.since) > success)
+        .min_by_key(|it| it.since);
+    first.filter(|it| now >= it.since + PROOF)
+}
+
+/// Returns the time since which an endpoint is proven to be down: its probes passed until a
+/// [`lasting_failure`] began. One that has never passed may be impossible in this network.
+pub(super) fn down_since(
+    seen: &[(&str, &Observation)],
+    fresh_for: Duration,
+    now: Instant,
+) -> Option<Instant> {
+    let passed = seen.iter().filter_map(|(_, it)| it.passed).max()?;
+    let since = lasting_failure(seen, now)?.since;
+    (since < passed + fresh_for).then_some(since)
+}
 
 /// Judges an endpoint from each ATM's name and observation. The latest news decides: a failure
 /// counts only if no probe has passed since it began, so one ATM's own fault is no verdict.
@@ -42,7 +74,8 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
             let arrival = arrivals
                 .filter(|(it, _)| it.at >= failure.since)
                 .max_by_key(|(it, _)| it.at);
-            let mut verdict = evidence(State::ProbeFails, (failure.since, atm));
+            let state = down_since(seen, fresh_for, now).map_or(State::ProbeFails, |_| State::Down);
+            let mut verdict = evidence(state, (failure.since, atm));
             verdict.failure.clone_from(&failure.why);
             if let Some((arrival, forwarder)) = arrival {
                 forwarder.clone_into(&mut verdict.forwarder);
@@ -64,7 +97,7 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
         verdict = evidence(State::Stalled, (*since, atm));
         verdict.server.clone_from(server);
     }
-    if let Some(clients) = clients {
+    if let Some(clients) = clients.filter(|_| verdict.state() != State::Down) {
         // Keep the end of a failed probe, because it probably shows the cause.
         verdict.state = State::ClientsFail.into();
         if verdict.failure.is_empty() {
@@ -74,16 +107,17 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
     verdict
 }
 
-/// Returns the time since which an ATM's new connections go unanswered, and that ATM. Earlier
-/// evidence is then void. The SYNs count as a flood once a probe has reached that ATM, and those of
-/// all others have passed: behind ECMP, it is not known whose probe has taken which way.
+/// Returns the time since which an ATM's new connections go unanswered while another's do not, and
+/// that ATM. Behind ECMP, the probes may all take other ways. The SYNs count as a flood once a
+/// probe has reached that ATM, and those of all others have passed.
 fn find_unanswered<'a>(seen: &[(&'a str, &Observation)]) -> Option<(Instant, &'a str)> {
     seen.iter().find_map(|(atm, own)| {
         let since = own.unanswered?;
         let has_arrived = own.arrival.as_ref().is_some_and(|it| it.at >= since);
         let others = seen.iter().filter(|(other, _)| other != atm);
+        let others_serve = others.clone().any(|(_, it)| it.handshake > Some(since));
         let oldest_pass = others.filter_map(|(_, it)| it.passed).min();
-        (!has_arrived || oldest_pass < Some(since)).then_some((since, *atm))
+        (others_serve && (!has_arrived || oldest_pass < Some(since))).then_some((since, *atm))
     })
 }
 
@@ -97,14 +131,15 @@ mod tests {
     }
 
     /// Judges at second 100. Each word is one ATM's observation: a letter and its time. `p` is a
-    /// passed probe, `f` a failing one, `h` a handshake, `c` failing clients, `s` stalled ones and
-    /// `a` an arrival.
+    /// passed probe, `f` a failing one, `h` a handshake, `c` failing clients, `s` stalled ones,
+    /// `u` unanswered SYNs and `a` an arrival.
     fn verdict(words: &str) -> Evidence {
         let observations = Vec::from_iter(words.split_whitespace().map(|word| {
             let (time, mut seen) = (at(word[1..].parse().unwrap()), Observation::default());
             match &word[..1] {
                 "p" => seen.passed = Some(time),
                 "h" => seen.handshake = Some(time),
+                "u" => seen.unanswered = Some(time),
                 "c" => seen.clients_failing = Some(time),
                 "s" => seen.stalled = Some((time, "serv1".into())),
                 "f" => {
@@ -143,6 +178,12 @@ mod tests {
             ("p99 c95", State::ClientsFail, "c95"),
             ("h96 c95", State::Handshake, "h96"),
             ("f90 c95", State::ClientsFail, "f90"),
+            ("p88 f92", State::Down, "f92"),
+            ("p88 f92 c95", State::Down, "f92"),
+            ("p10 f92", State::ProbeFails, "f92"),
+            ("p85 h89 f90", State::Down, "f90"),
+            ("p50 f55 h60", State::ProbeFails, "f55"),
+            ("p96 u97", State::Probe, "p96"),
         ] {
             let found = verdict(words);
             assert_eq!((found.state(), found.atm.as_str()), (state, atm), "{words}");
@@ -150,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn unanswered_connections_void_the_evidence_until_the_probes_pass_through_their_atm() {
+    fn one_atm_with_unanswered_connections_is_in_doubt_until_the_probes_pass_through_it() {
         let observe = |passed: u64| Observation {
             passed: Some(at(passed)),
             handshake: Some(at(99)),

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::super::announce::Announce;
-use super::super::bounds::ATMS_MAX;
+use super::super::bounds::{ATMS_MAX, FLOATING_PORTS_MAX};
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::keywords::{
@@ -13,6 +13,7 @@ use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::placement::Active;
 use super::super::places::VirtualHostSpans;
+use super::super::ports::Ports;
 use super::super::types::{HostAddr, VirtualHost};
 use super::super::values::{self, ValueError};
 use super::super::verify::Verify;
@@ -34,6 +35,10 @@ impl<'a> Checker<'a> {
             announce: self.reader.choice("announce=", &options, &Announce::NAMES),
             active: self.reader.choice("active=", &options, &Active::NAMES),
             verify: self.reader.choice("verify=", &options, &Verify::NAMES),
+            ports: self
+                .reader
+                .value(&options, "ports=", floating_ports)
+                .unwrap_or_default(),
             prefer: self
                 .reader
                 .value(&options, "prefer=", atm_names)
@@ -44,6 +49,13 @@ impl<'a> Checker<'a> {
             ..VirtualHost::floating(no_host(), pool.map_or("", |word| word.text))
         };
         let span_of = |option: &str| options.get(option).map_or(block.span(), |it| it.span());
+        if !host.is_floating && !host.ports.is_empty() {
+            let message = "`ports=` needs a floating address";
+            self.reader.findings.push(
+                Finding::error(Code::NotFloating, span_of("ports="), message)
+                    .help("remove it: the ports of services are probed without it"),
+            );
+        }
         let mut places = VirtualHostSpans {
             active: span_of("active="),
             prefer: span_of("prefer="),
@@ -189,6 +201,23 @@ impl<'a> Checker<'a> {
         }
         Some(address)
     }
+}
+
+/// Parses the value of `ports=`, such as `tcp:80,443`.
+fn floating_ports(word: &str) -> Result<Ports, ValueError> {
+    let Some(list) = word.strip_prefix("tcp:") else {
+        let help = "write `ports=tcp:80,443`; UDP ports cannot be probed, and `verify=possible` \
+                    accepts that";
+        let message = format!("`{word}` does not begin with `tcp:`");
+        return Err(ValueError::new(Code::BadPort, message, help));
+    };
+    let ports = values::ports(list)?;
+    if ports.each().count() > FLOATING_PORTS_MAX {
+        let message = format!("`ports=` has more than {FLOATING_PORTS_MAX} ports");
+        let help = "name only the ports on which a program always listens";
+        return Err(ValueError::new(Code::BadPort, message, help));
+    }
+    Ok(ports)
 }
 
 /// Parses the value of `prefer=`, and normalizes each name to the form in which `AddAtm` lines are

@@ -268,6 +268,7 @@ prop_compose! {
                 active: crate::Active::One,
                 prefer: Vec::new(),
                 verify: crate::Verify::NAMES[h % 3].1,
+                ports: if is_floating && named { 443.into() } else { Default::default() },
                 notify: Vec::new(),
                 tracks: Vec::new(),
                 announce: if floats { crate::Announce::Bgp } else { crate::Announce::Arp },

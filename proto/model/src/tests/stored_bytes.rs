@@ -451,12 +451,19 @@ fn the_second_level_adds_phases_and_timeouts() {
     compare(Level::SECOND, &written);
 }
 
-/// Uses `on-stall=`, `name=`, the homes of sticky clients, and panic mode.
-fn further_commands_of_the_second_level() -> [(&'static str, Command); 4] {
+/// Uses `on-stall=`, `name=`, `ports=`, the homes of sticky clients, panic mode and the event
+/// `status`.
+fn further_commands_of_the_second_level() -> [(&'static str, Command); 5] {
     let config = CONFIG.replace("scheduler=wrr", "scheduler=sh on-stall=wait");
     let config = config.replace("AddAtm atm2.my.org", "AddAtm 10.1.0.2 name=atm2.my.org");
     let config = config.replace("web/0", "web/1");
+    let config = config + "VirtualHost 10.1.0.80 ports=tcp:80,443\nEndVirtualHost\n";
     let config = Control::apply_text(config, hosts(), None, "root").unwrap();
+    let status = Control::Note {
+        at_ms: 1_100,
+        kind: EventKind::Status,
+        text: "OK: all is well".to_owned(),
+    };
     let begin = Control::BeginEpoch {
         node: NodeId(1),
         name: "10.1.0.1".to_owned(),
@@ -489,6 +496,7 @@ fn further_commands_of_the_second_level() -> [(&'static str, Command); 4] {
         ("begin-epoch", Command::Control(begin)),
         ("connections", Command::connections(epoch, changes)),
         ("verdict", Command::Control(verdicts)),
+        ("note", Command::Control(status)),
     ]
 }
 

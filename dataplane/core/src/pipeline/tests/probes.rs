@@ -96,8 +96,38 @@ fn the_drop_of_a_probe_is_on_record() {
 }
 
 #[test]
+fn only_clients_that_were_served_before_count_as_failing() {
+    // Each digit is a client. It completes a handshake, or after the slash retransmits its SYN.
+    for (clients, is_failing) in [
+        ("/1", false),
+        ("1/23", false),
+        ("1/1", true),
+        ("12/1", false),
+        ("123/13", true),
+        ("123456/12", false),
+    ] {
+        let (served, failing) = clients.split_once('/').unwrap();
+        let address = |digit| IpAddr::from([192, 0, 2, digit]);
+        let (mut activity, now) = (Activity::default(), Instant::BOOT + SECOND);
+        for client in served.bytes() {
+            activity.record_handshake((address(client), false), 80, now);
+        }
+        for client in failing.repeat(3).bytes() {
+            activity.record_retransmission(address(client), now);
+        }
+        assert_eq!(
+            activity.failing_since(now).is_some(),
+            is_failing,
+            "{clients}"
+        );
+        assert_eq!(activity.handshake_at_port(443), None);
+    }
+}
+
+#[test]
 fn clients_fail_if_they_retransmit_and_none_completes_a_handshake() {
     let mut rig = rig();
+    transfer(&mut rig, 8, 0, 0);
     let begun = rig.now;
     for (seconds, is_failing) in [(0, false), (1, false), (3, false), (7, true)] {
         rig.now = begun + SECOND * seconds;

@@ -11,7 +11,7 @@ macro_rules! hosts {
 }
 
 pub(super) const CASES: &[Case] = &[
-    hosts!("VirtualHost 10.1.0.80 prefer=10.1.0.1\nTrack process a\nNotify /a on=master"),
+    hosts!("VirtualHost 10.1.0.80 prefer=10.1.0.1\nTrack link a\nNotify /a on=master"),
     hosts!("VirtualHost 10.1.0.80 prefer=10.1.0.3", UnknownAtm "10.1.0.3"),
     hosts!("VirtualHost 10.1.0.80 prefer=10.1.0.2", UnknownAtm "10.1.0.2"),
     hosts!("VirtualHost 10.1.0.80 prefer=a,A", BadOptionValue "a,A"),
@@ -20,8 +20,8 @@ pub(super) const CASES: &[Case] = &[
     hosts!("VirtualHost 10.1.0.80 announce=bgp active=all", ActiveAllNotPossible "all"),
     hosts!("VirtualHost 10.1.0.80\nNotify /a events=all", UnknownOption "events=all"),
     hosts!(
-        "VirtualHost a\nAddress 10.1.0.80\nTrack process a\nEndVirtualHost\n\
-         VirtualHost b\nAddress 10.1.0.81\nTrack process a fall=5",
+        "VirtualHost a\nAddress 10.1.0.80\nTrack link a\nEndVirtualHost\n\
+         VirtualHost b\nAddress 10.1.0.81\nTrack link a fall=5",
         DuplicateDirective "b"
     ),
     hosts!(
