@@ -69,7 +69,10 @@ pub(super) fn find(status: &v1::GetStatusResponse) -> (Vec<Target>, Vec<IpAddr>)
             let (port, kind) = match usable.find_map(|it| u16::try_from(it.port).ok()) {
                 _ if targets.iter().any(|it| it.address.ip() == vip) => continue,
                 Some(port) => (port, Kind::Service),
-                None if !host.floating.is_empty() => (CLOSED_PORT, Kind::Address),
+                None if !host.floating.is_empty() => match find_program_port(host, vip) {
+                    Some(port) => (port, Kind::Program),
+                    None => (CLOSED_PORT, Kind::Address),
+                },
                 None => {
                     untested.push(vip);
                     continue;
@@ -81,6 +84,17 @@ pub(super) fn find(status: &v1::GetStatusResponse) -> (Vec<Target>, Vec<IpAddr>)
     }
     untested.retain(|vip| targets.iter().all(|it| it.address.ip() != *vip));
     (targets, untested)
+}
+
+/// Returns a port of the floating address `vip` that the configuration names.
+fn find_program_port(host: &v1::VirtualHostStatus, vip: IpAddr) -> Option<u16> {
+    let floating = host
+        .floating
+        .iter()
+        .find(|it| it.address.parse() == Ok(vip))?;
+    let mut ports = floating.evidence.iter().map(|it| it.port);
+    let port = ports.find(|it| *it != 0 && !AVOIDED_PORTS.contains(it))?;
+    port.try_into().ok()
 }
 
 /// Returns the target for an endpoint that the operator has named.
@@ -133,6 +147,28 @@ fn services(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_floating_address_is_tested_at_a_port_that_it_names() {
+        let evidence = [22, 443].map(|port| v1::Evidence {
+            port,
+            ..Default::default()
+        });
+        let status = v1::GetStatusResponse {
+            virtual_hosts: vec![v1::VirtualHostStatus {
+                addresses: vec!["10.0.0.1".into()],
+                floating: vec![v1::FloatingAddressStatus {
+                    address: "10.0.0.1".into(),
+                    evidence: evidence.into(),
+                    ..Default::default()
+                }],
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let (address, kind) = ("10.0.0.1:443".parse().unwrap(), Kind::Program);
+        assert_eq!(find(&status).0, [Target { address, kind }]);
+    }
 
     #[test]
     fn each_address_gets_a_tcp_service_with_a_server_or_else_its_holder() {
