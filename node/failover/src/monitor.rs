@@ -83,9 +83,7 @@ impl Monitor {
         }
     }
 
-    /// Records whether this ATM is the active one. See [`Rule::may_hit_all`].
-    ///
-    /// [`Rule::may_hit_all`]: crate::condition::Rule::may_hit_all
+    /// Records whether this ATM is the active one. That matters for the kinds that may hit all.
     pub const fn set_active(&mut self, is_active: bool) {
         self.is_active = is_active;
     }
