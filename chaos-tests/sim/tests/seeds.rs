@@ -85,6 +85,15 @@ fn late_records_of_an_earlier_lease_move_no_connection() {
     summaries("run --seed 38");
 }
 
+/// A SYN is abandoned while the log stalls, and its retransmission bypasses the log.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_record_that_is_committed_after_a_bypass_moves_no_connection() {
+    let shape = "holders,programs=no,scheduler=wrr,churn=no,busy=yes,pace=overlapping,\
+                 faults=hung-disk";
+    summaries(&format!("run --seed 1 --ms 20000 --shape {shape}"));
+}
+
 #[test]
 fn clients_are_served_while_a_fault_stays() {
     succeed("matrix --shape two-networks --stays silent-port");

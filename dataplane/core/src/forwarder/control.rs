@@ -9,7 +9,6 @@ use model::command::Control;
 use model::connections::handover::Handover;
 use model::connections::{ConnectionChange, ConnectionKey};
 use model::ha::beacon::Request;
-use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
 
 use super::Forwarder;
@@ -55,13 +54,6 @@ impl Forwarder {
         let services = table.services.iter();
         let limited = services.filter(|service| service.max_per_client.is_some());
         connections.clients.set_services(limited.map(|it| it.id));
-        let services = table.services.iter();
-        let with_homes = services.filter(|service| {
-            let is_ecmp = matches!(table.role(service.vip), AddressRole::Ecmp { .. });
-            !service.homes.current.is_empty() && !is_ecmp
-        });
-        let in_doubt = &mut affinity.exclusive.in_doubt;
-        in_doubt.set_services(with_homes.map(|service| service.id));
         cx.counters.retain(&table);
         let previous = cx.routing.install(table, now);
         let services = cx.routing.table.services().iter();

@@ -6,18 +6,20 @@
 //! ATM would use the old record and choose another server (ADR-0032). The doubt ends when the log
 //! commits an open record, which creates an entry. It also ends when the log commits a close record
 //! after all open records.
+//!
+//! The first record of a key wins in the log. A connection that does not wait for its own record
+//! must therefore use the server of the abandoned one (ADR-0051).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
 use model::Instant;
-use model::ids::VirtualServiceId;
+use model::ids::{ServerId, VirtualServiceId};
 
 use crate::Sink;
 use crate::conntrack::{Connections, ExpiryOwner, Flow, SyncState};
 use crate::gate::TxPermit;
-use crate::hashing::ConfigSet;
 
 /// Once this many keys are in doubt, no records are requested for other keys. Records that are
 /// already in flight can still push the count over this limit.
@@ -30,10 +32,9 @@ const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of keys examined per call, which takes about 100 µs.
 const SLICE: usize = 256;
 
-/// The keys in doubt, for services that have homes.
+/// The keys in doubt.
 #[derive(Debug)]
 pub(crate) struct InDoubt {
-    services: ConfigSet<VirtualServiceId>,
     keys: BTreeMap<Flow, Doubt>,
     /// The keys that were added (`true`) or removed, in order. `None` unless the punt bitmap needs
     /// them.
@@ -50,24 +51,34 @@ struct Doubt {
     may_open: bool,
     /// Set if a close record has been requested in this epoch, and is not committed yet.
     is_closing: bool,
+    abandoned: Abandoned,
     since: Instant,
+}
+
+/// The servers in the abandoned open records of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Abandoned {
+    None,
+    One(ServerId),
+    Several,
+}
+
+impl Abandoned {
+    /// Returns whether all the records name `server`.
+    pub(super) fn agrees_with(self, server: ServerId) -> bool {
+        self == Self::None || self == Self::One(server)
+    }
 }
 
 impl InDoubt {
     pub(super) fn new() -> Self {
         Self {
-            services: ConfigSet::default(),
             keys: BTreeMap::new(),
             changes: None,
             last_commit: Instant::BOOT,
             next_pass: Instant::BOOT,
             cursor: Bound::Unbounded,
         }
-    }
-
-    /// Sets the services that have homes. The keys of other services are never in doubt.
-    pub(crate) fn set_services(&mut self, services: impl Iterator<Item = VirtualServiceId>) {
-        self.services = services.collect();
     }
 
     /// Starts collecting the changes for [`take_changes`](Self::take_changes).
@@ -86,23 +97,29 @@ impl InDoubt {
 
     /// Returns whether a record may be requested for this key.
     pub(crate) fn has_capacity_for(&self, flow: Flow) -> bool {
-        self.keys.len() < KEYS_MAX
-            || !self.services.contains(&flow.service())
-            || self.contains(flow)
+        self.keys.len() < KEYS_MAX || self.contains(flow)
+    }
+
+    pub(super) fn abandoned(&self, flow: Flow) -> Abandoned {
+        self.keys
+            .get(&flow)
+            .map_or(Abandoned::None, |it| it.abandoned)
     }
 
     /// Notes that an open record was abandoned, although it may still be committed.
-    pub(super) fn note_abandoned(&mut self, flow: Flow, now: Instant) {
-        if let Some(doubt) = self.insert(flow, now) {
-            doubt.may_open = true;
-        }
+    pub(super) fn note_abandoned(&mut self, flow: Flow, server: ServerId, now: Instant) {
+        let doubt = self.insert(flow, now);
+        doubt.may_open = true;
+        doubt.abandoned = match doubt.abandoned.agrees_with(server) {
+            true => Abandoned::One(server),
+            false => Abandoned::Several,
+        };
     }
 
     /// Notes that an entry was removed while its close record is in flight.
     pub(super) fn note_evicted(&mut self, flow: Flow, now: Instant) {
-        if let Some(doubt) = self.insert(flow, now) {
-            (doubt.is_closing, doubt.since) = (true, now);
-        }
+        let doubt = self.insert(flow, now);
+        (doubt.is_closing, doubt.since) = (true, now);
     }
 
     /// Applies a committed open record. Returns whether this ATM has requested a later close
@@ -205,19 +222,17 @@ impl InDoubt {
         }
     }
 
-    fn insert(&mut self, flow: Flow, now: Instant) -> Option<&mut Doubt> {
-        if !self.services.contains(&flow.service()) {
-            return None;
-        }
+    fn insert(&mut self, flow: Flow, now: Instant) -> &mut Doubt {
         if !self.contains(flow)
             && let Some(changes) = &mut self.changes
         {
             changes.push((flow, true));
         }
-        Some(self.keys.entry(flow).or_insert(Doubt {
+        self.keys.entry(flow).or_insert(Doubt {
             may_open: false,
             is_closing: false,
+            abandoned: Abandoned::None,
             since: now,
-        }))
+        })
     }
 }

@@ -27,7 +27,7 @@ use crate::pipeline::track::Context;
 use crate::table::services::CompiledService;
 use crate::transport::Segment;
 use crate::{DropReason, Sink};
-use in_doubt::InDoubt;
+use in_doubt::{Abandoned, InDoubt};
 
 /// At most 100 TCP connections a second are adopted, after a burst of 1,000. The limit is needed
 /// because each adoption writes a record, and forged segments are indistinguishable from real ones.
@@ -179,12 +179,24 @@ impl Exclusive {
         } else if let Some(home) = self.home_of_syn(cx, flow, frame, now) {
             home
         } else {
-            schedule::pick_server(cx, flow, now)?
+            let picked = schedule::pick_server(cx, flow, now)?;
+            self.server_of_retransmission(cx, flow).unwrap_or(picked)
         };
         match self.admit(cx, (flow, server), None, frame, now, permit) {
             Err(DropReason::TableFull) => self.overflow_to_home(cx, flow, frame, now),
             decided => decided,
         }
+    }
+
+    /// Returns the server of an abandoned record, if a first packet can avoid a wait by using it.
+    fn server_of_retransmission(&self, cx: &Context<'_>, flow: Flow) -> Option<ServerId> {
+        let Abandoned::One(server) = self.in_doubt.abandoned(flow) else {
+            return None;
+        };
+        let (service, sticky) = (cx.service(flow).ok()?, &cx.flows.connections.sticky);
+        let is_free = sticky.server(flow).is_none_or(|it| it == server);
+        (service.replication == Replication::Async && service.takes(server) && is_free)
+            .then_some(server)
     }
 
     /// Admits a connection to `server`. It replaces `before`, a connection with the same flow key.
@@ -210,7 +222,10 @@ impl Exclusive {
         let (record, holds) = match replication(service, binding) {
             _ if is_at_home => (SyncState::Home, false),
             Replication::None => (SyncState::Local, false),
-            Replication::Async => (SyncState::Requested, false),
+            Replication::Async => {
+                let may_lose = !self.in_doubt.abandoned(flow).agrees_with(server);
+                (SyncState::Requested, may_lose)
+            }
             Replication::Quorum => (SyncState::Requested, true),
         };
         if holds {

@@ -9,7 +9,7 @@ use model::planted::{self, Bug};
 
 use super::{Exclusive, Opening, replication};
 use crate::affinity::Resolution;
-use crate::conntrack::{Connection, Connections, ExpiryOwner, Flow, SyncEvent, SyncState};
+use crate::conntrack::{Connections, ExpiryOwner, Flow, SyncEvent, SyncState};
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::pipeline::track::Context;
@@ -155,7 +155,8 @@ impl Exclusive {
             self.abandon(&mut cx.flows.connections, id);
             cx.flows.connections.backlog.note_refusal(now);
         } else if entry.record.is_requested() {
-            self.in_doubt.note_abandoned(entry.flow, now);
+            self.in_doubt
+                .note_abandoned(entry.flow, entry.binding.server, now);
             connections.sync(id, SyncEvent::OpenRefused);
             if connections[id].record == SyncState::Local && connections[id].is_leaving() {
                 connections.remove(id);
@@ -167,13 +168,14 @@ impl Exclusive {
     /// committed, the entry stays until that connection is closed. The caller must have taken the
     /// held packets.
     pub(crate) fn abandon(&mut self, connections: &mut Connections, id: u32) {
-        let Connection { flow, record, .. } = connections[id];
+        let ((flow, binding), record) = (connections[id].owner(), connections[id].record);
         if record.is_recorded() && connections.owners.of(flow.service()) == ExpiryOwner::Local {
             connections.leave(id, connections.latest);
         } else {
             connections.abandon_keeping_record(id);
         }
-        self.in_doubt.note_abandoned(flow, connections.latest);
+        self.in_doubt
+            .note_abandoned(flow, binding.server, connections.latest);
     }
 
     /// Abandons the close records in flight for services whose epoch has ended. Restores the

@@ -121,6 +121,45 @@ fn connections_that_have_bypassed_the_log_are_recorded_afterwards() {
     );
 }
 
+/// Returns a table in which the service at `QUORUM` has two servers with these weights.
+fn two_servers(weights: [u16; 2], bypasses_log: bool) -> ForwardingTable {
+    let (mut table, share) = (table(), [(0, weights[0]), (1, weights[1])]);
+    table.services[0] = virtual_service(1, VIP, Protocol::Tcp, QUORUM, &share);
+    table.services[0].replication = match bypasses_log {
+        true => Replication::Async,
+        false => Replication::Quorum,
+    };
+    table.roles.bypasses_log = bypasses_log;
+    table
+}
+
+#[test]
+fn a_retransmission_that_bypasses_the_log_gets_the_server_of_its_abandoned_record() {
+    let mut rig = Rig::active();
+    rig.install(two_servers([1, 1], false));
+    for port in [1, 2] {
+        assert_eq!(rig.tcp(port, QUORUM, SYN), Verdict::Held);
+        rig.forwarder.refuse(key(port, 1), rig.now);
+    }
+    let abandoned = std::mem::take(&mut rig.out.opened);
+    assert_ne!(abandoned[0].1, abandoned[1].1);
+    rig.install(two_servers([1, 1], true));
+    for port in [2, 1] {
+        assert_eq!(rig.tcp(port, QUORUM, SYN), Verdict::Transmit);
+    }
+    assert_eq!(rig.out.opened, [abandoned[1], abandoned[0]]);
+}
+
+#[test]
+fn a_retransmission_waits_if_the_server_of_its_abandoned_record_is_drained() {
+    let mut rig = Rig::active();
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
+    rig.forwarder.refuse(key(1, 1), rig.now);
+    rig.install(two_servers([0, 1], true));
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
+    assert_eq!(rig.tcp(2, QUORUM, SYN), Verdict::Transmit);
+}
+
 #[test]
 fn connections_that_have_bypassed_the_log_are_handed_over_in_a_move() {
     use model::command::Control;
@@ -298,8 +337,8 @@ fn a_refused_record_drops_what_waited_and_leaves_what_did_not() {
     assert_eq!(rig.forwarder.connections(), 0);
     assert_eq!(
         rig.out.closed,
-        [],
-        "a record that does not exist is not closed"
+        [key(1, 1), key(1, 2)],
+        "an abandoned record may have been committed"
     );
 }
 

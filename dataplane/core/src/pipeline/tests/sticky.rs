@@ -373,7 +373,11 @@ fn a_connection_from_an_old_port_follows_its_client_to_another_server() {
     rig.commit(&[ConnectionChange::Unstick(network())]);
     let server = open(&mut rig, CLIENT, 2);
     assert_ne!(server, before, "by turns");
-    assert_eq!(open(&mut rig, CLIENT, 1), server);
+    assert_eq!(rig.tcp(1, QUORUM, SYN), Verdict::Held);
+    assert_eq!(rig.out.opened.last(), Some(&(key(1, 1), server.into())));
+    close(&mut rig, CLIENT, 1);
+    rig.commit(&[ConnectionChange::Open(key(1, 1), server.into())]);
+    assert_eq!(rig.tcp(1, QUORUM, ACK), Verdict::Transmit);
 }
 
 #[test]
