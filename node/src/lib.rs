@@ -28,9 +28,9 @@ pub use app::{
 };
 pub use host::workers::runtime;
 pub use host::{
-    BgpStream, Caller, Change, ConnectionInfo, EthernetLink, Host, HostFirewall, HostFloating,
-    IfaceView, Keyring, Linux, Listener, LogContents, LogDisk, LogLimits, Pings, Routes,
-    RpcConnection, Run, StaticNetwork, View,
+    BgpStream, Caller, Change, ConnectOptions, ConnectionInfo, EthernetLink, Host, HostFirewall,
+    HostFloating, IfaceView, Keyring, Linux, Listener, LogContents, LogDisk, LogLimits, Pings,
+    Routes, RpcConnection, Run, StaticNetwork, View,
 };
 pub use rules::{BadRule, Rule, Rules};
 pub use settings::{DEFAULT_PATH, Settings, SettingsError};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use conf::AtmPool;
 use dataplane::Clock;
 use model::Instant;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Interval, MissedTickBehavior, Sleep, interval_at, sleep};
 
 use crate::host::LogLimits;
 
@@ -19,10 +19,22 @@ const ALLOWANCE_MAX: Duration = Duration::from_millis(50);
 const HEAD_START_MIN: Duration = Duration::from_millis(20);
 const HEAD_START_MAX: Duration = Duration::from_millis(100);
 
+/// The shortest period of the polls of an idle ATM. The periods of its other polls are multiples.
+pub(crate) const TICK: Duration = Duration::from_millis(500);
+
 /// Sleeps until `clock` reaches the next multiple of `period`, so that all polls whose periods
 /// divide each other share one wakeup. The sleep takes between 1/4 and 5/4 of the period.
 pub(crate) fn next_poll(clock: &dyn Clock, period: Duration) -> Sleep {
     sleep(until_multiple(clock.now(), period))
+}
+
+/// Returns an interval whose ticks share their wakeups with [`next_poll`]. Unlike that sleep, it is
+/// not postponed by the other branches of a `select!`. Missed ticks are skipped.
+pub(crate) fn poll_interval(clock: &dyn Clock, period: Duration) -> Interval {
+    let first = tokio::time::Instant::now() + until_multiple(clock.now(), period);
+    let mut interval = interval_at(first, period);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    interval
 }
 
 fn until_multiple(now: Instant, period: Duration) -> Duration {

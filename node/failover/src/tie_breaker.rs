@@ -628,7 +628,8 @@ impl TieBreakerRules {
             lease.standalone_lease().map(|lease| lease.until),
         ];
         let ahead = deadlines.into_iter().flatten().filter(|at| *at > now);
-        ahead.fold(now + self.interval(), Instant::min)
+        let next_contact = lease.member_contact().unwrap_or_default() + self.heartbeat;
+        ahead.fold(next_contact.max(now + self.interval()), Instant::min)
     }
 
     /// Returns true if this ATM could take over, and has seen no recent sign of an active ATM.

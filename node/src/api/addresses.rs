@@ -10,9 +10,10 @@ use model::ids::{Epoch, VirtualServiceId};
 use model::state::State;
 use parking_lot::{Mutex, MutexGuard};
 use proto::admin::v1;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::cluster::Node;
+use crate::timing::next_poll;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -37,7 +38,7 @@ impl Waits {
     pub(super) async fn watch(self: Arc<Self>, node: Arc<Node>) {
         loop {
             self.update(&node.read(waits));
-            sleep(WATCH_INTERVAL).await;
+            next_poll(&*node.clock, WATCH_INTERVAL).await;
         }
     }
 

@@ -10,6 +10,7 @@ use proto::peer::v1::BgpSession;
 use tracing::debug;
 
 use crate::cluster::Node;
+use crate::timing::next_poll;
 
 /// The polling interval for BGP sessions, and the timeout for a commit.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -17,7 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Records the events while this ATM is active. Never returns.
 pub(super) async fn record(node: Arc<Node>) {
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        next_poll(&*node.clock, INTERVAL).await;
         let Some(own) = node.local.bgp().filter(|_| node.has_leader_lease()) else {
             continue;
         };

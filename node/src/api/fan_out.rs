@@ -119,7 +119,7 @@ impl FanOut {
         let member = members.values().find(|atm| atm.name == name);
         let member = member.ok_or("it is no longer a member")?;
         let address = self.node.channels.reach(name, &member.address);
-        let connect = || match self.node.channels.to_peer(&address) {
+        let connect = || match self.node.channels.to_admin(&address) {
             Ok(channel) => Ok(channels::admin_client(channel)),
             Err(error) => Err(error.to_string()),
         };

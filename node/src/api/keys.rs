@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use model::access::revoked::RevokedKey;
 use model::command::{Control, Response as Outcome};
 use proto::admin::v1;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::{Code, Request, Status};
 
 use super::commit::{author, await_linearizable, check_comment, commit, refusal_status};
@@ -17,6 +17,7 @@ use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
 use crate::cluster::rpc::{access, channels};
 use crate::host::Caller;
+use crate::timing::next_poll;
 
 const LATE: &str = "no quorum committed it in time; it may still take effect: see `atmctl events`";
 
@@ -88,7 +89,7 @@ async fn await_others(node: &Node, request: &v1::RevokeKeyRequest) {
     let others = members.filter(|atm| atm.name != node.local.name);
     let calls = others.map(|atm| async move {
         let address = node.channels.reach(&atm.name, &atm.address);
-        let mut client = channels::admin_client(node.channels.to_peer(&address).ok()?);
+        let mut client = channels::admin_client(node.channels.to_admin(&address).ok()?);
         let call = client.revoke_key(relay::relayed_request(request.clone(), READ_TIMEOUT));
         timeout(READ_TIMEOUT, call).await.ok()
     });
@@ -125,7 +126,7 @@ pub(super) async fn keep_revocations(node: Arc<Node>) {
                 let refusal = access::on_behalf_of(&node.local.name, None, restored).await;
                 node.local.monitor.set(Kind::RevocationRefused, refusal);
             }
-            sleep(RESTORE_INTERVAL).await;
+            next_poll(&*node.clock, RESTORE_INTERVAL).await;
         }
     };
     tokio::select! {

@@ -16,6 +16,7 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::losses::Losses;
 use crate::host::{self, Host};
 use crate::timing::Timing;
+use crate::timing::next_poll;
 
 /// The latest usage of each bounded resource.
 pub(super) type LimitUsage = watch::Sender<Vec<v1::Limit>>;
@@ -67,7 +68,7 @@ pub(crate) async fn watch_limits(
         if !node.is_portless {
             losses.sample(monitor, &dataplane).await;
         }
-        tokio::time::sleep(INTERVAL).await;
+        next_poll(&*node.clock, INTERVAL).await;
     }
 }
 

@@ -70,7 +70,7 @@ pub(super) fn leadership(node: &Node) -> Leadership {
     let leader = metrics.membership_config.get_node(&id).and_then(|atm| {
         let channel = {
             let address = node.channels.reach(&atm.name, &atm.address);
-            node.channels.to_peer(&address).ok()?
+            node.channels.to_admin(&address).ok()?
         };
         Some(Leader {
             name: atm.name.clone(),

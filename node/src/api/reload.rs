@@ -25,6 +25,7 @@ use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster_file::{ConfigDigest, digest_of};
 use crate::host::{self, Host};
 use crate::settings::Settings;
+use crate::timing::next_poll;
 
 /// The interval between two reads of the file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -169,7 +170,7 @@ impl Reloader {
                 }
             }
             tokio::select! {
-                () = sleep(POLL_INTERVAL) => {}
+                () = next_poll(&*self.host.clock(), POLL_INTERVAL) => {}
                 // Discard the result: it is already logged, and a signal cannot be replied to.
                 Some(()) = hangups.recv() => drop(self.reload(admin).await),
             }

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use proto::admin::v1::{LaggingHost, RotateAuthorityRequest, RotateAuthorityResponse};
 use proto::join::v1::join_service_client::JoinServiceClient;
 use proto::join::v1::{FollowRotationRequest, FollowRotationResponse};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::Status;
 use tracing::info;
 use trust::{Authority, KeyError, Stage};
@@ -22,6 +22,7 @@ use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::rpc::access;
 use crate::host::Caller;
 use crate::real_server::plans::{HostProgress, Servers};
+use crate::timing::poll_interval;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -80,7 +81,8 @@ pub(super) async fn rotate(
 /// step of a rotation would go on trusting the old CA.
 pub(super) async fn finish_steps(node: Arc<Node>, servers: Arc<Servers>) {
     let (mut finished, mut surveyed) = (Stage(0), None);
-    while (node.stop.run_until_cancelled(sleep(FINISH_INTERVAL)).await).is_some() {
+    let mut tick = poll_interval(&*node.clock, FINISH_INTERVAL);
+    while (node.stop.run_until_cancelled(tick.tick()).await).is_some() {
         let stage = node.channels.keyring().saved_stage();
         if stage <= finished || tokens::issuing_keys(&node).is_err() {
             continue;
@@ -204,7 +206,7 @@ async fn call(
     let mut members = node.state_machine.members().into_values();
     let member = members.find(|member| member.name == atm);
     let member = member.ok_or_else(|| Status::not_found("it is no longer a member"))?;
-    let channel = (node.channels).to_peer(&node.channels.reach(atm, &member.address));
+    let channel = (node.channels).to_admin(&node.channels.reach(atm, &member.address));
     let channel = channel.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut client = JoinServiceClient::new(channel);
     let reply = timeout(CALL_TIMEOUT, client.follow_rotation(request)).await;

@@ -16,6 +16,7 @@ use super::relay::{self, Client, Leader, Leadership, READ_TIMEOUT};
 use super::usage::{Forwarders, Path, Usage};
 use crate::cluster::Node;
 use crate::cluster_file::peer_addrs;
+use crate::timing::next_poll;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const SAMPLES_MAX: usize = 1800;
@@ -78,7 +79,7 @@ impl TrafficHistory {
                 (all.paths, all.shares) = (news.paths, news.shares);
             });
             before = now;
-            tokio::time::sleep(INTERVAL).await;
+            next_poll(&*self.node.clock, INTERVAL).await;
         }
     }
 

@@ -14,6 +14,7 @@ use crate::cluster::Node;
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::host::workers::block_in_place;
 use crate::host::{self, Host, LogLimits};
+use crate::timing::poll_interval;
 
 /// The allowed log size per connection, in bytes. The limit grows with the connection table because
 /// large snapshots are slow to write.
@@ -35,8 +36,8 @@ pub(crate) async fn run_housekeeping(
     let mut state_watches = node.state_machine.watch();
     let log_limits = host.log_limits();
     let mut saved = None;
-    let mut tick = tokio::time::interval(Duration::from_secs(1));
-    let mut marks = tokio::time::interval(MARK_INTERVAL);
+    let mut tick = poll_interval(&*node.clock, Duration::from_secs(1));
+    let mut marks = poll_interval(&*node.clock, MARK_INTERVAL);
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,

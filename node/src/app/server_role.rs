@@ -18,6 +18,7 @@ use super::failure::ExitReason;
 use super::{AtmView, ended, interfaces};
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
+use crate::cluster::replica::StateWatch;
 use crate::cluster_file::{ClusterFile, Part, own_names};
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::Host;
@@ -25,13 +26,27 @@ use crate::host::workers::may_block;
 use crate::real_server::agent::{AgentView, ServerAgent};
 use crate::real_server::role;
 use crate::settings::Settings;
+use model::ids::ConfigNumber;
 
-/// The interval between checks for a new configuration version. It is well below TCP's initial
-/// retransmission timeout.
+/// The interval between checks for the first version that is current. It is well below TCP's
+/// initial retransmission timeout.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The interval between attempts after a failure, and between checks for the end of a drain.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Waits for a version other than the one that was reached or, without one, for `pause`.
+async fn until_due(reached: Option<(watch::Receiver<StateWatch>, ConfigNumber)>, pause: Duration) {
+    let has_changed = match reached {
+        Some((mut states, number)) if states.borrow().config == number => {
+            states.wait_for(|it| it.config != number).await.is_ok()
+        }
+        Some(_) | None => false,
+    };
+    if !has_changed {
+        sleep(pause).await;
+    }
+}
 
 /// Owns the server agent, if this host has one.
 pub(super) struct AgentSupervisor {
@@ -119,11 +134,13 @@ impl AgentSupervisor {
     pub(super) async fn run(mut self, stop: CancellationToken) -> Result<(), ExitReason> {
         let (mut reached, mut pause) = (None, POLL_INTERVAL);
         loop {
+            let node = self.atm.as_ref().and_then(AtmView::node);
+            let states = node.map(|it| it.state_machine.watch());
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 why = ended(&mut self.agent, async |it| it.ended().await.into()) => return Err(why),
-                () = sleep(pause), if self.atm.is_some() => {}
+                () = until_due(states.zip(reached), pause), if self.atm.is_some() => {}
             }
             // Ignore the outdated versions that an ATM applies while it catches up.
             let node = self.atm.as_ref().and_then(AtmView::node);

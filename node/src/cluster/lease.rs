@@ -26,14 +26,15 @@ use crate::timing::Timing;
 pub(crate) struct LeaseKeeper {
     leases: Arc<Mutex<Leases>>,
     pub(super) cell: Arc<LeaseCell>,
-    clock: Arc<dyn Clock>,
+    pub(super) clock: Arc<dyn Clock>,
     /// The longest gap between two appends from the current leader, in nanoseconds.
     longest_silence: Arc<AtomicU64>,
     /// The last table sent to the engine, or `None` if renewals need not report it.
     pub(super) sent_table: watch::Sender<Option<SentTable>>,
     /// The renewal to send, or `None` if there is no lease to renew or request.
     pub(super) renewal: watch::Sender<Option<Renewal>>,
-    /// Wakes the controller when a lease begins or ends, or when a report or lease age arrives.
+    /// Wakes the controller when a lease begins or ends, or when a report, a lease age or the reply
+    /// to a heartbeat arrives.
     pub(crate) news: Arc<Notify>,
 }
 

@@ -21,7 +21,7 @@ use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
 use crate::cluster::raft::{Atm, LogId, Metrics};
 use crate::cluster_file::{peer_addrs, peer_addrs_of};
-use crate::timing::next_poll;
+use crate::timing::{TICK, next_poll};
 
 /// The interval between two membership checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -48,7 +48,7 @@ pub(crate) async fn run(node: Arc<Node>) {
 impl Members {
     async fn run(self) {
         let metrics = self.node.raft.metrics();
-        let mut voted = false;
+        let (mut voted, mut states) = (false, self.node.state_machine.watch());
         let following = async {
             loop {
                 let votes = {
@@ -74,9 +74,12 @@ impl Members {
                     }
                     None => None,
                 };
+                let is_calm = notice.is_none() && votes && self.node.local.waiting().is_empty();
                 self.node.local.monitor.set(Kind::MembersChanging, notice);
+                let pause = if is_calm { TICK } else { CHECK_INTERVAL };
                 tokio::select! {
-                    () = next_poll(&*self.node.clock, CHECK_INTERVAL) => {}
+                    () = next_poll(&*self.node.clock, pause) => {}
+                    Ok(()) = states.changed() => {}
                     () = self.node.local.stops.asked() => {}
                 }
             }

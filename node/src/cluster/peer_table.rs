@@ -14,13 +14,14 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use proto::peer::v1;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use crate::cluster::Node;
 use crate::cluster::monitor::{Kind, wire};
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer::peers::{HelloResults, PeerClient};
+use crate::timing::poll_interval;
 
 /// The interval between two queries of a peer that reports no change.
 pub(crate) const QUERY_INTERVAL: Duration = Duration::from_secs(1);
@@ -175,8 +176,8 @@ impl Entry {
 /// Keeps the table up to date. An unresponsive peer does not delay the others. Never returns.
 pub(crate) async fn run(node: Arc<Node>) {
     let (node, table) = (&*node, &node.local.peer_table);
-    let mut tick = interval(QUERY_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut tick = poll_interval(&*node.clock, QUERY_INTERVAL);
+    table.refresh();
     let mut queries = FuturesUnordered::new();
     let (mut busy, mut queried) = (BTreeSet::<String>::new(), BTreeSet::new());
     loop {

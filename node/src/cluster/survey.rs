@@ -85,7 +85,7 @@ async fn probe_disk(node: &Node, host: &dyn Host, data_dir: &Path) {
         let due = Instant::now() + DISK_INTERVAL;
         sleep(SLOW_DISK_INTERVAL).await;
         while Instant::now() < due && !may_any_disk_be_slow(node) {
-            sleep(SLOW_DISK_INTERVAL).await;
+            next_poll(&*node.clock, SLOW_DISK_INTERVAL).await;
         }
         let begun = Instant::now();
         let mut probe = host.probe_disk(data_dir);

@@ -49,6 +49,7 @@ pub(crate) struct Dataplane {
     /// True while another program has the addresses. The engine then has no role for them and
     /// relays nothing, and the firewall has no rules (ADR-0047).
     is_standby: watch::Sender<bool>,
+    view_changes: watch::Sender<()>,
 }
 
 struct TableInputs {
@@ -153,6 +154,7 @@ impl Dataplane {
             destinations: watch::Sender::default(),
             node_leases: OnceLock::new(),
             is_standby: watch::Sender::default(),
+            view_changes: watch::Sender::default(),
         }
     }
 
@@ -535,6 +537,16 @@ impl Dataplane {
         if self.install(&mut inputs).await.is_some() {
             info!("the kernel's routes or addresses changed; forwarding table compiled");
         }
+        self.view_changes.send_replace(());
+    }
+
+    pub(crate) fn host(&self) -> &dyn Host {
+        &*self.host
+    }
+
+    /// Subscribes to changes of the kernel's links, addresses and routes.
+    pub(crate) fn view_changes(&self) -> watch::Receiver<()> {
+        self.view_changes.subscribe()
     }
 
     /// Compiles and installs the forwarding table. Returns `None` until the first state has

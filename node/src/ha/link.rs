@@ -26,9 +26,10 @@ use crate::cluster::peer_table::QUERY_INTERVAL;
 use crate::forwarding::dataplane::ServerRoute;
 use crate::host;
 use crate::host::workers::block_in_place;
-use crate::timing::next_poll;
+use crate::timing::{TICK, next_poll};
 
-/// The interval at which the tie-breaker's address and the members are looked up.
+/// The interval at which the tie-breaker's address and the members are looked up, until this ATM
+/// has caught up. From then on, it looks when they change, and at each [`TICK`].
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The retry delay after a failure to save a file.
@@ -89,9 +90,21 @@ impl Driver {
         mut hearing: Hearing,
         verdicts: watch::Sender<BTreeSet<NodeId>>,
     ) {
-        let mut round_at = self.node.clock.now();
+        let node = &self.node;
+        let (mut states, mut views) = (node.state_machine.watch(), self.dataplane.view_changes());
+        let (mut frames, mut round_at) = (self.dataplane.engine().heard(), node.clock.now());
+        // The view may have changed during the first survey.
+        views.mark_changed();
+        let mut is_current = false;
         loop {
-            next_poll(&*self.node.clock, SURVEY_INTERVAL).await;
+            let pause = if is_current { TICK } else { SURVEY_INTERVAL };
+            tokio::select! {
+                () = next_poll(&*node.clock, pause) => {}
+                Ok(()) = states.changed() => {}
+                Ok(()) = views.changed() => {}
+                Ok(()) = frames.changed(), if surveys.borrow().is_deaf => {}
+            }
+            is_current = node.has_caught_up() && node.local.is_registered();
             let before = *surveys.borrow();
             if self.node.clock.now() >= round_at {
                 round_at = self.node.clock.now() + QUERY_INTERVAL;

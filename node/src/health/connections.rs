@@ -15,10 +15,17 @@ use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer_table::read_fitness;
+use crate::host::Host;
+use crate::timing::next_poll;
 
-/// The interval between two attempts, and the interval after one has failed.
+/// The interval between two attempts after a failure or a change of the packet filter, and the
+/// interval between the first retries.
 const INTERVAL: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(500);
+
+/// The interval between two attempts otherwise. It bounds the time to notice a change that this
+/// host's kernel does not report, such as one in another firewall or by iptables-legacy.
+const CALM_INTERVAL: Duration = Duration::from_secs(16);
 
 /// The number of failures in a row after which Raft shares the connection that is still open.
 const FAILURES_TO_SHARE: u32 = 2;
@@ -32,9 +39,10 @@ const FAILURES_TO_REPORT: u32 = 5;
 const PROMPT: Duration = Duration::from_millis(100);
 
 /// Runs the check. Never returns.
-pub(super) async fn run(node: &Node) {
+pub(super) async fn run(node: &Node, host: &dyn Host) {
     let mut failures = BTreeMap::<String, u32>::new();
     let (mut begun, mut is_own) = (Instant::now(), false);
+    let (mut has_filter_changed, mut is_calm) = (host.watch_filter(), false);
     loop {
         let is_new = |count: &u32| *count < FAILURES_TO_REPORT;
         let pause = match failures.values().any(is_new) {
@@ -42,6 +50,9 @@ pub(super) async fn run(node: &Node) {
             false => INTERVAL,
         };
         sleep_until(begun + pause).await;
+        while !has_filter_changed() && is_calm && begun.elapsed() < CALM_INTERVAL {
+            next_poll(&*node.clock, INTERVAL).await;
+        }
         begun = Instant::now();
         // An ATM that does not reply at all is reported elsewhere.
         let reached = node.local.peer_table.reached_names();
@@ -57,6 +68,7 @@ pub(super) async fn run(node: &Node) {
         });
         failures = counted.collect();
         let is_connected = failures.len() < attempted;
+        is_calm = is_connected && failures.is_empty();
 
         // The open connection must still work, or else the ATM has just failed.
         let statuses = node.local.peer_table.statuses();

@@ -48,13 +48,13 @@ use reports::{PeerReport, from_wire};
 use scripts::{ActivePeriod, Next, Scripts};
 use throttle::Throttle;
 use tokio::sync::mpsc;
-use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::forwarding::dataplane::Dataplane;
 use crate::real_server::plans::Servers;
+use crate::timing::poll_interval;
 
 /// The capacity of the queue of incoming reports: two from each ATM.
 pub(crate) const REPORTS_MAX: usize = 2 * ATMS_MAX;
@@ -242,10 +242,8 @@ pub(crate) async fn run(
         view,
         evidence: evidence.clone(),
     };
-    let mut tick = tokio::time::interval(REPORT_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut compare = tokio::time::interval(dissent::COMPARE_INTERVAL);
-    compare.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut tick = poll_interval(&*node.clock, REPORT_INTERVAL);
+    let mut compare = poll_interval(&*node.clock, dissent::COMPARE_INTERVAL);
     loop {
         let (generation, events) = {
             let state_watch = state_watches.borrow_and_update();

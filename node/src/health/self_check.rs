@@ -21,18 +21,18 @@ use crate::cluster::survey::{DISK_HANGS, WRITE_MAX};
 use crate::cluster::sync_latency::SLOW;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::off_link;
-use crate::timing::next_poll;
+use crate::timing::{TICK, next_poll};
 
 /// The interval between self-checks, short enough to detect a lost link about as quickly as a dead
 /// ATM. The rise of each condition counts in these intervals.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = TICK;
 
 /// Checks this ATM until the task is aborted.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
     // The other checks may wait for a lock that is held until the engine responds.
     tokio::join!(
         check_engine(&node, &dataplane),
-        connections::run(&node),
+        connections::run(&node, dataplane.host()),
         check_host(&node, &dataplane)
     );
 }

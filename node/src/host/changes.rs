@@ -1,7 +1,11 @@
 //! Subscribes to the kernel's netlink change notifications (netlink(7)).
 
+use std::collections::BTreeMap;
 use std::io;
+use std::mem::take;
 
+use parking_lot::Mutex;
+use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, bind, socket_with};
@@ -21,4 +25,149 @@ pub(crate) fn subscribe(protocol: Option<Protocol>, groups: u32) -> io::Result<U
     bind(&socket, &SocketAddrNetlink::new(0, groups))?;
     // Tokio has no netlink socket type, but poll(2) and recv(2) work alike on all datagram sockets.
     UnixDatagram::from_std(std::os::unix::net::UnixDatagram::from(socket))
+}
+
+/// The limit on the notifications that are read at once, so that a flood cannot block the thread.
+const BATCH_MAX: usize = 65_536;
+
+/// The limit on the addresses that are remembered.
+const ADDRESSES_MAX: usize = 65_536;
+
+/// A subscription that only counts its notifications.
+///
+/// It ignores those that merely renew the lifetime of an address. Each renewal of a floating
+/// address would otherwise cause a dump of all routes.
+#[derive(Debug)]
+pub(crate) struct Changes {
+    socket: UnixDatagram,
+    state: Mutex<Unread>,
+}
+
+#[derive(Debug, Default)]
+struct Unread {
+    count: usize,
+    has_lost: bool,
+    /// The latest notification for each interface and address, without its lifetimes.
+    addresses: BTreeMap<(u32, Vec<u8>), Vec<u8>>,
+}
+
+impl Changes {
+    /// See [`subscribe`].
+    pub(crate) fn new(protocol: Option<Protocol>, groups: u32) -> io::Result<Self> {
+        let socket = subscribe(protocol, groups)?;
+        let state = Mutex::default();
+        Ok(Self { socket, state })
+    }
+
+    /// Waits until there is a notification to [`take`](Self::take). Cancel-safe.
+    pub(crate) async fn wait(&self) {
+        while self.read(|it| it.count == 0 && !it.has_lost) {
+            if self.socket.readable().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Discards the pending notifications. Returns their number, or `None` if some were lost.
+    pub(crate) fn take(&self) -> Option<usize> {
+        self.read(|it| {
+            let (count, has_lost) = (take(&mut it.count), take(&mut it.has_lost));
+            (!has_lost).then_some(count)
+        })
+    }
+
+    fn read<T>(&self, then: impl FnOnce(&mut Unread) -> T) -> T {
+        let (mut state, mut message) = (self.state.lock(), [0; 512]);
+        for _ in 0..BATCH_MAX {
+            match self.socket.try_recv(&mut message) {
+                Ok(length) if state.is_renewal(&message[..length]) => {}
+                Ok(_) => state.count += 1,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return then(&mut state),
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => {
+                    state.has_lost = true;
+                    state.addresses.clear();
+                }
+                Err(_) => break,
+            }
+        }
+        state.has_lost = true;
+        then(&mut state)
+    }
+}
+
+impl Unread {
+    fn is_renewal(&mut self, message: &[u8]) -> bool {
+        let Some((key, rest)) = read_address(message) else {
+            return false;
+        };
+        if self.addresses.len() >= ADDRESSES_MAX {
+            self.addresses.clear();
+        }
+        self.addresses.insert(key, rest.clone()) == Some(rest)
+    }
+}
+
+/// Returns the interface and the address in an RTM_NEWADDR, and all else that a renewal leaves
+/// unchanged. That includes the time of creation, so an address that is added again differs.
+fn read_address(message: &[u8]) -> Option<((u32, Vec<u8>), Vec<u8>)> {
+    // See rtnetlink(7), and `struct ifaddrmsg` and `struct ifa_cacheinfo` in linux/if_addr.h.
+    const RTM_NEWADDR: u16 = 20;
+    const IFA_ADDRESS: u16 = 1;
+    const IFA_CACHEINFO: u16 = 6;
+    let word = |bytes: &[u8], at: usize| Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
+    let length = u32::from_ne_bytes(*message.first_chunk()?);
+    if word(message, 4)? != RTM_NEWADDR || usize::try_from(length) != Ok(message.len()) {
+        return None;
+    }
+    let (header, mut attributes) = message.get(16..)?.split_first_chunk::<8>()?;
+    let (mut address, mut rest) = (None, header.to_vec());
+    while !attributes.is_empty() {
+        let length = usize::from(word(attributes, 0)?);
+        let value = attributes.get(4..length)?;
+        match word(attributes, 2)? {
+            IFA_ADDRESS => address = Some(value.to_vec()),
+            IFA_CACHEINFO => rest.extend(value.get(8..12)?),
+            _ => rest.extend(&attributes[..length]),
+        }
+        attributes = attributes.get(length.next_multiple_of(4)..)?;
+    }
+    Some(((u32::from_ne_bytes(*header.last_chunk()?), address?), rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the notification for 10.0.0.`host`, with the given flags, lifetime and creation time.
+    fn new_address(host: u8, flags: u8, lifetime: u32, created: u32) -> Vec<u8> {
+        let words = |all: &[u16]| Vec::from_iter(all.iter().flat_map(|it| it.to_ne_bytes()));
+        let times = [lifetime, lifetime, created, created + lifetime].map(u32::to_ne_bytes);
+        let parts: [&[u8]; 8] = [
+            &52_u32.to_ne_bytes(),
+            &words(&[20, 0, 0, 0, 0, 0]),
+            &[2, 24, flags, 0],
+            &7_u32.to_ne_bytes(),
+            &words(&[8, 1]),
+            &[10, 0, 0, host],
+            &words(&[20, 6]),
+            times.as_flattened(),
+        ];
+        parts.concat()
+    }
+
+    #[test]
+    fn only_a_new_lifetime_is_a_renewal() {
+        let mut unread = Unread::default();
+        for (case, message, is_renewal) in [
+            ("first", new_address(1, 0, 6, 100), false),
+            ("another address", new_address(2, 0, 6, 100), false),
+            ("renewed", new_address(1, 0, 5, 100), true),
+            ("deprecated", new_address(1, 0x20, 5, 100), false),
+            ("preferred again", new_address(1, 0, 5, 100), false),
+            ("added again", new_address(1, 0, 5, 200), false),
+            ("cut short", new_address(1, 0, 5, 200)[..40].to_vec(), false),
+        ] {
+            assert_eq!(unread.is_renewal(&message), is_renewal, "{case}");
+        }
+    }
 }

@@ -4,6 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use dataplane::network;
 use hyper_util::rt::TokioIo;
@@ -12,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::{Channel, Endpoint, Uri};
 
+use super::coalesce::Coalescing;
 use crate::host::{Caller, Keyring, RpcConnection};
 
 /// The source ports that identify the daemon of a host without a key. Binding them needs
@@ -31,28 +33,48 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
+/// The socket options of an outgoing connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ConnectOptions {
+    /// The source address, which defaults to the kernel's choice.
+    pub from: Option<IpAddr>,
+    /// The connection fails if its data stays unacknowledged for this long (RFC 5482).
+    pub ack_timeout: Option<Duration>,
+}
+
 /// Returns a channel that connects on first use and reconnects after each failure.
-pub(super) fn connect(endpoint: &Endpoint, from: Option<IpAddr>, keyring: &Keyring) -> Channel {
+pub(super) fn connect(endpoint: &Endpoint, options: ConnectOptions, keyring: &Keyring) -> Channel {
     let keyring = keyring.clone();
     endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
         let keyring = keyring.clone();
-        async move { open(&uri, from, &keyring).await.map(TokioIo::new) }
+        async move {
+            let stream = open(&uri, options, &keyring).await?;
+            Ok::<_, io::Error>(TokioIo::new(Coalescing::new(stream)))
+        }
     }))
 }
 
-async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<Box<dyn Stream>> {
+async fn open(
+    uri: &Uri,
+    options: ConnectOptions,
+    keyring: &Keyring,
+) -> io::Result<Box<dyn Stream>> {
     let to = uri
         .authority()
         .ok_or_else(|| io::Error::other("an endpoint has a host"))?;
     let to: SocketAddr = to.as_str().parse().map_err(io::Error::other)?;
     // Ignore a source address that is not local. The configuration may list a new address before it
     // is assigned to this host, or one that a NAT router translates.
-    let from = from.filter(|from| network::is_local(*from));
+    let from = options.from.filter(|from| network::is_local(*from));
+    let limit = |stream: TcpStream| {
+        SockRef::from(&stream).set_tcp_user_timeout(options.ack_timeout)?;
+        Ok::<_, io::Error>(stream)
+    };
     let distrust = keyring.distrust();
     let Some(keys) = keyring.now() else {
-        return Ok(Box::new(connect_privileged(from, to).await?));
+        return Ok(Box::new(limit(connect_privileged(from, to).await?)?));
     };
-    let stream = connect_from(from, 0, to).await?;
+    let stream = limit(connect_from(from, 0, to).await?)?;
     let other = Caller::Host(stream.peer_addr()?.ip());
     match keys.connect(stream).await {
         Ok((issued, stream)) => {
@@ -65,7 +87,7 @@ async fn open(uri: &Uri, from: Option<IpAddr>, keyring: &Keyring) -> io::Result<
         }
         // While TLS is being rolled out, the peer may not have keys yet. Retry without TLS.
         Err(error) if has_ended(&error) && !keyring.requires_tls() => {
-            Ok(Box::new(connect_privileged(from, to).await?))
+            Ok(Box::new(limit(connect_privileged(from, to).await?)?))
         }
         Err(error) if has_ended(&error) => Err(io::Error::other(
             "the peer closed the connection: it has no cluster.key, or refuses this address; see its log",

@@ -24,7 +24,7 @@ use tokio::net::UnixDatagram;
 use tokio::sync::SetOnce;
 use tracing::{info, warn};
 
-use super::changes::subscribe;
+use super::changes::{Changes, subscribe};
 
 /// The delay before retrying a failed write.
 const RETRY: Duration = Duration::from_secs(1);
@@ -162,6 +162,22 @@ impl NftTable {
         });
         // The task is cancelled only during runtime shutdown.
         done.await.map_err(io::Error::from)?
+    }
+}
+
+/// Returns a function that tells whether nftables has changed since its last call, or the conntrack
+/// table is full. It always returns true if the changes cannot be followed.
+pub(super) fn watch() -> impl FnMut() -> bool + Send {
+    let changes = Changes::new(Some(NETFILTER), GROUP).ok();
+    let read = |name: &str| {
+        let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
+        text.ok()?.trim().parse::<u64>().ok()
+    };
+    move || {
+        // Entries expire all the time, so the count of a full table stays a little below its limit.
+        let is_full = |(count, max)| max > 0 && count >= max - max / 20;
+        changes.as_ref().and_then(Changes::take) != Some(0)
+            || read("count").zip(read("max")).is_some_and(is_full)
     }
 }
 

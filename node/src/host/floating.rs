@@ -11,11 +11,11 @@ use std::time::Duration;
 use dataplane::{FloatingKeeper, FloatingReport, FloatingSpec, Handle};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::net::UnixDatagram;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 
 use super::HostFloating;
+use super::changes::Changes;
 use super::filter::NftTable;
 use super::hairpin_routes::subscribe_to_network;
 
@@ -40,7 +40,7 @@ pub(super) struct KernelFloating {
     /// The timing of the next pass, or `None` if there is nothing to maintain.
     schedule: Mutex<Option<Schedule>>,
     /// Receives netlink notifications. Subscribed before the first address is added.
-    changes: OnceLock<io::Result<UnixDatagram>>,
+    changes: OnceLock<io::Result<Changes>>,
     /// The IPv6 addresses in the latest spec, or `None` if no spec has been applied yet.
     ipv6: Mutex<Option<Vec<Ipv6Addr>>>,
     /// The task that removes the previous process's [`STOPPED_TABLE`]. Passes do not wait for it,
@@ -189,16 +189,12 @@ impl HostFloating for KernelFloating {
             let Some(Ok(changes)) = self.changes.get() else {
                 return sleep_until(next).await;
             };
-            // Ignore socket errors, since an unnecessary pass is harmless.
-            if tokio::time::timeout_at(next, changes.readable())
-                .await
-                .is_ok()
-            {
+            if tokio::time::timeout_at(next, changes.wait()).await.is_ok() {
                 next = next.min(Instant::now() + pause);
                 *self.schedule.lock() = Some(Schedule { next, pause });
                 sleep_until(next).await;
             }
-            while changes.try_recv(&mut [0]).is_ok() {}
+            changes.take();
         })
     }
 }

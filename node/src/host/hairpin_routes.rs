@@ -10,13 +10,11 @@ use dataplane::network::{HairpinRoutes, WrittenRoutes};
 use model::server::ServicePorts;
 use parking_lot::Mutex;
 use rtnetlink::MulticastGroup;
-use rustix::io::Errno;
-use tokio::net::UnixDatagram;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::changes::subscribe;
+use super::changes::Changes;
 use super::filter::NftTable;
 
 /// The delay after a change, which lets a burst of changes be handled together.
@@ -42,9 +40,9 @@ const GROUPS: [MulticastGroup; 9] = [
 ];
 
 /// Subscribes to changes of links, addresses, routes and rules.
-pub(super) fn subscribe_to_network() -> io::Result<UnixDatagram> {
+pub(super) fn subscribe_to_network() -> io::Result<Changes> {
     let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
-    subscribe(None, groups.into_iter().sum())
+    Changes::new(None, groups.into_iter().sum())
 }
 
 /// A managed set of hairpin routes. They stay in the kernel after this value is dropped.
@@ -58,7 +56,7 @@ pub(crate) struct KeptHairpinRoutes {
     /// The nftables rules for guests.
     table: NftTable,
     /// Receives netlink notifications. Subscribed before the first route is installed.
-    changes: OnceLock<Option<Arc<UnixDatagram>>>,
+    changes: OnceLock<Option<Arc<Changes>>>,
 }
 
 /// The `vips` and `mixed` fields of [`Wanted`].
@@ -114,8 +112,7 @@ impl KeptHairpinRoutes {
         };
         let mut pause = SETTLE;
         loop {
-            // Ignore socket errors, since an unnecessary repair is harmless.
-            let _ready = changes.readable().await;
+            changes.wait().await;
             tokio::time::sleep(pause).await;
             let begun = Instant::now();
             let done = self.run().await;
@@ -123,7 +120,7 @@ impl KeptHairpinRoutes {
         }
     }
 
-    fn changes(&self) -> &Option<Arc<UnixDatagram>> {
+    fn changes(&self) -> &Option<Arc<Changes>> {
         self.changes
             .get_or_init(|| subscribe_to_network().ok().map(Arc::new))
     }
@@ -137,7 +134,7 @@ impl KeptHairpinRoutes {
         let next = Arc::clone(&self.next);
         let done = tokio::task::spawn_blocking(move || {
             let wanted = &mut *wanted.lock();
-            let count = changes.as_deref().and_then(take_notifications);
+            let count = changes.as_deref().and_then(Changes::take);
             let is_intact = wanted.written.confirm(count.filter(|_| !wanted.failing));
             let next = next.lock().take();
             if let Some(next) = next {
@@ -166,18 +163,6 @@ impl KeptHairpinRoutes {
         });
         // The task is cancelled only during runtime shutdown.
         done.await.unwrap_or(false)
-    }
-}
-
-/// Discards the pending notifications. Returns their number, or `None` if some were lost.
-fn take_notifications(changes: &UnixDatagram) -> Option<usize> {
-    let mut count = Some(0);
-    loop {
-        match changes.try_recv(&mut [0]) {
-            Ok(_) => count = count.map(|it| it + 1),
-            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => count = None,
-            Err(error) => return count.filter(|_| error.kind() == io::ErrorKind::WouldBlock),
-        }
     }
 }
 

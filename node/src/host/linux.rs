@@ -27,8 +27,8 @@ use super::journal::{Journal, SEGMENT_BYTES};
 use super::listener::PeerListener;
 use super::routing::RouteMonitor;
 use super::{
-    Host, HostFirewall, HostFloating, Listener, LogContents, LogDisk, ProcessState, Programs,
-    Routes, connector, helper,
+    ConnectOptions, Host, HostFirewall, HostFloating, Listener, LogContents, LogDisk, ProcessState,
+    Programs, Routes, connector, helper,
 };
 use crate::rules::Rules;
 
@@ -78,8 +78,12 @@ impl Host for Linux {
         })
     }
 
-    fn connect(&self, endpoint: &Endpoint, from: Option<IpAddr>, keyring: &Keyring) -> Channel {
-        connector::connect(endpoint, from, keyring)
+    fn connect(&self, endpoint: &Endpoint, options: ConnectOptions, keyring: &Keyring) -> Channel {
+        connector::connect(endpoint, options, keyring)
+    }
+
+    fn watch_filter(&self) -> Box<dyn FnMut() -> bool + Send> {
+        Box::new(super::filter::watch())
     }
 
     fn listen<'a>(

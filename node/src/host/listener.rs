@@ -31,6 +31,7 @@ use tracing::warn;
 use trust::Role;
 
 use super::Listener;
+use super::coalesce::Coalescing;
 use super::connection::{End, RpcConnection};
 use super::connector::{PRIVILEGED_PORTS, Stream};
 use super::rate_limit::{self, RateLimiter};
@@ -108,7 +109,7 @@ pub(crate) fn bind(mut address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-type AcceptedConnection = RpcConnection<Box<dyn Stream>>;
+type AcceptedConnection = RpcConnection<Coalescing<Box<dyn Stream>>>;
 
 /// A TCP listener that enforces the access rules and connection limits.
 pub(super) struct PeerListener {
@@ -250,7 +251,7 @@ impl PeerListener {
                 probation.cancel();
             }
             let rate_limit = Arc::clone(&slot.rate_limit);
-            let connection = RpcConnection::new(stream, caller, slot)
+            let connection = RpcConnection::new(Coalescing::new(stream), caller, slot)
                 .rate_limited(rate_limit)
                 .until(async move {
                     if let Some(Ok(())) = eviction.run_until_cancelled(admitted).await {

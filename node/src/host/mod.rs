@@ -7,6 +7,7 @@ pub(crate) mod capabilities;
 pub(crate) mod changes;
 pub(crate) mod clean_up;
 pub(crate) mod client_watch;
+mod coalesce;
 mod connection;
 mod connector;
 #[cfg(test)]
@@ -59,6 +60,7 @@ use tonic::transport::server::Router;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::rules::Rules;
+pub use connector::ConnectOptions;
 
 pub(crate) use api_thread::ApiThread;
 pub use caller::{Caller, ConnectionInfo};
@@ -105,9 +107,14 @@ pub trait Host: Send + Sync {
     /// Runs blocking IO or a long computation without stalling async tasks.
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
-    /// Returns a channel that connects on first use and reconnects after each failure. `from` is
-    /// the source address, which defaults to the kernel's choice.
-    fn connect(&self, endpoint: &Endpoint, from: Option<IpAddr>, keyring: &Keyring) -> Channel;
+    /// Returns a channel that connects on first use and reconnects after each failure.
+    fn connect(&self, endpoint: &Endpoint, options: ConnectOptions, keyring: &Keyring) -> Channel;
+
+    /// Returns a function that tells whether the packet filter may treat new connections otherwise
+    /// than at its last call.
+    fn watch_filter(&self) -> Box<dyn FnMut() -> bool + Send> {
+        Box::new(|| true)
+    }
 
     /// Listens on a TCP address for clients that `rules` allow. Connection slots are reserved for
     /// the addresses in `known`, which is `[atms, servers]`.

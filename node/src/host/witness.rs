@@ -16,8 +16,8 @@ use super::Keyring;
 use crate::rules::Rules;
 
 use super::{
-    Host, HostFirewall, IfaceView, Listener, LogContents, LogDisk, LogLimits, Pings, Routes,
-    StaticNetwork, View,
+    ConnectOptions, Host, HostFirewall, IfaceView, Listener, LogContents, LogDisk, LogLimits,
+    Pings, Routes, StaticNetwork, View,
 };
 
 /// The packet engine's polling interval. On a witness, the engine only applies table updates.
@@ -70,8 +70,12 @@ impl Host for WitnessHost {
         self.0.run_blocking(work)
     }
 
-    fn connect(&self, endpoint: &Endpoint, from: Option<IpAddr>, keyring: &Keyring) -> Channel {
-        self.0.connect(endpoint, from, keyring)
+    fn connect(&self, endpoint: &Endpoint, options: ConnectOptions, keyring: &Keyring) -> Channel {
+        self.0.connect(endpoint, options, keyring)
+    }
+
+    fn watch_filter(&self) -> Box<dyn FnMut() -> bool + Send> {
+        self.0.watch_filter()
     }
 
     fn listen<'a>(

@@ -23,10 +23,7 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::firewall::Coverage;
 use crate::forwarding::reconciler::run_pass;
 use crate::reconcile::conflicts::Conflicts;
-use crate::timing::next_poll;
-
-/// The polling interval for inputs that have no change notification.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use crate::timing::{TICK, next_poll};
 
 /// A pass that takes longer is a fault. The addresses then still have part of their 6 s lifetime.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -102,7 +99,7 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: C
                 () = dataplane.floating().due() => true,
                 () = firewall.changed(), if !awaiting.is_empty() => true,
                 Ok(()) = servings.changed() => false,
-                () = next_poll(&*node.clock, POLL_INTERVAL) => false,
+                () = next_poll(&*node.clock, TICK) => false,
             };
             let next = inputs.next(&node, &conflicts);
             if is_due || next != inputs {
@@ -116,7 +113,7 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: C
 /// Sets a fault, because floating addresses expire unless they are renewed.
 async fn report_overdue(node: &Node) {
     while node.read(|state| model::floating::addresses(state).is_empty()) {
-        sleep(POLL_INTERVAL).await;
+        sleep(TICK).await;
     }
     let why = format!("its kernel takes more than {DEADLINE:?} to change addresses: see `dmesg`");
     node.local.monitor.set(Kind::FloatingRefused, Some(why));

@@ -27,8 +27,8 @@ use futures_util::future::BoxFuture;
 pub(crate) use kernel::Kernel;
 pub(crate) use net::connect;
 use node::{
-    App, AtmView, BgpStream, Host, HostFirewall, HostFloating, IfaceView, Keyring, Listener,
-    LogContents, LogDisk, LogLimits, Pings, Routes, Rules, Run, Settings, View,
+    App, AtmView, BgpStream, ConnectOptions, Host, HostFirewall, HostFloating, IfaceView, Keyring,
+    Listener, LogContents, LogDisk, LogLimits, Pings, Routes, Rules, Run, Settings, View,
 };
 pub(crate) use port::SimPort;
 pub(crate) use programs::RoleChange;
@@ -244,8 +244,23 @@ impl Host for Machine {
         Box::pin(std::future::ready(()))
     }
 
-    fn connect(&self, endpoint: &Endpoint, _: Option<IpAddr>, _: &Keyring) -> Channel {
-        connect(endpoint, Some(self.conditions.subscribe()))
+    fn connect(&self, endpoint: &Endpoint, options: ConnectOptions, _: &Keyring) -> Channel {
+        let mut endpoint = endpoint.clone();
+        // The simulated TCP has no acknowledgements, so pings stand in for their timeout.
+        if let Some(half) = options.ack_timeout.map(|it| it / 2) {
+            endpoint = endpoint
+                .http2_keep_alive_interval(half)
+                .keep_alive_timeout(half);
+        }
+        connect(&endpoint, Some(self.conditions.subscribe()))
+    }
+
+    fn watch_filter(&self) -> Box<dyn FnMut() -> bool + Send> {
+        let (conditions, mut was_blocked) = (self.conditions.subscribe(), false);
+        Box::new(move || {
+            let is_blocked = conditions.borrow().cannot_connect;
+            std::mem::replace(&mut was_blocked, is_blocked) != is_blocked
+        })
     }
 
     fn listen<'a>(

@@ -3,7 +3,8 @@
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::OPEN_MAX;
 use chaos_tests::lab::{LINES_PORT, read_configuration};
@@ -66,16 +67,12 @@ const BUDGETS: [(&str, f64, f64); 4] = [
 fn a_log_entry_stays_within_its_budget() {
     const ENTRIES: u16 = 300;
     let cluster = start!(Spec::healthy(3, 1).patient().scheduler(Scheduler::Wrr));
-    let pids = Vec::from_iter(
-        cluster
-            .atms()
-            .iter()
-            .map(|it| cluster.process_status(it, "Pid").unwrap()),
-    );
+    let processes = find_processes(&cluster);
+    let count = || BUDGETS.map(|(name, ..)| kernel_count(&processes, name));
     retry("a round within the budget", || {
-        let (began, before) = (Instant::now(), kernel_counts(&pids));
+        let (began, before) = (Instant::now(), count());
         visit(&cluster, ENTRIES);
-        let (after, seconds) = (kernel_counts(&pids), began.elapsed().as_secs_f64());
+        let (after, seconds) = (count(), began.elapsed().as_secs_f64());
         BUDGETS
             .into_iter()
             .enumerate()
@@ -84,6 +81,34 @@ fn a_log_entry_stays_within_its_budget() {
                 println!("{each:.1} {name} for an entry, in a round of {seconds:.1} s");
                 ensure(each <= budget, format!("{each:.1} {name} for an entry"))
             })
+    });
+}
+
+/// The limits for a second on each machine of an idle pair.
+const IDLE_BUDGETS: [(&str, f64); 3] = [
+    ("wakeups", 60.0),
+    ("packets", 30.0),
+    ("new connections", 0.1),
+];
+
+#[test]
+fn an_idle_pair_stays_within_its_budget() {
+    const PAIR: &str = "AtmPool pair\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\nEndAtmPool\n\
+                        VirtualHost 10.1.0.100/24\nEndVirtualHost\n";
+    let cluster = start!(Spec::file(PAIR).gateway());
+    cluster.wait_until_whole();
+    let processes = find_processes(&cluster);
+    retry("a round within the budget", || {
+        let count = || IDLE_BUDGETS.map(|(name, _)| kernel_count(&processes, name));
+        let (began, before) = (Instant::now(), count());
+        thread::sleep(Duration::from_secs(10));
+        let (after, seconds) = (count(), began.elapsed().as_secs_f64());
+        let mut budgets = IDLE_BUDGETS.into_iter().enumerate();
+        budgets.try_for_each(|(at, (name, budget))| {
+            let each = (after[at] - before[at]) / seconds / 2.0;
+            println!("{each:.2} {name} a second");
+            ensure(each <= budget, format!("{each:.2} {name} a second"))
+        })
     });
 }
 
@@ -96,24 +121,33 @@ fn visit(cluster: &TestCluster, count: u16) {
     });
 }
 
-/// Returns the totals of these processes, in the order of [`BUDGETS`].
-fn kernel_counts(pids: &[String]) -> [f64; 4] {
-    let field = |path: PathBuf, name: &str, column: usize| -> f64 {
+/// Returns the directory in `/proc` of each ATM's daemon.
+fn find_processes(cluster: &TestCluster) -> Vec<PathBuf> {
+    let pid = |atm: &String| cluster.process_status(atm, "Pid").unwrap();
+    let directory = |pid: String| Path::new("/proc").join(pid.trim());
+    cluster.atms().iter().map(pid).map(directory).collect()
+}
+
+/// Returns the total of one count for these processes, or for their network namespaces.
+fn kernel_count(processes: &[PathBuf], name: &str) -> f64 {
+    let field = |path: PathBuf, title: &str, column: usize| -> f64 {
         // A thread may have ended.
         let text = fs::read_to_string(path).unwrap_or_default();
-        let line = text.lines().rfind(|it| it.starts_with(name));
+        let line = text.lines().rfind(|it| it.trim_start().starts_with(title));
         line.map_or(0.0, |it| {
             it.split_whitespace().nth(column).unwrap().parse().unwrap()
         })
     };
-    let mut sums = [0.0; 4];
-    for process in pids.iter().map(|pid| Path::new("/proc").join(pid.trim())) {
-        sums[0] += field(process.join("net/snmp"), "Tcp:", 11);
-        for thread in fs::read_dir(process.join("task")).unwrap().flatten() {
-            sums[1] += field(thread.path().join("status"), "voluntary_ctxt_switches:", 1);
-        }
-        sums[2] += field(process.join("io"), "syscw:", 1);
-        sums[3] += field(process.join("io"), "write_bytes:", 1);
-    }
-    sums
+    let count = |process: &PathBuf| match name {
+        "segments" => field(process.join("net/snmp"), "Tcp:", 11),
+        "new connections" => field(process.join("net/snmp"), "Tcp:", 5),
+        "packets" => field(process.join("net/dev"), "eth0:", 10),
+        "writes" => field(process.join("io"), "syscw:", 1),
+        "disk bytes" => field(process.join("io"), "write_bytes:", 1),
+        "wakeups" => (fs::read_dir(process.join("task")).unwrap().flatten())
+            .map(|thread| field(thread.path().join("status"), "voluntary_ctxt_switches:", 1))
+            .sum(),
+        _ => panic!("the kernel does not count {name}"),
+    };
+    processes.iter().map(count).sum()
 }

@@ -45,6 +45,9 @@ impl<'a> Context<'a> {
             atms: pool.atms.iter().map(conf::AddAtm::name).collect(),
             preempt: pool.preempt,
         });
+        // While the heartbeats arrive in time, each causes a step, and no timer is needed.
+        let next_contact = leases.leader.member_contact().unwrap_or_default() + settings.heartbeat;
+        let wake = next_contact.max(now + settings.heartbeat / 2);
         Self {
             settings,
             leases,
@@ -58,7 +61,7 @@ impl<'a> Context<'a> {
             is_damped: false,
             now,
             step: Step {
-                wake: now + settings.heartbeat / 2,
+                wake,
                 ..Step::default()
             },
         }

@@ -286,7 +286,7 @@ pub struct Step {
     pub renews_now: bool,
     pub reports: Vec<Report>,
     /// The deadline for the next step. Call `step` earlier if an event occurs, the observation
-    /// changes, or a lease becomes valid or invalid.
+    /// changes, a heartbeat or its reply arrives, or a lease becomes valid or invalid.
     pub wake: Instant,
 }
 

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 use tracing::info;
 use trust::{Https, KeyError, Keys};
 
@@ -20,6 +19,7 @@ use crate::cluster::monitor::Kind;
 use crate::cluster::rpc::access::Tls;
 use crate::host::helper;
 use crate::settings::Settings;
+use crate::timing::next_poll;
 
 /// The interval between checks of the operator's files.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,7 +49,10 @@ impl Web {
             let (saved, back) = work.await.ok()?;
             source = back;
             monitor.set(Kind::ConsoleStateUnsaved, saved.err());
-            let _elapsed = timeout(POLL_INTERVAL, renewed).await;
+            tokio::select! {
+             _ = renewed => {}
+             () = next_poll(&*self.host.clock(), POLL_INTERVAL) => {}
+            }
         }
     }
 

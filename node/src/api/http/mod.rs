@@ -31,6 +31,7 @@ use crate::cluster::rpc::access::{Access, Sessions};
 use crate::host::Host;
 use crate::rules::Rules;
 use crate::settings::Settings;
+use crate::timing::next_poll;
 use server::{HalfClose, HttpResponse, Request};
 
 const METRICS_PORT: u16 = 9410;
@@ -135,7 +136,7 @@ impl Web {
                     self.health.set_service_status(service, status).await;
                 }
             }
-            sleep(INTERVAL).await;
+            next_poll(&*self.host.clock(), INTERVAL).await;
         }
     }
 

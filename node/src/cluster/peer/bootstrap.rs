@@ -25,6 +25,7 @@ use crate::cluster::peer::identity::{DataDir, DataDirError, Member};
 use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
 use crate::cluster::peer::peers::{HelloResults, PeerClient, Peers};
 use crate::cluster::raft::{Atm, LogStore, Raft};
+use crate::timing::{TICK, next_poll};
 
 /// The delay between two rounds of Hello requests.
 const ROUND: Duration = Duration::from_millis(100);
@@ -365,7 +366,8 @@ impl LocalNode {
         let mut last_append = None;
         let mut surveyed = last_contact;
         loop {
-            tokio::time::sleep(ROUND).await;
+            let is_calm = is_registered && last_contact.elapsed() < SILENCE;
+            next_poll(&*lease.clock, if is_calm { TICK } else { ROUND }).await;
             let appended = lease.last_append();
             if appended != last_append || raft.is_leader() {
                 (last_append, last_contact) = (appended, tokio::time::Instant::now());

@@ -335,7 +335,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                     client.append(outgoing),
                 )
                 .await?;
-            Ok(responses(self, replies, sent).boxed())
+            let news = heartbeat.then(|| Arc::clone(&self.from.lease.news));
+            let notify = move |_: &_| news.iter().for_each(|it| it.notify_one());
+            Ok(responses(self, replies, sent).inspect(notify).boxed())
         }
         .boxed()
     }

@@ -13,7 +13,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::InstantOf;
 use openraft::{RaftMetrics, ServerState};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{LogStore, Metrics, TypeConfig, Vote};
@@ -48,7 +48,10 @@ impl HeartbeatPause {
             loop {
                 let before = last_response(me, &metrics.borrow_watched());
                 let Some((_, sent)) = before else {
-                    sleep(timing.heartbeat).await;
+                    let leads = |now: &RaftMetrics<TypeConfig>| last_response(me, now).is_some();
+                    if metrics.wait_until(leads).await.is_err() {
+                        return;
+                    }
                     continue;
                 };
                 let since = sent.map_or_else(TypeConfig::now, |sent| sent.max(resumed));

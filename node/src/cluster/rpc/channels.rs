@@ -13,22 +13,26 @@ use proto::peer::v1::peer_service_client::PeerServiceClient;
 use proto::server::v1::plan_service_client::PlanServiceClient;
 use tonic::transport::{Channel, Endpoint, Server};
 
-use crate::host::{Host, Keyring};
+use crate::host::{ConnectOptions, Host, Keyring};
 
 /// The connect timeout between ATMs. It is short because they are one network hop apart.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The HTTP/2 ping interval and timeout between ATMs. Pings detect a frozen peer on an idle
-/// connection.
-const KEEPALIVE: Duration = Duration::from_millis(500);
+/// A connection between ATMs ends if its data is not acknowledged for this long. After a partition,
+/// a new connection works at once, whereas the old one would wait for its next retransmission.
+const ACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The HTTP/2 ping interval and timeout while an Admin call is relayed. Such a call has a long
+/// deadline or none, so it needs pings to detect a frozen peer.
+const RELAY_KEEPALIVE: Duration = Duration::from_millis(500);
 
 /// The interval and the timeout of a listener's pings. They only free the connections of clients
 /// that are gone, because each client sends its own.
 const LISTENER_KEEPALIVE: Duration = Duration::from_secs(2);
 
-/// The ping interval from a server agent to an ATM. It is long so that a thousand servers cause
-/// little load.
-const NODE_KEEPALIVE: Duration = Duration::from_secs(5);
+/// The ping interval and timeout of all other clients. It is long so that idle ATMs sleep, and a
+/// thousand servers cause little load.
+const KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// The size limit of a server report or plan, in bytes. It fits 8192 VIPs, an error message and
 /// 4096 revoked serial numbers.
@@ -156,7 +160,15 @@ impl Channels {
     /// Creates a channel to another ATM's Peer port. It connects on first use and reconnects after
     /// a failure.
     pub(crate) fn to_peer(&self, address: &str) -> Result<Channel, tonic::transport::Error> {
-        self.to(address, self.source(address), CONNECT_TIMEOUT, KEEPALIVE)
+        let endpoint = endpoint(address, CONNECT_TIMEOUT, KEEPALIVE)?;
+        Ok(self.connect(&endpoint, self.source(address), Some(ACK_TIMEOUT)))
+    }
+
+    /// Like [`Self::to_peer`], but for the Admin service.
+    pub(crate) fn to_admin(&self, address: &str) -> Result<Channel, tonic::transport::Error> {
+        let endpoint = endpoint(address, CONNECT_TIMEOUT, RELAY_KEEPALIVE)?;
+        let endpoint = endpoint.keep_alive_while_idle(false);
+        Ok(self.connect(&endpoint, self.source(address), None))
     }
 
     /// Returns this ATM's configured address as the source address, if it has the IP version of
@@ -174,24 +186,31 @@ impl Channels {
         address: &str,
         from: Option<IpAddr>,
     ) -> Result<Channel, tonic::transport::Error> {
-        self.to(address, from, NODE_KEEPALIVE, NODE_KEEPALIVE)
+        Ok(self.connect(&endpoint(address, KEEPALIVE, KEEPALIVE)?, from, None))
     }
 
-    fn to(
+    fn connect(
         &self,
-        address: &str,
+        endpoint: &Endpoint,
         from: Option<IpAddr>,
-        connect_timeout: Duration,
-        keepalive: Duration,
-    ) -> Result<Channel, tonic::transport::Error> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .connect_timeout(connect_timeout)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(keepalive)
-            .keep_alive_timeout(keepalive)
-            .keep_alive_while_idle(true);
-        Ok(self.host.connect(&endpoint, from, &self.keyring))
+        ack_timeout: Option<Duration>,
+    ) -> Channel {
+        let options = ConnectOptions { from, ack_timeout };
+        self.host.connect(endpoint, options, &self.keyring)
     }
+}
+
+fn endpoint(
+    address: &str,
+    connect_timeout: Duration,
+    keepalive: Duration,
+) -> Result<Endpoint, tonic::transport::Error> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?
+        .connect_timeout(connect_timeout)
+        .tcp_nodelay(true)
+        .http2_keep_alive_interval(keepalive)
+        .keep_alive_timeout(keepalive)
+        .keep_alive_while_idle(true))
 }
 
 /// Creates a Peer service client with the standard message size limits.

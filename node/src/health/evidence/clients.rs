@@ -13,7 +13,6 @@ use model::Instant;
 use model::state::State;
 use proto::peer::v1::RecentClient;
 use socket2::{Domain, Socket, Type};
-use tokio::time::sleep;
 
 use super::Evidence;
 use crate::cluster::Node;
@@ -22,6 +21,7 @@ use crate::cluster::peer::local_node::{address_from, address_to};
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::client_watch::{self, ClientWatch};
 use crate::host::{self, Host};
+use crate::timing::next_poll;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
@@ -62,7 +62,7 @@ impl Sample {
 pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evidence: &Evidence) {
     let (mut sample, mut watch) = (Sample::default(), ClientWatch::default());
     loop {
-        sleep(INTERVAL).await;
+        next_poll(&*node.clock, INTERVAL).await;
         let (floating, balanced) = find_sources(node, evidence);
         let (own, sends_from) = (node.read(find_own_networks), dataplane.sends_from());
         let find = move || {

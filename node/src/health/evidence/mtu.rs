@@ -5,13 +5,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use super::Evidence;
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::forwarding::dataplane::{Dataplane, ServerRoute};
 use crate::health::ping::Pinger;
+use crate::timing::next_poll;
 
 /// The pause between two rounds, and the pause while there is a warning.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -24,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn run(node: &Node, dataplane: &Dataplane, pinger: &Pinger, evidence: &Evidence) {
     let mut pause = INTERVAL;
     loop {
-        sleep(pause).await;
+        next_poll(&*node.clock, pause).await;
         let mut finding = None;
         let is_wanted = evidence.plan().verifies_any();
         for (atm, address) in find_neighbours(node).into_iter().filter(|_| is_wanted) {

@@ -10,7 +10,7 @@ use model::ids::Epoch;
 use model::state::State;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 
 use super::outages::{self, Outages};
 use super::plan::{Method, Plan};
@@ -21,6 +21,7 @@ use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::health::ping::Pinger;
 use crate::host::Host;
+use crate::timing::poll_interval;
 
 /// The pause after a pass, as a multiple of the time that it took, and its limit. It keeps the
 /// passes to a tenth of a CPU during a storm of changes.
@@ -171,8 +172,10 @@ async fn send_probes(
 
 async fn record_outages(node: &Node, evidence: &Evidence) {
     let (mut changes, mut servings) = (node.state_machine.watch(), node.serving.subscribe());
-    let (mut outages, mut tick) = (Outages::default(), interval(outages::INTERVAL));
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut outages, mut tick) = (
+        Outages::default(),
+        poll_interval(&*node.clock, outages::INTERVAL),
+    );
     let mut failures = outages::Failures::default();
     loop {
         let may_differ = tokio::select! {

@@ -23,12 +23,13 @@ use std::time::{Duration, SystemTime};
 use model::access::revoked::REVOKED_MAX;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use trust::{KeyError, Keys, Role};
 
 use super::{Host, blocking, helper};
+use crate::timing::next_poll;
 use state::{KeyState, Revocation, Revocations};
 use trial::try_keys;
 
@@ -326,14 +327,14 @@ impl Keyring {
                     reported.clone_from(&notices);
                     report(notices);
                 }
-                sleep(POLL_INTERVAL).await;
+                next_poll(&*host.clock(), POLL_INTERVAL).await;
             }
         };
         // Use a separate loop, so that a slow disk or ATM cannot delay closing connections.
         let close = async {
             loop {
                 self.close_revoked();
-                sleep(POLL_INTERVAL).await;
+                next_poll(&*host.clock(), POLL_INTERVAL).await;
             }
         };
         tokio::join!(poll, close);

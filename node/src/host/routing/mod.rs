@@ -16,13 +16,12 @@ use std::time::Duration;
 use dataplane::network::{LinkState, Network, RouteTable, has_policies, routes};
 use futures_util::future::BoxFuture;
 use rtnetlink::MulticastGroup;
-use tokio::net::UnixDatagram;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::Routes;
-use super::changes::subscribe;
+use super::changes::Changes;
 
 /// The delay between a change notification and the next read. Changes come in bursts, for example
 /// when a routing daemon starts or a link comes up.
@@ -32,9 +31,6 @@ const SETTLE: Duration = Duration::from_millis(50);
 const REST: u32 = 4;
 /// The delay before retrying a failed read.
 const RETRY: Duration = Duration::from_secs(1);
-/// The maximum number of notifications discarded in one pass, more than the socket's buffer holds.
-/// Any left over trigger another read.
-const REPORTS_MAX: usize = 16_384;
 
 /// The netlink groups whose changes can affect the [`View`].
 const GROUPS: [MulticastGroup; 6] = [
@@ -90,7 +86,7 @@ impl Default for IfaceView {
 /// that vanish with a link.
 pub(crate) struct RouteMonitor {
     scope: Scope,
-    changes: UnixDatagram,
+    changes: Changes,
     pause: Duration,
     /// Set after a failed read, so that the failure is logged only once.
     failing: bool,
@@ -118,20 +114,10 @@ impl RouteMonitor {
                 destinations: watch::channel(BTreeSet::new()).1,
                 is_filtered: Arc::default(),
             },
-            changes: subscribe(None, groups.into_iter().sum())?,
+            changes: Changes::new(None, groups.into_iter().sum())?,
             pause: SETTLE,
             failing: false,
         })
-    }
-
-    /// Discards pending notifications, which the next full read covers.
-    fn discard_reports(&self) {
-        for _ in 0..REPORTS_MAX {
-            let taken = self.changes.try_recv(&mut [0]);
-            if taken.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-                break;
-            }
-        }
     }
 
     fn record_result(&mut self, view: io::Result<View>, begun: Instant) -> Option<View> {
@@ -169,14 +155,13 @@ impl Routes for RouteMonitor {
                 } else {
                     let is_filtered = self.scope.is_filtered.load(Ordering::Relaxed);
                     tokio::select! {
-                        // Ignore socket errors, since an unnecessary read is harmless.
-                        _ready = self.changes.readable() => {}
+                        () = self.changes.wait() => {}
                         Ok(()) = self.scope.destinations.changed(), if is_filtered => {}
                     }
                     tokio::time::sleep(self.pause).await;
                 }
                 // Discard before reading, so that any later change triggers another read.
-                self.discard_reports();
+                self.changes.take();
                 let (scope, begun) = (self.scope.clone(), Instant::now());
                 let view = tokio::task::spawn_blocking(move || scope.read_view()).await;
                 // The task is cancelled only during runtime shutdown.

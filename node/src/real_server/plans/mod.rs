@@ -28,7 +28,6 @@ use proto::server::v1::plan_service_server;
 use reports::{AgentReport, InForce, notice, to_status};
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::debug;
@@ -40,6 +39,7 @@ use crate::cluster::rpc::access::Unauthorized;
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::{Caller, ConnectionInfo};
 use crate::real_server::wire;
+use crate::timing::poll_interval;
 
 /// The maximum number of server agents connected to one ATM, four times the default `NumServers`.
 /// Each agent uses a connection and a few kB of memory.
@@ -408,8 +408,7 @@ impl Servers {
     /// entry but the configuration rarely does.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut state_watches = self.machine.watch();
-        let mut tick = tokio::time::interval(DRAIN_CHECK_EVERY);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = poll_interval(&*self.clock, DRAIN_CHECK_EVERY);
         let mut moving_homes = 0;
         loop {
             let seen = state_watches.borrow_and_update().clone();

@@ -25,13 +25,14 @@ use scope::{Scope, ScopeName};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::host::Run;
+use crate::timing::{TICK, next_poll};
 
 /// The interval for polling this ATM's registration and the disk probe, because neither signals its
 /// changes.
@@ -139,6 +140,8 @@ pub(crate) async fn notify(
         }
         let has_lines = notifier.config.all_notify().next().is_some();
         let is_polled = has_lines || notifier.last_event == 0 || is_waiting;
+        let is_calm = notifier.last_event > 0 && notifier.scopes.values().all(Scope::is_settled);
+        let pause = if is_calm { TICK } else { POLL_INTERVAL };
         tokio::select! {
             () = stop.cancelled() => break,
             Ok(()) = phase.changed() => {}
@@ -146,7 +149,7 @@ pub(crate) async fn notify(
             Ok(()) = serving.changed() => {}
             Ok(()) = kernel.changed() => {}
             Ok(()) = fitness.changed() => {}
-            () = sleep(POLL_INTERVAL), if is_polled => {}
+            () = next_poll(&*notifier.node.clock, pause), if is_polled => {}
             Some(_) = notifier.demotions.join_next() => {}
             Some(Ok(ended)) = notifier.running.join_next() => notifier.finish(ended),
         }

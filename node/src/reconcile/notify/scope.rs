@@ -89,6 +89,11 @@ impl Scope {
         self.addresses_awaited.is_some()
     }
 
+    /// Returns true if no change of role is waiting for a deadline.
+    pub(super) const fn is_settled(&self) -> bool {
+        !self.awaits_addresses() && self.unpromoted_since.is_none() && self.lapsed_at.is_none()
+    }
+
     /// Returns a warning if the ATM `atm` has served for a while, and is not promoted yet.
     pub(super) fn late_promotion(&self) -> Option<Finding> {
         self.unpromoted_since
