@@ -1,7 +1,7 @@
 //! Stops the active ATM for a failover drill.
 //!
-//! To the other ATMs, a stopped process looks like a crashed one, and its lease fences it. So the
-//! takeover that follows has no code of its own.
+//! To the other ATMs, a stopped process looks like a crashed one, and it fences itself first. So
+//! the takeover that follows has no code of its own.
 
 use std::io;
 use std::sync::Arc;
@@ -69,7 +69,8 @@ pub(super) async fn start(
         tokio::time::sleep(Duration::from_millis(DELAY_MS)).await;
         // After a switchover, another drill could stop the new active ATM at the same time.
         let paused = match node.has_leader_lease() {
-            true => host.pause(silence),
+            // Otherwise the kernel would serve until the lease ends, and hide the detection time.
+            true => node.lease.while_fenced(|| host.pause(silence)),
             false => Err(io::Error::other("it is no longer active")),
         };
         match paused {

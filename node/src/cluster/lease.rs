@@ -81,6 +81,13 @@ impl LeaseKeeper {
         result
     }
 
+    /// Runs `work` while this ATM is fenced. The next update restores what is left of the lease.
+    pub(crate) fn while_fenced<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _no_updates = self.leases.lock();
+        self.cell.shorten(self.clock.now());
+        work()
+    }
+
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Leases) -> T) -> T {
         read(&self.leases.lock())
     }

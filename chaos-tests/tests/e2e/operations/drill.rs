@@ -68,6 +68,9 @@ fn a_drill_on_an_atm_of_a_pair_tests_the_other_one() {
     assert_eq!(report["passed"], true);
     assert!(report["rounds"][0]["skipped"].is_string());
     assert_eq!(report["rounds"][1]["targets"][0]["address"], "10.1.0.80:9");
+    // No backup can take over sooner, because it suspects the active ATM only after a second.
+    let outage = report["rounds"][1]["targets"][0]["outages_ms"][0].as_u64();
+    assert!(outage >= Some(600), "{outage:?}");
     assert_eq!(report["rounds"][1]["targets"][1]["connections_kept"], 4);
 }
 
