@@ -79,8 +79,8 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::LongLivedNotRecorded => Passing(HOMES, ""),
         // These bugs need a server with only unrecorded connections, so keep the load low.
         Bug::HomeServerDropped => Passing(HOMES, "busy=no,onset=early"),
-        // Avoid failovers: they leave orphans, which prevent a `Settle`.
-        Bug::SettleAnyVersion => Passing(HOMES, "busy=no,onset=early,faults=no-new-connections"),
+        // A slow log keeps the `Settle` in flight. The orphans of a failover would prevent it.
+        Bug::SettleAnyVersion => Passing(HOMES, "busy=yes,onset=early,faults=slow-disk"),
         Bug::ProposalUnfenced => Passing(ECMP, "busy=yes,faults=stalled-engine+hung-disk+hold"),
         Bug::KnownAtOnce
         | Bug::WatchedGoesHome
