@@ -204,11 +204,14 @@ fn summary(status: &v1::GetStatusResponse, verbose: bool, color: bool) -> String
         if full { Tone::Bad } else { Tone::Plain },
     );
     let version = format!("version {}", status.config_version);
-    let mut lines = vec![
-        ("Active:", active),
-        ("Configuration:", version.into()),
-        ("Connections:", connections),
-    ];
+    let mut lines = vec![("Active:", active), ("Configuration:", version.into())];
+    // The host's own kernel serves a floating address, so the ATM counts none of its connections.
+    let hosts = &status.virtual_hosts;
+    let is_floating =
+        |it: &v1::VirtualHostStatus| it.services.is_empty() && !it.floating.is_empty();
+    if hosts.is_empty() || !hosts.iter().all(is_floating) {
+        lines.push(("Connections:", connections));
+    }
     if verbose {
         lines.extend([
             ("Epoch:", status.epoch.into()),
@@ -381,11 +384,12 @@ fn list(names: &[String], unfolded: bool) -> Cell {
     }
 }
 
-fn floating(status: &v1::GetStatusResponse) -> Table<3> {
+fn floating(status: &v1::GetStatusResponse) -> Table<4> {
     let mut table = Table::new([
         Column::Left("FLOATING ADDRESS"),
         Column::Left("HOLDER"),
         Column::Left("VIRTUAL HOST"),
+        Column::Left("PORTS"),
     ]);
     for host in &status.virtual_hosts {
         for floating in &host.floating {
@@ -394,7 +398,8 @@ fn floating(status: &v1::GetStatusResponse) -> Table<3> {
                 name => Cell::new(name, Tone::Good),
             };
             let address = format!("{}/{}", floating.address, floating.prefix_length);
-            table.push([address.into(), holder, (&host.name).into()]);
+            let ports = evidence::ports(floating);
+            table.push([address.into(), holder, (&host.name).into(), ports]);
         }
     }
     table

@@ -24,6 +24,10 @@ export function cluster() {
   return derived;
 }
 
+/** Returns true if the cluster balances nothing, and only moves addresses between its ATMs. */
+export const hasOnlyFloating = () => cluster().servers.length === 0 && cluster().vips.length > 0
+  && cluster().vips.every((vip) => vip.floating && vip.services.length === 0);
+
 /** The rates of a path without traffic: packets in both directions, and bytes in each. */
 const IDLE = { rate: 0, bytesIn: 0, bytesOut: 0 };
 

@@ -1,5 +1,6 @@
 // The console. The feeds poll the ATM that served it into `state`, and `render` draws that.
 
+import { hasOnlyFloating } from "./cluster.js";
 import { renderConfiguration } from "./configuration.js";
 import { loadConnections, renderConnections } from "./connections.js";
 import {
@@ -97,6 +98,9 @@ function render() {
   for (const view of Object.keys(VIEWS)) {
     $(`#view-${view}`).hidden = !status || view !== state.view;
     $(`nav [href="#${view}"]`).setAttribute("aria-current", view === state.view && "page");
+  }
+  for (const view of ["services", "servers", "connections"]) {
+    $(`nav [href="#${view}"]`).hidden = Boolean(status) && hasOnlyFloating();
   }
   if (status) VIEWS[state.view]();
   performance.measure("render", { start: began }); // For the browser's profiler, and the tests.

@@ -1,8 +1,8 @@
 // The overview: the assessment, the map of the traffic, the plots and the last failover.
 
 import {
-  LEVEL_TONES, addressesOf, cluster, condition, describeEvidence, describePlace, hasRates,
-  isProblem, judgeAtm, leaseHolder, perSecond,
+  LEVEL_TONES, addressesOf, cluster, condition, describeEvidence, describePlace, hasOnlyFloating,
+  hasRates, isProblem, judgeAtm, leaseHolder, perSecond, problemsFirst,
 } from "./cluster.js";
 import { askSwitchover, successors } from "./dialogs.js";
 import {
@@ -19,6 +19,12 @@ const SAMPLE_GAP_MS = 5000; // Samples come every 2 s. A plot does not bridge a 
 const VIP_BOXES_MAX = 4;
 const SERVER_BOXES_MAX = 5;
 
+// The numbers of rows that are shown before "Show more".
+const ADDRESSES_FIRST = 10;
+const MOVES_FIRST = 5;
+
+const MOVE_KINDS = ["active", "switchover", "addresses-moved"];
+
 feeds.traffic = async () => {
   const after_unix_ms = state.samples.at(-1)?.at_unix_ms ?? 0;
   const { samples, paths } = await call("GetTraffic", { after_unix_ms });
@@ -30,7 +36,23 @@ feeds.traffic = async () => {
 export function renderOverview() {
   show("#summary", summary());
   renderNotices();
-  renderMap();
+  // The host's own kernel serves a floating address, so the ATM counts none of its packets.
+  const isBalancing = !hasOnlyFloating();
+  $("#flow").hidden = $("#plots").hidden = !isBalancing;
+  if (isBalancing) {
+    renderMap();
+    renderPlots();
+  }
+  show("#floating", floatingCard(), !isBalancing && checksCard());
+  show("#forwarders", forwardersCard());
+  show("#panels",
+    failoverCard(),
+    !isBalancing && movesCard(),
+    card("latest", "Latest events", el("a", { href: "#events" }, "All events"),
+      eventList(state.events.slice(-4))));
+}
+
+function renderPlots() {
   show("#plots",
     plot("connections", "Connections", [
       { name: "live", tone: "accent", read: (sample) => sample.connections },
@@ -38,11 +60,47 @@ export function renderOverview() {
     ]),
     plot("bytes", "Bytes per second", byteSeries(), formatBytes),
     plot("verdicts", "Verdicts per second", verdictSeries()));
-  show("#forwarders", forwardersCard());
-  show("#panels",
-    failoverCard(),
-    card("latest", "Latest events", el("a", { href: "#events" }, "All events"),
-      eventList(state.events.slice(-4))));
+}
+
+/** Lists the floating addresses, each with its owner and the state of its ports. */
+function floatingCard() {
+  const all = problemsFirst(cluster().vips.filter((vip) => vip.floating));
+  const [shown, more] = limit("floating", all, ADDRESSES_FIRST, "address");
+  const describePort = ({ closed_ports }, evidence) => [
+    el("p", el("strong", evidence.port > 0 ? `tcp ${evidence.port} ` : "address only "),
+      evidence.failure || describeEvidence([evidence])),
+    closed_ports.filter(({ port }) => port === evidence.port)
+      .map(({ atm, failure }) => el("p.warn", `closed on ${atm}: ${failure}`)),
+  ];
+  const row = ({ name, host, floating, ...vip }) => [
+    [el("strong", `${name}/${floating.prefix_length}`), !host.startsWith(name) && note(host)],
+    [badge(vip), note(vip.reason)],
+    floating.holder || "none",
+    floating.evidence.map((evidence) => describePort(floating, evidence)),
+  ];
+  return all.length > 0 && card("addresses", "Floating addresses", null,
+    table("atms", ["Address", "State", "Owner", "Ports"], shown.map(row)), more);
+}
+
+/** Lists the ATMs with their tracked checks. */
+function checksCard() {
+  const describeCheck = ({ name, state: word, reason }) => [
+    el("p.row", name, badge({ word, tone: { up: "good", down: "bad" }[word] ?? "warn" })),
+    note(reason),
+  ];
+  const row = (atm) => [
+    el("strong", atm.name),
+    [badge(judgeAtm(atm)), note(judgeAtm(atm).reason)],
+    atm.tracked.length > 0 ? atm.tracked.map(describeCheck) : note("none"),
+  ];
+  return card("checks", "ATMs", null,
+    table("atms", ["ATM", "State", "Tracked checks"], state.status.atms.map(row)));
+}
+
+function movesCard() {
+  const latestFirst = state.events.filter(({ kind }) => MOVE_KINDS.includes(kind)).reverse();
+  const [shown, more] = limit("moves", latestFirst, MOVES_FIRST, "move");
+  return card("moves", "Past moves", null, eventList(shown.reverse()), more);
 }
 
 function renderNotices() {
@@ -92,9 +150,11 @@ function summary() {
     el("div", el("h1", { "aria-live": "polite" }, el(`span.dot.${tone}`), word), note(reason)),
     el("dl",
       figure("ATMs up", share(atms.map(judgeAtm))),
-      figure("Servers up", share(cluster().servers)),
-      figure("Connections", formatCount(connections)),
-      figure("Not yet replicated", formatCount(unreplicated_connections))),
+      hasOnlyFloating() ? figure("Addresses up", share(cluster().vips)) : [
+        figure("Servers up", share(cluster().servers)),
+        figure("Connections", formatCount(connections)),
+        figure("Not yet replicated", formatCount(unreplicated_connections)),
+      ]),
     actionButton("operator", "Switch over", askSwitchover, { enabled: successors().length > 0 }),
   ];
 }
@@ -174,7 +234,7 @@ function forwardersCard() {
     el("span.row", el("strong", atm.name), badge(judgeAtm(atm))),
     ...columns.map(([, describe]) => describe(atm)),
   ];
-  return columns.length > 0 && card("atms", "ATMs", null,
+  return columns.length > 0 && (hasBgp || !hasOnlyFloating()) && card("atms", "ATMs", null,
     table("atms", ["ATM", ...columns.map(([head]) => head)], atms.map(row)));
 }
 
