@@ -3,6 +3,8 @@
 //! Invariant: a switchover begins only once the successor has acknowledged a recent heartbeat with
 //! a synced log. The peer table is not enough, because it may list a dead ATM as fit.
 
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -411,7 +413,7 @@ impl StepDown {
             }
             return None;
         }
-        let (group, own) = (AddressGroup::default(), own_candidate(cx));
+        let (group, own) = (own_addresses(cx), own_candidate(cx));
         let ranked = standalone.map_or_else(
             || successors(cx),
             |id| {
@@ -450,10 +452,22 @@ impl StepDown {
 
 /// Returns the group that stands for all addresses of the active ATM.
 fn default_group(cx: &Context<'_>) -> AddressGroup {
-    let own = cx.groups.iter().find(|it| it.is_default());
     AddressGroup {
-        addresses: own.map(|it| it.addresses.clone()).unwrap_or_default(),
         is_floating: cx.state().services().is_empty(),
+        ..own_addresses(cx)
+    }
+}
+
+/// Returns a group with the addresses that follow the active ATM, and no other property.
+fn own_addresses(cx: &Context<'_>) -> AddressGroup {
+    let addresses = match cx.groups.iter().find(|it| it.is_default()) {
+        Some(group) => group.addresses.clone(),
+        None if cx.groups.is_empty() => BTreeSet::new(),
+        // There are none, but an empty set would stand for all. No condition names this address.
+        None => BTreeSet::from([Ipv4Addr::UNSPECIFIED.into()]),
+    };
+    AddressGroup {
+        addresses,
         ..AddressGroup::default()
     }
 }

@@ -86,11 +86,12 @@ impl Rig {
     /// Advances by one tick. In `atms`, `+` is fit, `f` is faulty, `x` is degraded, `?` has not
     /// reported its fitness, `l` is a learner, and `d` is dead but listed as fit in the peer table.
     /// `L` is a dead learner, `h` waits for its disk, `s` reports a slow one, and `k` runs
-    /// keepalived.
+    /// keepalived. `p` has a closed port at 10.0.0.100.
     fn step(&mut self, atms: &str, events: Vec<Event>) -> Step {
         let fault = |atm| match atm {
             'f' => Some((Kind::NoCarrier, String::new())),
             's' => Some((Kind::DiskSlow, String::new())),
+            'p' => Some((Kind::PortDown, String::new())),
             'x' => Some((Kind::Loss, String::new())),
             _ => None,
         };
@@ -107,6 +108,7 @@ impl Rig {
             }),
             fitness: (atm != '?').then(|| Fitness {
                 faults: BTreeMap::from_iter(fault(atm)),
+                impaired: [[10, 0, 0, 100].into()].into(),
                 ..Fitness::default()
             }),
         }));
@@ -287,6 +289,20 @@ fn a_failback_waits_for_the_hold_down_after_a_move_but_a_failover_does_not() {
                     .apply(Command::Control(Control::Lease { epoch, change }));
             }
         }
+    }
+}
+
+#[test]
+fn a_closed_port_moves_the_active_role_only_if_its_address_follows_that_role() {
+    for (options, expected) in [("", 2), ("prefer=10.0.0.2", 1)] {
+        let file = format!(
+            "AtmPool a\nAddAtm 10.0.0.1\nAddAtm 10.0.0.2\nAddAtm 10.0.0.3\nEndAtmPool\n\
+             VirtualHost 10.0.0.100/24 {options}\nEndVirtualHost\n"
+        );
+        assert_eq!(Rig::with_file(&file).run("p++", None), Ok(expected), "new");
+        let mut rig = Rig::with_file(&file);
+        assert_eq!(rig.run("+++", None), Ok(1));
+        assert_eq!(rig.run("p++", None), Ok(expected), "active");
     }
 }
 
