@@ -16,7 +16,7 @@ use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer_table::read_fitness;
 use crate::host::Host;
-use crate::timing::next_poll;
+use crate::timing::{TICK, next_poll};
 
 /// The interval between two attempts after a failure or a change of the packet filter, and the
 /// interval between the first retries.
@@ -51,7 +51,7 @@ pub(super) async fn run(node: &Node, host: &dyn Host) {
         };
         sleep_until(begun + pause).await;
         while !has_filter_changed() && is_calm && begun.elapsed() < CALM_INTERVAL {
-            next_poll(&*node.clock, INTERVAL).await;
+            next_poll(&*node.clock, TICK).await;
         }
         begun = Instant::now();
         // An ATM that does not reply at all is reported elsewhere.
@@ -87,11 +87,18 @@ pub(super) async fn run(node: &Node, host: &dyn Host) {
         let is_lossless = monitor.conditions().fitness().is_free_of(Kind::Loss);
         blocked.retain(|name| is_lossless && !lossy.contains(name));
         // The fault is this host's own if it accepts no connection even from itself.
-        is_own = (is_own || !blocked.is_empty())
+        let is_new = failures.values().any(is_new);
+        let is_closed = (is_own || is_new || !blocked.is_empty())
             && !is_connected
-            && !connects(node, own).await
-            && (is_own || replies_promptly(node, blocked[0]).await);
-        monitor.set(Kind::NoNewConnections, is_own.then_some(node.peer_port));
+            && !connects(node, own).await;
+        is_own = is_closed
+            && (is_own || !blocked.is_empty() && replies_promptly(node, blocked[0]).await);
+        // If all ATMs have the fault, the first one to prove it must not give way to the others.
+        let finding = match is_own {
+            true => Some(Finding::new("", node.peer_port)),
+            false => (is_closed && is_new).then(Finding::suspected),
+        };
+        monitor.observe(Kind::NoNewConnections, finding);
         let others = blocked.iter().filter(|_| !is_own);
         monitor.observe(
             Kind::PeerBlocked,
