@@ -47,9 +47,9 @@ export function renderOverview() {
   show("#forwarders", forwardersCard());
   show("#panels",
     failoverCard(),
-    !isBalancing && movesCard(),
-    card("latest", "Latest events", el("a", { href: "#events" }, "All events"),
-      eventList(state.events.slice(-4))));
+    isBalancing
+      ? card("latest", "Latest events", allEvents(), eventList(state.events.slice(-4)))
+      : movesCard());
 }
 
 function renderPlots() {
@@ -97,10 +97,12 @@ function checksCard() {
     table("atms", ["ATM", "State", "Tracked checks"], state.status.atms.map(row)));
 }
 
+const allEvents = () => el("a", { href: "#events" }, "All events");
+
 function movesCard() {
   const latestFirst = state.events.filter(({ kind }) => MOVE_KINDS.includes(kind)).reverse();
   const [shown, more] = limit("moves", latestFirst, MOVES_FIRST, "move");
-  return card("moves", "Past moves", null, eventList(shown.reverse()), more);
+  return card("moves", "Past moves", allEvents(), eventList(shown.reverse()), more);
 }
 
 function renderNotices() {
@@ -400,7 +402,7 @@ function failoverCard() {
   return card("failover", "Last failover", note(`${began} · ${took}`),
     el("ol.phases", phases),
     // ATMs that have leases of their own go on forwarding during a failover.
-    state.status.shares.length <= 1 && note(timeline.first_forward_at_ns
+    state.status.shares.length <= 1 && !hasOnlyFloating() && note(timeline.first_forward_at_ns
       ? `The first packet was forwarded after ${between(start, timeline.first_forward_at_ns)}.`
       : "No packet has been forwarded yet."));
 }
