@@ -43,12 +43,15 @@ pub(crate) struct Changes {
     state: Mutex<Unread>,
 }
 
+/// The index of an interface, and one of its addresses.
+type AddressKey = (u32, Vec<u8>);
+
 #[derive(Debug, Default)]
 struct Unread {
     count: usize,
     has_lost: bool,
     /// The latest notification for each interface and address, without its lifetimes.
-    addresses: BTreeMap<(u32, Vec<u8>), Vec<u8>>,
+    addresses: BTreeMap<AddressKey, Vec<u8>>,
 }
 
 impl Changes {
@@ -109,7 +112,7 @@ impl Unread {
 
 /// Returns the interface and the address in an RTM_NEWADDR, and all else that a renewal leaves
 /// unchanged. That includes the time of creation, so an address that is added again differs.
-fn read_address(message: &[u8]) -> Option<((u32, Vec<u8>), Vec<u8>)> {
+fn read_address(message: &[u8]) -> Option<(AddressKey, Vec<u8>)> {
     // See rtnetlink(7), and `struct ifaddrmsg` and `struct ifa_cacheinfo` in linux/if_addr.h.
     const RTM_NEWADDR: u16 = 20;
     const IFA_ADDRESS: u16 = 1;
