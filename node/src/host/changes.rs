@@ -141,7 +141,7 @@ fn read_address(message: &[u8]) -> Option<(AddressKey, Vec<u8>)> {
 mod tests {
     use super::*;
 
-    /// Returns the notification for 10.0.0.`host`, with the given flags, lifetime and creation time.
+    /// Returns the notification for 10.0.0.`host`, with these flags, lifetime and creation time.
     fn new_address(host: u8, flags: u8, lifetime: u32, created: u32) -> Vec<u8> {
         let words = |all: &[u16]| Vec::from_iter(all.iter().flat_map(|it| it.to_ne_bytes()));
         let times = [lifetime, lifetime, created, created + lifetime].map(u32::to_ne_bytes);
