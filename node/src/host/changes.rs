@@ -35,8 +35,8 @@ const ADDRESSES_MAX: usize = 65_536;
 
 /// A subscription that only counts its notifications.
 ///
-/// It ignores those that merely renew the lifetime of an address. Each renewal of a floating
-/// address would otherwise cause a dump of all routes.
+/// Notifications that only renew the lifetime of an address are not counted. Each renewal of a
+/// floating address would otherwise cause a dump of all routes.
 #[derive(Debug)]
 pub(crate) struct Changes {
     socket: UnixDatagram,
