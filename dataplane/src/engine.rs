@@ -193,6 +193,10 @@ pub(crate) struct Opener {
     pub(crate) address: Option<Ipv4Addr>,
     pub(crate) kind: PortKind,
     pub(crate) expected: Interface,
+    /// See [`port::open`].
+    has_services: bool,
+    /// Set until a port that was opened without services has been replaced.
+    is_too_small: bool,
     wait: Duration,
     next: Instant,
     /// The accumulated receive counters of this interface's previous, closed ports.
@@ -349,8 +353,11 @@ impl Engine {
             if let Some(error) = self.tx_queue.take_fault(iface) {
                 self.close_port(iface, &error, now);
             }
-            let port = &self.ports[usize::from(iface.0)];
-            if port.receiver.is_none() && now >= port.opener.next {
+            let OpenPort {
+                receiver, opener, ..
+            } = &self.ports[usize::from(iface.0)];
+            let is_small = opener.is_too_small && matches!(receiver, Some(Receiver::Ring(_)));
+            if (receiver.is_none() || is_small) && now >= opener.next {
                 self.open_port(iface, now)?;
             }
         }
@@ -527,6 +534,10 @@ impl Engine {
                     if table.servers.iter().any(|server| server.here) {
                         self.tx_queue.open_local_delivery();
                     }
+                    let has_services = !table.services.is_empty();
+                    for OpenPort { opener, .. } in self.ports.iter_mut().filter(|_| has_services) {
+                        opener.is_too_small |= !std::mem::replace(&mut opener.has_services, true);
+                    }
                     self.withdraw_homes(now);
                     self.forwarder.install(*table, now);
                     self.forwarder.announce_first(now, &mut self.tx_queue);
@@ -698,8 +709,11 @@ impl Engine {
         match opener.open(iface, &self.offload) {
             Ok((Interface { mac, mtu, .. }, receiver, sender)) => {
                 info!(interface = %opener.name, port = %opener.kind, "packet port reopened");
-                self.stats.add(Count::PortReopened, 1);
-                port.receiver = Some(receiver);
+                opener.is_too_small = false;
+                match port.receiver.replace(receiver) {
+                    Some(mut small) => opener.before = opener.before.plus(small.counters()),
+                    None => self.stats.add(Count::PortReopened, 1),
+                }
                 self.tx_queue.use_sender(iface, Some(sender));
                 self.adopt(iface, mac, mtu.into());
                 self.forwarder.links_changed(now);
@@ -743,6 +757,7 @@ impl Opener {
     pub(crate) fn new(
         IfaceConfig { interface, address }: IfaceConfig,
         kind: PortKind,
+        has_services: bool,
         expected: Interface,
     ) -> Self {
         let before = ReceiveCounters::default();
@@ -751,6 +766,8 @@ impl Opener {
             address,
             kind,
             expected,
+            has_services,
+            is_too_small: false,
             wait: REOPEN_MIN,
             next: Instant::BOOT,
             before,
@@ -789,7 +806,7 @@ impl Opener {
         if !has_gate && !dataplane_bpf::uses_tc_filters() {
             return Err(Reopen::Later);
         }
-        let opened = port::open(self.kind, &found);
+        let opened = port::open(self.kind, &found, self.has_services);
         let (receiver, sender) = opened.map_err(|_refused| Reopen::Later)?;
         offload.start(iface, &self.name, found.link.index, &receiver, has_gate);
         Ok((found.interface, receiver, sender))

@@ -53,6 +53,9 @@ pub struct EngineConfig {
     pub ifaces: Vec<IfaceConfig>,
     pub port: PortKind,
     pub offload: OffloadMode,
+    /// False if no table with services is expected. The ports then start with small rings, which
+    /// the first such table replaces.
+    pub has_services: bool,
     pub limits: Limits,
 }
 
@@ -148,7 +151,7 @@ pub fn start(
     for IfaceConfig { interface, address } in &config.ifaces {
         // The further interfaces may carry only floating addresses.
         let there = port::find(interface, *address, found.is_empty())?;
-        let port = port::open(config.port, &there)
+        let port = port::open(config.port, &there, config.has_services)
             .map_err(|source| InterfaceError::io(interface, source))?;
         ifaces.push((there.interface.clone(), port));
         found.push(there);
@@ -335,7 +338,7 @@ fn assemble(
             received: 0,
             probed: (Instant::BOOT, 0),
             loss: Loss::Low,
-            opener: Opener::new(wanted, config.port, interface),
+            opener: Opener::new(wanted, config.port, config.has_services, interface),
         });
     }
     if hairpin_tun.is_some() {

@@ -295,6 +295,7 @@ pub(crate) mod tests {
             ifaces: vec!["other".into()],
             port: PortKind::Ring,
             offload: OffloadMode::Auto,
+            has_services: true,
             limits: dataplane_core::Limits { pending_max: 10 },
         };
         let (handle, _events) = crate::start(config, Arc::default()).unwrap();
@@ -391,7 +392,7 @@ pub(crate) mod tests {
         assert_eq!(outbox.push(&[2; 60], &[]), Push::Stored);
         let found = port::find("other", None, true).unwrap();
         for kind in [PortKind::Ring, PortKind::Pnet] {
-            let (_receiver, mut sender) = port::open(kind, &found).unwrap();
+            let (_receiver, mut sender) = port::open(kind, &found, true).unwrap();
             sender.set_mark(TX_MARK).unwrap();
             for (deadline, drops) in [(u64::MAX, 0), (now() - 1, 1)] {
                 gate.set_deadline(deadline);

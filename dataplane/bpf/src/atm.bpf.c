@@ -74,7 +74,9 @@ HELPER(__u64, ringbuf_query, void *, __u64);
 
 // `SharedField` in shared.rs must match this layout.
 struct shared {
-	__u64 deadline, dropped, epoch, generation, lost, paused_until, has_roles;
+	__u64 deadline, dropped, epoch, generation, lost, paused_until;
+	// All roles that occur in `atm_roles`, and ROLES_VALID. It is 0 while that map changes.
+	__u64 roles;
 	// The version of the home maps, or 0 while they are withdrawn.
 	__u64 homes_version;
 	// Wake user space when `atm_reports` holds this many bytes. 0 means no wake-up.
@@ -181,7 +183,7 @@ struct work {
 };
 
 // The bits of a value in `atm_roles`. They must match those in bypass.rs.
-enum role { BALANCED = 1, FLOATING = 2, BEHIND_NAT = 4 };
+enum role { BALANCED = 1, FLOATING = 2, BEHIND_NAT = 4, ROLES_VALID = 8 };
 
 // A value of `atm_counters`. The order must match `Kernel::forwarded`.
 struct forwarded {
@@ -218,7 +220,7 @@ SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(str
 // One offset per counter. The flow entries that share a counter use the global generation plus this
 // offset.
 SEC("maps") struct map atm_offsets = { BPF_MAP_TYPE_ARRAY, 4, 4, 1, 0 };
-// The addresses whose packets user space acts on. Valid only while `has_roles` is set.
+// The addresses whose packets user space acts on. Valid only while `roles` is set.
 SEC("maps") struct map atm_roles = { BPF_MAP_TYPE_HASH, 16, 4, 1 << 16, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_bypassed = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct bypassed), BYPASS_INTERFACES, 0 };
 // Indexed by a hash of the destination address, protocol and port.
@@ -730,7 +732,7 @@ INLINE bool is_for_host(struct __sk_buff *skb, struct work *work, volatile struc
 	const struct iphdr *v4 = &work->in.v4.ip;
 	const struct ipv6hdr *v6 = &work->in.v6.ip;
 	__u32 from, to;
-	if (!shared->has_roles || skb_load_bytes(skb, 0, work->in.link, ETH_HLEN + sizeof(*v4)))
+	if (!shared->roles || skb_load_bytes(skb, 0, work->in.link, ETH_HLEN + sizeof(*v4)))
 		return false;
 	if (work->in.type == swap16(ETH_P_IP)) {
 		if ((v4->protocol != IPPROTO_TCP && v4->protocol != IPPROTO_UDP) ||
@@ -811,11 +813,18 @@ INLINE bool bypass(struct __sk_buff *skb, bool may_shed)
 	return true;
 }
 
+INLINE bool has_services(void)
+{
+	const volatile struct shared *shared = only(&atm_shared);
+	return !shared || (shared->roles & ~FLOATING) != ROLES_VALID;
+}
+
 // The packet socket's filter. It alone decides whether a frame takes the fast path, goes to user
 // space or is left to the host. It runs before the tc ingress hook, on the same CPU.
 SEC("socket") int atm_filter(struct __sk_buff *skb)
 {
-	if (take(skb) || bypass(skb, true))
+	// Without services, nearly all frames are the host's, and need no lookup of a flow.
+	if ((!has_services() && bypass(skb, false)) || take(skb) || bypass(skb, true))
 		return 0;
 	// The pnet port cannot see VLAN tags, so truncate frames from other VLANs to a length that it
 	// recognizes.

@@ -17,6 +17,7 @@ use crate::{Kernel, flatten_error};
 const BALANCED: u32 = 1;
 const FLOATING: u32 = 2;
 const BEHIND_NAT: u32 = 4;
+const ROLES_VALID: u32 = 8;
 
 /// The map `atm_roles`, with a copy of its contents.
 pub(crate) struct Roles {
@@ -73,10 +74,11 @@ impl Kernel {
         }
         let mut roles = self.roles.lock();
         if roles.contents != wanted {
-            self.store(SharedField::HasRoles, 0);
+            self.store(SharedField::Roles, 0);
             roles.update(&wanted)?;
         }
-        self.store(SharedField::HasRoles, 1);
+        let all = wanted.values().fold(ROLES_VALID, |all, roles| all | roles);
+        self.store(SharedField::Roles, all.into());
         Ok(())
     }
 

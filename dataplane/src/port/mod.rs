@@ -120,12 +120,17 @@ pub(crate) enum Sender {
     External(external::ExternalSender),
 }
 
-/// Opens a port on an interface that [`find`] has returned.
-pub(crate) fn open(kind: PortKind, found: &ResolvedInterface) -> io::Result<(Receiver, Sender)> {
+/// Opens a port on an interface that [`find`] has returned. Without services, few frames reach
+/// the engine, and the port takes less memory.
+pub(crate) fn open(
+    kind: PortKind,
+    found: &ResolvedInterface,
+    has_services: bool,
+) -> io::Result<(Receiver, Sender)> {
     let Interface { mtu, .. } = found.interface;
     Ok(match kind {
         PortKind::Ring => {
-            let (receiver, sender) = ring::open(found.link.index, mtu)?;
+            let (receiver, sender) = ring::open(found.link.index, mtu, has_services)?;
             (Receiver::Ring(receiver), Sender::Ring(sender))
         }
         PortKind::Pnet => {

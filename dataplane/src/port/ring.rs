@@ -31,6 +31,10 @@ use crate::clock;
 /// The ring's size: 4096 slots of 2 KiB, or 11 ms at this port's top rate of 365,000 frames a
 /// second.
 const RING_BYTES: usize = 8 << 20;
+/// The size of a ring and of its slots on an ATM without services. It has as many slots, so that a
+/// flood leaves as many for ARP. Longer frames take the socket's queue.
+const SMALL_RING_BYTES: usize = 1 << 20;
+const SMALL_SLOT_BYTES: usize = 256;
 /// The size of a ring block, the unit in which the kernel allocates the ring. It must be a multiple
 /// of the page size and of every slot size.
 const BLOCK_BYTES: usize = 256 << 10;
@@ -65,24 +69,30 @@ pub(crate) struct RingSender {
 }
 
 /// Opens a ring port. The receiver and the sender share one socket.
-pub(crate) fn open(interface_index: u32, mtu: u16) -> io::Result<(RingReceiver, RingSender)> {
+pub(crate) fn open(
+    interface_index: u32,
+    mtu: u16,
+    has_services: bool,
+) -> io::Result<(RingReceiver, RingSender)> {
     let fd = socket::open(LONG_FRAMES_BYTES)?;
     let version = tpacket_version()?;
     socket::set_option(&fd, libc::PACKET_VERSION, &version)?;
     socket::set_option(&fd, libc::PACKET_VNET_HDR, &1_i32)?;
     socket::set_option(&fd, libc::PACKET_COPY_THRESH, &1_i32)?;
-    let slot_len = (SLOT_HEADERS + ETHERNET_OVERHEAD + usize::from(mtu))
-        .next_power_of_two()
-        .max(2048);
-    let slots = RING_BYTES / slot_len;
+    let whole_frame = SLOT_HEADERS + ETHERNET_OVERHEAD + usize::from(mtu);
+    let (len, slot_len) = match has_services {
+        true => (RING_BYTES, whole_frame.next_power_of_two().max(2048)),
+        false => (SMALL_RING_BYTES, SMALL_SLOT_BYTES),
+    };
+    let slots = len / slot_len;
     let request = libc::tpacket_req {
         tp_block_size: c_uint::try_from(BLOCK_BYTES).map_err(io::Error::other)?,
-        tp_block_nr: c_uint::try_from(RING_BYTES / BLOCK_BYTES).map_err(io::Error::other)?,
+        tp_block_nr: c_uint::try_from(len / BLOCK_BYTES).map_err(io::Error::other)?,
         tp_frame_size: c_uint::try_from(slot_len).map_err(io::Error::other)?,
         tp_frame_nr: c_uint::try_from(slots).map_err(io::Error::other)?,
     };
     socket::set_option(&fd, libc::PACKET_RX_RING, &request)?;
-    let ring = Mapping::new(&fd)?;
+    let ring = Mapping::new(&fd, len)?;
     socket::bind(&fd, interface_index)?;
     let socket = Arc::new(fd);
     let receiver = RingReceiver {
@@ -234,7 +244,7 @@ impl RingReceiver {
     fn status(&self, index: usize) -> &AtomicU32 {
         let at = self.offset(index);
         // SAFETY: `at` is a slot's start inside the mapping, aligned to the slot size (a power of
-        // two >= 2048); `tp_status` is the slot's first field, a u32 that kernel and user space
+        // two >= 256); `tp_status` is the slot's first field, a u32 that kernel and user space
         // access atomically.
         unsafe { AtomicU32::from_ptr(self.ring.base.as_ptr().add(at).cast()) }
     }
@@ -295,18 +305,19 @@ impl RingSender {
 #[derive(Debug)]
 struct Mapping {
     base: NonNull<u8>,
+    len: usize,
 }
 
 // SAFETY: only this value and the kernel access the memory, and it is not tied to a thread.
 unsafe impl Send for Mapping {}
 
 impl Mapping {
-    fn new(fd: &OwnedFd) -> io::Result<Self> {
+    fn new(fd: &OwnedFd, len: usize) -> io::Result<Self> {
         // SAFETY: the kernel chooses the address, so no existing mapping is affected.
         let base = unsafe {
             mmap(
                 std::ptr::null_mut(),
-                RING_BYTES,
+                len,
                 ProtFlags::READ | ProtFlags::WRITE,
                 MapFlags::SHARED,
                 fd,
@@ -314,7 +325,7 @@ impl Mapping {
             )?
         };
         NonNull::new(base.cast())
-            .map(|base| Self { base })
+            .map(|base| Self { base, len })
             .ok_or_else(|| io::Error::other("mmap gave address 0"))
     }
 }
@@ -323,7 +334,7 @@ impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: `new` mapped this range with the same length. Every reference into it borrows the
         // `RingReceiver`, so none is left.
-        let _still_mapped = unsafe { munmap(self.base.as_ptr().cast(), RING_BYTES) };
+        let _still_mapped = unsafe { munmap(self.base.as_ptr().cast(), self.len) };
     }
 }
 
@@ -332,6 +343,6 @@ const _: () = assert!(
     "SLOT_HEADERS counts on it"
 );
 const _: () = assert!(
-    RING_BYTES.is_multiple_of(BLOCK_BYTES),
+    RING_BYTES.is_multiple_of(BLOCK_BYTES) && SMALL_RING_BYTES.is_multiple_of(BLOCK_BYTES),
     "the ring is whole blocks"
 );

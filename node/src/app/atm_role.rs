@@ -128,6 +128,7 @@ impl Prepared {
                 PortSetting::Pnet => dataplane::PortKind::Pnet,
             },
             offload: settings.offload,
+            has_services: !(file.config.services.is_empty() && file.config.parts.is_empty()),
             limits,
         };
         let (engine, events) = host.start_engine(config, Arc::clone(&cell))?;

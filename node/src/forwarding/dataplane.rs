@@ -790,6 +790,7 @@ mod tests {
                     offload: dataplane::OffloadMode::Auto,
                     ifaces: vec!["e0".into()],
                     port: PortKind::Ring,
+                    has_services: true,
                     limits: Limits { pending_max: 10 },
                 };
                 let (handle, _events) =

@@ -182,6 +182,7 @@ mod tests {
             ifaces: Vec::new(),
             port: PortKind::Ring,
             offload: OffloadMode::Off,
+            has_services: true,
             limits: Limits { pending_max: 1 },
         };
         let host = WitnessHost(Arc::new(Linux));

@@ -148,6 +148,7 @@ fn config(interface: &str, port: PortKind, offload: OffloadMode) -> EngineConfig
         ifaces: vec![interface.into()],
         port,
         offload,
+        has_services: true,
         limits: Limits { pending_max: 1000 },
     }
 }

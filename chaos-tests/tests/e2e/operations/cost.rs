@@ -151,3 +151,23 @@ fn kernel_count(processes: &[PathBuf], name: &str) -> f64 {
     };
     processes.iter().map(count).sum()
 }
+
+#[test]
+fn a_pair_gets_its_large_ring_with_its_first_service() {
+    let farm = Spec::healthy(1, 1).only_lines().patient().text;
+    let mut config = read_configuration("lab", &farm).unwrap();
+    (config.services, config.server_pools) = Default::default();
+    config.virtual_hosts.clear();
+    let cluster = start!(Spec::file(&farm));
+    let rings = || cluster.exec_line("atm1", "ss -0ae");
+    cluster.put_in_force(&conf::print(&config));
+    cluster.inject(chaos_tests::nemesis::Fault::KILL, "atm1");
+    cluster.inject(chaos_tests::nemesis::Fault::RESTART, "atm1");
+    crate::common::wait_for_output("frm_size:256,", rings);
+    cluster.wait_until_whole();
+
+    cluster.put_in_force(&farm);
+    crate::common::wait_for_output("frm_size:2048,", rings);
+    cluster.assert_survived(cluster.flowing_lines(4));
+    assert!(!rings().contains("frm_size:256,"));
+}
