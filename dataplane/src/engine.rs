@@ -14,6 +14,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dataplane_bpf::{FloatingTraffic, Kernel};
 use dataplane_core::{
     AwaitingFirewall, Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame,
     Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms, Outlier, Rank,
@@ -113,6 +114,8 @@ pub struct EngineSnapshot {
     pub outliers: Vec<Outlier>,
     /// The latest handshakes and probes of each service that has had any.
     pub activity: BTreeMap<VirtualServiceId, dataplane_core::Activity>,
+    /// The traffic of this ATM's floating addresses without services. Only the fast path counts it.
+    pub floating: BTreeMap<IpAddr, FloatingTraffic>,
 }
 
 /// The frame counters of one interface.
@@ -674,7 +677,9 @@ impl Engine {
                 self.forwarder
                     .count_bypassed(for_host.saturating_sub(counted));
             }
+            let floating = self.offload.fast_path().map(Kernel::floating_traffic);
             let _gone = wanted.send(EngineSnapshot {
+                floating: floating.unwrap_or_default(),
                 verdicts: self.forwarder.counters().clone(),
                 ifaces,
                 connections: self.forwarder.connections(),

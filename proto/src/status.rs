@@ -122,6 +122,7 @@ impl crate::admin::v1::Traffic {
         self.bytes_in = self.bytes_in.saturating_add(other.bytes_in);
         self.packets_out = self.packets_out.saturating_add(other.packets_out);
         self.bytes_out = self.bytes_out.saturating_add(other.bytes_out);
+        self.opened = self.opened.saturating_add(other.opened);
         self.replies_bypass |= other.replies_bypass;
     }
 

@@ -7,6 +7,8 @@ mod problems;
 mod tree;
 mod watch;
 
+use std::net::SocketAddr;
+
 use proto::admin::v1;
 use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
@@ -130,7 +132,7 @@ fn sections(
     page.text.push_str(&summary(status, verbose, color));
     page.text
         .push_str(&tree::render(status, paths, unfolded, color));
-    page.append(floating(status));
+    page.append(floating(status, paths));
     if arguments.select.is_none() {
         page.append(shares::addresses(status, unfolded));
         page.append(shares::table(&status.shares));
@@ -384,13 +386,19 @@ fn list(names: &[String], unfolded: bool) -> Cell {
     }
 }
 
-fn floating(status: &v1::GetStatusResponse) -> Table<4> {
+fn floating(status: &v1::GetStatusResponse, paths: Option<&[v1::TrafficPath]>) -> Table<7> {
     let mut table = Table::new([
         Column::Left("FLOATING ADDRESS"),
         Column::Left("HOLDER"),
         Column::Left("VIRTUAL HOST"),
+        Column::Right("NEW/S"),
+        Column::Right("BIT/S-IN"),
+        Column::Right("OUT"),
         Column::Left("PORTS"),
     ]);
+    if paths.is_none() {
+        table.hide(&["NEW/S", "BIT/S-IN", "OUT"]);
+    }
     for host in &status.virtual_hosts {
         for floating in &host.floating {
             let holder = match floating.holder.as_str() {
@@ -399,7 +407,28 @@ fn floating(status: &v1::GetStatusResponse) -> Table<4> {
             };
             let address = format!("{}/{}", floating.address, floating.prefix_length);
             let ports = evidence::ports(floating);
-            table.push([address.into(), holder, (&host.name).into(), ports]);
+            let is_own = |it: &&v1::TrafficPath| {
+                let vip = it.vip.parse().map(|it: SocketAddr| it.ip().to_string());
+                it.server.is_empty() && vip.is_ok_and(|it| it == floating.address)
+            };
+            let path = paths.unwrap_or_default().iter().find(is_own);
+            let path = path.cloned().unwrap_or_default();
+            let [opened, bits_in, bits_out] = [
+                path.opened_per_second,
+                8.0 * path.bytes_in_per_second,
+                8.0 * path.bytes_out_per_second,
+            ]
+            .map(|rate| shares::format_rate(rate).into());
+            let name = (&host.name).into();
+            table.push([
+                address.into(),
+                holder,
+                name,
+                opened,
+                bits_in,
+                bits_out,
+                ports,
+            ]);
         }
     }
     table

@@ -195,6 +195,14 @@ struct bypassed {
 	__u64 host, other_vlan, shed;
 };
 
+// A value of `atm_floating`. The order must match `Kernel::floating_traffic`.
+struct floating {
+	struct volume {
+		__u64 packets, bytes;
+	} in, out;
+	__u64 syns;
+};
+
 // The frames that went to user space in a round, and in the one before.
 struct backlog {
 	__u32 round, current, previous;
@@ -222,6 +230,8 @@ SEC("maps") struct map atm_counters = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(str
 SEC("maps") struct map atm_offsets = { BPF_MAP_TYPE_ARRAY, 4, 4, 1, 0 };
 // The addresses whose packets user space acts on. Valid only while `roles` is set.
 SEC("maps") struct map atm_roles = { BPF_MAP_TYPE_HASH, 16, 4, 1 << 16, BPF_F_NO_PREALLOC };
+// The traffic of each address whose only role is FLOATING.
+SEC("maps") struct map atm_floating = { BPF_MAP_TYPE_PERCPU_HASH, 16, sizeof(struct floating), 4096, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_bypassed = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct bypassed), BYPASS_INTERFACES, 0 };
 // Indexed by a hash of the destination address, protocol and port.
 SEC("maps") struct map atm_backlogs = {
@@ -725,6 +735,27 @@ INLINE __u32 roles_of(struct work *work, const void *address, bool is_ipv6)
 	return roles ? *roles : 0;
 }
 
+INLINE void count_frame(struct __sk_buff *skb, struct volume *volume)
+{
+	volume->packets += skb->gso_segs ?: 1;
+	volume->bytes += skb->len - ETH_HLEN;
+}
+
+// Counts a frame that the host receives at the floating address in `work->address`.
+INLINE void count_floating(struct __sk_buff *skb, struct work *work)
+{
+	struct floating *traffic = map_lookup_elem(&atm_floating, work->address);
+	if (!traffic)
+		return;
+	count_frame(skb, &traffic->in);
+	const bool is_ipv6 = work->in.type == swap16(ETH_P_IPV6);
+	const __u8 protocol = is_ipv6 ? work->in.v6.ip.nexthdr : work->in.v4.ip.protocol;
+	const __u32 transport = ETH_HLEN + (is_ipv6 ? 40 : work->in.v4.ip.ihl * 4);
+	const struct tcphdr *tcp = &work->out.v6.transport.tcp;
+	if (protocol == IPPROTO_TCP && !skb_load_bytes(skb, transport, (void *)tcp, sizeof(*tcp)))
+		traffic->syns += tcp->syn && !tcp->ack;
+}
+
 // Returns true if user space would certainly leave this frame to the host, without updating any
 // state. This mirrors `Forwarder::classify`.
 INLINE bool is_for_host(struct __sk_buff *skb, struct work *work, volatile struct shared *shared)
@@ -750,8 +781,13 @@ INLINE bool is_for_host(struct __sk_buff *skb, struct work *work, volatile struc
 	}
 	if (from & BEHIND_NAT || to & BALANCED)
 		return false;
+	if (!(to & FLOATING))
+		return true;
 	// Without the lease, user space relays the packets for a floating address.
-	return !(to & FLOATING) || ktime_get_boot_ns() < shared->deadline;
+	if (ktime_get_boot_ns() >= shared->deadline)
+		return false;
+	count_floating(skb, work);
+	return true;
 }
 
 INLINE bool is_other_vlan(struct __sk_buff *skb)
@@ -952,6 +988,22 @@ INLINE bool names_floating(struct __sk_buff *skb, bool has_lease)
 	       is_fenced(skb, source, has_lease);
 }
 
+// Counts a frame that the host sends from a floating address.
+INLINE void count_reply(struct __sk_buff *skb)
+{
+	struct source *source = only(&atm_source);
+	if (!source)
+		return;
+	*source = (struct source){ .address[2] = __builtin_bswap32(0xffff) };
+	if (skb->protocol == swap16(ETH_P_IP))
+		load_network(skb, offsetof(struct iphdr, saddr), &source->address[3], 4);
+	else if (skb->protocol == swap16(ETH_P_IPV6))
+		load_network(skb, offsetof(struct ipv6hdr, saddr), source->address, 16);
+	struct floating *traffic = map_lookup_elem(&atm_floating, source->address);
+	if (traffic)
+		count_frame(skb, &traffic->out);
+}
+
 // Runs at the tc egress hook, even after atmd has exited. While the lease is valid, it drops only
 // packets from addresses that other ATMs own. Once the lease has expired, it drops packets from all
 // floating addresses.
@@ -961,8 +1013,11 @@ SEC("classifier") int atm_fence(struct __sk_buff *skb)
 	if (!shared)
 		return TC_ACT_UNSPEC;
 	const bool has_lease = ktime_get_boot_ns() < shared->deadline;
-	if ((has_lease && !shared->fence_always) || !names_floating(skb, has_lease))
+	if ((has_lease && !shared->fence_always) || !names_floating(skb, has_lease)) {
+		if (has_lease && shared->roles & FLOATING)
+			count_reply(skb);
 		return TC_ACT_UNSPEC;
+	}
 	__sync_fetch_and_add(&shared->dropped, 1);
 	return TC_ACT_SHOT;
 }

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::Ordering;
 
-use aya::maps::{HashMap, MapData};
+use aya::maps::{HashMap, MapData, PerCpuHashMap, PerCpuValues};
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 
 use crate::homes::update;
@@ -23,6 +23,20 @@ const ROLES_VALID: u32 = 8;
 pub(crate) struct Roles {
     map: HashMap<MapData, [u8; 16], u32>,
     contents: BTreeMap<[u8; 16], u32>,
+    /// The map `atm_floating`, which has a key for each address whose only role is [`FLOATING`].
+    traffic: PerCpuHashMap<MapData, [u8; 16], [u64; 5]>,
+}
+
+/// The traffic of a floating address since this ATM got it. Bytes include the IP header.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FloatingTraffic {
+    /// TCP and UDP only.
+    pub packets_in: u64,
+    pub bytes_in: u64,
+    pub packets_out: u64,
+    pub bytes_out: u64,
+    /// The SYNs among `packets_in`.
+    pub syns: u64,
 }
 
 /// The numbers of frames that have bypassed the engine on one interface.
@@ -37,13 +51,29 @@ pub struct Bypassed {
 }
 
 impl Roles {
-    pub(crate) const fn new(map: HashMap<MapData, [u8; 16], u32>) -> Self {
+    pub(crate) const fn new(
+        map: HashMap<MapData, [u8; 16], u32>,
+        traffic: PerCpuHashMap<MapData, [u8; 16], [u64; 5]>,
+    ) -> Self {
         let contents = BTreeMap::new();
-        Self { map, contents }
+        Self {
+            map,
+            contents,
+            traffic,
+        }
     }
 
     fn update(&mut self, wanted: &BTreeMap<[u8; 16], u32>) -> io::Result<()> {
+        let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
         update(&mut self.contents, wanted, |key, roles| {
+            // Ignore errors: an address without counters is served all the same.
+            let _uncounted = match roles {
+                Some(FLOATING) => {
+                    let zeroes = PerCpuValues::try_from(vec![[0; 5]; cpus])?;
+                    self.traffic.insert(key, zeroes, 0)
+                }
+                Some(_) | None => self.traffic.remove(key),
+            };
             match roles {
                 Some(roles) => self.map.insert(key, roles, 0),
                 None => self.map.remove(key),
@@ -102,6 +132,25 @@ impl Kernel {
             }
         }
         sum
+    }
+
+    /// Returns the traffic of the `floating` addresses of [`set_bypass`](Self::set_bypass).
+    pub fn floating_traffic(&self) -> BTreeMap<IpAddr, FloatingTraffic> {
+        let roles = self.roles.lock();
+        let floating = roles.contents.iter().filter(|(_, it)| **it == FLOATING);
+        let counted = floating.filter_map(|(key, _)| {
+            let by_cpu = roles.traffic.get(key, 0).ok()?;
+            let sum = |at: usize| by_cpu.iter().map(|counts| counts[at]).sum();
+            let traffic = FloatingTraffic {
+                packets_in: sum(0),
+                bytes_in: sum(1),
+                packets_out: sum(2),
+                bytes_out: sum(3),
+                syns: sum(4),
+            };
+            Some((Ipv6Addr::from(*key).to_canonical(), traffic))
+        });
+        counted.collect()
     }
 
     /// Returns whether a frame would bypass the engine if it arrived on interface index 1

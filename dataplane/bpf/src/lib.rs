@@ -30,7 +30,7 @@ use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 use parking_lot::Mutex;
 
-pub use bypass::Bypassed;
+pub use bypass::{Bypassed, FloatingTraffic};
 pub use fence::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey};
 pub use homes::ReportBytes;
 use shared::{SharedField, SharedPage};
@@ -161,8 +161,9 @@ impl Kernel {
             current.set(0, &entries.map, 0).map_err(flatten_error)?;
         }
         let roles = map("atm_roles")?.try_into().map_err(flatten_error)?;
+        let traffic = map("atm_floating")?.try_into().map_err(flatten_error)?;
         Ok(Self {
-            roles: Mutex::new(bypass::Roles::new(roles)),
+            roles: Mutex::new(bypass::Roles::new(roles, traffic)),
             bypassed: map("atm_bypassed")?.try_into().map_err(flatten_error)?,
             current: Mutex::new(current),
             entries: Mutex::new(entries),

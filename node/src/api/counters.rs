@@ -148,6 +148,7 @@ pub(crate) async fn counters(
         by_path,
         shares: Vec::new(),
         hashing_service_ids: own.hashing_ids(),
+        floating: own.floating,
     })
 }
 

@@ -2,6 +2,7 @@
 //! survives a failover without being written to the Raft log.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -130,6 +131,7 @@ fn measure(state: &State, before: &Usage, now: &Usage, time: Duration) -> v1::Ge
     let rate = |before: u64, now: u64| now.saturating_sub(before) as f64 / time.as_secs_f64();
     let mut sample = v1::TrafficSample::default();
     let mut paths = BTreeMap::<Path, v1::TrafficPath>::new();
+    let mut floating = BTreeMap::<&String, v1::TrafficPath>::new();
     let mut shares = now.shares();
     for (at, (atm, part)) in now.parts.iter().enumerate() {
         let Ok(part) = part else { continue };
@@ -144,27 +146,49 @@ fn measure(state: &State, before: &Usage, now: &Usage, time: Duration) -> v1::Ge
                 *sample.verdicts.entry((*verdict).to_owned()).or_default() += frames;
             }
         }
+        let mut add =
+            |total: &mut v1::TrafficPath, old: Option<&v1::Traffic>, new: &v1::Traffic| {
+                let old = old.copied().unwrap_or_default();
+                let packets = rate(old.packets(), new.packets());
+                let bytes_in = rate(old.bytes_in, new.bytes_in);
+                let bytes_out = rate(old.bytes_out, new.bytes_out);
+                total.frames_per_second += packets;
+                total.bytes_in_per_second += bytes_in;
+                total.bytes_out_per_second += bytes_out;
+                total.opened_per_second += rate(old.opened, new.opened);
+                total.replies_bypass = new.replies_bypass;
+                sample.bytes_in_per_second += bytes_in;
+                sample.bytes_out_per_second += bytes_out;
+                if let Some(share) = shares.get_mut(at) {
+                    share.packets_per_second += packets;
+                    share.bytes_per_second += bytes_in + bytes_out;
+                }
+            };
         for (path, new) in &part.traffic {
-            let old = earlier.traffic.get(path).copied().unwrap_or_default();
-            if new.packets() <= old.packets() {
-                continue;
-            }
-            let packets = rate(old.packets(), new.packets());
-            let bytes_in = rate(old.bytes_in, new.bytes_in);
-            let bytes_out = rate(old.bytes_out, new.bytes_out);
-            let total = paths.entry(*path).or_default();
-            total.frames_per_second += packets;
-            total.bytes_in_per_second += bytes_in;
-            total.bytes_out_per_second += bytes_out;
-            total.replies_bypass = new.replies_bypass;
-            sample.bytes_in_per_second += bytes_in;
-            sample.bytes_out_per_second += bytes_out;
-            if let Some(share) = shares.get_mut(at) {
-                share.packets_per_second += packets;
-                share.bytes_per_second += bytes_in + bytes_out;
-            }
+            add(
+                paths.entry(*path).or_default(),
+                earlier.traffic.get(path),
+                new,
+            );
+        }
+        for (address, new) in &part.floating {
+            add(
+                floating.entry(address).or_default(),
+                earlier.floating.get(address),
+                new,
+            );
         }
     }
+    paths.retain(|_, it| it.frames_per_second > 0.0);
+    floating.retain(|_, it| it.frames_per_second > 0.0);
+    sample.opened_per_second += floating
+        .values()
+        .map(|it| it.opened_per_second)
+        .sum::<f64>();
+    let floating = floating.into_iter().filter_map(|(address, rates)| {
+        let vip = SocketAddr::new(address.parse().ok()?, 0).to_string();
+        Some(v1::TrafficPath { vip, ..rates })
+    });
     let names = convert::NameTable::new(state);
     let paths = paths.into_iter().map(|((service, server), rates)| {
         let labels = FlowLabels {
@@ -180,7 +204,7 @@ fn measure(state: &State, before: &Usage, now: &Usage, time: Duration) -> v1::Ge
     });
     v1::GetTrafficResponse {
         samples: vec![sample],
-        paths: paths.collect(),
+        paths: paths.chain(floating).collect(),
         shares,
     }
 }

@@ -38,6 +38,8 @@ pub(super) type Path = (VirtualServiceId, ServerId);
 pub(super) struct AtmUsage {
     pub(super) loads: Loads,
     pub(super) traffic: BTreeMap<Path, v1::Traffic>,
+    /// The traffic of each floating address.
+    pub(super) floating: BTreeMap<String, v1::Traffic>,
     /// Frame counts by verdict name.
     pub(super) verdicts: BTreeMap<&'static str, u64>,
     pub(super) opened: u64,
@@ -79,13 +81,26 @@ impl AtmUsage {
                 packets_out: counted.from_server.packets,
                 bytes_out: counted.from_server.bytes,
                 replies_bypass: replies_bypass(state, path.1),
+                ..Default::default()
             };
             (path, traffic)
+        });
+        let floating = snapshot.floating.iter().map(|(address, counted)| {
+            let traffic = v1::Traffic {
+                packets_in: counted.packets_in,
+                bytes_in: counted.bytes_in,
+                packets_out: counted.packets_out,
+                bytes_out: counted.bytes_out,
+                opened: counted.syns,
+                ..Default::default()
+            };
+            (address.to_string(), traffic)
         });
         let verdicts = Verdict::ALL.map(|verdict| (verdict.name(), counters.verdict(verdict)));
         Self {
             loads,
             traffic: traffic.collect(),
+            floating: floating.collect(),
             verdicts: verdicts.into(),
             opened: counters.event(Event::ConnectionOpened),
             // Exclude pending connections, whose clients have had no reply yet and will retry.
@@ -102,6 +117,7 @@ impl AtmUsage {
         let hashing = hashing.filter_map(|id| u16::try_from(*id).ok().map(VirtualServiceId));
         let mut part = Self {
             hashing: hashing.collect(),
+            floating: response.floating.clone(),
             verdicts: verdicts.into(),
             opened: counter(Event::ConnectionOpened.name()),
             unreplicated: counter(UNREPLICATED),
@@ -231,7 +247,8 @@ impl Usage {
                 Ok(part) => {
                     (share.connections, share.idle_connections) = convert::sum(&part.loads);
                     let total = share.traffic.insert(v1::Traffic::default());
-                    part.traffic.values().for_each(|it| total.include(it));
+                    let all = part.traffic.values().chain(part.floating.values());
+                    all.for_each(|it| total.include(it));
                 }
                 // An empty error string would be mistaken for success.
                 Err(why) if why.is_empty() => "no answer".clone_into(&mut share.error),
@@ -430,6 +447,7 @@ pub(super) mod tests {
             opened: count.into(),
             unreplicated: count.into(),
             hashing: [PATH.0].into(),
+            floating: BTreeMap::new(),
         };
         (atm.to_owned(), Ok(Arc::new(part)))
     }

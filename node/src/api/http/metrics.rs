@@ -54,6 +54,10 @@ impl Web {
             let counters = api.counters(&v1::GetCountersRequest::default()).await;
             let counters = counters.map_err(|status| status.message().to_owned())?;
             scrape.counters(&counters);
+            for (address, traffic) in &counters.floating {
+                let names = ["atm_address_packets_total", "atm_address_bytes_total"];
+                scrape.add_traffic(names, &[("address", address)], traffic);
+            }
             let status = api.status.collect(None).await;
             scrape.process(api);
             scrape.cluster(&status);
@@ -263,6 +267,17 @@ impl Scrape {
 
     fn traffic(&mut self, row: &v1::PathCounters) {
         let (traffic, vip) = (row.traffic.unwrap_or_default(), without_port(&row.vip));
+        let labels: Labels<'_> = &[
+            ("service", &row.service),
+            ("vip", &vip),
+            ("server", &row.server),
+        ];
+        let names = ["atm_service_packets_total", "atm_service_bytes_total"];
+        self.add_traffic(names, labels, &traffic);
+    }
+
+    /// Adds the packets and the bytes in each direction, under these `names`.
+    fn add_traffic(&mut self, names: [&'static str; 2], labels: Labels<'_>, traffic: &v1::Traffic) {
         let directions = [
             ("in", traffic.packets_in, traffic.bytes_in),
             ("out", traffic.packets_out, traffic.bytes_out),
@@ -271,14 +286,9 @@ impl Scrape {
         // server is not replying.
         let seen = if traffic.replies_bypass { 1 } else { 2 };
         for (direction, packets, bytes) in directions.into_iter().take(seen) {
-            let labels: Labels<'_> = &[
-                ("service", &row.service),
-                ("vip", &vip),
-                ("server", &row.server),
-                ("direction", direction),
-            ];
-            self.add("atm_service_packets_total", labels, packets);
-            self.add("atm_service_bytes_total", labels, bytes);
+            let labels = [labels, &[("direction", direction)]].concat();
+            self.add(names[0], &labels, packets);
+            self.add(names[1], &labels, bytes);
         }
     }
 

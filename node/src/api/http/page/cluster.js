@@ -28,11 +28,11 @@ export function cluster() {
 export const hasOnlyFloating = () => cluster().servers.length === 0 && cluster().vips.length > 0
   && cluster().vips.every((vip) => vip.floating && vip.services.length === 0);
 
-/** The rates of a path without traffic: packets in both directions, and bytes in each. */
-const IDLE = { rate: 0, bytesIn: 0, bytesOut: 0 };
+/** The rates of a path without traffic: packets, bytes in and out, and new connections. */
+const IDLE = { rate: 0, bytesIn: 0, bytesOut: 0, opened: 0 };
 
 const addRates = (a, b) =>
-  ({ rate: a.rate + b.rate, bytesIn: a.bytesIn + b.bytesIn, bytesOut: a.bytesOut + b.bytesOut });
+  Object.fromEntries(Object.keys(IDLE).map((name) => [name, a[name] + b[name]]));
 
 function derive({ virtual_hosts, servers, assessment, parts, addresses }, paths) {
   const rates = new Map();
@@ -40,11 +40,11 @@ function derive({ virtual_hosts, servers, assessment, parts, addresses }, paths)
   for (const { vip: endpoint, service, server, ...path } of paths) {
     const vip = endpoint.replace(/^\[|\]?:[^:]*$/g, "");
     const own = {
-      rate: path.frames_per_second,
+      rate: path.frames_per_second, opened: path.opened_per_second,
       bytesIn: path.bytes_in_per_second, bytesOut: path.bytes_out_per_second,
     };
-    const sums =
-      [[service, vip, server], [service, vip, ""], [service, "", server], ["", "", server]];
+    const sums = !server ? [["", vip, ""]]
+      : [[service, vip, server], [service, vip, ""], [service, "", server], ["", "", server]];
     for (const key of sums) rates.set(key.join(" "), addRates(ratesOf(...key), own));
   }
   // The most urgent problem of a subject comes first, and so must be inserted last.
@@ -66,7 +66,8 @@ function derive({ virtual_hosts, servers, assessment, parts, addresses }, paths)
     const vip = {
       name: address, host: host.name, services, floating, place, atms,
       connections: sum(services.map((service) => service.connections)),
-      isDirect: services.some((service) => service.isDirect), ...services.reduce(addRates, IDLE),
+      isDirect: services.some((service) => service.isDirect),
+      ...services.reduce(addRates, ratesOf("", address, "")),
     };
     return { ...vip, ...judgeVip(vip, problems.get(address)) };
   }));

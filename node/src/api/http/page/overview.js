@@ -36,13 +36,10 @@ feeds.traffic = async () => {
 export function renderOverview() {
   show("#summary", summary());
   renderNotices();
-  // The host's own kernel serves a floating address, so the ATM counts none of its packets.
   const isBalancing = !hasOnlyFloating();
-  $("#flow").hidden = $("#plots").hidden = !isBalancing;
-  if (isBalancing) {
-    renderMap();
-    renderPlots();
-  }
+  $("#flow").hidden = !isBalancing;
+  if (isBalancing) renderMap();
+  renderPlots(isBalancing);
   show("#floating", floatingCard(), !isBalancing && checksCard());
   show("#forwarders", forwardersCard());
   show("#panels",
@@ -52,14 +49,15 @@ export function renderOverview() {
       : movesCard());
 }
 
-function renderPlots() {
+/** The host's own kernel serves a floating address, so the ATM sees only its packets pass. */
+function renderPlots(isBalancing) {
   show("#plots",
     plot("connections", "Connections", [
-      { name: "live", tone: "accent", read: (sample) => sample.connections },
+      isBalancing && { name: "live", tone: "accent", read: (sample) => sample.connections },
       { name: "new per second", tone: "teal", read: (sample) => sample.opened_per_second },
-    ]),
+    ].filter(Boolean)),
     plot("bytes", "Bytes per second", byteSeries(), formatBytes),
-    plot("verdicts", "Verdicts per second", verdictSeries()));
+    isBalancing && plot("verdicts", "Verdicts per second", verdictSeries()));
 }
 
 /** Lists the floating addresses, each with its owner and the state of its ports. */
@@ -77,9 +75,11 @@ function floatingCard() {
     [badge(vip), note(vip.reason)],
     floating.holder || "none",
     floating.evidence.map((evidence) => describePort(floating, evidence)),
+    [`${perSecond(vip.bytesIn, formatBytes)} in, ${perSecond(vip.bytesOut, formatBytes)} out`,
+      note(`${perSecond(vip.opened)} new connections`)],
   ];
   return all.length > 0 && card("addresses", "Floating addresses", null,
-    table("atms", ["Address", "State", "Owner", "Ports"], shown.map(row)), more);
+    table("atms", ["Address", "State", "Owner", "Ports", "Traffic"], shown.map(row)), more);
 }
 
 /** Lists the ATMs with their tracked checks. */
