@@ -24,7 +24,7 @@ pub(super) async fn run(global: &Global, arguments: &EventsArgs) -> Result<(), C
         widths: [10; 2],
     };
     if !arguments.follow {
-        let kept = client::read(global, async |admin| collect(admin, arguments).await);
+        let kept = client::read(global, async |admin| retained(admin, arguments.after).await);
         for page in kept.await? {
             if !printer.page(page)? {
                 break;
@@ -33,7 +33,7 @@ pub(super) async fn run(global: &Global, arguments: &EventsArgs) -> Result<(), C
         return Ok(());
     }
     let started = client::follow(global, async |admin| {
-        let mut pages = open_stream(admin, arguments).await?;
+        let mut pages = open_stream(admin, arguments.after, true).await?;
         // The ATM sends the first page immediately, even if it is empty.
         let first = pages.message().await?.unwrap_or_default();
         Ok((pages, first))
@@ -50,21 +50,19 @@ pub(super) async fn run(global: &Global, arguments: &EventsArgs) -> Result<(), C
 
 async fn open_stream(
     mut admin: Admin,
-    arguments: &EventsArgs,
+    after: u64,
+    follow: bool,
 ) -> Result<Streaming<v1::ListEventsResponse>, Status> {
-    let request = v1::ListEventsRequest {
-        after: arguments.after,
-        follow: arguments.follow,
-    };
+    let request = v1::ListEventsRequest { after, follow };
     Ok(admin.list_events(request).await?.into_inner())
 }
 
-/// Collects all pages of the event stream. Without `--follow`, there are only a few.
-async fn collect(
+/// Returns the pages of all retained events with a number above `after`. There are only a few.
+pub(super) async fn retained(
     admin: Admin,
-    arguments: &EventsArgs,
+    after: u64,
 ) -> Result<Vec<v1::ListEventsResponse>, Status> {
-    let mut pages = open_stream(admin, arguments).await?;
+    let mut pages = open_stream(admin, after, false).await?;
     let mut kept = Vec::new();
     while let Some(page) = pages.message().await? {
         kept.push(page);

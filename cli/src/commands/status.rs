@@ -14,7 +14,7 @@ use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::conflict::Claimant;
 
 use super::events::format_time;
-use super::{clients, parts, shares};
+use super::{clients, events, parts, shares};
 use crate::args::{Format, Global, StatusArgs};
 use crate::client;
 use crate::error::CliError;
@@ -103,14 +103,42 @@ async fn render(global: &Global, arguments: &StatusArgs) -> Result<String, CliEr
         };
         // Show the status even if the rates are unavailable.
         let traffic = admin.get_traffic(latest).await.ok();
-        Ok((status, traffic.map(|it| it.into_inner().paths)))
+        let has_floating = status
+            .virtual_hosts
+            .iter()
+            .any(|it| !it.floating.is_empty());
+        let events = match has_floating && arguments.select.is_none() {
+            true => events::retained(admin, 0).await.unwrap_or_default(),
+            false => Vec::new(),
+        };
+        Ok((status, traffic.map(|it| it.into_inner().paths), events))
     });
-    let (status, paths) = reply.await?;
+    let (status, paths, events) = reply.await?;
     let color = global.color.on_stdout();
     Ok(match &status.agent {
         Some(own) => agent::render(&status, own, color),
-        None => sections(&status, paths.as_deref(), arguments, color),
+        None => sections(&status, paths.as_deref(), arguments, color) + &moves(&events, color),
     })
+}
+
+/// Renders the latest moves of the addresses after an empty line, or nothing if there is none.
+fn moves(pages: &[v1::ListEventsResponse], color: bool) -> String {
+    const KINDS: [&str; 4] = ["active", "switchover", "addresses-moved", "outage"];
+    const SHOWN_MAX: usize = 5;
+    let events = pages.iter().flat_map(|it| &it.events);
+    let all = Vec::from_iter(events.filter(|it| KINDS.contains(&it.kind.as_str())));
+    let mut table = Table::new(["PAST MOVES", "EVENT", "DETAILS"].map(Column::Left));
+    for event in &all[all.len().saturating_sub(SHOWN_MAX)..] {
+        let (at, text) = (
+            format_time(event.at_unix_ms),
+            output::printable(&event.text),
+        );
+        table.push([at.into(), (&event.kind).into(), text.to_string().into()]);
+    }
+    match table.is_empty() {
+        true => String::new(),
+        false => format!("\n{}", table.render(color)),
+    }
 }
 
 fn is_unfolded(arguments: &StatusArgs) -> bool {
