@@ -123,6 +123,8 @@ impl crate::admin::v1::Traffic {
         self.packets_out = self.packets_out.saturating_add(other.packets_out);
         self.bytes_out = self.bytes_out.saturating_add(other.bytes_out);
         self.opened = self.opened.saturating_add(other.opened);
+        self.retries = self.retries.saturating_add(other.retries);
+        self.dropped = self.dropped.saturating_add(other.dropped);
         self.replies_bypass |= other.replies_bypass;
     }
 

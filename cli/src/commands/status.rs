@@ -498,7 +498,7 @@ fn virtual_hosts(status: &v1::GetStatusResponse) -> Table<8> {
     table
 }
 
-fn servers(status: &v1::GetStatusResponse) -> Table<8> {
+fn servers(status: &v1::GetStatusResponse) -> Table<13> {
     let mut table = Table::new([
         Column::Left("SERVER"),
         Column::Left("ADDRESS"),
@@ -508,10 +508,17 @@ fn servers(status: &v1::GetStatusResponse) -> Table<8> {
         Column::Right("WEIGHT"),
         Column::Right("CONNECTIONS"),
         Column::Right("IDLE"),
+        Column::Right("TOTAL"),
+        Column::Right("RETRIES"),
+        Column::Right("DROPS"),
+        Column::Right("CHECK"),
+        Column::Right("FAILED"),
     ]);
     for server in &status.servers {
         let address = address(server);
         for service in &server.services {
+            let (traffic, checks) = (service.traffic.unwrap_or_default(), service.checks);
+            let took = checks.map(|it| format!("{}ms", it.last_us.div_ceil(1000)));
             table.push([
                 (&server.name).into(),
                 (&address).into(),
@@ -521,12 +528,18 @@ fn servers(status: &v1::GetStatusResponse) -> Table<8> {
                 service.weight.into(),
                 service.connections.into(),
                 service.idle_connections.into(),
+                traffic.opened.into(),
+                traffic.retries.into(),
+                traffic.dropped.into(),
+                took.as_deref().unwrap_or(ABSENT).into(),
+                checks.map_or_else(|| ABSENT.into(), |it| it.failed.into()),
             ]);
         }
         if server.services.is_empty() {
-            let [a, b, c, d, e] = [ABSENT; 5].map(Cell::from);
-            let (name, address) = ((&server.name).into(), (&address).into());
-            table.push([name, address, (&server.method).into(), a, b, c, d, e]);
+            let known = [&server.name, &address, &server.method];
+            table.push(std::array::from_fn(|at| {
+                known.get(at).map_or(ABSENT, |it| it.as_str()).into()
+            }));
         }
     }
     table

@@ -128,6 +128,7 @@ fn prints_the_json() {
             "atm": "atm1",
             "by_path": [],
             "shares": [],
+            "floating": {},
             "hashing_service_ids": [],
             "counters": {"drop_lease_expired": 7, "never": 0, "transmit": u64::MAX},
             "by_interface": [

@@ -260,10 +260,10 @@ Active:           atm1
 Configuration:    version 3
 Connections:      12 of 100000, and 3 idle
 
-VIP/SERVICE/SERVER  ADDRESS     METHOD  STATE     WEIGHT  CONNS  IDLE  PKT/S  BIT/S-IN     OUT
-mail                10.0.0.100  -       conflict       -     12     3      0         0  bypass
-  smtp              tcp:25,587  wrr     1/1 up         -     12     3      0         0  bypass
-    serv1           10.0.0.11   tunnel  draining      10     12     3      0         0  bypass
+VIP/SERVICE/SERVER  ADDRESS     METHOD  STATE     WEIGHT  CONNS  IDLE  NEW/S  PKT/S  BIT/S-IN     OUT
+mail                10.0.0.100  -       conflict       -     12     3      0      0         0  bypass
+  smtp              tcp:25,587  wrr     1/1 up         -     12     3      0      0         0  bypass
+    serv1           10.0.0.11   tunnel  draining      10     12     3      0      0         0  bypass
 
 ATM   ROLE      REACHABLE  ADDRESS   PROBLEM
 atm1  active    yes        10.0.0.1
@@ -342,10 +342,10 @@ idle   no-report  -           -            -  -
             .done()
             .stdout,
         "\
-SERVER  ADDRESS    METHOD  SERVICE  STATE     WEIGHT  CONNECTIONS  IDLE
-serv1   10.0.0.11  tunnel  smtp     draining      10           12     3
-serv1   10.0.0.11  tunnel  imap     down           1            0     0
-idle    10.0.0.12  direct  -        -              -            -     -
+SERVER  ADDRESS    METHOD  SERVICE  STATE     WEIGHT  CONNECTIONS  IDLE  TOTAL  RETRIES  DROPS  CHECK  FAILED
+serv1   10.0.0.11  tunnel  smtp     draining      10           12     3      0        0      0      -       -
+serv1   10.0.0.11  tunnel  imap     down           1            0     0      0        0      0      -       -
+idle    10.0.0.12  direct  -        -              -            -     -      -        -      -      -       -
 "
     );
 }

@@ -115,12 +115,15 @@ fn a_healthy_cluster_folds_and_keeps_its_totals() {
     let shown = folded(&cluster(1, 1000, |_| None));
     assert!(shown.starts_with("OK: "), "{shown}");
     assert!(
-        shown.contains("1000/1000 up - 0 0 10.0k 800k 8.0M"),
+        shown.contains("1000/1000 up - 0 0 0 10.0k 800k 8.0M"),
         "{shown}"
     );
     let double = cluster(256, 1000, |_| None);
     let shown = folded(&double);
-    assert!(shown.contains("252 more VIPs - - up - 0 0 9.8k"), "{shown}");
+    assert!(
+        shown.contains("252 more VIPs - - up - 0 0 0 9.8k"),
+        "{shown}"
+    );
     let all = atmctl_against(&double, &["status", "--all"]).done().stdout;
     assert_eq!(all.matches("    app").count(), 1000);
     assert!(!all.contains("more") && !all.contains("folded"), "{all}");

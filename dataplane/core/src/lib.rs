@@ -41,7 +41,7 @@ pub use announce::conflicts::Conflict;
 pub use announce::rivals::Rival;
 pub use announce::tie_breaker::LinkReplies;
 pub use conntrack::{Listing, Load, Progress};
-pub use counters::services::ServiceCount;
+pub use counters::services::{ConnectionCounts, ServiceCount};
 pub use counters::traffic::{Traffic, Volume};
 pub use counters::{Counters, Event};
 pub use dataplane_wire::beacon::Rank;

@@ -434,6 +434,7 @@ pub(super) fn servers(
             services.push(v1::ServerServiceStatus {
                 role: role.into(),
                 traffic: None,
+                checks: check_times(health, *id, name),
                 name: name.to_owned(),
                 healthy: state.availability().is_healthy(*id, checked),
                 weight: set_weight.unwrap_or(configured).into(),
@@ -464,6 +465,15 @@ pub(super) fn servers(
         }
     };
     state.servers().iter().map(server_status).collect()
+}
+
+fn check_times(health: &HealthDetails, server: ServerId, service: &str) -> Option<v1::CheckTimes> {
+    let later = health.checks.range(CheckTarget::new(server, service)..);
+    let own = later.take_while(|(it, _)| it.server == server && it.service == service);
+    let all = own.map(|(_, counts)| *counts);
+    let (took, failed) = all.reduce(|a, b| (a.0.max(b.0), a.1 + b.1))?;
+    let last_us = took.as_micros().try_into().unwrap_or(u64::MAX);
+    Some(v1::CheckTimes { last_us, failed })
 }
 
 /// The relation between one server and one virtual service.

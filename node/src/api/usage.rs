@@ -74,14 +74,18 @@ impl AtmUsage {
             }
         });
         let counters = &snapshot.verdicts;
-        let traffic = counters.traffic().into_iter().map(|(path, counted)| {
+        let volumes = counters.traffic();
+        let traffic = counters.connections().into_iter().map(|(path, counts)| {
+            let counted = volumes.get(&path).copied().unwrap_or_default();
             let traffic = v1::Traffic {
                 packets_in: counted.to_server.packets,
                 bytes_in: counted.to_server.bytes,
                 packets_out: counted.from_server.packets,
                 bytes_out: counted.from_server.bytes,
                 replies_bypass: replies_bypass(state, path.1),
-                ..Default::default()
+                opened: counts.opened,
+                retries: counts.retries,
+                dropped: counts.dropped,
             };
             (path, traffic)
         });

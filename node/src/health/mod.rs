@@ -90,6 +90,8 @@ pub(crate) struct HealthDetails {
     pub(crate) reasons: BTreeMap<CheckTarget, (Majority, u64)>,
     /// Targets for which no ATM has a result.
     pub(crate) unchecked: BTreeSet<CheckTarget>,
+    /// The duration of this ATM's latest check of each target, and the number that have failed.
+    pub(crate) checks: BTreeMap<CheckTarget, (Duration, u64)>,
 }
 
 impl HealthView {
@@ -101,6 +103,13 @@ impl HealthView {
 
     pub(crate) fn details(&self) -> HealthDetails {
         self.lock().clone()
+    }
+
+    fn note_check(&self, result: &prober::CheckResult) {
+        let checks = &mut self.lock().checks;
+        let (took, failed) = checks.entry(result.target.clone()).or_default();
+        *took = result.took;
+        *failed += u64::from(result.outcome.is_err());
     }
 
     /// Records the failure reason of each target that is down. The timestamp is updated when the
@@ -275,6 +284,7 @@ pub(crate) async fn run(
                 task.dissent.publish(&node, &task.prober, &task.fresh_for);
             }
             result = task.prober.next() => {
+                task.view.note_check(&result);
                 if task.prober.note(result) {
                     task.report.request();
                 }
@@ -336,6 +346,7 @@ impl HealthTask {
             return;
         };
         self.prober.follow(&targets, &pending);
+        (self.view.lock().checks).retain(|it, _| targets.contains_key(it));
         let fresh = targets.into_iter();
         self.fresh_for = fresh
             .map(|(target, spec)| (target, spec.fresh_for()))

@@ -31,11 +31,12 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 const PENDING_SPACING: Duration = Duration::from_millis(2);
 
 pub(super) struct CheckResult {
-    target: CheckTarget,
+    pub(super) target: CheckTarget,
+    pub(super) took: Duration,
     /// The check specification that produced this result. The result is discarded if the target's
     /// specification has since changed.
     spec: CheckSpec,
-    outcome: Result<Option<Role>, CheckError>,
+    pub(super) outcome: Result<Option<Role>, CheckError>,
     passed_at_vip: bool,
     /// The time since the first of the checks that have failed in a row began.
     failing_for: Duration,
@@ -189,6 +190,7 @@ impl Prober {
             outcome,
             passed_at_vip,
             failing_for,
+            ..
         } = result;
         if self.running.get(&target).map(|(now, _)| now) != Some(&spec) {
             return false;
@@ -370,6 +372,7 @@ async fn check_forever(
         let next = begun + schedule.delay(outcome.is_ok(), spec.frequency, spec.fall);
         let result = CheckResult {
             target: target.clone(),
+            took: begun.elapsed(),
             spec: spec.clone(),
             outcome,
             passed_at_vip: history.passed_at_vip,

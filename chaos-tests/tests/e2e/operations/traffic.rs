@@ -159,3 +159,76 @@ fn transfers_of_known_size_are_counted_on_every_path() {
         assert_eq!(status.servers[0].services[0].traffic, Some(traffic));
     }
 }
+
+#[test]
+fn a_server_has_counts_of_its_connections_retries_and_checks() {
+    require_lab!();
+    let spec = Spec::healthy(1, 1).only_lines().patient();
+    let cluster = spec.checks_every(Duration::from_millis(200)).start();
+    let offer = || cluster.status("atm1").servers[0].services[0].clone();
+    let to = (cluster.vip(), chaos_tests::lab::LINES_PORT).into();
+    let connect = |timeout| cluster.inside("client", || TcpStream::connect_timeout(&to, timeout));
+    wait("a first connection", || connect(SETTLE_MAX).is_ok());
+    let before = offer().traffic.unwrap();
+    let _open = [(); 3].map(|()| connect(SETTLE_MAX).unwrap());
+    assert_eq!(offer().traffic.unwrap().opened, before.opened + 3);
+    wait("a check", || {
+        offer().checks.is_some_and(|it| it.last_us > 0)
+    });
+
+    cluster.filter(&["client"], "input", "tcp flags syn,ack / syn,ack drop");
+    assert!(connect(Duration::from_millis(2500)).is_err());
+    assert!(offer().traffic.unwrap().retries > before.retries);
+    let failed = offer().checks.unwrap().failed;
+    cluster.filter(&["serv1"], "input", "ip protocol tcp reject with tcp reset");
+    wait("a failed check", || offer().checks.unwrap().failed > failed);
+}
+
+const PAIR: &str = "AtmPool ATMs\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\nEndAtmPool\n\
+                    VirtualHost 10.1.0.100/24\nEndVirtualHost\n";
+
+#[test]
+fn a_pair_shows_the_traffic_and_the_moves_of_its_address() {
+    require_lab!();
+    let cluster = Spec::file(PAIR).gateway().patient().start();
+    cluster.wait_until_whole();
+    let owner = cluster.switch_to_backup();
+    cluster.wait_until_ok(&owner);
+    let counted = || {
+        let all: GetCountersResponse = cluster.atmctl_json(&owner, &["counters"]);
+        all.floating.get("10.1.0.100").copied()
+    };
+    let Some(before) = counted() else {
+        return chaos_tests::lab::skipped("this kernel has no fast path");
+    };
+    let listener = cluster.inside(&owner, || TcpListener::bind(("0.0.0.0", PORT)).unwrap());
+    let exchange = || {
+        let mut client = cluster.inside("client", || {
+            TcpStream::connect((cluster.vip(), PORT)).unwrap()
+        });
+        let (mut server, _) = listener.accept().unwrap();
+        client.write_all(&[7; 5000]).unwrap();
+        server.read_exact(&mut [0; 5000]).unwrap();
+        server.write_all(&[7; 9000]).unwrap();
+        client.read_exact(&mut [0; 9000]).unwrap();
+    };
+    exchange();
+    let after = counted().unwrap();
+    assert_eq!(after.opened, before.opened + 1);
+    assert!(
+        (5000..9000).contains(&(after.bytes_in - before.bytes_in)),
+        "{after:?}"
+    );
+    assert!(
+        (9000..20_000).contains(&(after.bytes_out - before.bytes_out)),
+        "{after:?}"
+    );
+    wait("the rates and the switchover in the status", || {
+        exchange();
+        let text = cluster.run_script(&owner, "atmctl status || true");
+        let row = text.lines().find(|it| it.starts_with("10.1.0.100/24"));
+        let opened = row.and_then(|it| it.split_whitespace().nth(3));
+        let moves = text.split_once("PAST MOVES");
+        opened.is_some_and(|it| it != "0") && moves.is_some_and(|it| it.1.contains("switchover"))
+    });
+}

@@ -66,6 +66,7 @@ enum Health {
 struct Load {
     connections: u64,
     idle: u64,
+    opened_per_second: f64,
     packets_per_second: f64,
     bytes_in_per_second: f64,
     bytes_out_per_second: f64,
@@ -80,6 +81,7 @@ impl Add for Load {
         Self {
             connections: self.connections + other.connections,
             idle: self.idle + other.idle,
+            opened_per_second: self.opened_per_second + other.opened_per_second,
             packets_per_second: self.packets_per_second + other.packets_per_second,
             bytes_in_per_second: self.bytes_in_per_second + other.bytes_in_per_second,
             bytes_out_per_second: self.bytes_out_per_second + other.bytes_out_per_second,
@@ -132,12 +134,13 @@ pub(super) fn render(
         Column::Right("WEIGHT"),
         Column::Right("CONNS"),
         Column::Right("IDLE"),
+        Column::Right("NEW/S"),
         Column::Right("PKT/S"),
         Column::Right("BIT/S-IN"),
         Column::Right("OUT"),
     ]);
     if paths.is_none() {
-        table.hide(&["PKT/S", "BIT/S-IN", "OUT"]);
+        table.hide(&["NEW/S", "PKT/S", "BIT/S-IN", "OUT"]);
     }
     for row in rows.rows {
         table.push(row);
@@ -165,6 +168,7 @@ fn rates(paths: &[v1::TrafficPath]) -> Rates<'_> {
         };
         let service = rates.entry((vip.ip().to_string(), &path.service));
         let load = Load {
+            opened_per_second: path.opened_per_second,
             packets_per_second: path.frames_per_second,
             bytes_in_per_second: path.bytes_in_per_second,
             bytes_out_per_second: path.bytes_out_per_second,
@@ -317,7 +321,7 @@ fn total<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Load {
 /// The rows produced by one folding level.
 #[derive(Default)]
 struct Rows {
-    rows: Vec<[Cell; 10]>,
+    rows: Vec<[Cell; 11]>,
     /// A soft limit on the number of rows.
     rows_max: usize,
     is_folded: bool,
@@ -379,6 +383,7 @@ impl Rows {
             node.weight.map_or_else(|| ABSENT.into(), Cell::from),
             node.load.connections.into(),
             node.load.idle.into(),
+            format_rate(node.load.opened_per_second).into(),
             format_rate(node.load.packets_per_second).into(),
             format_rate(8.0 * node.load.bytes_in_per_second).into(),
             match (node.load.replies_bypass, node.load.bytes_out_per_second) {

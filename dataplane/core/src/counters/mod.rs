@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use model::ids::{ServerId, VirtualServiceId};
 
-use crate::counters::services::{ServiceCount, ServiceCounters};
+use crate::counters::services::{ConnectionCounts, ServiceCount, ServiceCounters};
 use crate::counters::traffic::{Traffic, Volume};
 use crate::offload::fast_path::Direction;
 use crate::{DropReason, FlowLabels, ForwardingTable, Verdict};
@@ -202,6 +202,11 @@ impl Counters {
         self.by_service.traffic()
     }
 
+    /// Returns the connections and their errors, by service and server.
+    pub fn connections(&self) -> BTreeMap<(VirtualServiceId, ServerId), ConnectionCounts> {
+        self.by_service.connections()
+    }
+
     /// Returns how often `event` has occurred.
     pub const fn event(&self, event: Event) -> u64 {
         self.events[event as usize]
@@ -249,6 +254,16 @@ impl Counters {
     pub(crate) fn count_held_released(&mut self, labels: FlowLabels) {
         self.count_event(Event::HeldReleased);
         self.by_service.count_held(labels, Verdict::Transmit);
+    }
+
+    #[inline]
+    pub(crate) fn count_opened(&mut self, labels: FlowLabels) {
+        self.count_event(Event::ConnectionOpened);
+        self.by_service.count_opened(labels);
+    }
+
+    pub(crate) fn count_retry(&mut self, labels: FlowLabels) {
+        self.by_service.count_retry(labels);
     }
 
     pub(crate) const fn count_event(&mut self, event: Event) {

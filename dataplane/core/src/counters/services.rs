@@ -13,7 +13,7 @@ use crate::hashing::ConfigMap;
 use crate::offload::fast_path::Direction;
 use crate::{Event, FlowLabels, ForwardingTable, Verdict};
 
-/// The maximum number of 48-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
+/// The maximum number of 64-byte rows: enough for 1,000 servers with 8 services and 8 verdicts
 /// each. Once the limit is reached, frames without a row are counted only in the totals.
 const ROWS_MAX: usize = 65_536;
 
@@ -31,6 +31,19 @@ pub(crate) struct ServiceCounters {
 struct Counts {
     frames: u64,
     traffic: Traffic,
+    /// These are counted in the row of [`Verdict::Transmit`].
+    opened: u64,
+    retries: u64,
+}
+
+/// The connections of one virtual service on one server, and their errors.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConnectionCounts {
+    pub opened: u64,
+    /// The SYNs that clients have retransmitted, because they got no reply.
+    pub retries: u64,
+    /// The frames that the forwarder has dropped.
+    pub dropped: u64,
 }
 
 /// The number of frames with one verdict, for one virtual service and server.
@@ -118,6 +131,15 @@ impl ServiceCounters {
     }
 
     #[inline]
+    pub(crate) fn count_opened(&mut self, labels: FlowLabels) {
+        self.update(labels, Verdict::Transmit, false, |it| it.opened += 1);
+    }
+
+    pub(crate) fn count_retry(&mut self, labels: FlowLabels) {
+        self.update(labels, Verdict::Transmit, false, |it| it.retries += 1);
+    }
+
+    #[inline]
     fn update(
         &mut self,
         labels: FlowLabels,
@@ -152,6 +174,24 @@ impl ServiceCounters {
         sums
     }
 
+    pub(crate) fn connections(&self) -> BTreeMap<(VirtualServiceId, ServerId), ConnectionCounts> {
+        let mut sums = BTreeMap::<_, ConnectionCounts>::new();
+        #[expect(clippy::disallowed_methods, reason = "a sum has no order")]
+        let rows: Vec<_> = self.rows.iter().collect();
+        for (row, counts) in rows {
+            let FlowLabels { service, server } = row.labels();
+            if let Some(path) = service.zip(server) {
+                let sum = sums.entry(path).or_default();
+                sum.opened += counts.opened;
+                sum.retries += counts.retries;
+                if let Some((Verdict::Drop(_), _)) = row.end() {
+                    sum.dropped += counts.frames;
+                }
+            }
+        }
+        sums
+    }
+
     /// Removes the rows of services and servers that are not in `table`.
     pub(crate) fn retain(&mut self, table: &ForwardingTable) {
         if self.rows.is_empty() {
@@ -174,6 +214,7 @@ impl ServiceCounters {
             .iter()
             .map(|(row, counts)| (*row, counts.frames))
             .collect();
+        rows.retain(|(_, frames)| *frames > 0);
         rows.sort_unstable();
         let by_service = |(row, frames): (Row, u64)| {
             let (verdict, held) = row.end()?;

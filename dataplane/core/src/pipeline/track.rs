@@ -27,6 +27,13 @@ pub(crate) struct Context<'a> {
     pub(crate) counters: &'a mut Counters,
 }
 
+fn labels(flow: Flow, server: ServerId) -> super::FlowLabels {
+    super::FlowLabels {
+        service: Some(flow.service()),
+        server: Some(server),
+    }
+}
+
 impl Context<'_> {
     /// Updates a connection's state and idle time for a client segment. The caller must already
     /// have checked the sequence number, because its own decision may depend on the result.
@@ -63,9 +70,11 @@ impl Context<'_> {
                     self.observe_sample(id, segment, now);
                 }
             }
-            SegmentKind::Syn if !entry.is_busy(now) => service
-                .activity
-                .record_retransmission(entry.flow.client(), now),
+            SegmentKind::Syn if !entry.is_busy(now) => {
+                let (flow, server) = (entry.flow, entry.binding.server);
+                service.activity.record_retransmission(flow.client(), now);
+                self.counters.count_retry(labels(flow, server));
+            }
             SegmentKind::Syn | SegmentKind::Reset => {}
         }
     }
@@ -91,7 +100,7 @@ impl Context<'_> {
         held: Option<(&[u8], Offload)>,
         now: Instant,
     ) -> Result<u32, DropReason> {
-        self.counters.count_event(Event::ConnectionOpened);
+        self.count_opened(owner.0, owner.1.server);
         if record == SyncState::Home {
             self.counters.count_event(Event::ConnectionAtHome);
         }
@@ -141,8 +150,13 @@ impl Context<'_> {
         let id = self.flows.connections.adopt_at_home(flow, home, syn, now);
         self.link(id);
         self.counters.count_event(Event::ConnectionAdopted);
-        self.counters.count_event(Event::ConnectionOpened);
+        self.count_opened(flow, home);
         Some(id)
+    }
+
+    #[inline]
+    pub(crate) fn count_opened(&mut self, flow: Flow, server: ServerId) {
+        self.counters.count_opened(labels(flow, server));
     }
 
     /// Counts an untracked packet. `shows_life` means that its connection may still be alive.

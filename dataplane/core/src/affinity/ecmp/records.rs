@@ -267,10 +267,10 @@ impl Ecmp {
                 connections.grant(id, wait.begins.filter(|_| is_new), now);
                 self.waits.remove(flow);
                 match (is_new, wait.intent) {
-                    (true, Intent::Open) => cx.counters.count_event(Event::ConnectionOpened),
+                    (true, Intent::Open) => cx.count_opened(flow, server),
                     (true, Intent::Move | Intent::Trial(_)) => {
                         cx.counters.count_event(Event::ConnectionMoved);
-                        cx.counters.count_event(Event::ConnectionOpened);
+                        cx.count_opened(flow, server);
                     }
                     (false, _) | (true, Intent::Known | Intent::Unknown) => {
                         cx.counters.count_event(Event::ConnectionJoined);

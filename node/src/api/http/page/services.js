@@ -26,8 +26,10 @@ export const MEMBERS_MAX = 5000;
 
 // ---- Services
 
-const TREE_HEADS =
-  ["VIP, service, server", "State", "Weight", "Connections", "Packets", "Bytes in", "Bytes out"];
+const TREE_HEADS = [
+  "VIP, service, server", "State", "Weight", "Connections", "New", "Packets", "Bytes in",
+  "Bytes out",
+];
 
 /** The VIPs that are open although the status does not list their servers. */
 let unlisted = [];
@@ -102,10 +104,11 @@ function searchVip(vip, words) {
 }
 
 function treeRow(kind, name, entry, weight, connections) {
-  const { reason, rate, bytesIn, bytesOut, isDirect, traffic } = entry;
+  const { reason, opened, rate, bytesIn, bytesOut, isDirect, traffic } = entry;
   const isCounted = !isDirect || bytesOut > 0;
   const out = [isCounted && perSecond(bytesOut, formatBytes), isDirect && note("bypass")];
-  const cells = [weight, connections, perSecond(rate), perSecond(bytesIn, formatBytes), out];
+  const cells =
+    [weight, connections, perSecond(opened), perSecond(rate), perSecond(bytesIn, formatBytes), out];
   return el(`tr.${kind}`, { title: Boolean(traffic) && describeTotals(traffic) },
     el("td", name), el("td", badge(entry), note(reason)),
     cells.map((value, i) => el("td", { "data-label": TREE_HEADS[i + 2] }, value)));
@@ -218,18 +221,26 @@ function serverCard(server, open) {
 function offerTable(server) {
   const knownSince = state.events.find((event) => event.at_unix_ms)?.at_unix_ms ?? clusterNow();
   const span = spanSince(knownSince, 24 * HOUR_MS);
-  const heads =
-    ["Service", "State", "Weight", "Connections", "Traffic", `Last ${formatDuration(span)}`];
+  const heads = [
+    "Service", "State", "Weight", "Connections", "Traffic", "Errors", "Check",
+    `Last ${formatDuration(span)}`,
+  ];
   const offers = server.services.map((offer) => ({ ...offer, ...judgeOffer(server, offer) }));
   const [shown, more] = limit(` ${server.name}`, problemsFirst(offers), SERVICES_FIRST, "service");
   const rows = shown.map((offer) => {
-    const { name, weight, weight_configured, connections } = offer;
+    const { name, weight, weight_configured, connections, traffic, checks } = offer;
+    const { opened } = cluster().ratesOf(name, "", server.name);
     return [
       name,
       [badge(offer), note(offer.reason)],
       [weight, weight !== weight_configured && note(`${weight_configured} configured`)],
-      connectionsLink(connections, { service: name, server: server.name }),
+      [connectionsLink(connections, { service: name, server: server.name }),
+        note(`${perSecond(opened)} new, ${formatCount(traffic?.opened ?? 0)} in all`)],
       describeTraffic(server, offer),
+      [`${formatCount(traffic?.retries ?? 0)} retries`,
+        note(`${formatCount(traffic?.dropped ?? 0)} drops`)],
+      checks ? [formatDuration(checks.last_us / 1000), note(`${formatCount(checks.failed)} failed`)]
+        : note("none"),
       healthHistory(server, offer, knownSince, span),
     ];
   });
