@@ -30,7 +30,7 @@ pub use host::workers::runtime;
 pub use host::{
     BgpStream, Caller, Change, ConnectOptions, ConnectionInfo, EthernetLink, Host, HostFirewall,
     HostFloating, IfaceView, Keyring, Linux, Listener, LogContents, LogDisk, LogLimits, Pings,
-    Routes, RpcConnection, Run, StaticNetwork, View,
+    Routes, RpcConnection, Run, StaticNetwork, TcpSocket, View,
 };
 pub use rules::{BadRule, Rule, Rules};
 pub use settings::{DEFAULT_PATH, Settings, SettingsError};

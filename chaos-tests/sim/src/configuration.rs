@@ -84,6 +84,10 @@ pub(crate) fn prober(serial: u16) -> Ipv4Addr {
     Ipv4Addr::new(10, 9, 1, number((serial % CLIENTS).into(), 1))
 }
 
+pub(crate) fn is_client(address: Ipv4Addr) -> bool {
+    (client(0)..=client(CLIENTS - 1)).contains(&address)
+}
+
 pub(crate) fn is_prober(address: Ipv4Addr) -> bool {
     (prober(0)..=prober(CLIENTS - 1)).contains(&address)
 }
@@ -283,9 +287,12 @@ impl Pool {
             );
             return;
         }
+        // The simulated machines list no sockets, and their UDP services have no check.
+        let ports = format!(" ports=tcp:{}", port(index));
+        let ports = if host.is_floating { &ports } else { "" };
         let _ = writeln!(
             text,
-            "VirtualHost host{index}{options}\n  Address {address}"
+            "VirtualHost host{index}{options}{ports} verify=possible\n  Address {address}"
         );
         if index == 0 && self.has_spare_vip {
             let _ = writeln!(text, "  Address {}", vip(SPARE_VIP));

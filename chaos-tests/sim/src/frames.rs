@@ -44,7 +44,7 @@ pub(crate) enum FrameKind {
     /// A client's packet that no server would accept.
     Misdirected { to: MacAddr, segment: Segment },
     /// The reply of a `nat` server, translated for the client.
-    Reply { client: Endpoint },
+    Reply { client: Endpoint, host: usize },
     /// An RST sent to a client for an unknown connection.
     Reset { client: Endpoint },
     /// A packet that is relayed to another ATM.
@@ -136,7 +136,11 @@ fn classify_arp(arp: &[u8]) -> Option<FrameKind> {
 }
 
 fn classify_ip(to: MacAddr, outer: &[u8]) -> Option<FrameKind> {
-    if let Some(atm) = configuration::atm_of(to) {
+    // The reply to a probe goes to an ATM too.
+    if let Some(atm) = configuration::atm_of(to)
+        && !(configuration::is_virtual(address(outer, 12)?)
+            && address(outer, 16)? == configuration::atm(atm, 0))
+    {
         return Some(FrameKind::Relayed { atm });
     }
     let is_tunnelled = *outer.get(9)? == IPIP;
@@ -149,9 +153,10 @@ fn classify_ip(to: MacAddr, outer: &[u8]) -> Option<FrameKind> {
     };
     let (from_port, to_port) = (bytes(data, 0)?, bytes(data, 2)?);
     let (from_port, to_port) = (u16::from_be_bytes(from_port), u16::from_be_bytes(to_port));
-    if configuration::is_virtual(source) {
-        let client = (destination, to_port);
-        let reply = (data[13] == SYN | ACK).then_some(FrameKind::Reply { client });
+    // A probe of a `nat` server has the VIP as its source.
+    if configuration::is_virtual(source) && data[13] != SYN {
+        let (client, host) = ((destination, to_port), from_port.checked_sub(PORT)?.into());
+        let reply = (data[13] == SYN | ACK).then_some(FrameKind::Reply { client, host });
         return reply.or((data[13] == RST).then_some(FrameKind::Reset { client }));
     }
     let segment = Segment {

@@ -111,6 +111,9 @@ impl Operators {
                             problems: problems.collect(),
                             summary: found.summary,
                         };
+                        if !said.ok {
+                            tracing::info!(ms = now_ns() / 1_000_000, said.summary, "status");
+                        }
                         self.history
                             .borrow_mut()
                             .fact(now_ns(), Op::Assessment(said));

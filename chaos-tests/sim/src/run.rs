@@ -3,6 +3,7 @@
 mod addresses;
 mod cluster;
 mod ethernet;
+mod handshakes;
 mod liveness;
 mod migration;
 mod nemesis;
@@ -295,6 +296,7 @@ struct World<'a> {
     connections: Connections,
     /// The clients of the liveness mode.
     probes: Probes,
+    handshakes: handshakes::Handshakes,
     checker: Checker,
     promises: Promises,
     addresses: Addresses,
@@ -357,6 +359,7 @@ impl<'a> World<'a> {
             rng,
             connections: Connections::default(),
             probes: Probes::default(),
+            handshakes: handshakes::Handshakes::default(),
             checker: Checker::default(),
             promises: Promises::new(shape.atms),
             addresses: Addresses::new(shape),
@@ -446,6 +449,7 @@ impl<'a> World<'a> {
             self.send(segment);
         }
         self.send_probes();
+        self.send_handshakes();
         self.ask_for_vip();
     }
 

@@ -474,7 +474,7 @@ impl Startup {
         // Start the tracker first, so that no election prefers this ATM before its tracked checks
         // have run.
         let tracker = Tracker::start(node(), &shared.file.config);
-        evidence::sample_at_start(this, &shared.file);
+        evidence::sample_at_start(this, &*shared.host, &shared.file);
         tasks.spawn(tracker.run(shared.dataplane.engine().clone()));
         self.peer_service.start(Consensus {
             me: this.id.0,

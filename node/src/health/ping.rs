@@ -32,6 +32,14 @@ pub(super) struct Pinger {
 }
 
 impl Pinger {
+    /// Creates a pinger that asks `replacement`, if there is one, and sends nothing.
+    pub(super) fn new(replacement: Option<Pings>) -> Self {
+        Self {
+            replacement,
+            ..Self::default()
+        }
+    }
+
     /// Succeeds if `address` replies within `timeout`.
     pub(super) async fn ping(&self, address: IpAddr, timeout: Duration) -> Result<(), CheckError> {
         self.ping_with(PAYLOAD, address, timeout).await

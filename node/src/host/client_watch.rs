@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use conf::Prefix;
 
+use super::Host;
 use super::tcp_sockets::{self, SOCKETS_MAX, TcpSocket};
 
 /// A handshake is stuck once its SYN-ACK has been retransmitted this often, which takes up to 3 s.
@@ -48,7 +49,7 @@ pub(crate) struct Sample {
 impl Sample {
     /// Samples the connections to `addresses` from outside the `near` networks. This blocks
     /// briefly.
-    pub(crate) fn take(addresses: &BTreeSet<IpAddr>, near: &[Prefix]) -> Self {
+    pub(crate) fn take(host: &dyn Host, addresses: &BTreeSet<IpAddr>, near: &[Prefix]) -> Self {
         if addresses.is_empty() {
             return Self::default();
         }
@@ -63,8 +64,8 @@ impl Sample {
             all.filter(|it| addresses.contains(&it.address) && is_remote(it.client))
                 .collect()
         };
-        let completed = tcp_sockets::accepted().unwrap_or_default();
-        let mut stuck = tcp_sockets::half_open().unwrap_or_default();
+        let completed = tcp_sockets::accepted(host).unwrap_or_default();
+        let mut stuck = tcp_sockets::half_open(host).unwrap_or_default();
         // An incomplete list may lack the connections that show that the address works.
         stuck.retain(|it| {
             it.retransmissions >= RETRANSMISSIONS_MIN && completed.len() < SOCKETS_MAX

@@ -15,6 +15,7 @@ use dataplane::{
 };
 use futures_util::future::BoxFuture;
 use model::state::IfaceEntry;
+use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -28,7 +29,7 @@ use super::listener::PeerListener;
 use super::routing::RouteMonitor;
 use super::{
     ConnectOptions, Host, HostFirewall, HostFloating, Listener, LogContents, LogDisk, ProcessState,
-    Programs, Routes, connector, helper,
+    Programs, Routes, connector, helper, tcp_sockets,
 };
 use crate::rules::Rules;
 
@@ -62,8 +63,35 @@ impl Host for Linux {
         RandomState::new().hash_one(())
     }
 
-    fn can_probe(&self) -> bool {
-        true
+    fn handshake<'a>(
+        &'a self,
+        to: SocketAddr,
+        port: u16,
+        interface: Option<&'a str>,
+    ) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(checks::half_open::handshake(to, port, interface))
+    }
+
+    fn tcp_sockets(&self, states: u32) -> io::Result<Vec<tcp_sockets::TcpSocket>> {
+        tcp_sockets::list(states, tcp_sockets::SOCKETS_MAX)
+    }
+
+    fn look_up_route(&self, to: IpAddr, from: Option<IpAddr>) -> io::Result<IpAddr> {
+        /// The port is arbitrary.
+        const DISCARD: u16 = 9;
+        let Some(from) = from else {
+            return dataplane::network::source_towards(to);
+        };
+        let to = SocketAddr::new(to, DISCARD);
+        let socket = Socket::new(Domain::for_address(to), Type::DGRAM, None)?;
+        // This allows a source address that the host does not have.
+        let allowed = match from {
+            IpAddr::V4(_) => socket.set_ip_transparent_v4(true),
+            IpAddr::V6(_) => socket.set_ip_transparent_v6(true),
+        };
+        // If that is refused, the lookup uses one of the host's own addresses.
+        let _unbound = allowed.and_then(|()| socket.bind(&SocketAddr::new(from, 0).into()));
+        socket.connect(&to.into()).map(|()| from)
     }
 
     fn pause(&self, time: Duration) -> io::Result<()> {

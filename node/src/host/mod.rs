@@ -74,6 +74,7 @@ pub(crate) use programs::Programs;
 pub use programs::Run;
 pub use routing::{IfaceView, View};
 pub use static_network::StaticNetwork;
+pub use tcp_sockets::TcpSocket;
 
 /// The cap on the file descriptor limit, over twice what 16,000 connections and 8,000 checks need.
 /// Child programs inherit the limit, and some are slow to close a million descriptors.
@@ -198,9 +199,26 @@ pub trait Host: Send + Sync {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Returns true if this host's own sockets reach the cluster's VIPs, as its probes need.
-    fn can_probe(&self) -> bool {
-        false
+    /// Opens a TCP connection halfway, and resets it. See [`checks::half_open::handshake`].
+    fn handshake<'a>(
+        &'a self,
+        _to: SocketAddr,
+        _port: u16,
+        _interface: Option<&'a str>,
+    ) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
+    }
+
+    /// Lists the TCP sockets whose state is in a set of bits, as in sock_diag(7): all of them, or
+    /// a sample on a busy host. This blocks briefly.
+    fn tcp_sockets(&self, _states: u32) -> io::Result<Vec<TcpSocket>> {
+        Ok(Vec::new())
+    }
+
+    /// Looks up the route to an address, and returns the source address. `from` selects that
+    /// address, which this host need not have. Nothing is sent.
+    fn look_up_route(&self, _to: IpAddr, _from: Option<IpAddr>) -> io::Result<IpAddr> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Returns a replacement for ICMP echo requests, on a host without raw sockets.

@@ -8,6 +8,8 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
 
+use super::Host;
+
 // The constants and layouts are those of linux/netlink.h and linux/inet_diag.h.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST_DUMP: u16 = 0x301;
@@ -33,8 +35,9 @@ pub(crate) const SOCKETS_MAX: usize = 4096;
 /// The largest datagram that the kernel sends in a dump.
 const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
 
+/// One TCP socket of this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TcpSocket {
+pub struct TcpSocket {
     pub(crate) address: SocketAddr,
     /// The other end's address. It is unspecified for a listener.
     pub(crate) peer: SocketAddr,
@@ -76,23 +79,23 @@ impl TcpSocket {
 
 /// Returns connections that this host has accepted, also closed ones: all of them, or a sample on a
 /// busy host. This blocks briefly.
-pub(crate) fn accepted() -> io::Result<Vec<TcpSocket>> {
-    let ports = BTreeSet::from_iter(list(LISTENING)?.iter().map(|it| it.address.port()));
-    let mut all = list(CONNECTED)?;
+pub(crate) fn accepted(host: &dyn Host) -> io::Result<Vec<TcpSocket>> {
+    let ports = BTreeSet::from_iter(listeners(host)?.iter().map(|it| it.address.port()));
+    let mut all = host.tcp_sockets(CONNECTED)?;
     all.retain(|it| ports.contains(&it.address.port()));
     Ok(all)
 }
 
 /// Returns the connections whose SYN-ACK has not been acknowledged, or a sample of them. This
 /// blocks briefly.
-pub(crate) fn half_open() -> io::Result<Vec<TcpSocket>> {
-    list(SYN_RECEIVED)
+pub(crate) fn half_open(host: &dyn Host) -> io::Result<Vec<TcpSocket>> {
+    host.tcp_sockets(SYN_RECEIVED)
 }
 
 /// Returns all connections that their programs have not closed. Fails if there are `most`
 /// of them or more. This takes about 1 µs for each.
 pub(crate) fn open(most: usize) -> io::Result<Vec<TcpSocket>> {
-    let mut all = list_up_to(CONNECTED & !TIME_WAIT | SYN_RECEIVED, most)?;
+    let mut all = list(CONNECTED & !TIME_WAIT | SYN_RECEIVED, most)?;
     if all.len() >= most {
         return Err(io::Error::other("too many sockets"));
     }
@@ -100,15 +103,11 @@ pub(crate) fn open(most: usize) -> io::Result<Vec<TcpSocket>> {
     Ok(all)
 }
 
-pub(crate) fn listeners() -> io::Result<Vec<TcpSocket>> {
-    list(LISTENING)
+pub(crate) fn listeners(host: &dyn Host) -> io::Result<Vec<TcpSocket>> {
+    host.tcp_sockets(LISTENING)
 }
 
-fn list(states: u32) -> io::Result<Vec<TcpSocket>> {
-    list_up_to(states, SOCKETS_MAX)
-}
-
-fn list_up_to(states: u32, most: usize) -> io::Result<Vec<TcpSocket>> {
+pub(super) fn list(states: u32, most: usize) -> io::Result<Vec<TcpSocket>> {
     let mut all = dump(AddressFamily::INET, states, most)?;
     // The kernel may have no IPv6.
     all.extend(dump(AddressFamily::INET6, states, most).unwrap_or_default());
@@ -198,7 +197,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.7:0").unwrap();
         let address = listener.local_addr().unwrap();
         let find = |all: Vec<TcpSocket>| all.into_iter().find(|it| it.address == address);
-        let found = find(list(LISTENING).unwrap()).unwrap();
+        let found = find(list(LISTENING, SOCKETS_MAX).unwrap()).unwrap();
         assert!(found.accepts(address.ip()) && !found.accepts(Ipv4Addr::LOCALHOST.into()));
     }
 
@@ -208,7 +207,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let _client = std::net::TcpStream::connect(address).unwrap();
         let find = || {
-            list_up_to(CONNECTED, usize::MAX)
+            list(CONNECTED, usize::MAX)
                 .unwrap()
                 .into_iter()
                 .find(|it| it.address == address)

@@ -34,7 +34,7 @@ pub(crate) use port::SimPort;
 pub(crate) use programs::RoleChange;
 use rand::prelude::*;
 use rand_pcg::Pcg64;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tonic::transport::{Channel, Endpoint};
 
 /// The shortest time between two batches of the packet engine.
@@ -69,6 +69,13 @@ pub(crate) struct Conditions {
     pub(crate) netlink_hangs: bool,
 }
 
+/// The SYN of one of the ATM's probes. The probe passes if `reply` is used.
+pub(crate) struct Handshake {
+    pub(crate) to: SocketAddr,
+    pub(crate) from_port: u16,
+    pub(crate) reply: oneshot::Sender<()>,
+}
+
 /// A simulated machine. Its disk, clock and ports survive restarts of the ATM.
 pub(crate) struct Machine {
     pub(crate) name: String,
@@ -84,6 +91,7 @@ pub(crate) struct Machine {
     /// The addresses for which the routing daemon has a route from the ATM.
     routes: Arc<Mutex<BTreeSet<Ipv4Addr>>>,
     role_changes: Arc<Mutex<Vec<RoleChange>>>,
+    handshakes: Mutex<Vec<Handshake>>,
     longest_silence: Option<Duration>,
     /// The addresses that keepalived has on this machine, or `None` if it does not run.
     pub(crate) keepalived: watch::Sender<Option<Vec<IpAddr>>>,
@@ -130,6 +138,7 @@ impl Machine {
             conditions,
             routes: Arc::default(),
             role_changes: Arc::default(),
+            handshakes: Mutex::default(),
             longest_silence,
             election: Notify::new(),
             has_cached_reply: AtomicBool::new(false),
@@ -192,6 +201,11 @@ impl Machine {
     /// Returns the promotions and demotions that `Notify` programs have made since the last call.
     pub(crate) fn take_role_changes(&self) -> Vec<RoleChange> {
         std::mem::take(&mut lock(&self.role_changes))
+    }
+
+    /// Returns the probes that the ATM has begun since the last call.
+    pub(crate) fn take_handshakes(&self) -> Vec<Handshake> {
+        std::mem::take(&mut lock(&self.handshakes))
     }
 
     pub(crate) fn set_conditions(&self, conditions: Conditions) {
@@ -351,6 +365,31 @@ impl Host for Machine {
             .has_cached_reply
             .load(Ordering::Relaxed)
             .then(|| crate::configuration::atm_mac(0)))
+    }
+
+    fn handshake<'a>(
+        &'a self,
+        to: SocketAddr,
+        from_port: u16,
+        _: Option<&'a str>,
+    ) -> BoxFuture<'a, io::Result<()>> {
+        let (reply, replied) = oneshot::channel();
+        lock(&self.handshakes).push(Handshake {
+            to,
+            from_port,
+            reply,
+        });
+        Box::pin(async move {
+            if replied.await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            Ok(())
+        })
+    }
+
+    fn look_up_route(&self, _: IpAddr, from: Option<IpAddr>) -> io::Result<IpAddr> {
+        let own = self.addresses().first().copied();
+        from.or(own).ok_or(io::ErrorKind::NetworkUnreachable.into())
     }
 
     fn pings(&self) -> Option<Pings> {

@@ -98,7 +98,7 @@ impl World<'_> {
             }
             FrameKind::ArpClaim { address } => self.router.learn(address, atm),
             FrameKind::Forwarded { server, segment } => self.reach_server(atm, server, segment),
-            FrameKind::Reply { client } => self.probes.answer(client),
+            FrameKind::Reply { client, host } => self.reply_to(client, host),
             FrameKind::Reset { client } => self.connections.reset(client),
             FrameKind::Beacon
             | FrameKind::Misdirected { .. }
@@ -113,7 +113,7 @@ impl World<'_> {
         if method == Method::Tunnel && self.cluster.faults.has(Fault::NoTunnels { atm }) {
             return;
         }
-        if !configuration::is_prober(segment.client.0) {
+        if configuration::is_client(segment.client.0) {
             // While two ATMs own the address, each may choose a server for the same connection.
             let is_private = self.cluster.has_no_backup(atm) || self.promises.may_overlap();
             let only_at = is_private.then_some(atm);
@@ -123,7 +123,7 @@ impl World<'_> {
         } else if self.cluster.faults.has(Fault::DeadServer { server }) {
             // A dead server takes no new connections.
         } else if method != Method::Nat {
-            self.probes.answer(segment.client);
+            self.reply_to(segment.client, segment.host);
         } else if let Some(gateway) = self.router.neighbour(GATEWAY) {
             let mac = configuration::atm_mac(gateway);
             let is_udp = self.cluster.shape.hosts[segment.host].is_udp;

@@ -4,15 +4,14 @@
 //! the ATMs are neighbours.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Prefix};
-use dataplane::network::source_towards;
 use model::Instant;
 use model::state::State;
 use proto::peer::v1::RecentClient;
-use socket2::{Domain, Socket, Type};
 
 use super::Evidence;
 use crate::cluster::Node;
@@ -59,14 +58,20 @@ impl Sample {
 }
 
 /// Samples this ATM's clients and checks the routes, until the task is aborted.
-pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evidence: &Evidence) {
+pub(super) async fn run(
+    node: &Node,
+    dataplane: &Dataplane,
+    host: &Arc<dyn Host>,
+    evidence: &Evidence,
+) {
     let (mut sample, mut watch) = (Sample::default(), ClientWatch::default());
     loop {
         next_poll(&*node.clock, INTERVAL).await;
         let (floating, balanced) = find_sources(node, evidence);
         let (own, sends_from) = (node.read(find_own_networks), dataplane.sends_from());
+        let kernel = Arc::clone(host);
         let find = move || {
-            let sockets = client_watch::Sample::take(&floating, &own);
+            let sockets = client_watch::Sample::take(&*kernel, &floating, &own);
             let accepted = sockets
                 .clients()
                 .map(|(vip, address)| Client { vip, address });
@@ -74,8 +79,9 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
             clients.extend(balanced);
             // Leave out containers, and clients that only a rule or a `Route` line makes reachable.
             let is_routed = |it: &Client| {
+                let source = || kernel.look_up_route(it.address, None);
                 !own.iter().any(|network| network.contains(it.address))
-                    && source_towards(it.address).is_ok_and(|from| sends_from.contains(&from))
+                    && source().is_ok_and(|from| sends_from.contains(&from))
             };
             let clients = Vec::from_iter(clients);
             let by_vip = clients.chunk_by(|a, b| a.vip == b.vip);
@@ -83,7 +89,7 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
                 by_vip.flat_map(|it| it.iter().copied().filter(is_routed).take(PER_VIP_MAX));
             (Vec::from_iter(chosen.take(CLIENTS_MAX)), sockets)
         };
-        let (found, sockets) = host::blocking(host, find).await.unwrap_or_default();
+        let (found, sockets) = host::blocking(&**host, find).await.unwrap_or_default();
         sample.update(found, node.clock.now());
         let own = Vec::from_iter(sample.0.iter().map(|(it, _)| RecentClient {
             vip: address_to(&it.vip),
@@ -101,8 +107,8 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, host: &dyn Host, evi
         let plan = evidence.plan();
         let all = BTreeSet::from_iter(all.filter(|it| plan.verifies(it.vip)));
         let lost = find_unreachable(&all, |it| {
-            let is_floating = plan.floating.contains_key(&it.vip);
-            source_towards(it.address).is_ok() && !(is_floating && is_refused_by_rule(it))
+            let from = plan.floating.contains_key(&it.vip).then_some(it.vip);
+            host.look_up_route(it.address, from).is_ok()
         });
         let monitor = &node.local.monitor;
         let lost = lost.map(|it| Finding::new(it.vip, it.address));
@@ -150,22 +156,6 @@ fn find_own_networks(state: &State) -> Vec<Prefix> {
     let floating = model::floating::addresses(state).into_iter();
     let networks = floating.map(|it| Prefix::new(it.address, it.prefix_len));
     routes.chain(networks).collect()
-}
-
-/// Returns true if the kernel's route lookup fails with the VIP as the source. Nothing is sent.
-fn is_refused_by_rule(Client { vip, address }: Client) -> bool {
-    /// The port is arbitrary.
-    const DISCARD: u16 = 9;
-    let (from, to) = (SocketAddr::new(vip, 0), SocketAddr::new(address, DISCARD));
-    let bound = Socket::new(Domain::for_address(to), Type::DGRAM, None).and_then(|socket| {
-        // This allows a source address that the host does not have.
-        match vip {
-            IpAddr::V4(_) => socket.set_ip_transparent_v4(true)?,
-            IpAddr::V6(_) => socket.set_ip_transparent_v6(true)?,
-        }
-        socket.bind(&from.into()).map(|()| socket)
-    });
-    bound.is_ok_and(|socket| socket.connect(&to.into()).is_err())
 }
 
 /// Returns a client of a VIP none of whose clients has a route. A single one may have been banned.

@@ -135,8 +135,6 @@ pub(crate) struct Evidence {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// False on a host that cannot probe, which then has no evidence and needs none.
-    is_enabled: bool,
     plan: Arc<Plan>,
     schedule: Schedule,
     activity: BTreeMap<VirtualServiceId, Activity>,
@@ -284,7 +282,7 @@ impl Evidence {
         // The task's plan may lag behind `state`, and would then lack a new service.
         let plan = Plan::new(state);
         let shared = self.shared.lock();
-        let Some(name) = status.active.clone().filter(|_| shared.is_enabled) else {
+        let Some(name) = status.active.clone() else {
             return;
         };
         let own = shared.own(state, now);

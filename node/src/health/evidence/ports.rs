@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use failover::condition::Status;
@@ -40,13 +41,13 @@ type Defects = BTreeMap<Endpoint, (Defect, Status)>;
 
 /// Keeps the addresses of `file` away from this ATM until the first sample, if it lacks a listener.
 /// A preferred ATM would otherwise take them back before its program has started.
-pub(crate) fn sample_at_start(node: &Node, file: &ClusterFile) {
+pub(crate) fn sample_at_start(node: &Node, host: &dyn Host, file: &ClusterFile) {
     let hosts = file.config.virtual_hosts.iter();
     let hosts = Vec::from_iter(hosts.filter(|it| plan::needs_listeners(it)));
     if hosts.is_empty() || node.is_portless {
         return;
     }
-    let Ok(listeners) = tcp_sockets::listeners() else {
+    let Ok(listeners) = tcp_sockets::listeners(host) else {
         return;
     };
     let mut addresses = BTreeSet::new();
@@ -65,7 +66,7 @@ pub(crate) fn sample_at_start(node: &Node, file: &ClusterFile) {
 }
 
 /// Samples the ports until the task is aborted.
-pub(super) async fn run(node: &Node, host: &dyn Host, evidence: &Evidence) {
+pub(super) async fn run(node: &Node, host: &Arc<dyn Host>, evidence: &Evidence) {
     let (mut defects, mut watched) = (Defects::new(), Vec::new());
     // Wait for the first plan.
     evidence.ports_are_due.notified().await;
@@ -131,22 +132,23 @@ fn find_failing(node: &Node, evidence: &Evidence) -> BTreeSet<Endpoint> {
 
 /// Returns the listeners and, if a port `is_failing`, the connections. Returns `None` on an error.
 async fn sample_sockets(
-    host: &dyn Host,
+    host: &Arc<dyn Host>,
     plan: &Plan,
     is_failing: bool,
 ) -> Option<(Vec<TcpSocket>, Vec<TcpSocket>)> {
     if !is_failing && !plan.floating.values().any(|it| it.needs_listeners) {
         return Some(Default::default());
     }
+    let kernel = Arc::clone(host);
     let list = move || {
         let connections = if is_failing {
-            tcp_sockets::accepted().ok()?
+            tcp_sockets::accepted(&*kernel).ok()?
         } else {
             Vec::new()
         };
-        Some((tcp_sockets::listeners().ok()?, connections))
+        Some((tcp_sockets::listeners(&*kernel).ok()?, connections))
     };
-    host::blocking(host, list).await.ok()?
+    host::blocking(&**host, list).await.ok()?
 }
 
 fn listens(listeners: &[TcpSocket], address: IpAddr, port: u16) -> bool {

@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use checks::half_open::handshake;
 use conf::Protocol;
 use dataplane_core::PROBE_PORT;
 use futures_util::future::try_join_all;
@@ -92,7 +91,8 @@ impl Sender {
         let from = if kind == Kind::Tcp { PROBE_PORT } else { 0 };
         match timeout(
             TIMEOUT,
-            handshake(SocketAddr::new(address, port), from, interface),
+            self.host
+                .handshake(SocketAddr::new(address, port), from, interface),
         )
         .await
         {

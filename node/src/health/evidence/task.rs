@@ -38,25 +38,17 @@ pub(crate) async fn run(
     if node.is_portless {
         return std::future::pending().await;
     }
-    evidence.shared.lock().is_enabled = host.can_probe();
     let sender = Sender {
         dataplane,
-        pinger: Pinger::default(),
+        pinger: Pinger::new(host.pings()),
         host: Arc::clone(&host),
     };
     let (methods, planned) = watch::channel(BTreeMap::new());
-    let check_paths = async {
-        if host.can_probe() {
-            tokio::join!(
-                clients::run(&node, &sender.dataplane, &*host, &evidence),
-                mtu::run(&node, &sender.dataplane, &sender.pinger, &evidence),
-                ports::run(&node, &*host, &evidence),
-            );
-        }
-    };
     tokio::join!(
-        check_paths,
-        follow_state(&node, &*host, &evidence, methods),
+        clients::run(&node, &sender.dataplane, &host, &evidence),
+        mtu::run(&node, &sender.dataplane, &sender.pinger, &evidence),
+        ports::run(&node, &host, &evidence),
+        follow_state(&node, &evidence, methods),
         send_probes(&node, &evidence, &sender, planned),
         record_outages(&node, &evidence),
     );
@@ -65,12 +57,7 @@ pub(crate) async fn run(
 type Methods = BTreeMap<Endpoint, Method>;
 
 /// Keeps the plan and the schedule up to date.
-async fn follow_state(
-    node: &Node,
-    host: &dyn Host,
-    evidence: &Evidence,
-    methods: watch::Sender<Methods>,
-) {
+async fn follow_state(node: &Node, evidence: &Evidence, methods: watch::Sender<Methods>) {
     let (mut changes, mut is_first) = (node.state_machine.watch(), true);
     loop {
         // A stale state may name addresses that now belong to somebody else.
@@ -84,20 +71,13 @@ async fn follow_state(
         if std::mem::take(&mut is_first) || before.floating != plan.floating {
             evidence.ports_are_due.notify_one();
         }
-        if host.can_probe() {
-            let all = plan.methods(&node.local.name);
-            let holders = node.read(|state| {
-                let endpoints = all.keys();
-                endpoints
-                    .map(|at| (*at, holder(node, state, *at)))
-                    .collect()
-            });
-            let mut shared = evidence.shared.lock();
-            shared.schedule.follow(&holders, node.clock.now());
-            shared.clients.retain(|it, _| all.contains_key(it));
-            drop(shared);
-            methods.send_replace(all);
-        }
+        let all = plan.methods(&node.local.name);
+        let holders = node.read(|state| {
+            BTreeMap::from_iter(all.keys().map(|at| (*at, holder(node, state, *at))))
+        });
+        (evidence.shared.lock().schedule).follow(&holders, node.clock.now());
+        (evidence.shared.lock().clients).retain(|it, _| all.contains_key(it));
+        methods.send_replace(all);
         evidence.changed.notify_one();
         rest(node, begun).await;
         if changes.changed().await.is_err() {

@@ -81,7 +81,7 @@ impl ConnectionCounter {
     fn scan_now(&mut self, vips: &BTreeSet<IpAddr>, nat: Option<IpAddr>) -> Option<v1::Sockets> {
         self.count = None;
         let (listeners, open) = (
-            tcp_sockets::listeners().ok()?,
+            tcp_sockets::listeners(&crate::Linux).ok()?,
             tcp_sockets::open(SOCKETS_MAX).ok()?,
         );
         self.endpoints

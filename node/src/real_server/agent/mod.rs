@@ -520,15 +520,15 @@ impl AgentTask {
 
     /// Samples the clients' connections. Those from the ATMs are health checks and probes.
     async fn watch_clients(&mut self) {
-        let part = self.selector.current().part.as_ref();
-        let Some(part) = part.filter(|_| self.host.can_probe()) else {
+        let Some(part) = &self.selector.current().part else {
             return self.client_watch = ClientWatch::default();
         };
         let own = (part.method == Method::Nat).then_some(part.address);
         let addresses = part.vips.iter().copied().chain(own).collect();
         let atms = self.followed.keys().chain(self.senders.values().flatten());
         let atms = Vec::from_iter(atms.map(|it| conf::Prefix::new(*it, u8::MAX)));
-        let take = move || client_watch::Sample::take(&addresses, &atms);
+        let host = Arc::clone(&self.host);
+        let take = move || client_watch::Sample::take(&*host, &addresses, &atms);
         let sample = crate::host::blocking(&*self.host, take).await;
         self.client_watch
             .update(sample.unwrap_or_default(), |_| false);
