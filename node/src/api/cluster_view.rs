@@ -244,6 +244,7 @@ impl<'n> ClusterView<'n> {
             warnings.extend(conditions.warnings().map(|it| Warning {
                 host: atm.to_owned(),
                 topic: it.kind.name(),
+                subject: it.subject.clone(),
                 text: it.text.clone(),
             }));
         }

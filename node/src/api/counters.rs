@@ -204,6 +204,7 @@ fn add_up(state: &State, answers: Vec<Answer<v1::GetCountersResponse>>) -> v1::G
             }
         }
         sum.by_interface.extend(answer.by_interface);
+        sum.floating.extend(answer.floating);
     }
     let usage = Usage { parts };
     let total = usage.sum();

@@ -100,6 +100,7 @@ impl StatusSources {
         let mut warnings = Vec::from_iter(of_servers.map(|(host, text)| Warning {
             host,
             topic: SERVER_TOPIC,
+            subject: String::new(),
             text,
         }));
         notices.extend(warnings.iter().map(|warning| warning.text.clone()));
@@ -188,6 +189,7 @@ impl StatusSources {
         (self.dataplane.is_standby() && !is_reported).then(|| Warning {
             host: name.clone(),
             topic: STANDBY_TOPIC,
+            subject: String::new(),
             text: format!("the cluster stands by until {name} finds the addresses unused"),
         })
     }

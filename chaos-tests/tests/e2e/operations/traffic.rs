@@ -198,9 +198,10 @@ fn a_pair_shows_the_traffic_and_the_moves_of_its_address() {
         let all: GetCountersResponse = cluster.atmctl_json(&owner, &["counters"]);
         all.floating.get("10.1.0.100").copied()
     };
-    let Some(before) = counted() else {
+    if cluster.counter(&owner, "bypassed") == 0 {
         return chaos_tests::lab::skipped("this kernel has no fast path");
-    };
+    }
+    let before = counted().unwrap();
     let listener = cluster.inside(&owner, || TcpListener::bind(("0.0.0.0", PORT)).unwrap());
     let exchange = || {
         let mut client = cluster.inside("client", || {

@@ -69,6 +69,18 @@ fn a_route_that_the_backup_could_not_add_is_found() {
     expect_while(&cluster, &backup, ["ip route del 10.7.0.0/24", add], text);
 }
 
+/// Accepts connections at port 8080 of `host`, and keeps them open until the test ends.
+fn accept_all(cluster: &TestCluster, host: &str) {
+    let listener = cluster.inside(host, || TcpListener::bind("0.0.0.0:8080").unwrap());
+    std::thread::spawn(move || Vec::from_iter(listener.incoming().map_while(Result::ok)));
+}
+
+/// Returns a route that drops the packets to the client's network.
+fn blackhole_for_clients(cluster: &TestCluster) -> String {
+    let network = conf::Prefix::new(cluster.host("client").address().into(), 28);
+    format!("blackhole {network}")
+}
+
 /// Opens a connection from the client. Then adds an `object` of ip(8) on `backup`, with these
 /// `arguments`, which takes away the way back.
 fn expect_missing_route(
@@ -99,11 +111,49 @@ fn a_backup_without_a_route_to_the_clients_of_a_floating_address_is_found() {
     let text = floating("").replace("EndAtmPool", " AddAtm 10.1.0.3\nEndAtmPool");
     let (cluster, backup) = start(Spec::file(text).lab(|lab| lab.client_behind_router(None)));
     let (active, _) = cluster.active();
-    let listener = cluster.inside(&active, || TcpListener::bind("0.0.0.0:8080"));
-    let _listener = listener.unwrap();
-    let route = format!("blackhole {}", cluster.host("client").address());
+    accept_all(&cluster, &active);
+    let route = blackhole_for_clients(&cluster);
     expect_missing_route(&cluster, &backup, 8080, "route", &route);
     expect_missing_route(&cluster, &backup, 8080, "rule", "from 10.1.0.100 prohibit");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn an_owner_without_a_route_to_its_clients_gives_way_but_not_for_a_ban() {
+    require_lab!();
+    let text = floating("").replace("EndAtmPool", " AddAtm 10.1.0.3\nEndAtmPool");
+    let (cluster, backup) = start(Spec::file(text).lab(|lab| lab.client_behind_router(None)));
+    let (owner, _) = cluster.active();
+    accept_all(&cluster, &owner);
+    let _open = cluster.inside("client", || {
+        TcpStream::connect((cluster.vip(), 8080)).unwrap()
+    });
+    let [add, delete] =
+        ["add", "del"].map(|it| format!("ip route {it} {}", blackhole_for_clients(&cluster)));
+    let ban = format!(
+        "ip route add unreachable {}",
+        cluster.host("client").address()
+    );
+    // The backup's warning shows that the owner has had the ban for several samples.
+    cluster.exec_line(&backup, &add);
+    cluster.wait_for_verdict("atm1", 1, "cannot reply to the clients");
+    cluster.exec_line(&owner, &ban);
+    cluster.exec_line(&backup, &delete);
+    cluster.wait_until_ok("atm1");
+    expect_while(
+        &cluster,
+        &backup,
+        [&add, &delete],
+        "cannot reply to the clients",
+    );
+
+    for atm in cluster.others(&owner).iter().chain([&owner]) {
+        cluster.exec_line(atm, &add);
+    }
+    cluster.wait_for_verdict("atm1", 2, "cannot reply to the clients");
+    let (owner, backup) = cluster.active_and_backup();
+    cluster.exec_line(&backup, &delete);
+    assert_eq!(cluster.wait_for_successor(&owner), backup);
 }
 
 /// Runs `fault` and then `repair` on the owner of a floating address, and expects the warning
@@ -174,7 +224,7 @@ fn a_backup_without_a_route_to_the_clients_of_nat_servers_is_found() {
     require_lab!();
     let (cluster, backup) = start(nat_spec(Family::V4, Path::ClientRouter).only_lines());
     let port = cluster.status("atm1").virtual_hosts[0].services[0].port;
-    let route = format!("blackhole {}", cluster.host("client").address());
+    let route = blackhole_for_clients(&cluster);
     expect_missing_route(&cluster, &backup, port.try_into().unwrap(), "route", &route);
 }
 

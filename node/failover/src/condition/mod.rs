@@ -64,6 +64,9 @@ pub struct Rule {
     /// True if the cause may hit all ATMs at once. The active ATM then takes twice as many samples
     /// to raise the condition and only one to clear it, so that the addresses stay where they are.
     pub may_hit_all: bool,
+    /// True if the subject is an address, which is not served while this ATM has it. The status is
+    /// then CRITICAL.
+    pub stops_owner: bool,
     /// The kinds that explain this one, and therefore hide it.
     pub suppressed_by: &'static [Kind],
     /// The message, with the placeholders `{atm}`, `{subject}` and `{detail}`.
@@ -88,8 +91,9 @@ impl Rule {
 
 impl Kind {
     /// The kinds with which an ATM serves badly, but still serves. The most serious comes first.
-    pub const DEGRADATIONS: [Self; 5] = [
+    pub const DEGRADATIONS: [Self; 6] = [
         Self::PortDown,
+        Self::NoRouteToClients,
         Self::Loss,
         Self::LocalCheckFailure,
         Self::DiskFailed,
@@ -131,7 +135,10 @@ impl Kind {
 
     /// Returns true for the kinds that affect only the addresses that they name.
     pub const fn has_addresses(self) -> bool {
-        matches!(self, Self::PortDown | Self::LocalCheckFailure)
+        matches!(
+            self,
+            Self::PortDown | Self::NoRouteToClients | Self::LocalCheckFailure
+        )
     }
 
     /// Returns true for the kinds that keep the other ATMs from calling this one.

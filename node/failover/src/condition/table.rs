@@ -105,6 +105,14 @@ kinds! {
         .help("No program listens on a port of a floating address, or the ATM's firewall blocks \
                it. Only that address is affected. See \
                [Evidence](operations/evidence.md#floating-addresses).");
+    NoRouteToClients = rule("client-routes", Degraded)
+        .stops_owner()
+        .rise(2)
+        .suppressed_by(&[Kind::NoCarrier, Kind::AddressLost])
+        .says("{atm} cannot reply to the clients of {subject}, such as {detail}: check its routes \
+               and routing rules")
+        .help("The status is CRITICAL while this ATM has the address. See [Replies to \
+               clients](operations/networks.md#replies-to-clients).");
     Loss = rule("loss", Degraded)
         .says("{detail} of {atm} loses many frames: check its cable and switch port")
         .help("The interface loses about one frame in six, or more.");
@@ -183,10 +191,6 @@ kinds! {
         .says("{atm} has lost its IPv{detail} default route from the routers, like all ATMs: \
                check its BGP sessions with them or, if that is intended, restart atmd")
         .help("See [BGP](operations/bgp.md).");
-    NoRouteToClients = rule("client-routes", Warning)
-        .says("{atm} cannot reply to the clients of {subject}, such as {detail}: check its routes \
-               and routing rules")
-        .help("See [Replies to clients](operations/networks.md#replies-to-clients).");
     ClientsStuck = rule("clients", Warning)
         .says("{detail}")
         .help("The clients of a floating address complete no handshake, are not accepted, or lose \
@@ -343,6 +347,7 @@ const fn rule(name: &'static str, effect: Effect) -> Rule {
         rise: 1,
         fall: Fall::Samples(1),
         may_hit_all: false,
+        stops_owner: false,
         suppressed_by: &[],
         message: "",
         help: "",
@@ -360,6 +365,11 @@ impl Rule {
 
     const fn may_hit_all(mut self) -> Self {
         self.may_hit_all = true;
+        self
+    }
+
+    const fn stops_owner(mut self) -> Self {
+        self.stops_owner = true;
         self
     }
 

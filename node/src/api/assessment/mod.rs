@@ -19,8 +19,8 @@ use proto::admin::v1::atm_status::Role;
 use proto::admin::v1::evidence::State as EvidenceState;
 use proto::admin::v1::problem::Kind;
 use proto::admin::v1::{
-    Assessment, AtmStatus, GetStatusResponse, Problem, ServerServiceStatus, ServerStatus,
-    VirtualServiceStatus,
+    AddressStatus, Assessment, AtmStatus, GetStatusResponse, Problem, ServerServiceStatus,
+    ServerStatus, VirtualServiceStatus,
 };
 
 pub(super) use self::parts::service_statuses;
@@ -34,6 +34,8 @@ pub(super) struct Warning {
     pub(super) host: String,
     /// The name of the ATM's condition, or [`SERVER_TOPIC`].
     pub(super) topic: &'static str,
+    /// The condition's subject, if it has one.
+    pub(super) subject: String,
     pub(super) text: String,
 }
 
@@ -87,8 +89,18 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
         let text = format!("{} is claimed by another host", conflict.vip);
         problems.add(Kind::VipConflict, "", &conflict.vip, text);
     }
-    for Warning { host, topic, text } in warnings {
-        if *text != status.membership_change {
+    for Warning {
+        host,
+        topic,
+        subject,
+        text,
+    } in warnings
+    {
+        let is_held = |it: &AddressStatus| it.address == *subject && it.holder == *host;
+        let stops_owner = ConditionKind::from_name(topic).is_some_and(|it| it.rule().stops_owner);
+        if stops_owner && status.addresses.iter().any(is_held) {
+            problems.add(Kind::ClientsFail, host, subject, text.clone());
+        } else if *text != status.membership_change {
             problems.add(Kind::Notice, host, topic, text.clone());
         }
     }

@@ -384,6 +384,7 @@ fn a_warning_of_any_topic_counts() {
     let warning = Warning {
         host: "atm2".into(),
         topic: "keys",
+        subject: String::new(),
         text: "the key of atm2 expires".into(),
     };
     let found = assess(&sound(), &[warning]);
@@ -437,12 +438,12 @@ fn spread(status: &mut GetStatusResponse) {
     for atm in &mut status.atms {
         atm.node_lease = "open".into();
     }
-    let held = |address: &str, holder: &str| v1::AddressStatus {
+    let held = |address: &str, holder: &str| AddressStatus {
         address: address.into(),
         holder: holder.into(),
         ..Default::default()
     };
-    let shared = v1::AddressStatus {
+    let shared = AddressStatus {
         shared: true,
         announced_by: ["atm1", "atm2", "atm3"].map(Into::into).into(),
         ..held("10.0.0.100", "atm1")

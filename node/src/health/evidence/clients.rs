@@ -108,11 +108,20 @@ pub(super) async fn run(
         let all = BTreeSet::from_iter(all.filter(|it| plan.verifies(it.vip)));
         let lost = find_unreachable(&all, |it| {
             let from = plan.floating.contains_key(&it.vip).then_some(it.vip);
-            host.look_up_route(it.address, from).is_ok()
+            // A ban, such as fail2ban's, removes the route to a single address.
+            let mut both = [it.address, neighbour(it.address)].into_iter();
+            both.any(|to| host.look_up_route(to, from).is_ok())
         });
         let monitor = &node.local.monitor;
-        let lost = lost.map(|it| Finding::new(it.vip, it.address));
-        monitor.observe(Kind::NoRouteToClients, lost);
+        // These clients cannot connect again, so they must not be forgotten while the fault lasts.
+        let is_lost = |client: &Client| lost.iter().any(|it| it.vip == client.vip);
+        let kept = Vec::from_iter(sample.0.iter().rev().map(|it| it.0).filter(is_lost));
+        sample.update(kept, node.clock.now());
+        let findings = lost.iter().map(|it| Finding {
+            addresses: [it.vip].into(),
+            ..Finding::new(it.vip, it.address)
+        });
+        monitor.observe(Kind::NoRouteToClients, findings);
         watch.update(sockets, |client| all.iter().any(|it| it.address == client));
         let fault = watch.fault().filter(|it| plan.verifies_port(it.endpoint()));
         monitor.set(
@@ -158,12 +167,20 @@ fn find_own_networks(state: &State) -> Vec<Prefix> {
     routes.chain(networks).collect()
 }
 
-/// Returns a client of a VIP none of whose clients has a route. A single one may have been banned.
-fn find_unreachable(all: &BTreeSet<Client>, has_route: impl Fn(Client) -> bool) -> Option<Client> {
+/// Returns the address that differs from `address` in the last bit.
+fn neighbour(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(it) => IpAddr::V4((it.to_bits() ^ 1).into()),
+        IpAddr::V6(it) => IpAddr::V6((it.to_bits() ^ 1).into()),
+    }
+}
+
+/// Returns a client of each VIP none of whose clients has a route.
+fn find_unreachable(all: &BTreeSet<Client>, has_route: impl Fn(Client) -> bool) -> Vec<Client> {
     let all = Vec::from_iter(all.iter().copied());
-    let mut by_vip = all.chunk_by(|a, b| a.vip == b.vip);
-    let lost = by_vip.find(|clients| !clients.iter().any(|it| has_route(*it)));
-    lost?.first().copied()
+    let by_vip = all.chunk_by(|a, b| a.vip == b.vip);
+    let lost = by_vip.filter(|clients| !clients.iter().any(|it| has_route(*it)));
+    lost.filter_map(|it| it.first().copied()).collect()
 }
 
 #[cfg(test)]
@@ -193,8 +210,8 @@ mod tests {
     fn one_banned_client_among_others_is_no_fault() {
         let has_route = |it: Client| it.address != client(0, 1).address;
         let mut all = BTreeSet::from([client(1, 1), client(1, 2)]);
-        assert_eq!(find_unreachable(&all, has_route), None);
+        assert_eq!(find_unreachable(&all, has_route), []);
         all.insert(client(2, 1));
-        assert_eq!(find_unreachable(&all, has_route), Some(client(2, 1)));
+        assert_eq!(find_unreachable(&all, has_route), [client(2, 1)]);
     }
 }
