@@ -334,7 +334,9 @@ impl Reloader {
                 "{path} on {name} cannot be read; version {number} stays in force"
             )),
         };
-        self.local.monitor.set(Kind::FileNotInForce, notice);
+        let (monitor, notice) = (&self.local.monitor, notice.as_ref());
+        monitor.set(Kind::FileEdited, notice.filter(|_| compared.is_ok()));
+        monitor.set(Kind::FileNotInForce, notice.filter(|_| compared.is_err()));
         Some((number, compared))
     }
 

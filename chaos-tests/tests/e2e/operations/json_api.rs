@@ -177,7 +177,7 @@ fn the_certificate_survives_a_restart_and_may_be_the_operators() {
     let own = format!("console_certificate = {certificate:?}\nconsole_key = {key:?}\n");
     fs::write(dir.join("atmd.toml"), own + &settings).unwrap();
     restart();
-    cluster.expect("atmctl status --check", "console_certificate");
+    cluster.expect("atmctl status --all", "console_certificate");
     cluster.expect(&curl("eve", "GetStatus", ""), "200 OK");
     for _renewal in 0..2 {
         cluster.run_script(

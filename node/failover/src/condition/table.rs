@@ -267,22 +267,13 @@ kinds! {
         .help("See [First start](operations/atmd.md#first-start).");
     FileNotInForce = rule("file", Warning)
         .says("{detail}")
-        .help("The ATM's `clusterserver.conf` was edited, has errors or cannot be read. [Apply or \
-               restore it](operations/versions.md#reloading-the-configuration-file).");
-    RestartNeeded = rule("restart", Warning)
-        .says("{atm} still has the heartbeats of its start: restart its atmd")
-        .help("Restart the ATMs one at a time.");
+        .help("The ATM's `clusterserver.conf` has errors or cannot be read, so its `atmd` would \
+               not start again. [Restore \
+               it](operations/versions.md#reloading-the-configuration-file).");
     ServerRoleFailed = rule("server", Warning)
         .says("{atm} cannot change its server role: {detail}")
         .help("A version has added, renamed or removed the ATM's `Server` line. Fix the cause, \
                such as a missing [server key](operations/keys.md). The ATM retries.");
-    CannotListen = rule("listen", Warning)
-        .says("{atm} cannot listen on {subject}: {detail}")
-        .help("The port of the console or the metrics is in use. Clients are not affected.");
-    ConsoleCertificate = rule("console_certificate", Warning)
-        .says("{atm} {detail}")
-        .help("Repair or renew [the console's \
-               certificate](how-to/console.md#use-your-own-certificate). The console stays up.");
     Keys = rule("keys", Warning)
         .says("{detail}")
         .help("The ATM's key expires, is revoked or cannot be loaded, its [key \
@@ -305,6 +296,20 @@ kinds! {
         .help("An ATM with another version of `atmd` has a warning that this version does not \
                know.");
 
+    FileEdited = rule("file-edited", Advice)
+        .says("{detail}")
+        .help("The ATM's `clusterserver.conf` was edited. [Apply or restore \
+               it](operations/versions.md#reloading-the-configuration-file).");
+    RestartNeeded = rule("restart", Advice)
+        .says("{atm} still has the heartbeats of its start: restart its atmd")
+        .help("Restart the ATMs one at a time.");
+    CannotListen = rule("listen", Advice)
+        .says("{atm} cannot listen on {subject}: {detail}")
+        .help("The port of the console or the metrics is in use. Clients are not affected.");
+    ConsoleCertificate = rule("console_certificate", Advice)
+        .says("{atm} {detail}")
+        .help("Repair or renew [the console's \
+               certificate](how-to/console.md#use-your-own-certificate). The console stays up.");
     NoKeys = rule("no-keys", Advice)
         .says("{detail}")
         .help("Hosts are identified only by their addresses. [Create keys](operations/keys.md).");
