@@ -8,7 +8,7 @@ use checkers::Checker;
 
 use crate::common::{require_lab, slow_tests};
 
-/// Twice the default `ConnectionTimeout`.
+/// Twice the default `ConnectionTimeout`. The variable `QUIET` replaces it, in seconds.
 const TIME: Duration = Duration::from_secs(60);
 
 slow_tests! {
@@ -25,7 +25,8 @@ fn carries_everyday_traffic(product: Product) {
     // The directory is kept if the test fails.
     let dir = tempfile::tempdir().unwrap().keep();
     let deployment = Deployment::start(&shape, &Setup::new(product), &dir).unwrap();
-    let verdicts = run_without_fault(&deployment, TIME, &dir).unwrap().verdicts;
+    let time = std::env::var("QUIET").map_or(TIME, |it| Duration::from_secs(it.parse().unwrap()));
+    let verdicts = run_without_fault(&deployment, time, &dir).unwrap().verdicts;
     println!("{verdicts}logs and history: {}", dir.display());
     for checker in [Checker::OpenKept, Checker::NewServed, Checker::Bursts] {
         assert!(verdicts.by_checker(checker).is_some(), "no {checker}");
