@@ -208,6 +208,15 @@ impl Evidence {
                 false => shared.schedule.doubt(*at, now),
             }
         }
+        for (address, planned) in &Arc::clone(&shared.plan).floating {
+            for (atm, own) in &planned.atms {
+                if peers.contains_key(atm) && !shared.peers.contains_key(atm) {
+                    for at in planned.endpoints(*address) {
+                        shared.schedule.restart(at.on_atm(*own), now);
+                    }
+                }
+            }
+        }
         shared.peers = peers;
     }
 

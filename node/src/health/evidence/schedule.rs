@@ -134,6 +134,18 @@ impl Schedule {
         }
     }
 
+    /// Forgets the failures of `endpoint` and probes it now, because its host has come back.
+    pub(super) fn restart(&mut self, endpoint: Endpoint, now: Instant) {
+        let entry = self.entries.get_mut(&endpoint);
+        if let Some(entry) = entry.filter(|it| it.failure.is_some()) {
+            (entry.failure, entry.is_in_flight) = (None, false);
+            for queue in [&mut self.queue, &mut self.retries] {
+                queue.retain(|(_, it)| *it != endpoint);
+            }
+            self.retries.insert((now, endpoint));
+        }
+    }
+
     /// Returns the time of the next probe, if there is one.
     pub(super) fn due(&self) -> Option<Instant> {
         let (due, _) = *self
@@ -217,7 +229,7 @@ impl Schedule {
         };
         entry.failure = Some((failure, count.saturating_add(1)));
         entry.egress = match entry.egress {
-            works if has_reply => works,
+            works if has_reply || attempt.endpoint.kind == Kind::Atm => works,
             Egress::Bound if entry.holder != Holder::All => Egress::Routed,
             Egress::Routed | Egress::Bound => Egress::Bound,
         };
