@@ -536,6 +536,7 @@ impl TieBreakerRules {
             probes_vips: self.is_probing() && role != Role::Serves,
             announces_vips: is_contested && lease.held(now).is_some(),
             accepts_substitute: self.is_long_alone(lease),
+            needs_own_frame: false,
         })
     }
 

@@ -117,7 +117,11 @@ impl Driver {
             let before = std::mem::replace(&mut heard, frames.borrow_and_update().clone());
             events.extend(new_frames(&heard, &before));
             let step = self.step(&mut controller, std::mem::take(&mut events), survey);
-            let _lost = survey.hop.zip(step.request).map(|it| requests.try_send(it));
+            let request = step.request.map(|it| Request {
+                needs_own_frame: survey.needs_own_frame(),
+                ..it
+            });
+            let _lost = survey.hop.zip(request).map(|it| requests.try_send(it));
             if step.renews_now {
                 node.lease.renew_now();
             }

@@ -46,9 +46,16 @@ pub(super) struct Survey {
     is_apart: bool,
     /// True if this ATM would miss the beacons of another serving ATM (rule 12).
     is_deaf: bool,
+    /// Whether the last beacon had a frame of its own, or `None` if none has arrived yet.
+    had_own_frame: Option<bool>,
 }
 
 impl Survey {
+    /// Returns true if the request for the tie-breaker may not reach the other ATMs (rule 15).
+    pub(super) fn needs_own_frame(self) -> bool {
+        !self.is_apart && (self.had_own_frame != Some(false) || self.is_deaf)
+    }
+
     pub(super) fn link(self) -> Link {
         Link {
             is_configured: self.is_configured,
@@ -66,9 +73,14 @@ impl Driver {
         if self.node.is_portless {
             return surveys.send_modify(|_| {});
         }
-        let mut hearing = Hearing::new(block_in_place(|| identity::unheard(&self.data_dir)));
-        let (verdicts, to_save) = watch::channel(hearing.unheard().clone());
-        surveys.send_replace(self.survey(Survey::default(), &mut hearing).await);
+        let (unheard, shares_frames) = block_in_place(|| identity::unheard(&self.data_dir));
+        let (verdicts, to_save) = watch::channel((unheard.clone(), shares_frames));
+        let mut hearing = Hearing::new(unheard);
+        let saved = Survey {
+            had_own_frame: shares_frames.then_some(false),
+            ..Survey::default()
+        };
+        surveys.send_replace(self.survey(saved, &mut hearing).await);
         tokio::join!(
             self.keep_surveying(surveys, hearing, verdicts),
             self.keep_saving(to_save),
@@ -88,7 +100,7 @@ impl Driver {
         &self,
         surveys: &watch::Sender<Survey>,
         mut hearing: Hearing,
-        verdicts: watch::Sender<BTreeSet<NodeId>>,
+        verdicts: watch::Sender<(BTreeSet<NodeId>, bool)>,
     ) {
         let node = &self.node;
         let (mut states, mut views) = (node.state_machine.watch(), self.dataplane.view_changes());
@@ -115,8 +127,12 @@ impl Driver {
                 hearing.record_round(senders.filter(|id| *id != self.node.id));
             }
             let survey = self.survey(before, &mut hearing).await;
-            if *verdicts.borrow() != *hearing.unheard() {
-                verdicts.send_replace(hearing.unheard().clone());
+            let verdict = (
+                hearing.unheard().clone(),
+                survey.had_own_frame == Some(false),
+            );
+            if *verdicts.borrow() != verdict {
+                verdicts.send_replace(verdict);
             }
             if survey != before {
                 surveys.send_replace(survey);
@@ -131,7 +147,7 @@ impl Driver {
 
     /// Saves the list of members with missing beacons whenever it changes. The list must be on
     /// disk, because both ATMs may restart during a partition.
-    async fn keep_saving(&self, mut verdicts: watch::Receiver<BTreeSet<NodeId>>) {
+    async fn keep_saving(&self, mut verdicts: watch::Receiver<(BTreeSet<NodeId>, bool)>) {
         while verdicts.changed().await.is_ok() {
             let (directory, members) =
                 (self.data_dir.clone(), verdicts.borrow_and_update().clone());
@@ -234,8 +250,10 @@ impl Driver {
             } else {
                 before.is_apart
             };
+        let had_own_frame = self.dataplane.engine().heard().borrow().had_own_frame;
         Survey {
             is_configured: true,
+            had_own_frame: had_own_frame.or(before.had_own_frame),
             is_apart,
             is_deaf: is_apart || !hearing.unheard().is_empty(),
             hop: hop.or(last).filter(|_| !(is_apart && uses_bgp)),
@@ -315,6 +333,7 @@ impl Driver {
             false => "the broadcasts of another ATM do not arrive",
         };
         monitor.set(Kind::BeaconsLost, survey.is_deaf.then_some(why));
+        monitor.set_if(Kind::TieBreakerLocal, survey.had_own_frame == Some(true));
         monitor.set_if(Kind::TieBreakerLimited, rules.has_failed_rehearsal());
         // Ignore VIP claims older than one lease period, because they come from the previously
         // active ATM.

@@ -225,7 +225,7 @@ impl Announcer {
                     self.tie_breaker
                         .record_reply(cx.ifaces, sender.into(), frame, now);
                 } else {
-                    self.tie_breaker.record_beacon(packet, now);
+                    self.tie_breaker.record_beacon(iface, packet, now);
                     let nic = cx.ifaces.get_mut(iface);
                     nic.probe.record_request(sender.into(), arp.sender_mac);
                     nic.loss.record_activity(sender.into(), now);

@@ -18,7 +18,7 @@ use model::planted::{self, Bug};
 use crate::frame::FrameInfo;
 use crate::neighbour::ifaces::Ifaces;
 use crate::table::services::ServiceTable;
-use crate::{Claimant, Counters, Hop, MacAddr, Sink, gate};
+use crate::{Claimant, Counters, Hop, IfaceId, MacAddr, Sink, gate};
 
 /// The maximum number of ATMs whose beacons are kept. A cluster has at most seven, so only forged
 /// beacons reach the limit.
@@ -57,6 +57,9 @@ pub struct LinkReplies {
     pub claim: Option<(IpAddr, MacAddr, Instant)>,
     /// The beacon of each ATM in this cluster, and the time at which it was read.
     pub beacons: BTreeMap<NodeId, (Beacon, Instant)>,
+    /// Whether the latest beacon on the interface of an IPv4 tie-breaker had a frame of its own.
+    /// If the request for the tie-breaker arrives too, it comes later.
+    pub had_own_frame: Option<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -174,12 +177,15 @@ impl TieBreaker {
                 .and_then(|it| NonZeroU64::new(it.as_nanos())),
         };
         for (iface, nic) in ifaces.iter() {
-            let target = match hop.address {
-                IpAddr::V4(address) if iface == hop.iface => address,
-                IpAddr::V4(_) | IpAddr::V6(_) => NOBODY,
-            };
+            if iface != hop.iface || hop.address.is_ipv6() || request.needs_own_frame {
+                nic.budget.spend(now);
+                gate::broadcast(iface, &nic.interface, &beacon, NOBODY, out, counters);
+            }
+        }
+        if let IpAddr::V4(target) = hop.address {
+            let nic = ifaces.get(hop.iface);
             nic.budget.spend(now);
-            gate::broadcast(iface, &nic.interface, &beacon, target, out, counters);
+            gate::broadcast(hop.iface, &nic.interface, &beacon, target, out, counters);
         }
         if hop.address.is_ipv6() {
             let interface = &ifaces.get(hop.iface).interface;
@@ -211,9 +217,16 @@ impl TieBreaker {
     }
 
     /// Records the beacon in an ARP request, if there is one from this cluster.
-    pub(crate) fn record_beacon(&mut self, packet: &[u8], now: Instant) {
+    pub(crate) fn record_beacon(&mut self, iface: IfaceId, packet: &[u8], now: Instant) {
         let found = MemberBeacon::parse(packet).filter(|found| Some(found.rank) == self.rank);
         let Some(found) = found else { return };
+        if self
+            .hop
+            .is_some_and(|it| it.iface == iface && it.address.is_ipv4())
+        {
+            let target = dataplane_wire::arp::addresses(packet).map(|(_, target)| target);
+            self.heard.had_own_frame = Some(target == Some(NOBODY));
+        }
         let beacon = Beacon {
             node: NodeId(found.node),
             // A newer version may send an unknown role. Assume that such a sender may hold a lease.

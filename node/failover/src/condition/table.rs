@@ -310,6 +310,10 @@ kinds! {
         .says("{atm} {detail}")
         .help("Repair or renew [the console's \
                certificate](how-to/console.md#use-your-own-certificate). The console stays up.");
+    TieBreakerLocal = rule("tie-breaker-local", Advice)
+        .says("the switch of {atm} answers for the tie-breaker, so both ATMs serve if their \
+               switches are cut off from each other: a witness prevents that")
+        .help("OVN and EVPN do this. See [Two ATMs](operations/two-atms.md#distributed-gateways).");
     NoKeys = rule("no-keys", Advice)
         .says("{detail}")
         .help("Hosts are identified only by their addresses. [Create keys](operations/keys.md).");

@@ -476,16 +476,25 @@ pub(crate) fn save_standalone_epoch(directory: &Path, epoch: Epoch) -> io::Resul
 /// (ADR-0031).
 const UNHEARD: &str = "unheard";
 
-/// Reads the members whose beacons were missing in the last run. A damaged file reads as empty.
-pub(crate) fn unheard(directory: &Path) -> BTreeSet<NodeId> {
+/// The line of [`UNHEARD`] that says that beacons arrive in the request for the tie-breaker.
+const SHARED_FRAMES: &str = "shared-frames";
+
+/// Reads the members whose beacons were missing in the last run, and whether beacons arrived
+/// without frames of their own (ADR-0031, rules 12 and 15). A damaged file reads as empty.
+pub(crate) fn unheard(directory: &Path) -> (BTreeSet<NodeId>, bool) {
     let bytes = fs::read(directory.join(UNHEARD)).unwrap_or_default();
     let text = String::from_utf8_lossy(verified(&bytes).unwrap_or_default());
-    text.lines().flat_map(str::parse).map(NodeId).collect()
+    let members = text.lines().flat_map(str::parse).map(NodeId).collect();
+    (members, text.lines().any(|it| it == SHARED_FRAMES))
 }
 
-/// Saves the members for [`unheard`].
-pub(crate) fn save_unheard(directory: &Path, members: &BTreeSet<NodeId>) -> io::Result<()> {
-    let lines: Vec<String> = members.iter().map(|id| format!("{}\n", id.0)).collect();
+/// Saves the values for [`unheard`].
+pub(crate) fn save_unheard(
+    directory: &Path,
+    (members, shares_frames): &(BTreeSet<NodeId>, bool),
+) -> io::Result<()> {
+    let mut lines = Vec::from_iter(members.iter().map(|id| format!("{}\n", id.0)));
+    lines.extend(shares_frames.then(|| format!("{SHARED_FRAMES}\n")));
     save(directory, UNHEARD, lines.concat())
 }
 
@@ -655,8 +664,11 @@ mod tests {
     #[test]
     fn unheard_members_are_remembered() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(unheard(dir.path()), BTreeSet::new());
-        for members in [[NodeId(2), NodeId(13)].into(), BTreeSet::new()] {
+        assert_eq!(unheard(dir.path()), (BTreeSet::new(), false));
+        for members in [
+            ([NodeId(2), NodeId(13)].into(), false),
+            (BTreeSet::new(), true),
+        ] {
             save_unheard(dir.path(), &members).unwrap();
             assert_eq!(unheard(dir.path()), members);
         }

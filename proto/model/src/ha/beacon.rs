@@ -49,4 +49,7 @@ pub struct Request {
     pub announces_vips: bool,
     /// True if any neighbour may be asked in place of a silent tie-breaker (rule 14).
     pub accepts_substitute: bool,
+    /// True to also send the beacon in a frame of its own, because the network may answer the
+    /// request for an IPv4 tie-breaker without passing it on (rule 15).
+    pub needs_own_frame: bool,
 }

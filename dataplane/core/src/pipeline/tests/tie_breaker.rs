@@ -37,6 +37,7 @@ fn ask(rig: &mut Rig, tie_breaker: IpAddr, probes_vips: bool) -> Vec<Vec<u8>> {
         probes_vips,
         announces_vips: false,
         accepts_substitute: false,
+        needs_own_frame: false,
     };
     send(rig, tie_breaker, request)
 }
@@ -50,6 +51,26 @@ fn send(rig: &mut Rig, tie_breaker: IpAddr, request: Request) -> Vec<Vec<u8>> {
 fn hear(rig: &mut Rig, frame: &[u8]) -> Option<LinkReplies> {
     let _counted = rig.raw(frame);
     rig.forwarder.take_heard().cloned()
+}
+
+#[test]
+fn a_receiver_learns_whether_a_beacon_needs_a_frame_of_its_own() {
+    let request = Request {
+        beacon: BEACON,
+        probes_vips: false,
+        announces_vips: false,
+        accepts_substitute: false,
+        needs_own_frame: true,
+    };
+    let mut sender = member(Rig::backup(), 1, OTHER_ATM);
+    let frames = send(&mut sender, GATEWAY.into(), request);
+    assert_eq!(frames.len(), 2);
+    assert_eq!(arp_of(&frames[1]).get_target_proto_addr(), GATEWAY);
+    let mut receiver = member(Rig::backup(), 1, ATM);
+    ask(&mut receiver, GATEWAY.into(), false);
+    let heard = frames.iter().map(|it| hear(&mut receiver, it).unwrap());
+    let heard = Vec::from_iter(heard.map(|it| it.had_own_frame));
+    assert_eq!(heard, [Some(true), Some(false)]);
 }
 
 #[test]
@@ -184,6 +205,7 @@ fn neighbours_are_asked_in_turn_only_while_the_tie_breaker_is_silent() {
             probes_vips: false,
             announces_vips: false,
             accepts_substitute,
+            needs_own_frame: false,
         };
         let (mut asked, mut substitute) = (Vec::new(), None);
         for _ in 0..count {
