@@ -272,14 +272,17 @@ impl Dataplane {
         all.filter(|(vip, _)| !routed.contains(vip)).collect()
     }
 
-    /// Returns the interface on which a VIP is announced or, with BGP, that of its route.
+    /// Returns the interface on which a VIP is announced or, with BGP, that of its route. Returns
+    /// `None` if its MAC address is shared, because a frame from there would divert the owner's.
     pub(crate) async fn interface_towards(&self, vip: IpAddr) -> Option<&str> {
         let inputs = self.inputs.lock().await;
         let iface = match inputs.routed.contains(&vip) {
             true => inputs.view.as_ref()?.routes.next_hop(vip)?.iface,
             false => inputs.announced.iter().find(|(it, _)| *it == vip)?.1,
         };
-        Some(self.interfaces.get(usize::from(iface.0))?)
+        let is_shared = self.handle.heard().borrow().shared_macs.contains(&iface);
+        let name = self.interfaces.get(usize::from(iface.0));
+        name.filter(|_| !is_shared).map(String::as_str)
     }
 
     /// Returns a balanced VIP that is announced by BGP even though it is on a directly connected

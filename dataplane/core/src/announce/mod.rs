@@ -206,6 +206,10 @@ impl Announcer {
         {
             self.tie_breaker.record_request(link.source, now);
         }
+        let own = &cx.ifaces.get(iface).interface;
+        if link.source == own.mac && own.addresses().next().is_none() {
+            self.tie_breaker.record_shared_mac(iface);
+        }
         // VIPs that are announced on another interface are ignored here.
         let claims = cx.table.is_vip_on(iface, sender.into());
         let asks = cx.table.is_vip_on(iface, target.into());

@@ -4,7 +4,7 @@
 //! Invariant: the query to the tie-breaker is the last frame of a request, so its reply arrives
 //! only after all the other frames were sent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -60,6 +60,8 @@ pub struct LinkReplies {
     /// Whether the latest beacon on the interface of an IPv4 tie-breaker had a frame of its own.
     /// If the request for the tie-breaker arrives too, it comes later.
     pub had_own_frame: Option<bool>,
+    /// The interfaces on which another host has sent ARP from this ATM's MAC address.
+    pub shared_macs: BTreeSet<IfaceId>,
 }
 
 #[derive(Debug, Default)]
@@ -163,6 +165,7 @@ impl TieBreaker {
         let loss = &mut ifaces.get_mut(hop.iface).loss;
         loss.record_request(hop.address, now);
         let role = (0..).zip(ROLES).find(|(_, role)| *role == beacon.role);
+        let is_active = matches!(beacon.role, Role::Serves | Role::Leads);
         let lease_ms = beacon.lease.as_micros().div_ceil(1000);
         let beacon = MemberBeacon {
             rank,
@@ -177,7 +180,14 @@ impl TieBreaker {
                 .and_then(|it| NonZeroU64::new(it.as_nanos())),
         };
         for (iface, nic) in ifaces.iter() {
-            if iface != hop.iface || hop.address.is_ipv6() || request.needs_own_frame {
+            // Without an address of its own, the interface may share its MAC address with another
+            // ATM. A backup's frame would then attract that ATM's traffic.
+            let may_send = is_active || nic.interface.addresses().next().is_some();
+            let is_wanted = match iface == hop.iface {
+                true => hop.address.is_ipv6() || request.needs_own_frame,
+                false => may_send,
+            };
+            if is_wanted {
                 nic.budget.spend(now);
                 gate::broadcast(iface, &nic.interface, &beacon, NOBODY, out, counters);
             }
@@ -245,6 +255,10 @@ impl TieBreaker {
             beacons.remove(&oldest);
         }
         self.has_news = true;
+    }
+
+    pub(crate) fn record_shared_mac(&mut self, iface: IfaceId) {
+        self.has_news |= self.heard.shared_macs.insert(iface);
     }
 
     /// Records an ARP request from another ATM's MAC address.
