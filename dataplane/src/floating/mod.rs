@@ -216,13 +216,21 @@ impl FloatingKeeper {
             .or_else(|| self.links.get(&address))
             .or(self.interfaces.first());
         let name = name.map_or("", String::as_str);
-        if !self.interfaces.iter().any(|known| known == name) {
+        // The engine announces an address only on Ethernet. Other links need no packet port.
+        let is_ethernet = network.link(name).is_some_and(|link| link.mac.is_some());
+        if is_ethernet && !self.interfaces.iter().any(|known| known == name) {
             return Err(format!(
                 "{address} belongs on {name}: add that to `interfaces` in atmd.toml"
             ));
         }
-        let link = network.link(name).map(|link| link.index);
-        link.ok_or_else(|| format!("{address} belongs on {name}, which is missing"))
+        match network.link(name) {
+            None => Err(format!("{address} belongs on {name}, which is missing")),
+            // The self-check watches only the links in `interfaces`.
+            Some(link) if !is_ethernet && !link.running => {
+                Err(format!("{address} belongs on {name}, which is down"))
+            }
+            Some(link) => Ok(link.index),
+        }
     }
 
     fn remember_link(&mut self, network: &Network, address: IpAddr, index: Option<u32>) {
@@ -241,6 +249,10 @@ impl FloatingKeeper {
         let is_used = |link: &&Link| {
             let mut routes = spec.routes.iter().chain(&self.routes);
             self.interfaces.contains(&link.name)
+                || spec
+                    .addresses
+                    .iter()
+                    .any(|it| it.device.as_ref() == Some(&link.name))
                 || routes.any(|route| route.device.as_ref() == Some(&link.name))
                 || network.addresses_of(link.index).any(is_routable)
         };

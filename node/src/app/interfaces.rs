@@ -16,6 +16,9 @@ use crate::settings::Settings;
 /// Returns a copy of `settings`. If it names no interfaces, adds those that the roles in `part`
 /// need. The first entry of `files` is the current configuration, and later entries can only add
 /// interfaces.
+///
+/// An ATM's own list gains the interface of the tie-breaker, and loses the links of floating
+/// addresses that are not Ethernet.
 pub(super) fn complete(
     settings: &Settings,
     host: &dyn Host,
@@ -23,10 +26,21 @@ pub(super) fn complete(
     part: &Part,
 ) -> Result<Settings, ExitReason> {
     let mut settings = settings.clone();
+    let links = host.ethernet_links();
+    let is_atm = |file: &&&ClusterFile| part.atm.as_ref().is_some_and(|it| !file.has_witness(it));
+    if let Some(file) = files.first().filter(is_atm) {
+        let floating = file.config.virtual_hosts.iter().filter(|it| it.is_floating);
+        let devices = Vec::from_iter(floating.flat_map(|it| it.devices.values()));
+        (settings.interfaces).retain(|it| !devices.contains(&it) || host.is_ethernet(it));
+        let towards = towards_tie_breaker(&links, file).unwrap_or_default();
+        let is_listed = towards.iter().any(|it| settings.interfaces.contains(it));
+        if !is_listed && !settings.interfaces.is_empty() {
+            settings.interfaces.extend(towards.into_iter().take(1));
+        }
+    }
     if !settings.interfaces.is_empty() {
         return Ok(settings);
     }
-    let links = host.ethernet_links();
     let mut chosen = files.iter().map(|file| choose(&links, file, part));
     // A server that receives its configuration from the ATMs may have no local file.
     let first = chosen
@@ -34,9 +48,12 @@ pub(super) fn complete(
         .unwrap_or_else(|| only(&links).map(|it| vec![it]));
     let first = first.map_err(ExitReason::NoInterface)?;
     for name in first.into_iter().chain(chosen.flatten().flatten()) {
-        if !settings.interfaces.contains(&name) {
+        if !settings.interfaces.contains(&name) && host.is_ethernet(&name) {
             settings.interfaces.push(name);
         }
+    }
+    if settings.interfaces.is_empty() && files.first().filter(is_atm).is_some() {
+        (settings.interfaces).push(only(&links).map_err(ExitReason::NoInterface)?);
     }
     settings.has_chosen_interfaces = true;
     Ok(settings)
@@ -82,18 +99,21 @@ fn choose(links: &[EthernetLink], file: &ClusterFile, part: &Part) -> Result<Vec
     for address in servers.chain(networks).flatten().chain(gateways) {
         chosen.extend(on_network(links, address)?);
     }
-    match config.atm_pool.tie_breaker {
-        TieBreaker::Address(address) => chosen.extend(on_network(links, address)?),
-        TieBreaker::Gateway => {
-            let towards_gateway = links.iter().filter(|link| link.has_default_gateway);
-            chosen.extend(towards_gateway.take(1).map(|link| link.name.clone()));
-        }
-        TieBreaker::None => {}
-    }
+    chosen.extend(towards_tie_breaker(links, file)?.into_iter().take(1));
     if chosen.is_empty() {
         chosen.push(only(links)?);
     }
     Ok(chosen)
+}
+
+/// Returns the interfaces through which the tie-breaker can be reached.
+fn towards_tie_breaker(links: &[EthernetLink], file: &ClusterFile) -> Result<Vec<String>, String> {
+    let towards_gateway = links.iter().filter(|link| link.has_default_gateway);
+    Ok(match file.config.atm_pool.tie_breaker {
+        TieBreaker::Address(address) => Vec::from_iter(on_network(links, address)?),
+        TieBreaker::Gateway => towards_gateway.map(|link| link.name.clone()).collect(),
+        TieBreaker::None => Vec::new(),
+    })
 }
 
 /// Returns the interface with the smallest network that contains `address`, if there is one.

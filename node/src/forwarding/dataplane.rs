@@ -597,6 +597,13 @@ impl Dataplane {
         });
         let removed: Vec<IpAddr> = removed.copied().collect();
         table.routed.extend(removed);
+        // A floating address on a link without a packet port, such as `lo`, is not announced.
+        let floating = model::floating::addresses(&last.state);
+        let is_unused = |device: &String| !self.interfaces.contains(device);
+        let unannounced = floating
+            .iter()
+            .filter(|it| it.device.as_ref().is_some_and(is_unused));
+        table.routed.extend(unannounced.map(|it| it.address));
         inputs.routed.clone_from(&table.routed);
         inputs.without_ipv4 = find_without_ipv4(&table, self.handle.interfaces());
         let sizes = Sizes {
@@ -604,7 +611,7 @@ impl Dataplane {
             services: table.services.len(),
             servers: table.servers.len(),
         };
-        let floating = model::floating::addresses(&last.state).into_iter();
+        let floating = floating.into_iter();
         let mut spec = FirewallSpec {
             vips: table.vips.clone(),
             floating: floating.map(|it| (it.address, it.ports)).collect(),
@@ -644,11 +651,11 @@ impl Dataplane {
     ) -> Vec<(IpAddr, IfaceId)> {
         let hosts = state.current().into_iter();
         let hosts = hosts.flat_map(|current| &current.config.virtual_hosts);
-        let named = hosts.flat_map(|host| &host.devices);
-        let iface = |(address, device): (&IpAddr, &String)| {
+        let named = hosts.flat_map(|host| host.devices.iter().map(|it| (it, host.is_floating)));
+        let iface = |((address, device), is_floating): ((&IpAddr, &String), bool)| {
             let mut ifaces = (0..).map(IfaceId).zip(&self.interfaces);
             let found = ifaces.find(|(_, name)| *name == device);
-            if found.is_none() && unknown_interfaces.insert(device.clone()) {
+            if found.is_none() && !is_floating && unknown_interfaces.insert(device.clone()) {
                 warn!(%address, device, "the VIP's configured interface is not one of this ATM's interfaces");
             }
             found.map(|(iface, _)| (*address, iface))

@@ -55,6 +55,11 @@ impl Host for Linux {
         super::ethernet_links()
     }
 
+    fn is_ethernet(&self, link: &str) -> bool {
+        let network = Network::read().unwrap_or_default();
+        network.link(link).is_none_or(|it| it.mac.is_some())
+    }
+
     fn clock(&self) -> Arc<dyn Clock> {
         Arc::new(SystemClock)
     }

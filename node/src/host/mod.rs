@@ -101,6 +101,11 @@ pub trait Host: Send + Sync {
         Vec::new()
     }
 
+    /// Returns false for `lo`, a tunnel or a VPN's device. A missing link may be Ethernet.
+    fn is_ethernet(&self, _link: &str) -> bool {
+        true
+    }
+
     fn clock(&self) -> Arc<dyn Clock>;
 
     fn random(&self) -> u64;
