@@ -26,7 +26,7 @@ use super::change::unless;
 use super::guests::Guests;
 use super::message::RouteAttributes;
 use super::mixed_rules::{MixedRule, TO_ENGINE, TO_NETWORK};
-use super::{Link, Network, apply, dump, family, floating, routes, routes_in};
+use super::{Link, Network, apply, dump, family, routes, routes_in};
 use crate::local::hairpin_tun;
 
 /// The destination for packets that this host sends to a VIP. Both sets of routes may be installed
@@ -416,36 +416,14 @@ pub(super) fn route_address(address: IpAddr) -> RouteAddress {
     }
 }
 
-/// Returns whether the host has a policy rule that refers to a custom routing table. The `local`,
-/// `main`, `default` and hairpin tables do not count, nor do configured `Rule` lines. The engine
-/// ignores policy rules and uses only `main`.
-pub fn has_policies() -> io::Result<bool> {
-    // The ID of the `default` routing table (linux/rtnetlink.h).
-    const LAST_TABLE: u32 = 253;
+/// Returns true for the tables of the hairpin routes.
+pub(super) fn is_hairpin_table(table: u32) -> bool {
     let ours = [HairpinRoutes::Engine, HairpinRoutes::Network].map(HairpinRoutes::table);
-    let mut any = false;
-    for ipv6 in [false, true] {
-        let mut request = RuleMessage::default();
-        request.header.family = family(ipv6);
-        let request = RouteNetlinkMessage::GetRule(request);
-        any |= dump(request, |any: &mut bool, message| {
-            if let RouteNetlinkMessage::NewRule(rule) = message {
-                let table = table_of(&rule);
-                let is_known = (LAST_TABLE..=LOCAL_TABLE).contains(&table)
-                    || ours.contains(&table)
-                    || [TO_ENGINE, TO_NETWORK].contains(&table);
-                *any |= rule.header.action == RuleAction::ToTable
-                    && !is_known
-                    && !floating::is_our_rule(&rule);
-            }
-            Ok(())
-        })?;
-    }
-    Ok(any)
+    ours.contains(&table) || [TO_ENGINE, TO_NETWORK].contains(&table)
 }
 
 /// Returns the ID of a rule's routing table. IDs above 255 are stored in a separate attribute.
-fn table_of(rule: &RuleMessage) -> u32 {
+pub(super) fn table_of(rule: &RuleMessage) -> u32 {
     let further = rule.attributes.iter().find_map(|attribute| {
         if let RuleAttribute::Table(table) = attribute {
             Some(*table)

@@ -11,9 +11,9 @@ use rtnetlink::packet_route::route::{
 use super::table::{Route, RouteAction};
 use dataplane_core::{Hop, IfaceId};
 
-/// Parses a route from the main table. Returns `None` unless the route uses one of the links in
+/// Parses a route from `table`. Returns `None` unless the route uses one of the links in
 /// `ifaces` or is a reject route, such as `blackhole`.
-pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
+pub(super) fn route(message: &RouteMessage, table: u32, ifaces: &[u32]) -> Option<Route> {
     let RouteHeader {
         address_family,
         destination_prefix_length: prefix_len,
@@ -26,7 +26,7 @@ pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
     let fields = RouteAttributes::from_message(message);
     // Ignore routes that depend on the source or the type of service, and cached routes.
     let for_all = tos == 0 && from_len == 0 && !flags.contains(RouteFlags::Cloned);
-    if !for_all || fields.table != u32::from(RouteHeader::RT_TABLE_MAIN) {
+    if !for_all || fields.table != table {
         return None;
     }
     let everything = if address_family == AddressFamily::Inet {
@@ -36,16 +36,15 @@ pub(super) fn route(message: &RouteMessage, ifaces: &[u32]) -> Option<Route> {
     } else {
         return None;
     };
-    // A `throw` route continues the lookup in tables that are normally empty, so treat it as a
-    // reject route.
     let refusing = [
         RouteType::BlackHole,
         RouteType::Unreachable,
         RouteType::Prohibit,
-        RouteType::Throw,
     ];
     let action = if refusing.contains(&kind) {
         RouteAction::Nowhere
+    } else if kind == RouteType::Throw {
+        RouteAction::Throw
     } else if kind == RouteType::Unicast {
         let dead = flags.contains(RouteFlags::Dead);
         fields.action(dead, ifaces)?
@@ -215,7 +214,7 @@ mod tests {
     }
 
     fn action(message: &RouteMessage) -> Option<RouteAction> {
-        route(message, &[E0]).map(|route| route.action)
+        route(message, conf::MAIN_TABLE, &[E0]).map(|route| route.action)
     }
 
     fn via(router: &str) -> Option<RouteAction> {
@@ -234,7 +233,7 @@ mod tests {
             metric: 100,
             action: Via("10.0.0.254".parse::<IpAddr>().unwrap().into()),
         };
-        assert_eq!(route(&default, &[E0]), Some(expected));
+        assert_eq!(route(&default, conf::MAIN_TABLE, &[E0]), Some(expected));
         let link = unicast("2001:db8::/64", vec![Oif(E0)]);
         let expected = Route {
             prefix: "2001:db8::".parse().unwrap(),
@@ -242,7 +241,7 @@ mod tests {
             metric: 0,
             action: OnLink(IfaceId::FIRST),
         };
-        assert_eq!(route(&link, &[E0]), Some(expected));
+        assert_eq!(route(&link, conf::MAIN_TABLE, &[E0]), Some(expected));
         let mixed = unicast(
             "10.5.0.0/16",
             vec![
@@ -287,7 +286,7 @@ mod tests {
         let actions = |to: &str, index, router: Option<&str>| {
             let mut attributes = vec![Oif(index)];
             attributes.extend(router.map(gateway));
-            route(&unicast(to, attributes), &[E0, E1]).map(|route| route.action)
+            route(&unicast(to, attributes), conf::MAIN_TABLE, &[E0, E1]).map(|route| route.action)
         };
         assert_eq!(actions("10.6.0.0/16", E1, None), Some(OnLink(IfaceId(1))));
         let behind = Hop {
@@ -301,10 +300,11 @@ mod tests {
 
     #[test]
     fn a_refusing_route_counts_on_every_interface() {
-        for kind in [BlackHole, Unreachable, Prohibit, Throw] {
-            let message = message(kind, "2001:db8::/32", vec![Oif(1)]);
-            assert_eq!(action(&message), Some(Nowhere), "{kind:?}");
+        let action_of = |kind| action(&message(kind, "2001:db8::/32", vec![Oif(1)]));
+        for kind in [BlackHole, Unreachable, Prohibit] {
+            assert_eq!(action_of(kind), Some(Nowhere), "{kind:?}");
         }
+        assert_eq!(action_of(Throw), Some(RouteAction::Throw));
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod guests;
 mod hairpin_routes;
 mod message;
 mod mixed_rules;
+mod policy;
 mod table;
 
 use std::collections::BTreeSet;
@@ -45,7 +46,7 @@ pub use change::{
     KernelTunnel, add_tunnel, add_vip, ensure_address, remove_link, remove_vip, set_down, set_mtu,
     set_up,
 };
-pub use hairpin_routes::{HairpinRoutes, WrittenRoutes, has_policies};
+pub use hairpin_routes::{HairpinRoutes, WrittenRoutes};
 pub use table::RouteTable;
 use table::{ROUTES_MAX, TableFull};
 
@@ -205,17 +206,31 @@ impl Network {
     }
 }
 
-/// Reads the IPv4 and IPv6 routes for the links with these indexes. A full table takes about 100
+/// Reads the routes and policy rules for the links with these indexes. A full table takes about 100
 /// ms. With `only_to`, it keeps only the connected networks, the default routes and the routes to
 /// those addresses. That is the fallback for hosts with too many routes.
 ///
 /// Fails with [`io::ErrorKind::QuotaExceeded`] if there are more than 65,536 prefixes.
 pub fn routes(ifaces: &[u32], only_to: Option<&BTreeSet<IpAddr>>) -> io::Result<RouteTable> {
-    dump(routes_in(MAIN_TABLE), |routes: &mut RouteTable, message| {
+    let mut main = read_table(MAIN_TABLE, ifaces, only_to)?;
+    main.rules = policy::rules(|table| match read_table(table, ifaces, only_to) {
+        // A table exists only once it has had a route.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(RouteTable::default()),
+        read => read,
+    })?;
+    Ok(main)
+}
+
+fn read_table(
+    table: u32,
+    ifaces: &[u32],
+    only_to: Option<&BTreeSet<IpAddr>>,
+) -> io::Result<RouteTable> {
+    dump(routes_in(table), |routes: &mut RouteTable, message| {
         let RouteNetlinkMessage::NewRoute(message) = message else {
             return Ok(());
         };
-        let route = message::route(&message, ifaces);
+        let route = message::route(&message, table, ifaces);
         match route.filter(|route| only_to.is_none_or(|it| route.is_needed_for(it))) {
             None => Ok(()),
             Some(route) => routes.add(route).map_err(|TableFull| {

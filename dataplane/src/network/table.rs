@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use dataplane_core::{Hop, IfaceId};
 use model::Prefix;
@@ -20,6 +21,8 @@ pub(super) enum RouteAction {
     Via(Hop),
     /// Drop packets, because the route rejects them or needs a feature that the engine lacks.
     Nowhere,
+    /// Go on with the next policy rule.
+    Throw,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +51,27 @@ impl Route {
 pub struct RouteTable {
     by_length: BTreeMap<Reverse<u8>, BTreeMap<IpAddr, (u32, RouteAction)>>,
     len: usize,
+    /// The policy rules that precede the main table, in order.
+    pub(super) rules: Vec<Rule>,
+}
+
+/// A policy rule that selects packets by their addresses alone (ip-rule(8)).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Rule {
+    pub(super) from: Option<Prefix>,
+    pub(super) to: Prefix,
+    pub(super) priority: u32,
+    pub(super) step: Step,
+}
+
+/// The action of a [`Rule`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Reject,
+    /// Continues at the rule with this priority.
+    Goto(u32),
+    /// Uses a table, or the main table for `None`, unless its route has a shorter prefix than this.
+    Lookup(Option<Arc<RouteTable>>, u32),
 }
 
 /// The table has reached its limit of prefixes.
@@ -101,9 +125,13 @@ impl RouteTable {
         let routes = self.by_length.values().flat_map(BTreeMap::values);
         let routers = routes.filter_map(|(_, action)| match action {
             RouteAction::Via(router) => Some(*router),
-            RouteAction::OnLink(_) | RouteAction::Nowhere => None,
+            RouteAction::OnLink(_) | RouteAction::Nowhere | RouteAction::Throw => None,
         });
-        routers.collect()
+        let others = self.rules.iter().filter_map(|it| match &it.step {
+            Step::Lookup(table, _) => table.as_deref(),
+            Step::Reject | Step::Goto(_) => None,
+        });
+        routers.chain(others.flat_map(Self::routers)).collect()
     }
 
     /// Returns the networks that are reached without a router, each with its interface.
@@ -119,17 +147,43 @@ impl RouteTable {
         networks
     }
 
-    /// Returns the next hop towards an address, or `None` if it is unreachable.
+    /// Returns the next hop towards an address, or `None` if it is unreachable. Rules for
+    /// particular sources do not apply.
     pub fn next_hop(&self, to: IpAddr) -> Option<Hop> {
-        let action = self.by_length.iter().find_map(|(Reverse(length), routes)| {
-            let (_, action) = routes.get(&masked(to, *length)?)?;
-            Some(*action)
+        self.next_hop_from(None, to)
+    }
+
+    /// Like [`next_hop`](Self::next_hop), for a packet with the source address `from`.
+    pub fn next_hop_from(&self, from: Option<IpAddr>, to: IpAddr) -> Option<Hop> {
+        let has_source = |network: Prefix| from.is_some_and(|it| network.contains(it));
+        let rules = self.rules.iter();
+        let mut rules = rules.filter(|it| it.to.contains(to) && it.from.is_none_or(has_source));
+        let mut next = 0;
+        let by_rule = rules.find_map(|rule| match &rule.step {
+            _ if rule.priority < next => None,
+            Step::Reject => Some(RouteAction::Nowhere),
+            Step::Goto(priority) => {
+                next = *priority;
+                None
+            }
+            Step::Lookup(table, length_min) => {
+                let (length, action) = table.as_deref().unwrap_or(self).route(to)?;
+                (u32::from(length) >= *length_min && action != RouteAction::Throw).then_some(action)
+            }
         });
-        match action? {
+        match by_rule.or_else(|| Some(self.route(to)?.1))? {
             RouteAction::OnLink(iface) => Some(Hop { iface, address: to }),
             RouteAction::Via(router) => Some(router),
-            RouteAction::Nowhere => None,
+            RouteAction::Nowhere | RouteAction::Throw => None,
         }
+    }
+
+    /// Returns the prefix length and the action of the best route.
+    fn route(&self, to: IpAddr) -> Option<(u8, RouteAction)> {
+        self.by_length.iter().find_map(|(Reverse(length), routes)| {
+            let (_, action) = routes.get(&masked(to, *length)?)?;
+            Some((*length, *action))
+        })
     }
 }
 
@@ -291,7 +345,7 @@ mod tests {
             let expected = best.and_then(|route| match route.action {
                 RouteAction::Via(router) => Some(router),
                 RouteAction::OnLink(iface) => Some(Hop { iface, address: to }),
-                RouteAction::Nowhere => None,
+                RouteAction::Nowhere | RouteAction::Throw => None,
             });
             prop_assert_eq!(table(&routes).next_hop(to), expected);
         }

@@ -54,7 +54,7 @@ impl IcmpResponder {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         rewrite::finish(packet, frame.offload)?;
-        let hop = routing.reply_hop(packet.source(), frame, now);
+        let hop = routing.reply_hop((packet.destination(), packet.source()), frame, now);
         let hop = hop.ok_or(DropReason::NoNeighbour)?;
         reply::echo(packet, hop, &mut self.identification, permit);
         Ok(Verdict::Replied)
@@ -69,7 +69,7 @@ impl IcmpResponder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        let hop = routing.reply_hop(packet.source(), frame, now);
+        let hop = routing.reply_hop((packet.destination(), packet.source()), frame, now);
         let hop = hop.ok_or(DropReason::NoNeighbour)?;
         reset::reset(packet, hop, &mut self.identification, permit)
             .map_err(DropReason::Malformed)?;
@@ -88,7 +88,7 @@ impl IcmpResponder {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
-        let hop = routing.reply_hop(packet.source(), frame, now);
+        let hop = routing.reply_hop((packet.destination(), packet.source()), frame, now);
         let hop = hop.ok_or(DropReason::NoNeighbour)?;
         reset::challenge(packet, number, hop, &mut self.identification, permit)
             .map_err(DropReason::Malformed)?;
@@ -109,7 +109,8 @@ impl IcmpResponder {
         if segment.resets() || !self.refusal_limit.take(packet.source(), now) {
             return false;
         }
-        let Some(hop) = routing.reply_hop(packet.source(), frame, now) else {
+        let Some(hop) = routing.reply_hop((packet.destination(), packet.source()), frame, now)
+        else {
             return false;
         };
         let identification = &mut self.identification;
@@ -193,7 +194,8 @@ impl IcmpResponder {
             routing.table.gateway_of(to)
         };
         let Some(source) = source else { return false };
-        let Some(hop) = routing.reply_hop(packet.source(), frame, now) else {
+        let Some(hop) = routing.reply_hop((packet.destination(), packet.source()), frame, now)
+        else {
             return false;
         };
         let identification = &mut self.identification;

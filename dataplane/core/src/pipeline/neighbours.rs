@@ -15,7 +15,7 @@ impl Pipeline {
     #[cold]
     pub(crate) fn queue_unresolved(&mut self, frames: Vec<(IfaceId, Vec<u8>)>) {
         for (iface, frame) in frames {
-            let hop = destination(&frame).and_then(|to| self.routing.hop_to(to, iface));
+            let hop = ends(&frame).and_then(|ends| self.routing.hop_to(ends, iface));
             let is_queued = hop.is_some_and(|hop| {
                 let neighbours = &mut self.routing.ifaces.get_mut(hop.iface).neighbours;
                 neighbours.enqueue(hop.address, frame)
@@ -60,11 +60,15 @@ impl Pipeline {
     }
 }
 
-fn destination(frame: &[u8]) -> Option<IpAddr> {
+fn ends(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
     match Ethernet::parse(frame)? {
-        (link, packet) if link.ethertype == ethernet::IPV4 => {
-            ipv4::destination(packet).map(IpAddr::V4)
-        }
-        (_, packet) => ipv6::destination(packet).map(IpAddr::V6),
+        (link, packet) if link.ethertype == ethernet::IPV4 => Some((
+            ipv4::source(packet)?.into(),
+            ipv4::destination(packet)?.into(),
+        )),
+        (_, packet) => Some((
+            ipv6::source(packet)?.into(),
+            ipv6::destination(packet)?.into(),
+        )),
     }
 }

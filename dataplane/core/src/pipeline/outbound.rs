@@ -82,9 +82,10 @@ impl Pipeline {
         }
         // Check the size now, because a held packet cannot trigger an ICMP error. This also starts
         // resolving the next hop.
-        if let Ok(egress) = self
-            .routing
-            .egress_to_client(packet.destination(), false, now)
+        if let Ok(vip) = self.routing.table.service_of(service).map(|it| it.vip)
+            && let Ok(egress) =
+                self.routing
+                    .egress_to_client((vip, packet.destination()), false, now)
             && let Err(PlanError::TooBig) = rewrite::plan(packet, frame.offload, &egress)
         {
             return self.icmp.send_too_big(

@@ -162,7 +162,9 @@ impl Pipeline {
         Some(permit.and_then(|mut permit| {
             let vip = self.routing.table.service_of(flow.service())?.vip;
             let path = Path {
-                egress: self.routing.egress_to_client(flow.client(), false, now)?,
+                egress: self
+                    .routing
+                    .egress_to_client((vip, flow.client()), false, now)?,
                 translation: Some(Translation {
                     source: Some((vip, flow.vip_port())),
                     destination: Some((flow.client(), flow.port())),

@@ -433,9 +433,8 @@ impl Pipeline {
             None => (server.into(), false),
         };
         let reply = nat::reverse_translation(&self.routing.table, flow, binding)?;
-        let egress = self
-            .routing
-            .egress_to_client(flow.client(), is_local, now)?;
+        let ends = (self.routing.vip_of(flow)?, flow.client());
+        let egress = self.routing.egress_to_client(ends, is_local, now)?;
         // Rewrite the source too, because the router that sent the error may have a private
         // address.
         let translation = Some((reply, reply.reversed()));

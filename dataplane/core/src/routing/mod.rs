@@ -173,23 +173,27 @@ impl Routing {
     ) -> Result<Path, DropReason> {
         let translation = nat::reverse_translation(&self.table, flow, binding)?;
         Ok(Path {
-            egress: self.egress_to_client(flow.client(), is_local, now)?,
+            egress: self.egress_to_client((self.vip_of(flow)?, flow.client()), is_local, now)?,
             translation: Some(translation),
         })
     }
 
-    /// Returns the egress towards a client. Its next hop may be
+    pub(crate) fn vip_of(&self, flow: Flow) -> Result<IpAddr, DropReason> {
+        Ok(self.table.service_of(flow.service())?.vip)
+    }
+
+    /// Returns the egress from a VIP towards a client. Its next hop may be
     /// [`UNRESOLVED`](crate::neighbour::UNRESOLVED).
     pub(crate) fn egress_to_client(
         &mut self,
-        client: IpAddr,
+        (vip, client): (IpAddr, IpAddr),
         is_local: bool,
         now: Instant,
     ) -> Result<Egress, DropReason> {
         let L2Peer { mac, iface } = if is_local {
             self.ifaces.ours(IfaceId::FIRST)
         } else {
-            self.resolve(client, self.table.next_hop.lookup(client), now)?
+            self.resolve(client, self.table.next_hop.lookup_from(vip, client), now)?
         };
         let interface = &self.ifaces.get(iface).interface;
         Ok(Egress {
@@ -224,17 +228,17 @@ impl Routing {
 
     /// Returns the next hop towards an address. A link-local address is reached on `zone`, because
     /// every interface has a route to it (RFC 4007 §6).
-    pub(crate) fn hop_to(&self, address: IpAddr, zone: IfaceId) -> Option<Hop> {
+    pub(crate) fn hop_to(&self, (from, address): (IpAddr, IpAddr), zone: IfaceId) -> Option<Hop> {
         match address {
             IpAddr::V6(v6) if v6.is_unicast_link_local() => Some(Hop {
                 iface: zone,
                 address,
             }),
-            IpAddr::V4(_) | IpAddr::V6(_) => self.table.next_hop.lookup(address),
+            IpAddr::V4(_) | IpAddr::V6(_) => self.table.next_hop.lookup_from(from, address),
         }
     }
 
-    /// Returns the next hop for the ATM's own reply to a packet from `sender`, or `None` if the
+    /// Returns the next hop for the ATM's own reply from an address to `sender`, or `None` if the
     /// sender is unreachable.
     ///
     /// If there is no route, the reply is sent to the packet's previous hop, which requires no
@@ -242,12 +246,12 @@ impl Routing {
     /// MTU discovery.
     pub(crate) fn reply_hop(
         &mut self,
-        sender: IpAddr,
+        (from, sender): (IpAddr, IpAddr),
         frame: FrameInfo,
         now: Instant,
     ) -> Option<L2Hop> {
         // A DSR server sends from the VIP, so a route lookup would not find that server.
-        let hop = self.hop_to(sender, frame.iface);
+        let hop = self.hop_to((from, sender), frame.iface);
         let hop = hop.filter(|_| !self.table.is_vip(sender));
         let peer = if frame.is_local() || (hop.is_none() && self.came_directly(frame)) {
             frame.sender()
@@ -261,7 +265,12 @@ impl Routing {
     pub(crate) fn lacks_route_back(&self, flow: Flow, binding: Binding) -> bool {
         let server = self.table.server(binding.server);
         server.is_ok_and(|server| server.method == ForwardingMethod::Nat || server.uses_snat)
-            && self.table.next_hop.lookup(flow.client()).is_none()
+            && self.vip_of(flow).is_ok_and(|vip| {
+                self.table
+                    .next_hop
+                    .lookup_from(vip, flow.client())
+                    .is_none()
+            })
             && !self.is_atm_address(flow.client())
     }
 

@@ -203,10 +203,12 @@ impl Roles {
     }
 }
 
-/// A routing table, as a function from a destination to its next hop.
+type Lookup = dyn Fn(Option<IpAddr>, IpAddr) -> Option<Hop> + Send + Sync;
+
+/// A routing table, as a function from a source, if it is known, and a destination to a next hop.
 #[derive(Clone)]
 pub struct NextHop {
-    rule: Arc<dyn Fn(IpAddr) -> Option<Hop> + Send + Sync>,
+    rule: Arc<Lookup>,
     routers: Arc<[Hop]>,
     on_link: Option<Arc<[(Prefix, IfaceId)]>>,
 }
@@ -217,6 +219,13 @@ impl NextHop {
     /// Functions cannot be compared, so a table with a new one invalidates the whole fast path.
     /// Clone this value for as long as the routes stay the same.
     pub fn new(rule: impl Fn(IpAddr) -> Option<Hop> + Send + Sync + 'static) -> Self {
+        Self::by_source(move |_, to| rule(to))
+    }
+
+    /// Like [`new`](Self::new), for a function that also gets the source address of a reply.
+    pub fn by_source(
+        rule: impl Fn(Option<IpAddr>, IpAddr) -> Option<Hop> + Send + Sync + 'static,
+    ) -> Self {
         Self {
             rule: Arc::new(rule),
             routers: Arc::default(),
@@ -260,7 +269,12 @@ impl NextHop {
 
     /// Returns the next hop towards an address, or `None` if there is no route.
     pub fn lookup(&self, address: IpAddr) -> Option<Hop> {
-        (self.rule)(address)
+        (self.rule)(None, address)
+    }
+
+    /// Like [`lookup`](Self::lookup), for a reply from the address `from`.
+    pub(crate) fn lookup_from(&self, from: IpAddr, to: IpAddr) -> Option<Hop> {
+        (self.rule)(Some(from), to)
     }
 }
 

@@ -107,10 +107,9 @@ pub(super) async fn run(
         let plan = evidence.plan();
         let all = BTreeSet::from_iter(all.filter(|it| plan.verifies(it.vip)));
         let lost = find_unreachable(&all, |it| {
-            let from = plan.floating.contains_key(&it.vip).then_some(it.vip);
             // A ban, such as fail2ban's, removes the route to a single address.
             let mut both = [it.address, neighbour(it.address)].into_iter();
-            both.any(|to| host.look_up_route(to, from).is_ok())
+            both.any(|to| host.look_up_route(to, Some(it.vip)).is_ok())
         });
         let monitor = &node.local.monitor;
         // These clients cannot connect again, so they must not be forgotten while the fault lasts.

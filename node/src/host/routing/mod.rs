@@ -9,11 +9,11 @@ pub(crate) mod tests;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use dataplane::network::{LinkState, Network, RouteTable, has_policies, routes};
+use dataplane::network::{LinkState, Network, RouteTable, routes};
 use futures_util::future::BoxFuture;
 use rtnetlink::MulticastGroup;
 use tokio::sync::watch;
@@ -33,12 +33,14 @@ const REST: u32 = 4;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The netlink groups whose changes can affect the [`View`].
-const GROUPS: [MulticastGroup; 6] = [
+const GROUPS: [MulticastGroup; 8] = [
     MulticastGroup::Link,
     MulticastGroup::Ipv4Ifaddr,
     MulticastGroup::Ipv6Ifaddr,
     MulticastGroup::Ipv4Route,
     MulticastGroup::Ipv6Route,
+    MulticastGroup::Ipv4Rule,
+    MulticastGroup::Ipv6Rule,
     MulticastGroup::Nexthop,
 ];
 
@@ -213,12 +215,6 @@ impl Scope {
         if ifaces.iter().all(|iface| iface.index == 0) {
             let missing = format!("there is no interface {}", self.interfaces.join(" "));
             return Err(io::Error::new(io::ErrorKind::NotFound, missing));
-        }
-        if has_policies()? {
-            static WARNED: Once = Once::new();
-            WARNED.call_once(|| {
-                warn!("policy routing rules found (see `ip rule`): health checks follow them, but forwarding uses only the main table");
-            });
         }
         let links: Vec<u32> = ifaces.iter().map(|iface| iface.index).collect();
         Ok(View {
