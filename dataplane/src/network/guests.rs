@@ -1,7 +1,8 @@
 //! Routes guests' traffic to the VIPs in the same way as the host's own (ADR-0017).
 //!
 //! A guest is a container, a virtual machine or a VPN client whose packets this host routes. A host
-//! without guests gets none of these rules.
+//! without guests gets none of these rules. On an ATM, the hosts of other Ethernets that it routes
+//! get the same routes, but keep their source addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,7 +10,9 @@ use std::{fs, io};
 
 use model::server::ROUTING_MARK;
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::link::{
+    InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage,
+};
 
 use super::{HairpinRoutes, dump};
 use crate::local::probe_path::PROBE_PORTS;
@@ -23,6 +26,8 @@ const LINKS_MAX: usize = 256;
 pub(super) struct Guests {
     /// The names of the links.
     pub(super) links: BTreeSet<String>,
+    /// The other Ethernet links, on which an ATM may be the router of a network.
+    routed: BTreeSet<String>,
     /// The VIPs, grouped by the address from which this host connects to them.
     vips: BTreeMap<IpAddr, Vec<IpAddr>>,
 }
@@ -31,6 +36,7 @@ impl Guests {
     /// Finds guests on all links except `interfaces`. `routes` yields each VIP with this host's
     /// source address for it. Skips VIPs of an IP version that the host does not forward.
     pub(super) fn find(
+        kind: HairpinRoutes,
         interfaces: &[String],
         routes: impl Iterator<Item = (IpAddr, IpAddr)>,
     ) -> io::Result<Self> {
@@ -46,26 +52,42 @@ impl Guests {
             return Ok(Self::default());
         }
         let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
-        let links = dump(request, |links: &mut BTreeSet<String>, message| {
+        let [routed, links] = dump(request, |all: &mut [BTreeSet<String>; 2], message| {
             if let RouteNetlinkMessage::NewLink(link) = message
-                && links.len() < LINKS_MAX
+                && let Some((name, is_virtual)) = guest_link(link)
+                && !interfaces.contains(&name)
+                && (is_virtual || kind == HairpinRoutes::Engine)
+                && all[usize::from(is_virtual)].len() < LINKS_MAX
             {
-                links.extend(guest_link(link).filter(|name| !interfaces.contains(name)));
+                all[usize::from(is_virtual)].insert(name);
             }
             Ok(())
         })?;
-        Ok(Self { links, vips })
+        if !routed.is_empty() {
+            // Early demultiplexing attaches a packet to the socket of a server on this host, and
+            // the kernel then refuses to forward it to the engine. The key covers IPv6 too.
+            let _read_only = fs::write("/proc/sys/net/ipv4/ip_early_demux", "0");
+        }
+        Ok(Self {
+            links,
+            routed,
+            vips,
+        })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.links.is_empty() && self.routed.is_empty()
     }
 
     /// Returns whether any guest can reach a VIP of this IP version.
     pub(super) fn use_version(&self, ipv6: bool) -> bool {
-        !self.links.is_empty() && self.vips.keys().any(|source| source.is_ipv6() == ipv6)
+        !self.is_empty() && self.vips.keys().any(|source| source.is_ipv6() == ipv6)
     }
 
     /// Returns an nftables transaction that replaces the table of `routes`, or `None` if there are
     /// no guests.
     pub(super) fn ruleset(&self, routes: HairpinRoutes) -> Option<String> {
-        if self.links.is_empty() {
+        if self.is_empty() {
             return None;
         }
         let last_port = PROBE_PORTS.start() - 1;
@@ -82,9 +104,10 @@ impl Guests {
                 "{from_guests} meta l4proto {{ tcp, udp }} snat {ip} to \
                  {bracketed}:1024-{last_port}\n{from_guests} snat {ip} to {source}\n"
             );
-            mark += &format!("{from_guests} meta mark set meta mark | {ROUTING_MARK:#x}\n");
+            let from_all = format!("    iifname @routed {to_vips}");
+            mark += &format!("{from_all} meta mark set meta mark | {ROUTING_MARK:#x}\n");
             unmark += &format!(
-                "{from_guests} meta mark set meta mark & {:#x}\n",
+                "{from_all} meta mark set meta mark & {:#x}\n",
                 !ROUTING_MARK
             );
             untrack += &format!(
@@ -111,22 +134,31 @@ impl Guests {
             }
         }
         let table = routes.nft_table();
-        let links: Vec<String> = self.links.iter().map(|it| format!("\"{it}\"")).collect();
+        let guests = set("guests", self.links.iter());
+        let all = set("routed", self.links.union(&self.routed));
         Some(format!(
-            "table {table} {{}}\ndelete table {table}\ntable {table} {{\n  set guests {{\n    \
-             type ifname\n    elements = {{ {} }}\n  }}\n{chains}}}\n",
-            links.join(", ")
+            "table {table} {{}}\ndelete table {table}\ntable {table} {{\n{guests}{all}{chains}}}\n"
         ))
     }
+}
+
+fn set<'a>(name: &str, links: impl Iterator<Item = &'a String>) -> String {
+    let links = Vec::from_iter(links.map(|it| format!("\"{it}\""))).join(", ");
+    let elements = match links.is_empty() {
+        true => String::new(),
+        false => format!("    elements = {{ {links} }}\n"),
+    };
+    format!("  set {name} {{\n    type ifname\n{elements}  }}\n")
 }
 
 fn chain(name: &str, kind: &str, rules: &str) -> String {
     format!("  chain {name} {{\n    type {kind}; policy accept;\n{rules}  }}\n")
 }
 
-/// Returns a link's name if guests may be attached to this type of link. Skips bridge ports, our
-/// own devices and names that nft cannot quote.
-fn guest_link(link: LinkMessage) -> Option<String> {
+/// Returns a link's name if other hosts may be behind it, and true if they are guests. Skips bridge
+/// ports, IP tunnels, our own devices and names that nft cannot quote.
+fn guest_link(link: LinkMessage) -> Option<(String, bool)> {
+    let is_ethernet = link.header.link_layer_type == LinkLayerType::Ether;
     let (mut name, mut is_virtual, mut is_port) = (None, false, false);
     for attribute in link.attributes {
         if let LinkAttribute::IfName(found) = attribute {
@@ -146,5 +178,6 @@ fn guest_link(link: LinkMessage) -> Option<String> {
     }
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let is_usable = |name: &String| !name.starts_with("atm") && name.bytes().all(is_plain);
-    name.filter(|name| is_virtual && !is_port && is_usable(name))
+    let name = name.filter(|name| (is_virtual || is_ethernet) && !is_port && is_usable(name));
+    Some((name?, is_virtual))
 }

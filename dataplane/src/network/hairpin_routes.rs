@@ -150,7 +150,7 @@ impl HairpinRoutes {
         let mixed_routes = [Self::Engine, Self::Network]
             .map(|towards| mixed.keys().filter_map(|vip| route(towards, vip)).collect());
         let sources = vip_routes.iter().map(|route| (route.vip, route.source));
-        let guests = Guests::find(interfaces, sources)?;
+        let guests = Guests::find(self, interfaces, sources)?;
         self.update_routes(&vip_routes, &guests, mixed, &mixed_routes, written)?;
         Ok(guests.ruleset(self))
     }
