@@ -185,6 +185,8 @@ struct HealthTask {
     generation: Option<u64>,
     /// The inputs of the checks, and the generation in which they last changed.
     plan: Option<(CheckPlan, u64)>,
+    /// The addresses of the ATMs' interfaces when the checks were last planned.
+    members: BTreeSet<std::net::IpAddr>,
     /// The version of the operator's file, and the first generation in which it was seen.
     version: Option<(ConfigNumber, u64)>,
     /// The sequence number of the latest cluster event. Used to detect changes to the script runs,
@@ -235,6 +237,7 @@ pub(crate) async fn run(
         doubted: (BTreeSet::new(), now),
         generation: None,
         plan: None,
+        members: BTreeSet::new(),
         version: None,
         events: 0,
         scripts_are_due: false,
@@ -265,7 +268,8 @@ pub(crate) async fn run(
         // Ignore the configuration during the log replay: an old version may name a program that
         // must no longer run.
         let is_stale = node.state_machine.is_history();
-        if task.generation != Some(generation) && !is_stale {
+        let has_moved = node.read(|state| state.member_addresses()) != task.members;
+        if (task.generation != Some(generation) || has_moved) && !is_stale {
             task.follow_config();
         }
         task.act();
@@ -325,10 +329,13 @@ impl HealthTask {
         let changed = self.node.read(|state| {
             let (generation, plan) = (state.generation(), state.catalog().check_plan());
             self.generation = Some(generation);
-            if self.plan.as_ref().is_some_and(|(known, _)| *known == plan) {
+            let before = std::mem::replace(&mut self.members, state.member_addresses());
+            let is_same = self.plan.as_ref().is_some_and(|(known, _)| *known == plan);
+            if is_same && before == self.members {
                 return None;
             }
-            self.plan = Some((plan, generation));
+            self.plan.take_if(|_| !is_same);
+            self.plan.get_or_insert((plan, generation));
             // Changes to parts do not reset the votes: they are frequent, and parts have no roles.
             let number = state.config_number();
             if self.version.is_none_or(|(known, _)| known != number) {
@@ -336,10 +343,13 @@ impl HealthTask {
                 self.role_votes = RoleVotes::new(self.node.clock.now());
             }
             // A witness checks nothing, and may not even have a route to the servers.
-            let targets = match state.ineligibility(&self.node.local.name) {
+            let mut targets = match state.ineligibility(&self.node.local.name) {
                 Some(Ineligibility::Witness) => BTreeMap::new(),
                 Some(_) | None => state.catalog().targets(),
             };
+            for spec in targets.values_mut() {
+                spec.method = state.reached_by(spec.method, spec.address);
+            }
             Some((targets, state.pending().clone()))
         });
         let Some((targets, pending)) = changed else {

@@ -133,7 +133,7 @@ impl ForwardingTable {
                 // an ARP announcement (RFC 5227 §1.1).
                 next_hop: next_hop.lookup(entry.address).filter(|_| !here),
                 here,
-                method: current.reached_by(entry.method, entry.address),
+                method: state.reached_by(entry.method, entry.address),
                 source: entry.source,
                 port: entry.port,
             }

@@ -402,7 +402,7 @@ impl AgentTask {
                     warn!(
                         server = part.name, address = %plan.address,
                         "this host is an ATM, and AtmPool does not have the address of its server: while this ATM is \
-                         active, nothing reaches the server (write the ATM's address in the Server line, or use tunnel)"
+                         active, nothing reaches the server (use tunnel)"
                     );
                 }
                 match self.role.take() {
@@ -435,7 +435,12 @@ impl AgentTask {
     }
 
     async fn plan(&self, part: &ServerSpec, atms: &[(String, IpAddr)]) -> Plan {
-        let atms = match part.method {
+        // The configuration does not say that a server is an ATM at another of its addresses.
+        let method = match part.method {
+            Method::Direct if self.atm_dataplane.is_some() => Method::Tunnel,
+            Method::Tunnel | Method::Direct | Method::Nat => part.method,
+        };
+        let atms = match method {
             Method::Tunnel => accepted_sources(atms, &self.senders, part.address).await,
             Method::Direct | Method::Nat => Vec::new(),
         };
@@ -445,7 +450,7 @@ impl AgentTask {
             vips: part.vips.clone(),
             dnat_vips: part.dnat_vips.clone(),
             ports: part.ports.clone(),
-            method: part.method,
+            method,
             atms,
             nat_gateway: part.nat_gateway,
             state_dir: self.state_dir.clone(),

@@ -19,7 +19,7 @@ use futures_util::{FutureExt, Stream, StreamExt, stream};
 use model::Instant;
 use model::ids::{ConfigNumber, ServerId};
 use model::server::{Names, NodePlan, Presence, Resolved, ServerSpec, draining};
-use model::state::{Current, ServerEntry, State};
+use model::state::{ServerEntry, State};
 use parking_lot::{Mutex, MutexGuard};
 use prost::bytes::Bytes;
 use proto::admin::v1 as admin;
@@ -537,8 +537,8 @@ impl Servers {
         let configured = configured.map(|server| server.address).collect();
         self.presence().retain(&configured);
         let is_by_tunnel = |server: &ServerEntry| {
-            let method = |current: &Current| current.reached_by(server.method, server.address);
-            server.configured && state.current().map(method) == Some(ForwardingMethod::Tunnel)
+            server.configured
+                && state.reached_by(server.method, server.address) == ForwardingMethod::Tunnel
         };
         let servers = state.servers().iter();
         let by_tunnel = servers

@@ -146,10 +146,8 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
         draining.vips.insert(service.vip);
         let ports = service.ports.with(&service.former_ports);
         draining.ports.add(service.protocol, &ports);
-        let reached_by = state
-            .current()
-            .map(|current| current.reached_by(server.method, server.address));
-        draining.tunnel |= reached_by == Some(ForwardingMethod::Tunnel);
+        draining.tunnel |=
+            state.reached_by(server.method, server.address) == ForwardingMethod::Tunnel;
     }
     // Always keep a service's former ports. The connection counts are not per port, and they omit
     // unreplicated connections.

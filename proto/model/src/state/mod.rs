@@ -334,6 +334,27 @@ impl State {
         &self.roster.members
     }
 
+    /// Returns the addresses of all members' interfaces.
+    pub fn member_addresses(&self) -> BTreeSet<IpAddr> {
+        let ifaces = self.members().values().flat_map(|it| &it.ifaces);
+        ifaces.flat_map(|it| &it.addresses).copied().collect()
+    }
+
+    /// Like [`Current::reached_by`], but also knows an ATM by the addresses of its interfaces.
+    pub fn reached_by(
+        &self,
+        method: conf::ForwardingMethod,
+        address: IpAddr,
+    ) -> conf::ForwardingMethod {
+        let mut ifaces = self.members().values().flat_map(|it| &it.ifaces);
+        match ifaces.any(|it| it.addresses.contains(&address)) {
+            true => method.towards_atm().unwrap_or(method),
+            false => self
+                .current()
+                .map_or(method, |it| it.reached_by(method, address)),
+        }
+    }
+
     /// Returns the cluster's format level.
     pub const fn level(&self) -> Level {
         self.roster.level
