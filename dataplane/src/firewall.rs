@@ -23,6 +23,9 @@ use model::server::ServicePorts;
 
 use crate::local::probe_path::PROBE_PORTS;
 
+/// The priority of the first of our chains at the ingress hook, ahead of the usual ones.
+const PRIORITY: i32 = -500;
+
 /// The rules that accept frames for devices stacked on the interface, such as VLANs. VLAN 0 only
 /// carries a priority (IEEE 802.1Q). They come after the match of the addresses, because each rule
 /// before it would cost every packet of the host's own programs some time.
@@ -105,6 +108,39 @@ impl FirewallSpec {
     /// Returns an nftables transaction that atomically replaces the [`firewall_table`] of an
     /// interface.
     pub fn ruleset(&self, interface: &str) -> String {
+        let (table, body) = (
+            firewall_table(interface),
+            self.guard_body(interface, PRIORITY),
+        );
+        format!("table {table} {{}}\ndelete table {table}\ntable {table} {{\n{body}}}\n")
+    }
+
+    /// Returns a transaction of one line that creates copies of the tables of all `interfaces`, or
+    /// `None` if no port is balanced. The copies belong to the process that runs it, so `nft flush
+    /// ruleset` skips them (Linux 5.13). Their names end with `suffix`.
+    pub fn owned_ruleset(&self, interfaces: &[String], suffix: &str) -> Option<String> {
+        let is_plain = |vip| self.floating.get(vip) == Some(&ServicePorts::default());
+        if self.vips.iter().all(is_plain) {
+            return None;
+        }
+        let mut tables = String::new();
+        for interface in interfaces {
+            let guard = (
+                firewall_table(interface),
+                self.guard_body(interface, PRIORITY + 2),
+            );
+            let nat = self.nat_body(interface, PRIORITY + 3);
+            for (table, body) in [guard]
+                .into_iter()
+                .chain(nat.map(|it| (nat_table(interface), it)))
+            {
+                tables += &format!("table {table}{suffix} {{ flags owner\n{body}}}\n");
+            }
+        }
+        Some(tables.replace('\n', ";"))
+    }
+
+    fn guard_body(&self, interface: &str, priority: i32) -> String {
         let mut rules = String::new();
         for ip in ["ip", "ip6"] {
             let Some(vips) = addresses(ip, &self.vips) else {
@@ -138,11 +174,10 @@ impl FirewallSpec {
                 );
             }
         }
-        let table = firewall_table(interface);
         format!(
-            "table {table} {{}}\ndelete table {table}\ntable {table} {{\n  \
-             chain hide {{\n{OTHER_DEVICES}    counter drop\n  }}\n  chain in {{\n    \
-             type filter hook ingress device \"{interface}\" priority -500; policy accept;\n{rules}  }}\n}}\n"
+            "  chain hide {{\n{OTHER_DEVICES}    counter drop\n  }}\n  chain in {{\n    \
+             type filter hook ingress device \"{interface}\" priority {priority}; policy accept;\n\
+             {rules}  }}\n"
         )
     }
 
@@ -155,8 +190,15 @@ impl FirewallSpec {
     pub fn nat_ruleset(&self, interface: &str) -> String {
         let table = nat_table(interface);
         let deletion = format!("table {table} {{}}\ndelete table {table}\n");
+        match self.nat_body(interface, PRIORITY + 1) {
+            Some(body) => format!("{deletion}table {table} {{\n{body}}}\n"),
+            None => deletion,
+        }
+    }
+
+    fn nat_body(&self, interface: &str, priority: i32) -> Option<String> {
         if self.nat_servers.is_empty() {
-            return deletion;
+            return None;
         }
         let (mut tracking, mut replies, mut requests) =
             (String::new(), String::new(), String::new());
@@ -206,13 +248,13 @@ impl FirewallSpec {
                     &format!("    {ip} daddr . {word} dport {ends}{from} goto {ip}_request\n");
             }
         }
-        format!(
-            "{deletion}table {table} {{\n{tracking}  chain in {{\n    \
-             type filter hook ingress device \"{interface}\" priority -499; policy accept;\n\
+        Some(format!(
+            "{tracking}  chain in {{\n    \
+             type filter hook ingress device \"{interface}\" priority {priority}; policy accept;\n\
              {replies}  }}\n  chain out {{\n    \
              type filter hook postrouting priority srcnat + 1; policy accept;\n    \
-             oifname != \"{interface}\" accept\n{requests}  }}\n}}\n"
-        )
+             oifname != \"{interface}\" accept\n{requests}  }}\n"
+        ))
     }
 }
 

@@ -5,14 +5,16 @@
 //! each transaction along with the process that made it. If another process touched one of our
 //! tables, the whole table is rewritten, whatever the change was.
 //!
+//! That leaves a gap of some milliseconds, which [`OwnedTables`] close.
+//!
 //! `nft --echo` is avoided because it reads all tables, which takes seconds on a host with a large
 //! blocklist.
 //!
 //! No other module runs nft or monitors nftables.
 
 use std::fs::File;
-use std::io::{self, Write};
-use std::process::{Command, Stdio};
+use std::io::{self, BufRead, BufReader, Write};
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -162,6 +164,45 @@ impl NftTable {
         });
         // The task is cancelled only during runtime shutdown.
         done.await.map_err(io::Error::from)?
+    }
+}
+
+/// Tables that exist for as long as an `nft` process does, and that no other process can change.
+/// That process ends with this value, or with the daemon.
+#[derive(Debug)]
+pub(super) struct OwnedTables(Child);
+
+impl OwnedTables {
+    /// Runs `transaction`, which is one line and creates tables with `flags owner`. This blocks
+    /// until they exist.
+    pub(super) fn create(transaction: &str) -> Result<Self, FilterError> {
+        /// A command that changes nothing and prints a line that begins with this answer.
+        const PING: (&str, &str) = ("describe meta mark", "meta expression");
+        let (output, writer) = io::pipe()?;
+        // Without a home directory, nft keeps no history file.
+        let child = Command::new("nft")
+            .arg("--interactive")
+            .env("HOME", "/nonexistent")
+            .stdin(Stdio::piped())
+            .stdout(writer.try_clone()?)
+            .stderr(writer)
+            .spawn();
+        let mut tables = Self(child?);
+        if let Some(stdin) = &mut tables.0.stdin {
+            writeln!(stdin, "{transaction}\n{}", PING.0)?;
+        }
+        let mut answer = String::new();
+        BufReader::new(output).read_line(&mut answer)?;
+        match answer.contains(PING.1) {
+            true => Ok(tables),
+            false => Err(FilterError::Refused(answer.trim().to_owned())),
+        }
+    }
+}
+
+impl Drop for OwnedTables {
+    fn drop(&mut self) {
+        let _has_ended = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 

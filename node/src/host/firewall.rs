@@ -8,16 +8,17 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::sync::Arc;
 
 use dataplane::network::{HairpinRoutes, source_towards};
 use dataplane::{FirewallSpec, SolicitedNodes, firewall_table, nat_table};
 use futures_util::future::{BoxFuture, join_all};
 use model::server::ServicePorts;
 use parking_lot::Mutex;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::HostFirewall;
-use super::filter::NftTable;
+use super::filter::{NftTable, OwnedTables};
 use super::hairpin_routes::KeptHairpinRoutes;
 use super::workers::may_block;
 
@@ -25,6 +26,40 @@ use super::workers::may_block;
 pub(super) struct KernelFirewall {
     ifaces: Vec<FirewallIface>,
     hairpin_routes: KeptHairpinRoutes,
+    copies: Arc<Mutex<Copies>>,
+}
+
+/// Copies of the tables, which hide the VIPs while a reload of the host's firewall has removed the
+/// originals. They cannot replace those, which must outlive a crash.
+#[derive(Default)]
+struct Copies {
+    /// The rules and the interface indexes for which `tables` were made.
+    made_for: (FirewallSpec, Vec<u32>),
+    tables: Option<OwnedTables>,
+    /// Tells apart the names of the old and the new copies, which briefly exist together.
+    count: u32,
+    has_failed: bool,
+}
+
+impl Copies {
+    fn put(&mut self, spec: FirewallSpec, interfaces: &[String]) {
+        let indexes = interfaces.iter().map(|it| interface_index(it).unwrap_or(0));
+        let wanted = (spec, indexes.collect());
+        if self.made_for == wanted {
+            return;
+        }
+        self.count = self.count.wrapping_add(1);
+        let transaction = wanted
+            .0
+            .owned_ruleset(interfaces, &format!("_copy{}", self.count));
+        let created = transaction.map(|it| OwnedTables::create(&it)).transpose();
+        if let Err(error) = &created
+            && !std::mem::replace(&mut self.has_failed, true)
+        {
+            info!(%error, "no owned nftables tables: `nft flush ruleset` may reset connections");
+        }
+        (self.made_for, self.tables) = (wanted, created.unwrap_or_default());
+    }
 }
 
 /// The firewall tables and multicast memberships of one interface.
@@ -56,7 +91,15 @@ impl KernelFirewall {
         Self {
             ifaces: ifaces.collect(),
             hairpin_routes: KeptHairpinRoutes::new(HairpinRoutes::Engine, interfaces),
+            copies: Arc::default(),
         }
+    }
+
+    async fn put_copies(&self, spec: FirewallSpec) {
+        let interfaces = Vec::from_iter(self.ifaces.iter().map(|it| it.interface.clone()));
+        let copies = Arc::clone(&self.copies);
+        let put = move || copies.lock().put(spec, &interfaces);
+        let _shutting_down = tokio::task::spawn_blocking(put).await;
     }
 }
 
@@ -101,7 +144,8 @@ impl HostFirewall for KernelFirewall {
             for server in &mut spec.nat_servers {
                 server.checked_from = source_towards(server.address).ok();
             }
-            join_all(self.ifaces.iter().map(|iface| iface.put(&spec))).await;
+            let originals = join_all(self.ifaces.iter().map(|iface| iface.put(&spec)));
+            tokio::join!(originals, self.put_copies(spec.clone()));
         }))
     }
 
@@ -127,6 +171,7 @@ impl HostFirewall for KernelFirewall {
     fn remove(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.hairpin_routes.put(Vec::new()).await;
+            self.put_copies(FirewallSpec::default()).await;
             for iface in &self.ifaces {
                 for table in iface.tables() {
                     if let Err(error) = table.remove().await {
