@@ -16,6 +16,9 @@ use crate::{Error, Imported, Origin, Source, mail};
 
 const HEADER: &str =
     "# Made by `atmctl config import`. Resolve each TODO, then run `atmctl config check`.\n";
+const FIREWALL: &str = "
+# Unlike with IPVS, the routers' firewall does not see the packets of these services. If it admits
+# only some clients, add `allow=NETWORKS` to the Service line. `atmctl client block` bans a client.";
 /// The maximum number of VRRP instances. Equals the limit on virtual addresses.
 const INSTANCES_MAX: usize = 256;
 
@@ -110,6 +113,11 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
         ),
         &write_block("NAT", &addresses.write_gateways(&farm)),
         &farm.user_checks,
+        if farm.services.is_empty() {
+            ""
+        } else {
+            FIREWALL
+        },
         &write_block("Services", &farm.services),
         &write_servers(&farm),
         &farm.pools,

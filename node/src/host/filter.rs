@@ -198,12 +198,27 @@ impl OwnedTables {
             false => Err(FilterError::Refused(answer.trim().to_owned())),
         }
     }
+
+    /// Returns true if the process has ended, and the tables with it.
+    pub(super) fn are_gone(&mut self) -> bool {
+        !matches!(self.0.try_wait(), Ok(None))
+    }
 }
 
 impl Drop for OwnedTables {
     fn drop(&mut self) {
         let _has_ended = self.0.kill().and_then(|()| self.0.wait());
     }
+}
+
+/// Returns the rules of all programs, without the elements of sets. This blocks while `nft` runs.
+pub(super) fn list_rules() -> Result<String, FilterError> {
+    Ok(nft(
+        &["--terse", "--stateless", "list", "ruleset"],
+        "",
+        Stdio::piped(),
+    )?
+    .1)
 }
 
 /// Returns a function that tells whether nftables has changed since its last call, or the conntrack

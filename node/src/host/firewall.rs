@@ -15,6 +15,7 @@ use dataplane::{FirewallSpec, SolicitedNodes, firewall_table, nat_table};
 use futures_util::future::{BoxFuture, join_all};
 use model::server::ServicePorts;
 use parking_lot::Mutex;
+use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
 
 use super::HostFirewall;
@@ -45,7 +46,7 @@ impl Copies {
     fn put(&mut self, spec: FirewallSpec, interfaces: &[String]) {
         let indexes = interfaces.iter().map(|it| interface_index(it).unwrap_or(0));
         let wanted = (spec, indexes.collect());
-        if self.made_for == wanted {
+        if self.made_for == wanted && !self.tables.as_mut().is_some_and(OwnedTables::are_gone) {
             return;
         }
         self.count = self.count.wrapping_add(1);
@@ -100,6 +101,22 @@ impl KernelFirewall {
         let copies = Arc::clone(&self.copies);
         let put = move || copies.lock().put(spec, &interfaces);
         let _shutting_down = tokio::task::spawn_blocking(put).await;
+    }
+
+    /// Replaces the copies if their process is killed. Never returns.
+    async fn keep_copies(&self) {
+        if let Ok(mut exits) = signal(SignalKind::child()) {
+            while exits.recv().await.is_some() {
+                let lost = self.copies.try_lock().and_then(|mut it| {
+                    let are_gone = it.tables.as_mut()?.are_gone();
+                    are_gone.then(|| it.made_for.0.clone())
+                });
+                if let Some(spec) = lost {
+                    self.put_copies(spec).await;
+                }
+            }
+        }
+        std::future::pending().await
     }
 }
 
@@ -164,6 +181,7 @@ impl HostFirewall for KernelFirewall {
             tokio::select! {
                 _ = tables => {}
                 () = self.hairpin_routes.keep() => {}
+                () = self.keep_copies() => {}
             }
         })
     }

@@ -119,6 +119,10 @@ impl Host for Linux {
         Box::new(super::filter::watch())
     }
 
+    fn filter_rules(&self) -> String {
+        super::filter::list_rules().unwrap_or_default()
+    }
+
     fn listen<'a>(
         &'a self,
         address: SocketAddr,

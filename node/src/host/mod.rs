@@ -122,6 +122,11 @@ pub trait Host: Send + Sync {
         Box::new(|| true)
     }
 
+    /// Returns the host's nftables rules, as nft(8) prints them. This blocks.
+    fn filter_rules(&self) -> String {
+        String::new()
+    }
+
     /// Listens on a TCP address for clients that `rules` allow. Connection slots are reserved for
     /// the addresses in `known`, which is `[atms, servers]`.
     fn listen<'a>(

@@ -314,6 +314,12 @@ kinds! {
         .says("the switch of {atm} answers for the tie-breaker, so both ATMs serve if their \
                switches are cut off from each other: a witness prevents that")
         .help("OVN and EVPN do this. See [Two ATMs](operations/two-atms.md#distributed-gateways).");
+    RulesBypassed = rule("rules-bypassed", Advice)
+        .says("the firewall of {atm} does not see the packets of balanced ports, so its rule \
+               `{detail}` in the table {subject} has no effect on them: replace it with allow= on \
+               the Service line, or `atmctl client block`")
+        .help("See [Filter clients](how-to/firewall.md#filter-clients). Rules of iptables-legacy \
+               are not found.");
     NoKeys = rule("no-keys", Advice)
         .says("{detail}")
         .help("Hosts are identified only by their addresses. [Create keys](operations/keys.md).");

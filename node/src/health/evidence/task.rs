@@ -47,6 +47,7 @@ pub(crate) async fn run(
     tokio::join!(
         clients::run(&node, &sender.dataplane, &host, &evidence),
         mtu::run(&node, &sender.dataplane, &sender.pinger, &evidence),
+        crate::health::bypassed_rules::run(&node, &host),
         ports::run(&node, &host, &evidence),
         follow_state(&node, &evidence, methods),
         send_probes(&node, &evidence, &sender, planned),
