@@ -343,7 +343,7 @@ async fn missing_programs(node: &Node, config: &Config) -> Vec<v1::Warning> {
         let without: Vec<&str> = without.map(|(atm, _)| atm.as_str()).collect();
         (!without.is_empty()).then(|| {
             let atms = without.join(", ");
-            let what = format!("{path} is not on {atms}: install it there");
+            let what = format!("{path} is not on {atms}: install it there, and make it executable");
             convert::general_warning("program-missing", what)
         })
     };

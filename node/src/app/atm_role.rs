@@ -144,8 +144,13 @@ impl Prepared {
             Arc::clone(&host),
         ));
         let (state, vips) = ((data.path(), data.member().is_some()), recover::vips(&file));
+        let has_claims = file
+            .config
+            .virtual_hosts
+            .iter()
+            .any(|it| it.claim.is_some());
         if !file.has_witness(name)
-            && standby::begin(&host, state, &settings.interfaces, &vips).await
+            && standby::begin(&host, state, &settings.interfaces, (&vips, has_claims)).await
         {
             dataplane.begin_standby();
         }

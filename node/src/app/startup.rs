@@ -442,6 +442,7 @@ impl Startup {
             floating: Default::default(),
             serving: watch::Sender::new(Arc::new(serving)),
             bgp_stopping: Default::default(),
+            doubted_addresses: Default::default(),
             routes_sent: Default::default(),
             why_elected: WhyElected::default(),
             timing,
@@ -548,6 +549,7 @@ impl Startup {
         let firewall = shared.dataplane.firewall().coverage();
         tasks.spawn(bgp::Speaker::new(node(), host(), shared.settings.bgp, firewall).run());
         tasks.spawn(floating::run(node(), dataplane(), shared.conflicts.clone()));
+        tasks.spawn(crate::reconcile::claim::run(node()));
         tasks.spawn(members::run(node()));
         let ready = shared.dataplane.firewall().coverage().wait_for_table();
         tasks.spawn(node_lease::run(

@@ -53,6 +53,8 @@ pub(crate) struct Node {
     /// Set at shutdown to withdraw the BGP routes. The receiver is dropped once the routes have
     /// drained.
     pub(crate) bgp_stopping: watch::Sender<bool>,
+    /// The floating addresses at which another ATM's probes fail, or whose claim is in doubt there.
+    pub(crate) doubted_addresses: watch::Sender<std::collections::BTreeSet<IpAddr>>,
     /// The latest epoch in which this ATM sent its BGP routes, and the time they were first sent.
     pub(crate) routes_sent: watch::Sender<Option<(Epoch, model::Instant)>>,
     pub(crate) why_elected: WhyElected,

@@ -597,12 +597,12 @@ impl Dataplane {
         });
         let removed: Vec<IpAddr> = removed.copied().collect();
         table.routed.extend(removed);
-        // A floating address on a link without a packet port, such as `lo`, is not announced.
+        // ARP announces no address that a provider moves, nor one on a link such as `lo`.
         let floating = model::floating::addresses(&last.state);
         let is_unused = |device: &String| !self.interfaces.contains(device);
         let unannounced = floating
             .iter()
-            .filter(|it| it.device.as_ref().is_some_and(is_unused));
+            .filter(|it| it.claim.is_some() || it.device.as_ref().is_some_and(is_unused));
         table.routed.extend(unannounced.map(|it| it.address));
         inputs.routed.clone_from(&table.routed);
         inputs.without_ipv4 = find_without_ipv4(&table, self.handle.interfaces());

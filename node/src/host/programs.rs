@@ -100,6 +100,8 @@ impl Programs {
         let mut calls: Vec<(&Program, &[String])> = Vec::new();
         calls.extend(checks.chain(scripts).map(|program| (program, &[][..])));
         calls.extend(config.all_notify().map(|it| (&it.program, &it.args[..])));
+        let claims = config.virtual_hosts.iter().flat_map(|it| &it.claim);
+        calls.extend(claims.map(|it| (&it.program, &it.args[..])));
         for track in config.all_tracks() {
             if let TrackedCheck::Program { program, args } = &track.check {
                 calls.push((program, args));

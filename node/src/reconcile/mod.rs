@@ -2,6 +2,7 @@
 //! and watches for other hosts that claim the same addresses.
 
 pub(crate) mod bgp;
+pub(crate) mod claim;
 pub(crate) mod conflicts;
 pub(crate) mod floating;
 pub(crate) mod notify;

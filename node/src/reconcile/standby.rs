@@ -37,7 +37,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(120);
 const PROBED_MAX: usize = 32;
 
 /// Decides at startup whether this ATM stands by, and records that in `data_dir`. `vips` are the
-/// addresses that are announced by ARP or NDP.
+/// addresses that are announced by ARP or NDP. One with a `Claim` line cannot be probed, and counts
+/// as taken while keepalived runs.
 ///
 /// A member looks for another owner only if keepalived runs on its host. A stray host with one of
 /// the addresses must not keep a cluster from serving all others after a power cut.
@@ -45,7 +46,7 @@ pub(crate) async fn begin(
     host: &Arc<dyn Host>,
     (data_dir, is_member): (&Path, bool),
     interfaces: &[String],
-    vips: &[IpAddr],
+    (vips, has_claims): (&[IpAddr], bool),
 ) -> bool {
     let marker = data_dir.join(MARKER);
     if marker.exists() {
@@ -57,6 +58,7 @@ pub(crate) async fn begin(
     let everywhere = probed.flat_map(|vip| interfaces.iter().map(|name| (*vip, name.as_str())));
     let everywhere = Vec::from_iter(everywhere);
     let is_taken = find_on_host(&**host, vips).is_some()
+        || (has_claims && host.runs_keepalived().await)
         || matches!(
             find_owner(host, &everywhere, PROBE_TIMEOUT).await,
             Ok(Some(_))

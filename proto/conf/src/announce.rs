@@ -2,7 +2,15 @@
 
 use std::net::IpAddr;
 
-use super::types::{Config, VirtualHost};
+use super::types::{Config, Program, VirtualHost};
+
+/// A `Claim` line: the program that has a provider route an address to its owner (ADR-0053).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    pub program: Program,
+    /// The arguments before `take ADDRESS` or `check ADDRESS`.
+    pub args: Vec<String>,
+}
 
 /// The protocol that the active ATM uses to advertise an address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -15,6 +23,8 @@ pub enum Announce {
     /// Like [`Bgp`](Self::Bgp), but the route of a balanced VIP is withdrawn while it has no
     /// healthy server, so that the routers send its clients to another site.
     Anycast,
+    /// The virtual host has a [`Claim`] line. This is no value of `announce=`.
+    Claim,
 }
 
 impl Announce {
@@ -32,6 +42,7 @@ impl Announce {
             Self::Arp => "arp",
             Self::Bgp => "bgp",
             Self::Anycast => "anycast",
+            Self::Claim => "claim",
         }
     }
 
@@ -62,6 +73,9 @@ impl VirtualHost {
     #[must_use]
     pub fn announce_of(&self, vip: IpAddr) -> Announce {
         let own = self.announce_overrides.get(&vip);
-        own.copied().unwrap_or(self.announce)
+        match self.claim {
+            Some(_) => Announce::Claim,
+            None => own.copied().unwrap_or(self.announce),
+        }
     }
 }

@@ -123,7 +123,9 @@ codes! {
     TieBreakerRoute = "tie-breaker-route",
     /// The cluster relies on a tie-breaker, but its ATMs seem to be on different networks.
     TieBreakerApart = "tie-breaker-apart",
-    /// A virtual host that is not floating has `ports=`, or a `Route` or `Rule` line.
+    /// A cluster of two ATMs has a `Claim` line.
+    ClaimWithoutWitness = "claim-without-witness",
+    /// A virtual host that is not floating has `ports=`, or a `Route`, `Rule` or `Claim` line.
     NotFloating = "not-floating",
     /// A process is tracked for a floating address, but no line names its ports.
     PortsUnknown = "ports-unknown",

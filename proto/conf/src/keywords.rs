@@ -44,6 +44,7 @@ pub(super) enum Directive {
     Address,
     Route,
     Rule,
+    Claim,
     AddAtmPool,
     AddServerPool,
     Addresses,
@@ -112,7 +113,7 @@ impl BlockKind {
 }
 
 impl Directive {
-    pub(super) const ALL: [Self; 33] = [
+    pub(super) const ALL: [Self; 34] = [
         Self::NetworkMask,
         Self::Notify,
         Self::Subnet,
@@ -142,6 +143,7 @@ impl Directive {
         Self::Address,
         Self::Route,
         Self::Rule,
+        Self::Claim,
         Self::AddAtmPool,
         Self::AddServerPool,
         Self::Addresses,
@@ -189,6 +191,7 @@ impl Directive {
             Self::Route => {
                 "Route <network>|default [via <ip>] [dev <interface>] [<word> <value> ...]"
             }
+            Self::Claim => "Claim <path> [args=<text>] [user=<name>]",
             Self::Rule => "Rule [from <network>] [to <network>] [<word> <value> ...] table <n>",
             Self::AddAtmPool => "AddAtmPool <pool>",
             Self::AddServerPool => "AddServerPool <pool>",
@@ -225,9 +228,12 @@ impl Directive {
             | Self::NumServers
             | Self::NumServices
             | Self::ConnectionTimeout => Some(BlockKind::AtmPool),
-            Self::Address | Self::Route | Self::Rule | Self::AddAtmPool | Self::AddServerPool => {
-                Some(BlockKind::VirtualHost)
-            }
+            Self::Address
+            | Self::Route
+            | Self::Rule
+            | Self::Claim
+            | Self::AddAtmPool
+            | Self::AddServerPool => Some(BlockKind::VirtualHost),
             Self::Addresses | Self::ServerNetwork => Some(BlockKind::Part),
         }
     }
@@ -312,6 +318,7 @@ pub fn options() -> impl Iterator<Item = &'static str> {
 }
 
 pub(super) const PROGRAM_OPTIONS: &[&str] = &["user="];
+pub(super) const CLAIM_OPTIONS: &[&str] = &["args=", "user="];
 pub(super) const NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user=", "events=", "on-fail="];
 /// Events are cluster-wide, so a virtual host's `Notify` line has no `events=` option.
 pub(super) const HOST_NOTIFY_OPTIONS: &[&str] = &["on=", "args=", "user=", "on-fail="];

@@ -43,7 +43,7 @@ mod types;
 mod values;
 mod verify;
 
-pub use announce::Announce;
+pub use announce::{Announce, Claim};
 pub use bounds::*;
 pub use check::{CheckedFile, check, check_bytes};
 pub use code::Code;

@@ -502,6 +502,16 @@ fn write_virtual_host(text: &mut String, host: &VirtualHost) -> fmt::Result {
     host.tracks
         .iter()
         .try_for_each(|track| write_track(text, track))?;
+    if let Some(claim) = &host.claim {
+        write!(text, "  Claim {}", claim.program.path)?;
+        if !claim.args.is_empty() {
+            write!(text, " args={}", quote_arguments(&claim.args))?;
+        }
+        if claim.program.user != Program::SCRIPT_USER {
+            write!(text, " user={}", claim.program.user)?;
+        }
+        writeln!(text)?;
+    }
     for line in &host.notify {
         text.push_str("  ");
         write_notify(text, line)?;

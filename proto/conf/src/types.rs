@@ -284,8 +284,8 @@ impl Config {
         at_vip.unwrap_or_else(is_built_in)
     }
 
-    /// Returns the sorted paths of the `UserCheck`, `Notify` and `Track` programs that must be
-    /// installed on every ATM. Bundled agents are excluded.
+    /// Returns the sorted paths of the `UserCheck`, `Notify`, `Claim` and `Track` programs that
+    /// must be installed on every ATM. Bundled agents are excluded.
     #[must_use]
     pub fn programs(&self) -> Vec<&str> {
         let all = self.user_checks.iter().flat_map(|check| {
@@ -294,6 +294,8 @@ impl Config {
             programs.map(|program| program.path.as_str())
         });
         let all = all.chain(self.all_notify().map(|line| line.program.path.as_str()));
+        let claims = self.virtual_hosts.iter().flat_map(|host| &host.claim);
+        let all = all.chain(claims.map(|line| line.program.path.as_str()));
         let mut programs: Vec<&str> = all.filter(|path| !is_built_in_program(path)).collect();
         for track in self.all_tracks() {
             if let TrackedCheck::Program { program, .. } = &track.check {
@@ -804,6 +806,8 @@ pub struct VirtualHost {
     pub tracks: Vec<Track>,
     /// The `Notify` lines, whose programs run when ownership of the VIPs changes.
     pub notify: Vec<Notify>,
+    /// The `Claim` line. Only a floating virtual host without `announce=` has one.
+    pub claim: Option<super::announce::Claim>,
     /// The VIPs from the `Address` lines.
     pub addresses: Vec<IpAddr>,
     /// The interface on which to announce a VIP, for `Address` lines that have `dev <interface>`.
@@ -839,6 +843,7 @@ impl VirtualHost {
             ports: Ports::default(),
             tracks: Vec::new(),
             notify: Vec::new(),
+            claim: None,
             addresses: Vec::new(),
             devices: BTreeMap::new(),
             prefix_lengths: BTreeMap::new(),

@@ -14,6 +14,8 @@ pub struct Floating {
     pub prefix_len: u8,
     /// The configured interface, if any.
     pub device: Option<String>,
+    /// The program that moves the address at a provider, if there is one.
+    pub claim: Option<conf::Claim>,
     /// The name of the address's virtual host.
     pub virtual_host: String,
     /// The load-balanced ports, including removed ports that still have connections.
@@ -38,6 +40,7 @@ pub fn addresses(state: &State) -> Vec<Floating> {
                 address,
                 prefix_len: host.prefix_lengths.get(&address).copied().unwrap_or(single),
                 device: host.devices.get(&address).cloned(),
+                claim: host.claim.clone(),
                 virtual_host: host.host.to_string(),
                 ports: ServicePorts::default(),
             };

@@ -91,7 +91,8 @@ impl Rule {
 
 impl Kind {
     /// The kinds with which an ATM serves badly, but still serves. The most serious comes first.
-    pub const DEGRADATIONS: [Self; 6] = [
+    pub const DEGRADATIONS: [Self; 7] = [
+        Self::ClaimFailed,
         Self::PortDown,
         Self::NoRouteToClients,
         Self::Loss,
@@ -137,7 +138,7 @@ impl Kind {
     pub const fn has_addresses(self) -> bool {
         matches!(
             self,
-            Self::PortDown | Self::NoRouteToClients | Self::LocalCheckFailure
+            Self::ClaimFailed | Self::PortDown | Self::NoRouteToClients | Self::LocalCheckFailure
         )
     }
 

@@ -99,6 +99,11 @@ kinds! {
         .says("{detail}")
         .help("An ATM with another version of `atmd` has a fault that this version does not know.");
 
+    ClaimFailed = rule("claim", Degraded)
+        .says("the Claim program for {subject} fails on {atm}: {detail}")
+        .help("The [`Claim` program](how-to/cloud.md) has failed four times or hung on the owner, \
+               or its `check` fails on a backup. Look at its credentials, and at the provider's \
+               API.");
     PortDown = rule("port-down", Degraded)
         .suppressed_by(&[Kind::NoCarrier, Kind::TrackedDown, Kind::TrackedPending])
         .says("{atm} cannot serve {detail}")
@@ -129,6 +134,13 @@ kinds! {
         .says("the disk of {atm} is slow: its syncs take over {detail} ms")
         .help("Give `data_dir` a faster disk.");
 
+    ClaimPending = rule("claim-pending", Warning)
+        .stops_owner()
+        .says("the provider has not confirmed that it routes {subject} to {atm}")
+        .help("The owner has tried for 5 s. The status is CRITICAL.");
+    ClaimUnknown = rule("claim-unknown", Warning)
+        .says("{atm} cannot tell whether the provider still routes {subject} to it: {detail}")
+        .help("The address stays where it is. See [Clouds](how-to/cloud.md).");
     LogStalled = rule("stall", Warning)
         .says("the log of {atm} is stalled, so its crash would lose the new connections, and \
                another ATM may not take over: check the disks")

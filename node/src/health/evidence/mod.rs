@@ -17,7 +17,7 @@ mod task;
 mod verdict;
 mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +98,7 @@ struct Observation {
 impl Observation {
     /// Returns true if the other ATMs should take a closer look at the endpoint `at`.
     fn has_doubts(&self, at: Endpoint) -> bool {
-        self.unanswered.is_some() || at.is_floating_port() && self.failure.is_some()
+        self.unanswered.is_some() || at.kind == Kind::Floating && self.failure.is_some()
     }
 }
 
@@ -197,6 +197,22 @@ impl Evidence {
             let all = Observations::from_iter(all.filter_map(|it| wire::decode(it, now)));
             (status.name.clone(), all)
         }));
+        let failing = peers.values().flatten();
+        let failing = failing.filter(|(at, it)| at.kind == Kind::Floating && it.failure.is_some());
+        let mut doubted = BTreeSet::from_iter(failing.map(|(at, _)| at.address));
+        for conditions in statuses
+            .iter()
+            .map(|it| crate::cluster::monitor::wire::read(it))
+        {
+            let claims = conditions
+                .all()
+                .iter()
+                .filter(|it| it.kind == failover::condition::Kind::ClaimFailed);
+            doubted.extend(claims.flat_map(|it| &it.addresses));
+        }
+        if *node.doubted_addresses.borrow() != doubted {
+            node.doubted_addresses.send_replace(doubted);
+        }
         let mut shared = self.shared.lock();
         for (at, _) in peers
             .values()

@@ -2,19 +2,20 @@
 
 use std::net::IpAddr;
 
-use super::super::announce::Announce;
+use super::super::announce::{Announce, Claim};
 use super::super::bounds::{ATMS_MAX, FLOATING_PORTS_MAX};
 use super::super::code::Code;
 use super::super::diagnostic::Finding;
 use super::super::keywords::{
-    ADDRESS_OPTIONS, Directive, HOST_NOTIFY_OPTIONS, VIRTUAL_HOST_OPTIONS,
+    ADDRESS_OPTIONS, CLAIM_OPTIONS, Directive, HOST_NOTIFY_OPTIONS, VIRTUAL_HOST_OPTIONS,
 };
 use super::super::lex::Token;
 use super::super::parse::{ParsedBlock, ParsedStatement};
 use super::super::placement::Active;
 use super::super::places::VirtualHostSpans;
 use super::super::ports::Ports;
-use super::super::types::{HostAddr, VirtualHost};
+use super::super::text;
+use super::super::types::{HostAddr, Program, VirtualHost};
 use super::super::values::{self, ValueError};
 use super::super::verify::Verify;
 use super::{Checker, no_host};
@@ -66,11 +67,45 @@ impl<'a> Checker<'a> {
         for line in &block.statements {
             self.virtual_host_line(line, &mut host, &mut places);
         }
+        if let Some(line) = singles.get(&Directive::Claim) {
+            host.claim = self.claim(line, &host);
+        }
         if let Some(word) = host_word {
             self.opening_address(word, &mut host, &mut places);
         }
         self.places.virtual_hosts.push(places);
         self.draft.virtual_hosts.push(host);
+    }
+
+    /// Parses a `Claim` line. Call this after parsing the `Address` lines of its `host`.
+    fn claim(&mut self, line: &ParsedStatement<'a>, host: &VirtualHost) -> Option<Claim> {
+        self.reader.count(line, 1, usize::MAX);
+        let (path, options) = line.arguments.split_first()?;
+        let options = self.reader.options("Claim", CLAIM_OPTIONS, options);
+        let user = self.reader.value(&options, "user=", values::name);
+        let args = self.reader.value(&options, "args=", text::arguments);
+        let path = self.reader.accept(*path, values::path(path.text))?;
+        if !host.is_floating {
+            self.reader.findings.push(
+                Finding::error(
+                    Code::NotFloating,
+                    line.span(),
+                    "`Claim` needs a floating address",
+                )
+                .help("add `floating` to the `VirtualHost` line"),
+            );
+        } else if host.announce != Announce::Arp || !host.announce_overrides.is_empty() {
+            let message = "`Claim` and `announce=` are two ways to move an address";
+            self.reader.findings.push(
+                Finding::error(Code::AddressConflict, line.span(), message)
+                    .help("remove one of the two"),
+            );
+        }
+        let user = user.unwrap_or_else(|| Program::SCRIPT_USER.to_owned());
+        Some(Claim {
+            program: Program { path, user },
+            args: args.unwrap_or_default(),
+        })
     }
 
     fn virtual_host_line(

@@ -19,6 +19,20 @@ pub(super) fn check(view: &ResolvedView<'_>, report: &mut ProblemSink<'_>) {
     atms_apart(view, report);
     prefix_lengths(view, report);
     let hosts = || view.config.virtual_hosts.iter().enumerate();
+    if let Some((h, _)) = hosts().find(|(_, host)| host.claim.is_some())
+        && view.config.atm_pool.atms.len() == 2
+    {
+        let message = "`Claim` needs three votes: with two ATMs, none takes over after a crash";
+        report(
+            Finding::warning(
+                Code::ClaimWithoutWitness,
+                ConfigPath::VirtualHost(h),
+                message,
+            )
+            .label("a provider's network passes no broadcasts, so a tie-breaker cannot work")
+            .help("add a third host that only votes: `AddAtm <host-or-ip> witness`"),
+        );
+    }
     // The kernel identifies a route by its destination, table and metric.
     let routes = hosts().flat_map(|(h, host)| {
         let routes = host.routes.iter().enumerate();

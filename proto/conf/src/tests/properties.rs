@@ -270,6 +270,10 @@ prop_compose! {
                 verify: crate::Verify::NAMES[h % 3].1,
                 ports: if is_floating && named { 443.into() } else { Default::default() },
                 notify: Vec::new(),
+                claim: (is_floating && !floats && !named).then(|| crate::Claim {
+                    program: Program { path: "/opt/claim".to_owned(), user: "cloud".to_owned() },
+                    args: vec!["rtb-1".to_owned()],
+                }),
                 tracks: Vec::new(),
                 announce: if floats { crate::Announce::Bgp } else { crate::Announce::Arp },
                 announce_overrides: device.map(|address| (*address, crate::Announce::Anycast)).into_iter().collect(),

@@ -40,7 +40,7 @@ impl Addresses {
         }
         for (vip, (announce, is_floating)) in configured_vips(state) {
             match (announce, is_floating) {
-                (Announce::Arp, _) => {}
+                (Announce::Arp | Announce::Claim, _) => {}
                 (Announce::Bgp | Announce::Anycast, true) => found.floating.extend([vip]),
                 (Announce::Bgp, false) => found.balanced.extend([vip]),
                 (Announce::Anycast, false) => {

@@ -179,3 +179,16 @@ fn a_pair_is_apart_by_the_prefix_of_a_vip_or_else_by_16_bits() {
         assert_eq!(warns, is_apart, "{text}");
     }
 }
+
+#[test]
+fn a_claim_asks_a_pair_for_a_witness() {
+    for (third, warns) in [("", true), ("AddAtm 10.1.0.3 witness\n", false)] {
+        let text = format!(
+            "AtmPool\nAddAtm 10.1.0.1\nAddAtm 10.1.0.2\n{third}EndAtmPool\n\
+             VirtualHost 203.0.113.88/32\nClaim /opt/claim\nEndVirtualHost\n"
+        );
+        let found = check("pair", &text).diagnostics;
+        let is_found = found.iter().any(|it| it.code == Code::ClaimWithoutWitness);
+        assert_eq!(is_found, warns, "{text}");
+    }
+}

@@ -146,6 +146,7 @@ fn every_code_has_a_case() {
         Code::TooManyProblems,
         Code::TooManyAddresses,
         Code::NoAtmPool,
+        Code::ClaimWithoutWitness,
         Code::NoVirtualHost,
         Code::UnresolvedHost,
     ]);

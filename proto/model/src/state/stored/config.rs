@@ -582,6 +582,7 @@ impl Stored for VirtualHost {
             verify,
             ports,
             notify,
+            claim,
             tracks,
             addresses,
             devices,
@@ -616,6 +617,8 @@ impl Stored for VirtualHost {
             prefer: prefer.clone(),
             verify: verify_to_form(*verify),
             ports: port_ranges(ports),
+            claim: claim.as_ref().map(|it| it.program.to_form()),
+            claim_args: claim.iter().flat_map(|it| it.args.clone()).collect(),
             notify: forms(notify),
             tracks: forms(tracks),
             is_floating: *is_floating,
@@ -648,6 +651,14 @@ impl Stored for VirtualHost {
             prefer: form.prefer,
             verify: verify_from_form(form.verify)?,
             ports: ports(form.ports)?,
+            claim: form
+                .claim
+                .map(Program::from_form)
+                .transpose()?
+                .map(|program| conf::Claim {
+                    program,
+                    args: form.claim_args,
+                }),
             notify: from_forms(form.notify)?,
             tracks: from_forms(form.tracks)?,
             is_floating: form.is_floating,

@@ -1,0 +1,85 @@
+//! An address that a provider moves (ADR-0053). The provider is a file that names the owner.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use chaos_tests::nemesis::Fault;
+
+use crate::common::{require_lab, wait};
+use crate::fixture::{Spec, TestCluster};
+
+const POOL: &str = "AtmPool ATMs\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\n AddAtm 10.1.0.3 witness\n\
+                    EndAtmPool\nVirtualHost 10.1.0.100/24\nEndVirtualHost\n";
+
+/// The files `down`, `refuse` and `read-only-N` make calls fail. N is the ATM's number.
+const PROGRAM: &str = r#"#!/bin/sh
+cd "$(dirname "$0")"
+me=$(ip -o address | sed -n 's|.* 10.1.0.\([12]\)/.*|\1|p')
+echo "$me $1" >>requests
+test -e down && exit 1
+test "$1" = check && { test "$(cat route)" = "$me" && exit 0 || exit 7; }
+test -e "read-only-$me" || rm refuse 2>/dev/null && exit 1
+echo "$me" >route
+"#;
+
+fn start() -> TestCluster {
+    let cluster = Spec::file(POOL).start();
+    let path = cluster.path("claim");
+    fs::write(&path, PROGRAM).unwrap();
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    let line = format!(" verify=none\n Claim {}\nEndVirtualHost", path.display());
+    cluster.put_in_force(&POOL.replace("\nEndVirtualHost", &line));
+    cluster
+}
+
+fn read(cluster: &TestCluster, name: &str) -> String {
+    fs::read_to_string(cluster.path(name)).unwrap_or_default()
+}
+
+#[track_caller]
+fn wait_for_route(cluster: &TestCluster, to: &str) {
+    wait("the route", || read(cluster, "route").trim() == &to[3..]);
+}
+
+#[test]
+fn the_route_follows_the_owner_despite_refused_and_late_calls() {
+    require_lab!();
+    let cluster = start();
+    let (first, _) = cluster.active();
+    wait_for_route(&cluster, &first);
+    cluster.set("refuse", true);
+    let pause = cluster.begin(Fault::STOP, &first);
+    let second = cluster.wait_for_successor(&first);
+    wait_for_route(&cluster, &second);
+    assert!(!cluster.path("refuse").exists());
+    pause.end();
+    cluster.wait_until_ok(&second);
+
+    fs::write(cluster.path("route"), &first[3..]).unwrap();
+    wait_for_route(&cluster, &second);
+    let takes = read(&cluster, "requests");
+    assert_eq!(
+        takes.matches(&format!("{} take", &first[3..])).count(),
+        1,
+        "{takes}"
+    );
+}
+
+#[test]
+fn an_outage_of_the_api_moves_nothing_and_a_bad_token_does() {
+    require_lab!();
+    let cluster = start();
+    let (owner, status) = cluster.active();
+    let other = if owner == "atm1" { "atm2" } else { "atm1" };
+    wait_for_route(&cluster, &owner);
+    cluster.wait_until_ok(&owner);
+    cluster.set("down", true);
+    cluster.wait_for_verdict(&owner, 1, "cannot tell whether the provider");
+    cluster.set("down", false);
+    cluster.wait_until_ok(&owner);
+    assert_eq!(cluster.active().1.epoch, status.epoch);
+
+    cluster.set(&format!("read-only-{}", &owner[3..]), true);
+    fs::write(cluster.path("route"), "nobody").unwrap();
+    wait_for_route(&cluster, other);
+}

@@ -1,0 +1,277 @@
+//! Has a provider route each address with a `Claim` line to its owner, and checks that it stays
+//! that way (ADR-0053).
+//!
+//! Invariant: `take` starts only while this ATM owns the address, and is killed when it no longer
+//! does. Its call may still take effect later, and the program survives a crash of the daemon. The
+//! next owner's checks find both.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use checks::program::{Call, Privileges, ProgramExit, ProgramLimits};
+use conf::Claim;
+use model::health::EventKind;
+use model::ids::Epoch;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{info, warn};
+
+use crate::cluster::Node;
+use crate::cluster::monitor::{Finding, Kind};
+use crate::forwarding::reconciler::run_pass;
+use crate::host::Run;
+
+/// The time limit of one run. Providers' own tools wait some seconds for a move to complete.
+const RUN_MAX: Duration = Duration::from_secs(30);
+
+/// The exit status with which `check` says that the address is routed to another host. It is that
+/// of an OCF agent whose resource does not run.
+const ELSEWHERE: i32 = 7;
+
+/// The interval between the owner's checks while a former owner's call may still take effect, or
+/// after a probe has failed. That lasts for [`CALM`]. It is also the longest pause between takes.
+const ALERT: Duration = Duration::from_secs(5);
+
+/// The intervals between the checks of the owner and of a backup otherwise. A pair makes 72
+/// requests an hour, of the 3,600 that Hetzner allows a project.
+const CALM: Duration = Duration::from_mins(1);
+const BACKUP: Duration = Duration::from_mins(5);
+
+/// The first pause after a take that has not worked. It doubles up to [`ALERT`].
+const RETRY_MIN: Duration = Duration::from_millis(500);
+
+/// The number of takes in a row that must fail before another ATM may get the address.
+const FAILURES_MAX: u32 = 4;
+
+/// The findings about each address, for each of these kinds.
+type Findings = BTreeMap<(Kind, IpAddr), Finding>;
+const KINDS: [Kind; 3] = [Kind::ClaimFailed, Kind::ClaimPending, Kind::ClaimUnknown];
+
+/// Runs a [`Claimer`] for each address, and replaces it whenever the owner or the line changes.
+pub(crate) async fn run(node: Arc<Node>) {
+    if node.is_portless {
+        return std::future::pending().await;
+    }
+    let (mut states, mut servings) = (node.state_machine.watch(), node.serving.subscribe());
+    let (findings, mut found) = watch::channel(Findings::new());
+    let mut running = BTreeMap::<IpAddr, ((Claim, Option<Epoch>), AbortOnDropHandle<()>)>::new();
+    let (mut claims, mut generation) = (BTreeMap::new(), None);
+    loop {
+        // A stale state may name a program that must no longer run.
+        let serving = node.serving();
+        let is_current = serving.lease.is_some() || node.has_caught_up();
+        if is_current && generation.replace(serving.generation) != Some(serving.generation) {
+            let all = node.read(model::floating::addresses).into_iter();
+            claims = all.filter_map(|it| Some((it.address, it.claim?))).collect();
+        }
+        let duty = |at: &IpAddr| Some((claims.get(at)?.clone(), serving.status(*at).token()));
+        for (address, _) in running.extract_if(.., |at, (own, _)| duty(at).as_ref() != Some(own)) {
+            // A former owner stays degraded until a check has passed.
+            let stays = |kind| kind == Kind::ClaimFailed && claims.contains_key(&address);
+            findings.send_modify(|all| all.retain(|(kind, at), _| *at != address || stays(*kind)));
+        }
+        for (&address, claim) in &claims {
+            running.entry(address).or_insert_with(|| {
+                let claimer = Claimer {
+                    node: Arc::clone(&node),
+                    address,
+                    claim: claim.clone(),
+                    token: serving.status(address).token(),
+                    findings: findings.clone(),
+                };
+                let duty = (claim.clone(), claimer.token);
+                (duty, AbortOnDropHandle::new(tokio::spawn(claimer.run())))
+            });
+        }
+        if found.has_changed().unwrap_or(false) {
+            let all = found.borrow_and_update().clone();
+            for kind in KINDS {
+                let own = all.iter().filter(|((it, _), _)| *it == kind);
+                node.local
+                    .monitor
+                    .observe(kind, own.map(|(_, it)| it.clone()));
+            }
+        }
+        tokio::select! {
+            Ok(()) = states.changed() => {}
+            Ok(()) = servings.changed() => {}
+            Ok(()) = found.changed() => found.mark_changed(),
+            () = sleep(crate::timing::TICK), if generation.is_none() => {}
+        }
+    }
+}
+
+/// The provider's answer to `check`.
+#[derive(Debug, PartialEq, Eq)]
+enum Route {
+    Here,
+    Elsewhere,
+    /// The program has failed, for this reason.
+    Unknown(String),
+}
+
+/// The work for one address during one role of this ATM.
+struct Claimer {
+    node: Arc<Node>,
+    address: IpAddr,
+    claim: Claim,
+    /// The owner's fencing token, or `None` on a backup.
+    token: Option<Epoch>,
+    findings: watch::Sender<Findings>,
+}
+
+impl Claimer {
+    async fn run(self) {
+        match self.token {
+            Some(_) => loop {
+                let is_late = async { self.set(Kind::ClaimPending, Some(Finding::new("", ""))) };
+                run_pass(self.take_until_routed(), ALERT, is_late).await;
+                KINDS.into_iter().for_each(|kind| self.set(kind, None));
+                self.check_until_elsewhere().await;
+                warn!(address = %self.address, "the provider routes the address to another host");
+            },
+            None => self.rehearse().await,
+        }
+    }
+
+    async fn take_until_routed(&self) {
+        let (begun, mut pause, mut failures) = (Instant::now(), RETRY_MIN, 0);
+        // The backups check their own programs once they learn of this.
+        self.set(Kind::ClaimFailed, Some(Finding::suspected()));
+        loop {
+            // After a pause of the process, this task may run before the one that would end it.
+            let taken = match self.node.is_forwarding() {
+                true => self.call("take").await,
+                false => ProgramExit::NotStarted(std::io::Error::other("the lease has ended")),
+            };
+            if !taken.is_healthy() && begun.elapsed() >= RUN_MAX {
+                // `check` may hang as well, and the clients have waited long enough.
+                let why = format!("`take` fails: {taken}");
+                self.set(Kind::ClaimFailed, Some(Finding::new("", why)));
+            }
+            let why = match self.check().await {
+                Route::Here => break,
+                _ if !taken.is_healthy() => format!("`take` fails: {taken}"),
+                Route::Elsewhere => "`take` passes, but the route stays elsewhere".to_owned(),
+                // The provider has accepted the call. The next check warns of the API.
+                Route::Unknown(_) => break,
+            };
+            failures += 1;
+            if failures == 1 {
+                warn!(address = %self.address, why, "cannot claim the address: retrying");
+            } else if failures >= FAILURES_MAX {
+                self.set(Kind::ClaimFailed, Some(Finding::new("", why)));
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(ALERT);
+        }
+        let (node, address, took) = (&self.node, self.address, begun.elapsed());
+        info!(%address, elapsed_ms = took.as_millis(), "the provider routes the address here");
+        if node.has_leader_lease() {
+            let (name, seconds) = (&node.local.name, took.as_secs_f64());
+            let text = format!("{name}: {address}, which took the provider {seconds:.1} s");
+            node.record_event(EventKind::RouteAnnounced, text);
+        }
+    }
+
+    /// Checks the route until it leads elsewhere. An unknown answer moves nothing.
+    async fn check_until_elsewhere(&self) {
+        let (mut calm_at, mut was_doubted) = (Instant::now() + CALM, false);
+        loop {
+            let pause = if Instant::now() < calm_at {
+                ALERT
+            } else {
+                CALM
+            };
+            if timeout(pause, self.next_doubt(&mut was_doubted))
+                .await
+                .is_ok()
+            {
+                calm_at = Instant::now() + CALM;
+            }
+            match self.check().await {
+                Route::Here => self.set(Kind::ClaimUnknown, None),
+                Route::Elsewhere => return self.set(Kind::ClaimUnknown, None),
+                Route::Unknown(why) => self.set(Kind::ClaimUnknown, Some(Finding::new("", why))),
+            }
+        }
+    }
+
+    /// Checks that this backup's program works, which finds an expired token before a failover.
+    async fn rehearse(&self) {
+        let (mut was_doubted, mut retry) = (false, ALERT);
+        loop {
+            let pause = match self.check().await {
+                Route::Here | Route::Elsewhere => {
+                    self.set(Kind::ClaimFailed, None);
+                    retry = ALERT;
+                    BACKUP
+                }
+                Route::Unknown(why) => {
+                    self.set(Kind::ClaimFailed, Some(Finding::new("", why)));
+                    let next = (retry * 2).min(CALM);
+                    std::mem::replace(&mut retry, next)
+                }
+            };
+            let _is_due = timeout(pause, self.next_doubt(&mut was_doubted)).await;
+        }
+    }
+
+    /// Waits until another ATM begins to doubt the address. Cancel-safe.
+    async fn next_doubt(&self, was_doubted: &mut bool) {
+        let mut doubted = self.node.doubted_addresses.subscribe();
+        let is_new = |all: &std::collections::BTreeSet<IpAddr>| {
+            let is_doubted = all.contains(&self.address);
+            !std::mem::replace(was_doubted, is_doubted) && is_doubted
+        };
+        let _never_closed = doubted.wait_for(is_new).await.map(drop);
+    }
+
+    async fn check(&self) -> Route {
+        let ended = self.call("check").await;
+        if ended.is_healthy() {
+            Route::Here
+        } else if matches!(
+            ended,
+            ProgramExit::Exited {
+                code: ELSEWHERE,
+                ..
+            }
+        ) {
+            Route::Elsewhere
+        } else {
+            Route::Unknown(format!("`check` fails: {ended}"))
+        }
+    }
+
+    async fn call(&self, verb: &str) -> ProgramExit {
+        let Claim { program, args } = self.claim.clone();
+        let run = Run {
+            path: program.path,
+            rights: Privileges::Restricted(program.user),
+            call: Call {
+                arguments: [args, vec![verb.to_owned(), self.address.to_string()]].concat(),
+                input: String::new(),
+                epoch: self.token.map(|it| it.0),
+            },
+            limits: ProgramLimits::within(RUN_MAX),
+        };
+        self.node.programs.run(run).await
+    }
+
+    fn set(&self, kind: Kind, finding: Option<Finding>) {
+        let (key, address) = ((kind, self.address), self.address);
+        let finding = finding.map(|it| Finding {
+            subject: address.to_string(),
+            addresses: [address].into(),
+            ..it
+        });
+        self.findings.send_if_modified(|all| match finding {
+            Some(finding) => all.insert(key, finding.clone()) != Some(finding),
+            None => all.remove(&key).is_some(),
+        });
+    }
+}
