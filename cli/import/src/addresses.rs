@@ -114,6 +114,21 @@ impl<'a> Addresses<'a> {
         })
     }
 
+    /// Returns true if an address of `instance` is on the network of one of the routers' `own`
+    /// addresses, so that ARP can move it. Without a short prefix, a /24 or /64 is assumed.
+    pub(crate) fn is_near(instance: &Statement, own: &[IpAddr]) -> bool {
+        let lines = instance.entries("virtual_ipaddress|virtual_ipaddress_excluded");
+        let mut addresses = lines.into_iter().filter_map(|it| parse_prefixed(it).ok());
+        addresses.any(|(address, prefix)| {
+            let (bits, width) = to_bits(address);
+            let is_network = prefix.is_some_and(|it| it < width);
+            let host_bits = if width == 32 { 8 } else { 64 };
+            let is_near =
+                |it: &IpAddr| to_bits(*it).1 == width && (to_bits(*it).0 ^ bits) >> host_bits == 0;
+            is_network || own.iter().any(is_near)
+        })
+    }
+
     /// Returns the next hop of a default route that only the active ATM has.
     pub(crate) fn default_gateway(&self) -> Option<IpAddr> {
         self.routes.lines().find_map(|line| {
@@ -160,7 +175,8 @@ impl<'a> Addresses<'a> {
                     lines += &todo_comment(&format!(
                         "Write the nat servers' {version} gateway. No host may own it. If they \
                          cannot route through it, give each Server `source=` with a free address \
-                         instead."
+                         instead. If these servers are the routers, write `tunnel` instead of \
+                         `nat`, and remove this block."
                     ));
                     lines += "  Gateway <address>\n";
                 }
@@ -302,7 +318,8 @@ impl<'a> Addresses<'a> {
 }
 
 fn add_interfaces(interfaces: &mut Vec<String>, names: impl IntoIterator<Item = String>) {
-    for name in names {
+    // `lo` carries an address, but no packets.
+    for name in names.into_iter().filter(|it| it != "lo") {
         if !interfaces.contains(&name) {
             interfaces.push(name);
         }

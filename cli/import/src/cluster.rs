@@ -74,7 +74,8 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
             let owners = unit.owners(index, router, position == 0);
             let ports = &addresses.interfaces[index];
             let lines = tracks.translate(router, &owners, ports, &mut programs);
-            let hooks = programs.add_notify(router, &owners, &name, tracks.has_weights);
+            let hooks =
+                programs.add_notify(router, &owners, &name, (tracks.has_weights, &farm.routers));
             if is_split {
                 own_checks.push(lines);
                 own_notify.push(hooks);
@@ -97,7 +98,7 @@ pub(crate) fn translate(origin: Origin, sources: &[Source]) -> Result<Imported, 
         }
     }
     let (atms, notify) = (
-        write_atms(&routers, &tracks, &addresses),
+        write_atms(&routers, &tracks, &addresses, is_split),
         routers::merge(&notify),
     );
     let checks = routers::merge(&checks);
@@ -225,12 +226,22 @@ fn write_atms(
     routers: &[Router<'_>],
     tracks: &Tracks<'_, '_>,
     addresses: &Addresses<'_>,
+    is_split: bool,
 ) -> String {
     let assumption = match tracks.assumes_failover {
         true => format!(" Better, import the files of all routers. {ASSUMPTION}"),
         false => String::new(),
     };
-    let (mut lines, count) = routers::write_atms(routers, &assumption);
+    let third = match is_split {
+        true => " Of three routers, two must run.",
+        false => " For three routers, add `TieBreaker gateway`, or else two of them must run.",
+    };
+    let third = if routers::atm_names(routers).len() > 2 {
+        ""
+    } else {
+        third
+    };
+    let (mut lines, count) = routers::write_atms(routers, &(third.to_owned() + &assumption));
     if are_apart(&own_addresses(routers), addresses) {
         let remedy = match count {
             2 => {
@@ -241,6 +252,11 @@ fn write_atms(
         lines += &todo_comment(&format!(
             "The routers seem to be in different subnets, where no ATM can serve alone. {remedy}"
         ));
+    } else if count > 2 && is_split {
+        lines += &todo_comment(
+            "Changed: a majority of the routers must now run, because the addresses can have \
+             different holders. In keepalived, the last router served them all.",
+        );
     } else if let Some(gateway) = addresses.default_gateway() {
         lines += &format!("  TieBreaker {gateway}  # a backup lacks the default route\n");
     } else if count > 2 {

@@ -83,6 +83,38 @@ pub(crate) fn is_shell(path: &str) -> bool {
     matches!(file_name(path), "sh" | "bash" | "dash")
 }
 
+/// Removes timeout(1) and its options from the start of a command. Returns its limit in
+/// milliseconds, and the command that it runs.
+pub(crate) fn strip_timeout(words: Vec<String>) -> (Option<u128>, Vec<String>) {
+    let mut rest = match words.split_first() {
+        Some((program, rest)) if file_name(program) == "timeout" => rest,
+        _ => return (None, words),
+    };
+    loop {
+        rest = match rest {
+            [option, _, rest @ ..]
+                if ["-s", "-k", "--signal", "--kill-after"].contains(&option.as_str()) =>
+            {
+                rest
+            }
+            [option, rest @ ..] if option.starts_with('-') => rest,
+            [seconds, rest @ ..] if !rest.is_empty() => {
+                let Some(limit) = millis(10, 3_600_000)(seconds.trim_end_matches('s')) else {
+                    return (None, words);
+                };
+                let inner = match rest {
+                    [shell, option, inner] if is_shell(shell) && option == "-c" => {
+                        split_words(strip_endings(inner))
+                    }
+                    _ => None,
+                };
+                return (Some(limit), inner.unwrap_or_else(|| rest.to_vec()));
+            }
+            _ => return (None, words),
+        };
+    }
+}
+
 /// Returns the built-in check that passes exactly when the command does.
 pub(crate) fn find_built_in(words: &[String]) -> Option<BuiltInCheck> {
     let (program, arguments) = words.split_first()?;
@@ -94,15 +126,6 @@ pub(crate) fn find_built_in(words: &[String]) -> Option<BuiltInCheck> {
         | ("pkill", ["-0", "-x", name] | ["-x", "-0", name]) => check_process(name),
         ("nc" | "ncat" | "netcat", _) => translate_netcat(&arguments),
         ("curl", _) => translate_curl(&arguments),
-        ("timeout", [seconds, program, ..]) if file_name(program) != "timeout" => {
-            let limit = millis(10, 3_600_000)(seconds.trim_end_matches('s'))?;
-            let inner = find_built_in(&words[2..])?;
-            let timeout_ms = Some(inner.timeout_ms.map_or(limit, |own| own.min(limit)));
-            Some(BuiltInCheck {
-                timeout_ms,
-                ..inner
-            })
-        }
         _ => None,
     }
 }

@@ -125,6 +125,11 @@ pub fn translate(origin: Origin, files: &[impl AsRef<Path>]) -> Result<Imported,
 }
 
 fn read(file: &Path) -> Result<String, Error> {
+    Ok(read_exactly(file)?.replace('\u{feff}', ""))
+}
+
+/// Like [`read`], but keeps a byte order mark.
+fn read_exactly(file: &Path) -> Result<String, Error> {
     let (mut bytes, limit) = (Vec::new(), BYTES_MAX as u64 + 1);
     let length = match file == Path::new("-") {
         true => io::stdin().take(limit).read_to_end(&mut bytes),
@@ -132,7 +137,7 @@ fn read(file: &Path) -> Result<String, Error> {
     };
     let source = match length {
         // Old files have comments in various encodings, so tolerate invalid UTF-8.
-        Ok(..=BYTES_MAX) => return Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "")),
+        Ok(..=BYTES_MAX) => return Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Ok(_) => io::Error::other("it has more than 4 MiB"),
         Err(error) => error,
     };

@@ -19,6 +19,10 @@ const UNPRIVILEGED: &str = "[ curl dig echo exit false grep host nc ncat nslooku
                             pgrep pidof ps redis-cli test true wc";
 const STAYS: &str =
     "No built-in check means exactly this, so the command stays. It runs as nobody.";
+const CLAIM: &str = "If this script has a provider move an address, replace it with a `Claim` line \
+                     in that address's VirtualHost, which repeats and checks the call. A pair then \
+                     needs a third host that only votes: `AddAtm ADDRESS witness`.";
+
 /// The notify keywords in the order in which keepalived runs them, each with its `on=` option.
 const HOOKS: [(&str, &str); 5] = [
     ("notify_master", " on=master"),
@@ -43,14 +47,16 @@ pub(crate) struct Programs {
 
 impl Programs {
     /// Translates the command of a `vrrp_script` into the arguments of `Track program`.
+    /// `words` are those of the command, unless it needs a shell.
     pub(crate) fn add_check(
         &mut self,
         router: &Router<'_>,
         script: &Statement,
         line: &Statement,
+        words: Option<Vec<String>>,
     ) -> Option<String> {
         let user = script.find("user").and_then(|line| take_user(line, 1));
-        let Some(mut words) = commands::split(line.word(1)) else {
+        let Some(mut words) = words else {
             return translate_pipeline(line);
         };
         if words.len() > 2 && file_name(&words[0]) == "pkill" && words[1] == "-0" {
@@ -77,13 +83,13 @@ impl Programs {
     /// `Notify` passes to scripts.
     ///
     /// A failed check without a weight puts an ATM in FAULT. If `has_weights` is set, keepalived
-    /// entered BACKUP instead for one of them.
+    /// entered BACKUP instead for one of them. `own` are the routers' addresses.
     pub(crate) fn add_notify<'a>(
         &mut self,
         router: &Router<'a>,
         owners: &[&'a Statement],
         name: &str,
-        has_weights: bool,
+        (has_weights, own): (bool, &[std::net::IpAddr]),
     ) -> Vec<Line<'a>> {
         let mut lines = Vec::new();
         for &owner in owners {
@@ -118,7 +124,15 @@ impl Programs {
                     Some((command, user)) => format!("Notify {command}{on} user={user}"),
                     None => format!("{}Notify <script>{on}", request_script("", line)),
                 };
-                lines.push(Line::new(text + " on-fail=ignore\n", line));
+                let moves_address = matches!(keyword, "notify" | "notify_master")
+                    && !owner.list("unicast_peer").is_empty()
+                    && (!crate::addresses::Addresses::is_near(owner, own)
+                        || names_provider(line.word(1)));
+                if moves_address {
+                    line.todo(CLAIM);
+                }
+                let on_fail = if moves_address { "" } else { " on-fail=ignore" };
+                lines.push(Line::new(format!("{text}{on_fail}\n"), line));
             }
         }
         lines
@@ -258,15 +272,37 @@ fn write_arguments(arguments: &[String]) -> Option<String> {
     Some(format!(" args={}", quote_text(text.as_bytes())?))
 }
 
+/// Returns true if a command, or its script on this host, mentions a cloud provider. A secondary
+/// private address is on the routers' own network, and yet only the provider can move it.
+fn names_provider(command: &str) -> bool {
+    const NAMES: &str = "aws ec2 eip hcloud hetzner gcloud az azure oci aliyun doctl ovh";
+    let script = Path::new(command.split_whitespace().next().unwrap_or_default());
+    let text = script.is_file().then(|| crate::read(script).ok()).flatten();
+    let text = format!("{command} {}", text.unwrap_or_default()).to_lowercase();
+    let mut words = text.split(|it: char| !it.is_ascii_alphanumeric());
+    text.contains("169.254.169.254") || words.any(|word| NAMES.split(' ').any(|it| it == word))
+}
+
 /// Adds a TODO if the script exists on this host and appears to do something that will not work
 /// under ATM.
 fn review_script(script: &Path, line: &Statement) {
-    let text = script.is_file().then(|| crate::read(script).ok()).flatten();
+    let text = script
+        .is_file()
+        .then(|| crate::read_exactly(script).ok())
+        .flatten();
     let can_start = |text: &String| text.starts_with("#!") || text.starts_with("\x7fELF");
-    if text.as_ref().is_some_and(|text| !can_start(text)) {
+    let has_dos_line = |text: &String| {
+        text.starts_with("#!") && text.split('\n').next().is_some_and(|it| it.ends_with('\r'))
+    };
+    if text.as_ref().is_some_and(has_dos_line) {
+        line.todo(
+            "This script has DOS line endings, so it cannot be started. Convert it, and test it.",
+        );
+    } else if text.as_ref().is_some_and(|text| !can_start(text)) {
         line.todo(
             "This script does not begin with #!, so it cannot be started. keepalived may have \
-             counted that as a success. Add the line, and test the script.",
+             counted that as a success. Add the line or remove what precedes it, such as a byte \
+             order mark, and test the script.",
         );
     }
     for code in text.iter().flat_map(|text| text.lines()) {

@@ -269,9 +269,12 @@ impl<'r, 'a> Tracks<'r, 'a> {
                 "All ATMs run the same check. If this address is the router's own, use 127.0.0.1.",
             );
         }
-        if let Some(check) =
-            commands::split(command).and_then(|words| commands::find_built_in(&words))
-        {
+        let (limit, words) = commands::split(command)
+            .map(commands::strip_timeout)
+            .unzip();
+        let timeout_ms = limit.flatten().map_or(timeout_ms, |it| it.min(timeout_ms));
+        timing.timeout_ms = Some(timeout_ms);
+        if let Some(check) = words.as_deref().and_then(commands::find_built_in) {
             script.enter("user", 3);
             timing.timeout_ms = Some(
                 check
@@ -280,7 +283,7 @@ impl<'r, 'a> Tracks<'r, 'a> {
             );
             return Some(timing.write(&check.text, on_fail, line));
         }
-        Some(match programs.add_check(router, script, line) {
+        Some(match programs.add_check(router, script, line, words) {
             Some(program) => timing.write(&format!("program {program}"), on_fail, line),
             None => {
                 let gap = timing.write("program <script> user=root", on_fail, line);

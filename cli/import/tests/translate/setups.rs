@@ -30,6 +30,87 @@ fn an_address_follows_a_local_proxy() {
 }
 
 #[test]
+fn a_script_that_may_call_a_provider_gets_a_todo_and_its_failure_counts() {
+    let hook = "notify_master /opt/claim.sh";
+    for address in ["virtual_ipaddress { 203.0.113.88/32 }", ""] {
+        let result = keepalived("cloud", &[&instance("front", &[PAIR, address, hook])]);
+        expect(
+            &result,
+            1,
+            &["`Claim` line", "witness", "claim.sh on=master\n"],
+        );
+    }
+    let result = keepalived("lan", &[&instance("front", &[PAIR, VIP, hook])]);
+    expect(&result, 0, &["on=master on-fail=ignore"]);
+    let hook = "notify_master /opt/ec2-assign.sh";
+    let result = keepalived("secondary", &[&instance("front", &[PAIR, VIP, hook])]);
+    expect(&result, 1, &["`Claim` line"]);
+}
+
+#[test]
+fn the_loopback_device_is_no_interface() {
+    let address = "virtual_ipaddress { 198.51.100.7/32 dev lo }";
+    let result = keepalived("lo", &[&instance("front", &[PAIR, address])]);
+    expect(
+        &result,
+        0,
+        &["interfaces = [\"lan0\"]", "198.51.100.7/32 dev lo"],
+    );
+}
+
+#[test]
+fn the_limit_of_timeout_becomes_that_of_any_check() {
+    for (command, line) in [
+        (
+            "timeout 0.8 /opt/ok.sh",
+            "Track program /opt/ok.sh user=root timeout=800ms",
+        ),
+        (
+            "/usr/bin/timeout -s KILL 0.5s curl -Lfs http://localhost/",
+            "/usr/bin/curl args=\"-Lfs http://localhost/\" timeout=500ms",
+        ),
+        (
+            "timeout 0.5 bash -c '</dev/tcp/127.0.0.1/80'",
+            "Track port tcp:80 timeout=500ms",
+        ),
+    ] {
+        let front = instance("front", &[PAIR, VIP, "track_script { s }"]);
+        let text = format!("vrrp_script s {{ script \"{command}\" }}\n{front}");
+        expect(&keepalived("timeout", &[&text]), 0, &[line]);
+    }
+}
+
+#[test]
+fn three_routers_are_told_when_two_must_run() {
+    let peers = "unicast_src_ip 10.2.0.1\nunicast_peer { 10.2.0.2\n10.2.0.3 }";
+    let second = format!(
+        "vrrp_instance b {{ interface lan0\nvirtual_router_id 2\n{peers}\n\
+         virtual_ipaddress {{ 10.2.0.81/24 }}\ntrack_script {{ s }} }}"
+    );
+    let text = format!(
+        "vrrp_script s {{ script /opt/ready }}\n{}{second}",
+        instance("a", &[peers, VIP])
+    );
+    expect(
+        &keepalived("three", &[&text]),
+        2,
+        &["a majority of the routers must now run"],
+    );
+    let result = keepalived("unknown", &[&instance("a", &[VIP])]);
+    expect(&result, 1, &["`TieBreaker"]);
+}
+
+#[test]
+fn a_script_that_the_kernel_cannot_start_gets_a_todo() {
+    for (text, why) in [("\u{feff}#!/bin/sh\n", "byte"), ("#!/bin/sh\r\n", "DOS")] {
+        let script = write("unstartable.sh", text);
+        let front = instance("front", &[PAIR, VIP, "track_script { s }"]);
+        let text = format!("vrrp_script s {{ script {} }}\n{front}", script.display());
+        expect(&keepalived("unstartable", &[&text]), 1, &[why]);
+    }
+}
+
+#[test]
 fn two_machines_get_a_tie_breaker_and_no_third() {
     let result = keepalived("pair", &[&instance("dns", &[PAIR, VIP])]);
     let pool = expect(&result, 0, &[]).atm_pool;
@@ -535,7 +616,7 @@ fn weights_add_up_unless_the_priorities_outweighed_their_sums() {
 fn routers_in_different_subnets_need_a_witness_but_no_address() {
     let peers = "unicast_src_ip 10.2.0.1\nunicast_peer { 10.2.3.2 }";
     let script = instance("a", &[peers, "notify_master /opt/claim"]);
-    let config = expect(&keepalived("apart", &[&script]), 1, &["ADDRESS witness"]);
+    let config = expect(&keepalived("apart", &[&script]), 2, &["ADDRESS witness"]);
     assert_eq!((config.notify.len(), config.virtual_hosts.len()), (1, 0));
     let large = instance("a", &[peers, "virtual_ipaddress { 10.2.0.80/22 }"]);
     expect(&keepalived("apart", &[&large]), 0, &[]);
