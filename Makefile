@@ -100,7 +100,7 @@ lint: $(BUF) $(DENY) ## static checks of Rust, its documentation, BPF, the API a
 
 # A part is a target, or TARGET:NAME for that target with ONLY=NAME.
 ACCEPTANCE = import clients connections notify console monitoring package setup ansible \
-	container upgrade systems
+	container upgrade systems networks
 EXTRA = scripts bench capture instructions offload-off pnet
 PARTS = test $(EXTRA:%=test-extra:%) bugs test-slow matrix steady test-guest \
   $(ACCEPTANCE:%=acceptance:%) test-kubernetes
@@ -164,6 +164,10 @@ accept-console = $(call accept,routing browser libnss3-tools openssl,\
 accept-monitoring = export ATM_QUIET_SECONDS=$(QUIET); $(call accept,prometheus faketime,monitoring)
 accept-package = $(call accept,machines rpm-tools prometheus man-db lintian browser \
   python3-aiosmtpd,package host_updates)
+AWS_TOOLS = $(TARGET)/tools/aws
+accept-networks = $(INSTALL) python3-venv && { test -x $(AWS_TOOLS)/bin/aws || \
+  { /usr/bin/python3 -m venv $(AWS_TOOLS) && $(AWS_TOOLS)/bin/pip install -q 'moto[server]' awscli; }; } && \
+  $(call accept,ovn-central ovn-host frr hcloud-cli haproxy fail2ban socat iputils-ping,networks)
 accept-setup = $(call accept,machines,setup)
 accept-ansible = $(call accept,machines ansible-core openssh-client,ansible)
 accept-container = $(call accept,machines podman runc docker-compose,container)
