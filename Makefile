@@ -166,7 +166,8 @@ accept-package = $(call accept,machines rpm-tools prometheus man-db lintian brow
   python3-aiosmtpd,package host_updates)
 AWS_TOOLS = $(TARGET)/tools/aws
 accept-networks = $(INSTALL) python3-venv && { test -x $(AWS_TOOLS)/bin/aws || \
-  { /usr/bin/python3 -m venv $(AWS_TOOLS) && $(AWS_TOOLS)/bin/pip install -q 'moto[server]' awscli; }; } && \
+  { /usr/bin/python3 -m venv $(AWS_TOOLS) && \
+  $(AWS_TOOLS)/bin/pip install -q 'moto[server]' awscli; }; } && \
   $(call accept,ovn-central ovn-host frr hcloud-cli haproxy fail2ban socat iputils-ping,networks)
 accept-setup = $(call accept,machines,setup)
 accept-ansible = $(call accept,machines ansible-core openssh-client,ansible)
