@@ -73,6 +73,8 @@ pub(crate) struct Conditions {
 pub(crate) struct Handshake {
     pub(crate) to: SocketAddr,
     pub(crate) from_port: u16,
+    /// True if the socket is bound to an interface, and so bypasses the ATM's own dataplane.
+    pub(crate) is_bound: bool,
     pub(crate) reply: oneshot::Sender<()>,
 }
 
@@ -371,12 +373,13 @@ impl Host for Machine {
         &'a self,
         to: SocketAddr,
         from_port: u16,
-        _: Option<&'a str>,
+        interface: Option<&'a str>,
     ) -> BoxFuture<'a, io::Result<()>> {
         let (reply, replied) = oneshot::channel();
         lock(&self.handshakes).push(Handshake {
             to,
             from_port,
+            is_bound: interface.is_some(),
             reply,
         });
         Box::pin(async move {

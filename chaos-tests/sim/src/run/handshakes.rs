@@ -9,6 +9,7 @@ use super::World;
 use crate::configuration::{self, PORT};
 use crate::frames::{Endpoint, SYN, Segment};
 use crate::machine::Handshake;
+use crate::shape::Placement;
 
 /// The latest probe of each ATM that a dataplane has to forward, by ATM and virtual host.
 #[derive(Default)]
@@ -37,7 +38,10 @@ impl World<'_> {
             sequence: 0,
         };
         let own = (0..self.cluster.atms.len()).find(|it| configuration::atm(*it, 0) == address);
-        let to = own.or_else(|| self.router.next_hop(&self.cluster, segment))?;
+        let is_shared = self.cluster.shape.hosts[host].placement == Placement::All;
+        let hairpin = (is_shared && !handshake.is_bound).then_some(atm);
+        let routed = || self.router.next_hop(&self.cluster, segment);
+        let to = own.or(hairpin).or_else(routed)?;
         let faults = &self.cluster.faults;
         if !(faults.passes(atm, to, 0) && faults.passes(to, atm, 0) && self.makes_round_trip(atm)) {
             return None;

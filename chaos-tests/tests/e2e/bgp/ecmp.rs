@@ -1,7 +1,7 @@
 //! With `active=all`, a packet reaches its connection's server through any ATM (ADR-0037).
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::thread;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use chaos_tests::nemesis::Fault;
 use chaos_tests::services::Flow;
 use checkers::Checker;
 use conf::{HostAddr, Scheduler};
+use proto::admin::v1::assessment::Level;
 
 use super::wait_for_routes_to;
 use crate::common::{assert_unbroken, ensure, retry, slow_tests, wait, with_host_option};
@@ -263,7 +264,34 @@ fn errors_and_fragments_arrive_anywhere(scheduler: Scheduler) {
     }
 }
 
+/// The router sends a banned client to atm2, and all other clients and all probes to atm1.
+fn a_banned_client_raises_no_alarm() {
+    let Some(cluster) = start(Setup::Tunnel, Scheduler::Auto) else {
+        return;
+    };
+    cluster.wait_until_ok("atm1");
+    let vip = IpAddr::from(cluster.vip());
+    let [client, atm1, atm2] = ["client", "atm1", "atm2"].map(|it| address(&cluster, it, vip));
+    cluster.shell(
+        "router",
+        &format!(
+            "ip route add {vip} via {atm1} table 6; ip route add {vip} via {atm2} table 7
+             ip rule add pref 2 to {vip} table 6; ip rule add pref 1 from {client} to {vip} table 7"
+        ),
+    );
+    cluster.filter(&SERVERS, "input", &format!("ip saddr {client} drop"));
+    let to = SocketAddr::new(vip, ECHO_PORT);
+    let connect = |host, time| cluster.inside(host, || TcpStream::connect_timeout(&to, time));
+    for _ in 0..40 {
+        connect("client", Duration::from_millis(300)).unwrap_err();
+        connect("router", SETTLE_MAX).unwrap();
+        let assessment = cluster.status("atm1").assessment.unwrap();
+        assert_eq!(assessment.level(), Level::Ok, "{assessment:?}");
+    }
+}
+
 slow_tests! {
+    unanswered_syns_at_one_atm_change_no_status: a_banned_client_raises_no_alarm();
     tunnel_connections_survive_kills_rehashes_and_server_changes:
         connections_survive(Setup::Tunnel, Scheduler::Auto);
     direct_connections_survive_kills_rehashes_and_server_changes:

@@ -131,6 +131,8 @@ pub(crate) struct Evidence {
     changed: Arc<Notify>,
     /// Wakes the sampling of this ATM's ports.
     ports_are_due: Arc<Notify>,
+    /// Wakes the sender of the probes.
+    probe_is_due: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -172,7 +174,13 @@ impl Evidence {
 
     /// Puts those of the `own` observations that every ATM needs into the Hello responses.
     fn share(&self, node: &Node, own: &Observations) {
-        let (shared, now) = (self.shared.lock(), node.clock.now());
+        let (mut shared, now) = (self.shared.lock(), node.clock.now());
+        let unanswered = own.iter().filter(|(_, it)| it.unanswered.is_some());
+        let due = shared.schedule.due();
+        (shared.schedule).set_unanswered(unanswered.map(|(at, _)| *at).collect(), now);
+        if shared.schedule.due() != due {
+            self.probe_is_due.notify_one();
+        }
         let is_doubted = |at: &Endpoint| {
             let mut all = shared.peers.values().chain([own]);
             all.any(|it| it.get(at).is_some_and(|it| it.has_doubts(*at)))

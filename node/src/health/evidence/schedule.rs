@@ -47,6 +47,8 @@ pub(super) struct Schedule {
     /// Like `queue`, for the endpoints whose failures are not reported yet. These go first, because
     /// `queue` is always overdue in a large cluster.
     retries: BTreeSet<(Instant, Endpoint)>,
+    /// The endpoints at which this ATM forwards SYNs that lead to no handshake.
+    unanswered: BTreeSet<Endpoint>,
     last_sent: Instant,
 }
 
@@ -134,6 +136,13 @@ impl Schedule {
         }
     }
 
+    /// Sets the endpoints whose SYNs go unanswered here. Behind ECMP, these are probed through this
+    /// ATM's own dataplane, because the router may send all other probes to other ATMs.
+    pub(super) fn set_unanswered(&mut self, endpoints: BTreeSet<Endpoint>, now: Instant) {
+        endpoints.iter().for_each(|at| self.doubt(*at, now));
+        self.unanswered = endpoints;
+    }
+
     /// Forgets the failures of `endpoint` and probes it now, because its host has come back.
     pub(super) fn restart(&mut self, endpoint: Endpoint, now: Instant) {
         let entry = self.entries.get_mut(&endpoint);
@@ -171,9 +180,10 @@ impl Schedule {
         }?;
         let entry = self.entries.get_mut(&endpoint)?;
         (self.last_sent, entry.sent, entry.is_in_flight) = (now, now, true);
+        let is_own = entry.holder == Holder::All && self.unanswered.contains(&endpoint);
         Some(Attempt {
             endpoint,
-            egress: entry.egress,
+            egress: if is_own { Egress::Routed } else { entry.egress },
             holder: entry.holder,
             sent: now,
         })
@@ -347,6 +357,21 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn behind_ecmp_unanswered_syns_are_checked_through_this_atm() {
+        let (mut schedule, all) = (Schedule::default(), endpoints(1, Holder::All));
+        schedule.follow(&all, at(0));
+        assert_eq!(run(&mut schedule, (0, 2000), |_| true), [Egress::Bound]);
+        schedule.set_unanswered(all.into_keys().collect(), at(2000));
+        assert_eq!(
+            run(&mut schedule, (2000, 2500), |_| false),
+            [Egress::Routed]
+        );
+        assert_eq!(failing_since(&schedule), Some(at(2000)));
+        schedule.set_unanswered(BTreeSet::new(), at(2500));
+        assert_eq!(run(&mut schedule, (2500, 4000), |_| true), [Egress::Bound]);
     }
 
     #[test]

@@ -140,6 +140,7 @@ async fn send_probes(
         tokio::select! {
             changed = methods.changed() => if changed.is_err() { return },
             Ok(()) = peers.changed() => evidence.follow_peers(node),
+            () = evidence.probe_is_due.notified() => {}
             () = sleep(due.unwrap_or(Instant::BOOT).saturating_since(now)), if due.is_some() => {}
             Some(Ok((attempt, result))) = probes.join_next() => {
                 if evidence.shared.lock().schedule.record(attempt, result) {

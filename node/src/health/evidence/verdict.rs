@@ -107,18 +107,11 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
     verdict
 }
 
-/// Returns the time since which an ATM's new connections go unanswered while another's do not, and
-/// that ATM. Behind ECMP, the probes may all take other ways. The SYNs count as a flood once a
-/// probe has reached that ATM, and those of all others have passed.
+/// Returns an ATM whose new connections go unanswered and whose own probes fail too, and the time
+/// since which they do. Behind ECMP, the probes of the others may all take other ways.
 fn find_unanswered<'a>(seen: &[(&'a str, &Observation)]) -> Option<(Instant, &'a str)> {
-    seen.iter().find_map(|(atm, own)| {
-        let since = own.unanswered?;
-        let has_arrived = own.arrival.as_ref().is_some_and(|it| it.at >= since);
-        let others = seen.iter().filter(|(other, _)| other != atm);
-        let others_serve = others.clone().any(|(_, it)| it.handshake > Some(since));
-        let oldest_pass = others.filter_map(|(_, it)| it.passed).min();
-        (others_serve && (!has_arrived || oldest_pass < Some(since))).then_some((since, *atm))
-    })
+    let mut failing = seen.iter().filter(|(_, it)| it.failure.is_some());
+    failing.find_map(|(atm, it)| Some((it.unanswered?, *atm)))
 }
 
 #[cfg(test)]
@@ -191,31 +184,27 @@ mod tests {
     }
 
     #[test]
-    fn one_atm_with_unanswered_connections_is_in_doubt_until_the_probes_pass_through_it() {
-        let observe = |passed: u64| Observation {
-            passed: Some(at(passed)),
+    fn unanswered_syns_at_one_atm_count_only_if_its_own_probes_fail() {
+        let other = Observation {
+            passed: Some(at(99)),
             handshake: Some(at(99)),
             ..Observation::default()
         };
-        for (arrived, passed, state) in [
-            (94, [94, 94], State::Pending),
-            (94, [99, 99], State::Pending),
-            (99, [99, 94], State::Pending),
-            (99, [99, 98], State::Handshake),
-        ] {
+        let failure = Failure {
+            since: at(98),
+            why: "no reply".into(),
+        };
+        for (failure, state) in [(None, State::Handshake), (Some(failure), State::Pending)] {
             let own = Observation {
                 unanswered: Some(at(96)),
-                arrival: Some(Arrival {
-                    at: at(arrived),
-                    server: String::new(),
-                    dropped: String::new(),
-                }),
+                failure,
                 ..Observation::default()
             };
-            let [second, third] = passed.map(observe);
-            let seen = [("atm1", &own), ("atm2", &second), ("atm3", &third)];
-            let found = judge(&seen, Duration::from_secs(15), at(100));
-            assert_eq!(found.state(), state, "{arrived} and {passed:?}");
+            let seen = [("atm1", &own), ("atm2", &other)];
+            assert_eq!(
+                judge(&seen, Duration::from_secs(15), at(100)).state(),
+                state
+            );
         }
     }
 
