@@ -46,7 +46,7 @@ use parking_lot::Mutex;
 use prober::Prober;
 use proto::peer::v1;
 use reports::{PeerReport, from_wire};
-use scripts::{ActivePeriod, Next, Scripts};
+use scripts::{ActivePeriod, Scripts, Statuses};
 use throttle::Throttle;
 use tokio::sync::mpsc;
 use tracing::{debug, info, warn};
@@ -577,11 +577,7 @@ impl HealthTask {
                 now,
             )
         });
-        for (run, next) in found {
-            let step = match next {
-                Next::Begin => ScriptStep::Begin,
-                Next::End(how) => ScriptStep::End(how),
-            };
+        for (run, step) in found {
             let script = Control::Script {
                 epoch: leader_epoch.epoch,
                 run,
@@ -718,8 +714,13 @@ impl HealthTask {
                     node.peers.named(&atm.name)?,
                     (node.group.clone(), id, node.id.0),
                 );
-                let mut report =
-                    reports::to_wire(address, version, doubts.clone(), Vec::new(), Vec::new());
+                let mut report = reports::to_wire(
+                    address,
+                    version,
+                    doubts.clone(),
+                    Vec::new(),
+                    Statuses::new(),
+                );
                 report.is_doubt = true;
                 Some(async move { other.report(report, REPORT_TIMEOUT).await })
             });
@@ -749,7 +750,7 @@ impl HealthTask {
         let Some((_, judge)) = &mut self.judging else {
             return;
         };
-        arrived.scripts.retain(|status| live.contains(&status.run));
+        arrived.scripts.retain(|run, _| live.contains(run));
         self.scripts.receive(arrived.from, arrived.scripts);
         self.scripts_are_due = true;
         // Ignore results from a different check plan, whose server IDs may differ.

@@ -9,7 +9,7 @@ use model::ids::{ConfigNumber, NodeId, ServerId};
 use prost::bytes::Bytes;
 use proto::peer::v1;
 
-use super::scripts::ScriptStatus;
+use super::scripts::Statuses;
 
 /// A health report from another ATM.
 pub(super) struct PeerReport {
@@ -18,7 +18,7 @@ pub(super) struct PeerReport {
     pub(crate) version: ConfigNumber,
     pub(crate) reports: Vec<CheckReport>,
     pub(crate) roles: Vec<RoleReport>,
-    pub(crate) scripts: Vec<ScriptStatus>,
+    pub(crate) scripts: Statuses,
 }
 
 /// Encodes a health report as a gRPC request addressed to the node `leader`.
@@ -27,7 +27,7 @@ pub(super) fn to_wire(
     version: ConfigNumber,
     reports: Vec<CheckReport>,
     roles: Vec<RoleReport>,
-    scripts: Vec<ScriptStatus>,
+    scripts: Statuses,
 ) -> v1::ReportHealthRequest {
     let observations = reports.into_iter().map(|report| {
         let target = report.target;
@@ -53,10 +53,9 @@ pub(super) fn to_wire(
             primary: role == Role::Primary,
             age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
         });
-    let scripts = scripts.into_iter().map(|status| v1::ScriptStatus {
-        run: status.run,
-        ended: status.ended,
-    });
+    let scripts = scripts
+        .into_iter()
+        .map(|(run, ended)| v1::ScriptStatus { run, ended });
     v1::ReportHealthRequest {
         group,
         target: leader,
@@ -98,10 +97,10 @@ pub(super) fn from_wire(report: v1::ReportHealthRequest) -> PeerReport {
             age: Duration::from_millis(observation.age_ms),
         })
     });
-    let scripts = report.scripts.into_iter().map(|status| ScriptStatus {
-        run: status.run,
-        ended: status.ended.map(cut),
-    });
+    let scripts = report
+        .scripts
+        .into_iter()
+        .map(|it| (it.run, it.ended.map(cut)));
     PeerReport {
         from: NodeId(report.from),
         version: ConfigNumber(report.config_version),
@@ -152,10 +151,7 @@ mod tests {
             with(Some(DownReason::NotStarted("no such file".to_owned()))),
             report.clone(),
         ];
-        let status = ScriptStatus {
-            run: 3,
-            ended: Some("exit status 0".to_owned()),
-        };
+        let scripts = Statuses::from([(3, Some("exit status 0".to_owned()))]);
         let roles = [Role::Primary, Role::Standby].map(|role| RoleReport {
             target: report.target.clone(),
             role,
@@ -166,7 +162,7 @@ mod tests {
             ConfigNumber(9),
             reports.clone(),
             roles.to_vec(),
-            vec![status.clone()],
+            scripts.clone(),
         );
         wire.observations.push(v1::HealthObservation {
             server: 70_000,
@@ -178,6 +174,6 @@ mod tests {
             (NodeId(2), ConfigNumber(9))
         );
         assert_eq!(arrived.roles, roles);
-        assert_eq!((arrived.reports, arrived.scripts), (reports, vec![status]));
+        assert_eq!((arrived.reports, arrived.scripts), (reports, scripts));
     }
 }

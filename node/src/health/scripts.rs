@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use checks::program::{Call, Privileges, ProgramLimits};
 use model::Instant;
-use model::health::ScriptRun;
 use model::health::judge::GRACE;
+use model::health::{ScriptRun, ScriptStep};
 use model::ids::{Epoch, NodeId};
 use tokio::task::{self, JoinSet};
 use tracing::{info, warn};
@@ -24,32 +24,18 @@ const TIME_MAX: Duration = Duration::from_secs(60);
 /// Limits concurrent scripts, because each may start something expensive.
 const RUNNING_MAX: usize = 8;
 
-/// The status of a script run, as reported by the ATM that started it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ScriptStatus {
-    pub(crate) run: u64,
-    /// A description of how the script exited, or `None` while it is still running.
-    pub(crate) ended: Option<String>,
-}
+/// The runs that one ATM has started, each with a description of its exit once it has ended.
+pub(super) type Statuses = BTreeMap<u64, Option<String>>;
 
 #[derive(Default)]
 pub(super) struct Scripts {
     tasks: JoinSet<String>,
     /// Maps each task to the ID of its script run.
     running: BTreeMap<task::Id, u64>,
-    /// The runs that this process started, with their exit description once they have ended.
-    mine: BTreeMap<u64, Option<String>>,
+    /// The runs that this process started.
+    mine: Statuses,
     /// The runs that other ATMs have reported in the current epoch.
-    peers: BTreeMap<NodeId, BTreeMap<u64, Option<String>>>,
-}
-
-/// The next step to propose for a run.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// Start the script on this ATM.
-    Begin,
-    /// Record that the run has ended, with this description.
-    End(String),
+    peers: BTreeMap<NodeId, Statuses>,
 }
 
 /// This ATM's current period as the active ATM.
@@ -68,20 +54,13 @@ impl Scripts {
     }
 
     /// Stores the status of the runs that another ATM started.
-    pub(super) fn receive(&mut self, from: NodeId, statuses: Vec<ScriptStatus>) {
-        let statuses = statuses
-            .into_iter()
-            .map(|status| (status.run, status.ended));
-        self.peers.insert(from, statuses.collect());
+    pub(super) fn receive(&mut self, from: NodeId, statuses: Statuses) {
+        self.peers.insert(from, statuses);
     }
 
     /// Returns the status of the runs that this ATM started.
-    pub(super) fn statuses(&self) -> Vec<ScriptStatus> {
-        let statuses = self.mine.iter().map(|(run, ended)| ScriptStatus {
-            run: *run,
-            ended: ended.clone(),
-        });
-        statuses.collect()
+    pub(super) fn statuses(&self) -> Statuses {
+        self.mine.clone()
     }
 
     /// Forgets finished runs that are not in `live`, because their end has been committed.
@@ -99,7 +78,7 @@ impl Scripts {
         is_obsolete: impl Fn(&ScriptRun) -> bool,
         leader_epoch: ActivePeriod,
         now: Instant,
-    ) -> Vec<(u64, Next)> {
+    ) -> Vec<(u64, ScriptStep)> {
         self.forget_all_but(&runs.keys().copied().collect());
         let mut busy = BTreeSet::new();
         let mut found = Vec::new();
@@ -109,17 +88,17 @@ impl Scripts {
                 continue;
             }
             match self.next_step(*number, run, leader_epoch, now) {
-                Some(Next::Begin) if run.begun.is_none() && is_obsolete(run) => {
+                Some(ScriptStep::Begin) if run.begun.is_none() && is_obsolete(run) => {
                     let now_it_is = if run.up { "down" } else { "up" };
                     let why = format!("not run: the service is {now_it_is} again");
-                    found.push((*number, Next::End(why)));
+                    found.push((*number, ScriptStep::End(why)));
                 }
-                Some(Next::Begin) if running >= RUNNING_MAX => {}
-                Some(Next::Begin) => {
+                Some(ScriptStep::Begin) if running >= RUNNING_MAX => {}
+                Some(ScriptStep::Begin) => {
                     running += 1;
-                    found.push((*number, Next::Begin));
+                    found.push((*number, ScriptStep::Begin));
                 }
-                Some(end @ Next::End(_)) => found.push((*number, end)),
+                Some(end @ ScriptStep::End(_)) => found.push((*number, end)),
                 None => {}
             }
         }
@@ -132,26 +111,26 @@ impl Scripts {
         run: &ScriptRun,
         leader_epoch: ActivePeriod,
         now: Instant,
-    ) -> Option<Next> {
-        let describe = |ended: &Option<String>| ended.clone().map(Next::End);
+    ) -> Option<ScriptStep> {
+        let describe = |ended: &Option<String>| ended.clone().map(ScriptStep::End);
         if let Some(mine) = self.mine.get(&number) {
             return describe(mine);
         }
         let Some(begun) = run.begun else {
-            return Some(Next::Begin);
+            return Some(ScriptStep::Begin);
         };
         if begun.node == leader_epoch.me {
             // The log assigns the run to this ATM, which has no record of starting it. Either the
             // daemon restarted, or the proposal was committed after it timed out.
-            return Some(Next::Begin);
+            return Some(ScriptStep::Begin);
         }
         match self.peers.get(&begun.node) {
             Some(statuses) => match statuses.get(&number) {
                 Some(status) => describe(status),
                 // The ATM that was assigned the run has restarted, or never started the script.
-                None => Some(Next::Begin),
+                None => Some(ScriptStep::Begin),
             },
-            None => (now >= leader_epoch.since + GRACE).then_some(Next::Begin),
+            None => (now >= leader_epoch.since + GRACE).then_some(ScriptStep::Begin),
         }
     }
 
@@ -234,7 +213,11 @@ mod tests {
         }
     }
 
-    fn next(scripts: &mut Scripts, runs: &[(u64, ScriptRun)], after: u64) -> Vec<(u64, Next)> {
+    fn next(
+        scripts: &mut Scripts,
+        runs: &[(u64, ScriptRun)],
+        after: u64,
+    ) -> Vec<(u64, ScriptStep)> {
         let runs = runs.iter().cloned().collect();
         let now = HERE.since + Duration::from_secs(after);
         scripts.next(&runs, |run| run.service == "back", HERE, now)
@@ -248,11 +231,15 @@ mod tests {
             (2, run("back", Some((4, 1)))),
             (3, run("a", None)),
         ];
-        let dropped = Next::End("not run: the service is up again".to_owned());
+        let dropped = ScriptStep::End("not run: the service is up again".to_owned());
         let found = next(&mut scripts, &runs, 0);
-        assert_eq!(found, [(1, dropped), (3, Next::Begin)]);
+        assert_eq!(found, [(1, dropped), (3, ScriptStep::Begin)]);
         let found = next(&mut scripts, &runs[1..], 0);
-        assert_eq!(found[0], (2, Next::Begin), "it may have done half its work");
+        assert_eq!(
+            found[0],
+            (2, ScriptStep::Begin),
+            "it may have done half its work"
+        );
     }
 
     #[test]
@@ -264,15 +251,18 @@ mod tests {
             (3, run("b", None)),
         ];
         let found = next(&mut scripts, &runs, 0);
-        assert_eq!(found, [(1, Next::Begin), (3, Next::Begin)]);
+        assert_eq!(found, [(1, ScriptStep::Begin), (3, ScriptStep::Begin)]);
         scripts.mine.insert(1, None);
         scripts.mine.insert(3, Some("exit status 0".to_owned()));
         let found = next(&mut scripts, &runs, 0);
-        assert_eq!(found, [(3, Next::End("exit status 0".to_owned()))]);
+        assert_eq!(found, [(3, ScriptStep::End("exit status 0".to_owned()))]);
         scripts.mine.insert(1, Some("exit status 1".to_owned()));
         let found = next(&mut scripts, &runs[1..2], 0);
-        assert_eq!(found, [(2, Next::Begin)], "the first has ended");
-        assert_eq!(scripts.statuses(), [], "the log has the ends of both");
+        assert_eq!(found, [(2, ScriptStep::Begin)], "the first has ended");
+        assert!(
+            scripts.statuses().is_empty(),
+            "the log has the ends of both"
+        );
     }
 
     #[tokio::test]
@@ -284,7 +274,7 @@ mod tests {
         scripts.ended().await;
         let describe = next(&mut scripts, &runs, 0);
         assert!(
-            matches!(&describe[..], [(1, Next::End(how))] if how.starts_with("result unknown: ")),
+            matches!(&describe[..], [(1, ScriptStep::End(how))] if how.starts_with("result unknown: ")),
             "{describe:?}"
         );
     }
@@ -301,23 +291,23 @@ mod tests {
     #[test]
     fn the_atm_that_started_a_run_reports_its_outcome() {
         let begun = [(7, run("a", Some((4, 2))))];
-        let status = |ended: Option<&str>| {
-            vec![ScriptStatus {
-                run: 7,
-                ended: ended.map(str::to_owned),
-            }]
-        };
+        let status = |ended: Option<&str>| Statuses::from([(7, ended.map(str::to_owned))]);
         for (what, statuses, after, expected) in [
             ("it says nothing yet", None, 1, None),
-            ("it cannot be asked", None, 6, Some(Next::Begin)),
+            ("it cannot be asked", None, 6, Some(ScriptStep::Begin)),
             ("it runs there", Some(status(None)), 60, None),
             (
                 "it ended there",
                 Some(status(Some("exit status 3"))),
                 1,
-                Some(Next::End("exit status 3".to_owned())),
+                Some(ScriptStep::End("exit status 3".to_owned())),
             ),
-            ("it was restarted", Some(vec![]), 1, Some(Next::Begin)),
+            (
+                "it was restarted",
+                Some(Statuses::new()),
+                1,
+                Some(ScriptStep::Begin),
+            ),
         ] {
             let mut scripts = Scripts::default();
             if let Some(statuses) = statuses {
