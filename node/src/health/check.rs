@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use checks::program::{Call, Privileges, ProgramExit, ProgramLimits};
-use checks::{Cause, Options, Tls, Transport};
+use checks::{BuiltInAgent, Cause, Options, Tls, Transport};
 use conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
 use dataplane::ProbePath;
 use model::health::{Check, CheckSpec, Role};
@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use super::error::{CheckError, Reason};
 use super::ping::Pinger;
 use crate::host::workers::{block_in_place, lock_in_place};
-use crate::host::{self, Pings, Programs, Run};
+use crate::host::{self, Programs, Run};
 
 /// The maximum number of concurrent built-in checks in each of the two pools, for responsive and
 /// for slow targets. Checking 10,000 services every 30 s starts 333 checks per second, and the
@@ -133,29 +133,28 @@ pub(super) struct History {
     reason = "never stored, and usually an agent"
 )]
 enum Runner<'t> {
-    Agent(checks::BuiltInAgent, Options),
+    Agent(BuiltInAgent, Options),
     Program(&'t Program),
 }
 
 impl Checks {
-    pub(super) fn new(addresses: Vec<IpAddr>, open_path: OpenPath, programs: Programs) -> Self {
+    pub(super) fn new(
+        addresses: Vec<IpAddr>,
+        open_path: OpenPath,
+        programs: Programs,
+        pinger: Pinger,
+    ) -> Self {
         let descriptors = host::descriptors_max() / DESCRIPTORS_PART;
         Self {
             own: CheckSlots::new(descriptors.clamp(1, CHECKS_MAX)),
             external: CheckSlots::new(PROGRAMS_MAX),
             slow_at_vip: Arc::new(Semaphore::new(SLOW_AT_VIP_MAX)),
             programs,
-            pinger: Pinger::default(),
+            pinger,
             addresses,
             open_path,
             path: Arc::default(),
         }
-    }
-
-    /// Uses `pings`, if given, in place of ICMP sockets.
-    pub(super) fn with_pings(mut self, pings: Option<Pings>) -> Self {
-        self.pinger.replacement = pings;
-        self
     }
 
     /// Checks a target once. Time spent waiting for a slot does not count towards the timeout.
@@ -489,7 +488,7 @@ pub(super) fn built_in(
     config: &conf::Config,
     service: &conf::Service,
     port: u16,
-) -> Option<(checks::BuiltInAgent, Options)> {
+) -> Option<(BuiltInAgent, Options)> {
     let mut blocks = config.user_checks.iter();
     let block = blocks.find(|it| matches!(&service.agent, Agent::User(name) if *name == it.name));
     let check = Check::Agent {
@@ -521,54 +520,46 @@ fn runner(check: &Check) -> Runner<'_> {
     } = check
     else {
         // Callers handle pings themselves. A plain connect is a harmless default.
-        return Runner::Agent(checks::BuiltInAgent::Connect, Options::default());
+        return Runner::Agent(BuiltInAgent::Connect, Options::default());
     };
     let ours = match agent {
-        Agent::Http => Some(checks::BuiltInAgent::Http),
-        Agent::Connect | Agent::None => Some(checks::BuiltInAgent::Connect),
+        Agent::Http => Some(BuiltInAgent::Http),
+        Agent::Connect | Agent::None => Some(BuiltInAgent::Connect),
         Agent::User(name) => match program {
-            None => checks::BuiltInAgent::by_program(name),
+            None => BuiltInAgent::by_program(name),
             Some(Program { path, .. }) => {
-                checks::BuiltInAgent::by_program(path).filter(|_| is_built_in_program(path))
+                BuiltInAgent::by_program(path).filter(|_| is_built_in_program(path))
             }
         },
     };
-    match (ours, program) {
-        (Some(agent), _) => {
-            let mut options = Options::usual(agent, transport(*protocol), *port);
-            if options.tls == Tls::None {
-                options.tls = Tls::usual(agent, transport(*protocol), *service_port);
-            }
-            if let Some(tls) = tls {
-                options.tls = match tls {
-                    CheckTls::None => Tls::None,
-                    CheckTls::Implicit => Tls::Implicit,
-                    CheckTls::StartTls => Tls::StartTls,
-                };
-            }
-            options.server_name.clone_from(&configured.server_name);
-            if let Some(path) = &configured.path {
-                options.path.clone_from(path);
-            }
-            if let Some(expect) = configured
-                .expect
-                .as_ref()
-                .and_then(|expect| expect.parse().ok())
-            {
-                options.expect = expect;
-            }
-            let bytes = |text: &Option<String>| text.as_deref().and_then(conf::text_bytes);
-            options.send = bytes(&configured.send);
-            options.expect_text = match agent == checks::BuiltInAgent::Connect {
-                true => bytes(&configured.expect),
-                false => bytes(&configured.expect_body),
-            };
-            Runner::Agent(agent, options)
-        }
-        (None, Some(program)) => Runner::Program(program),
+    let agent = match (ours, program) {
+        (Some(agent), _) => agent,
+        (None, Some(program)) => return Runner::Program(program),
         // Unreachable in practice, because validation rejects unknown agent names.
-        (None, None) => Runner::Agent(checks::BuiltInAgent::Connect, Options::default()),
+        (None, None) => return Runner::Agent(BuiltInAgent::Connect, Options::default()),
+    };
+    let mut options = Options::usual(agent, transport(*protocol), *port);
+    options.tls = match tls {
+        Some(CheckTls::None) => Tls::None,
+        Some(CheckTls::Implicit) => Tls::Implicit,
+        Some(CheckTls::StartTls) => Tls::StartTls,
+        None if options.tls == Tls::None => Tls::usual(agent, transport(*protocol), *service_port),
+        None => options.tls,
+    };
+    options.server_name.clone_from(&configured.server_name);
+    if let Some(path) = &configured.path {
+        options.path.clone_from(path);
     }
+    if let Some(Ok(expect)) = configured.expect.as_ref().map(|it| it.parse()) {
+        options.expect = expect;
+    }
+    let bytes = |text: &Option<String>| text.as_deref().and_then(conf::text_bytes);
+    options.send = bytes(&configured.send);
+    options.expect_text = match agent == BuiltInAgent::Connect {
+        true => bytes(&configured.expect),
+        false => bytes(&configured.expect_body),
+    };
+    Runner::Agent(agent, options)
 }
 
 /// Derives a fixed offset within `interval` from `seed`, to spread many checks evenly over time.
@@ -651,7 +642,7 @@ mod tests {
 
     #[test]
     fn our_agents_are_known_by_name_and_by_path() {
-        use checks::BuiltInAgent::{Connect, Http, Imap, Smtp};
+        use BuiltInAgent::{Connect, Http, Imap, Smtp};
         let user = |name: &str| Agent::User(name.to_owned());
         let (smtp, imap) = (user("smtpAgent"), user("imapAgent"));
         let (path, starttls) = (Some("/usr/bin/smtpAgent"), Some(CheckTls::StartTls));
@@ -678,12 +669,12 @@ mod tests {
     /// The configuration validator has its own list of the built-in agents, which must match.
     #[test]
     fn the_model_knows_our_agents() {
-        let programs = checks::BuiltInAgent::PROGRAMS;
+        let programs = BuiltInAgent::PROGRAMS;
         assert_eq!(programs.map(|(name, _)| name), Agent::KNOWN_PROGRAMS);
         let programs = programs.map(|(name, ours)| (Agent::User(name.to_owned()), ours));
         let built_in = [
-            (Agent::Http, checks::BuiltInAgent::Http),
-            (Agent::Connect, checks::BuiltInAgent::Connect),
+            (Agent::Http, BuiltInAgent::Http),
+            (Agent::Connect, BuiltInAgent::Connect),
         ];
         for (configured, ours) in programs.into_iter().chain(built_in) {
             assert_eq!(
@@ -707,7 +698,7 @@ mod tests {
                 *protocol = over;
             }
             match runner(&check) {
-                Runner::Agent(checks::BuiltInAgent::Dns, options) => {
+                Runner::Agent(BuiltInAgent::Dns, options) => {
                     assert_eq!(options.tls, expected)
                 }
                 Runner::Agent(agent, _) => panic!("{agent:?}"),
@@ -766,7 +757,7 @@ mod tests {
             ),
         ] {
             let open = || Err(io::Error::other("no TUN"));
-            let checks = Checks::new(vec![own], Arc::new(open), programs());
+            let checks = Checks::new(vec![own], Arc::new(open), programs(), Pinger::default());
             assert_eq!(checks.probe_path_error(), None);
             assert_eq!(
                 checks.check(&service, &mut History::default()).await,
@@ -778,7 +769,7 @@ mod tests {
 
     async fn run_locally(check: Check) -> Result<(), CheckError> {
         let open = || unreachable!("no VIP is asked");
-        let checks = Checks::new(Vec::new(), Arc::new(open), programs());
+        let checks = Checks::new(Vec::new(), Arc::new(open), programs(), Pinger::default());
         let spec = local(check, None);
         checks.check(&spec, &mut History::default()).await.map(drop)
     }

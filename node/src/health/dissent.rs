@@ -66,7 +66,7 @@ impl Dissent {
                 .flat_map(|it| state.catalog().vips_of(it));
             (warning, vips.collect())
         });
-        let silent = prober.silent_vips();
+        let silent = prober.checks.silent_vips();
         let patience = patience(fresh_for.values().max());
         let silence = self.compare_vips(node, &silent, patience);
         self.silent_since = silent.first().map(|_| self.silent_since.unwrap_or(now));

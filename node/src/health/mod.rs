@@ -30,7 +30,7 @@ use conf::ATMS_MAX;
 use dissent::Dissent;
 use error::Reason;
 use evidence::Evidence;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, OptionFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use model::command::{Command, Control, Response};
 use model::health::judge::{
@@ -311,16 +311,8 @@ pub(crate) async fn run(
                 if !task.proposals.is_empty() => task.finish_proposal(key, &command, response),
             () = task.report.ready(), if task.can_report() => {}
             () = task.judgement.ready(), if task.judging.is_some() => {}
-            () = wait(&mut task.reporting) => task.reporting = None,
+            Some(()) = OptionFuture::from(task.reporting.as_mut()) => task.reporting = None,
         }
-    }
-}
-
-/// Awaits the future, or waits forever if there is none.
-async fn wait(future: &mut Option<BoxFuture<'static, ()>>) {
-    match future {
-        Some(future) => future.await,
-        None => std::future::pending().await,
     }
 }
 
@@ -374,12 +366,11 @@ impl HealthTask {
             self.send_report();
             self.report.finish(now);
         }
-        let Some(leader_epoch) = self.judging.as_ref().map(|(leader_epoch, _)| *leader_epoch)
-        else {
+        let Some((period, _)) = self.judging else {
             return;
         };
-        if self.announced != Some(leader_epoch.epoch) {
-            let epoch = leader_epoch.epoch;
+        if self.announced != Some(period.epoch) {
+            let epoch = period.epoch;
             let at_ms = self.node.unix_ms();
             let announcement = Control::Note {
                 at_ms,
@@ -389,13 +380,13 @@ impl HealthTask {
             self.propose(ProposalKey::ActivePeriod(epoch), announcement);
         }
         if std::mem::replace(&mut self.scripts_are_due, false) {
-            self.run_scripts(leader_epoch);
+            self.run_scripts(period);
             self.end_blocks();
         }
         let now = tokio::time::Instant::now();
         if self.judgement.try_start(now) {
-            self.judge(leader_epoch);
-            self.propose_roles(leader_epoch);
+            self.judge(period);
+            self.propose_roles(period);
             self.judgement.finish(now);
         }
     }
@@ -441,8 +432,8 @@ impl HealthTask {
             reasons.entry(reason).or_default().push(target);
         }
         // A silent VIP has a warning of its own.
-        let is_silent = !self.prober.silent_vips().is_empty();
-        let probe_path_error = self.prober.probe_path_error().filter(|_| !is_silent);
+        let is_silent = !self.prober.checks.silent_vips().is_empty();
+        let probe_path_error = self.prober.checks.probe_path_error().filter(|_| !is_silent);
         monitor.set(Kind::NoProbePath, probe_path_error);
         let (unable, refused) = self.node.read(|state| {
             let finding = |(reason, targets): (&Reason, Vec<&CheckTarget>)| {
@@ -477,7 +468,7 @@ impl HealthTask {
     /// Computes the majority results, and proposes those that differ from the replicated state. At
     /// most one verdict proposal is in flight, so that verdicts cannot hold up other commands. The
     /// results are recomputed when that proposal completes.
-    fn judge(&mut self, leader_epoch: ActivePeriod) {
+    fn judge(&mut self, period: ActivePeriod) {
         let Some((_, judge)) = &mut self.judging else {
             return;
         };
@@ -530,7 +521,7 @@ impl HealthTask {
             verdicts
         });
         if !verdicts.is_empty() {
-            let epoch = leader_epoch.epoch;
+            let epoch = period.epoch;
             self.propose(
                 ProposalKey::Verdicts,
                 Control::Verdicts {
@@ -544,7 +535,7 @@ impl HealthTask {
 
     /// Proposes the roles that differ from the replicated state. Proposals over the in-flight limit
     /// are deferred until the next judgement.
-    fn propose_roles(&mut self, leader_epoch: ActivePeriod) {
+    fn propose_roles(&mut self, period: ActivePeriod) {
         let (atms, now) = (self.node.peers.now().len() + 1, self.node.clock.now());
         let mut roles = self.role_votes.count(&self.fresh_for, atms, now);
         self.node.read(|state| {
@@ -556,7 +547,7 @@ impl HealthTask {
         for (server, service, role) in roles {
             let key = ProposalKey::Role(server, service.clone());
             let change = Control::SetRole {
-                epoch: leader_epoch.epoch,
+                epoch: period.epoch,
                 server,
                 service,
                 role,
@@ -567,19 +558,19 @@ impl HealthTask {
     }
 
     /// Proposes the start and the end of script runs.
-    fn run_scripts(&mut self, leader_epoch: ActivePeriod) {
+    fn run_scripts(&mut self, period: ActivePeriod) {
         let (scripts, now) = (&mut self.scripts, self.node.clock.now());
         let found = self.node.read(|state| {
             scripts.next(
                 state.script_runs(),
                 |run| state.availability().is_obsolete(run),
-                leader_epoch,
+                period,
                 now,
             )
         });
         for (run, step) in found {
             let script = Control::Script {
-                epoch: leader_epoch.epoch,
+                epoch: period.epoch,
                 run,
                 step,
                 at_ms: self.node.unix_ms(),
@@ -608,12 +599,7 @@ impl HealthTask {
         let epoch = lease
             .filter(|lease| now < lease.until)
             .map(|lease| lease.epoch);
-        if self
-            .judging
-            .as_ref()
-            .map(|(leader_epoch, _)| leader_epoch.epoch)
-            == epoch
-        {
+        if self.judging.as_ref().map(|(it, _)| it.epoch) == epoch {
             return;
         }
         self.judging = epoch.map(|epoch| {
@@ -637,11 +623,11 @@ impl HealthTask {
     /// to the leader.
     fn send_report(&mut self) {
         let doubts = self.adjust_pace();
-        if let Some((leader_epoch, judge)) = &mut self.judging {
+        if let Some((period, judge)) = &mut self.judging {
             let reports = self.prober.reports(&self.servers.gone());
-            judge.receive(leader_epoch.me, reports, self.node.clock.now());
+            judge.receive(period.me, reports, self.node.clock.now());
             self.role_votes
-                .receive(leader_epoch.me, self.prober.roles(), self.node.clock.now());
+                .receive(period.me, self.prober.roles(), self.node.clock.now());
             self.judgement.request();
             return self.send_doubts(doubts);
         }
@@ -803,23 +789,22 @@ impl HealthTask {
         let Command::Control(control) = command else {
             return;
         };
+        let name = |server| {
+            self.node
+                .read(|state| Some(state.servers().get(server)?.name.clone()))
+        };
         match (control, response) {
             (Control::Verdicts { verdicts, .. }, Some(Response::Changed(true))) => {
-                for HealthVerdict {
-                    target,
-                    healthy,
-                    reason,
-                    ..
-                } in verdicts
-                {
-                    let name = self.node.read(|state| {
-                        let known = state.servers().get(&target.server);
-                        known.map(|known| known.name.clone())
-                    });
-                    let (service, vip) = (&target.service, target.vip.map(tracing::field::display));
+                for it in verdicts {
+                    let (server, service) = (name(&it.target.server), &it.target.service);
+                    let (vip, healthy) = (it.target.vip.map(tracing::field::display), it.healthy);
                     info!(
-                        server = name,
-                        service, vip, healthy, reason, "health changed"
+                        server,
+                        service,
+                        vip,
+                        healthy,
+                        reason = it.reason,
+                        "health changed"
                     );
                 }
             }
@@ -832,11 +817,12 @@ impl HealthTask {
                 },
                 Some(Response::Changed(true)),
             ) => {
-                let name = self.node.read(|state| {
-                    let known = state.servers().get(server);
-                    known.map(|known| known.name.clone())
-                });
-                info!(server = name, service, role = role.as_str(), "role changed");
+                info!(
+                    server = name(server),
+                    service,
+                    role = role.as_str(),
+                    "role changed"
+                );
             }
             (
                 Control::Script {

@@ -28,7 +28,7 @@ const REQUESTS_MAX: u32 = 4;
 pub(super) struct Pinger {
     sockets: Arc<[OnceLock<Option<Client>>; 2]>,
     next: Arc<AtomicU16>,
-    pub(super) replacement: Option<Pings>,
+    replacement: Option<Pings>,
 }
 
 impl Pinger {
@@ -69,29 +69,33 @@ impl Pinger {
             return Err(CheckError::Local(Reason::PingNotPermitted));
         };
         let ask = || repeat(timeout, || self.request(client, payload, address, timeout));
-        let mut answer = ask().await?;
-        // A redirect masks the echo reply. Routers rate-limit redirects, so retry once.
-        if matches!(icmp_type(&answer), IcmpType::Redirect) {
-            answer = ask().await?;
-        }
-        let (kind, code) = match &answer {
-            _ if matches!(icmp_type(&answer), IcmpType::EchoReply) => return Ok(()),
-            IcmpPacket::V4(it) => (it.get_icmp_type().0, it.get_icmp_code().0),
-            IcmpPacket::V6(it) => (it.get_icmpv6_type().0, it.get_icmpv6_code().0),
+        // The types are those of RFC 792, RFC 4443 §4.2 and RFC 4861 §4.5.
+        let (echo_reply, redirect) = if address.is_ipv4() {
+            (0, 5)
+        } else {
+            (129, 137)
         };
+        let (mut kind, mut code) = ask().await?;
+        // A redirect masks the echo reply. Routers rate-limit redirects, so retry once.
+        if kind == redirect {
+            (kind, code) = ask().await?;
+        }
+        if kind == echo_reply {
+            return Ok(());
+        }
         let why = format!("the host is unreachable (ICMP type {kind}, code {code})");
         Err(CheckError::Failed(Reason::Ping(why)))
     }
 
-    /// Sends one echo request. Returns the echo reply, or an ICMP error message that quotes the
-    /// request.
+    /// Sends one echo request. Returns the type and the code of the echo reply, or of an ICMP error
+    /// message that quotes the request.
     async fn request(
         &self,
         client: &Client,
         payload: &[u8],
         address: IpAddr,
         timeout: Duration,
-    ) -> Result<IcmpPacket, CheckError> {
+    ) -> Result<(u8, u8), CheckError> {
         // Each ping gets its own sequence number, so a late reply cannot match a later ping, even
         // if two `Server` lines share an address. A number is reused only long after its ping has
         // timed out.
@@ -100,7 +104,8 @@ impl Pinger {
         let mut pinger = client.pinger(address, identifier).await;
         pinger.timeout(timeout);
         match pinger.ping(sequence, payload).await {
-            Ok((answer, _round_trip)) => Ok(answer),
+            Ok((IcmpPacket::V4(it), _)) => Ok((it.get_icmp_type().0, it.get_icmp_code().0)),
+            Ok((IcmpPacket::V6(it), _)) => Ok((it.get_icmpv6_type().0, it.get_icmpv6_code().0)),
             Err(SurgeError::Timeout { .. }) => {
                 Err(CheckError::Failed(Reason::PingTimeout(timeout)))
             }
@@ -137,27 +142,6 @@ async fn repeat<F: Future>(timeout: Duration, attempt: impl Fn() -> F) -> F::Out
         })
     });
     select_all(attempts).await.0
-}
-
-enum IcmpType {
-    EchoReply,
-    Redirect,
-    Error,
-}
-
-/// Classifies an answer by the types of RFC 792, RFC 4443 §4.2 and RFC 4861 §4.5.
-fn icmp_type(answer: &IcmpPacket) -> IcmpType {
-    let (kind, echo_reply, redirect) = match answer {
-        IcmpPacket::V4(it) => (it.get_icmp_type().0, 0, 5),
-        IcmpPacket::V6(it) => (it.get_icmpv6_type().0, 129, 137),
-    };
-    if kind == echo_reply {
-        IcmpType::EchoReply
-    } else if kind == redirect {
-        IcmpType::Redirect
-    } else {
-        IcmpType::Error
-    }
 }
 
 #[cfg(test)]

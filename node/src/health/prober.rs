@@ -1,7 +1,6 @@
 //! Runs one periodic check task per target, and keeps the latest results.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::check::{Checks, History, phase};
 use super::error::{CheckError, Reason};
+use super::ping::Pinger;
 use crate::forwarding::dataplane::{Dataplane, ServerRoute};
 use crate::host::Programs;
 
@@ -53,7 +53,7 @@ pub(super) struct Pace {
 
 /// Owns the check tasks and their results.
 pub(super) struct Prober {
-    checks: Checks,
+    pub(super) checks: Checks,
     dataplane: Arc<Dataplane>,
     /// This ATM's node ID, which seeds the check schedule so that the ATMs' checks are staggered.
     me: u64,
@@ -68,6 +68,7 @@ pub(super) struct Prober {
     clock: Arc<dyn Clock>,
 }
 
+#[derive(Default)]
 struct LastCheck {
     streak: Streak,
     at: Instant,
@@ -96,9 +97,9 @@ impl Prober {
         let (sender, results) = mpsc::channel(RESULTS_MAX);
         let (own, pings) = (dataplane.sends_from(), dataplane.pings());
         let opener = Arc::clone(&dataplane);
-        let checks = Checks::new(own, Arc::new(move || opener.probe_path()), programs);
+        let open_path = Arc::new(move || opener.probe_path());
         Self {
-            checks: checks.with_pings(pings),
+            checks: Checks::new(own, open_path, programs, Pinger::new(pings)),
             dataplane,
             me,
             tasks: JoinSet::new(),
@@ -184,22 +185,15 @@ impl Prober {
 
     /// Records a check result. Returns true if there is news for a health report.
     pub(super) fn note(&mut self, result: CheckResult) -> bool {
-        let CheckResult {
-            target,
-            spec,
-            outcome,
-            passed_at_vip,
-            failing_for,
-            ..
-        } = result;
+        let (target, spec, passed_at_vip) = (result.target, result.spec, result.passed_at_vip);
         if self.running.get(&target).map(|(now, _)| now) != Some(&spec) {
             return false;
         }
-        let is_doubtful = outcome.is_err() || passed_at_vip != spec.vip.is_some();
-        let outcome = match outcome {
+        let is_doubtful = result.outcome.is_err() || passed_at_vip != spec.vip.is_some();
+        let outcome = match result.outcome {
             Ok(role) => Ok(role),
             Err(CheckError::Failed(_) | CheckError::NoResponse(_))
-                if self.ignores_pings(&target, failing_for) =>
+                if self.ignores_pings(&target, result.failing_for) =>
             {
                 Ok(None)
             }
@@ -216,14 +210,7 @@ impl Prober {
             }
             Ok(_) | Err(_) => self.unable.remove(&target),
         };
-        let found = self.found.entry(target).or_insert_with(|| LastCheck {
-            streak: Streak::default(),
-            at: Instant::BOOT,
-            reason: None,
-            role: None,
-            passed_at_vip,
-            is_doubtful,
-        });
+        let found = self.found.entry(target).or_default();
         let before = (found.streak.up(), found.role, found.is_doubtful);
         found.is_doubtful = is_doubtful;
         (found.at, found.passed_at_vip) = (self.clock.now(), passed_at_vip);
@@ -287,17 +274,6 @@ impl Prober {
         let found = self.found.iter();
         let down = found.filter(|(_, it)| it.was_started() && it.streak.up() == Some(false));
         down.map(|(target, it)| (target, it.reason.as_ref()))
-    }
-
-    /// Returns the VIPs at which no server replies, although some do at their own addresses.
-    pub(super) fn silent_vips(&self) -> BTreeSet<IpAddr> {
-        self.checks.silent_vips()
-    }
-
-    /// Returns the error, if any, that forces this ATM to check servers at their own addresses
-    /// instead of at a VIP.
-    pub(super) fn probe_path_error(&self) -> Option<String> {
-        self.checks.probe_path_error()
     }
 
     /// Returns the targets that this ATM cannot check, with the reason.

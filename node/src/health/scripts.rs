@@ -76,7 +76,7 @@ impl Scripts {
         &mut self,
         runs: &BTreeMap<u64, ScriptRun>,
         is_obsolete: impl Fn(&ScriptRun) -> bool,
-        leader_epoch: ActivePeriod,
+        period: ActivePeriod,
         now: Instant,
     ) -> Vec<(u64, ScriptStep)> {
         self.forget_all_but(&runs.keys().copied().collect());
@@ -87,7 +87,7 @@ impl Scripts {
             if !busy.insert((run.server.as_str(), run.service.as_str())) {
                 continue;
             }
-            match self.next_step(*number, run, leader_epoch, now) {
+            match self.next_step(*number, run, period, now) {
                 Some(ScriptStep::Begin) if run.begun.is_none() && is_obsolete(run) => {
                     let now_it_is = if run.up { "down" } else { "up" };
                     let why = format!("not run: the service is {now_it_is} again");
@@ -109,7 +109,7 @@ impl Scripts {
         &self,
         number: u64,
         run: &ScriptRun,
-        leader_epoch: ActivePeriod,
+        period: ActivePeriod,
         now: Instant,
     ) -> Option<ScriptStep> {
         let describe = |ended: &Option<String>| ended.clone().map(ScriptStep::End);
@@ -119,7 +119,7 @@ impl Scripts {
         let Some(begun) = run.begun else {
             return Some(ScriptStep::Begin);
         };
-        if begun.node == leader_epoch.me {
+        if begun.node == period.me {
             // The log assigns the run to this ATM, which has no record of starting it. Either the
             // daemon restarted, or the proposal was committed after it timed out.
             return Some(ScriptStep::Begin);
@@ -130,7 +130,7 @@ impl Scripts {
                 // The ATM that was assigned the run has restarted, or never started the script.
                 None => Some(ScriptStep::Begin),
             },
-            None => (now >= leader_epoch.since + GRACE).then_some(ScriptStep::Begin),
+            None => (now >= period.since + GRACE).then_some(ScriptStep::Begin),
         }
     }
 
