@@ -8,10 +8,11 @@ use std::time::Duration;
 use model::ha::assignment::Owner;
 use model::ids::{Epoch, VirtualServiceId};
 use model::state::State;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use proto::admin::v1;
 use tokio::time::Instant;
 
+use super::convert;
 use crate::cluster::Node;
 use crate::timing::next_poll;
 
@@ -43,7 +44,7 @@ impl Waits {
     }
 
     fn update(&self, waits: &BTreeSet<Wait>) {
-        let mut since = self.since();
+        let mut since = self.0.lock();
         since.retain(|wait, _| waits.contains(wait));
         for wait in waits {
             since.entry(*wait).or_insert_with(Instant::now);
@@ -52,12 +53,8 @@ impl Waits {
 
     /// Returns the age of a condition in milliseconds, or 0 if it is new or has ended.
     fn age_ms(&self, wait: Wait) -> u64 {
-        let age = self.since().get(&wait).map(Instant::elapsed);
-        u64::try_from(age.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    fn since(&self) -> MutexGuard<'_, BTreeMap<Wait, Instant>> {
-        self.0.lock()
+        let age = self.0.lock().get(&wait).map(Instant::elapsed);
+        age.map_or(0, convert::millis)
     }
 }
 

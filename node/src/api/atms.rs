@@ -90,23 +90,19 @@ pub(super) async fn switchover(
         if let Ok(done) = leader.relay(again, CHANGE_TIMEOUT, call).await {
             return Ok(v1::SwitchoverResponse {
                 from: node.local.name.clone(),
-                elapsed_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
+                elapsed_ms: convert::millis(begun.elapsed()),
                 ..done.into_inner()
             });
         }
     }
-    if let Ok(done) = &outcome {
-        moves::await_default_group(node, &done.to).await;
-    }
-    match outcome {
-        Ok(done) => Ok(v1::SwitchoverResponse {
-            from: done.from,
-            to: done.to,
-            epoch: done.epoch.0,
-            elapsed_ms: u64::try_from(done.elapsed.as_millis()).unwrap_or(u64::MAX),
-        }),
-        Err(error) => Err(switchover_status(&error)),
-    }
+    let done = outcome.map_err(|error| switchover_status(&error))?;
+    moves::await_default_group(node, &done.to).await;
+    Ok(v1::SwitchoverResponse {
+        from: done.from,
+        to: done.to,
+        epoch: done.epoch.0,
+        elapsed_ms: convert::millis(done.elapsed),
+    })
 }
 
 fn switchover_status(error: &SwitchoverError) -> Status {

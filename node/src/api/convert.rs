@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
-use conf::{Diagnostic, Protocol, Replication, Scheduler};
+use conf::Diagnostic;
 use dataplane_core::{FlowLabels, Load, ServiceCount};
 use model::PerList;
 use model::health::{CheckTarget, HOST, Mode, OverrideKey, Role};
@@ -326,7 +327,7 @@ fn virtual_service(
         },
         only_server: only_server.map_or_else(String::new, |server| server.name.clone()),
         name: entry.name.clone(),
-        protocol: protocol(entry.protocol).into(),
+        protocol: entry.protocol.as_str().into(),
         port: entry.ports.first().into(),
         ports: entry.ports.to_string(),
         per_packet: settings.is_some_and(|service| service.per_packet),
@@ -336,18 +337,12 @@ fn virtual_service(
         vip: entry.vip.to_string(),
         traffic: None,
         servers_up: u32::try_from(servers_up).unwrap_or(u32::MAX),
-        scheduler: settings
-            .map_or("", |service| scheduler(service.scheduler))
-            .into(),
-        replication: settings
-            .map_or("", |service| replication(service.replication))
-            .into(),
+        scheduler: settings.map_or("", |it| it.scheduler.as_str()).into(),
+        replication: settings.map_or("", |it| it.replication.as_str()).into(),
         fallback: settings
             .and_then(|service| service.fallback.clone())
             .unwrap_or_default(),
-        on_down: settings
-            .map_or("", |service| service.on_down.as_str())
-            .into(),
+        on_down: settings.map_or("", |it| it.on_down.as_str()).into(),
     }
 }
 
@@ -457,7 +452,7 @@ pub(super) fn servers(
             address: entry.address.to_string(),
             port: entry.port.map_or(0, u32::from),
             part: super::parts::part_of(&entry.name),
-            method: method(entry.method).into(),
+            method: entry.method.as_str().into(),
             services,
             down: finding(state, health, *id, HOST),
             admin_state: admin_state(state, &entry.name, HOST),
@@ -547,37 +542,9 @@ fn admin_state(state: &State, server: &str, service: &str) -> Option<v1::AdminSt
     })
 }
 
-pub(super) fn protocol(protocol: Protocol) -> &'static str {
-    match protocol {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-    }
-}
-
-fn method(method: conf::ForwardingMethod) -> &'static str {
-    match method {
-        conf::ForwardingMethod::Direct => "direct",
-        conf::ForwardingMethod::Tunnel => "tunnel",
-        conf::ForwardingMethod::Nat => "nat",
-    }
-}
-
-fn scheduler(scheduler: Scheduler) -> &'static str {
-    match scheduler {
-        Scheduler::Auto => "auto",
-        Scheduler::Wrr => "wrr",
-        Scheduler::Wlc => "wlc",
-        Scheduler::Maglev => "maglev",
-        Scheduler::Sh => "sh",
-    }
-}
-
-fn replication(replication: Replication) -> &'static str {
-    match replication {
-        Replication::Quorum => "quorum",
-        Replication::Async => "async",
-        Replication::None => "none",
-    }
+/// Converts a duration for a field that ends in `_ms`.
+pub(super) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -289,9 +289,8 @@ fn connection(
 ) -> Option<v1::Connection> {
     let service = state.services().get(&key.service)?;
     let server = state.servers().get(server)?;
-    let millis = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Some(v1::Connection {
-        protocol: convert::protocol(service.protocol).into(),
+        protocol: service.protocol.as_str().into(),
         client: SocketAddr::new(key.client, key.port).to_string(),
         vip: SocketAddr::new(service.vip, key.vip_port).to_string(),
         service: service.name.clone(),
@@ -302,9 +301,9 @@ fn connection(
                 .filter(|_| server.method == conf::ForwardingMethod::Nat))
             .map_or(0, u32::from),
         state: progress.map_or("", |progress| progress.state).into(),
-        idle_ms: progress.map_or(0, |progress| millis(progress.idle)),
+        idle_ms: progress.map_or(0, |progress| convert::millis(progress.idle)),
         atms: Vec::from_iter(progress.map(|_| atm.to_owned())),
         service_id: key.service.0.into(),
-        age_ms: progress.map_or(0, |progress| millis(progress.age)),
+        age_ms: progress.map_or(0, |progress| convert::millis(progress.age)),
     })
 }

@@ -128,7 +128,7 @@ impl StatusSources {
             epoch: state
                 .leader_epoch()
                 .map_or(0, |leader_epoch| leader_epoch.epoch.0),
-            lease_left_ms: u64::try_from(view.lease_left.as_millis()).unwrap_or(u64::MAX),
+            lease_left_ms: convert::millis(view.lease_left),
             config_version: state.config_number().0,
             applied_index: view.applied,
             atms,
