@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use conf::Diagnostic;
-use dataplane_core::{FlowLabels, Load, ServiceCount};
+use dataplane_core::{Load, ServiceCount};
 use model::PerList;
 use model::health::{CheckTarget, HOST, Mode, OverrideKey, Role};
 use model::ids::{ServerId, VirtualServiceId};
@@ -145,57 +145,45 @@ fn known_or_empty(state: &State, what: &str, name: &str, known: bool) -> Result<
     )))
 }
 
-/// Maps the dataplane's numeric service and server IDs to their names.
-pub(super) struct NameTable {
-    services: BTreeMap<VirtualServiceId, (String, SocketAddr)>,
-    servers: BTreeMap<ServerId, String>,
+/// The names of the dataplane's numeric service and server IDs. Each is empty if there is no ID.
+pub(super) struct Names {
+    pub(super) service: String,
+    /// The service's address and port.
+    pub(super) vip: String,
+    pub(super) server: String,
 }
 
-impl NameTable {
-    pub(super) fn new(state: &State) -> Self {
-        let service = |(id, entry): (&VirtualServiceId, &ServiceEntry)| {
-            let vip = SocketAddr::new(entry.vip, entry.ports.first());
-            (*id, (entry.name.clone(), vip))
-        };
-        let server = |(id, entry): (&ServerId, &ServerEntry)| (*id, entry.name.clone());
+impl Names {
+    pub(super) fn new(
+        state: &State,
+        service: Option<VirtualServiceId>,
+        server: Option<ServerId>,
+    ) -> Self {
+        let entry = service.and_then(|id| state.services().get(&id));
+        let vip = entry.map(|it| SocketAddr::new(it.vip, it.ports.first()));
+        let known = server.and_then(|id| state.servers().get(&id));
         Self {
-            services: state.services().iter().map(service).collect(),
-            servers: state.servers().iter().map(server).collect(),
+            service: name(service, entry.map(|it| &it.name)),
+            vip: vip.map(|it| it.to_string()).unwrap_or_default(),
+            server: name(server, known.map(|it| &it.name)),
         }
     }
-
-    /// Returns the name of a frame's service, or an empty string if it has none.
-    pub(super) fn service(&self, labels: FlowLabels) -> String {
-        let known = |id| self.services.get(&id).map(|(name, _)| name);
-        name(labels.service, known)
-    }
-
-    /// Returns the address and port of a frame's service, or an empty string if it has none.
-    pub(super) fn vip(&self, labels: FlowLabels) -> String {
-        let service = labels.service.and_then(|id| self.services.get(&id));
-        service.map_or_else(String::new, |(_, vip)| vip.to_string())
-    }
-
-    /// Returns the name of a frame's server, or an empty string if it has none.
-    pub(super) fn server(&self, labels: FlowLabels) -> String {
-        name(labels.server, |id| self.servers.get(&id))
-    }
 }
 
-/// Looks up the name for an ID. Falls back to the numeric ID, because the dataplane may briefly use
+/// Returns the name for an ID. Falls back to the numeric ID, because the dataplane may briefly use
 /// an ID that has been removed from the replicated state.
-fn name<'a, I: Copy + Display>(id: Option<I>, known: impl Fn(I) -> Option<&'a String>) -> String {
-    id.map_or_else(String::new, |id| {
-        known(id).map_or_else(|| format!("number {id}"), Clone::clone)
-    })
+fn name(id: Option<impl Display>, known: Option<&String>) -> String {
+    let number = || id.map(|id| format!("number {id}"));
+    known.cloned().or_else(number).unwrap_or_default()
 }
 
 /// Converts the frame count for one combination of virtual service, server and verdict.
-pub(super) fn service_counter(names: &NameTable, row: &ServiceCount) -> v1::ServiceCounter {
+pub(super) fn service_counter(state: &State, row: &ServiceCount) -> v1::ServiceCounter {
+    let names = Names::new(state, row.labels.service, row.labels.server);
     v1::ServiceCounter {
-        service: names.service(row.labels),
-        vip: names.vip(row.labels),
-        server: names.server(row.labels),
+        service: names.service,
+        vip: names.vip,
+        server: names.server,
         verdict: row.name().into(),
         value: row.frames,
     }

@@ -127,7 +127,6 @@ pub(crate) async fn counters(
     counters.push(counter("engine-pending".into(), snapshot.pending as u64));
     let own = AtmUsage::own(node, &state, &snapshot);
     counters.push(counter(super::usage::UNREPLICATED.into(), own.unreplicated));
-    let names = convert::NameTable::new(&state);
     let is_wanted = |of_service: &str, of_server: &str| {
         (request.service.is_empty() || of_service == request.service)
             && (server.is_empty() || of_server == server)
@@ -136,9 +135,9 @@ pub(crate) async fn counters(
         true => Vec::new(),
         false => verdicts.by_service(),
     };
-    let by_service = rows.iter().map(|row| convert::service_counter(&names, row));
+    let by_service = rows.iter().map(|row| convert::service_counter(&state, row));
     let by_service = by_service.filter(|row| is_wanted(&row.service, &row.server));
-    let mut by_path = own.rows(&state, &names);
+    let mut by_path = own.rows(&state);
     by_path.retain(|row| is_wanted(&row.service, &row.server));
     Ok(v1::GetCountersResponse {
         atm: node.local.name.clone(),
@@ -209,7 +208,7 @@ fn add_up(state: &State, answers: Vec<Answer<v1::GetCountersResponse>>) -> v1::G
     let usage = Usage { parts };
     let total = usage.sum();
     sum.hashing_service_ids = total.hashing_ids();
-    sum.by_path = total.rows(state, &convert::NameTable::new(state));
+    sum.by_path = total.rows(state);
     sum.shares = usage.shares();
     sum
 }

@@ -12,7 +12,7 @@ use proto::admin::v1;
 use proto::admin::v1::trace_response::Event;
 use tonic::Status;
 
-use super::convert::{self, NameTable};
+use super::convert::{self, Names};
 use super::fan_out::{self, Link};
 use super::relay::{Client, READ_TIMEOUT};
 use super::{Api, errors};
@@ -39,7 +39,7 @@ pub(super) async fn trace(
     let reader = TraceReader {
         trace,
         generation: state.generation(),
-        names: NameTable::new(&state),
+        state: state.for_forwarding(),
         node: Arc::clone(node),
     };
     let events = stream::unfold(reader, |mut reader| async move {
@@ -109,9 +109,9 @@ fn events_of(atm: String, decisions: Decisions) -> stream::BoxStream<'static, Ev
 /// Reads a trace and resolves its service and server IDs to names.
 struct TraceReader {
     trace: Trace,
-    /// The configuration version that `names` was built from.
+    /// The configuration version that `state` was copied at.
     generation: u64,
-    names: NameTable,
+    state: State,
     node: Arc<Node>,
 }
 
@@ -120,14 +120,14 @@ impl TraceReader {
         Some(match self.trace.next().await? {
             Traced::Missed(missed) => Event::Missed(missed),
             Traced::Decision(decision) => {
-                // Rebuild the name table only when the configuration changes. Rebuilding it
-                // for every frame would be too slow.
+                // Copy the state only when the configuration changes. Copying it for every frame
+                // would be too slow.
                 if self.node.state_machine.watch().borrow().generation != self.generation {
                     let (state, _) = self.node.state_machine.state();
                     self.generation = state.generation();
-                    self.names = NameTable::new(&state);
+                    self.state = state.for_forwarding();
                 }
-                Event::Frame(Box::new(frame(&self.names, &decision, &self.node)))
+                Event::Frame(Box::new(frame(&self.state, &decision, &self.node)))
             }
         })
     }
@@ -173,12 +173,13 @@ fn filter(state: &State, request: &v1::TraceRequest) -> Result<TraceFilter, Stat
     })
 }
 
-fn frame(names: &NameTable, decision: &Decision, node: &Node) -> v1::TracedFrame {
+fn frame(state: &State, decision: &Decision, node: &Node) -> v1::TracedFrame {
     let (summary, clock) = (decision.summary(), &node.clock);
     let (source_port, destination_port) = summary.ports.unwrap_or_default();
     let address = |address: Option<IpAddr>| address.map_or_else(String::new, |ip| ip.to_string());
     let age = clock.now().saturating_since(decision.at);
     let unix = clock.since_1970().saturating_sub(age);
+    let names = Names::new(state, decision.labels.service, decision.labels.server);
     v1::TracedFrame {
         at_unix_ns: u64::try_from(unix.as_nanos()).unwrap_or(u64::MAX),
         length: u32::try_from(decision.length()).unwrap_or(u32::MAX),
@@ -190,8 +191,8 @@ fn frame(names: &NameTable, decision: &Decision, node: &Node) -> v1::TracedFrame
         flags: summary.flags.unwrap_or_default(),
         summary: summary.text,
         verdict: decision.verdict.name().into(),
-        service: names.service(decision.labels),
-        server: names.server(decision.labels),
+        service: names.service,
+        server: names.server,
         reason: decision.verdict.why().into(),
         atm: node.local.name.clone(),
     }

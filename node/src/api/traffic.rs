@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane_core::FlowLabels;
 use model::state::State;
 use proto::admin::v1;
 use tokio::sync::watch;
@@ -189,16 +188,12 @@ fn measure(state: &State, before: &Usage, now: &Usage, time: Duration) -> v1::Ge
         let vip = SocketAddr::new(address.parse().ok()?, 0).to_string();
         Some(v1::TrafficPath { vip, ..rates })
     });
-    let names = convert::NameTable::new(state);
     let paths = paths.into_iter().map(|((service, server), rates)| {
-        let labels = FlowLabels {
-            service: Some(service),
-            server: Some(server),
-        };
+        let names = convert::Names::new(state, Some(service), Some(server));
         v1::TrafficPath {
-            vip: names.vip(labels),
-            service: names.service(labels),
-            server: names.server(labels),
+            vip: names.vip,
+            service: names.service,
+            server: names.server,
             ..rates
         }
     });

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use conf::ForwardingMethod;
 use dataplane::EngineSnapshot;
-use dataplane_core::{Event, FlowLabels, Load, Verdict};
+use dataplane_core::{Event, Load, Verdict};
 use model::PerList;
 use model::ha::ownership::AddressRole;
 use model::ids::{ServerId, VirtualServiceId};
@@ -17,7 +17,7 @@ use proto::admin::v1;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use super::convert::{self, Loads, NameTable};
+use super::convert::{self, Loads, Names};
 use super::fan_out::{self, Answer, FanOut, Link};
 use super::relay::Client;
 use crate::cluster::Node;
@@ -150,22 +150,16 @@ impl AtmUsage {
     }
 
     /// Returns a row for each path that has traffic or connections.
-    pub(super) fn rows(&self, state: &State, names: &NameTable) -> Vec<v1::PathCounters> {
-        let mut paths: Vec<Path> = self.traffic.keys().copied().collect();
-        paths.extend(self.loads.keys().copied());
-        paths.sort_unstable();
-        paths.dedup();
+    pub(super) fn rows(&self, state: &State) -> Vec<v1::PathCounters> {
+        let paths = BTreeSet::from_iter(self.traffic.keys().chain(self.loads.keys()).copied());
         let row = |path: Path| {
-            let labels = FlowLabels {
-                service: Some(path.0),
-                server: Some(path.1),
-            };
+            let names = Names::new(state, Some(path.0), Some(path.1));
             let load = self.loads.get(&path).copied().unwrap_or_default();
             let traffic = self.traffic.get(&path).copied();
             v1::PathCounters {
-                service: names.service(labels),
-                vip: names.vip(labels),
-                server: names.server(labels),
+                service: names.service,
+                vip: names.vip,
+                server: names.server,
                 traffic: Some(traffic.unwrap_or_else(|| no_traffic(state, path.1))),
                 connections: load.live.into(),
                 idle_connections: load.idle.into(),
@@ -503,7 +497,7 @@ pub(super) mod tests {
         let (state, sent) = (State::default(), answer("atm1", 3).1.unwrap());
         let received = AtmUsage::reported(&v1::GetCountersResponse {
             hashing_service_ids: sent.hashing_ids(),
-            by_path: sent.rows(&state, &NameTable::new(&state)),
+            by_path: sent.rows(&state),
             ..Default::default()
         });
         assert_eq!(received.loads, sent.loads);
