@@ -9,7 +9,7 @@ use proto::admin::v1;
 use tokio::sync::Mutex;
 use tonic::Status;
 
-use super::commit::{author, await_linearizable, commit, refusal_status};
+use super::commit::{author, await_linearizable, commit_change, refusal_status};
 use super::convert::{Loads, accepting, server_name, sum, unambiguous_server};
 use super::errors;
 use super::usage::Forwarders;
@@ -84,10 +84,7 @@ pub(super) async fn set_server_state(
         "no quorum committed the change in time; it may still be committed: see atmctl status";
     let (mut changed, mut index) = (false, 0);
     for (key, revision) in keys.iter().zip([request.expected_revision, 0]) {
-        let (outcome, at) = commit(node, change_of(key).at_revision(revision), late).await?;
-        let Outcome::Changed(is_new) = outcome else {
-            return Err(refusal_status(outcome));
-        };
+        let (is_new, at) = commit_change(node, change_of(key).at_revision(revision), late).await?;
         (changed, index) = (changed || is_new, at);
     }
     let usage = forwarders.usage().await;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use model::command::{Control, Response as Outcome};
+use model::command::Control;
 use model::health::EventKind;
 use model::state::Ineligibility;
 use openraft::async_runtime::WatchReceiver;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tracing::warn;
 
-use super::commit::{author, check_revision, commit, refusal_status, require_group};
+use super::commit::{author, check_revision, commit_change, refused, require_group};
 use super::relay::{self, CHANGE_TIMEOUT, Client, Leadership, no_majority};
 use super::{convert, errors};
 use crate::cluster::Node;
@@ -231,7 +231,7 @@ fn check_local_revision(node: &Node, expected: u64) -> Result<(), Status> {
         return Ok(());
     }
     let checked = node.read(|state| state.check_revision(expected));
-    checked.map_err(|refusal| refusal_status(Outcome::Refused(refusal)))
+    checked.map_err(refused)
 }
 
 /// Lets this ATM take over by the tie-breaker, if `request` enables it and no quorum could commit
@@ -281,16 +281,8 @@ pub(super) async fn set_atm_state(
         by: author(node, &request.comment)?,
         at_ms: node.unix_ms(),
     };
-
-    let (outcome, _) = commit(
-        node,
-        change.at_revision(request.expected_revision),
-        "no quorum committed it in time",
-    )
-    .await?;
-    let Outcome::Noted(is_new) = outcome else {
-        return Err(refusal_status(outcome));
-    };
+    let change = change.at_revision(request.expected_revision);
+    let (is_new, _) = commit_change(node, change, "no quorum committed it in time").await?;
     let is_active = name == node.local.name && node.has_leader_lease();
     if !request.enabled && is_active {
         // The operator will probably restart this ATM next, so switch over before responding. The

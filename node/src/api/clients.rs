@@ -14,7 +14,7 @@ use model::state::State;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::commit::{author, check_revision, commit, commit_command, refusal_status};
+use super::commit::{author, check_revision, commit_change, commit_command, refusal_status};
 use super::errors;
 use crate::cluster::Node;
 
@@ -40,11 +40,8 @@ pub(super) async fn block_clients(
         }
         None => Control::Unblock { clients, by, at_ms },
     };
-    let (outcome, index) =
-        commit(node, change.at_revision(request.expected_revision), LATE).await?;
-    let Outcome::Changed(changed) = outcome else {
-        return Err(refusal_status(outcome));
-    };
+    let change = change.at_revision(request.expected_revision);
+    let (changed, index) = commit_change(node, change, LATE).await?;
     Ok(v1::BlockClientsResponse {
         changed,
         clients: clients.to_string(),
@@ -61,13 +58,8 @@ pub(super) async fn forget_clients(
     let clients = network("clients", &request.clients)?;
     check_revision(node, request.expected_revision).await?;
     let (state, _) = node.state_machine.state();
-    let (epoch, known) = (
-        state
-            .leader_epoch()
-            .map(|leader_epoch| leader_epoch.epoch)
-            .unwrap_or_default(),
-        sticky_clients(&state, clients, &request.service)?,
-    );
+    let epoch = state.leader_epoch().map(|it| it.epoch).unwrap_or_default();
+    let known = sticky_clients(&state, clients, &request.service)?;
     for some in known.chunks(BATCH_CHANGES_MAX) {
         let changes = some.iter().copied().map(ConnectionChange::Unstick);
         let command = Command::connections(epoch, changes.collect());

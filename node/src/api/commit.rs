@@ -25,6 +25,19 @@ pub(super) async fn commit(
     commit_command(node, &Command::Control(control), late).await
 }
 
+/// Like [`commit`], but fails if the change is refused. Returns whether it has changed anything,
+/// and its log index.
+pub(super) async fn commit_change(
+    node: &Node,
+    control: Control,
+    late: &'static str,
+) -> Result<(bool, u64), Status> {
+    match commit(node, control, late).await? {
+        (Outcome::Changed(is_new) | Outcome::Noted(is_new), index) => Ok((is_new, index)),
+        (outcome, _) => Err(refusal_status(outcome)),
+    }
+}
+
 /// Commits any command, and returns its outcome and log index. `late` is the error message on
 /// timeout.
 pub(super) async fn commit_command(
@@ -75,8 +88,8 @@ pub(super) async fn check_revision(node: &Node, expected: u64) -> Result<(), Sta
         return Ok(());
     }
     await_linearizable(node).await?;
-    let checked = node.read(|state| state.check_revision(expected));
-    checked.map_err(|refusal| refusal_status(Outcome::Refused(refusal)))
+    node.read(|state| state.check_revision(expected))
+        .map_err(refused)
 }
 
 /// Waits until the leader has applied everything that was acknowledged before the call. A quorum
@@ -117,6 +130,10 @@ pub(super) fn check_comment<'a>(field: &str, text: &'a str) -> Result<&'a str, S
         return Err(errors::invalid_field(field, &why));
     }
     Ok(text)
+}
+
+pub(super) fn refused(refusal: Refusal) -> Status {
+    refusal_status(Outcome::Refused(refusal))
 }
 
 /// Converts a refusal, or an unexpected response of the state machine, to a gRPC status.

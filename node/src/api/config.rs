@@ -14,7 +14,7 @@ use model::state::{ConfigVersion, Ineligibility, State};
 use proto::admin::v1;
 use tonic::Status;
 
-use super::commit::{author, commit, refusal_status, require_group};
+use super::commit::{author, commit, refusal_status, refused, require_group};
 use super::{convert, errors, parts, stale_file};
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
@@ -62,7 +62,7 @@ pub(super) async fn apply_config(
         state.catalog().check_parts(file.resolved())?;
         state.catalog().check_part_agents(file.resolved())
     })
-    .map_err(|refusal| refusal_status(Outcome::Refused(refusal)))?;
+    .map_err(refused)?;
     let mut warnings: Vec<_> = found.iter().map(convert::warning).collect();
     if Timing::from_pool(&file.config.atm_pool) != node.timing {
         let message =
@@ -136,12 +136,9 @@ pub(super) async fn apply_config(
         });
     }
     if request.dry_run {
-        let (number, _, _) = current.unwrap_or_default();
-        if let Some(expected) = expected.filter(|expected| *expected != number) {
-            return Err(refusal_status(Outcome::Refused(Refusal::OtherVersion {
-                expected,
-                current: number,
-            })));
+        let (current, _, _) = current.unwrap_or_default();
+        if let Some(expected) = expected.filter(|expected| *expected != current) {
+            return Err(refused(Refusal::OtherVersion { expected, current }));
         }
         return Ok(v1::ApplyConfigResponse {
             warnings,

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::command::{Control, Response as Outcome};
+use model::command::Control;
 use model::ids::ConfigNumber;
 use model::state::State;
 use proto::admin::v1;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::commit::{author, commit, refusal_status};
+use super::commit::{author, commit_change};
 use crate::cluster::Node;
 
 /// The pause between attempts to revert. Every ATM tries, but only the leader succeeds.
@@ -20,11 +20,8 @@ pub(super) async fn confirm_config(
     node: &Node,
     request: v1::ConfirmConfigRequest,
 ) -> Result<v1::ConfirmConfigResponse, Status> {
-    let outcome =
-        end_confirmed_commit(node, ConfigNumber(request.version), Some(author(node, "")?)).await?;
-    let Outcome::Noted(changed) = outcome else {
-        return Err(refusal_status(outcome));
-    };
+    let by = author(node, "")?;
+    let changed = end_confirmed_commit(node, ConfigNumber(request.version), Some(by)).await?;
     Ok(v1::ConfirmConfigResponse { changed })
 }
 
@@ -70,12 +67,12 @@ async fn end_confirmed_commit(
     node: &Node,
     version: ConfigNumber,
     confirmed_by: Option<String>,
-) -> Result<Outcome, Status> {
+) -> Result<bool, Status> {
     let end = Control::EndConfirmedCommit {
         version,
         confirmed_by,
         at_ms: node.unix_ms(),
     };
     let late = "no quorum committed it in time; it may still be committed: see atmctl status";
-    Ok(commit(node, end, late).await?.0)
+    Ok(commit_change(node, end, late).await?.0)
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use model::access::revoked::RevokedKey;
-use model::command::{Control, Response as Outcome};
+use model::command::Control;
 use proto::admin::v1;
 use tokio::time::timeout;
 use tonic::{Code, Request, Status};
 
-use super::commit::{author, await_linearizable, check_comment, commit, refusal_status};
+use super::commit::{author, await_linearizable, check_comment, commit_change};
 use super::errors;
 use super::relay::{self, Client, READ_TIMEOUT};
 use crate::cluster::Node;
@@ -46,15 +46,8 @@ pub(super) async fn revoke_key(
         by: author(node, &request.comment)?,
         at_ms: node.unix_ms(),
     };
-    let (outcome, index) = commit(
-        node,
-        Control::Revoke { serial, key }.at_revision(request.expected_revision),
-        LATE,
-    )
-    .await?;
-    let Outcome::Changed(changed) = outcome else {
-        return Err(refusal_status(outcome));
-    };
+    let change = Control::Revoke { serial, key }.at_revision(request.expected_revision);
+    let (changed, index) = commit_change(node, change, LATE).await?;
     let request = v1::RevokeKeyRequest {
         expected_revision: 0,
         ..request

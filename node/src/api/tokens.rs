@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use model::access::joining::{Applicant, HostRole, JoinToken, Place, last_member};
-use model::command::{Control, Response as Outcome};
+use model::command::Control;
 use model::health::{ClusterEvent, EventKind};
 use model::server::Resolved;
 use openraft::async_runtime::WatchReceiver;
@@ -13,7 +13,7 @@ use tonic::Status;
 use tracing::info;
 use trust::{Authority, JoinSerial, Keys};
 
-use super::commit::{author, await_linearizable, commit, refusal_status, require_group};
+use super::commit::{author, await_linearizable, commit, commit_change, require_group};
 use super::{Api, config, errors};
 use crate::cluster::Node;
 use crate::cluster_file::{ClusterFile, peer_address};
@@ -68,10 +68,7 @@ pub(super) async fn create_token(
         at_ms,
     };
     let details = Some(describe((&id, &token)));
-    let (outcome, _) = commit(node, Control::AddToken { id, token }, LATE).await?;
-    let Outcome::Noted(is_new) = outcome else {
-        return Err(refusal_status(outcome));
-    };
+    let (is_new, _) = commit_change(node, Control::AddToken { id, token }, LATE).await?;
     if !is_new {
         return Err(errors::try_again("the random ID is in use"));
     }
@@ -119,10 +116,7 @@ pub(super) async fn revoke_token(
         by: author(node, &request.comment)?,
         at_ms: node.unix_ms(),
     };
-    let (outcome, _) = commit(node, revocation, LATE).await?;
-    let Outcome::Noted(was_known) = outcome else {
-        return Err(refusal_status(outcome));
-    };
+    let (was_known, _) = commit_change(node, revocation, LATE).await?;
     let why = format!("no token {}: see `atmctl token list`", request.id);
     let revoked = was_known.then_some(v1::RevokeTokenResponse {});
     revoked.ok_or_else(|| Status::not_found(why))

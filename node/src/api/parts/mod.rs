@@ -11,7 +11,7 @@ use tonic::Status;
 use trust::Role;
 
 use super::assessment::service_statuses;
-use super::commit::{author, await_linearizable, commit, refusal_status};
+use super::commit::{author, await_linearizable, commit, refusal_status, refused};
 use super::errors;
 use super::status::StatusSources;
 use crate::cluster::Node;
@@ -102,10 +102,6 @@ fn choose_part(given: String, caller: Option<&Caller>) -> Result<String, Status>
         return Err(errors::invalid_field("part", "the name on a Part line"));
     }
     Ok(given)
-}
-
-fn refused(refusal: Refusal) -> Status {
-    refusal_status(Outcome::Refused(refusal))
 }
 
 /// Describes each part of the current version, in file order.
