@@ -6,14 +6,11 @@ use model::health::{AdminState, HOST, OverrideKey};
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
 use proto::admin::v1;
-use tokio::sync::Mutex;
 use tonic::Status;
 
 use super::commit::{author, await_linearizable, commit_change, refusal_status};
 use super::convert::{Loads, accepting, server_name, sum, unambiguous_server};
-use super::errors;
-use super::usage::Forwarders;
-use crate::cluster::Node;
+use super::{Api, errors};
 use crate::real_server::plans::Servers;
 
 /// The maximum length of `followed_by`. Each listed server costs one dry run of the change.
@@ -21,17 +18,15 @@ const FOLLOWED_BY_MAX: usize = 1000;
 
 /// Commits the admin state, and returns the number of connections that the server still has.
 pub(super) async fn set_server_state(
-    node: &Node,
-    forwarders: &Forwarders,
-    servers: &Servers,
-    turn: &Mutex<()>,
+    api: &Api,
     request: v1::SetServerStateRequest,
 ) -> Result<v1::SetServerStateResponse, Status> {
+    let (node, servers) = (&*api.node, &*api.status.servers);
     let action = action(&request)?;
     let by = author(node, &request.comment)?;
     // Serialize changes, or two concurrent drains could each assume that the other server stays in
     // rotation.
-    let _turn = turn.lock().await;
+    let _turn = api.admin_state_turn.lock().await;
     // Catch up first unless this ATM is active. Only the active ATM is guaranteed to have applied
     // all changes from earlier leaders.
     if !request.force && !node.has_leader_lease() {
@@ -87,7 +82,7 @@ pub(super) async fn set_server_state(
         let (is_new, at) = commit_change(node, change_of(key).at_revision(revision), late).await?;
         (changed, index) = (changed || is_new, at);
     }
-    let usage = forwarders.usage().await;
+    let usage = api.status.forwarders.usage().await;
     let loads = usage.sum().loads;
     let (connections, idle_connections) = node.read(|state| connections(state, &loads, &keys));
     let mut names = keys.iter().map(|key| key.server.clone());

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use dataplane::ReceiveCounters;
+use dataplane::{EngineSnapshot, ReceiveCounters};
 use dataplane_core::{Event, Verdict};
 use model::state::State;
 use proto::admin::v1;
@@ -16,8 +17,7 @@ use super::relay::{Client, READ_TIMEOUT};
 use super::usage::{AtmUsage, Usage};
 use super::{Api, convert, errors};
 use crate::cluster::Node;
-use crate::forwarding::dataplane::Dataplane;
-use crate::forwarding::replicator::ReplicatorCounters;
+use crate::cluster::raft::plausible;
 
 /// The time to wait for this ATM to reach `min_revision`. A follower learns of a commit from the
 /// next heartbeat.
@@ -26,114 +26,26 @@ const REVISION_POLL: Duration = Duration::from_millis(10);
 
 /// Returns all counters. The request's filter applies only to the per-service and per-server
 /// counters.
-pub(crate) async fn counters(
-    node: &Node,
-    dataplane: &Dataplane,
-    replicator: &ReplicatorCounters,
+pub(super) async fn of_this_atm(
+    api: &Api,
     request: &v1::GetCountersRequest,
 ) -> Result<v1::GetCountersResponse, Status> {
+    let (node, dataplane) = (&api.node, &api.dataplane);
     await_revision(node, request.min_revision).await?;
     let (state, _) = node.state_machine.state();
     convert::known_service(&state, &request.service)?;
     let server = convert::server_name(&state, &request.server);
     convert::known_server(&state, &server)?;
-    let engine = dataplane.engine();
-    let snapshot = engine
-        .snapshot()
-        .await
-        .map_err(|error| errors::try_again(error.to_string()))?;
-    let counter = |name: String, value: u64| (name, value);
-    let verdicts = &snapshot.verdicts;
-    let mut counters: Vec<_> = Verdict::ALL
-        .iter()
-        .map(|verdict| counter(verdict.name().into(), verdicts.verdict(*verdict)))
-        .collect();
-    for verdict in Verdict::ALL {
-        if let Verdict::Drop(reason) = verdict
-            && verdicts.held_dropped(reason) != 0
-        {
-            counters.push(counter(
-                format!("held-{}", verdict.name()),
-                verdicts.held_dropped(reason),
-            ));
-        }
-    }
-    counters.extend(
-        Event::ALL
-            .iter()
-            .map(|event| counter(event.name().into(), verdicts.event(*event))),
-    );
-    let received = snapshot.ifaces.iter().map(|iface| iface.missed);
-    let received = received.reduce(ReceiveCounters::plus).unwrap_or_default();
-    let received = received.named().into_iter();
-    counters.extend(received.map(|(name, value)| counter(format!("receive-{name}"), value)));
-    for count in dataplane::Count::ALL {
-        counters.push(counter(
-            format!("send-{}", count.name()),
-            engine.stats().count(count),
-        ));
-    }
-    if let Some(dropped) = engine.gate_dropped() {
-        counters.push(counter("send-gate-dropped".into(), dropped));
-    }
-    counters.extend(
-        engine
-            .offload_lost()
-            .map(|lost| counter("send-offload-lost".into(), lost)),
-    );
-    counters.push(counter(
-        "connections-refused".into(),
-        crate::host::listener::refused(),
-    ));
-    counters.push(counter(
-        "calls-refused".into(),
-        crate::cluster::rpc::access::refused(),
-    ));
-    counters.push(counter(
-        "messages-refused".into(),
-        crate::cluster::raft::plausible::refused(),
-    ));
-
-    let read =
-        |value: &std::sync::atomic::AtomicU64| value.load(std::sync::atomic::Ordering::Relaxed);
-    counters.push(counter(
-        "replicator-entries".into(),
-        read(&replicator.entries),
-    ));
-    counters.push(counter(
-        "replicator-committed".into(),
-        read(&replicator.committed),
-    ));
-    counters.push(counter(
-        "replicator-refused".into(),
-        read(&replicator.refused),
-    ));
-    counters.push(counter(
-        "replicator-not-stuck".into(),
-        read(&replicator.not_stuck),
-    ));
-    counters.push(counter(
-        "replicator-settled".into(),
-        read(&replicator.settled),
-    ));
-    counters.push(counter(
-        "leader-silence-max-us".into(),
-        u64::try_from(node.lease.longest_silence().as_micros()).unwrap_or(u64::MAX),
-    ));
-    counters.push(counter(
-        "engine-connections".into(),
-        snapshot.connections as u64,
-    ));
-    counters.push(counter("engine-pending".into(), snapshot.pending as u64));
+    let snapshot = dataplane.engine().snapshot().await;
+    let snapshot = snapshot.map_err(|error| errors::try_again(error.to_string()))?;
     let own = AtmUsage::own(node, &state, &snapshot);
-    counters.push(counter(super::usage::UNREPLICATED.into(), own.unreplicated));
     let is_wanted = |of_service: &str, of_server: &str| {
         (request.service.is_empty() || of_service == request.service)
             && (server.is_empty() || of_server == server)
     };
     let rows = match request.omit_by_service {
         true => Vec::new(),
-        false => verdicts.by_service(),
+        false => snapshot.verdicts.by_service(),
     };
     let by_service = rows.iter().map(|row| convert::service_counter(&state, row));
     let by_service = by_service.filter(|row| is_wanted(&row.service, &row.server));
@@ -141,7 +53,7 @@ pub(crate) async fn counters(
     by_path.retain(|row| is_wanted(&row.service, &row.server));
     Ok(v1::GetCountersResponse {
         atm: node.local.name.clone(),
-        counters: counters.into_iter().collect(),
+        counters: by_name(api, &snapshot, &own),
         by_service: by_service.collect(),
         by_interface: dataplane.by_interface(&node.local.name, &snapshot.ifaces),
         by_path,
@@ -149,6 +61,57 @@ pub(crate) async fn counters(
         hashing_service_ids: own.hashing_ids(),
         floating: own.floating,
     })
+}
+
+fn by_name(api: &Api, snapshot: &EngineSnapshot, own: &AtmUsage) -> BTreeMap<String, u64> {
+    let (engine, verdicts) = (api.dataplane.engine(), &snapshot.verdicts);
+    let mut counters = BTreeMap::new();
+    let mut add = |name: &str, value: u64| counters.insert(name.to_owned(), value);
+    for verdict in Verdict::ALL {
+        let name = verdict.name();
+        add(name, verdicts.verdict(verdict));
+        if let Verdict::Drop(reason) = verdict
+            && verdicts.held_dropped(reason) != 0
+        {
+            add(&format!("held-{name}"), verdicts.held_dropped(reason));
+        }
+    }
+    for event in Event::ALL {
+        add(event.name(), verdicts.event(event));
+    }
+    let received = snapshot.ifaces.iter().map(|iface| iface.missed);
+    let received = received.reduce(ReceiveCounters::plus).unwrap_or_default();
+    for (name, value) in received.named() {
+        add(&format!("receive-{name}"), value);
+    }
+    for count in dataplane::Count::ALL {
+        let value = engine.stats().count(count);
+        add(&format!("send-{}", count.name()), value);
+    }
+    if let Some(dropped) = engine.gate_dropped() {
+        add("send-gate-dropped", dropped);
+    }
+    if let Some(lost) = engine.offload_lost() {
+        add("send-offload-lost", lost);
+    }
+    add("connections-refused", crate::host::listener::refused());
+    add("calls-refused", crate::cluster::rpc::access::refused());
+    add("messages-refused", plausible::refused());
+    for (name, value) in [
+        ("replicator-entries", &api.replicator.entries),
+        ("replicator-committed", &api.replicator.committed),
+        ("replicator-refused", &api.replicator.refused),
+        ("replicator-not-stuck", &api.replicator.not_stuck),
+        ("replicator-settled", &api.replicator.settled),
+    ] {
+        add(name, value.load(Ordering::Relaxed));
+    }
+    let silence_us = u64::try_from(api.node.lease.longest_silence().as_micros());
+    add("leader-silence-max-us", silence_us.unwrap_or(u64::MAX));
+    add("engine-connections", snapshot.connections as u64);
+    add("engine-pending", snapshot.pending as u64);
+    add(super::usage::UNREPLICATED, own.unreplicated);
+    counters
 }
 
 async fn await_revision(node: &Node, revision: u64) -> Result<(), Status> {
@@ -167,7 +130,7 @@ pub(super) async fn of_all_atms(
     api: &Api,
     request: &v1::GetCountersRequest,
 ) -> Result<v1::GetCountersResponse, Status> {
-    let (fan_out, own) = (&api.status.forwarders.fan_out, api.counters(request));
+    let (fan_out, own) = (&api.status.forwarders.fan_out, of_this_atm(api, request));
     let call = |mut client: Client, request| async move { client.get_counters(request).await };
     let answers = fan_out.ask_forwarders(request.clone(), (Link::Kept, READ_TIMEOUT), call, own);
     let answers = answers.await?;

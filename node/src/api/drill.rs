@@ -35,12 +35,7 @@ pub(super) async fn start(
     }
     let turn = Arc::clone(&api.drill_turn).try_lock_owned();
     let turn = turn.map_err(|_busy| Status::aborted("another drill is about to begin"))?;
-    let assessment = api
-        .status
-        .collect(None)
-        .await
-        .assessment
-        .unwrap_or_default();
+    let assessment = api.status.collect().await.assessment.unwrap_or_default();
     if assessment.level() != Level::Ok {
         let why = format!(
             "a drill needs a cluster that is OK; it is {}",

@@ -45,10 +45,8 @@ mod usage;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use proto::admin::v1::{GetCountersRequest, GetCountersResponse};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
-use tonic::Status;
 use tonic_reflection::server::{Builder, v1, v1alpha};
 
 use crate::cluster::Node;
@@ -66,7 +64,7 @@ pub(crate) use status::StatusSources;
 use traffic::TrafficHistory;
 pub(crate) use usage::Forwarders;
 
-/// The state behind the Admin service. Each handler is given only the parts that it needs.
+/// The state behind the Admin service.
 pub(crate) struct Api {
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
@@ -130,10 +128,6 @@ impl Api {
             node(),
             Arc::clone(&self.status.servers),
         ));
-    }
-
-    async fn counters(&self, request: &GetCountersRequest) -> Result<GetCountersResponse, Status> {
-        counters::counters(&self.node, &self.dataplane, &self.replicator, request).await
     }
 }
 

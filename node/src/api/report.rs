@@ -5,10 +5,9 @@ use std::time::Duration;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::Api;
-use super::errors;
 use super::fan_out::{FanOut, Link};
 use super::relay::Client;
+use super::{Api, counters, errors};
 use crate::cluster::Node;
 use crate::telemetry;
 
@@ -21,12 +20,14 @@ pub(super) async fn own_report(api: &Api) -> v1::AtmReport {
         .release()
         .to_string_lossy()
         .into_owned();
+    let status = api.status.collect().await;
+    let counters = counters::of_this_atm(api, &Default::default()).await;
     v1::AtmReport {
         name: api.node.local.name.clone(),
         error: String::new(),
         software: format!("atmd {}, Linux {kernel}", env!("CARGO_PKG_VERSION")),
-        status: Some(api.status.collect(None).await),
-        counters: api.counters(&v1::GetCountersRequest::default()).await.ok(),
+        status: Some(status),
+        counters: counters.ok(),
         log: telemetry::recent(),
     }
 }

@@ -384,10 +384,7 @@ impl admin_service_server::AdminService for AdminService {
         let there =
             |mut client: Client, request| async move { client.set_server_state(request).await };
         let audit = Audit::begin("SetServerState", &request);
-        let here = |message| {
-            let (forwarders, turn) = (&api.status.forwarders, &api.admin_state_turn);
-            admin_state::set_server_state(&api.node, forwarders, &api.status.servers, turn, message)
-        };
+        let here = |message| admin_state::set_server_state(api, message);
         audit.end(relay::at_leader(&api.node, request, there, here).await)
     }
 
@@ -430,7 +427,7 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let counters = match request.get_ref().all_atms && !relay::is_relayed(&request) {
             true => counters::of_all_atms(api, request.get_ref()).await,
-            false => api.counters(request.get_ref()).await,
+            false => counters::of_this_atm(api, request.get_ref()).await,
         };
         counters.map(Response::new)
     }

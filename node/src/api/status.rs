@@ -42,14 +42,14 @@ pub(crate) struct StatusSources {
 }
 
 impl StatusSources {
-    /// Queries the peers and builds the status. `asked_leader` explains why the request could not
-    /// be relayed to the leader, if that was tried.
-    pub(super) async fn collect(&self, asked_leader: Option<String>) -> v1::GetStatusResponse {
-        self.collect_with_sources(asked_leader).await.0
+    /// Queries the peers and builds the status.
+    pub(super) async fn collect(&self) -> v1::GetStatusResponse {
+        self.collect_with_sources(None).await.0
     }
 
     /// Like [`Self::collect`], but applies the selection in `request` and adds the server lists
-    /// that it asks for.
+    /// that it asks for. `asked_leader` explains why the request could not be relayed to the
+    /// leader, if that was tried.
     pub(super) async fn respond(
         &self,
         asked_leader: Option<String>,

@@ -25,7 +25,7 @@ pub(super) async fn record(sources: Arc<StatusSources>) {
         if !node.has_leader_lease() {
             continue;
         }
-        let status = sources.collect(None).await;
+        let status = sources.collect().await;
         let Some(assessment) = status.assessment.filter(|_| status.active.is_some()) else {
             continue;
         };

@@ -13,7 +13,7 @@ use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 use proto::admin::v1;
 
 use super::Web;
-use crate::api::Api;
+use crate::api::{Api, counters};
 
 /// One line per metric, with its name and help text.
 const HELP: &str = include_str!("metrics.txt");
@@ -51,14 +51,14 @@ impl Web {
         }
         let mut own = None;
         if let Ok(api) = self.admin.api() {
-            let counters = api.counters(&v1::GetCountersRequest::default()).await;
+            let counters = counters::of_this_atm(api, &Default::default()).await;
             let counters = counters.map_err(|status| status.message().to_owned())?;
             scrape.counters(&counters);
             for (address, traffic) in &counters.floating {
                 let names = ["atm_address_packets_total", "atm_address_bytes_total"];
                 scrape.add_traffic(names, &[("address", address)], traffic);
             }
-            let status = api.status.collect(None).await;
+            let status = api.status.collect().await;
             scrape.process(api);
             scrape.cluster(&status);
             scrape.servers(api, &status);

@@ -39,7 +39,7 @@ pub(super) async fn get_part(
         return Err(refused(Refusal::UnknownPart(name)));
     };
     let statuses = match request.with_statuses {
-        true => service_statuses(&sources.collect(None).await, &name),
+        true => service_statuses(&sources.collect().await, &name),
         false => Vec::new(),
     };
     Ok(v1::GetPartResponse {
