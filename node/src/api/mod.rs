@@ -61,7 +61,6 @@ pub(crate) use join::JoinService;
 pub(crate) use reload::Reloader;
 pub(crate) use service::AdminService;
 pub(crate) use status::StatusSources;
-use traffic::TrafficHistory;
 pub(crate) use usage::Forwarders;
 
 /// The state behind the Admin service.
@@ -70,7 +69,6 @@ pub(crate) struct Api {
     dataplane: Arc<Dataplane>,
     host: Arc<dyn Host>,
     status: Arc<StatusSources>,
-    traffic: Arc<TrafficHistory>,
     event_followers: EventFollowers,
     switchovers: mpsc::Sender<SwitchoverRequest>,
     /// Serializes changes to servers' admin states, so that each is validated against the result of
@@ -93,7 +91,6 @@ impl Api {
         Self {
             node: Arc::clone(&status.node),
             dataplane: Arc::clone(&status.dataplane),
-            traffic: Arc::new(TrafficHistory::new(Arc::clone(&status.node))),
             host,
             status: Arc::new(status),
             event_followers: EventFollowers::new(),
@@ -118,7 +115,7 @@ impl Api {
             Arc::clone(&self.host),
             data_dir,
         ));
-        tasks.spawn(Arc::clone(&self.traffic).record(Arc::clone(&self.status.forwarders)));
+        tasks.spawn(traffic::record(node(), Arc::clone(&self.status.forwarders)));
         tasks.spawn(Arc::clone(&self.status.waits).watch(node()));
         tasks.spawn(bgp_events::record(node()));
         tasks.spawn(status_events::record(Arc::clone(&self.status)));

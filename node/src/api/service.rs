@@ -18,6 +18,7 @@ use super::trace::Decisions;
 use super::{
     Api, Reloader, admin_state, atms, clients, commit, config, confirmed_commit, counters, drill,
     errors, events, explain, keys, lists, parts, report, rotation, shared_lists, tokens, trace,
+    traffic,
 };
 use crate::cluster::rpc::access::{self, Sessions};
 use crate::host::ConnectionInfo;
@@ -238,11 +239,8 @@ impl admin_service_server::AdminService for AdminService {
         &self,
         request: Request<v1::GetTrafficRequest>,
     ) -> Result<Response<v1::GetTrafficResponse>, Status> {
-        Ok(self
-            .api()?
-            .traffic
-            .after(request.get_ref().after_unix_ms)
-            .into())
+        let forwarders = &self.api()?.status.forwarders;
+        Ok(traffic::after(forwarders, request.get_ref().after_unix_ms).into())
     }
 
     async fn get_report(

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use model::state::State;
 use proto::admin::v1;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::convert;
@@ -21,107 +20,90 @@ use crate::timing::next_poll;
 const INTERVAL: Duration = Duration::from_secs(2);
 const SAMPLES_MAX: usize = 1800;
 
-/// The traffic samples of the last hour.
-pub(super) struct TrafficHistory {
-    node: Arc<Node>,
-    traffic: watch::Sender<v1::GetTrafficResponse>,
+/// Returns the history without the samples up to `unix_ms`.
+pub(super) fn after(forwarders: &Forwarders, unix_ms: u64) -> v1::GetTrafficResponse {
+    let all = forwarders.history.borrow();
+    let later = all.samples.iter().filter(|it| it.at_unix_ms > unix_ms);
+    v1::GetTrafficResponse {
+        samples: later.cloned().collect(),
+        paths: all.paths.clone(),
+        shares: all.shares.clone(),
+    }
 }
 
-impl TrafficHistory {
-    pub(super) fn new(node: Arc<Node>) -> Self {
-        let traffic = watch::Sender::default();
-        Self { node, traffic }
-    }
-
-    pub(super) fn after(&self, unix_ms: u64) -> v1::GetTrafficResponse {
-        let all = self.traffic.borrow();
-        let later = all
-            .samples
-            .iter()
-            .filter(|sample| sample.at_unix_ms > unix_ms);
-        v1::GetTrafficResponse {
-            samples: later.cloned().collect(),
-            paths: all.paths.clone(),
-            shares: all.shares.clone(),
-        }
-    }
-
-    /// Records samples while active and copies them from the leader otherwise. Never returns.
-    pub(super) async fn record(self: Arc<Self>, forwarders: Arc<Forwarders>) {
-        let (mut before, mut leader) = (None::<(Usage, Instant)>, None);
-        loop {
-            let now = match self.node.has_leader_lease() {
-                true => Some((forwarders.usage().await, Instant::now())),
-                false => None,
-            };
-            let news = match (&before, &now) {
-                (Some((before, then)), Some((now, taken))) => {
-                    let state = self.node.read(State::for_forwarding);
-                    let mut news = measure(&state, before, now, *taken - *then);
-                    for sample in &mut news.samples {
-                        sample.at_unix_ms = self.node.unix_ms();
-                    }
-                    news
+/// Records samples while active and copies them from the leader otherwise. Never returns.
+pub(super) async fn record(node: Arc<Node>, forwarders: Arc<Forwarders>) {
+    let (mut before, mut leader) = (None::<(Usage, Instant)>, None);
+    loop {
+        let now = match node.has_leader_lease() {
+            true => Some((forwarders.usage().await, Instant::now())),
+            false => None,
+        };
+        let news = match (&before, &now) {
+            (Some((before, then)), Some((now, taken))) => {
+                let state = node.read(State::for_forwarding);
+                let mut news = measure(&state, before, now, *taken - *then);
+                for sample in &mut news.samples {
+                    sample.at_unix_ms = node.unix_ms();
                 }
-                _ => self.copy(&mut leader).await.unwrap_or_default(),
-            };
-            forwarders.sampled.send_replace(news.shares.clone());
-            self.traffic.send_modify(|all| {
-                // Drop overlapping samples, in case a clock was set back.
-                let first = news
-                    .samples
-                    .first()
-                    .map_or(u64::MAX, |sample| sample.at_unix_ms);
-                all.samples.retain(|sample| sample.at_unix_ms < first);
-                all.samples.extend(news.samples);
-                all.samples
-                    .drain(..all.samples.len().saturating_sub(SAMPLES_MAX));
-                (all.paths, all.shares) = (news.paths, news.shares);
-            });
-            before = now;
-            next_poll(&*self.node.clock, INTERVAL).await;
-        }
-    }
-
-    /// Fetches new samples from the leader. `known` caches the last working connection.
-    async fn copy(&self, known: &mut Option<Leader>) -> Option<v1::GetTrafficResponse> {
-        let Leadership::Other(leader) = relay::leadership(&self.node) else {
-            return None;
+                news
+            }
+            _ => copy(&node, &forwarders, &mut leader)
+                .await
+                .unwrap_or_default(),
         };
-        // The leader refuses an ATM that has left the cluster or has not joined it yet.
-        let is_known = self.node.read(|state| {
-            peer_addrs(state, self.node.peer_port)
-                .iter()
-                .any(|peer_addr| peer_addr.name == self.node.local.name)
-                && state
-                    .leader_epoch()
-                    .is_some_and(|leader_epoch| leader_epoch.name == leader.name)
+        forwarders.history.send_modify(|all| {
+            // Drop overlapping samples, in case a clock was set back.
+            let first = news.samples.first().map_or(u64::MAX, |it| it.at_unix_ms);
+            all.samples.retain(|sample| sample.at_unix_ms < first);
+            all.samples.extend(news.samples);
+            all.samples
+                .drain(..all.samples.len().saturating_sub(SAMPLES_MAX));
+            (all.paths, all.shares) = (news.paths, news.shares);
         });
-        if !is_known || !self.node.has_caught_up() {
-            return None;
-        }
-        let leader = known
-            .take()
-            .filter(|known| known.name == leader.name)
-            .unwrap_or(leader);
-        let last = self
-            .traffic
-            .borrow()
-            .samples
-            .last()
-            .map_or(0, |sample| sample.at_unix_ms);
-        let request = v1::GetTrafficRequest {
-            after_unix_ms: last.min(self.node.unix_ms()),
-        };
-        let call = |mut client: Client, request| async move { client.get_traffic(request).await };
-        let news = leader
-            .clone()
-            .relay(request, READ_TIMEOUT, call)
-            .await
-            .ok()?;
-        *known = Some(leader);
-        Some(news.into_inner())
+        before = now;
+        next_poll(&*node.clock, INTERVAL).await;
     }
+}
+
+/// Fetches new samples from the leader. `known` caches the last working connection.
+async fn copy(
+    node: &Node,
+    forwarders: &Forwarders,
+    known: &mut Option<Leader>,
+) -> Option<v1::GetTrafficResponse> {
+    let Leadership::Other(leader) = relay::leadership(node) else {
+        return None;
+    };
+    // The leader refuses an ATM that has left the cluster or has not joined it yet.
+    let is_known = node.read(|state| {
+        let atms = peer_addrs(state, node.peer_port);
+        atms.iter().any(|it| it.name == node.local.name)
+            && state
+                .leader_epoch()
+                .is_some_and(|it| it.name == leader.name)
+    });
+    if !is_known || !node.has_caught_up() {
+        return None;
+    }
+    let leader = known
+        .take()
+        .filter(|known| known.name == leader.name)
+        .unwrap_or(leader);
+    let history = &forwarders.history;
+    let last = history
+        .borrow()
+        .samples
+        .last()
+        .map_or(0, |it| it.at_unix_ms);
+    let request = v1::GetTrafficRequest {
+        after_unix_ms: last.min(node.unix_ms()),
+    };
+    let call = |mut client: Client, request| async move { client.get_traffic(request).await };
+    let news = leader.clone().relay(request, READ_TIMEOUT, call);
+    let news = news.await.ok()?;
+    *known = Some(leader);
+    Some(news.into_inner())
 }
 
 /// Computes one sample, without its timestamp. Deltas are computed per ATM, so an ATM that starts,

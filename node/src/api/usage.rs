@@ -328,8 +328,8 @@ pub(crate) struct Forwarders {
     pub(super) fan_out: FanOut,
     /// Locked during a round, so that at most one request to each ATM is in flight.
     latest: Mutex<Option<Round>>,
-    /// Each ATM's share of the latest traffic sample, including rates.
-    pub(super) sampled: watch::Sender<Vec<v1::AtmShare>>,
+    /// The traffic samples of the last hour, and the latest rates of each path and each ATM.
+    pub(super) history: watch::Sender<v1::GetTrafficResponse>,
 }
 
 impl Forwarders {
@@ -339,7 +339,7 @@ impl Forwarders {
             node,
             dataplane,
             latest: Mutex::default(),
-            sampled: watch::Sender::default(),
+            history: watch::Sender::default(),
         }
     }
 
@@ -405,9 +405,9 @@ impl Forwarders {
 
     /// Returns the shares of `usage` with the rates of the latest traffic sample.
     pub(super) fn shares_with_rates(&self, usage: &Usage) -> Vec<v1::AtmShare> {
-        let (mut shares, sampled) = (usage.shares(), self.sampled.borrow());
+        let (mut shares, history) = (usage.shares(), self.history.borrow());
         for share in shares.iter_mut().filter(|share| share.error.is_empty()) {
-            if let Some(sample) = sampled.iter().find(|sample| sample.atm == share.atm) {
+            if let Some(sample) = history.shares.iter().find(|it| it.atm == share.atm) {
                 share.packets_per_second = sample.packets_per_second;
                 share.bytes_per_second = sample.bytes_per_second;
             }
