@@ -247,9 +247,7 @@ pub(super) async fn take_over_to_enable(
     if !(enables_itself && is_disabled && node.tie_breaker().is_some()) {
         return Ok(());
     }
-    let responses = node.query_peers().await;
-    let silent = responses.iter().filter(|(_, response)| response.is_err());
-    let Some(why) = no_majority(node, silent.map(|(other, _)| other.name.as_str())) else {
+    let Some(why) = no_majority(node, &node.query_peers().await) else {
         return Ok(());
     };
     // A request that will be refused must cause no takeover.

@@ -226,8 +226,7 @@ impl<'n> ClusterView<'n> {
         for atm in atms.iter().filter(|atm| !atm.fault.is_empty()) {
             notices.push(format!("{} cannot serve clients: {}", atm.name, atm.fault));
         }
-        let silent = self.peers.iter().filter(|(_, hello)| hello.is_err());
-        match relay::no_majority(self.node, silent.map(|(peer, _)| peer.name.as_str())) {
+        match relay::no_majority(self.node, &self.peers) {
             // Omit the no-quorum notice: its advice to recover the cluster would cause a split
             // brain.
             Some(_) if self.heard_active.is_some() => {}

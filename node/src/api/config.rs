@@ -222,18 +222,9 @@ async fn risks(node: &Node, before: &[PeerAddr], after: &[PeerAddr]) -> Vec<v1::
     let responses = node.query_peers().await;
     let silent = responses.iter().filter(|(_, response)| response.is_err());
     let silent: BTreeSet<&str> = silent.map(|(other, _)| other.name.as_str()).collect();
-    let stay: Vec<&PeerAddr> = before
-        .iter()
-        .filter(|peer_addr| after.contains(peer_addr))
-        .collect();
-    let gone: Vec<&str> = stay
-        .iter()
-        .map(|peer_addr| peer_addr.name.as_str())
-        .collect();
-    let gone: Vec<&str> = gone
-        .into_iter()
-        .filter(|name| silent.contains(name))
-        .collect();
+    let stay: Vec<&PeerAddr> = before.iter().filter(|it| after.contains(it)).collect();
+    let mut gone: Vec<&str> = stay.iter().map(|it| it.name.as_str()).collect();
+    gone.retain(|name| silent.contains(name));
     if !gone.is_empty() && gone.len() * 2 >= stay.len() {
         found.push(warning(format!(
             "of the ATMs that stay no majority can be reached: {} must answer before the others leave",

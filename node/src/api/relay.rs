@@ -14,6 +14,7 @@ use tonic_types::StatusExt;
 
 use super::{errors, keys};
 use crate::cluster::Node;
+use crate::cluster::peer::peers::HelloResults;
 use crate::cluster::rpc::access::relayed_key::{self, RELAYED_KEY};
 use crate::cluster::rpc::access::{self, RELAYED};
 use crate::cluster::rpc::channels;
@@ -68,13 +69,10 @@ pub(super) fn leadership(node: &Node) -> Leadership {
         return Leadership::Mine;
     }
     let leader = metrics.membership_config.get_node(&id).and_then(|atm| {
-        let channel = {
-            let address = node.channels.reach(&atm.name, &atm.address);
-            node.channels.to_admin(&address).ok()?
-        };
+        let address = node.channels.reach(&atm.name, &atm.address);
         Some(Leader {
             name: atm.name.clone(),
-            client: channels::admin_client(channel),
+            client: channels::admin_client(node.channels.to_admin(&address).ok()?),
         })
     });
     leader.map_or(Leadership::Unknown, Leadership::Other)
@@ -117,9 +115,7 @@ async fn explain_no_quorum(node: &Node, status: Status) -> Status {
     if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
         return status;
     }
-    let responses = node.query_peers().await;
-    let silent = responses.iter().filter(|(_, response)| response.is_err());
-    let Some(why) = no_majority(node, silent.map(|(other, _)| other.name.as_str())) else {
+    let Some(why) = no_majority(node, &node.query_peers().await) else {
         return status;
     };
     match status.get_details_retry_info() {
@@ -129,20 +125,21 @@ async fn explain_no_quorum(node: &Node, status: Status) -> Status {
     }
 }
 
-/// Returns an error message if the reachable voters do not form a quorum. `silent` names the
-/// unreachable ATMs.
-pub(super) fn no_majority<'a>(
-    node: &Node,
-    silent: impl Iterator<Item = &'a str>,
-) -> Option<String> {
-    let voters: BTreeSet<String> = {
-        let metrics = node.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let members = &metrics.membership_config;
-        let voters = members.voter_ids();
-        let known = voters.filter_map(|id| Some(members.get_node(&id)?.name.clone()));
-        known.collect()
-    };
+/// Returns the names of the ATMs that have a vote.
+pub(super) fn voter_names(node: &Node) -> BTreeSet<String> {
+    let metrics = node.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let members = &metrics.membership_config;
+    let voters = members.voter_ids();
+    let known = voters.filter_map(|id| Some(members.get_node(&id)?.name.clone()));
+    known.collect()
+}
+
+/// Returns an error message if the voters that have responded do not form a quorum.
+pub(super) fn no_majority(node: &Node, responses: &HelloResults) -> Option<String> {
+    let voters = voter_names(node);
+    let silent = responses.iter().filter(|(_, response)| response.is_err());
+    let silent = silent.map(|(other, _)| other.name.as_str());
     let missing: Vec<&str> = silent.filter(|name| voters.contains(*name)).collect();
     let atms = voters.len();
     (!missing.is_empty() && (atms - missing.len()) * 2 <= atms).then(|| {

@@ -7,13 +7,13 @@ use model::access::joining::{Applicant, HostRole, JoinToken, Place, last_member}
 use model::command::Control;
 use model::health::{ClusterEvent, EventKind};
 use model::server::Resolved;
-use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;
 use tonic::Status;
 use tracing::info;
 use trust::{Authority, JoinSerial, Keys};
 
 use super::commit::{author, await_linearizable, commit, commit_change, require_group};
+use super::relay::voter_names;
 use super::{Api, config, errors};
 use crate::cluster::Node;
 use crate::cluster_file::{ClusterFile, peer_address};
@@ -169,7 +169,9 @@ pub(super) async fn admit_host(
     let place = place.map_err(Status::failed_precondition)?;
     let outcome = match token.role {
         HostRole::Server => api.status.servers.agent_outcome(place.address),
-        HostRole::Atm | HostRole::Witness => has_vote(node, &place.name).then(String::new),
+        HostRole::Atm | HostRole::Witness => {
+            voter_names(node).contains(&place.name).then(String::new)
+        }
     };
     if !request.dry_run {
         check_claim(&applicant, &place, outcome.is_some())?;
@@ -279,15 +281,6 @@ async fn check_addition(node: &Node, added: &str, place: &Place) -> Result<(), S
         ))),
         None => Ok(()),
     }
-}
-
-/// Returns true if the ATM `name` is a voter.
-fn has_vote(node: &Node, name: &str) -> bool {
-    let metrics = node.raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let members = &metrics.membership_config;
-    let mut voters = members.voter_ids();
-    voters.any(|id| members.get_node(&id).is_some_and(|atm| atm.name == name))
 }
 
 fn server_at(version: &Resolved<'_>, address: IpAddr) -> Option<String> {
