@@ -199,10 +199,14 @@ pub(super) fn virtual_hosts(
     let Some(current) = state.current() else {
         return Vec::new();
     };
-    let mut by_host: BTreeMap<&String, Vec<_>> = BTreeMap::new();
-    for service in state.services().iter().filter(|(_, it)| it.configured) {
-        let services = by_host.entry(&service.1.virtual_host).or_default();
-        services.push(service);
+    let mut by_host: BTreeMap<&String, Vec<v1::VirtualServiceStatus>> = BTreeMap::new();
+    let mut by_share = PerList::default();
+    let rotations = state.availability().rotations();
+    for (id, entry, rotation) in rotations.filter(|(_, entry, _)| entry.configured) {
+        let accepting: &Vec<ServerId> = by_share.get(&rotation.share, || accepting(state, id));
+        let servers_up = rotation.healthy_servers.len();
+        let status = virtual_service(state, loads, (id, entry), accepting, servers_up);
+        by_host.entry(&entry.virtual_host).or_default().push(status);
     }
     let mut floating: BTreeMap<String, Vec<_>> = BTreeMap::new();
     for it in model::floating::addresses(state) {
@@ -215,38 +219,14 @@ pub(super) fn virtual_hosts(
         };
         floating.entry(it.virtual_host).or_default().push(status);
     }
-    let mut accepting = PerList::default();
-    let statuses = state
-        .availability()
-        .rotations()
-        .filter(|(_, entry, _)| entry.configured)
-        .map(|(id, entry, rotation)| {
-            let accepting: &Vec<ServerId> =
-                accepting.get(&rotation.share, || self::accepting(state, id));
-            (
-                id,
-                virtual_service(
-                    state,
-                    loads,
-                    (id, entry),
-                    accepting,
-                    rotation.healthy_servers.len(),
-                ),
-            )
-        });
-    let statuses: BTreeMap<_, _> = statuses.collect();
     let host_status = |host: &conf::VirtualHost| {
         let name = host.host.to_string();
-        let services = by_host.get(&name);
-        let mine = || services.into_iter().flatten().copied();
-        let mut addresses: Vec<String> = mine().map(|(_, entry)| entry.vip.to_string()).collect();
+        let services = by_host.get(&name).cloned().unwrap_or_default();
+        let mut addresses: Vec<String> = services.iter().map(|it| it.vip.clone()).collect();
         let floating = floating.get(&name).cloned().unwrap_or_default();
         addresses.extend(floating.iter().map(|it| it.address.clone()));
         addresses.sort_unstable();
         addresses.dedup();
-        let services = mine()
-            .filter_map(|(id, _)| statuses.get(id).cloned())
-            .collect();
         let (part, owner) = super::parts::owners(state, &name);
         v1::VirtualHostStatus {
             name,

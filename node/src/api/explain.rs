@@ -11,7 +11,7 @@ use conf::Agent;
 use dataplane_core::{MacAddr, Outlier, ServiceCount, Verdict};
 use model::health::judge::DownReason;
 use model::health::{AGENT_GONE_REASON, CheckTarget, HOST};
-use model::ids::{ServerId, VirtualServiceId};
+use model::ids::ServerId;
 use model::state::State;
 use proto::admin::v1;
 use proto::admin::v1::server_fact::Effect;
@@ -105,7 +105,7 @@ pub(super) async fn explain_server(
         conclusions: Vec::new(),
     };
     for service in names {
-        let frames = FrameCounts::new(
+        let frames = describe_frames(
             &state,
             (*id, service),
             &before.verdicts.by_service(),
@@ -204,19 +204,19 @@ fn fact(service: &str, what: &str, effect: Effect, text: impl Into<String>) -> v
 }
 
 fn is_pinged(state: &State, name: &str) -> bool {
-    let mut servers = state.current().into_iter().flat_map(|current| {
-        let servers = current.config.servers.iter();
-        servers.filter(|server| server.name == name)
-    });
-    servers.any(|server| !server.noping)
+    let mut servers = state
+        .current()
+        .into_iter()
+        .flat_map(|it| &it.config.servers);
+    servers.any(|it| it.name == name && !it.noping)
 }
 
 fn is_checked(state: &State, name: &str) -> bool {
-    let mut services = state.current().into_iter().flat_map(|current| {
-        let services = current.config.services.iter();
-        services.filter(|service| service.name == name)
-    });
-    services.any(|service| service.agent != Agent::None)
+    let mut services = state
+        .current()
+        .into_iter()
+        .flat_map(|it| &it.config.services);
+    services.any(|it| it.name == name && it.agent != Agent::None)
 }
 
 /// Describes a disabled or draining admin state. Returns `None` if the admin state does not
@@ -261,20 +261,14 @@ fn server_facts(
         facts.push(fact("", "port", Effect::None, text));
     }
     if let ServerRoute::Via(next_hop) = route {
-        facts.push(match mac {
-            Some(mac) => fact(
-                "",
-                "neighbour",
-                Effect::None,
-                format!("{next_hop} is at {mac}"),
-            ),
-            None => fact(
-                "",
-                "neighbour",
+        let (effect, text) = match mac {
+            Some(mac) => (Effect::None, format!("{next_hop} is at {mac}")),
+            None => (
                 Effect::Blocks,
                 format!("no ARP or neighbour discovery reply from {next_hop}"),
             ),
-        });
+        };
+        facts.push(fact("", "neighbour", effect, text));
     }
 
     let (effect, text) = match &server.report {
@@ -310,7 +304,7 @@ fn server_facts(
 fn service_facts(
     offer: &v1::ServerServiceStatus,
     is_checked: bool,
-    frames: &FrameCounts,
+    frames: &str,
 ) -> Vec<v1::ServerFact> {
     let name = &offer.name;
     let admin_state = admin_state_fact(name, offer.admin_state.as_ref());
@@ -339,7 +333,7 @@ fn service_facts(
     };
     facts.push(fact(name, "check", effect, text));
     facts.extend(role_fact(offer));
-    facts.push(fact(name, "packets", Effect::None, frames.to_string()));
+    facts.push(fact(name, "packets", Effect::None, frames));
     facts
 }
 
@@ -374,56 +368,29 @@ fn role_fact(offer: &v1::ServerServiceStatus) -> Option<v1::ServerFact> {
     Some(fact(&offer.name, "role", effect, text))
 }
 
-/// Counts the forwarded and dropped frames of one service on one server.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct FrameCounts {
-    forwarded: u64,
-    in_last_second: u64,
-    /// Counts by drop reason.
-    dropped: Vec<(String, u64)>,
-}
-
-impl FrameCounts {
-    fn new(
-        state: &State,
-        (server, service): (ServerId, &str),
-        before: &[ServiceCount],
-        now: &[ServiceCount],
-    ) -> Self {
-        let is_meant = |row: &&ServiceCount| {
-            let name = row
-                .labels
-                .service
-                .map(|id: VirtualServiceId| state.catalog().offered_as(id));
-            row.labels.server == Some(server) && name == Some(service)
-        };
-        let forwarded = |rows: &[ServiceCount]| -> u64 {
-            let rows = rows.iter().filter(is_meant);
-            let rows = rows.filter(|row| row.verdict == Verdict::Transmit);
-            rows.map(|row| row.frames).sum()
-        };
-        let all = forwarded(now);
-        let dropped = now.iter().filter(is_meant);
-        let dropped = dropped.filter(|row| matches!(row.verdict, Verdict::Drop(_)));
-        Self {
-            forwarded: all,
-            in_last_second: all.saturating_sub(forwarded(before)),
-            dropped: dropped
-                .map(|row| (row.name().into_owned(), row.frames))
-                .collect(),
-        }
-    }
-}
-
-impl std::fmt::Display for FrameCounts {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (all, last) = (self.forwarded, self.in_last_second);
-        write!(f, "{all} forwarded, {last} of them in the last second")?;
-        for (name, frames) in &self.dropped {
-            write!(f, ", {frames} dropped as {name}")?;
-        }
-        Ok(())
-    }
+/// Describes the forwarded and dropped frames of one service on one server.
+fn describe_frames(
+    state: &State,
+    (server, service): (ServerId, &str),
+    before: &[ServiceCount],
+    now: &[ServiceCount],
+) -> String {
+    let is_meant = |row: &&ServiceCount| {
+        let name = row.labels.service.map(|id| state.catalog().offered_as(id));
+        row.labels.server == Some(server) && name == Some(service)
+    };
+    let forwarded = |rows: &[ServiceCount]| -> u64 {
+        let rows = rows.iter().filter(is_meant);
+        let rows = rows.filter(|row| row.verdict == Verdict::Transmit);
+        rows.map(|row| row.frames).sum()
+    };
+    let all = forwarded(now);
+    let last = all.saturating_sub(forwarded(before));
+    let mut text = format!("{all} forwarded, {last} of them in the last second");
+    let dropped = now.iter().filter(is_meant);
+    let dropped = dropped.filter(|row| matches!(row.verdict, Verdict::Drop(_)));
+    text.extend(dropped.map(|row| format!(", {} dropped as {}", row.frames, row.name())));
+    text
 }
 
 /// States whether the server gets new connections and, if not, which facts prevent it.
@@ -485,7 +452,7 @@ mod tests {
             ..Default::default()
         };
         change(&mut offer);
-        service_facts(&offer, true, &FrameCounts::default())
+        service_facts(&offer, true, "0 forwarded")
     }
 
     #[test]
