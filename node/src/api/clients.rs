@@ -101,9 +101,15 @@ const LATE: &str =
     "no quorum committed the change in time; it may still be committed: see atmctl status";
 
 /// Parses a network prefix from the request field named `field`.
-pub(super) fn network(field: &str, text: &str) -> Result<Prefix, Status> {
+fn network(field: &str, text: &str) -> Result<Prefix, Status> {
     let network = text.parse();
     network.map_err(|error| errors::invalid_field(field, &format!("{error}")))
+}
+
+/// Parses the optional request field `client`.
+pub(super) fn client_filter(text: &str) -> Result<Option<Prefix>, Status> {
+    let given = (!text.is_empty()).then(|| network("client", text));
+    given.transpose()
 }
 
 /// Validates a block request. Returns the expiry time in Unix milliseconds, or `None` to unblock.

@@ -1,9 +1,8 @@
 //! Lists and follows the cluster's event log.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{StreamExt, stream};
 use model::health::ClusterEvent;
 use proto::admin::v1;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -11,6 +10,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::errors;
+use super::lists::Pages;
 use crate::cluster::Node;
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::replica::StateWatch;
@@ -19,16 +19,12 @@ use crate::cluster::replica::StateWatch;
 /// that wakes on every event.
 const EVENT_FOLLOWERS_MAX: usize = 64;
 
-/// The response stream of `ListEvents`.
-pub(super) type EventPages =
-    Pin<Box<dyn Stream<Item = Result<v1::ListEventsResponse, Status>> + Send>>;
-
 /// Streams the events whose sequence number is greater than `request.after`.
 pub(super) fn events(
     node: &Arc<Node>,
     followers: &EventFollowers,
     request: &v1::ListEventsRequest,
-) -> Result<EventPages, Status> {
+) -> Result<Pages<v1::ListEventsResponse>, Status> {
     let permit = request.follow.then(|| followers.permit());
     let permit = permit.transpose()?;
     let reader = EventReader {

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use dataplane_core::Progress;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{StreamExt, stream};
 use model::Prefix;
 use model::connections::ConnectionKey;
 use model::connections::sticky::StickyKey;
@@ -27,8 +26,8 @@ pub(super) const PAGE: usize = 1000;
 /// The number of entries that the engine scans between two batches, in about 50 microseconds.
 const SCAN_STEP: usize = 4096;
 
-/// The response stream of a list request.
-pub(super) type Pages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+/// The response stream of a streaming call.
+pub(super) type Pages<T> = stream::BoxStream<'static, Result<T, Status>>;
 
 struct EntryFilter {
     service: String,
@@ -47,10 +46,7 @@ impl EntryFilter {
         let server = convert::server_name(state, server);
         convert::known_service(state, &service)?;
         convert::known_server(state, &server)?;
-        let clients = match client {
-            "" => None,
-            client => Some(clients::network("client", client)?),
-        };
+        let clients = clients::client_filter(client)?;
         let limit = match limit {
             0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),

@@ -10,7 +10,6 @@ use tracing::info;
 use trust::Keys;
 
 use super::audit::Audit;
-use super::events::EventPages;
 use super::lists::Pages;
 use super::relay::{self, Client, Leadership, READ_TIMEOUT};
 use super::renumbering::Renumbering;
@@ -68,7 +67,7 @@ impl admin_service_server::AdminService for AdminService {
     type ListConnectionsStream = Pages<v1::ListConnectionsResponse>;
     type ListStickyClientsStream = Pages<v1::ListStickyClientsResponse>;
     type TraceStream = Decisions;
-    type ListEventsStream = EventPages;
+    type ListEventsStream = Pages<v1::ListEventsResponse>;
 
     async fn get_status(
         &self,

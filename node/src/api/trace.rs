@@ -1,12 +1,10 @@
 //! Streams the dataplane's verdicts live, with names and wall-clock times added.
 
 use std::net::IpAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use dataplane::{Decision, Trace, TraceError, TraceFilter, Traced};
-use futures_util::{Stream, StreamExt, stream};
-
+use futures_util::{StreamExt, stream};
 use model::state::State;
 use proto::admin::v1;
 use proto::admin::v1::trace_response::Event;
@@ -14,13 +12,14 @@ use tonic::Status;
 
 use super::convert::{self, Names};
 use super::fan_out::{self, Link};
+use super::lists::Pages;
 use super::relay::{Client, READ_TIMEOUT};
-use super::{Api, errors};
+use super::{Api, clients, errors};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 
 /// The response stream of `Trace`.
-pub(super) type Decisions = Pin<Box<dyn Stream<Item = Result<v1::TraceResponse, Status>> + Send>>;
+pub(super) type Decisions = Pages<v1::TraceResponse>;
 
 /// Traces the matching frames until the client disconnects or the engine stops.
 pub(super) async fn trace(
@@ -144,13 +143,7 @@ fn filter(state: &State, request: &v1::TraceRequest) -> Result<TraceFilter, Stat
             "{vip} is not a VIP in version {version}"
         )));
     }
-    let client = match request.client.as_str() {
-        "" => None,
-        text => {
-            let client = text.parse();
-            Some(client.map_err(|error| errors::invalid_field("client", &format!("{error}")))?)
-        }
-    };
+    let client = clients::client_filter(&request.client)?;
     convert::known_service(state, &request.service)?;
     let services: Vec<_> = state
         .services()
