@@ -209,7 +209,7 @@ impl Startup {
         };
         let reloader = Reloader::new(shared.settings.clone(), host, Arc::clone(&local));
         Self {
-            peer_service: PeerService::new(Arc::<LocalNode>::clone(&local)),
+            peer_service: PeerService::new(Arc::clone(&local)),
             admin_service: AdminService::new(Arc::clone(&sessions), reloader, renumbering),
             plan_service: PlanService::default(),
             tasks: JoinSet::new(),

@@ -6,13 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use model::command::{Command, Control, Response as Applied};
 use model::ids::NodeId;
 use model::level::Level;
 use model::state::{IfaceEntry, MemberEntry};
 use openraft::async_runtime::WatchReceiver;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use proto::peer::v1;
 use tonic::Status;
@@ -39,17 +38,6 @@ const WAITS_FOR: Duration = Duration::from_secs(3);
 
 /// The maximum number of pending join requests. It is several times the maximum cluster size.
 const WAITING_MAX: usize = 64;
-
-pub(crate) trait HelloHandler: Send + Sync + 'static {
-    /// Returns this ATM's identity and status. The leader also acts on a request to join or
-    /// register. An unauthorized caller that does not know the cluster ID gets little more than the
-    /// reason for its refusal.
-    fn hello(
-        &self,
-        request: v1::HelloRequest,
-        unauthorized: Option<Unauthorized>,
-    ) -> BoxFuture<'_, Result<v1::HelloResponse, Status>>;
-}
 
 /// The identity and status that this ATM presents to its peers.
 pub(crate) struct LocalNode {
@@ -230,11 +218,7 @@ impl LocalNode {
 
     /// Publishes the digest of this host's unapplied file, if any, to the other ATMs.
     pub(crate) fn set_unapplied_file(&self, digest: Option<[u8; 32]>) {
-        *self.unapplied_file() = digest.map(Bytes::from_owner).unwrap_or_default();
-    }
-
-    fn unapplied_file(&self) -> MutexGuard<'_, Bytes> {
-        self.unapplied_file.lock()
+        *self.unapplied_file.lock() = digest.map(Bytes::from_owner).unwrap_or_default();
     }
 
     /// Returns true once another ATM has reached this one at its expected address.
@@ -257,11 +241,7 @@ impl LocalNode {
 
     /// Publishes the scopes in which other ATMs must wait for this ATM's demotion.
     pub(crate) fn set_promoted(&self, scopes: BTreeSet<Option<String>>) {
-        *self.promoted() = scopes;
-    }
-
-    fn promoted(&self) -> MutexGuard<'_, BTreeSet<Option<String>>> {
-        self.promoted.lock()
+        *self.promoted.lock() = scopes;
     }
 
     /// Returns the state of the BGP session, or `None` if no address needs one.
@@ -507,148 +487,149 @@ impl Participation {
     }
 }
 
-impl HelloHandler for LocalNode {
-    fn hello(
+impl LocalNode {
+    /// Returns this ATM's identity and status. The leader also acts on a request to join or
+    /// register. An unauthorized caller that does not know the cluster ID gets little more than the
+    /// reason for its refusal.
+    pub(super) async fn hello(
         &self,
         request: v1::HelloRequest,
         unauthorized: Option<Unauthorized>,
-    ) -> BoxFuture<'_, Result<v1::HelloResponse, Status>> {
-        Box::pin(async move {
-            let part = self.participation.get();
-            // Every server knows the cluster ID. An unauthorized caller that presents it may learn
-            // its membership status, but cannot change anything.
-            let wants_to_join = request.join && unauthorized.is_none();
-            if unauthorized.is_none() && request.callee == self.name && request.name != self.name {
-                self.new_addresses.receive(&request.new_addresses);
-                self.is_reached.store(true, Ordering::Relaxed);
-            }
-            let is_authorized = unauthorized.is_none();
-            if let Some(Unauthorized(refusal)) = unauthorized
-                && part.is_none_or(|part| part.member.group() != request.group)
-            {
-                return Ok(v1::HelloResponse {
-                    name: self.name.clone(),
-                    node: part.map_or(0, |part| part.member.node),
-                    leader: part.map_or(0, Participation::live_leader),
-                    join_refusal: refusal,
-                    ..Default::default()
-                });
-            }
-            // Read the tracked checks before the conditions, so that these are never older than the
-            // check results.
-            let mut tracked = self.monitor.tracked();
-            if !is_authorized {
-                tracked.clear();
-            }
-            let promoted = self.promoted().clone();
-            let (hears_tie_breaker, tie_breaker) = (self.tie_breaker.lock().as_ref())
-                .map_or((false, None), |it| (it.answers, it.address));
-            let mut reply = v1::HelloResponse {
-                tracked,
-                promoted: promoted.contains(&None),
-                promoted_hosts: promoted
-                    .into_iter()
-                    .flatten()
-                    .filter(|_| is_authorized)
-                    .collect(),
-                bgp: self.bgp().filter(|_| is_authorized),
-                standby: self.standby.lock().clone(),
+    ) -> Result<v1::HelloResponse, Status> {
+        let part = self.participation.get();
+        // Every server knows the cluster ID. An unauthorized caller that presents it may learn
+        // its membership status, but cannot change anything.
+        let wants_to_join = request.join && unauthorized.is_none();
+        if unauthorized.is_none() && request.callee == self.name && request.name != self.name {
+            self.new_addresses.receive(&request.new_addresses);
+            self.is_reached.store(true, Ordering::Relaxed);
+        }
+        let is_authorized = unauthorized.is_none();
+        if let Some(Unauthorized(refusal)) = unauthorized
+            && part.is_none_or(|part| part.member.group() != request.group)
+        {
+            return Ok(v1::HelloResponse {
                 name: self.name.clone(),
-                digest: Bytes::copy_from_slice(&self.digest),
-                incarnation: self.incarnation.clone(),
-                reached: self.peer_table.reached(),
-                is_stopping: self.stops.is_own(),
-                hears_tie_breaker,
+                node: part.map_or(0, |part| part.member.node),
+                leader: part.map_or(0, Participation::live_leader),
+                join_refusal: refusal,
                 ..Default::default()
+            });
+        }
+        // Read the tracked checks before the conditions, so that these are never older than the
+        // check results.
+        let mut tracked = self.monitor.tracked();
+        if !is_authorized {
+            tracked.clear();
+        }
+        let promoted = self.promoted.lock().clone();
+        let (hears_tie_breaker, tie_breaker) =
+            (self.tie_breaker.lock().as_ref()).map_or((false, None), |it| (it.answers, it.address));
+        let mut reply = v1::HelloResponse {
+            tracked,
+            promoted: promoted.contains(&None),
+            promoted_hosts: promoted
+                .into_iter()
+                .flatten()
+                .filter(|_| is_authorized)
+                .collect(),
+            bgp: self.bgp().filter(|_| is_authorized),
+            standby: self.standby.lock().clone(),
+            name: self.name.clone(),
+            digest: Bytes::copy_from_slice(&self.digest),
+            incarnation: self.incarnation.clone(),
+            reached: self.peer_table.reached(),
+            is_stopping: self.stops.is_own(),
+            hears_tie_breaker,
+            ..Default::default()
+        };
+        let is_rival = !request.group.is_empty()
+            && part.is_some_and(|part| request.group != part.member.group());
+        self.write_conditions(&request, is_authorized && !is_rival, &mut reply);
+        if is_authorized {
+            reply.recent_clients.clone_from(&self.recent_clients.lock());
+            reply.endpoints.clone_from(&self.endpoints.lock());
+            reply.tie_breaker = tie_breaker.as_ref().map(address_to).unwrap_or_default();
+        }
+        let Some(part) = self.participation.get() else {
+            // A start count above 1 means that this directory belongs to a member, so a new
+            // cluster must not include it. The same holds for a damaged directory.
+            if self.start.number > 1 || self.was_damaged() {
+                reply.join_refusal = "it is returning to its group".to_owned();
+            } else if self.is_founding() {
+                reply.join_refusal = "it is about to found the group".to_owned();
+            }
+            return Ok(reply);
+        };
+        reply.node = part.member.node;
+        reply.group = part.member.group();
+        reply.unapplied_file = self.unapplied_file.lock().clone();
+        if !is_rival {
+            reply.conflicts = (part.conflicts)();
+        }
+        // A yielding cluster does not report its leader. ATMs exit when they find another
+        // cluster with a leader, so reporting it would stop the cluster that keeps the VIPs.
+        if !(is_rival && self.is_yielding.load(Ordering::Relaxed)) {
+            reply.leader = part.live_leader();
+        }
+        reply.member_status = part.member_status(&request).into();
+        reply.caller_node = part.node_of(&request.incarnation);
+        let members = part.state_machine.members();
+        reply.members = members.values().map(|atm| atm.address.clone()).collect();
+        let is_itself = members
+            .get(&request.node)
+            .is_some_and(|atm| atm.name == request.name);
+        if is_authorized && is_itself && request.node == reply.caller_node {
+            let (node, starts) = (NodeId(request.node), request.start_count);
+            reply.caller_may_stop = self.stops.record(node, starts, request.is_stopping);
+        }
+        if wants_to_join && reply.caller_node == 0 {
+            reply.join_refusal = part.join_refusal(&request.name, request.was_damaged);
+            let asked = (
+                request.incarnation,
+                tokio::time::Instant::now(),
+                request.was_damaged,
+            );
+            let mut waiting = self.waiting.lock();
+            waiting.retain(|_, (_, at, _)| at.elapsed() < WAITS_FOR);
+            let is_full = waiting.len() >= WAITING_MAX;
+            // If several data directories ask to join under one name, the first has priority
+            // until its request expires.
+            match waiting.get_mut(&request.name) {
+                Some(known) if known.0 != asked.0 => {}
+                Some(known) => *known = asked,
+                None if is_full => {
+                    return Err(Status::resource_exhausted(
+                        "too many ATMs are waiting to join",
+                    ));
+                }
+                None => drop(waiting.insert(request.name, asked)),
+            }
+        } else if wants_to_join && request.node == reply.caller_node && is_itself {
+            let node = NodeId(reply.caller_node);
+            let member = MemberEntry {
+                starts: request.start_count,
+                start: request.start_id,
+                software: request.software,
+                reads: Level(u8::try_from(request.format_level).unwrap_or(u8::MAX)),
+                name: request.name,
+                ifaces: request.interfaces.into_iter().map(iface_from).collect(),
             };
-            let is_rival = !request.group.is_empty()
-                && part.is_some_and(|part| request.group != part.member.group());
-            self.write_conditions(&request, is_authorized && !is_rival, &mut reply);
-            if is_authorized {
-                reply.recent_clients.clone_from(&self.recent_clients.lock());
-                reply.endpoints.clone_from(&self.endpoints.lock());
-                reply.tie_breaker = tie_breaker.as_ref().map(address_to).unwrap_or_default();
-            }
-            let Some(part) = self.participation.get() else {
-                // A start count above 1 means that this directory belongs to a member, so a new
-                // cluster must not include it. The same holds for a damaged directory.
-                if self.start.number > 1 || self.was_damaged() {
-                    reply.join_refusal = "it is returning to its group".to_owned();
-                } else if self.is_founding() {
-                    reply.join_refusal = "it is about to found the group".to_owned();
-                }
-                return Ok(reply);
-            };
-            reply.node = part.member.node;
-            reply.group = part.member.group();
-            reply.unapplied_file = self.unapplied_file().clone();
-            if !is_rival {
-                reply.conflicts = (part.conflicts)();
-            }
-            // A yielding cluster does not report its leader. ATMs exit when they find another
-            // cluster with a leader, so reporting it would stop the cluster that keeps the VIPs.
-            if !(is_rival && self.is_yielding.load(Ordering::Relaxed)) {
-                reply.leader = part.live_leader();
-            }
-            reply.member_status = part.member_status(&request).into();
-            reply.caller_node = part.node_of(&request.incarnation);
-            let members = part.state_machine.members();
-            reply.members = members.values().map(|atm| atm.address.clone()).collect();
-            let is_itself = members
-                .get(&request.node)
-                .is_some_and(|atm| atm.name == request.name);
-            if is_authorized && is_itself && request.node == reply.caller_node {
-                let (node, starts) = (NodeId(request.node), request.start_count);
-                reply.caller_may_stop = self.stops.record(node, starts, request.is_stopping);
-            }
-            if wants_to_join && reply.caller_node == 0 {
-                reply.join_refusal = part.join_refusal(&request.name, request.was_damaged);
-                let asked = (
-                    request.incarnation,
-                    tokio::time::Instant::now(),
-                    request.was_damaged,
-                );
-                let mut waiting = self.waiting.lock();
-                waiting.retain(|_, (_, at, _)| at.elapsed() < WAITS_FOR);
-                let is_full = waiting.len() >= WAITING_MAX;
-                // If several data directories ask to join under one name, the first has priority
-                // until its request expires.
-                match waiting.get_mut(&request.name) {
-                    Some(known) if known.0 != asked.0 => {}
-                    Some(known) => *known = asked,
-                    None if is_full => {
-                        return Err(Status::resource_exhausted(
-                            "too many ATMs are waiting to join",
-                        ));
-                    }
-                    None => drop(waiting.insert(request.name, asked)),
-                }
-            } else if wants_to_join && request.node == reply.caller_node && is_itself {
-                let node = NodeId(reply.caller_node);
-                let member = MemberEntry {
-                    starts: request.start_count,
-                    start: request.start_id,
-                    software: request.software,
-                    reads: Level(u8::try_from(request.format_level).unwrap_or(u8::MAX)),
-                    name: request.name,
-                    ifaces: request.interfaces.into_iter().map(iface_from).collect(),
-                };
-                // A member that receives no appends keeps repeating its registration. Skip
-                // duplicates so that the log does not grow.
-                let known = part
-                    .state_machine
-                    .read_group(|state| state.members().get(&node) == Some(&member));
-                if !known {
-                    self.peer_table.refresh();
-                    // Ignore errors, because a later response reports a rejected registration in
-                    // its member status.
-                    let _refused = part.register(node, member).await;
-                }
-            }
-            (reply.applied_index, reply.format_level) = part
+            // A member that receives no appends keeps repeating its registration. Skip
+            // duplicates so that the log does not grow.
+            let known = part
                 .state_machine
-                .read_at(|state, applied| (applied, state.level().0.into()));
-            Ok(reply)
-        })
+                .read_group(|state| state.members().get(&node) == Some(&member));
+            if !known {
+                self.peer_table.refresh();
+                // Ignore errors, because a later response reports a rejected registration in
+                // its member status.
+                let _refused = part.register(node, member).await;
+            }
+        }
+        (reply.applied_index, reply.format_level) = part
+            .state_machine
+            .read_at(|state, applied| (applied, state.level().0.into()));
+        Ok(reply)
     }
 }

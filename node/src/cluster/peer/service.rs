@@ -27,7 +27,7 @@ use crate::cluster::Node;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::arrivals::SnapshotReceiver;
 use crate::cluster::peer::datagrams;
-use crate::cluster::peer::local_node::HelloHandler;
+use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::raft::codec::{self, MalformedMessage};
 use crate::cluster::raft::plausible::{self, Appends, Implausible, Known};
 use crate::cluster::raft::{
@@ -60,7 +60,7 @@ const PROPOSAL_BYTES_MAX: usize = 128 * 1024;
 /// The Peer gRPC service. It refuses Raft messages until Raft has started.
 #[derive(Clone)]
 pub(crate) struct PeerService {
-    hello_handler: Arc<dyn HelloHandler>,
+    local: Arc<LocalNode>,
     consensus: Arc<OnceLock<Consensus>>,
     snapshots: Arc<SnapshotReceiver>,
     leader_log: Arc<Mutex<plausible::LeaderLog>>,
@@ -167,9 +167,9 @@ impl Consensus {
 }
 
 impl PeerService {
-    pub(crate) fn new(hello_handler: Arc<dyn HelloHandler>) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self {
-            hello_handler,
+            local,
             consensus: Arc::default(),
             snapshots: Arc::default(),
             leader_log: Arc::default(),
@@ -216,10 +216,8 @@ impl peer_service_server::PeerService for PeerService {
         check_size(&request, HELLO_BYTES_MAX)?;
         check_name(&caller(&request)?, &request.get_ref().name)?;
         let unauthorized = request.extensions().get::<Unauthorized>().cloned();
-        self.hello_handler
-            .hello(request.into_inner(), unauthorized)
-            .await
-            .map(Response::new)
+        let reply = self.local.hello(request.into_inner(), unauthorized).await?;
+        Ok(Response::new(reply))
     }
 
     async fn append(
