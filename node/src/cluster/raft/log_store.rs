@@ -136,11 +136,8 @@ struct Append {
 enum Job {
     Append(Append),
     Mark,
-    Vote(Vec<u8>, oneshot::Sender<io::Result<()>>),
-    /// Removes the entry at this index and all later entries.
-    Truncate(u64, oneshot::Sender<io::Result<()>>),
-    /// Removes all entries up to and including the given log ID.
-    Purge(v1::LogId, oneshot::Sender<io::Result<()>>),
+    /// A vote, a truncation or a purge, with the channel for its result.
+    Change(Change, oneshot::Sender<io::Result<()>>),
 }
 
 /// Owns the disk and runs jobs in order.
@@ -149,7 +146,6 @@ struct Writer {
     queue: mpsc::Receiver<Job>,
     /// A job that was dequeued while batching appends, and must run next.
     next: Option<Job>,
-
     is_marked: bool,
     shared: Arc<LogShared>,
 }
@@ -192,7 +188,6 @@ impl LogStore {
             disk,
             queue,
             next: None,
-
             is_marked: true,
             shared: Arc::clone(&shared),
         };
@@ -340,12 +335,9 @@ impl LogStore {
             .map_err(|_| io::Error::other("the log writer has stopped"))
     }
 
-    async fn submit_and_wait(
-        &self,
-        job: impl FnOnce(oneshot::Sender<io::Result<()>>) -> Job,
-    ) -> io::Result<()> {
+    async fn submit_and_wait(&self, change: Change) -> io::Result<()> {
         let (done, wait) = oneshot::channel();
-        self.submit(job(done)).await?;
+        self.submit(Job::Change(change, done)).await?;
         wait.await
             .map_err(|_| io::Error::other("the log writer has stopped"))?
     }
@@ -431,7 +423,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let bytes = codec::vote_to(vote).encode_to_vec();
         let begun = self.shared.clock.now();
-        self.submit_and_wait(|done| Job::Vote(bytes, done)).await?;
+        self.submit_and_wait(Change::Vote(bytes)).await?;
         let is_slow = self.latency().is_slow(Duration::ZERO);
         let (mut memory, now) = (self.memory(), self.shared.clock.now());
         memory.vote = Some(*vote);
@@ -489,7 +481,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             lease.log_truncated(from);
         }
         self.memory().entries.split_off(&from);
-        self.submit_and_wait(|done| Job::Truncate(from, done)).await
+        self.submit_and_wait(Change::Truncate(from)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
@@ -499,15 +491,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             memory.entries = kept;
             memory.purged = memory.purged.max(Some(upto));
         }
-        let job = |done| Job::Purge(codec::log_id_to(&upto), done);
+        let purge = Change::Purge(upto.index(), codec::log_id_to(&upto).encode_to_vec());
         // A leader does not wait for the purge, because that would block openraft's heartbeats. On
         // a leader, a purge only frees space. On a follower, it may be part of installing a
         // snapshot.
         let lease = self.shared.lease.get();
         if lease.is_some_and(|lease| !lease.left().is_zero()) {
-            return self.submit(job(oneshot::channel().0)).await;
+            return self.submit(Job::Change(purge, oneshot::channel().0)).await;
         }
-        self.submit_and_wait(job).await
+        self.submit_and_wait(purge).await
     }
 }
 
@@ -533,7 +525,7 @@ impl Writer {
         while let Some(job) = self.next().await {
             let is_sync = !matches!(job, Job::Mark);
             self.begin();
-            self.perform(job).await.respond();
+            self.perform(job).await;
             self.end(is_sync);
         }
         let _too_late_to_report = self.mark();
@@ -559,42 +551,44 @@ impl Writer {
         }
     }
 
-    /// Runs a job, batching consecutive appends. The caller must deliver the result.
-    async fn perform(&mut self, job: Job) -> Performed {
+    /// Runs a job, and delivers its result.
+    async fn perform(&mut self, job: Job) {
         match job {
-            Job::Append(first) => {
-                let mut group = vec![first];
-                while group.len() < GROUP_MAX {
-                    match self.queue.try_recv() {
-                        Ok(Job::Append(next)) => group.push(next),
-                        Ok(other) => {
-                            self.next = Some(other);
-                            break;
-                        }
-                        Err(_) => break,
-                    }
-                }
-                let needs_mark = group.iter().any(|it| it.needs_mark);
-                let (records, callbacks): (Vec<_>, Vec<_>) = group
-                    .into_iter()
-                    .map(|it| (it.records, it.callback))
-                    .unzip();
-                let records = records.into_iter().flatten();
-                let changes = records.map(|(index, record)| Change::Entry(index, record));
-                Performed::Appended(callbacks, self.commit(changes.collect(), needs_mark).await)
-            }
+            Job::Append(first) => self.append(first).await,
             // A failed mark leaves the other copy, and the next sync finds a broken disk.
-            Job::Mark => Performed::Appended(Vec::new(), self.mark()),
-            Job::Vote(bytes, done) => {
-                Performed::Other(done, self.commit(vec![Change::Vote(bytes)], true).await)
+            Job::Mark => drop(self.mark()),
+            Job::Change(change, done) => {
+                let result = self.commit(vec![change], true).await;
+                // The receiver may be gone during shutdown.
+                let _ = done.send(result);
             }
-            Job::Truncate(from, done) => {
-                Performed::Other(done, self.commit(vec![Change::Truncate(from)], true).await)
+        }
+    }
+
+    /// Writes `first` and the appends that are queued right behind it, with one sync.
+    async fn append(&mut self, first: Append) {
+        let mut group = vec![first];
+        while group.len() < GROUP_MAX {
+            match self.queue.try_recv() {
+                Ok(Job::Append(next)) => group.push(next),
+                Ok(other) => {
+                    self.next = Some(other);
+                    break;
+                }
+                Err(_) => break,
             }
-            Job::Purge(upto, done) => {
-                let purge = Change::Purge(upto.index, upto.encode_to_vec());
-                Performed::Other(done, self.commit(vec![purge], true).await)
-            }
+        }
+        let needs_mark = group.iter().any(|it| it.needs_mark);
+        let (mut changes, mut callbacks) = (Vec::new(), Vec::new());
+        for append in group {
+            let records = append.records.into_iter();
+            changes.extend(records.map(|(index, record)| Change::Entry(index, record)));
+            callbacks.push(append.callback);
+        }
+        let result = self.commit(changes, needs_mark).await;
+        let result = result.map_err(|error| error.to_string());
+        for callback in callbacks {
+            callback.io_completed(result.clone().map_err(io::Error::other));
         }
     }
 
@@ -623,33 +617,6 @@ impl Writer {
                 .is_err_and(|it| it.kind() != io::ErrorKind::InvalidData);
             if !may_pass || self.shared.lease.get().is_none() || self.queue.is_closed() {
                 return result;
-            }
-        }
-    }
-}
-
-/// The result of a job, together with the callbacks that wait for it.
-enum Performed {
-    Appended(Vec<IOFlushed<TypeConfig>>, io::Result<()>),
-    Other(oneshot::Sender<io::Result<()>>, io::Result<()>),
-}
-
-impl Performed {
-    fn respond(self) {
-        match self {
-            Self::Appended(callbacks, result) => {
-                let failure = result.err().map(|error| error.to_string());
-                for callback in callbacks {
-                    callback.io_completed(
-                        failure
-                            .as_ref()
-                            .map_or(Ok(()), |error| Err(io::Error::other(error.clone()))),
-                    );
-                }
-            }
-            // The receiver may be gone during shutdown.
-            Self::Other(done, result) => {
-                let _ = done.send(result);
             }
         }
     }

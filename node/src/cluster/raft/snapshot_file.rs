@@ -75,14 +75,7 @@ pub(crate) fn write_parts(
         source,
     };
     let description = codec::meta_to(meta).encode_to_vec();
-    let mut head = Vec::with_capacity(MAGIC.len() + 4 + description.len());
-    head.extend_from_slice(MAGIC);
-    head.extend_from_slice(
-        &u32::try_from(description.len())
-            .unwrap_or(u32::MAX)
-            .to_be_bytes(),
-    );
-    head.extend_from_slice(&description);
+    let len = u32::try_from(description.len()).unwrap_or(u32::MAX);
     let mut digest = Sha256::new();
     atomic_file::write_with(path, 0o644, |file| {
         let (mut buffer, mut written) = (io::BufWriter::with_capacity(64 << 10, file), Ok(()));
@@ -92,7 +85,9 @@ pub(crate) fn write_parts(
                 written = buffer.write_all(part);
             }
         };
-        write(&head);
+        write(MAGIC);
+        write(&len.to_be_bytes());
+        write(&description);
         state(&mut write);
         written?;
         buffer.write_all(&digest.finalize())?;
