@@ -404,7 +404,6 @@ impl Startup {
             lease.clone(),
             store.clone(),
             channels.clone(),
-            host,
         );
         let pause = network.pause();
         let ended = |error: &dyn fmt::Display| ExitReason::ConsensusEnded(error.to_string());

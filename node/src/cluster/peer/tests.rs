@@ -702,7 +702,6 @@ impl Member {
             lease.clone(),
             store.clone(),
             channels,
-            &host,
         );
         let config = Arc::new(timing.raft_config(host.log_limits()).validate().unwrap());
         let raft = Raft::new(id, config, network, store.clone(), state_machine.clone());

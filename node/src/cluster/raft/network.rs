@@ -8,7 +8,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::Clock;
 use failover::lease::Round;
 use failover::suspicion::ELECTION_WAIT_MAX;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
@@ -40,7 +39,6 @@ use super::{Atm, LogId, LogStore, Snapshot, TypeConfig, Vote, batch_epoch};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::replica::SnapshotImage;
 use crate::cluster::rpc::channels::{self, Channels};
-use crate::host::Host;
 
 /// The snapshot bytes per message. A chunk takes a few milliseconds at 1 Gbit/s, so it does not
 /// hold up heartbeats on other connections.
@@ -65,7 +63,6 @@ pub(crate) struct PeerNetwork {
     lease: LeaseKeeper,
     store: LogStore,
     channels: Channels,
-    clock: Arc<dyn Clock>,
     pause: HeartbeatPause,
 }
 
@@ -76,7 +73,6 @@ impl PeerNetwork {
         lease: LeaseKeeper,
         store: LogStore,
         channels: Channels,
-        host: &Arc<dyn Host>,
     ) -> Self {
         Self {
             me,
@@ -84,7 +80,6 @@ impl PeerNetwork {
             lease,
             store,
             channels,
-            clock: host.clock(),
             pause: HeartbeatPause::default(),
         }
     }
@@ -98,14 +93,20 @@ impl PeerNetwork {
     /// Reads the clock. This is a method because a closure that captures only the field is not
     /// `Send`.
     fn now(&self) -> Instant {
-        self.clock.now()
+        self.lease.clock.now()
     }
 
     fn start_round(&self, leader: &Vote) -> Round {
         self.lease.start_round(leader.leader_id().term)
     }
+}
 
-    fn connect(&self, target: u64, node: &Atm) -> PeerConnection {
+impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
+    type Network = PeerConnection;
+
+    // openraft requests separate clients for heartbeats and snapshots. Each gets its own
+    // connection, so bulk data never delays a heartbeat.
+    async fn new_client(&mut self, target: u64, node: &Atm) -> PeerConnection {
         PeerConnection {
             atm: node.clone(),
             from: self.clone(),
@@ -116,16 +117,6 @@ impl PeerNetwork {
             client: None,
             tried: None,
         }
-    }
-}
-
-impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
-    type Network = PeerConnection;
-
-    // openraft requests separate clients for heartbeats and snapshots. Each gets its own
-    // connection, so bulk data never delays a heartbeat.
-    async fn new_client(&mut self, target: u64, node: &Atm) -> PeerConnection {
-        self.connect(target, node)
     }
 }
 
@@ -238,29 +229,49 @@ impl PeerConnection {
         response.map_err(|why| self.reject(&why))
     }
 
-    async fn ask_for_vote(
-        &mut self,
-        request: &VoteRequest<TypeConfig>,
-        deadline: Duration,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let term = request.vote.leader_id().term;
-        self.from.lease.campaign_started(term);
-        let mut client = self.client()?;
-        let reply = self
-            .call(
-                RPCTypes::Vote,
-                deadline,
-                client.vote(codec::vote_request_to(&self.to, request)),
-            )
-            .await?;
-        let age = Duration::from_nanos(reply.age_ns);
-        let response = self.voted(term, reply)?;
-        if response.is_granted_to(&request.vote) {
-            self.from
-                .lease
-                .grant_received(term, NodeId(self.to.target), age);
+    /// Waits for the next response of an append stream. Returns `None` at the end of the stream.
+    async fn next_reply(
+        &self,
+        replies: &mut tonic::Streaming<v1::AppendResponse>,
+        sent: &Sent,
+    ) -> Result<Option<v1::AppendResponse>, RPCError<TypeConfig>> {
+        loop {
+            if let Ok(message) = tokio::time::timeout(APPEND_TIMEOUT, replies.message()).await {
+                return message.map_err(|status| refused(&status));
+            }
+            // Ignore the timeout unless the oldest pending append has waited for the full
+            // `APPEND_TIMEOUT`.
+            let oldest = sent.lock().front().map(|pending| pending.round.sent);
+            if oldest.is_some_and(|at| self.from.now().saturating_since(at) >= APPEND_TIMEOUT) {
+                return Err(self.timed_out(RPCTypes::AppendEntries, APPEND_TIMEOUT));
+            }
         }
-        Ok(response)
+    }
+
+    /// Validates the response to the oldest pending append, and reports it to the lease.
+    fn record_reply(
+        &self,
+        reply: v1::AppendResponse,
+        sent: &Sent,
+    ) -> Result<codec::AppendOutcome, Implausible> {
+        let (is_syncing, report) = (reply.syncing, codec::standalone_report_from(&reply));
+        let Pending { round, last } = sent.lock().pop_front().ok_or(Implausible::Acknowledged)?;
+        let mut outcome = codec::append_reply_from(reply)?;
+        match &mut outcome {
+            Ok(matching) => plausible::acknowledgement(last, *matching)?,
+            Err(AppendError::HigherVote(vote)) => *vote = self.held(round.term, *vote)?,
+            Err(AppendError::Conflict { .. }) => {}
+        }
+        if !matches!(outcome, Err(AppendError::HigherVote(_))) {
+            // A conflict also acknowledges the round: the follower accepts this leader, although
+            // its log differs.
+            let (lease, follower) = (&self.from.lease, NodeId(self.to.target));
+            lease.round_acknowledged(round, follower, report);
+            if !is_syncing {
+                lease.round_synced(follower, round.sent);
+            }
+        }
+        Ok(outcome)
     }
 }
 
@@ -349,7 +360,18 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         // The voter syncs before it replies. A late vote counts until the next election begins.
         let deadline = option.soft_ttl().max(ELECTION_WAIT_MAX);
-        self.ask_for_vote(&request, deadline).await
+        let term = request.vote.leader_id().term;
+        self.from.lease.campaign_started(term);
+        let mut client = self.client()?;
+        let call = client.vote(codec::vote_request_to(&self.to, &request));
+        let reply = self.call(RPCTypes::Vote, deadline, call).await?;
+        let age = Duration::from_nanos(reply.age_ns);
+        let response = self.voted(term, reply)?;
+        if response.is_granted_to(&request.vote) {
+            let voter = NodeId(self.to.target);
+            self.from.lease.grant_received(term, voter, age);
+        }
+        Ok(response)
     }
 
     async fn pre_vote(
@@ -420,68 +442,23 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
 }
 
 /// Returns the responses of one append stream, in order. Each acknowledgement reaches the lease
-/// before it reaches openraft.
+/// before it reaches openraft. The stream ends at the first error.
 fn responses<'s>(
     link: &'s PeerConnection,
     replies: tonic::Streaming<v1::AppendResponse>,
     sent: Sent,
 ) -> impl Stream<Item = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>> + 's {
-    stream::unfold(Some((replies, sent)), move |open| async move {
-        let (mut replies, sent) = open?;
-        let message = loop {
-            match tokio::time::timeout(APPEND_TIMEOUT, replies.message()).await {
-                Ok(message) => break message,
-                // Ignore the timeout unless the oldest pending append has waited for the full
-                // `APPEND_TIMEOUT`.
-                Err(_)
-                    if oldest(&sent)
-                        .is_none_or(|at| link.from.now().saturating_since(at) < APPEND_TIMEOUT) => {
-                }
-                Err(_) => {
-                    return Some((
-                        Err(link.timed_out(RPCTypes::AppendEntries, APPEND_TIMEOUT)),
-                        None,
-                    ));
-                }
-            }
+    stream::try_unfold(Some((replies, sent)), move |open| async move {
+        let Some((mut replies, sent)) = open else {
+            return Ok::<_, RPCError<TypeConfig>>(None);
         };
-        let reply = match message {
-            Ok(None) => return None,
-            Err(status) => return Some((Err(refused(&status)), None)),
-            Ok(Some(reply)) => reply,
+        let Some(reply) = link.next_reply(&mut replies, &sent).await? else {
+            return Ok(None);
         };
-        let (is_syncing, report) = (reply.syncing, codec::standalone_report_from(&reply));
-        let pending = sent.lock().pop_front();
-        let answered = pending
-            .ok_or(Implausible::Acknowledged)
-            .and_then(|pending| {
-                let Pending { round, last } = pending;
-                let mut outcome = codec::append_reply_from(reply)?;
-                match &mut outcome {
-                    Ok(matching) => plausible::acknowledgement(last, *matching)?,
-                    Err(AppendError::HigherVote(vote)) => *vote = link.held(round.term, *vote)?,
-                    Err(AppendError::Conflict { .. }) => {}
-                }
-                Ok((round, outcome))
-            });
-        let (round, outcome) = match answered {
-            Ok(answered) => answered,
-            Err(why) => return Some((Err(link.reject(&why)), None)),
-        };
-        if !matches!(outcome, Err(AppendError::HigherVote(_))) {
-            // A conflict also acknowledges the round: the follower accepts this leader, although
-            // its log differs.
-            link.from
-                .lease
-                .round_acknowledged(round, NodeId(link.to.target), report);
-            if !is_syncing {
-                link.from
-                    .lease
-                    .round_synced(NodeId(link.to.target), round.sent);
-            }
-        }
+        let outcome = link.record_reply(reply, &sent);
+        let outcome = outcome.map_err(|why| link.reject(&why))?;
         let next = outcome.is_ok().then_some((replies, sent));
-        Some((Ok(outcome), next))
+        Ok(Some((outcome, next)))
     })
 }
 
@@ -498,10 +475,6 @@ fn until_stuck(
         let is_stuck = request.entries.is_empty() && request.leader_commit > request.prev_log_id;
         Some((request, (!is_stuck).then_some(requests)))
     })
-}
-
-fn oldest(sent: &Sent) -> Option<Instant> {
-    sent.lock().front().map(|pending| pending.round.sent)
 }
 
 fn snapshot_chunks(
