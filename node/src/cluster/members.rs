@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
-use crate::cluster::raft::{Atm, LogId, Metrics};
+use crate::cluster::raft::{Atm, LogId, Metrics, matched, voters};
 use crate::cluster_file::{peer_addrs, peer_addrs_of};
 use crate::timing::{TICK, next_poll};
 
@@ -175,10 +175,6 @@ impl Members {
                     .has_synced_ack(NodeId(*id), self.node.timing.election_max))
             .then_some(())
         };
-        let matched = |id: &u64| {
-            let known = metrics.replication.as_ref()?;
-            known.get(id).copied().flatten().map(|id| id.index())
-        };
         let known: BTreeSet<&str> = membership
             .nodes()
             .map(|(_, atm)| atm.incarnation.as_str())
@@ -201,7 +197,7 @@ impl Members {
             let member = MemberStatus {
                 peer_addr: peer_addr(atm),
                 reachable: is_me || has_contact(id).is_some(),
-                caught_up: is_me || matched(id).is_some_and(|at| at + LAG_MAX >= last),
+                caught_up: is_me || matched(&metrics, *id).is_some_and(|at| at + LAG_MAX >= last),
                 is_stopping: (is_me && stops.is_own()) || stops.contains(NodeId(*id)),
             };
             (NodeId(*id), member)
@@ -211,7 +207,7 @@ impl Members {
             me: self.node.id,
             wanted,
             members,
-            voters: crate::cluster::raft::voters(membership),
+            voters: voters(membership),
             waiting,
             damaged,
         };

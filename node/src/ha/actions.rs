@@ -14,7 +14,8 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, trace, warn};
 
-use super::driver::{Driver, matched};
+use super::driver::Driver;
+use crate::cluster::raft::matched;
 use crate::cluster::raft::plausible::Known;
 use crate::cluster::sync_latency::SLOW;
 use crate::reconcile::standby;

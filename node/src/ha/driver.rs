@@ -28,8 +28,7 @@ use super::link::Survey;
 use super::reports::Reporter;
 use crate::cluster::Node;
 use crate::cluster::peer_table::read_fitness;
-use crate::cluster::raft::plausible::Known;
-use crate::cluster::raft::{QUEUE_MAX, RoleMetrics, StoredMembership, voters};
+use crate::cluster::raft::{QUEUE_MAX, RoleMetrics, StoredMembership, matched, voters};
 use crate::cluster::sync_latency::SLOW;
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
@@ -277,18 +276,6 @@ fn read_role(roles: &RoleMetrics) -> impl PartialEq + use<> {
     let mut role = roles.borrow_watched().clone();
     role.last_leader_contact = None;
     role
-}
-
-/// Returns the index of the last entry that `member` has acknowledged to this leader.
-pub(super) fn matched(metrics: &Known, member: u64) -> Option<u64> {
-    Some(
-        metrics
-            .replication
-            .as_ref()?
-            .get(&member)?
-            .as_ref()?
-            .index(),
-    )
 }
 
 fn with_checks(fitness: Fitness, checks: &[v1::TrackedCheck]) -> Fitness {

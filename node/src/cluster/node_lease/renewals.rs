@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::info;
 
 use crate::cluster::Node;
-use crate::cluster::raft::RoleMetrics;
+use crate::cluster::raft::RaftRole;
 use crate::cluster::raft::codec::age_to;
 
 /// The longest lease that a renewal may request. It covers every valid configuration, and keeps the
@@ -144,27 +144,19 @@ async fn hand_over(node: &Node, engine: &Handle) {
 /// Sends the renewals. Returns when Raft has stopped.
 pub(super) async fn send(node: &Node) {
     let mut metrics = node.raft.server_metrics();
-    let read_members = |metrics: &RoleMetrics| {
-        let metrics = metrics.borrow_watched();
-        let members = metrics.membership_config.nodes();
+    let read_members = |role: &RaftRole| {
+        let members = role.membership_config.nodes();
         let members = members.map(|(id, atm)| (NodeId(*id), atm.name.clone()));
         members.collect::<Vec<_>>()
     };
     loop {
-        let members = read_members(&metrics);
+        let members = read_members(&metrics.borrow_watched());
         // Include learners, so that the lease already has their grants when they become voters.
         let sending = join_all(members.iter().map(|(id, name)| send_to(node, *id, name)));
-        let changed = async {
-            while read_members(&metrics) == members {
-                if metrics.changed().await.is_err() {
-                    return false;
-                }
-            }
-            true
-        };
+        let differs = |role: &RaftRole| read_members(role) != members;
         tokio::select! {
             _ = sending, if !members.is_empty() => return,
-            is_running = changed => if !is_running { return },
+            changed = metrics.wait_until(differs) => if changed.is_err() { return },
         }
     }
 }

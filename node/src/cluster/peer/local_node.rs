@@ -25,7 +25,7 @@ use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::HELLO_TIMEOUT;
 use crate::cluster::peer_table::PeerTable;
 use crate::cluster::planned_stop::PlannedStops;
-use crate::cluster::raft::{Atm, Raft};
+use crate::cluster::raft::{Atm, Raft, matched};
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::{PeerHint, Unauthorized};
 use crate::cluster::survey::Survey;
@@ -447,11 +447,8 @@ impl Participation {
                 .is_old_copy(node, request.start_count, &request.start_id)
         });
         let is_shorter = request.last_log_index.is_some_and(|end| {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let replication = metrics.replication.as_ref();
-            let had = replication.and_then(|known| known.get(&request.node).copied().flatten());
-            had.is_some_and(|had| had.index() > end)
+            let had = matched(&self.raft.metrics().borrow_watched(), request.node);
+            had.is_some_and(|had| had > end)
         });
         if is_older || is_shorter {
             return MemberStatus::StaleData;

@@ -111,12 +111,12 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub(crate) type Metrics =
     openraft::type_config::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
 
+/// The role, the vote and the membership.
+pub(crate) type RaftRole = openraft::metrics::RaftServerMetrics<TypeConfig>;
+
 /// A watch receiver for the role, vote and membership. On a follower, it also wakes for every
 /// append, so compare the value of interest before doing any work.
-pub(crate) type RoleMetrics = openraft::type_config::alias::WatchReceiverOf<
-    TypeConfig,
-    openraft::metrics::RaftServerMetrics<TypeConfig>,
->;
+pub(crate) type RoleMetrics = openraft::type_config::alias::WatchReceiverOf<TypeConfig, RaftRole>;
 
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
@@ -188,6 +188,12 @@ fn joint_voters(membership: &Membership) -> failover::lease::Voters {
         .iter()
         .map(|set| set.iter().copied().map(NodeId).collect())
         .collect()
+}
+
+/// Returns the index of the last entry that `member` has acknowledged to this leader.
+pub(crate) fn matched(metrics: &plausible::Known, member: u64) -> Option<u64> {
+    let last = metrics.replication.as_ref()?.get(&member)?;
+    last.map(|id| id.index())
 }
 
 /// Returns the proposer's epoch if `entry` has sync records.

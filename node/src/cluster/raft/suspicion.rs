@@ -13,9 +13,7 @@ use failover::suspicion::{Candidacy, FailureDetector, LogEnd};
 use model::Instant;
 use model::ids::NodeId;
 use openraft::async_runtime::WatchReceiver;
-use openraft::metrics::RaftServerMetrics;
 use openraft::raft::TransferLeaderRequest;
-use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
 use proto::peer::v1;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
@@ -25,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tracing::{info, warn};
 
-use super::{Atm, TypeConfig, Vote, codec, voters};
+use super::{Atm, RoleMetrics, Vote, codec, voters};
 use crate::cluster::Node;
 use crate::cluster::rpc::channels;
 
@@ -80,8 +78,6 @@ pub(crate) struct LeaderMonitor {
     /// Suspicions received from other voters.
     pub(crate) received: mpsc::Receiver<Suspicion>,
 }
-
-type ServerMetrics = WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 
 /// The leader that this ATM follows.
 struct FollowedLeader {
@@ -152,7 +148,7 @@ impl LeaderMonitor {
     /// Updates the current leader and the voters from the Raft metrics.
     fn observe(
         &self,
-        metrics: &ServerMetrics,
+        metrics: &RoleMetrics,
         rules: &mut FailureDetector,
         leader: &mut Option<FollowedLeader>,
     ) {
@@ -178,7 +174,7 @@ impl LeaderMonitor {
     /// Keeps one watch connection open to each other member.
     fn connect_peers(
         &self,
-        metrics: &ServerMetrics,
+        metrics: &RoleMetrics,
         peers: &mut BTreeMap<u64, Peer>,
         refuse: &mpsc::Sender<Refused>,
     ) {
@@ -229,13 +225,7 @@ impl LeaderMonitor {
         resend: Duration,
     ) -> Wake {
         let now = self.node.clock.now();
-        let last_contact = self
-            .node
-            .lease
-            .last_append()
-            .unwrap_or_default()
-            .max(leader.since);
-        let refused = leader.refused.is_some_and(|at| at >= last_contact);
+        let (last_contact, refused) = self.last_contact(leader);
         let silence = now.saturating_since(last_contact);
         if !refused && silence < self.node.timing.detection {
             rules.set_own_suspicion(None);
@@ -255,21 +245,23 @@ impl LeaderMonitor {
             );
         }
         rules.set_own_suspicion(Some(self.candidacy()));
-        match leader.sent_at {
-            Some(at) if now.saturating_since(at) < resend => Wake {
-                now,
-                until: at + resend,
-                send_due: false,
-            },
-            _ => {
-                leader.sent_at = Some(now);
-                Wake {
-                    now,
-                    until: now + resend,
-                    send_due: true,
-                }
-            }
+        leader
+            .sent_at
+            .take_if(|at| now.saturating_since(*at) >= resend);
+        let send_due = leader.sent_at.is_none();
+        Wake {
+            now,
+            until: *leader.sent_at.get_or_insert(now) + resend,
+            send_due,
         }
+    }
+
+    /// Returns the time of the last contact with the leader, and whether its host has refused a
+    /// connection since.
+    fn last_contact(&self, leader: &FollowedLeader) -> (Instant, bool) {
+        let appended = self.node.lease.last_append().unwrap_or_default();
+        let contact = appended.max(leader.since);
+        (contact, leader.refused.is_some_and(|at| at >= contact))
     }
 
     fn candidacy(&self) -> Candidacy {
@@ -285,13 +277,7 @@ impl LeaderMonitor {
     fn log_end(&self) -> LogEnd {
         let metrics = self.node.raft.data_metrics();
         let metrics = metrics.borrow_watched();
-        metrics
-            .last_log
-            .as_ref()
-            .map_or_else(LogEnd::default, |id| LogEnd {
-                term: id.committed_leader_id().term,
-                index: id.index(),
-            })
+        codec::log_end_from(metrics.last_log.as_ref().map(codec::log_id_to))
     }
 
     /// Sends the suspicion to every peer except the leader. Failures are ignored, because it is
@@ -325,26 +311,17 @@ impl LeaderMonitor {
     /// different leader by now.
     async fn start_election(&self, leader: &FollowedLeader, suspecting: Vec<NodeId>) {
         let name = self.node.name_of(leader.id);
-        let last_contact = self
-            .node
-            .lease
-            .last_append()
-            .unwrap_or_default()
-            .max(leader.since);
+        let (last_contact, refused) = self.last_contact(leader);
         let by: Vec<String> = suspecting
             .into_iter()
             .map(|id| self.node.name_of(id))
             .collect();
         let by = by.join(" and ");
-        let why = if leader.refused.is_some_and(|at| at >= last_contact) {
+        let why = if refused {
             format!("the host of {name} refuses connections to its atmd, according to {by}")
         } else {
-            let silent_ms = self
-                .node
-                .clock
-                .now()
-                .saturating_since(last_contact)
-                .as_millis();
+            let silence = self.node.clock.now().saturating_since(last_contact);
+            let silent_ms = silence.as_millis();
             format!("{name} was silent for {silent_ms} ms, according to {by}")
         };
         info!(why, "a quorum suspects the leader; starting an election");

@@ -14,7 +14,7 @@ use proto::peer::v1;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use crate::cluster::raft::StoredCommand;
+use crate::cluster::raft::{RaftRole, StoredCommand};
 use crate::cluster::{Node, ProposeError};
 
 /// The leader's timeout for a member's proposal. The member has its own, shorter timeout.
@@ -99,17 +99,12 @@ impl Node {
                 sleep(RETRY).await;
                 continue;
             }
-            let replaced = async {
-                while metrics.borrow_watched().current_leader == leader {
-                    if metrics.changed().await.is_err() {
-                        return Err(ProposeError::Raft("Raft has stopped".to_owned()));
-                    }
-                }
-                Ok(())
-            };
+            let is_replaced = move |role: &RaftRole| role.current_leader != leader;
             tokio::select! {
                 () = self.state_machine.forked() => {}
-                outcome = replaced => outcome?,
+                replaced = metrics.wait_until(is_replaced) => if replaced.is_err() {
+                    return Err(ProposeError::Raft("Raft has stopped".to_owned()));
+                },
                 outcome = self.send_to_leader(leader, stored, timeout, is_committed) => outcome?,
             }
         }
