@@ -443,24 +443,15 @@ impl LocalNode {
 
 /// Returns true if no peer knows this member and the peers that responded form a majority together
 /// with this ATM. A peer that did not respond might know it.
-fn is_unknown(
-    member: &Member,
-    replies: &[(PeerClient, Result<v1::HelloResponse, Status>)],
-) -> bool {
-    let nodes = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+fn is_unknown(member: &Member, replies: &HelloResults) -> bool {
+    let mut answers = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+    let is_majority = 1 + answers.clone().count() > replies.len().div_ceil(2);
     // Compare cluster IDs, because a cluster that was founded concurrently uses the same node IDs.
-    let is_foreign =
-        |reply: &v1::HelloResponse| !reply.group.is_empty() && reply.group != member.group();
-    let nodes = nodes.map(|reply| {
-        if is_foreign(reply) {
-            0
-        } else {
-            reply.caller_node
-        }
-    });
-    let unaware = 1 + nodes.clone().filter(|node| *node != member.node).count();
-    let is_known = nodes.clone().any(|node| node == member.node);
-    !is_known && unaware > replies.len().div_ceil(2)
+    let knows_member = |reply: &v1::HelloResponse| {
+        reply.caller_node == member.node
+            && (reply.group.is_empty() || reply.group == member.group())
+    };
+    is_majority && !answers.any(knows_member)
 }
 
 /// Initializes Raft once a majority of all ATMs has joined the new cluster. At most one cluster can

@@ -32,7 +32,7 @@ impl Drop for DataDir {
 }
 
 /// The contents of `identity.toml`.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 struct StoredIdentity {
     format: u32,
@@ -111,14 +111,20 @@ impl StoredIdentity {
             format: FORMAT,
             name: name.into(),
             incarnation: format!("{:016x}-{:016x}", random(), random()),
-            starts: 0,
-            left: false,
-            joins_only: false,
-            founds_alone: false,
-            address: None,
-            damage: None,
-            member: None,
+            ..Self::default()
         }
+    }
+
+    /// Fails if this identity, which is stored in `directory`, is not that of the ATM `name`.
+    fn check_name(&self, directory: &Path, name: &str) -> Result<(), DataDirError> {
+        if self.name == name {
+            return Ok(());
+        }
+        Err(DataDirError::Foreign {
+            path: directory.to_owned(),
+            owner: self.name.clone(),
+            name: name.into(),
+        })
     }
 }
 
@@ -195,47 +201,34 @@ impl DataDir {
         name: &str,
         random: impl Fn() -> u64,
     ) -> Result<Self, DataDirError> {
-        let io_error = |path: &Path| {
-            let path = path.to_owned();
-            move |source| DataDirError::Io { path, source }
-        };
         let lock = lock(path)?;
         let damaged = |what: String| DataDirError::Damaged {
             path: path.to_owned(),
             what,
         };
-        let identity = match load(path)? {
+        let known = load(path)?;
+        if let Some(member) = known.as_ref().and_then(|known| known.member.as_ref()) {
+            member.format_level.check().map_err(|source| {
+                let path = path.to_owned();
+                DataDirError::Newer { path, source }
+            })?;
+        }
+        let identity = match known {
+            Some(former) if former.left => {
+                move_away(path).map_err(|source| io_error(path, source))?;
+                let identity = StoredIdentity {
+                    joins_only: former.joins_only,
+                    damage: former.damage,
+                    // Keep the address, so that a clone with a damaged copy cannot replace the
+                    // original.
+                    address: former.address,
+                    ..StoredIdentity::new(name, random)
+                };
+                store(path, &identity)?;
+                identity
+            }
             Some(identity) => {
-                if let Some(member) = &identity.member {
-                    member.format_level.check().map_err(|source| {
-                        let path = path.to_owned();
-                        DataDirError::Newer { path, source }
-                    })?;
-                }
-                if identity.left {
-                    move_away(path).map_err(io_error(path))?;
-                    let identity = StoredIdentity {
-                        joins_only: identity.joins_only,
-                        damage: identity.damage,
-                        // Keep the address, so that a clone with a damaged copy cannot replace the
-                        // original.
-                        address: identity.address,
-                        ..StoredIdentity::new(name, random)
-                    };
-                    store(path, &identity)?;
-                    return Ok(Self {
-                        path: path.to_owned(),
-                        identity,
-                        lock,
-                    });
-                }
-                if identity.name != name {
-                    return Err(DataDirError::Foreign {
-                        path: path.to_owned(),
-                        owner: identity.name,
-                        name: name.into(),
-                    });
-                }
+                identity.check_name(path, name)?;
                 if identity.member.is_some() && !path.join("log").exists() {
                     return Err(damaged(
                         "its log is gone, and with it the votes this ATM gave".into(),
@@ -406,14 +399,7 @@ pub(crate) fn member_address(directory: &Path) -> Option<IpAddr> {
 
 /// Fails if `directory` belongs to an ATM other than `name`. Takes no lock.
 pub(crate) fn check_owner(directory: &Path, name: &str) -> Result<(), DataDirError> {
-    match peek(directory) {
-        Some(identity) if identity.name != name => Err(DataDirError::Foreign {
-            path: directory.to_owned(),
-            owner: identity.name,
-            name: name.into(),
-        }),
-        Some(_) | None => Ok(()),
-    }
+    peek(directory).map_or(Ok(()), |identity| identity.check_name(directory, name))
 }
 
 /// Reads the identity without the lock. Returns `None` if the next start would not use it.
@@ -520,12 +506,13 @@ fn save(directory: &Path, name: &str, content: impl AsRef<[u8]>) -> io::Result<(
     }
 }
 
+fn io_error(path: &Path, source: io::Error) -> DataDirError {
+    let path = path.to_owned();
+    DataDirError::Io { path, source }
+}
+
 /// Creates the directory if necessary, and locks it.
 fn lock(directory: &Path) -> Result<File, DataDirError> {
-    let io_error = |path: &Path, source| DataDirError::Io {
-        path: path.to_owned(),
-        source,
-    };
     create_private(directory).map_err(|source| io_error(directory, source))?;
     let path = directory.join("lock");
     let lock = try_lock(&path).map_err(|source| io_error(&path, source))?;
@@ -577,10 +564,7 @@ fn store(directory: &Path, identity: &StoredIdentity) -> Result<(), DataDirError
     let padding = " ".repeat(20 - identity.starts.to_string().len());
     let saved =
         text.and_then(|text| save(directory, "identity.toml", format!("{text}{padding}\n")));
-    saved.map_err(|source| DataDirError::Io {
-        path: directory.join("identity.toml"),
-        source,
-    })
+    saved.map_err(|source| io_error(&directory.join("identity.toml"), source))
 }
 
 #[cfg(test)]
