@@ -13,7 +13,7 @@ use failover::lease::Voters;
 use failover::members::MembershipView;
 use model::ids::NodeId;
 use openraft::async_runtime::WatchReceiver;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use proto::peer::v1;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -56,12 +56,12 @@ impl PlannedStops {
 
     /// Returns true if another member has announced its stop, and has not started again since.
     pub(crate) fn contains(&self, member: NodeId) -> bool {
-        self.others().contains_key(&member)
+        self.others.lock().contains_key(&member)
     }
 
     /// Records a member's Hello request. Returns true if the member has been released.
     pub(crate) fn record(&self, member: NodeId, start_count: u64, is_stopping: bool) -> bool {
-        let mut others = self.others();
+        let mut others = self.others.lock();
         // Only a higher start count clears a stop, because requests can arrive out of order.
         others.retain(|id, stop| *id != member || stop.start_count >= start_count);
         if !is_stopping {
@@ -77,7 +77,7 @@ impl PlannedStops {
 
     /// Releases the ATMs that may stop according to `view`, and forgets former members.
     pub(crate) fn release(&self, view: &MembershipView) {
-        self.others().retain(|id, stop| {
+        self.others.lock().retain(|id, stop| {
             stop.is_released = view.may_stop(*id);
             view.members.contains_key(id)
         });
@@ -86,10 +86,6 @@ impl PlannedStops {
     /// Waits until an ATM asks to be released.
     pub(crate) async fn asked(&self) {
         self.news.notified().await;
-    }
-
-    fn others(&self) -> MutexGuard<'_, BTreeMap<NodeId, Stop>> {
-        self.others.lock()
     }
 }
 
@@ -183,7 +179,7 @@ mod tests {
     fn a_release_holds_for_one_run() {
         let (stops, member) = (PlannedStops::default(), NodeId(2));
         stops.record(member, 7, true);
-        stops.others().get_mut(&member).unwrap().is_released = true;
+        stops.others.lock().get_mut(&member).unwrap().is_released = true;
         assert!(stops.record(member, 7, true));
         assert!(!stops.record(member, 8, true));
     }

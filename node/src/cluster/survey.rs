@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Node;
@@ -46,16 +46,12 @@ impl Survey {
     /// Returns an index that this ATM had applied at least a second ago. An ATM that has not
     /// reached this index is lagging. Later entries may simply still be in flight.
     pub(crate) fn settled_index(&self) -> u64 {
-        self.results().applied[0]
+        self.0.lock().applied[0]
     }
 
     /// Returns why the last probe of the disk failed, if it did.
     pub(crate) fn disk_fault(&self) -> Option<String> {
-        self.results().disk_fault.clone()
-    }
-
-    fn results(&self) -> MutexGuard<'_, Results> {
-        self.0.lock()
+        self.0.lock().disk_fault.clone()
     }
 }
 
@@ -68,7 +64,7 @@ async fn sample_index(node: &Node) {
     let mut applied = [0; 2];
     loop {
         applied = [applied[1], node.state_machine.read_at(|_, index| index)];
-        node.local.survey.results().applied = applied;
+        node.local.survey.0.lock().applied = applied;
         next_poll(&*node.clock, SAMPLE_INTERVAL).await;
     }
 }
@@ -80,7 +76,7 @@ fn may_any_disk_be_slow(node: &Node) -> bool {
 }
 
 async fn probe_disk(node: &Node, host: &dyn Host, data_dir: &Path) {
-    let report = |fault| node.local.survey.results().disk_fault = fault;
+    let report = |fault| node.local.survey.0.lock().disk_fault = fault;
     loop {
         let due = Instant::now() + DISK_INTERVAL;
         sleep(SLOW_DISK_INTERVAL).await;

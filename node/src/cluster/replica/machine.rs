@@ -20,7 +20,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::Clock;
 use failover::lease::Voters;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, TryStreamExt};
@@ -122,7 +121,6 @@ struct MachineShared {
     core: Mutex<Core>,
     packets: Arc<dyn Applied>,
     host: Arc<dyn Host>,
-    clock: Arc<dyn Clock>,
     snapshot_path: PathBuf,
     /// Serializes snapshot writes. openraft may install a snapshot while it builds one, and the
     /// older one must not be written last.
@@ -177,7 +175,6 @@ impl StateMachine {
             shared: Arc::new(MachineShared {
                 core: Mutex::new(core),
                 packets,
-                clock: host.clock(),
                 host,
                 snapshot_path,
                 writing: Default::default(),
@@ -260,14 +257,10 @@ impl StateMachine {
     /// snapshot or while a fork exists.
     pub(crate) fn outcome_of(&self, command: StoredCommand) -> oneshot::Receiver<(Response, u64)> {
         let (sender, outcome) = oneshot::channel();
-        let mut proposed = self.proposed();
+        let mut proposed = self.shared.proposed.lock();
         proposed.retain(|(_, sender)| !sender.is_closed());
         proposed.push((command, sender));
         outcome
-    }
-
-    fn proposed(&self) -> MutexGuard<'_, Vec<Proposed>> {
-        self.shared.proposed.lock()
     }
 
     /// Returns all members of the cluster, both voters and learners.
@@ -430,7 +423,7 @@ impl StateMachine {
         if !matches!(response, Response::Connections { .. }) {
             self.announce();
         }
-        let mut proposed = self.proposed();
+        let mut proposed = self.shared.proposed.lock();
         for (_, proposer) in proposed.extract_if(.., |it| Some(&it.0) == stored.as_ref()) {
             let _timed_out = proposer.send((response.clone(), id.index()));
         }
@@ -475,7 +468,7 @@ impl StateMachine {
         let response = core.state.apply(command);
         core.applied = Some(id);
         if let Response::EpochBegun { epoch, .. } = &response {
-            let now_ns = self.shared.clock.now().as_nanos();
+            let now_ns = self.shared.host.clock().now().as_nanos();
             let atm = core
                 .state
                 .leader_epoch()

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use failover::members::PeerAddr;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use proto::admin::v1::admin_service_client::AdminServiceClient;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use proto::server::v1::plan_service_client::PlanServiceClient;
@@ -93,7 +93,7 @@ impl Channels {
     /// Replaces the known Peer addresses. The caller must list configured addresses before those
     /// from the Raft membership.
     pub(crate) fn set_addresses(&self, peer_addrs: impl IntoIterator<Item = PeerAddr>) {
-        let mut atms = self.atms();
+        let mut atms = self.atms.lock();
         let mut before = std::mem::take(&mut *atms);
         for PeerAddr { name, address } in peer_addrs {
             let answered = before
@@ -109,7 +109,7 @@ impl Channels {
 
     /// Returns the configured address of an ATM, or `given` if the ATM is unknown.
     pub(crate) fn find(&self, name: &str, given: &str) -> String {
-        let atms = self.atms();
+        let atms = self.atms.lock();
         let known = atms.get(name).and_then(|addresses| addresses.known.first());
         known.map_or(given, String::as_str).to_owned()
     }
@@ -117,7 +117,7 @@ impl Channels {
     /// Returns the address from which an ATM last responded, if that address is still listed.
     /// Otherwise falls back to [`find`](Self::find).
     pub(crate) fn reach(&self, name: &str, given: &str) -> String {
-        let atms = self.atms();
+        let atms = self.atms.lock();
         let addresses = atms.get(name);
         let answered = addresses.and_then(|addresses| {
             let answered = addresses.answered.as_ref()?;
@@ -129,14 +129,14 @@ impl Channels {
 
     /// Returns another address to try when an ATM does not respond at `address`.
     pub(crate) fn elsewhere(&self, name: &str, address: &str) -> Option<String> {
-        let atms = self.atms();
+        let atms = self.atms.lock();
         let mut known = atms.get(name)?.known.iter();
         known.find(|known| *known != address).cloned()
     }
 
     /// Records that an ATM responded at `address`.
     pub(crate) fn record_response(&self, name: &str, address: &str) {
-        if let Some(addresses) = self.atms().get_mut(name)
+        if let Some(addresses) = self.atms.lock().get_mut(name)
             && addresses.answered.as_deref() != Some(address)
         {
             addresses.answered = Some(address.to_owned());
@@ -151,10 +151,6 @@ impl Channels {
     /// Returns the connection to use for the ATM `name` if new connections to it fail.
     pub(crate) fn shared(&self, name: &str) -> Option<PeerServiceClient<Channel>> {
         self.shared.lock().get(name).cloned()
-    }
-
-    fn atms(&self) -> MutexGuard<'_, BTreeMap<String, KnownAddresses>> {
-        self.atms.lock()
     }
 
     /// Creates a channel to another ATM's Peer port. It connects on first use and reconnects after
