@@ -1,5 +1,6 @@
 //! The daemon's fatal errors, with their messages and exit codes.
 
+use std::error::Error;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -21,58 +22,111 @@ use crate::settings::SettingsError;
 #[derive(Debug)]
 pub struct Failure(pub(crate) ExitReason);
 
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ExitReason {
-    Settings(SettingsError),
-    ClusterFile(ClusterFileError),
-    /// The configuration lists this host neither as an ATM nor as a server.
+    #[error("{}", with_causes(.0))]
+    Settings(#[from] SettingsError),
+    #[error("{}", with_causes(.0))]
+    ClusterFile(#[from] ClusterFileError),
+    #[error(
+        "this host is neither an ATM nor a server in the configuration: set name in atmd.toml (or \
+         --name) to the host of an AddAtm or Server line"
+    )]
     NoPart,
     /// The configuration lists none of this host's current addresses.
+    #[error(
+        "this host is neither an ATM nor a server in the configuration, or does not have its \
+         address yet: see `ip address`, or set name in atmd.toml"
+    )]
     NoAddress,
-    /// The data directory belongs to the ATM at this address, which this host does not have yet.
+    /// The data directory belongs to the ATM at this address.
+    #[error(
+        "this host was the ATM at {0}, and does not have that address yet: see `ip address`; if it \
+         is no longer that ATM, move its data directory away"
+    )]
     NoAtmAddress(IpAddr),
-    /// `--recover` found no saved state.
+    #[error(
+        "there is nothing to recover: the data directory of {0} has no configuration that was in \
+         force"
+    )]
     NothingToRecover(String),
     /// `--recover` named an ATM other than the one that owns the data directory.
+    #[error(
+        "this host is the ATM {0}: run `atmd --recover {0}` to make a new group of what it has"
+    )]
     OtherAtm(String),
     /// `--recover` found a host that still answers for this VIP, at this MAC address.
+    #[error(
+        "the host at {1} answers for {0}: an old ATM still runs; stop all of them first, for good"
+    )]
     StillServed(IpAddr, String),
     /// `--recover` could not probe the VIPs.
+    #[error("cannot check whether another host answers for the VIPs: {0}")]
     NotProbed(io::Error),
-    /// atmd.toml names no interface, and none could be chosen. Contains the reason.
+    #[error(
+        "cannot tell which interface of this host to use ({0}): set `interfaces` in atmd.toml to \
+         those towards clients and servers"
+    )]
     NoInterface(String),
-    /// No interface has an IPv4 address, and the configuration has this IPv4 VIP or server.
+    #[error(
+        "no interface in atmd.toml has an IPv4 address, which {0} in the configuration needs: add \
+         one (ip addr add), or use only IPv6 VIPs and servers"
+    )]
     NoIpv4(IpAddr),
-    /// `--check` found that the configuration names these programs, and this host cannot run them.
+    /// Only `--check` fails for this reason.
+    #[error(
+        "the configuration names programs that this host cannot run: {}; install them, and make \
+         them executable",
+        .0.join(", ")
+    )]
     MissingPrograms(Vec<String>),
     /// `--check` found a program or a login file that atmd.toml does not allow.
+    #[error("this host will not use {0}")]
     NotAllowed(String),
-    /// `--reload` did not apply the file. Contains the reason.
+    #[error("not reloaded: {0}")]
     NotReloaded(String),
-    /// `--found` cannot create a cluster. Contains the reason.
+    #[error("cannot found a group: {0}")]
     NotFounded(String),
-    /// `--clean-up` has not removed everything. Contains the reason.
+    #[error("cannot clean up: {0}")]
     NotCleaned(String),
-    DataDir(DataDirError),
-    Store(StoreError),
-    Snapshot(SnapshotError),
+    #[error("{}", with_causes(.0))]
+    DataDir(#[from] DataDirError),
+    #[error("{}", with_causes(.0))]
+    Store(#[from] StoreError),
+    #[error("{}", with_causes(.0))]
+    Snapshot(#[from] SnapshotError),
     /// A listening address is in use or is not local.
+    #[error(
+        "cannot listen on {0}: {1}; stop what uses it, or change peer_listen or admin_socket in \
+         atmd.toml"
+    )]
     Listen(String, io::Error),
     /// `peer_listen` and this ATM's address in `AtmPool` use different IP versions.
+    #[error(
+        "peer_listen in atmd.toml is {0}, but the other hosts call this ATM at {1}: write that \
+         address, or [::] for all addresses"
+    )]
     ListenVersion(SocketAddr, IpAddr),
-    Key(KeyringError),
-    Engine(dataplane::StartError),
-    Bootstrap(BootstrapError),
-    Realtime(RealtimeError),
-    User(UserError),
-    ServerRole(ServerRoleError),
-    /// Threads or signal handlers could not be set up.
+    #[error("{}", with_causes(.0))]
+    Key(#[from] KeyringError),
+    #[error("{}", with_causes(.0))]
+    Engine(#[from] dataplane::StartError),
+    #[error("{}", with_causes(.0))]
+    Bootstrap(#[from] BootstrapError),
+    #[error("{}", with_causes(.0))]
+    Realtime(#[from] RealtimeError),
+    #[error("{}", with_causes(.0))]
+    User(#[from] UserError),
+    #[error("{}", with_causes(.0))]
+    ServerRole(#[from] ServerRoleError),
+    #[error("cannot set up threads or signal handlers: {0}")]
     Runtime(io::Error),
-    /// The packet engine stopped unexpectedly.
+    #[error("the packet engine ended: {0}")]
     EngineEnded(String),
-    /// The server agent stopped unexpectedly.
+    #[error("the server role ended: {0}; start atmd again, and it will clean up")]
     ServerEnded(String),
     /// Raft stopped unexpectedly, for example after a failed write.
+    #[error("consensus ended: {0}")]
     ConsensusEnded(String),
 }
 
@@ -84,7 +138,7 @@ impl Failure {
 
     /// Returns true if the daemon should restart at once. That is the case when its ATM was removed
     /// from the cluster, or the cluster never formed, or the ATM's address came late.
-    pub fn needs_restart(&self) -> bool {
+    pub(super) fn needs_restart(&self) -> bool {
         matches!(
             self.0,
             ExitReason::Bootstrap(
@@ -180,98 +234,19 @@ fn is_temporary(error: &io::Error) -> bool {
     error.raw_os_error().is_some() && !wrong_file.contains(&error.kind())
 }
 
-impl fmt::Display for ExitReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let with_causes = |f: &mut fmt::Formatter<'_>, error: &dyn std::error::Error| {
-            write!(f, "{error}")?;
-            let mut message = error.to_string();
-            let mut cause = error.source();
-            while let Some(error) = cause {
-                // Errors from toml and tonic already include their cause, so do not repeat it.
-                let text = error.to_string();
-                if !message.contains(&text) {
-                    write!(f, ": {text}")?;
-                    message.push_str(&text);
-                }
-                cause = error.source();
-            }
-            Ok(())
-        };
-        match self {
-            Self::Settings(error) => with_causes(f, error),
-            Self::ClusterFile(error) => with_causes(f, error),
-            Self::NoPart => f.write_str(
-                "this host is neither an ATM nor a server in the configuration: set name in atmd.toml (or --name) to \
-                 the host of an AddAtm or Server line",
-            ),
-            Self::NoAddress => f.write_str(
-                "this host is neither an ATM nor a server in the configuration, or does not have \
-                 its address yet: see `ip address`, or set name in atmd.toml",
-            ),
-            Self::NoAtmAddress(address) => write!(
-                f,
-                "this host was the ATM at {address}, and does not have that address yet: see `ip \
-                 address`; if it is no longer that ATM, move its data directory away"
-            ),
-            Self::NothingToRecover(name) => write!(
-                f,
-                "there is nothing to recover: the data directory of {name} has no configuration that was in force"
-            ),
-            Self::OtherAtm(owner) => write!(
-                f,
-                "this host is the ATM {owner}: run `atmd --recover {owner}` to make a new group of what it has"
-            ),
-            Self::StillServed(vip, mac) => write!(
-                f,
-                "the host at {mac} answers for {vip}: an old ATM still runs; stop all of them first, for good"
-            ),
-            Self::NotProbed(error) => {
-                write!(f, "cannot check whether another host answers for the VIPs: {error}")
-            }
-            Self::NoInterface(why) => write!(
-                f,
-                "cannot tell which interface of this host to use ({why}): set `interfaces` in \
-                 atmd.toml to those towards clients and servers"
-            ),
-            Self::NoIpv4(needed_by) => write!(
-                f,
-                "no interface in atmd.toml has an IPv4 address, which {needed_by} in the \
-                 configuration needs: add one (ip addr add), or use only IPv6 VIPs and servers"
-            ),
-            Self::MissingPrograms(paths) => write!(
-                f,
-                "the configuration names programs that this host cannot run: {}; install them, and \
-                 make them executable",
-                paths.join(", ")
-            ),
-            Self::NotAllowed(why) => write!(f, "this host will not use {why}"),
-            Self::NotCleaned(why) => write!(f, "cannot clean up: {why}"),
-            Self::NotFounded(why) => write!(f, "cannot found a group: {why}"),
-            Self::NotReloaded(why) => write!(f, "not reloaded: {why}"),
-            Self::DataDir(error) => with_causes(f, error),
-            Self::Store(error) => with_causes(f, error),
-            Self::Snapshot(error) => with_causes(f, error),
-            Self::Listen(address, error) => write!(
-                f,
-                "cannot listen on {address}: {error}; stop what uses it, or change peer_listen or admin_socket in atmd.toml"
-            ),
-            Self::ListenVersion(listen, own) => write!(
-                f,
-                "peer_listen in atmd.toml is {listen}, but the other hosts call this ATM at {own}: \
-                 write that address, or [::] for all addresses"
-            ),
-            Self::Key(error) => with_causes(f, error),
-            Self::Engine(error) => with_causes(f, error),
-            Self::Bootstrap(error) => with_causes(f, error),
-            Self::User(error) => with_causes(f, error),
-            Self::Realtime(error) => with_causes(f, error),
-            Self::ServerRole(error) => with_causes(f, error),
-            Self::Runtime(error) => write!(f, "cannot set up threads or signal handlers: {error}"),
-            Self::EngineEnded(reason) => write!(f, "the packet engine ended: {reason}"),
-            Self::ServerEnded(reason) => write!(f, "the server role ended: {reason}; start atmd again, and it will clean up"),
-            Self::ConsensusEnded(reason) => write!(f, "consensus ended: {reason}"),
+/// Formats an error, followed by its causes.
+fn with_causes(error: &dyn Error) -> String {
+    let mut message = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        // Errors from toml and tonic already include their cause, so do not repeat it.
+        let text = error.to_string();
+        if !message.contains(&text) {
+            message = format!("{message}: {text}");
         }
+        cause = error.source();
     }
+    message
 }
 
 impl From<ServerError> for ExitReason {
@@ -283,30 +258,6 @@ impl From<ServerError> for ExitReason {
         }
     }
 }
-
-macro_rules! failure_from {
-    ($($variant:ident($error:ty)),* $(,)?) => {
-        $(impl From<$error> for ExitReason {
-            fn from(error: $error) -> Self {
-                Self::$variant(error)
-            }
-        })*
-    };
-}
-
-failure_from!(
-    Settings(SettingsError),
-    ClusterFile(ClusterFileError),
-    DataDir(DataDirError),
-    Store(StoreError),
-    Snapshot(SnapshotError),
-    Engine(dataplane::StartError),
-    Bootstrap(BootstrapError),
-    Key(KeyringError),
-    Realtime(RealtimeError),
-    User(UserError),
-    ServerRole(ServerRoleError),
-);
 
 #[cfg(test)]
 mod tests {
