@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use dataplane::OffloadMode;
+use dataplane::{OffloadMode, PortKind};
 use model::Prefix;
 use model::bgp::SessionConfig;
 use serde::Deserialize;
@@ -18,7 +18,7 @@ pub const DEFAULT_PATH: &str = "/etc/clusterserver/atmd.toml";
 
 /// The validated contents of atmd.toml. docs/operations/settings.md lists the keys and defaults.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct Settings {
     /// The file that these settings were loaded from.
     #[serde(skip)]
@@ -28,82 +28,101 @@ pub struct Settings {
     pub name: Option<String>,
     /// The network interfaces that face clients and servers. If there are none, they are chosen
     /// at startup.
-    #[serde(default)]
     pub interfaces: Vec<String>,
     /// True if `interfaces` was filled in at startup, because the file names none.
     #[serde(skip)]
     pub has_chosen_interfaces: bool,
     /// The path of clusterserver.conf. Once the ATM belongs to a cluster, the replicated version
     /// applies instead.
-    #[serde(default = "default_cluster_config")]
     pub cluster_config: PathBuf,
     /// The directory for this ATM's Raft log, snapshots and identity.
-    #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
     /// Whether this ATM may found a cluster with the other ATMs in its configuration file. `atmctl
     /// init` and `atmctl join` turn this off.
-    #[serde(default = "default_bootstrap")]
     pub bootstrap: bool,
     /// The backend for receiving and sending packets.
-    #[serde(default)]
-    pub port: PortSetting,
+    #[serde(with = "PortKindDef")]
+    pub port: PortKind,
     /// Whether established flows are offloaded to the BPF fast path.
-    #[serde(default, with = "OffloadModeDef")]
+    #[serde(with = "OffloadModeDef")]
     pub offload: OffloadMode,
     /// The listen address for the other ATMs. All ATMs must use the same port. `[::]` stands for
     /// all addresses of both IP versions.
-    #[serde(default = "default_peer_listen")]
     pub peer_listen: SocketAddr,
     /// The listen address for /metrics, /livez and /readyz.
-    #[serde(default)]
     pub metrics_listen: Listen,
     /// The listen address for the web console and the JSON API.
-    #[serde(default)]
     pub console_listen: Listen,
     /// A PEM file with the operator's certificate for the console, followed by its chain.
     pub console_certificate: Option<PathBuf>,
     /// A PEM file with the private key, unless that is in `console_certificate`.
     pub console_key: Option<PathBuf>,
     /// The path of the Unix socket for local administrators.
-    #[serde(default = "default_admin_socket")]
     pub admin_socket: PathBuf,
     /// The path of this host's key file. If the file does not exist and this host never had keys,
     /// peers are identified by IP address.
-    #[serde(default = "default_key")]
     pub key: PathBuf,
     /// The directory that stores this host's certificates and revocation list. See
     /// [`Self::key_state_dir`] for the default.
     pub key_state_dir: Option<PathBuf>,
     /// The access list for `peer_listen`. An empty list allows every address.
-    #[serde(default, deserialize_with = "parsed::<Rule, Rules, _>")]
+    #[serde(deserialize_with = "parsed::<Rule, Rules, _>")]
     pub access: Rules,
     /// Networks whose hosts get full access on `peer_listen` without a certificate.
-    #[serde(default, deserialize_with = "parsed::<Prefix, Vec<Prefix>, _>")]
+    #[serde(deserialize_with = "parsed::<Prefix, Vec<Prefix>, _>")]
     pub trust: Vec<Prefix>,
     /// The user that `atmd` switches to when started as root. Defaults to `atmd` if that user
     /// exists.
     pub user: Option<String>,
     /// The programs that clusterserver.conf may run as any user. An entry is a program, a directory
     /// of programs, or a program with its first arguments.
-    #[serde(default = "default_programs")]
     pub programs: Vec<PathBuf>,
     /// The files that `agent-login=` may refer to. An entry is a file or a directory of files.
-    #[serde(default = "default_logins")]
     pub logins: Vec<PathBuf>,
     /// The real-time priority of the threads that failover depends on. If unset, they use normal
     /// scheduling.
     pub realtime: Option<RealtimePriority>,
     /// Whether to lock the process in memory, so that it is never paged out.
-    #[serde(default)]
     pub lock_memory: bool,
     /// The log filter, in the syntax of tracing's `EnvFilter`.
-    #[serde(default = "default_log")]
     pub log: String,
-    #[serde(default)]
     pub log_format: LogFormat,
     /// The session for addresses with `announce=bgp`.
-    #[serde(default)]
     pub bgp: BgpSettings,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            path: None,
+            name: None,
+            interfaces: Vec::new(),
+            has_chosen_interfaces: false,
+            cluster_config: "/etc/clusterserver/clusterserver.conf".into(),
+            data_dir: "/var/lib/atmd".into(),
+            bootstrap: true,
+            port: PortKind::Ring,
+            offload: OffloadMode::Auto,
+            peer_listen: (Ipv6Addr::UNSPECIFIED, 7410).into(),
+            metrics_listen: Listen::Usual,
+            console_listen: Listen::Usual,
+            console_certificate: None,
+            console_key: None,
+            admin_socket: "/run/atmd/admin.sock".into(),
+            key: "/etc/clusterserver/cluster.key".into(),
+            key_state_dir: None,
+            access: Rules::default(),
+            trust: Vec::new(),
+            user: None,
+            programs: vec!["/etc/clusterserver/programs".into()],
+            logins: vec!["/etc/clusterserver/logins".into()],
+            realtime: None,
+            lock_memory: false,
+            log: "info,openraft=error,h2=error".into(),
+            log_format: LogFormat::Text,
+            bgp: BgpSettings::default(),
+        }
+    }
 }
 
 /// The table `[bgp]`: the session with this host's routing daemon (ADR-0035). The defaults match
@@ -177,23 +196,11 @@ impl BgpSettings {
     }
 }
 
-/// The backend for packet IO.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
-#[serde(rename_all = "lowercase")]
-pub enum PortSetting {
-    /// Uses a TPACKET ring, sendmmsg and the virtio-net header.
-    #[default]
-    Ring,
-    /// Uses pnet's datalink channel, the simplest backend.
-    Pnet,
-}
-
 /// The listen address of an optional service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum Listen {
     /// Use the service's default address.
-    #[default]
     Usual,
     /// Disable the service.
     Off,
@@ -221,6 +228,13 @@ impl TryFrom<String> for Listen {
             .or((text == "off").then_some(Self::Off));
         listen.ok_or(r#"write an address with a port, such as "10.0.0.1:9410", or "off""#)
     }
+}
+
+#[derive(Deserialize)]
+#[serde(remote = "PortKind", rename_all = "lowercase")]
+enum PortKindDef {
+    Ring,
+    Pnet,
 }
 
 #[derive(Deserialize)]
@@ -258,11 +272,10 @@ impl TryFrom<u8> for RealtimePriority {
 }
 
 /// The output format of the log.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Human-readable lines.
-    #[default]
     Text,
     /// One JSON object per line.
     Json,
@@ -283,42 +296,6 @@ where
     values
         .collect::<Result<L, _>>()
         .map_err(serde::de::Error::custom)
-}
-
-fn default_cluster_config() -> PathBuf {
-    "/etc/clusterserver/clusterserver.conf".into()
-}
-
-const fn default_bootstrap() -> bool {
-    true
-}
-
-fn default_data_dir() -> PathBuf {
-    "/var/lib/atmd".into()
-}
-
-fn default_peer_listen() -> SocketAddr {
-    SocketAddr::from((Ipv6Addr::UNSPECIFIED, 7410))
-}
-
-fn default_key() -> PathBuf {
-    "/etc/clusterserver/cluster.key".into()
-}
-
-fn default_programs() -> Vec<PathBuf> {
-    vec!["/etc/clusterserver/programs".into()]
-}
-
-fn default_logins() -> Vec<PathBuf> {
-    vec!["/etc/clusterserver/logins".into()]
-}
-
-fn default_admin_socket() -> PathBuf {
-    "/run/atmd/admin.sock".into()
-}
-
-fn default_log() -> String {
-    "info,openraft=error,h2=error".into()
 }
 
 /// An error from loading atmd.toml.
@@ -431,7 +408,7 @@ mod tests {
     fn one_line_is_enough() {
         let settings = load("interfaces = [\"eth0\"]").unwrap();
         assert_eq!(settings.interfaces, ["eth0"]);
-        assert_eq!(settings.port, PortSetting::Ring);
+        assert_eq!(settings.port, PortKind::Ring);
         assert_eq!(settings.peer_listen.to_string(), "[::]:7410");
         assert_eq!((settings.realtime, settings.lock_memory), (None, false));
     }

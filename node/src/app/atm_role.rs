@@ -33,7 +33,7 @@ use crate::host::{ApiThread, Host, Listener};
 use crate::reconcile::conflicts::Conflicts;
 use crate::reconcile::notify::StopPhase;
 use crate::reconcile::{bgp, standby};
-use crate::settings::{PortSetting, Settings};
+use crate::settings::Settings;
 
 /// The capacity of the queue of switchover requests.
 const SWITCHOVERS_MAX: usize = 4;
@@ -113,7 +113,6 @@ impl Prepared {
             host
         };
         let cell = Arc::new(LeaseCell::new());
-        let limits = Limits::default();
         let address = own_address(&file, name, &host.addresses());
         let interfaces = settings.interfaces.iter();
         let config = EngineConfig {
@@ -123,13 +122,10 @@ impl Prepared {
                     address,
                 })
                 .collect(),
-            port: match settings.port {
-                PortSetting::Ring => dataplane::PortKind::Ring,
-                PortSetting::Pnet => dataplane::PortKind::Pnet,
-            },
+            port: settings.port,
             offload: settings.offload,
             has_services: !(file.config.services.is_empty() && file.config.parts.is_empty()),
-            limits,
+            limits: Limits::default(),
         };
         let (engine, events) = host.start_engine(config, Arc::clone(&cell))?;
         if !file.has_witness(name)
