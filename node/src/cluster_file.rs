@@ -170,6 +170,12 @@ impl ClusterFile {
         self.resolved().atms()
     }
 
+    /// Returns the address of the ATM `name`.
+    pub(crate) fn atm_address(&self, name: &str) -> Option<IpAddr> {
+        let mut atms = self.atms().into_iter();
+        atms.find_map(|(atm, address)| (atm == name).then_some(address))
+    }
+
     /// Returns the first IPv4 address of a VIP, a server or a part. If there is one, every ATM but
     /// a witness needs an IPv4 address too.
     pub(crate) fn first_ipv4(&self) -> Option<IpAddr> {
@@ -349,11 +355,16 @@ fn choose(
 
 /// Returns false for loopback, link-local, multicast and unspecified addresses.
 fn is_reachable(address: IpAddr) -> bool {
-    let is_link_local = match address {
+    let is_local = is_link_local(address) || address.is_loopback();
+    !(is_local || address.is_multicast() || address.is_unspecified())
+}
+
+/// Returns true for a link-local address, which a host has even without a network.
+pub(crate) fn is_link_local(address: IpAddr) -> bool {
+    match address {
         IpAddr::V4(v4) => v4.is_link_local(),
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
-    };
-    !(is_link_local || address.is_loopback() || address.is_multicast() || address.is_unspecified())
+    }
 }
 
 #[cfg(test)]

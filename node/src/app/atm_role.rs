@@ -76,11 +76,8 @@ impl Prepared {
         file: ClusterFile,
         host: Arc<dyn Host>,
     ) -> Result<Self, ExitReason> {
-        let atms: Vec<IpAddr> = file
-            .atms()
-            .into_iter()
-            .map(|(_, address)| address)
-            .collect();
+        let listed_atms = file.atms();
+        let atms: Vec<IpAddr> = listed_atms.iter().map(|(_, address)| *address).collect();
         let servers = file.config.servers.iter();
         let servers: Vec<IpAddr> = servers
             .filter_map(|server| file.address(&server.host))
@@ -95,7 +92,6 @@ impl Prepared {
         let admins = host.listen_unix(socket).await;
         let admins =
             admins.map_err(|error| ExitReason::Listen(socket.display().to_string(), error))?;
-        let listed_atms = file.atms();
         let directory = &settings.data_dir;
         let last = last_in_force(directory);
         // A single ATM has no peer to restore damaged data from, so the operator must decide.
@@ -187,11 +183,8 @@ pub(super) fn peer_listen(
     name: &str,
 ) -> Result<SocketAddr, ExitReason> {
     let listen = settings.peer_listen;
-    let own = file.atms().into_iter().find(|(atm, _)| atm == name);
-    match own {
-        Some((_, own))
-            if own.is_ipv4() != listen.is_ipv4() && listen.ip() != Ipv6Addr::UNSPECIFIED =>
-        {
+    match file.atm_address(name) {
+        Some(own) if own.is_ipv4() != listen.is_ipv4() && listen.ip() != Ipv6Addr::UNSPECIFIED => {
             Err(ExitReason::ListenVersion(listen, own))
         }
         Some(_) | None => Ok(listen),
@@ -241,24 +234,19 @@ pub(super) fn last_in_force(directory: &Path) -> Option<ClusterFile> {
 
 /// Returns this ATM's IPv6 address from `AtmPool`, if it has one.
 fn own_address6(file: &ClusterFile, name: &str) -> Option<Ipv6Addr> {
-    let atms = file.atms().into_iter();
-    let mut own = atms.filter_map(|(atm, address)| match address {
-        IpAddr::V6(v6) if atm == name => Some(v6),
-        IpAddr::V4(_) | IpAddr::V6(_) => None,
-    });
-    own.next()
+    match file.atm_address(name)? {
+        IpAddr::V6(v6) => Some(v6),
+        IpAddr::V4(_) => None,
+    }
 }
 
 /// Returns this ATM's address from `AtmPool` if it is a local IPv4 address. With `None`, the engine
 /// uses the interface's own address.
 pub(super) fn own_address(file: &ClusterFile, name: &str, local: &[IpAddr]) -> Option<Ipv4Addr> {
-    file.atms()
-        .into_iter()
-        .find(|(atm, _)| atm == name)
-        .and_then(|(_, address)| match address {
-            IpAddr::V4(v4) if local.contains(&address) => Some(v4),
-            IpAddr::V4(_) | IpAddr::V6(_) => None,
-        })
+    match file.atm_address(name)? {
+        IpAddr::V4(v4) if local.contains(&IpAddr::V4(v4)) => Some(v4),
+        IpAddr::V4(_) | IpAddr::V6(_) => None,
+    }
 }
 
 /// A running ATM. It owns the top-level tasks.

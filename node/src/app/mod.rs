@@ -16,7 +16,6 @@ mod startup;
 mod storage;
 mod view;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -27,7 +26,7 @@ use tracing::{error, info, warn};
 use crate::cluster::peer::bootstrap::BootstrapError;
 use crate::cluster::peer::identity;
 use crate::cluster::rpc::channels;
-use crate::cluster_file::{ClusterFile, ClusterFileError, Part, own_names};
+use crate::cluster_file::{ClusterFile, ClusterFileError, Part, is_link_local, own_names};
 use crate::host::{Host, clean_up, lock};
 use crate::real_server::agent::{AgentView, ServerAgent};
 use crate::real_server::role;
@@ -301,16 +300,8 @@ fn name_of_moved_member(settings: &Settings, host: &dyn Host) -> Option<String> 
     let name = identity::member_name(&settings.data_dir)?;
     let last = atm_role::last_in_force(&settings.data_dir)?;
     // The only ATM would not wait for an address that comes late.
-    let is_listed = last.atms().len() > 1 && last.atms().iter().any(|(atm, _)| *atm == name);
+    let is_listed = last.atms().len() > 1 && last.atm_address(&name).is_some();
     (is_listed && last.part(&own_names(host, None)).atm.as_ref() != Some(&name)).then_some(name)
-}
-
-/// Returns true for a link-local address, which a host has even without a network.
-fn is_link_local(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => v4.is_link_local(),
-        IpAddr::V6(v6) => v6.is_unicast_link_local(),
-    }
 }
 
 /// Waits for a role to fail. Never returns if the host does not have the role.

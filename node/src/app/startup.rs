@@ -307,22 +307,15 @@ impl Startup {
 
     /// Makes sure that this host is not a clone of a member, and stores its address.
     async fn rule_out_clone(&self, data: &mut DataDir) -> Result<Placement, ExitReason> {
-        let Resources {
-            host,
-            name,
-            file,
-            settings,
-            ..
-        } = &self.shared;
-        let configured = file.atms().into_iter().find(|(atm, _)| atm == name);
+        let shared = &self.shared;
         let addresses = Addresses {
-            configured: configured.map(|(_, address)| address),
+            configured: shared.file.atm_address(&shared.name),
             last: data.address(),
-            port: settings.peer_listen.port(),
+            port: shared.settings.peer_listen.port(),
         };
-        let checked = self
-            .local
-            .rule_out_clone(data.member(), addresses, &self.peers, &**host);
+        let checked =
+            self.local
+                .rule_out_clone(data.member(), addresses, &self.peers, &*shared.host);
         let placement = checked.await?;
         if let Placement::Confirmed(address) = placement {
             data.set_address(address)?;
