@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::{EngineConfig, IfaceConfig, LeaseCell};
@@ -20,9 +20,9 @@ use crate::app::startup::{Commands, run_atm};
 use crate::app::view::AtmView;
 use crate::app::{recover, storage};
 use crate::cluster::peer::identity::{self, DataDir};
+use crate::cluster::planned_stop;
 use crate::cluster::raft::LogStore;
 use crate::cluster::replica::StateMachine;
-use crate::cluster::{Node, planned_stop};
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
@@ -256,7 +256,6 @@ pub(crate) struct AtmRole {
     switchovers: mpsc::Sender<SwitchoverRequest>,
     reloads: mpsc::Sender<()>,
     stop_phase: watch::Sender<StopPhase>,
-    node: oneshot::Receiver<Weak<Node>>,
     api_thread: ApiThread,
     dataplane: Arc<Dataplane>,
     view: AtmView,
@@ -267,19 +266,15 @@ impl AtmRole {
         let stop = CancellationToken::new();
         let (switchovers, requests) = mpsc::channel(SWITCHOVERS_MAX);
         let (reloads, calls) = mpsc::channel(1);
-        let (started, node) = oneshot::channel();
         let stop_phase = watch::Sender::default();
         let commands = Commands {
             stop_phase: stop_phase.clone(),
-            started,
             switchovers: (switchovers.clone(), requests),
             reloads: calls,
         };
         let dataplane = Arc::clone(&prepared.shared.dataplane);
-        let (conflicts, view) = (
-            prepared.shared.conflicts.clone(),
-            prepared.shared.view.clone(),
-        );
+        let conflicts = prepared.shared.conflicts.clone();
+        let view = prepared.shared.view.clone();
         let api_thread = prepared.shared.api_thread.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(
@@ -304,7 +299,6 @@ impl AtmRole {
             switchovers,
             reloads,
             stop_phase,
-            node,
             api_thread,
             dataplane,
             view,
@@ -337,7 +331,7 @@ impl AtmRole {
     /// drains its BGP routes, and then stops all tasks and the engine. Returns the dataplane so
     /// that the caller can remove the firewall once no VIP is left on this host.
     pub(crate) async fn shutdown(mut self) -> Arc<Dataplane> {
-        let node = self.node.try_recv().ok().and_then(|node| node.upgrade());
+        let node = self.view.node();
         if let Some(node) = &node {
             planned_stop::announce(node).await;
         }

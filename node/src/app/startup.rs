@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conf::TieBreaker;
@@ -15,7 +15,7 @@ use proto::admin::v1::admin_service_server::AdminServiceServer;
 use proto::join::v1::join_service_server::JoinServiceServer;
 use proto::peer::v1::peer_service_server::PeerServiceServer;
 use proto::server::v1::plan_service_server::PlanServiceServer;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
@@ -65,8 +65,6 @@ pub(super) struct Commands {
     pub(super) switchovers: Switchovers,
     pub(super) reloads: mpsc::Receiver<()>,
     pub(super) stop_phase: watch::Sender<StopPhase>,
-    /// Passes the node to the daemon once Raft is running.
-    pub(super) started: oneshot::Sender<Weak<Node>>,
 }
 
 type Switchovers = (
@@ -119,7 +117,6 @@ pub(super) async fn run_atm(
     let _gone = atm.shared.dataplane.engine().set_rank(rank).await;
     let (node, pause) = atm.start_raft(&member, &founders).await?;
     atm.shared.view.set_node(&node);
-    let _unheard = commands.started.send(Arc::downgrade(&node));
     let data = Arc::new(Mutex::new(data));
     // Raft is shut down first, then the tasks, and the notifier last.
     let mut notifier = JoinSet::new();
@@ -459,6 +456,8 @@ impl Startup {
         let node = || Arc::clone(this);
         let dataplane = || Arc::clone(&shared.dataplane);
         let host = || Arc::clone(&shared.host);
+        let engine = || shared.dataplane.engine().clone();
+        let data_dir = || shared.settings.data_dir.clone();
         let (suspicions, received) = mpsc::channel(SUSPICIONS_MAX);
         let (reports, arrived) = mpsc::channel(REPORTS_MAX);
         let (health, timeline) = (HealthView::default(), Arc::default());
@@ -468,7 +467,7 @@ impl Startup {
         // have run.
         let tracker = Tracker::start(node(), &shared.file.config);
         evidence::sample_at_start(this, &*shared.host, &shared.file);
-        tasks.spawn(tracker.run(shared.dataplane.engine().clone()));
+        tasks.spawn(tracker.run(engine()));
         self.peer_service.start(Consensus {
             me: this.id.0,
             node: Arc::downgrade(this),
@@ -503,7 +502,7 @@ impl Startup {
             waits: Arc::default(),
         };
         let api = Api::new(status, host(), switchovers);
-        api.spawn(tasks, shared.settings.data_dir.clone());
+        api.spawn(tasks, data_dir());
 
         tasks.spawn(
             LeaderMonitor {
@@ -532,7 +531,7 @@ impl Startup {
             dataplane: dataplane(),
             host: host(),
             file: shared.file.clone(),
-            data_dir: shared.settings.data_dir.clone(),
+            data_dir: data_dir(),
             health,
             timeline,
             unsaved_epoch: Default::default(),
@@ -544,30 +543,21 @@ impl Startup {
         tasks.spawn(crate::reconcile::claim::run(node()));
         tasks.spawn(members::run(node()));
         let ready = shared.dataplane.firewall().coverage().wait_for_table();
-        tasks.spawn(node_lease::run(
-            node(),
-            shared.dataplane.engine().clone(),
-            ready,
-        ));
+        tasks.spawn(node_lease::run(node(), engine(), ready));
         tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
-        let engine = shared.dataplane.engine().clone();
-        tasks.spawn(health::passive::run(node(), engine, evidence.clone()));
+        tasks.spawn(health::passive::run(node(), engine(), evidence.clone()));
         let probes = evidence::run(node(), dataplane(), host(), evidence);
         let forwarding = dataplane();
         tasks.spawn(async move {
             forwarding.wait_for_end_of_standby().await;
             probes.await;
         });
-        let data_dir = shared.settings.data_dir.clone();
-        tasks.spawn(standby::run(node(), dataplane(), host(), data_dir.clone()));
+        tasks.spawn(standby::run(node(), dataplane(), host(), data_dir()));
         tasks.spawn(peer_table::run(node()));
-        tasks.spawn(survey::run(node(), host(), data_dir));
+        tasks.spawn(survey::run(node(), host(), data_dir()));
         tasks.spawn(self_check::run(node(), dataplane()));
-        let (engine, counters) = (
-            shared.dataplane.engine().clone(),
-            Arc::clone(&api.replicator),
-        );
-        tasks.spawn(replicator::run(node(), engine, events, counters));
+        let counters = Arc::clone(&api.replicator);
+        tasks.spawn(replicator::run(node(), engine(), events, counters));
         tasks.spawn(run_housekeeping(node(), Arc::clone(data), host()));
         api
     }

@@ -51,11 +51,10 @@ pub struct GroupMember {
 
 impl AtmView {
     pub(super) fn new(forwarding_lease: Arc<LeaseCell>) -> Self {
-        let consensus = Arc::default();
         Self {
             forwarding_lease,
             leases: Arc::default(),
-            consensus,
+            consensus: Arc::default(),
             node: Arc::default(),
         }
     }
@@ -184,18 +183,12 @@ impl AtmView {
 
     /// Returns true if this ATM records new connections later, although it has no fork.
     pub fn bypasses_log(&self) -> bool {
-        self.node
-            .get()
-            .and_then(Weak::upgrade)
-            .is_some_and(|node| node.bypasses_log())
+        self.node().is_some_and(|node| node.bypasses_log())
     }
 
     /// Returns true while another program has the addresses (ADR-0047).
     pub fn is_standby(&self) -> bool {
-        self.node
-            .get()
-            .and_then(Weak::upgrade)
-            .is_some_and(|node| node.serving().is_standby)
+        self.node().is_some_and(|node| node.serving().is_standby)
     }
 
     /// Transfers Raft leadership to the ATM named `to` without giving up the lease. Does nothing on
