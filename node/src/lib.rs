@@ -23,7 +23,7 @@ mod telemetry;
 mod timing;
 
 pub use app::{
-    App, AtmView, Failure, GroupMember, Hangup, RaftRole, drop_root, hangup, helper_failure,
+    App, AtmView, Failure, GroupMember, RaftRole, drop_root, hangup, helper_failure,
     run_as_first_process, run_helper, run_process, stop_signals,
 };
 pub use host::workers::runtime;

@@ -70,46 +70,45 @@ fn try_main(args: &Args) -> Result<(), Failure> {
     }
     let runtime = node::runtime(&settings).map_err(Failure::runtime)?;
     let outcome = runtime.block_on(async {
-        if args.check {
-            print(&App::check(&settings, &Linux).await?);
-            return Ok(());
-        }
-        if args.reload {
-            print(&App::reload(&settings, &Linux).await?);
-            return Ok(());
-        }
-        if let Some(name) = &args.recover {
-            print(&App::recover(&settings, name, Arc::new(Linux)).await?);
-            return Ok(());
-        }
-        if args.found {
-            print(&App::found(&settings, &Linux).await?);
-            return Ok(());
-        }
-        if args.clean_up {
-            print(&App::clean_up(&settings).await?);
-            return Ok(());
-        }
-        node::init_telemetry(&settings);
-        let (stop, hangup) = (node::stop_signals()?, node::hangup()?);
-        let app = App::start(settings, Arc::new(Linux)).await?;
-        app.reload_at(hangup);
-        // These notifications have no effect outside systemd.
-        let _ = sd_notify::notify(&[NotifyState::Ready]);
-        let describe = app.role_describer();
-        let mut outcome = Ok(());
-        app.run(async {
-            tokio::select! {
-                () = stop => {}
-                () = show_role(describe) => {}
-                failure = node::helper_failure() => outcome = Err(failure),
-            }
-            let _ = sd_notify::notify(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
-        })
-        .await?;
-        outcome
+        let report = if args.check {
+            App::check(&settings, &Linux).await?
+        } else if args.reload {
+            App::reload(&settings, &Linux).await?
+        } else if let Some(name) = &args.recover {
+            App::recover(&settings, name, Arc::new(Linux)).await?
+        } else if args.found {
+            App::found(&settings, &Linux).await?
+        } else if args.clean_up {
+            App::clean_up(&settings).await?
+        } else {
+            return run_daemon(settings).await;
+        };
+        // Ignore write errors, because the exit status carries the result.
+        let _ = writeln!(io::stdout(), "{}", report.join("\n"));
+        Ok(())
     });
     runtime.shutdown_timeout(BLOCKING_WORK_TIMEOUT);
+    outcome
+}
+
+async fn run_daemon(settings: Settings) -> Result<(), Failure> {
+    node::init_telemetry(&settings);
+    let (stop, hangup) = (node::stop_signals()?, node::hangup()?);
+    let app = App::start(settings, Arc::new(Linux)).await?;
+    app.reload_at(hangup);
+    // These notifications have no effect outside systemd.
+    let _ = sd_notify::notify(&[NotifyState::Ready]);
+    let describe = app.role_describer();
+    let mut outcome = Ok(());
+    app.run(async {
+        tokio::select! {
+            () = stop => {}
+            () = show_role(describe) => {}
+            failure = node::helper_failure() => outcome = Err(failure),
+        }
+        let _ = sd_notify::notify(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
+    })
+    .await?;
     outcome
 }
 
@@ -127,9 +126,4 @@ async fn show_role(describe: impl Fn() -> String) {
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-}
-
-/// Prints lines to stdout. Ignores write errors, because the exit status carries the result.
-fn print(sentences: &[String]) {
-    let _ = writeln!(io::stdout(), "{}", sentences.join("\n"));
 }

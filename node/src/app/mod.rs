@@ -18,6 +18,7 @@ mod view;
 
 use std::sync::Arc;
 
+use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -35,9 +36,7 @@ use atm_role::{AtmRole, Prepared};
 use failure::ExitReason;
 pub use failure::Failure;
 pub use init::run_as_first_process;
-pub use process::{
-    Hangup, drop_root, hangup, helper_failure, run_helper, run_process, stop_signals,
-};
+pub use process::{drop_root, hangup, helper_failure, run_helper, run_process, stop_signals};
 use server_role::AgentSupervisor;
 pub use view::{AtmView, GroupMember, RaftRole};
 
@@ -160,7 +159,7 @@ impl App {
     }
 
     /// Spawns a task that reloads clusterserver.conf on each SIGHUP.
-    pub fn reload_at(&self, mut hangup: Hangup) {
+    pub fn reload_at(&self, mut hangup: Signal) {
         let reloads = self.atm.as_ref().map(AtmRole::reloads);
         tokio::spawn(async move {
             while hangup.recv().await.is_some() {

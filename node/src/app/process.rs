@@ -85,14 +85,11 @@ pub async fn helper_failure() -> Failure {
     UserError::Helper(helper::ended().await).into()
 }
 
-/// A stream of SIGHUP signals.
-pub type Hangup = Signal;
-
 /// Installs a SIGHUP handler, so that the signal no longer terminates the process.
 ///
 /// # Errors
 /// Fails if the handler cannot be installed.
-pub fn hangup() -> Result<Hangup, Failure> {
+pub fn hangup() -> Result<Signal, Failure> {
     signal(SignalKind::hangup()).map_err(Failure::runtime)
 }
 

@@ -86,9 +86,8 @@ pub(super) async fn recover(
         (state.config_number(), connections, applied)
     });
     warn!(applied, "this ATM is the only member of a new group");
-    let peers: Vec<String> = file.atms().into_iter().map(|(name, _)| name).collect();
-    let peers = peers.iter().filter(|other| *other != name);
-    let peers: Vec<&str> = peers.map(String::as_str).collect();
+    let peers = file.atms().into_iter().map(|(atm, _)| atm);
+    let peers: Vec<String> = peers.filter(|atm| atm != name).collect();
     let not_asked = "This witness has no interface, so it could not check whether an old ATM still serves the clients.";
     let not_asked = (!can_ask).then(|| not_asked.to_owned());
     let report_lines = [
