@@ -44,11 +44,12 @@ pub struct Linux;
 
 impl Host for Linux {
     fn name(&self) -> String {
-        super::name()
+        let system = rustix::system::uname();
+        system.nodename().to_string_lossy().to_lowercase()
     }
 
     fn addresses(&self) -> Vec<IpAddr> {
-        super::local_addresses()
+        Network::read().map_or_else(|_unanswered| Vec::new(), |network| network.own())
     }
 
     fn ethernet_links(&self) -> Vec<super::EthernetLink> {

@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
 use futures_util::stream;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -192,10 +192,7 @@ impl PeerListener {
                 Some(_) = self.probations.join_next() => {}
                 Some(Ok(identified)) = self.handshakes.join_next() => match identified {
                     Ok(connection) => return connection,
-                    Err(why) => {
-                        count_refusal();
-                        self.warn_throttled(format_args!("{why}"));
-                    }
+                    Err(why) => self.refuse(format_args!("{why}")),
                 },
             }
         }
@@ -204,16 +201,12 @@ impl PeerListener {
     /// Checks the access rules and limits, then starts the handshake in a new task.
     fn admit(&mut self, stream: TcpStream, address: IpAddr) {
         if !self.rules.allow(address) {
-            count_refusal();
-            self.warn_throttled(format_args!("{address} was refused by the access list"));
-            return;
+            return self.refuse(format_args!("{address} was refused by the access list"));
         }
         let Some(slot) = ConnectionSlot::take(&self.slots, address) else {
-            count_refusal();
-            self.warn_throttled(format_args!(
+            return self.refuse(format_args!(
                 "too many connections: one from {address} was refused"
             ));
-            return;
         };
         // This fails only on a broken connection.
         let _broken = super::connector::tune(&stream);
@@ -260,6 +253,11 @@ impl PeerListener {
                 });
             Ok(connection.on_probation(probation, PROBATION_BYTES))
         });
+    }
+
+    fn refuse(&mut self, why: std::fmt::Arguments<'_>) {
+        count_refusal();
+        self.warn_throttled(why);
     }
 
     fn warn_throttled(&mut self, what: std::fmt::Arguments<'_>) {
@@ -354,14 +352,10 @@ impl Slots {
     }
 
     fn remember(&self, address: IpAddr) {
-        let known = &mut self.taken().known;
+        let known = &mut self.taken.lock().known;
         if known.len() < self.all_max {
             known.insert(address);
         }
-    }
-
-    fn taken(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock()
     }
 }
 
@@ -375,7 +369,7 @@ struct ConnectionSlot {
 
 impl ConnectionSlot {
     fn take(slots: &Arc<Slots>, address: IpAddr) -> Option<Self> {
-        let mut taken = slots.taken();
+        let mut taken = slots.taken.lock();
         let kind = if slots.atms.contains(&address) {
             ClientClass::Atm
         } else if taken.known.contains(&address) {
@@ -419,7 +413,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut taken = self.slots.taken();
+        let mut taken = self.slots.taken.lock();
         taken
             .by_kind
             .entry(self.kind)
@@ -456,7 +450,7 @@ mod tests {
         slots.remember(one(4));
         assert!(ConnectionSlot::take(&slots, one(4)).is_some());
         taken.clear();
-        assert!(slots.taken().by_address.is_empty());
+        assert!(slots.taken.lock().by_address.is_empty());
     }
 
     #[tokio::test]

@@ -410,12 +410,6 @@ pub(crate) fn raise_descriptors_max() {
     }
 }
 
-/// Returns the host name in lower case.
-pub(crate) fn name() -> String {
-    let system = rustix::system::uname();
-    system.nodename().to_string_lossy().to_lowercase()
-}
-
 /// Returns true if the interface has this address, or has no IPv4 address and can borrow this one
 /// from `lo`. Returns false if the lookup fails.
 fn can_send_from(interface: &str, address: Ipv4Addr) -> bool {
@@ -464,9 +458,4 @@ fn ethernet_links() -> Vec<EthernetLink> {
             }
         });
     links.collect()
-}
-
-/// Returns the addresses of all interfaces except loopback, or an empty list if the lookup fails.
-pub(crate) fn local_addresses() -> Vec<IpAddr> {
-    Network::read().map_or_else(|_unanswered| Vec::new(), |network| network.own())
 }

@@ -437,39 +437,29 @@ impl KeyringInner {
     fn read(&self, last: Option<&str>) -> Result<LoadedKeys, KeyError> {
         let file = self.file();
         let opened = helper::open_file(&self.path);
-        match Keys::read_opened(opened, &self.path, self.role, &self.name) {
-            Ok(Keys { own, .. })
-                if own.identity.as_ref().map(|who| who.role) != Some(self.role) =>
-            {
-                Err(KeyError::Kind(if self.role == Role::Peer {
-                    "not an ATM key: copy cluster.key from another ATM, or use `atmctl pki issue --role peer`"
-                } else {
-                    "not a server key: create one with `atmctl pki issue --role server`"
-                }))
-            }
-            Ok(Keys { own, .. })
-                if self.role == Role::Peer
-                    && own
-                        .identity
-                        .as_ref()
-                        .is_some_and(|who| !who.is_named(&self.name)) =>
-            {
-                Err(KeyError::Kind(
-                    "the key belongs to another ATM: its name must match this host's AddAtm line",
-                ))
-            }
-            Ok(keys) => Ok(LoadedKeys {
-                keys: Some(Arc::new(
-                    last.and_then(|last| keys.extended(last)).unwrap_or(keys),
-                )),
-                file,
-            }),
+        let keys = match Keys::read_opened(opened, &self.path, self.role, &self.name) {
             Err(KeyError::File { source, .. })
                 if source.kind() == io::ErrorKind::NotFound && !self.path.is_symlink() =>
             {
-                Ok(LoadedKeys::default())
+                return Ok(LoadedKeys::default());
             }
-            Err(error) => Err(error),
+            keys => keys?,
+        };
+        let identity = keys.own.identity.as_ref();
+        let Some(who) = identity.filter(|who| who.role == self.role) else {
+            return Err(KeyError::Kind(if self.role == Role::Peer {
+                "not an ATM key: copy cluster.key from another ATM, or use `atmctl pki issue --role peer`"
+            } else {
+                "not a server key: create one with `atmctl pki issue --role server`"
+            }));
+        };
+        if self.role == Role::Peer && !who.is_named(&self.name) {
+            return Err(KeyError::Kind(
+                "the key belongs to another ATM: its name must match this host's AddAtm line",
+            ));
         }
+        let keys = last.and_then(|last| keys.extended(last)).unwrap_or(keys);
+        let keys = Some(Arc::new(keys));
+        Ok(LoadedKeys { keys, file })
     }
 }
