@@ -1,7 +1,5 @@
 //! Packet counters for the server's end of the tunnel.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use super::packet::Discard;
 
 /// Tunnel packet counters since the role started. Each packet is either delivered or counted under
@@ -60,50 +58,19 @@ impl TunnelCounters {
             ("receive_buffer_full", self.receive_buffer_full),
         ]
     }
-}
 
-/// The live counters, written only by the decapsulation thread.
-#[derive(Debug, Default)]
-pub(super) struct AtomicCounters {
-    delivered: AtomicU64,
-    partial_checksum: AtomicU64,
-    tunnel_refused: AtomicU64,
-    discarded: [AtomicU64; 8],
-}
-
-impl AtomicCounters {
-    pub(super) fn delivered(&self, partial_checksum: bool) {
-        self.delivered.fetch_add(1, Ordering::Relaxed);
-        if partial_checksum {
-            self.partial_checksum.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    pub(super) fn tunnel_refused(&self) {
-        self.tunnel_refused.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(super) fn discarded(&self, reason: Discard) {
-        self.discarded[reason as usize].fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Returns the current values. `receive_buffer_full` comes from the kernel.
-    pub(super) fn snapshot(&self, receive_buffer_full: u64) -> TunnelCounters {
-        let discarded = |reason: Discard| self.discarded[reason as usize].load(Ordering::Relaxed);
-        TunnelCounters {
-            delivered: self.delivered.load(Ordering::Relaxed),
-            delivered_partial_checksum: self.partial_checksum.load(Ordering::Relaxed),
-            outer_malformed: discarded(Discard::OuterMalformed),
-            outer_source: discarded(Discard::OuterSource),
-            outer_congestion: discarded(Discard::OuterCongestion),
-            inner_truncated: discarded(Discard::InnerTruncated),
-            inner_version: discarded(Discard::InnerVersion),
-            inner_header_length: discarded(Discard::InnerHeaderLength),
-            inner_total_length: discarded(Discard::InnerTotalLength),
-            inner_destination: discarded(Discard::InnerDestination),
-            tunnel_refused: self.tunnel_refused.load(Ordering::Relaxed),
-            receive_buffer_full,
-        }
+    pub(super) fn count_discard(&mut self, reason: Discard) {
+        let counter = match reason {
+            Discard::OuterMalformed => &mut self.outer_malformed,
+            Discard::OuterSource => &mut self.outer_source,
+            Discard::OuterCongestion => &mut self.outer_congestion,
+            Discard::InnerTruncated => &mut self.inner_truncated,
+            Discard::InnerVersion => &mut self.inner_version,
+            Discard::InnerHeaderLength => &mut self.inner_header_length,
+            Discard::InnerTotalLength => &mut self.inner_total_length,
+            Discard::InnerDestination => &mut self.inner_destination,
+        };
+        *counter += 1;
     }
 }
 
@@ -124,10 +91,9 @@ mod tests {
             (Discard::InnerDestination, "inner_destination"),
         ];
         for (reason, name) in reasons {
-            let counters = AtomicCounters::default();
-            counters.discarded(reason);
+            let mut counters = TunnelCounters::default();
+            counters.count_discard(reason);
             let counted: Vec<_> = counters
-                .snapshot(0)
                 .named()
                 .into_iter()
                 .filter(|(_, count)| *count > 0)

@@ -1,38 +1,46 @@
 //! User-space decapsulation for kernels without tunnel devices. One thread reads two raw sockets,
 //! for protocol 4 (inner IPv4) and protocol 41 (inner IPv6), and writes to a TUN device.
 //!
-//! Invariant: only that thread reads the sockets and writes to the device. It receives filter
-//! updates over a bounded channel, which it drains before each batch.
+//! Invariant: only that thread reads the sockets and writes to the device. It fetches the filter
+//! and locks the counters once per batch, never per packet.
 
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use dataplane::Tun;
+use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::net::sockopt::{
     set_ipv6_recvtclass, set_socket_recv_buffer_size, set_socket_recv_buffer_size_force,
 };
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
+use tokio::sync::watch;
 use tracing::{debug, warn};
 
-use super::counters::{AtomicCounters, TunnelCounters};
-use super::packet::{Filter, Inner, Outer, Version};
-use super::sys::{Batch, HEADROOM, Received, receive_drops};
+use super::counters::TunnelCounters;
+use super::packet::{Filter, Inner, Version};
+use super::sys::{Batch, HEADROOM, receive_drops};
 use super::{ServerRoleError, TUNNEL_DEVICE};
 
 /// A handle to the decapsulation thread. Dropping it stops the thread and removes the TUN device.
 #[derive(Debug)]
 pub(super) struct Decapsulator {
-    control: SyncSender<Filter>,
-    stop: Arc<OwnedFd>,
-    sockets: Arc<[RawSocket; 2]>,
-    counters: Arc<AtomicCounters>,
+    filter: watch::Sender<Arc<Filter>>,
+    shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
+}
+
+/// The state that the thread shares with its handle.
+#[derive(Debug)]
+struct Shared {
+    sockets: [RawSocket; 2],
+    /// An eventfd. Writing to it stops the thread.
+    stop: OwnedFd,
+    counters: Mutex<TunnelCounters>,
 }
 
 /// A raw socket, and the inner IP version that its protocol number implies.
@@ -45,8 +53,6 @@ struct RawSocket {
 /// The receive buffer size of each raw socket. 8 MiB holds 3500 full-sized packets including kernel
 /// overhead, or 40 ms of traffic at 1 Gbit/s, which is longer than the thread waits for a busy CPU.
 const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
-/// The maximum number of filter updates that can be queued for the thread.
-const CONTROL_MAX: usize = 16;
 /// Delay after a socket error, so that a persistent error does not occupy a CPU.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
 /// The virtio network header before each packet (virtio 1.2 §5.1.6, legacy form without
@@ -70,68 +76,52 @@ impl Decapsulator {
             }
         };
         let raw = |version| RawSocket::open(address, version).map_err(failed);
-        let sockets = Arc::new([raw(Version::V4)?, raw(Version::V6)?]);
+        let sockets = [raw(Version::V4)?, raw(Version::V6)?];
         let stop = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
             .map_err(|errno| failed(errno.into()))?;
-        let stop = Arc::new(stop);
-        let counters = Arc::new(AtomicCounters::default());
-        let (control, changes) = sync_channel(CONTROL_MAX);
+        let shared = Arc::new(Shared {
+            sockets,
+            stop,
+            counters: Mutex::default(),
+        });
+        let filter = watch::Sender::new(Arc::new(filter));
         let worker = Worker {
-            sockets: Arc::clone(&sockets),
-            stop: Arc::clone(&stop),
+            shared: Arc::clone(&shared),
             tun,
-            filter,
-            changes,
-            counters: Arc::clone(&counters),
+            filter: filter.subscribe(),
             refused_before: false,
         };
         let thread = std::thread::Builder::new()
             .name("decapsulation".to_owned())
             .spawn(move || worker.run());
         Ok(Self {
-            control,
-            stop,
-            sockets,
-            counters,
+            filter,
+            shared,
             thread: Some(thread.map_err(failed)?),
         })
     }
 
     /// Replaces the filter. It applies to every packet received after this call returns.
-    pub(super) async fn set_filter(&self, filter: Filter) -> Result<(), ServerRoleError> {
-        let mut waiting = filter;
-        loop {
-            waiting = match self.control.try_send(waiting) {
-                Ok(()) => return Ok(()),
-                Err(TrySendError::Full(filter)) => filter,
-                Err(TrySendError::Disconnected(_)) => {
-                    let source = io::Error::other("its thread has ended");
-                    return Err(ServerRoleError::Decapsulator { source });
-                }
-            };
-            // The thread only drains the channel when it wakes up, so wake it.
-            let _ = rustix::io::write(&*self.stop, &WAKE.to_ne_bytes());
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+    pub(super) fn set_filter(&self, filter: Filter) -> Result<(), ServerRoleError> {
+        let sent = self.filter.send(Arc::new(filter));
+        sent.map_err(|_closed| ServerRoleError::Decapsulator {
+            source: io::Error::other("its thread has ended"),
+        })
     }
 
     pub(super) fn counters(&self) -> TunnelCounters {
-        let dropped = self.sockets.iter().map(|raw| {
+        let mut counters = *self.shared.counters.lock();
+        for raw in &self.shared.sockets {
             let dropped = receive_drops(raw.socket.as_fd()).unwrap_or_default();
-            u64::from(dropped)
-        });
-        self.counters.snapshot(dropped.sum())
+            counters.receive_buffer_full += u64::from(dropped);
+        }
+        counters
     }
 }
 
-/// Value added to the eventfd to make the thread drain the channel.
-const WAKE: u64 = 1;
-/// Value added to the eventfd to stop the thread. It exceeds any possible sum of `WAKE`s.
-const STOP: u64 = 1 << 32;
-
 impl Drop for Decapsulator {
     fn drop(&mut self) {
-        let _ = rustix::io::write(&*self.stop, &STOP.to_ne_bytes());
+        let _ = rustix::io::write(&self.shared.stop, &1_u64.to_ne_bytes());
         if let Some(thread) = self.thread.take() {
             // The thread exits after at most one more batch.
             let _ = thread.join();
@@ -162,25 +152,21 @@ impl RawSocket {
 
 /// The state of the decapsulation thread.
 struct Worker {
-    sockets: Arc<[RawSocket; 2]>,
-    stop: Arc<OwnedFd>,
+    shared: Arc<Shared>,
     tun: Tun,
-    filter: Filter,
-    changes: Receiver<Filter>,
-    counters: Arc<AtomicCounters>,
+    filter: watch::Receiver<Arc<Filter>>,
     refused_before: bool,
 }
 
 impl Worker {
     fn run(mut self) {
         let mut batch = Batch::new();
-        let sockets = Arc::clone(&self.sockets);
+        let shared = Arc::clone(&self.shared);
         while !self.stopped() {
-            self.take_changes();
             let mut idle = true;
             // Alternate between the sockets so that neither is starved.
-            for raw in &*sockets {
-                idle &= !self.serve(raw, &mut batch);
+            for raw in &shared.sockets {
+                idle &= !self.serve(raw, &mut batch, &shared.counters);
             }
             if idle {
                 self.wait();
@@ -190,7 +176,12 @@ impl Worker {
     }
 
     /// Decapsulates one batch. Returns whether any packets were received.
-    fn serve(&mut self, raw: &RawSocket, batch: &mut Batch) -> bool {
+    fn serve(
+        &mut self,
+        raw: &RawSocket,
+        batch: &mut Batch,
+        counters: &Mutex<TunnelCounters>,
+    ) -> bool {
         let count = match batch.receive(raw.socket.as_fd()) {
             Ok(count) => count,
             Err(error) => {
@@ -202,37 +193,20 @@ impl Worker {
                 return false;
             }
         };
-        // Check again, because a filter update may have been sent just before these packets
-        // arrived.
-        self.take_changes();
+        // Fetch the filter last, because it may have changed just before these packets arrived.
+        let filter = Arc::clone(&self.filter.borrow());
+        let mut counters = counters.lock();
         for received in batch.datagrams(count) {
-            self.take(raw.version, received);
+            match filter.check(received.outer, raw.version, &received.bytes[HEADROOM..]) {
+                Ok(inner) => self.deliver(received.bytes, inner, &mut counters),
+                Err(reason) => counters.count_discard(reason),
+            }
         }
         true
     }
 
-    fn take(&mut self, version: Version, received: Received<'_>) {
-        let outer = received.outer.map_or(Outer::V4, |outer| Outer::V6 {
-            source: outer.source,
-            traffic_class: outer.traffic_class,
-        });
-        match self
-            .filter
-            .check(outer, version, &received.bytes[HEADROOM..])
-        {
-            Ok(inner) => self.deliver(received.bytes, inner),
-            Err(reason) => self.counters.discarded(reason),
-        }
-    }
-
-    fn take_changes(&mut self) {
-        while let Ok(filter) = self.changes.try_recv() {
-            self.filter = filter;
-        }
-    }
-
     /// Writes one packet to the TUN device. The virtio header overwrites the bytes that precede it.
-    fn deliver(&mut self, bytes: &mut [u8], inner: Inner) {
+    fn deliver(&mut self, bytes: &mut [u8], inner: Inner, counters: &mut TunnelCounters) {
         let start = HEADROOM + inner.start;
         let frame = &mut bytes[start - VIRTIO_HEADER_LEN..start + inner.len];
         frame[..VIRTIO_HEADER_LEN].copy_from_slice(&virtio_header(inner));
@@ -240,11 +214,12 @@ impl Worker {
         // A TUN device never accepts part of a packet, so this is a single write.
         match self.tun.write_all(frame) {
             Ok(()) => {
-                self.counters.delivered(inner.partial.is_some());
+                counters.delivered += 1;
+                counters.delivered_partial_checksum += u64::from(inner.partial.is_some());
                 self.refused_before = false;
             }
             Err(error) => {
-                self.counters.tunnel_refused();
+                counters.tunnel_refused += 1;
                 if !self.refused_before {
                     self.refused_before = true;
                     warn!(%error, device = TUNNEL_DEVICE, "the tunnel device refuses packets");
@@ -255,11 +230,11 @@ impl Worker {
 
     /// Blocks until a packet arrives or the eventfd is signalled.
     fn wait(&self) {
-        let [first, second] = &*self.sockets;
+        let [first, second] = &self.shared.sockets;
         let mut waiting = [
             PollFd::new(&first.socket, PollFlags::IN),
             PollFd::new(&second.socket, PollFlags::IN),
-            PollFd::new(&*self.stop, PollFlags::IN),
+            PollFd::new(&self.shared.stop, PollFlags::IN),
         ];
         // If the poll fails or is interrupted, the main loop simply runs again.
         if poll(&mut waiting, None).is_err() {
@@ -268,8 +243,7 @@ impl Worker {
     }
 
     fn stopped(&self) -> bool {
-        let mut sum = [0; 8];
-        matches!(rustix::io::read(&*self.stop, &mut sum), Ok(8)) && u64::from_ne_bytes(sum) >= STOP
+        rustix::io::read(&self.shared.stop, &mut [0_u8; 8]).is_ok()
     }
 }
 

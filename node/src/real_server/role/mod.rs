@@ -286,9 +286,7 @@ impl ServerRole {
         self.plan = next;
         self.schedule.note_change();
         if let TunnelEndpoint::Process(decapsulation) = &self.tunnel {
-            decapsulation
-                .set_filter(Filter::new(&self.plan.vips, &self.plan.atms))
-                .await?;
+            decapsulation.set_filter(Filter::new(&self.plan.vips, &self.plan.atms))?;
         }
         if self.journal.table {
             host.install_rules(&self.tables.tunnel, &self.plan, self.tunnel.in_kernel())

@@ -12,6 +12,8 @@ use std::mem;
 use std::net::Ipv6Addr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use super::packet::Outer;
+
 /// Datagrams read per system call. At 1500 bytes each, the used part of the buffers fits in the L2
 /// cache.
 pub(super) const BATCH: usize = 32;
@@ -33,23 +35,14 @@ pub(super) struct Batch {
 #[derive(Clone, Copy, Default)]
 struct Metadata {
     length: usize,
-    outer: Option<OuterIpv6>,
-}
-
-/// The fields of the outer IPv6 header, which a raw socket reports separately from the data.
-#[derive(Clone, Copy)]
-pub(super) struct OuterIpv6 {
-    pub(super) source: Ipv6Addr,
-    /// The traffic class, or zero unless `IPV6_RECVTCLASS` is set on the socket.
-    pub(super) traffic_class: u8,
+    outer: Outer,
 }
 
 /// One datagram of a batch.
 pub(super) struct Received<'a> {
     /// [`HEADROOM`] free bytes, then the datagram.
     pub(super) bytes: &'a mut [u8],
-    /// The outer IPv6 header's fields. `None` for IPv4, where the outer header is part of `bytes`.
-    pub(super) outer: Option<OuterIpv6>,
+    pub(super) outer: Outer,
 }
 
 /// A buffer for the only expected control message: the traffic class, an `int` (RFC 3542 §6.5).
@@ -121,7 +114,7 @@ impl Batch {
         {
             *metadata = Metadata {
                 length: (header.msg_len as usize).min(DATAGRAM_MAX),
-                outer: outer_ipv6(&header.msg_hdr, sender, control),
+                outer: outer_header(&header.msg_hdr, sender, control),
             };
         }
         Ok(received.min(BATCH))
@@ -140,13 +133,14 @@ impl Batch {
     }
 }
 
-fn outer_ipv6(
+/// Returns the outer header's fields. The traffic class is zero without `IPV6_RECVTCLASS`.
+fn outer_header(
     header: &libc::msghdr,
     sender: &libc::sockaddr_in6,
     control: &TrafficClassCmsg,
-) -> Option<OuterIpv6> {
+) -> Outer {
     if libc::c_int::from(sender.sin6_family) != libc::AF_INET6 {
-        return None;
+        return Outer::V4;
     }
     let complete = mem::offset_of!(TrafficClassCmsg, value) + size_of::<libc::c_int>();
     let is_class = header.msg_controllen >= complete
@@ -157,10 +151,10 @@ fn outer_ipv6(
     } else {
         0
     };
-    Some(OuterIpv6 {
+    Outer::V6 {
         source: Ipv6Addr::from(sender.sin6_addr.s6_addr),
         traffic_class,
-    })
+    }
 }
 
 /// Returns the number of datagrams that the kernel dropped because the receive buffer was full.
