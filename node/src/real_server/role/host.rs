@@ -120,11 +120,11 @@ impl HostNetwork {
             .into_iter()
             .find(|link| !sysctl::has_ipv6(&link.name));
         match without {
-            Some(link) if vip.is_ipv6() => Err(ServerRoleError::NoIpv6 {
+            Some(link) => Err(ServerRoleError::NoIpv6 {
                 vip,
                 interface: link.name.clone(),
             }),
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 
@@ -224,6 +224,10 @@ pub(super) async fn network() -> Result<Network, ServerRoleError> {
         action: "list the links and addresses".to_owned(),
         source,
     })
+}
+
+pub(super) fn set_up(link: &str) -> Result<(), ServerRoleError> {
+    network::set_up(link).map_err(refused(format!("set the link {link} up")))
 }
 
 fn is_link_local(address: IpAddr) -> bool {

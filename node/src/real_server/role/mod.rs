@@ -51,7 +51,7 @@ pub use watch::Drift;
 use crate::host::filter::NftTable;
 use crate::host::hairpin_routes::KeptHairpinRoutes;
 use error::refused;
-use host::HostNetwork;
+use host::{HostNetwork, set_up};
 use journal::{Journal, JournalFile, LoadedJournal};
 use model::server::nft::{ARP_TABLE, TABLE};
 use packet::Filter;
@@ -153,42 +153,34 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     host.check_unoccupied(plan.method, &tables.tunnel).await?;
     let journal = planned(&plan, &host, &journal_file)?;
     journal_file.store(&journal).await?;
-    match change(&plan, &host, &journal, &tables).await {
-        Ok(tunnel) => {
-            if let Some(gateway) = plan.nat_gateway {
-                nat::check_default_route(gateway).await;
-            }
-            let role = ServerRole {
-                hairpin_routes: KeptHairpinRoutes::new(
-                    HairpinRoutes::Network,
-                    std::slice::from_ref(&plan.interface),
-                ),
-                schedule: watch::Schedule::new(),
-                local: host.local(plan.address),
-                plan,
-                journal_file,
-                journal,
-                tunnel,
-                tables,
-            };
-            role.update_hairpin_routes().await;
-            let Plan {
-                interface,
-                vips,
-                method,
-                ..
-            } = &role.plan;
-            info!(interface, ?vips, ?method, decapsulation = ?role.decapsulation(), "in the server role");
-            Ok(role)
-        }
+    let tunnel = match change(&plan, &host, &journal, &tables).await {
+        Ok(tunnel) => tunnel,
         Err(error) => {
             // Return the original error. Anything that cannot be undone remains in the journal.
             if let Err(second) = undo_journal(&journal_file, &journal, &tables).await {
                 warn!(%second, "the server role could not be undone completely");
             }
-            Err(error)
+            return Err(error);
         }
+    };
+    if let Some(gateway) = plan.nat_gateway {
+        nat::check_default_route(gateway).await;
     }
+    let interfaces = std::slice::from_ref(&plan.interface);
+    let role = ServerRole {
+        hairpin_routes: KeptHairpinRoutes::new(HairpinRoutes::Network, interfaces),
+        schedule: watch::Schedule::new(),
+        local: host.local(plan.address),
+        plan,
+        journal_file,
+        journal,
+        tunnel,
+        tables,
+    };
+    role.update_hairpin_routes().await;
+    let (interface, vips, method) = (&role.plan.interface, role.vips(), role.plan.method);
+    info!(interface, ?vips, ?method, decapsulation = ?role.decapsulation(), "in the server role");
+    Ok(role)
 }
 
 /// Returns the journal of everything that [`change`] will do, and fails early if the plan cannot
@@ -237,16 +229,12 @@ impl ServerRole {
     /// restarted.
     #[must_use]
     pub fn can_become(&self, plan: &Plan) -> bool {
-        let same = |plan: &Plan| {
-            (
-                plan.interface.clone(),
-                plan.address,
-                plan.method,
-                plan.nat_gateway,
-                plan.state_dir.clone(),
-            )
-        };
-        same(&self.plan) == same(plan) && self.tunnel.supports(plan)
+        self.plan.interface == plan.interface
+            && self.plan.address == plan.address
+            && self.plan.method == plan.method
+            && self.plan.nat_gateway == plan.nat_gateway
+            && self.plan.state_dir == plan.state_dir
+            && self.tunnel.supports(plan)
     }
 
     /// Takes the VIPs, the ports and the accepted tunnel sources from `plan`, without disturbing
@@ -359,25 +347,18 @@ impl ServerRole {
     /// [`Incomplete`](ServerRoleError::Incomplete) lists the changes that could not be undone. The
     /// journal is kept for the next start.
     pub async fn stop(self) -> Result<(), ServerRoleError> {
-        let Self {
-            journal_file,
-            journal,
-            tunnel,
-            tables,
-            hairpin_routes,
-            ..
-        } = self;
         // Clear the hairpin routes first, so that no pending repair restores them.
-        if journal.hairpin_routes {
-            hairpin_routes.put(Vec::new()).await;
+        if self.journal.hairpin_routes {
+            self.hairpin_routes.put(Vec::new()).await;
         }
         // Dropping the tunnel can block, because it joins the decapsulation thread.
+        let tunnel = self.tunnel;
         tokio::task::spawn_blocking(move || drop(tunnel))
             .await
             .map_err(|error| ServerRoleError::Decapsulator {
                 source: std::io::Error::other(error),
             })?;
-        undo_journal(&journal_file, &journal, &tables).await?;
+        undo_journal(&self.journal_file, &self.journal, &self.tables).await?;
         info!("out of the server role");
         Ok(())
     }
@@ -428,7 +409,7 @@ async fn change(
         host.filter_arp(&tables.arp, &plan.vips).await;
     }
     if journal.raised_loopback {
-        network::set_up(LOOPBACK).map_err(refused(format!("set the link {LOOPBACK} up")))?;
+        set_up(LOOPBACK)?;
     }
     let tunnel = match plan.method {
         Method::Direct | Method::Nat => TunnelEndpoint::None,

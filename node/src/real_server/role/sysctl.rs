@@ -110,12 +110,9 @@ pub(super) fn plan(plan: &Plan, added: &[IpAddr]) -> Result<Vec<Setting>, Server
 fn read_all(key: SysctlKey) -> Result<Vec<(String, i32)>, ServerRoleError> {
     let mut values = Vec::new();
     for name in interfaces()? {
-        match read(&name, key) {
-            Ok(value) => values.push((name, value)),
-            // The interface was removed after the directory was read.
-            Err(ServerRoleError::Sysctl { source, .. })
-                if source.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
+        // The interface may have been removed after the directory was read.
+        if let Some(value) = unless_missing(read(&name, key))? {
+            values.push((name, value));
         }
     }
     Ok(values)
@@ -155,12 +152,8 @@ fn raised(interface: &str, key: SysctlKey, before: i32, by_scope: bool) -> Optio
 /// unfiltered.
 fn open_reverse_path(mut values: Vec<(String, i32)>) -> Vec<Setting> {
     values.sort();
-    let Some(everywhere) = values
-        .iter()
-        .find_map(|(name, value)| (name == "all").then_some(*value))
-    else {
-        return Vec::new();
-    };
+    let all = values.iter().find(|(name, _)| name == "all");
+    let everywhere = all.map_or(0, |(_, value)| *value);
     if everywhere == 0 {
         return Vec::new();
     }
@@ -200,13 +193,8 @@ pub(super) fn prepare_tunnel(device: &str, ipv6: bool) -> Result<(), ServerRoleE
             .into_iter()
             .try_for_each(|(key, value)| set(key, value));
     }
-    match set("disable_ipv6", 1) {
-        // A kernel without IPv6 has nothing to switch off.
-        Err(ServerRoleError::Sysctl { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-            Ok(())
-        }
-        other => other,
-    }
+    // A kernel without IPv6 has nothing to switch off.
+    unless_missing(set("disable_ipv6", 1)).map(drop)
 }
 
 /// Returns whether IPv6 is available and enabled on `interface`.
@@ -242,17 +230,22 @@ pub(super) fn apply(setting: &Setting) -> Result<(), ServerRoleError> {
 /// Restores the sysctl's original value, unless it no longer has the value that the role set.
 /// Returns true if it was restored.
 pub(super) fn restore(setting: &Setting) -> Result<bool, ServerRoleError> {
-    match read(&setting.interface, setting.key) {
-        Ok(value) if value == setting.after => {}
-        // The change was never applied, or was overridden externally. Leave the value alone.
-        Ok(_) => return Ok(false),
-        // The interface has been removed, so there is nothing to restore.
-        Err(ServerRoleError::Sysctl { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-            return Ok(false);
-        }
-        Err(error) => return Err(error),
+    // The change may never have been applied, another program may have overridden it, or the
+    // interface may have been removed.
+    if unless_missing(read(&setting.interface, setting.key))? != Some(setting.after) {
+        return Ok(false);
     }
     write_path(&setting.path(), setting.before).map(|()| true)
+}
+
+/// Turns the error for a sysctl that does not exist into `None`.
+fn unless_missing<T>(result: Result<T, ServerRoleError>) -> Result<Option<T>, ServerRoleError> {
+    match result {
+        Err(ServerRoleError::Sysctl { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            Ok(None)
+        }
+        other => other.map(Some),
+    }
 }
 
 fn path(interface: &str, key: SysctlKey) -> PathBuf {

@@ -12,7 +12,7 @@ use model::server::{TUNNEL_ADDRESSES, TUNNEL_LOCAL};
 
 use super::decapsulate::Decapsulator;
 use super::error::refused;
-use super::host::HostNetwork;
+use super::host::{HostNetwork, set_up};
 use super::packet::Filter;
 use super::{Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, sysctl};
 use crate::host::filter::NftTable;
@@ -41,7 +41,7 @@ pub(super) async fn open(
     prepare(names(kernel), plan, host)?;
     host.install_rules(table, plan, kernel).await?;
     for device in names(kernel) {
-        network::set_up(device).map_err(refused(format!("set the link {device} up")))?;
+        set_up(device)?;
     }
     Ok(match (tun, kernel) {
         (Some(tun), _) => {

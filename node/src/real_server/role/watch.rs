@@ -4,15 +4,13 @@
 
 use std::time::Duration;
 
-use dataplane::network;
 use parking_lot::Mutex;
 use rtnetlink::MulticastGroup;
 use tokio::net::UnixDatagram;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::warn;
 
-use super::error::refused;
-use super::host::HostNetwork;
+use super::host::{HostNetwork, set_up};
 use super::{LOOPBACK, Method, ServerRole, ServerRoleError, sysctl, tunnel};
 use crate::host::changes::subscribe;
 
@@ -147,7 +145,7 @@ async fn repair(role: &ServerRole) -> Result<Option<Drift>, ServerRoleError> {
         if !is_ready || !sysctl::is_tunnel_ready(device) {
             warn!(device, "tunnel device was changed externally: restoring it");
             tunnel::prepare(&[device], &role.plan, &host)?;
-            network::set_up(device).map_err(refused(format!("set the link {device} up")))?;
+            set_up(device)?;
         }
     }
     if !sysctl::plan(&role.plan, &role.journal.addresses)?.is_empty() {
@@ -155,7 +153,7 @@ async fn repair(role: &ServerRole) -> Result<Option<Drift>, ServerRoleError> {
     }
     if !host.loopback.up {
         warn!("loopback interface was set down externally: restoring it");
-        network::set_up(LOOPBACK).map_err(refused(format!("set the link {LOOPBACK} up")))?;
+        set_up(LOOPBACK)?;
     }
     for vip in host.missing(&role.plan.local_vips())? {
         if !role.journal.addresses.contains(&vip) {
