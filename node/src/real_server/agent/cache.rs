@@ -44,46 +44,37 @@ impl PlanCache {
 
     /// Returns the cached plan. Logs a warning and returns `None` if the file is unusable.
     pub(super) fn load(&self) -> Option<NodePlan> {
-        let unusable = |why: &str| {
+        self.read().unwrap_or_else(|why| {
             let path = self.path.display();
             warn!(%path, "ignoring the cached server plan and using the configuration file: {why}");
-        };
+            None
+        })
+    }
+
+    fn read(&self) -> Result<Option<NodePlan>, String> {
         let mut bytes = Vec::new();
         let read = File::open(&self.path)
             .and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
         match read {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-            Err(error) => {
-                unusable(&error.to_string());
-                return None;
-            }
-            Ok(_) if bytes.len() as u64 > BYTES_MAX => {
-                unusable("longer than 1 MiB");
-                return None;
-            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error.to_string()),
+            Ok(length) if length as u64 > BYTES_MAX => return Err("longer than 1 MiB".to_owned()),
             Ok(_) => {}
         }
-        match serde_json::from_slice::<CachedPlan>(&bytes) {
-            Ok(found) if found.format != FORMAT => {
-                unusable(&format!(
-                    "it has format {}, but this atmd reads format {FORMAT}",
-                    found.format
-                ));
-                None
-            }
-            Ok(found) if found.host != self.host => {
-                unusable(&format!(
-                    "it belongs to host {}, but this host is {}",
-                    found.host, self.host
-                ));
-                None
-            }
-            Ok(found) => Some(found.plan),
-            Err(error) => {
-                unusable(&error.to_string());
-                None
-            }
+        let CachedPlan { format, host, plan } =
+            serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
+        if format != FORMAT {
+            return Err(format!(
+                "it has format {format}, but this atmd reads format {FORMAT}"
+            ));
         }
+        if host != self.host {
+            return Err(format!(
+                "it belongs to host {host}, but this host is {}",
+                self.host
+            ));
+        }
+        Ok(Some(plan))
     }
 
     /// Saves `plan` atomically for the next start. Errors are only logged.

@@ -276,6 +276,16 @@ impl AgentTask {
         self.leave().await
     }
 
+    /// Returns the setup that the selected plan requires of this host.
+    fn part(&self) -> Option<&ServerSpec> {
+        self.selector.current().part.as_ref()
+    }
+
+    /// Returns the VIPs that the server role has.
+    fn vips(&self) -> &[IpAddr] {
+        self.role.as_ref().map_or(&[][..], ServerRole::vips)
+    }
+
     /// Handles `first` and the events that wait behind it, so that no outdated plan is applied.
     fn handle_events(&mut self, first: AtmEvent) -> bool {
         let mut changed = self.handle_event(first);
@@ -315,7 +325,7 @@ impl AgentTask {
 
     /// Returns whether `sends_from` has a tunnel source address that is not yet accepted.
     fn is_new_sender(&self, atm: IpAddr, sends_from: &[IpAddr]) -> bool {
-        let Some(part) = &self.selector.current().part else {
+        let Some(part) = self.part() else {
             return false;
         };
         let known = self.senders.get(&atm).map_or(&[][..], Vec::as_slice);
@@ -345,11 +355,7 @@ impl AgentTask {
 
     /// Restores the host and sets up the server role from scratch.
     async fn restart_role(&mut self) {
-        let stopped = match self.role.take() {
-            Some(role) => role.stop().await,
-            None => Ok(()),
-        };
-        let done = match stopped {
+        let done = match stop_role(self.role.take()).await {
             Ok(()) => self.change().await,
             Err(error) => Err(error),
         };
@@ -377,8 +383,6 @@ impl AgentTask {
     /// are left alone unless the forwarding method or the tunnel changes.
     async fn change(&mut self) -> Result<(), ServerRoleError> {
         let selected = self.selector.current().clone();
-        let standing = self.role.as_ref().map_or(&[][..], ServerRole::vips);
-        let standing = standing.to_vec();
         match &selected.part {
             None => {
                 if let Some(role) = self.role.take() {
@@ -396,7 +400,7 @@ impl AgentTask {
                 let plan = self.plan(part, &selected.atms).await;
                 // The firewall must cover new VIPs before they are added, and old ones until they
                 // are removed.
-                self.update_firewall(&[&standing[..], &plan.vips].concat())
+                self.update_firewall(&[self.vips(), &plan.vips].concat())
                     .await;
                 if self.atm_dataplane.is_some() && plan.method != Method::Tunnel {
                     warn!(
@@ -405,18 +409,13 @@ impl AgentTask {
                          active, nothing reaches the server (use tunnel)"
                     );
                 }
-                match self.role.take() {
-                    Some(mut role) if role.can_become(&plan) => {
-                        let updated = role.update(plan).await;
-                        // Keep the role even if the update failed, so it can be retried or stopped.
-                        self.role = Some(role);
-                        updated?;
-                    }
-                    Some(role) => {
-                        role.stop().await?;
+                match &mut self.role {
+                    // The role stays even if the update fails, so it can be retried or stopped.
+                    Some(role) if role.can_become(&plan) => role.update(plan).await?,
+                    Some(_) | None => {
+                        stop_role(self.role.take()).await?;
                         self.role = Some(role::start(plan).await?);
                     }
-                    None => self.role = Some(role::start(plan).await?),
                 }
             }
         }
@@ -492,12 +491,7 @@ impl AgentTask {
                 host: Arc::clone(&self.host),
                 keyring: self.keyring.clone(),
                 atm,
-                own: self
-                    .selector
-                    .current()
-                    .part
-                    .as_ref()
-                    .map(|part| part.address),
+                own: self.part().map(|part| part.address),
                 port: self.port,
                 given: self.given.clone(),
                 reports: self.reports.subscribe(),
@@ -514,10 +508,7 @@ impl AgentTask {
         let own_cluster = own_cluster.filter(|(atm, _)| !self.foreign_atms.contains(atm));
         self.shown.send_replace(AgentState {
             plan: Some(self.selector.current().clone()),
-            vips: self
-                .role
-                .as_ref()
-                .map_or_else(Vec::new, |role| role.vips().to_vec()),
+            vips: self.vips().to_vec(),
             report: self.reports.borrow().clone(),
             verdicts: own_cluster.map(|(atm, it)| (*atm, it.clone())).collect(),
         });
@@ -525,7 +516,7 @@ impl AgentTask {
 
     /// Samples the clients' connections. Those from the ATMs are health checks and probes.
     async fn watch_clients(&mut self) {
-        let Some(part) = &self.selector.current().part else {
+        let Some(part) = self.part() else {
             return self.client_watch = ClientWatch::default();
         };
         let own = (part.method == Method::Nat).then_some(part.address);
@@ -556,7 +547,7 @@ impl AgentTask {
         let counters = self.role.as_ref().map(|role| role.counters());
         let counters = counters.into_iter().flat_map(|counters| counters.named());
         let (group, version) = self.in_force.clone().unwrap_or_default();
-        let fault = (self.client_watch.fault()).zip(self.selector.current().part.as_ref());
+        let fault = self.client_watch.fault().zip(self.part());
         let report = v1::FollowRequest {
             client_fault: fault.map(|(fault, part)| v1::ClientFault {
                 address: fault.endpoint().ip().to_string(),
@@ -589,25 +580,22 @@ impl AgentTask {
     }
 
     async fn leave(self) -> Result<(), ServerRoleError> {
-        let Self {
-            reports,
-            incoming,
-            mut clients,
-            role,
-            ..
-        } = self;
-        reports.send_modify(|report| report.leaving = true);
+        self.reports.send_modify(|report| report.leaving = true);
         // Closing the channels stops the ATM clients once they have sent the final report.
-        drop((reports, incoming));
+        drop((self.reports, self.incoming));
+        let mut clients = self.clients;
         let notified = async { while clients.join_next().await.is_some() {} };
-        let stopped = async {
-            match role {
-                Some(role) => role.stop().await,
-                None => Ok(()),
-            }
-        };
+        let stopped = stop_role(self.role);
         let (stopped, _late) = tokio::join!(stopped, tokio::time::timeout(LEAVE_MAX, notified));
         stopped
+    }
+}
+
+/// Runs [`ServerRole::stop`], if there is a role.
+async fn stop_role(role: Option<ServerRole>) -> Result<(), ServerRoleError> {
+    match role {
+        Some(role) => role.stop().await,
+        None => Ok(()),
     }
 }
 

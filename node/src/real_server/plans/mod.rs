@@ -19,7 +19,7 @@ use futures_util::{FutureExt, Stream, StreamExt, stream};
 use model::Instant;
 use model::ids::{ConfigNumber, ServerId};
 use model::server::{Names, NodePlan, Presence, Resolved, ServerSpec, draining};
-use model::state::{ServerEntry, State};
+use model::state::{Current, ServerEntry, State};
 use parking_lot::{Mutex, MutexGuard};
 use prost::bytes::Bytes;
 use proto::admin::v1 as admin;
@@ -182,6 +182,13 @@ fn certified(who: &Identity) -> Names {
     }
 }
 
+fn resolved(current: &Current) -> Resolved<'_> {
+    Resolved {
+        config: &current.config,
+        hosts: &current.hosts,
+    }
+}
+
 /// The ATM's side of one agent's connection.
 struct AgentSession {
     servers: Arc<Servers>,
@@ -272,9 +279,7 @@ impl AgentSession {
         if certified.is_some_and(|(_, certified)| certified == address) {
             return Ok(());
         }
-        if let Some(address) = self.address.take() {
-            self.servers.presence().moved(address);
-        }
+        self.set_address(None);
         let why = format!(
             "server {name} shows the key of {}: run `atmctl pki issue --role server {name}`",
             self.names.given.as_deref().unwrap_or_default()
@@ -287,10 +292,7 @@ impl AgentSession {
     fn plan(&mut self) -> Option<NodePlan> {
         let in_force = self.versions.borrow_and_update().clone();
         let (current, draining) = (in_force.current?, in_force.draining);
-        let version = Resolved {
-            config: &current.config,
-            hosts: &current.hosts,
-        };
+        let version = resolved(&current);
         let leaving = in_force.leaving.iter().cloned();
         let plan = NodePlan {
             group: self.servers.group.to_vec(),
@@ -300,16 +302,7 @@ impl AgentSession {
             atms: version.atms().into_iter().chain(leaving).collect(),
         };
         let address = plan.part.as_ref().map(|part| part.address);
-        if address != self.address {
-            if let Some(address) = self.address.take() {
-                self.servers.presence().moved(address);
-            }
-            self.address = address;
-            if let Some(address) = address {
-                self.servers.presence().connected(address);
-            }
-            self.record_report();
-        }
+        self.set_address(address);
         if let Some(address) = address {
             let second = self
                 .servers
@@ -322,6 +315,20 @@ impl AgentSession {
         Some(plan)
     }
 
+    /// Moves the agent's presence and its last report to the server at `address`.
+    fn set_address(&mut self, address: Option<IpAddr>) {
+        if address == self.address {
+            return;
+        }
+        if let Some(old) = std::mem::replace(&mut self.address, address) {
+            self.servers.presence().moved(old);
+        }
+        if let Some(new) = address {
+            self.servers.presence().connected(new);
+        }
+        self.record_report();
+    }
+
     /// Returns the cluster's verdicts on this server, and the log index that they reflect.
     fn services(&self) -> (Vec<v1::ServiceState>, u64) {
         let read = |state: &State, index| (verdicts::services(state, self.address), index);
@@ -330,18 +337,12 @@ impl AgentSession {
 
     /// Tells the engine which connections this server has. If the engine is busy, the next list
     /// does.
-    fn pass_on(
-        &self,
-        v1::Sockets {
-            endpoints,
-            mut fingerprints,
-        }: v1::Sockets,
-    ) {
-        fingerprints.sort_unstable();
-        let endpoints = endpoints.iter().filter_map(|it| it.parse().ok()).collect();
+    fn pass_on(&self, mut sockets: v1::Sockets) {
+        sockets.fingerprints.sort_unstable();
+        let endpoints = sockets.endpoints.iter().filter_map(|it| it.parse().ok());
         let list = Arc::new(ServerSockets {
-            endpoints,
-            fingerprints,
+            endpoints: endpoints.collect(),
+            fingerprints: sockets.fingerprints,
         });
         let second = self.address.and_then(|it| self.servers.other_address(it));
         for address in self.address.into_iter().chain(second) {
@@ -353,8 +354,13 @@ impl AgentSession {
     }
 
     fn record_report(&self) {
-        if let Some(address) = self.address {
-            self.servers.record_report(address, &self.last);
+        let Some(address) = self.address else { return };
+        let (servers, report) = (&self.servers, &self.last);
+        servers.presence().reported(address, report.needs_daemon());
+        if report.is_leaving() {
+            servers.reports().remove(&address);
+        } else {
+            servers.reports().insert(address, report.clone());
         }
     }
 }
@@ -460,13 +466,7 @@ impl Servers {
     fn send_empty_plan(&self, names: &Names, why: String) -> Result<Response<Plans>, Status> {
         let mut versions = self.version.subscribe();
         let current = versions.borrow_and_update().current.clone();
-        let current = current.filter(|current| {
-            let version = Resolved {
-                config: &current.config,
-                hosts: &current.hosts,
-            };
-            names.server(&version).is_none()
-        });
+        let current = current.filter(|current| names.server(&resolved(current)).is_none());
         let current = current.ok_or_else(|| Status::permission_denied(why))?;
         let no_part = v1::FollowResponse {
             // Send only a hash, because knowing the cluster ID would authorize the host.
@@ -495,10 +495,7 @@ impl Servers {
     /// Returns the name and address of a server in the current version.
     fn find(&self, names: &Names) -> Option<(String, IpAddr)> {
         let current = self.version.borrow().current.clone()?;
-        let version = Resolved {
-            config: &current.config,
-            hosts: &current.hosts,
-        };
+        let version = resolved(&current);
         let line = names.server(&version)?;
         Some((line.name.clone(), current.address(&line.host)?))
     }
@@ -559,10 +556,7 @@ impl Servers {
 
     /// Returns the cluster members that are no longer in the current configuration.
     fn leaving(&self, state: &State) -> Vec<(String, IpAddr)> {
-        let current = state.current().map(|current| Resolved {
-            config: &current.config,
-            hosts: &current.hosts,
-        });
+        let current = state.current().map(resolved);
         let wanted = current.map(|version| version.atms()).unwrap_or_default();
         let members = self.machine.members().into_values();
         let members = members.filter_map(|atm| {
@@ -653,15 +647,6 @@ impl Servers {
             return None;
         }
         self.reports().get(&address)?.outcome()
-    }
-
-    fn record_report(&self, address: IpAddr, report: &AgentReport) {
-        self.presence().reported(address, report.needs_daemon());
-        if report.is_leaving() {
-            self.reports().remove(&address);
-        } else {
-            self.reports().insert(address, report.clone());
-        }
     }
 
     fn presence(&self) -> MutexGuard<'_, Presence> {
