@@ -22,7 +22,7 @@ use model::health::CheckTarget;
 use model::ids::Epoch;
 use model::state::{IfaceEntry, State};
 use proto::admin::v1;
-use tokio::sync::{Mutex, MutexGuard, watch};
+use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -52,6 +52,7 @@ pub(crate) struct Dataplane {
     view_changes: watch::Sender<()>,
 }
 
+#[derive(Default)]
 struct TableInputs {
     last: Option<AppliedState>,
     /// See [`Dataplane::set_log_bypass`].
@@ -130,18 +131,8 @@ pub(crate) enum ServerRoute {
 impl Dataplane {
     pub(crate) fn new(handle: Handle, interfaces: Vec<String>, host: Arc<dyn Host>) -> Self {
         let inputs = TableInputs {
-            last: None,
-            bypass: None,
-            view: None,
             is_view_new: true,
-            awaiting: None,
-            next_hop: NextHop::default(),
-            logged: (0, None),
-            announced: Vec::new(),
-            routed: Vec::new(),
-            without_ipv4: None,
-            unknown_interfaces: BTreeSet::new(),
-            other_atms: BTreeMap::new(),
+            ..TableInputs::default()
         };
         Self {
             floating: host.floating(&interfaces, &handle),
@@ -351,11 +342,6 @@ impl Dataplane {
         })
     }
 
-    /// Returns the function that the host provides in place of ICMP pings, if any.
-    pub(crate) fn pings(&self) -> Option<crate::host::Pings> {
-        self.host.pings()
-    }
-
     /// Returns the interfaces that have no carrier, according to the kernel.
     pub(crate) async fn without_link(&self) -> Vec<String> {
         let inputs = self.inputs.lock().await;
@@ -554,8 +540,7 @@ impl Dataplane {
 
     /// Compiles and installs the forwarding table. Returns `None` until the first state has
     /// arrived.
-    async fn install(&self, inputs: &mut MutexGuard<'_, TableInputs>) -> Option<Sizes> {
-        let inputs = &mut **inputs;
+    async fn install(&self, inputs: &mut TableInputs) -> Option<Sizes> {
         let last = inputs.last.as_ref()?;
         let view = inputs.view.as_ref();
         let next_hop = inputs.next_hop.clone();

@@ -76,26 +76,24 @@ pub(crate) async fn run(
     events: SyncEvents,
     counters: Arc<ReplicatorCounters>,
 ) {
-    Replicator {
+    let replicator = Replicator {
         node,
         engine,
         counters,
-    }
-    .run(events)
-    .await;
+    };
+    let (settles, to_settle) = mpsc::channel(SETTLES_MAX);
+    let (marks, to_mark) = mpsc::channel(SETTLES_MAX);
+    let (strays, questions) = mpsc::channel(datagrams::DATAGRAMS_MAX);
+    let all = join4(
+        replicator.replicate(events, settles, marks, strays),
+        replicator.settle(to_settle),
+        replicator.mark(to_mark),
+        datagrams::ask(&replicator.node, &replicator.engine, questions),
+    );
+    replicator.node.stop.run_until_cancelled(all).await;
 }
 
 impl Replicator {
-    async fn run(self, events: SyncEvents) {
-        let (settles, requests) = mpsc::channel(SETTLES_MAX);
-        let (marks, to_mark) = mpsc::channel(SETTLES_MAX);
-        let (strays, questions) = mpsc::channel(datagrams::DATAGRAMS_MAX);
-        let replicate = self.replicate(events, settles, marks, strays);
-        let ask = datagrams::ask(&self.node, &self.engine, questions);
-        let all = join4(replicate, self.settle(requests), self.mark(to_mark), ask);
-        self.node.stop.run_until_cancelled(all).await;
-    }
-
     /// Commits sync records, and forwards each settle request after the records that precede it.
     async fn replicate(
         &self,

@@ -95,7 +95,7 @@ impl Prober {
         programs: Programs,
     ) -> Self {
         let (sender, results) = mpsc::channel(RESULTS_MAX);
-        let (own, pings) = (dataplane.sends_from(), dataplane.pings());
+        let (own, pings) = (dataplane.sends_from(), dataplane.host().pings());
         let opener = Arc::clone(&dataplane);
         let open_path = Arc::new(move || opener.probe_path());
         Self {
