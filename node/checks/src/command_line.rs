@@ -15,8 +15,8 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
 use crate::agent::{BuiltInAgent, Target, Transport};
-use crate::login::Login;
-use crate::options::{Options, Statuses, Tls};
+use crate::login::{BadLogin, Login};
+use crate::options::{BadOption, Options, Statuses, Tls};
 use crate::protocol::{checked_name, checked_path};
 use crate::{check_within, tls};
 
@@ -225,28 +225,20 @@ fn parse_socktype(text: &str) -> Result<Transport, String> {
     socktype.ok_or_else(|| "1 is TCP, 2 is UDP".to_owned())
 }
 
-fn parse_server_name(text: &str) -> Result<String, String> {
-    match tls::server_name(text) {
-        Ok(_) => Ok(text.to_owned()),
-        Err(error) => Err(error.to_string()),
-    }
+fn parse_server_name(text: &str) -> Result<String, BadOption> {
+    tls::server_name(text).map(|_| text.to_owned())
 }
 
-fn parse_login(path: &str) -> Result<Login, String> {
-    Login::read(Path::new(path)).map_err(|error| error.to_string())
+fn parse_login(path: &str) -> Result<Login, BadLogin> {
+    Login::read(Path::new(path))
 }
 
-fn parse_path(text: &str) -> Result<String, String> {
-    checked_path(text)
-        .map(str::to_owned)
-        .map_err(|error| error.to_string())
+fn parse_path(text: &str) -> Result<String, BadOption> {
+    checked_path(text).map(str::to_owned)
 }
 
-fn parse_query(text: &str) -> Result<String, String> {
-    match checked_name(text) {
-        Ok(_) => Ok(text.to_owned()),
-        Err(error) => Err(error.to_string()),
-    }
+fn parse_query(text: &str) -> Result<String, BadOption> {
+    checked_name(text).map(|_| text.to_owned())
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {

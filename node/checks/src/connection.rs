@@ -113,11 +113,11 @@ impl<'p> CheckSession<'p> {
         let Some(stream) = &mut self.stream else {
             return Err(closed_error(step));
         };
-        let quoted_unread = match stream.write_all(command).await {
+        let sent = match stream.write_all(command).await {
             Ok(()) => stream.flush().await,
             Err(error) => Err(error),
         };
-        quoted_unread.map_err(|error| {
+        sent.map_err(|error| {
             self.stream = None;
             step.failed(Cause::Io(error))
         })

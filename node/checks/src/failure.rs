@@ -66,9 +66,7 @@ impl CheckFailure {
             | Cause::Unencrypted(_) => false,
         }
     }
-}
 
-impl CheckFailure {
     /// Returns true if the server sent anything, even a TCP reset. That proves that the network
     /// path works in both directions.
     #[must_use]
@@ -89,9 +87,7 @@ impl CheckFailure {
             | Cause::Unencrypted(_) => true,
         }
     }
-}
 
-impl CheckFailure {
     /// Removes the server's text, except for its status code. Use this once a password may have
     /// been sent.
     ///

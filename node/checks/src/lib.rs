@@ -1,7 +1,7 @@
 //! Application Stability Agents: health checks that run one real transaction against a service.
 //!
-//! [`check`] runs a built-in [`BuiltInAgent`] against a [`Target`]. [`program::run`] runs an
-//! external agent with the original product's calling convention,
+//! [`check_within`] runs a built-in [`BuiltInAgent`] against a [`Target`]. [`program::run_with`]
+//! runs an external agent with the original product's calling convention,
 //! `<program> <ip> <port> <socktype>`. [`command_line`] implements the programs `smtpAgent`,
 //! `popAgent` and so on.
 //!
@@ -68,29 +68,14 @@ use failure::CurrentStep;
 /// log an error if the client closes before they send it.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the health check `agent` against `target`.
+/// Runs the health check `agent` against `target`, for at most `limit`.
 ///
-/// The check has no time limit, and dropping the future closes the socket. Prefer [`check_within`]
-/// to an external timeout, which could fail a healthy server that ignores the quit command.
-///
-/// # Errors
-///
-/// Returns the step that failed and the server's response.
-pub async fn check(
-    agent: BuiltInAgent,
-    target: &Target,
-    options: &Options,
-) -> Result<(), CheckFailure> {
-    let progress = CurrentStep::default();
-    let finished = protocol::run_check(agent, target, options, &progress).await;
-    finished.close(QUIT_TIMEOUT).await
-}
-
-/// Like [`check`], but fails after `limit` with an error that names the current step.
+/// Dropping the future closes the socket. Do not add an external timeout, which could fail a
+/// healthy server that ignores the quit command.
 ///
 /// # Errors
 ///
-/// Returns the errors of [`check`], or [`Cause::TimedOut`] on timeout.
+/// Returns the step that failed, with the server's response or [`Cause::TimedOut`].
 pub async fn check_within(
     agent: BuiltInAgent,
     target: &Target,
@@ -124,7 +109,6 @@ mod tests {
         };
         let options = Options::default();
         let limits = program::ProgramLimits::within(QUIT_TIMEOUT);
-        wanders(check(BuiltInAgent::Smtp, &target, &options));
         wanders(check_within(
             BuiltInAgent::Dns,
             &target,
@@ -133,6 +117,7 @@ mod tests {
         ));
         let rights = program::Privileges::Restricted("nobody".to_owned());
         let program = std::path::Path::new("/");
-        wanders(program::run(program, &rights, &target, &limits));
+        let call = program::Call::for_target(&target);
+        wanders(program::run_with(program, &rights, call, &limits));
     }
 }

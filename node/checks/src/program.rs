@@ -123,25 +123,6 @@ impl fmt::Display for ProgramExit {
     }
 }
 
-/// Runs `program <ip> <port> <socktype>` in a new process group.
-///
-/// The whole group gets SIGKILL when the time limit passes, the future is dropped, or a restricted
-/// program exits. A program that has not exited one second later is abandoned.
-///
-/// `program` must be an absolute path. It is not run if a user other than root or this process's
-/// user could replace it.
-///
-/// Standard input is empty, the working directory is `/`, and the environment contains only `PATH`.
-/// Requires pidfds (Linux 5.3) and a tokio runtime with IO and time enabled.
-pub async fn run(
-    program: &Path,
-    rights: &Privileges,
-    target: &Target,
-    limits: &ProgramLimits,
-) -> ProgramExit {
-    run_with(program, rights, Call::for_target(target), limits).await
-}
-
 /// The arguments and input for a program.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Call {
@@ -167,7 +148,16 @@ impl Call {
     }
 }
 
-/// Like [`run`], but with arbitrary arguments and input.
+/// Runs `program` with the arguments and input of `call`, in a new process group.
+///
+/// The whole group gets SIGKILL when the time limit passes, the future is dropped, or a restricted
+/// program exits. A program that has not exited one second later is abandoned.
+///
+/// `program` must be an absolute path. It is not run if a user other than root or this process's
+/// user could replace it.
+///
+/// The working directory is `/`, and the environment contains only `PATH` and the call's epoch.
+/// Requires pidfds (Linux 5.3) and a tokio runtime with IO and time enabled.
 pub async fn run_with(
     program: &Path,
     rights: &Privileges,

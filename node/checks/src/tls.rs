@@ -3,7 +3,7 @@
 //! Sessions are never resumed. Each check should test the full handshake, and several servers may
 //! share one name.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock};
 
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::Resumption;
@@ -33,16 +33,21 @@ pub(crate) async fn client(
     target: &Target,
     options: &Options,
 ) -> Result<Box<dyn CheckStream>, Cause> {
-    let unable = |error: &dyn ToString| Cause::Local(error.to_string());
+    // Loading the system's roots takes milliseconds, and hundreds of checks may run per second.
+    static VERIFYING: LazyLock<Result<Arc<ClientConfig>, String>> =
+        LazyLock::new(|| client_config(true));
+    static TRUSTING: LazyLock<Result<Arc<ClientConfig>, String>> =
+        LazyLock::new(|| client_config(false));
     let name = match &options.server_name {
-        Some(name) => server_name(name).map_err(|error| unable(&error))?,
+        Some(name) => server_name(name).map_err(|error| Cause::Local(error.to_string()))?,
         None => ServerName::from(target.address),
     };
     let config = if options.verify {
-        verifying().map_err(Cause::Local)?
+        &*VERIFYING
     } else {
-        trusting().map_err(|error| unable(&error))?
+        &*TRUSTING
     };
+    let config = config.clone().map_err(Cause::Local)?;
     let handshake = TlsConnector::from(config).connect(name, stream).await;
     match handshake {
         Ok(session) => Ok(Box::new(session)),
@@ -53,47 +58,34 @@ pub(crate) async fn client(
     }
 }
 
-/// Returns the configuration that verifies certificates. It is cached because loading the system's
-/// roots takes milliseconds, and hundreds of checks may run per second.
-fn verifying() -> Result<Arc<ClientConfig>, String> {
-    static CONFIG: OnceLock<Result<Arc<ClientConfig>, String>> = OnceLock::new();
-    CONFIG
-        .get_or_init(|| {
-            let found = rustls_native_certs::load_native_certs();
-            let mut roots = RootCertStore::empty();
-            // Skip unparsable roots. Certificates that depend on them will fail verification.
-            let (usable, _damaged) = roots.add_parsable_certificates(found.certs);
-            if usable == 0 {
-                let why = found.errors.first().map_or_else(String::new, |error| format!(" ({error})"));
-                return Err(format!(
-                    "this host has no roots to check certificates against{why}: install ca-certificates, or leave --verify out"
-                ));
-            }
-            let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-                .with_safe_default_protocol_versions()
-                .map_err(|error| error.to_string())?
-                .with_root_certificates(roots)
-                .with_no_client_auth();
-            config.resumption = Resumption::disabled();
-            Ok(Arc::new(config))
-        })
-        .clone()
+fn client_config(verify: bool) -> Result<Arc<ClientConfig>, String> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?;
+    let builder = match verify {
+        true => builder.with_root_certificates(system_roots()?),
+        false => builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate)),
+    };
+    let mut config = builder.with_no_client_auth();
+    config.resumption = Resumption::disabled();
+    Ok(Arc::new(config))
 }
 
-fn trusting() -> Result<Arc<ClientConfig>, Error> {
-    static CONFIG: OnceLock<Result<Arc<ClientConfig>, Error>> = OnceLock::new();
-    CONFIG
-        .get_or_init(|| {
-            let mut config =
-                ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-                    .with_safe_default_protocol_versions()?
-                    .dangerous()
-                    .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate))
-                    .with_no_client_auth();
-            config.resumption = Resumption::disabled();
-            Ok(Arc::new(config))
-        })
-        .clone()
+fn system_roots() -> Result<RootCertStore, String> {
+    let found = rustls_native_certs::load_native_certs();
+    let mut roots = RootCertStore::empty();
+    // Skip unparsable roots. Certificates that depend on them will fail verification.
+    let (usable, _damaged) = roots.add_parsable_certificates(found.certs);
+    if usable == 0 {
+        let why = found.errors.first();
+        let why = why.map_or_else(String::new, |error| format!(" ({error})"));
+        return Err(format!(
+            "this host has no roots to check certificates against{why}: install ca-certificates, or leave --verify out"
+        ));
+    }
+    Ok(roots)
 }
 
 /// Accepts any certificate and any signature, so that a check does not depend on the certificate's

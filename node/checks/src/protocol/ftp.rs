@@ -32,16 +32,16 @@ pub(super) async fn run_check(
     if let Some(login) = &options.login {
         let [name, password] = login.name_and_password();
         let user = format!("USER {name}\r\n");
-        let reply = exchange(connection, &USER, user.as_bytes(), FORM, &[230, 331]).await?;
-        if reply.code == 331 {
+        let code = exchange(connection, &USER, user.as_bytes(), FORM, &[230, 331]).await?;
+        if code == 331 {
             let pass = format!("PASS {password}\r\n");
             exchange(connection, &PASS, pass.as_bytes(), FORM, &[202, 230]).await?;
         }
     }
     let [unknown, unimplemented, not_logged_in] = FEAT_UNAVAILABLE;
     let codes = [211, unknown, unimplemented, not_logged_in];
-    let feat = exchange(connection, &FEAT, b"FEAT\r\n", FORM, &codes).await?;
-    if FEAT_UNAVAILABLE.contains(&feat.code) {
+    let code = exchange(connection, &FEAT, b"FEAT\r\n", FORM, &codes).await?;
+    if FEAT_UNAVAILABLE.contains(&code) {
         // Some servers require a login even for NOOP. A 530 reply still shows that the server
         // works.
         exchange(connection, &NOOP, b"NOOP\r\n", FORM, &[200, 530]).await?;

@@ -31,15 +31,15 @@ pub(super) async fn run_check(
     if let Some(login) = &options.login {
         let [name, password] = login.name_and_password();
         let user = format!("AUTHINFO USER {name}\r\n");
-        let reply = exchange(connection, &USER, user.as_bytes(), FORM, &[281, 381]).await?;
-        if reply.code == 381 {
+        let code = exchange(connection, &USER, user.as_bytes(), FORM, &[281, 381]).await?;
+        if code == 381 {
             let pass = format!("AUTHINFO PASS {password}\r\n");
             exchange(connection, &PASS, pass.as_bytes(), FORM, &[281]).await?;
         }
     }
     let (command, codes) = (b"CAPABILITIES\r\n", [101, UNKNOWN_COMMAND]);
-    let reply = exchange(connection, &CAPABILITIES, command, FORM, &codes).await?;
-    if reply.code == UNKNOWN_COMMAND {
+    let code = exchange(connection, &CAPABILITIES, command, FORM, &codes).await?;
+    if code == UNKNOWN_COMMAND {
         connection.send_quit(&QUIT, super::QUIT.command).await?;
         return exchange(connection, &QUIT, b"", FORM, &[205])
             .await

@@ -12,12 +12,6 @@ const USER: Step = Step::new("USER", "+OK");
 const PASS: Step = Step::new("PASS", "+OK");
 const QUIT: Step = Step::new("QUIT", "+OK");
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Status {
-    Ok,
-    Err,
-}
-
 pub(super) async fn run_check(
     connection: &mut CheckSession<'_>,
     target: &Target,
@@ -41,13 +35,14 @@ pub(super) async fn run_check(
     }
     connection.send(&CAPA, b"CAPA\r\n").await?;
     let response = connection.line(&CAPA).await?;
-    match status(&response).ok_or_else(|| CAPA.answered(&response))? {
-        Status::Ok => while connection.line(&CAPA).await? != b"." {},
+    match status(&response) {
+        b"+OK" => while connection.line(&CAPA).await? != b"." {},
         // A plain RFC 1939 server does not support CAPA, so check its reply to QUIT instead.
-        Status::Err => {
+        b"-ERR" => {
             connection.send_quit(&QUIT, super::QUIT.command).await?;
             expect_ok(connection, &QUIT).await?;
         }
+        _ => return Err(CAPA.answered(&response)),
     }
     Ok(())
 }
@@ -55,16 +50,12 @@ pub(super) async fn run_check(
 async fn expect_ok(connection: &mut CheckSession<'_>, step: &Step) -> Result<(), CheckFailure> {
     let line = connection.line(step).await?;
     match status(&line) {
-        Some(Status::Ok) => Ok(()),
-        Some(Status::Err) | None => Err(step.answered(&line)),
+        b"+OK" => Ok(()),
+        _ => Err(step.answered(&line)),
     }
 }
 
-fn status(line: &[u8]) -> Option<Status> {
-    let word = line.split(|byte| *byte == b' ').next()?;
-    match word {
-        b"+OK" => Some(Status::Ok),
-        b"-ERR" => Some(Status::Err),
-        _ => None,
-    }
+/// Returns the first word of a response.
+fn status(line: &[u8]) -> &[u8] {
+    line.split(|byte| *byte == b' ').next().unwrap_or(line)
 }

@@ -16,37 +16,16 @@ pub(super) enum Form {
     OneLine,
 }
 
-/// A reply's code, and its first line for use in error messages.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Reply {
-    pub(super) code: u16,
-    line: Vec<u8>,
-}
-
-/// Sends `command` and reads the reply. Fails unless its code is in `codes`. To read a greeting,
-/// pass an empty command.
+/// Sends `command`, reads the reply and returns its code. Fails unless the code is in `codes`. To
+/// read a greeting, pass an empty command.
 pub(super) async fn exchange(
     connection: &mut CheckSession<'_>,
     step: &Step,
     command: &[u8],
     form: Form,
     codes: &[u16],
-) -> Result<Reply, CheckFailure> {
+) -> Result<u16, CheckFailure> {
     connection.send(step, command).await?;
-    let reply = reply(connection, step, form).await?;
-    if codes.contains(&reply.code) {
-        Ok(reply)
-    } else {
-        Err(step.answered(&reply.line))
-    }
-}
-
-/// Reads one reply, which may span several lines.
-async fn reply(
-    connection: &mut CheckSession<'_>,
-    step: &Step,
-    form: Form,
-) -> Result<Reply, CheckFailure> {
     let first = connection.line(step).await?;
     let (code, mut last) = parse(&first).ok_or_else(|| step.answered(&first))?;
     while !last && form != Form::OneLine {
@@ -57,7 +36,11 @@ async fn reply(
             (_, Form::EachLineMarked | Form::OneLine) => return Err(step.answered(&line)),
         };
     }
-    Ok(Reply { code, line: first })
+    if codes.contains(&code) {
+        Ok(code)
+    } else {
+        Err(step.answered(&first))
+    }
 }
 
 /// Returns a line's reply code and whether the line is the last of its reply.

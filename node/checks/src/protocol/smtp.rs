@@ -44,8 +44,8 @@ async fn hello(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
         IpAddr::V6(address) => format!("[IPv6:{address}]\r\n"),
     };
     let ehlo = format!("EHLO {who}");
-    let reply = exchange(connection, &EHLO, ehlo.as_bytes(), FORM, &[250, 500, 502]).await?;
-    if reply.code != 250 {
+    let code = exchange(connection, &EHLO, ehlo.as_bytes(), FORM, &[250, 500, 502]).await?;
+    if code != 250 {
         let helo = format!("HELO {who}");
         exchange(connection, &HELO, helo.as_bytes(), FORM, &[250]).await?;
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use checks::program::{self, Privileges, ProgramExit, ProgramLimits};
+use checks::program::{self, Call, Privileges, ProgramExit, ProgramLimits};
 use checks::{Target, Transport};
 use rustix::process::{Pid, geteuid, test_kill_process};
 
@@ -31,10 +31,10 @@ fn folder() -> tempfile::TempDir {
 
 /// Runs a program with the privileges of a health check.
 async fn run(program: &Path, target: &Target, limits: &ProgramLimits) -> ProgramExit {
-    program::run(
+    program::run_with(
         program,
         &Privileges::Restricted("nobody".to_owned()),
-        target,
+        Call::for_target(target),
         limits,
     )
     .await
@@ -42,10 +42,10 @@ async fn run(program: &Path, target: &Target, limits: &ProgramLimits) -> Program
 
 /// Runs a program with the privileges of a script, so that it can write to its directory.
 async fn run_script(program: &Path, limits: &ProgramLimits) -> ProgramExit {
-    program::run(
+    program::run_with(
         program,
         &Privileges::Full("root".to_owned()),
-        &TARGET,
+        Call::for_target(&TARGET),
         limits,
     )
     .await
@@ -305,7 +305,8 @@ async fn a_user_that_is_not_there_is_named() {
     let program = script(directory.path(), "exit 0");
     for rights in [Privileges::Restricted, Privileges::Full] {
         let rights = rights("no-such-user".to_owned());
-        let ended = program::run(&program, &rights, &TARGET, &limits()).await;
+        let ended =
+            program::run_with(&program, &rights, Call::for_target(&TARGET), &limits()).await;
         let message = ended.to_string();
         assert!(message.contains("no user no-such-user"), "{message}");
     }

@@ -186,7 +186,7 @@ async fn a_lost_question_is_asked_again() {
         }
     };
     let (outcome, ()) = tokio::join!(
-        checks::check(BuiltInAgent::Dns, &target, &options),
+        check_within(BuiltInAgent::Dns, &target, &options, Duration::MAX),
         answering
     );
     outcome.unwrap();

@@ -137,7 +137,7 @@ async fn nobody_there() {
 async fn ipv6() {
     let acts = transcript("S: 220 | C: EHLO [IPv6:::1] | S: 250 | C: QUIT | S: 221");
     let server = Scripted::start_at(IpAddr::V6(Ipv6Addr::LOCALHOST), acts).await;
-    checks::check(Smtp, &server.target, &Options::default())
+    check_within(Smtp, &server.target, &Options::default(), Duration::MAX)
         .await
         .unwrap();
     assert_eq!(server.received().await, ["EHLO [IPv6:::1]", "QUIT"]);
@@ -160,7 +160,7 @@ async fn protocols_of_tcp_say_so() {
 async fn a_transaction_that_is_dropped_closes_its_connection() {
     let server = Scripted::start(transcript("S: 220 | C: EHLO")).await;
     let options = Options::default();
-    let transaction = checks::check(Smtp, &server.target, &options);
+    let transaction = check_within(Smtp, &server.target, &options, Duration::MAX);
     let dropped = tokio::time::timeout(Duration::from_secs(1), transaction).await;
     assert!(dropped.is_err(), "{dropped:?}");
     assert_eq!(server.received().await, ["EHLO [127.0.0.1]"]);

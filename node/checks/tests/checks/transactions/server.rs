@@ -305,6 +305,6 @@ pub(crate) fn with_tls(tls: Tls) -> Options {
 
 /// Runs a check that must fail, and returns its error message.
 pub(crate) async fn check_error(agent: BuiltInAgent, target: &Target, options: &Options) -> String {
-    let outcome = checks::check(agent, target, options).await;
+    let outcome = check_within(agent, target, options, Duration::MAX).await;
     outcome.unwrap_err().to_string()
 }

@@ -1,6 +1,8 @@
 //! Tests the HTTP agent.
 
-use checks::{BuiltInAgent, Options};
+use std::time::Duration;
+
+use checks::{BuiltInAgent, Options, check_within};
 
 use super::server::{Act, SILENCE, Scripted, check_error, failing, healthy, play_all, recv, send};
 
@@ -112,7 +114,7 @@ async fn path_and_name_stand_in_the_request() {
         server_name: Some("www.example".to_owned()),
         ..Options::default()
     };
-    checks::check(BuiltInAgent::Http, &server.target, &options)
+    check_within(BuiltInAgent::Http, &server.target, &options, Duration::MAX)
         .await
         .unwrap();
     let received = server.received().await;
