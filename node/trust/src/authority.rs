@@ -4,20 +4,16 @@ use std::fmt::Write as _;
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use ::ring::digest::{SHA256, digest};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo,
 };
-use tokio_rustls::rustls::RootCertStore;
-use tokio_rustls::rustls::crypto::ring;
+use ring::digest::{SHA256, digest};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::file::{self, Issued, KeyError};
 use crate::identity::{Identity, Role};
@@ -86,20 +82,16 @@ impl Authority {
     /// Parses a CA from PEM text that holds its private key and certificates. The CA's own
     /// certificate must come first.
     pub fn from_pem(text: &str) -> Result<Self, KeyError> {
-        let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
-        let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
-        let own = certificates
-            .first()
-            .ok_or(KeyError::Missing("certificate"))?;
-        if Issued::parse(own)?.identity.is_some() {
+        let own = file::chain(text)?.remove(0);
+        if Issued::parse(&own)?.identity.is_some() {
             return Err(KeyError::Kind(
                 "not a certificate authority: use the file created by `atmctl pki init`",
             ));
         }
         let key = private_key(text)?;
         Ok(Self {
-            issuer: Issuer::from_ca_cert_der(own, KeyPair::from_pem(&key)?)?,
-            own: own.clone(),
+            issuer: Issuer::from_ca_cert_der(&own, KeyPair::from_pem(&key)?)?,
+            own,
             certificates: blocks(text, "CERTIFICATE"),
             key,
         })
@@ -195,18 +187,13 @@ impl Authority {
     /// Fails unless this CA issued `certificate`, or the other CA of a rotation did.
     pub fn extend(&self, certificate: &[u8]) -> Result<String, KeyError> {
         let certificate = CertificateDer::from(certificate);
-        let mut roots = RootCertStore::empty();
         let issuers = if self.stage().is_rotating() { 2 } else { 1 };
-        for root in CertificateDer::pem_slice_iter(self.certificates.as_bytes()).take(issuers) {
-            roots.add(root?)?;
-        }
-        let verifier = Verifier::new(roots, &Arc::new(ring::default_provider()))?;
+        let verifier = Verifier::new(file::roots(&self.certificates, ..issuers)?)?;
         let verified = verifier.verify_own(&certificate);
         verified.map_err(|_| KeyError::Kind("another authority issued it"))?;
         let old = Issued::parse(&certificate)?;
         let owner = old.identity.as_ref().ok_or(KeyError::Missing("owner"))?;
-        let parsed = X509Certificate::from_der(&certificate);
-        let (_, parsed) = parsed.map_err(|error| KeyError::Certificate(error.to_string()))?;
+        let parsed = file::parse_x509(&certificate)?;
         let mut params = leaf_params(owner, old.lifetime())?;
         params.serial_number = Some(SerialNumber::from_slice(parsed.raw_serial()));
         let key = SubjectPublicKeyInfo::from_der(parsed.public_key().raw)?;
@@ -236,11 +223,7 @@ impl Authority {
         let owner = old.identity.as_ref().ok_or(KeyError::Kind(
             "it is an authority, and ATMs renew their certificates themselves",
         ))?;
-        let mut roots = RootCertStore::empty();
-        for root in CertificateDer::pem_slice_iter(self.certificates.as_bytes()) {
-            roots.add(root?)?;
-        }
-        let verifier = Verifier::new(roots, &Arc::new(ring::default_provider()))?;
+        let verifier = Verifier::new(file::roots(&self.certificates, ..)?)?;
         let verified = verifier.verify_own(&certificate);
         verified.map_err(|_| KeyError::Kind("another authority issued it: see --authority"))?;
         file::replace(path, &self.issue(owner, valid)?)?;
@@ -252,7 +235,7 @@ impl Authority {
 pub(crate) fn vouches_for(leaf: &str, authorities: &str) -> bool {
     let find = || {
         let leaf = CertificateDer::from_pem_slice(leaf.as_bytes()).ok()?;
-        let (_, parsed) = X509Certificate::from_der(&leaf).ok()?;
+        let parsed = file::parse_x509(&leaf).ok()?;
         let names = &parsed.subject_alternative_name().ok()??.value.general_names;
         Some(names.contains(&GeneralName::URI(&digest_uri(authorities))))
     };

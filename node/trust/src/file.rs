@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
+use std::ops::RangeBounds;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -9,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use humantime::format_rfc3339_seconds;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::{self, pki_types};
+use tokio_rustls::rustls::{self, RootCertStore, pki_types};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -77,20 +78,20 @@ pub(crate) fn read(path: &Path) -> Result<String, KeyError> {
 
 /// Like [`read`], but takes the result of opening the file.
 pub(crate) fn read_opened(file: io::Result<File>, path: &Path) -> Result<String, KeyError> {
-    let file = file.map_err(unreadable(path))?;
-    if file.metadata().map_err(unreadable(path))?.mode() & 0o077 != 0 {
+    let file = file.map_err(failed_on(path))?;
+    if file.metadata().map_err(failed_on(path))?.mode() & 0o077 != 0 {
         return Err(KeyError::Open(path.to_owned()));
     }
-    io::read_to_string(file.take(BYTES_MAX)).map_err(unreadable(path))
+    io::read_to_string(file.take(BYTES_MAX)).map_err(failed_on(path))
 }
 
 /// Reads a file without checking its permissions.
 pub(crate) fn read_any(path: &Path) -> Result<String, KeyError> {
     let text = File::open(path).and_then(|file| io::read_to_string(file.take(BYTES_MAX)));
-    text.map_err(unreadable(path))
+    text.map_err(failed_on(path))
 }
 
-fn unreadable(path: &Path) -> impl Fn(io::Error) -> KeyError {
+fn failed_on(path: &Path) -> impl Fn(io::Error) -> KeyError {
     move |source| KeyError::File {
         path: path.to_owned(),
         source,
@@ -122,10 +123,7 @@ pub(crate) fn write(path: &Path, text: &(impl AsRef<[u8]> + ?Sized)) -> Result<(
         let written = written.and_then(|()| file.sync_all());
         written.inspect_err(|_| drop(fs::remove_file(path)))
     });
-    written.map_err(|source| KeyError::File {
-        path: path.to_owned(),
-        source,
-    })
+    written.map_err(failed_on(path))
 }
 
 /// Atomically replaces a file. The new file has mode 0600 and keeps the old file's owner.
@@ -136,10 +134,7 @@ pub(crate) fn replace(path: &Path, text: &str) -> Result<(), KeyError> {
         fchown(&*file, Some(old.uid()), Some(old.gid()))?;
         file.write_all(text.as_bytes())
     });
-    replaced.map_err(|source| KeyError::File {
-        path: path.to_owned(),
-        source,
-    })
+    replaced.map_err(failed_on(path))
 }
 
 /// Normalizes a serial number to the form used in [`Issued`]: lower case, without colons or leading
@@ -209,8 +204,7 @@ impl Issued {
 
     /// Parses a certificate without verifying it.
     pub fn parse(certificate: &CertificateDer<'_>) -> Result<Self, KeyError> {
-        let parsed = X509Certificate::from_der(certificate);
-        let (_, parsed) = parsed.map_err(|error| KeyError::Certificate(error.to_string()))?;
+        let parsed = parse_x509(certificate)?;
         let names = parsed
             .subject_alternative_name()
             .map_err(|error| KeyError::Certificate(error.to_string()))?;
@@ -234,6 +228,33 @@ impl Issued {
             not_after: time(parsed.validity().not_after),
         })
     }
+}
+
+pub(crate) fn parse_x509(der: &[u8]) -> Result<X509Certificate<'_>, KeyError> {
+    match X509Certificate::from_der(der) {
+        Ok((_, parsed)) => Ok(parsed),
+        Err(error) => Err(KeyError::Certificate(error.to_string())),
+    }
+}
+
+/// Returns the certificates in PEM text. Fails unless there is at least one.
+pub(crate) fn chain(text: &str) -> Result<Vec<CertificateDer<'static>>, KeyError> {
+    let chain = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>()?;
+    if chain.is_empty() {
+        return Err(KeyError::Missing("certificate"));
+    }
+    Ok(chain)
+}
+
+/// Returns the certificates at the positions `at` in PEM text, as trusted CAs.
+pub(crate) fn roots(text: &str, at: impl RangeBounds<usize>) -> Result<RootCertStore, KeyError> {
+    let mut roots = RootCertStore::empty();
+    for (position, root) in CertificateDer::pem_slice_iter(text.as_bytes()).enumerate() {
+        if at.contains(&position) {
+            roots.add(root?)?;
+        }
+    }
+    Ok(roots)
 }
 
 pub(crate) fn time(time: x509_parser::time::ASN1Time) -> SystemTime {

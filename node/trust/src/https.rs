@@ -7,17 +7,13 @@ use std::time::{Duration, SystemTime};
 use humantime::format_rfc3339_seconds;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::rustls::Error;
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::{
-    NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier,
-};
-use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{Error, RootCertStore, ServerConfig};
+use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::{TlsAcceptor, server};
-use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::authority::{self, blocks};
 use crate::file::{self, Issued, KeyError};
@@ -48,49 +44,36 @@ impl Https {
     ///
     /// Fails if the certificate or the key is missing or malformed, or if they do not match.
     pub fn from_pem(text: &str, keys: Option<&Keys>) -> Result<Self, KeyError> {
-        let chain = CertificateDer::pem_slice_iter(text.as_bytes());
-        let chain = chain.collect::<Result<Vec<_>, _>>()?;
-        let certificate = chain
-            .first()
-            .ok_or(KeyError::Missing("certificate"))?
-            .clone();
-        let parsed = X509Certificate::from_der(&certificate);
-        let (_, parsed) = parsed.map_err(|error| KeyError::Certificate(error.to_string()))?;
+        let chain = file::chain(text)?;
+        let certificate = chain[0].clone();
+        let parsed = file::parse_x509(&certificate)?;
         let validity = parsed.validity();
         let [not_before, not_after] = [validity.not_before, validity.not_after].map(file::time);
 
         let provider = Arc::new(ring::default_provider());
         let clients = match keys {
             Some(keys) => {
-                let roots = roots(keys)?.into();
-                WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
+                let roots = file::roots(keys.certificates(), 1..)?.into();
+                WebPkiClientVerifier::builder_with_provider(roots, provider)
                     .allow_unauthenticated()
                     .build()
                     .map_err(|error| Error::General(error.to_string()))?
             }
             None => WebPkiClientVerifier::no_client_auth(),
         };
-        let server = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(clients)
-            .with_single_cert(chain, PrivateKeyDer::from_pem_slice(text.as_bytes())?);
+        let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
+        let server = keys::server_config(clients, chain, key, b"http/1.1");
         if matches!(server, Err(Error::InconsistentKeys(_))) {
             return Err(KeyError::Kind(
                 "the private key does not belong to the first certificate",
             ));
         }
-        let mut server = server?;
-        server.alpn_protocols = vec![b"http/1.1".to_vec()];
-        // Disable session resumption: a resumed session could keep using a client certificate that
-        // is invalid under a new CA.
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
         Ok(Self {
             certificate,
             chain: blocks(text, "CERTIFICATE"),
             not_before,
             not_after,
-            acceptor: Arc::new(server).into(),
+            acceptor: server?.into(),
         })
     }
 
@@ -165,7 +148,7 @@ impl Https {
         let now = now.duration_since(SystemTime::UNIX_EPOCH);
         Ok(verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(&self.certificate)?,
-            &roots(keys)?,
+            &file::roots(keys.certificates(), 1..)?,
             &[],
             UnixTime::since_unix_epoch(now.unwrap_or_default()),
             ring::default_provider()
@@ -180,14 +163,6 @@ impl Https {
 fn valid(names: &[String]) -> impl Iterator<Item = &String> {
     let is_valid = |name: &&String| !name.ends_with('.') && ServerName::try_from(&***name).is_ok();
     names.iter().filter(is_valid)
-}
-
-fn roots(keys: &Keys) -> Result<RootCertStore, KeyError> {
-    let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_slice_iter(keys.certificates().as_bytes()).skip(1) {
-        roots.add(root?)?;
-    }
-    Ok(roots)
 }
 
 #[cfg(test)]

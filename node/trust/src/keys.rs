@@ -17,10 +17,9 @@ use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{Acceptor, NoServerSessionStorage, WebPkiClientVerifier};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
-    AlertDescription, CertificateError, ClientConfig, CommonState, Error, RootCertStore,
-    ServerConfig,
+    AlertDescription, CertificateError, ClientConfig, CommonState, Error, ServerConfig,
 };
-use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector, server};
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector, server};
 
 use crate::authority::{Authority, blocks, each_block, vouches_for};
 use crate::file::{self, Issued, KeyError};
@@ -47,9 +46,9 @@ pub struct Keys {
     pub(crate) pem: String,
     /// This process's certificate, followed by those of the CAs that it trusts, as PEM.
     certificates: String,
-    acceptor: TlsAcceptor,
-    /// The TLS acceptor for joining hosts, which have a token but no certificate yet.
-    joiners: TlsAcceptor,
+    server: Arc<ServerConfig>,
+    /// The TLS server for joining hosts, which have a token but no certificate yet.
+    joiners: Arc<ServerConfig>,
     connector: TlsConnector,
 }
 
@@ -87,43 +86,28 @@ impl Keys {
     /// Parses PEM text that holds a certificate, any intermediate certificates, the private key and
     /// the CA certificates.
     pub fn from_pem(text: &str) -> Result<Self, KeyError> {
-        let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
-        let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
-        let own = certificates
-            .first()
-            .ok_or(KeyError::Missing("certificate"))?;
-        let own = Issued::parse(own)?;
+        let certificates = file::chain(text)?;
+        let own = Issued::parse(&certificates[0])?;
         if own.identity.is_none() {
             return Err(KeyError::Kind(
                 "this is the certificate authority: issue a certificate with it first",
             ));
         }
-        let mut roots = RootCertStore::empty();
-        for certificate in &certificates[1..] {
-            roots.add(certificate.clone())?;
-        }
+        let roots = file::roots(text, 1..)?;
         if roots.is_empty() {
             return Err(KeyError::Missing("certificate of an authority"));
         }
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
-        let provider = Arc::new(ring::default_provider());
-        let verifier = Arc::new(Verifier::new(roots, &provider)?);
+        let verifier = Arc::new(Verifier::new(roots)?);
         verifier
             .verify_own(&certificates[0])
             .map_err(KeyError::Unverifiable)?;
-        let acceptor = |verifier: Arc<dyn ClientCertVerifier>| {
-            let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-                .with_protocol_versions(&[&TLS13])?
-                .with_client_cert_verifier(verifier)
-                .with_single_cert(certificates.clone(), key.clone_key())?;
-            server.alpn_protocols = vec![ALPN.to_vec()];
-            // Disable session resumption, so that every connection is checked for revocation.
-            server.session_storage = Arc::new(NoServerSessionStorage {});
-            server.send_tls13_tickets = 0;
-            Ok::<_, Error>(TlsAcceptor::from(Arc::new(server)))
+        let serve = |clients: Arc<dyn ClientCertVerifier>| {
+            server_config(clients, certificates.clone(), key.clone_key(), ALPN)
         };
-        let joiners = acceptor(WebPkiClientVerifier::no_client_auth())?;
-        let acceptor = acceptor(Arc::<Verifier>::clone(&verifier))?;
+        let joiners = serve(WebPkiClientVerifier::no_client_auth())?;
+        let server = serve(Arc::<Verifier>::clone(&verifier))?;
+        let provider = Arc::new(ring::default_provider());
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
@@ -136,7 +120,7 @@ impl Keys {
             authority: None,
             pem: text.to_owned(),
             certificates: blocks(text, "CERTIFICATE"),
-            acceptor,
+            server,
             joiners,
             connector: Arc::new(client).into(),
         })
@@ -236,10 +220,10 @@ impl Keys {
     {
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         if start.client_hello().server_name() == Some(JOIN_NAME) {
-            let stream = start.into_stream(Arc::clone(self.joiners.config())).await?;
+            let stream = start.into_stream(Arc::clone(&self.joiners)).await?;
             return Ok((None, stream));
         }
-        let accepted = start.into_stream(Arc::clone(self.acceptor.config()));
+        let accepted = start.into_stream(Arc::clone(&self.server));
         let stream = accepted.await.map_err(explain)?;
         Ok((Some(certificate(stream.get_ref().1)?), stream))
     }
@@ -258,13 +242,27 @@ impl Keys {
     }
 }
 
+/// Configures a TLS 1.3 server. It resumes no sessions, so that every connection is checked for
+/// revocation, and against the current CAs.
+pub(crate) fn server_config(
+    clients: Arc<dyn ClientCertVerifier>,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+    alpn: &[u8],
+) -> Result<Arc<ServerConfig>, Error> {
+    let mut server = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_protocol_versions(&[&TLS13])?
+        .with_client_cert_verifier(clients)
+        .with_single_cert(chain, key)?;
+    server.alpn_protocols = vec![alpn.to_vec()];
+    server.session_storage = Arc::new(NoServerSessionStorage {});
+    server.send_tls13_tickets = 0;
+    Ok(Arc::new(server))
+}
+
 /// Verifies the first certificate of `shown` with the CAs of `own`. Both are PEM text.
 fn accepts(own: &str, shown: &str) -> Result<(), KeyError> {
-    let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_slice_iter(own.as_bytes()).skip(1) {
-        roots.add(root?)?;
-    }
-    let verifier = Verifier::new(roots, &Arc::new(ring::default_provider()))?;
+    let verifier = Verifier::new(file::roots(own, 1..)?)?;
     Ok(verifier.verify_own(&CertificateDer::from_pem_slice(shown.as_bytes())?)?)
 }
 

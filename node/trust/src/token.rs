@@ -221,7 +221,7 @@ impl ServerCertVerifier for PinnedVerifier {
         let authority = chain.iter().find(|shown| pin(shown) == self.pin);
         let mut roots = RootCertStore::empty();
         roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone())?;
-        Verifier::new(roots, &self.provider)?.verify_server_cert(certificate, &[], name, ocsp, now)
+        Verifier::new(roots)?.verify_server_cert(certificate, &[], name, ocsp, now)
     }
 
     fn verify_tls12_signature(
