@@ -182,8 +182,8 @@ impl Worker {
         batch: &mut Batch,
         counters: &Mutex<TunnelCounters>,
     ) -> bool {
-        let count = match batch.receive(raw.socket.as_fd()) {
-            Ok(count) => count,
+        let datagrams = match batch.receive(raw.socket.as_fd()) {
+            Ok(datagrams) => datagrams,
             Err(error) => {
                 use io::ErrorKind::{Interrupted, WouldBlock};
                 if !matches!(error.kind(), WouldBlock | Interrupted) {
@@ -196,7 +196,7 @@ impl Worker {
         // Fetch the filter last, because it may have changed just before these packets arrived.
         let filter = Arc::clone(&self.filter.borrow());
         let mut counters = counters.lock();
-        for received in batch.datagrams(count) {
+        for received in datagrams {
             match filter.check(received.outer, raw.version, &received.bytes[HEADROOM..]) {
                 Ok(inner) => self.deliver(received.bytes, inner, &mut counters),
                 Err(reason) => counters.count_discard(reason),

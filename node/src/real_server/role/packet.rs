@@ -27,10 +27,9 @@ pub(super) struct Filter {
 }
 
 /// The outer header of a received datagram.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Outer {
     /// The IPv4 header precedes the inner packet in the buffer.
-    #[default]
     V4,
     /// The kernel has stripped the IPv6 headers, and the socket reported these fields.
     V6 { source: Ipv6Addr, traffic_class: u8 },

@@ -1,16 +1,12 @@
-//! Wrappers for `recvmmsg` and `SO_MEMINFO`, for which no safe API exists.
-//!
-//! Invariant: every pointer passed to the kernel comes with its length and refers to memory that
-//! outlives the call. No pointer is stored.
-#![expect(
-    unsafe_code,
-    reason = "recvmmsg and SO_MEMINFO have no safe wrapper; each block says why it holds"
-)]
+//! Reads datagrams in batches, and the drop counter of their socket.
 
-use std::io;
-use std::mem;
-use std::net::Ipv6Addr;
+use std::array;
+use std::io::{self, IoSliceMut};
 use std::os::fd::{AsRawFd, BorrowedFd};
+
+use nix::sys::socket::{
+    ControlMessageOwned, MsgFlags, MultiHeaders, RecvMsg, SockaddrStorage, recvmmsg,
+};
 
 use super::packet::Outer;
 
@@ -26,16 +22,12 @@ const DATAGRAM_MAX: usize = 65_535;
 pub(super) const HEADROOM: usize = 16;
 
 /// Buffers for one batch of datagrams: 2 MiB, allocated once.
+///
+/// All sockets that share a batch must have the same address family, because the lengths of the
+/// address and the control message that the kernel returns become the limits of the next call.
 pub(super) struct Batch {
-    buffers: Vec<[u8; HEADROOM + DATAGRAM_MAX]>,
-    metadata: [Metadata; BATCH],
-}
-
-/// The metadata of one received datagram.
-#[derive(Clone, Copy, Default)]
-struct Metadata {
-    length: usize,
-    outer: Outer,
+    buffers: [Vec<u8>; BATCH],
+    headers: MultiHeaders<SockaddrStorage>,
 }
 
 /// One datagram of a batch.
@@ -45,119 +37,59 @@ pub(super) struct Received<'a> {
     pub(super) outer: Outer,
 }
 
-/// A buffer for the only expected control message: the traffic class, an `int` (RFC 3542 §6.5).
-#[repr(C)]
-#[derive(Clone, Copy)]
-struct TrafficClassCmsg {
-    header: libc::cmsghdr,
-    value: libc::c_int,
-    padding: libc::c_int,
-}
-
 impl Batch {
     pub(super) fn new() -> Self {
+        // The only expected control message is the traffic class, an `int` (RFC 3542 §6.5).
+        let control = nix::cmsg_space!(libc::c_int);
         Self {
-            buffers: vec![[0; HEADROOM + DATAGRAM_MAX]; BATCH],
-            metadata: [Metadata::default(); BATCH],
+            buffers: array::from_fn(|_| vec![0; HEADROOM + DATAGRAM_MAX]),
+            headers: MultiHeaders::preallocate(BATCH, Some(control)),
         }
     }
 
-    /// Reads the queued datagrams without blocking, and returns how many were read.
-    pub(super) fn receive(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
-        let mut parts = [const { mem::MaybeUninit::<libc::iovec>::uninit() }; BATCH];
-        for (part, buffer) in parts.iter_mut().zip(&mut self.buffers) {
-            let room = &mut buffer[HEADROOM..];
-            part.write(libc::iovec {
-                iov_base: room.as_mut_ptr().cast(),
-                iov_len: room.len(),
-            });
+    /// Reads the queued datagrams without blocking.
+    pub(super) fn receive(
+        &mut self,
+        socket: BorrowedFd<'_>,
+    ) -> io::Result<impl Iterator<Item = Received<'_>>> {
+        let buffers = self.buffers.each_mut();
+        let mut parts = buffers.map(|buffer| [IoSliceMut::new(&mut buffer[HEADROOM..])]);
+        let (socket, flags) = (socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+        let messages = recvmmsg(socket, &mut self.headers, &mut parts, flags, None)?;
+        // The messages borrow the buffers, so copy their metadata first.
+        let mut metadata = [None; BATCH];
+        for (slot, message) in metadata.iter_mut().zip(messages) {
+            *slot = Some((message.bytes, outer_header(&message)));
         }
-        // SAFETY: all three are C structs of integers and pointers, for which all zeroes is a valid
-        // value.
-        let (mut headers, mut senders, mut controls): (
-            [libc::mmsghdr; BATCH],
-            [libc::sockaddr_in6; BATCH],
-            [TrafficClassCmsg; BATCH],
-        ) = unsafe { mem::zeroed() };
-        let places = parts.iter_mut().zip(&mut senders).zip(&mut controls);
-        for (header, ((part, sender), control)) in headers.iter_mut().zip(places) {
-            header.msg_hdr.msg_iov = part.as_mut_ptr();
-            header.msg_hdr.msg_iovlen = 1;
-            // This buffer also works for IPv4: `sockaddr_in` is shorter and has its address family
-            // at the same offset.
-            header.msg_hdr.msg_name = (&raw mut *sender).cast();
-            header.msg_hdr.msg_namelen = size_of::<libc::sockaddr_in6>()
-                .try_into()
-                .unwrap_or_default();
-            header.msg_hdr.msg_control = (&raw mut *control).cast();
-            header.msg_hdr.msg_controllen = size_of::<TrafficClassCmsg>();
-        }
-        // SAFETY: the kernel writes at most `iov_len` bytes to each of the BATCH buffers, which are
-        // mutably borrowed for the whole call. It writes at most `msg_namelen` and `msg_controllen`
-        // bytes to each element of `senders` and `controls`, which have those sizes, and updates
-        // the lengths and flags in `headers`. All these arrays outlive the call.
-        let received = unsafe {
-            libc::recvmmsg(
-                socket.as_raw_fd(),
-                headers.as_mut_ptr(),
-                libc::c_uint::try_from(BATCH).unwrap_or(1),
-                libc::MSG_DONTWAIT,
-                std::ptr::null_mut(),
-            )
-        };
-        let Ok(received) = usize::try_from(received) else {
-            return Err(io::Error::last_os_error());
-        };
-        let filled = headers.iter().zip(&senders).zip(&controls);
-        for (metadata, ((header, sender), control)) in
-            self.metadata.iter_mut().zip(filled).take(received)
-        {
-            *metadata = Metadata {
-                length: (header.msg_len as usize).min(DATAGRAM_MAX),
-                outer: outer_header(&header.msg_hdr, sender, control),
-            };
-        }
-        Ok(received.min(BATCH))
-    }
-
-    /// Returns the first `count` datagrams of the batch.
-    pub(super) fn datagrams(&mut self, count: usize) -> impl Iterator<Item = Received<'_>> {
-        self.buffers
-            .iter_mut()
-            .zip(self.metadata)
-            .take(count)
-            .map(|(buffer, metadata)| Received {
-                bytes: &mut buffer[..HEADROOM + metadata.length],
-                outer: metadata.outer,
-            })
+        let filled = self.buffers.iter_mut().zip(metadata.into_iter().flatten());
+        Ok(filled.map(|(buffer, (length, outer))| Received {
+            bytes: &mut buffer[..HEADROOM + length],
+            outer,
+        }))
     }
 }
 
 /// Returns the outer header's fields. The traffic class is zero without `IPV6_RECVTCLASS`.
-fn outer_header(
-    header: &libc::msghdr,
-    sender: &libc::sockaddr_in6,
-    control: &TrafficClassCmsg,
-) -> Outer {
-    if libc::c_int::from(sender.sin6_family) != libc::AF_INET6 {
+fn outer_header(message: &RecvMsg<'_, '_, SockaddrStorage>) -> Outer {
+    let Some(sender) = message
+        .address
+        .as_ref()
+        .and_then(SockaddrStorage::as_sockaddr_in6)
+    else {
         return Outer::V4;
-    }
-    let complete = mem::offset_of!(TrafficClassCmsg, value) + size_of::<libc::c_int>();
-    let is_class = header.msg_controllen >= complete
-        && control.header.cmsg_level == libc::IPPROTO_IPV6
-        && control.header.cmsg_type == libc::IPV6_TCLASS;
-    let traffic_class = if is_class {
-        u8::try_from(control.value).unwrap_or(0)
-    } else {
-        0
+    };
+    let traffic_class = match message.cmsgs().ok().and_then(|mut all| all.next()) {
+        Some(ControlMessageOwned::Ipv6TClass(class)) => u8::try_from(class).unwrap_or(0),
+        _ => 0,
     };
     Outer::V6 {
-        source: Ipv6Addr::from(sender.sin6_addr.s6_addr),
+        source: sender.ip(),
         traffic_class,
     }
 }
 
 /// Returns the number of datagrams that the kernel dropped because the receive buffer was full.
+#[expect(unsafe_code, reason = "SO_MEMINFO has no safe wrapper")]
 pub(super) fn receive_drops(socket: BorrowedFd<'_>) -> io::Result<u32> {
     // include/uapi/linux/sock_diag.h: SK_MEMINFO_DROPS is the last of nine counters.
     const SK_MEMINFO_DROPS: usize = 8;
