@@ -21,7 +21,7 @@ pub(super) async fn set_server_state(
     api: &Api,
     request: v1::SetServerStateRequest,
 ) -> Result<v1::SetServerStateResponse, Status> {
-    let (node, servers) = (&*api.node, &*api.status.servers);
+    let (node, servers) = (&*api.node, &*api.servers);
     let action = action(&request)?;
     let by = author(node, &request.comment)?;
     // Serialize changes, or two concurrent drains could each assume that the other server stays in
@@ -82,7 +82,7 @@ pub(super) async fn set_server_state(
         let (is_new, at) = commit_change(node, change_of(key).at_revision(revision), late).await?;
         (changed, index) = (changed || is_new, at);
     }
-    let usage = api.status.forwarders.usage().await;
+    let usage = api.forwarders.usage().await;
     let loads = usage.sum().loads;
     let (connections, idle_connections) = node.read(|state| connections(state, &loads, &keys));
     let mut names = keys.iter().map(|key| key.server.clone());

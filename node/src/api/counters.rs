@@ -130,7 +130,7 @@ pub(super) async fn of_all_atms(
     api: &Api,
     request: &v1::GetCountersRequest,
 ) -> Result<v1::GetCountersResponse, Status> {
-    let (fan_out, own) = (&api.status.forwarders.fan_out, of_this_atm(api, request));
+    let (fan_out, own) = (&api.forwarders.fan_out, of_this_atm(api, request));
     let call = |mut client: Client, request| async move { client.get_counters(request).await };
     let answers = fan_out.ask_forwarders(request.clone(), (Link::Kept, READ_TIMEOUT), call, own);
     let answers = answers.await?;

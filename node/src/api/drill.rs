@@ -35,7 +35,7 @@ pub(super) async fn start(
     }
     let turn = Arc::clone(&api.drill_turn).try_lock_owned();
     let turn = turn.map_err(|_busy| Status::aborted("another drill is about to begin"))?;
-    let assessment = api.status.collect().await.assessment.unwrap_or_default();
+    let assessment = api.status().await.assessment.unwrap_or_default();
     if assessment.level() != Level::Ok {
         let why = format!(
             "a drill needs a cluster that is OK; it is {}",
@@ -59,7 +59,7 @@ pub(super) async fn start(
     )
     .await?;
     warn!(?silence, by, "drill: this ATM falls silent");
-    let (node, host) = (Arc::clone(node), Arc::clone(&api.host));
+    let (node, host) = (Arc::clone(node), Arc::clone(&api.node.host));
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(DELAY_MS)).await;
         // After a switchover, another drill could stop the new active ATM at the same time.

@@ -37,7 +37,7 @@ pub(super) async fn explain_server(
     request: v1::ExplainServerRequest,
 ) -> Result<v1::ExplainServerResponse, Status> {
     let (node, dataplane) = (&api.node, &api.dataplane);
-    let (health, servers) = (&api.status.health, &api.status.servers);
+    let (health, servers) = (&api.health, &api.servers);
     let (state, _) = node.state_machine.state();
     let name = convert::server_name(&state, &request.server);
     if name.is_empty() {
@@ -60,7 +60,7 @@ pub(super) async fn explain_server(
         ..request.clone()
     };
     let call = |mut client: Client, request| async move { client.explain_server(request).await };
-    let fan_out = &api.status.forwarders.fan_out;
+    let fan_out = &api.forwarders.fan_out;
     let others = fan_out.ask(atms, question, (Link::Kept, FACTS_TIMEOUT), call);
     let (others, ()) = tokio::join!(others, tokio::time::sleep(SAMPLE_INTERVAL));
     let now = engine.snapshot().await.map_err(gone)?;

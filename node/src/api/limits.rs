@@ -1,7 +1,6 @@
 //! Tracks the usage of bounded resources, and warns before one runs out.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::losses::Losses;
-use crate::host::{self, Host};
+use crate::host;
 use crate::timing::Timing;
 use crate::timing::next_poll;
 
@@ -39,21 +38,19 @@ pub(crate) async fn watch_limits(
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
     published: LimitUsage,
-    host: Arc<dyn Host>,
-    data: PathBuf,
 ) {
     let mut losses = Losses::default();
     loop {
         let mut limits = Vec::new();
         // Only the active ATM knows which connections are idle and could be evicted.
         if node.has_leader_lease()
-            && let Ok(snapshot) = dataplane.engine().snapshot().await
+            && let Ok(snapshot) = node.engine.snapshot().await
         {
             limits.extend(node.read(|state| table_limits(state, &snapshot.loads)));
         }
-        let (disk, data) = (Arc::clone(&host), data.clone());
-        if let Ok(Some((used, all))) = host::blocking(&*host, move || disk.disk_usage(&data)).await
-        {
+        let (disk, data) = (Arc::clone(&node.host), node.data_dir.clone());
+        let measure = move || disk.disk_usage(&data);
+        if let Ok(Some((used, all))) = host::blocking(&*node.host, measure).await {
             limits.push(limit("log-disk", used, all, "data_dir"));
         }
         let scarce = limits

@@ -42,7 +42,6 @@ mod trace;
 mod traffic;
 mod usage;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, mpsc};
@@ -52,23 +51,32 @@ use tonic_reflection::server::{Builder, v1, v1alpha};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::replicator::ReplicatorCounters;
-use crate::ha::driver::SwitchoverRequest;
-use crate::host::Host;
+use crate::ha::driver::{SwitchoverRequest, Timeline};
+use crate::health::HealthView;
+use crate::health::evidence::Evidence;
+use crate::real_server::plans::Servers;
+use crate::reconcile::conflicts::Conflicts;
 use crate::reconcile::notify::NotifyCounters;
 use events::EventFollowers;
 pub(crate) use events::event;
 pub(crate) use join::JoinService;
 pub(crate) use reload::Reloader;
 pub(crate) use service::AdminService;
-pub(crate) use status::StatusSources;
-pub(crate) use usage::Forwarders;
+use usage::Forwarders;
 
 /// The state behind the Admin service.
 pub(crate) struct Api {
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
-    host: Arc<dyn Host>,
-    status: Arc<StatusSources>,
+    conflicts: Conflicts,
+    health: HealthView,
+    evidence: Evidence,
+    servers: Arc<Servers>,
+    /// The timestamps of the latest failover, which the driver writes.
+    pub(crate) timeline: Arc<parking_lot::Mutex<Timeline>>,
+    limits: limits::LimitUsage,
+    forwarders: Arc<Forwarders>,
+    waits: Arc<addresses::Waits>,
     event_followers: EventFollowers,
     switchovers: mpsc::Sender<SwitchoverRequest>,
     /// Serializes changes to servers' admin states, so that each is validated against the result of
@@ -84,15 +92,25 @@ pub(crate) struct Api {
 
 impl Api {
     pub(crate) fn new(
-        status: StatusSources,
-        host: Arc<dyn Host>,
+        node: Arc<Node>,
+        dataplane: Arc<Dataplane>,
+        conflicts: Conflicts,
+        health: HealthView,
+        evidence: Evidence,
+        servers: Arc<Servers>,
         switchovers: mpsc::Sender<SwitchoverRequest>,
     ) -> Self {
         Self {
-            node: Arc::clone(&status.node),
-            dataplane: Arc::clone(&status.dataplane),
-            host,
-            status: Arc::new(status),
+            forwarders: Arc::new(Forwarders::new(Arc::clone(&node))),
+            node,
+            dataplane,
+            conflicts,
+            health,
+            evidence,
+            servers,
+            timeline: Arc::default(),
+            limits: Default::default(),
+            waits: Arc::default(),
             event_followers: EventFollowers::new(),
             switchovers,
             admin_state_turn: Mutex::default(),
@@ -105,26 +123,17 @@ impl Api {
 
     /// Starts the tasks that monitor limits and address moves, record traffic and events,
     /// revert unconfirmed commits, sync revocations, and finish the steps of a CA rotation.
-    pub(crate) fn spawn(&self, tasks: &mut JoinSet<()>, data_dir: PathBuf) {
-        let (node, dataplane) = (|| Arc::clone(&self.node), || Arc::clone(&self.dataplane));
-        let usage = self.status.limits.clone();
-        tasks.spawn(limits::watch_limits(
-            node(),
-            dataplane(),
-            usage,
-            Arc::clone(&self.host),
-            data_dir,
-        ));
-        tasks.spawn(traffic::record(node(), Arc::clone(&self.status.forwarders)));
-        tasks.spawn(Arc::clone(&self.status.waits).watch(node()));
+    pub(crate) fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
+        let node = || Arc::clone(&self.node);
+        let dataplane = Arc::clone(&self.dataplane);
+        tasks.spawn(limits::watch_limits(node(), dataplane, self.limits.clone()));
+        tasks.spawn(traffic::record(node(), Arc::clone(&self.forwarders)));
+        tasks.spawn(Arc::clone(&self.waits).watch(node()));
         tasks.spawn(bgp_events::record(node()));
-        tasks.spawn(status_events::record(Arc::clone(&self.status)));
+        tasks.spawn(status_events::record(Arc::clone(self)));
         tasks.spawn(confirmed_commit::revert_unconfirmed(node()));
         tasks.spawn(keys::keep_revocations(node()));
-        tasks.spawn(rotation::finish_steps(
-            node(),
-            Arc::clone(&self.status.servers),
-        ));
+        tasks.spawn(rotation::finish_steps(node(), Arc::clone(&self.servers)));
     }
 }
 

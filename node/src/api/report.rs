@@ -20,7 +20,7 @@ pub(super) async fn own_report(api: &Api) -> v1::AtmReport {
         .release()
         .to_string_lossy()
         .into_owned();
-    let status = api.status.collect().await;
+    let status = api.status().await;
     let counters = counters::of_this_atm(api, &Default::default()).await;
     v1::AtmReport {
         name: api.node.local.name.clone(),

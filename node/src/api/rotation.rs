@@ -55,7 +55,7 @@ pub(super) async fn rotate(
         let why = "this ATM has not caught up with the others";
         return Err(errors::try_again(why));
     }
-    let mut found = survey(node, &api.status.servers).await?;
+    let mut found = survey(node, &api.servers).await?;
     if let Some(unknown) = request.without.iter().find(|it| !found.names.contains(*it)) {
         return Err(Status::not_found(format!("no ATM or server {unknown}")));
     }

@@ -25,7 +25,7 @@ use crate::host::ConnectionInfo;
 /// The Admin service. It refuses every request until the ATM has joined its cluster.
 #[derive(Clone)]
 pub(crate) struct AdminService {
-    api: Arc<OnceLock<Api>>,
+    api: Arc<OnceLock<Arc<Api>>>,
     sessions: Arc<Sessions>,
     pub(crate) reloader: Arc<Reloader>,
     pub(super) renumbering: Arc<Renumbering>,
@@ -46,13 +46,13 @@ impl AdminService {
     }
 
     /// Starts accepting requests.
-    pub(crate) fn start(&self, api: Api) {
+    pub(crate) fn start(&self, api: Arc<Api>) {
         // This is called only once per process.
         let _ = self.api.set(api);
     }
 
     pub(super) fn api(&self) -> Result<&Api, Status> {
-        self.api.get().ok_or_else(|| {
+        self.api.get().map(Arc::as_ref).ok_or_else(|| {
             errors::try_again(
                 "an ATM that was asked does not belong to a group yet: it waits for all ATMs to \
                  start with the same configuration, for another host to release a VIP, for its own \
@@ -92,7 +92,7 @@ impl admin_service_server::AdminService for AdminService {
             Leadership::Unknown => Some("the ATMs have no leader".into()),
             Leadership::Other(_) | Leadership::Mine => None,
         };
-        let status = api.status.respond(obstacle, request.get_ref()).await;
+        let status = api.selected_status(obstacle, request.get_ref()).await;
         status.map(Response::new)
     }
 
@@ -219,7 +219,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::GetPartResponse>, Status> {
         let api = self.api()?;
         let there = |mut client: Client, request| async move { client.get_part(request).await };
-        let here = |message| parts::get_part(&api.status, message);
+        let here = |message| parts::get_part(api, message);
         relay::at_leader(&api.node, request, there, here).await
     }
 
@@ -238,7 +238,7 @@ impl admin_service_server::AdminService for AdminService {
         &self,
         request: Request<v1::GetTrafficRequest>,
     ) -> Result<Response<v1::GetTrafficResponse>, Status> {
-        let forwarders = &self.api()?.status.forwarders;
+        let forwarders = &self.api()?.forwarders;
         Ok(traffic::after(forwarders, request.get_ref().after_unix_ms).into())
     }
 
@@ -249,7 +249,7 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let mut atms = vec![report::own_report(api).await];
         if !relay::is_relayed(&request) {
-            atms.extend(report::reports_of_others(&api.node, &api.status.forwarders.fan_out).await);
+            atms.extend(report::reports_of_others(&api.node, &api.forwarders.fan_out).await);
         }
         Ok(v1::GetReportResponse { atms }.into())
     }

@@ -29,7 +29,7 @@ pub(super) async fn merged(
     api: &Api,
     request: v1::ListConnectionsRequest,
 ) -> Result<ConnectionPages, Status> {
-    let fan_out = &api.status.forwarders.fan_out;
+    let fan_out = &api.forwarders.fan_out;
     let call = |mut client: Client, request| async move {
         let pages = client.list_connections(request).await?;
         Ok(pages.map(StreamExt::boxed))

@@ -1,66 +1,42 @@
 //! Builds the cluster status from this ATM's state and lease, and from its peers' responses.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use model::ha::assignment::Owner;
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
-use parking_lot::Mutex;
 use proto::admin::v1;
 
-use super::addresses::{self, Waits};
 use super::assessment::{SERVER_TOPIC, STANDBY_TOPIC, Warning, assess, assess_part};
 use super::cluster_view::ClusterView;
 use super::confirmed_commit::unconfirmed;
-use super::limits::LimitUsage;
 use super::usage::{self, AtmUsage};
-use super::{clients, convert, members};
-use crate::cluster::Node;
-use crate::forwarding::dataplane::Dataplane;
+use super::{Api, addresses, clients, convert, members};
 use crate::ha::driver::Timeline;
-use crate::health::HealthView;
-use crate::health::evidence::Evidence;
-use crate::real_server::plans::Servers;
-use crate::reconcile::conflicts::Conflicts;
 
 /// The one case in which a cluster with a tie-breaker can have a split brain (ADR-0031).
 const WEAKER_PROMISE: &str = "two ATMs that both reach it but not each other can both serve";
 
-/// The data sources for `atmctl status`.
-pub(crate) struct StatusSources {
-    pub(crate) node: Arc<Node>,
-    pub(crate) dataplane: Arc<Dataplane>,
-    pub(crate) conflicts: Conflicts,
-    pub(crate) health: HealthView,
-    pub(crate) evidence: Evidence,
-    pub(crate) servers: Arc<Servers>,
-    pub(crate) timeline: Arc<Mutex<Timeline>>,
-    pub(crate) limits: LimitUsage,
-    pub(crate) forwarders: Arc<super::Forwarders>,
-    pub(crate) waits: Arc<Waits>,
-}
-
-impl StatusSources {
+impl Api {
     /// Queries the peers and builds the status.
-    pub(super) async fn collect(&self) -> v1::GetStatusResponse {
-        self.collect_with_sources(None).await.0
+    pub(super) async fn status(&self) -> v1::GetStatusResponse {
+        self.status_with_sources(None).await.0
     }
 
-    /// Like [`Self::collect`], but applies the selection in `request` and adds the server lists
+    /// Like [`Self::status`], but applies the selection in `request` and adds the server lists
     /// that it asks for. `asked_leader` explains why the request could not be relayed to the
     /// leader, if that was tried.
-    pub(super) async fn respond(
+    pub(super) async fn selected_status(
         &self,
         asked_leader: Option<String>,
         request: &v1::GetStatusRequest,
     ) -> Result<v1::GetStatusResponse, tonic::Status> {
-        let (mut status, state, loads) = self.collect_with_sources(asked_leader).await;
+        let (mut status, state, loads) = self.status_with_sources(asked_leader).await;
         members::refine(&mut status, &state, &loads, request)?;
         Ok(status)
     }
 
-    async fn collect_with_sources(
+    async fn status_with_sources(
         &self,
         asked_leader: Option<String>,
     ) -> (v1::GetStatusResponse, State, convert::Loads) {

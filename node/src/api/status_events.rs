@@ -9,7 +9,7 @@ use model::level::Level as FormatLevel;
 use proto::admin::v1::assessment::Level;
 use tracing::{info, warn};
 
-use super::StatusSources;
+use super::Api;
 use crate::cluster::Node;
 use crate::cluster::peer_table::read_fitness;
 use crate::timing::next_poll;
@@ -18,14 +18,14 @@ use crate::timing::next_poll;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Assesses the cluster while this ATM is active. Never returns.
-pub(super) async fn record(sources: Arc<StatusSources>) {
-    let (node, mut logged) = (&sources.node, Level::Ok);
+pub(super) async fn record(api: Arc<Api>) {
+    let (node, mut logged) = (&api.node, Level::Ok);
     loop {
         next_poll(&*node.clock, INTERVAL).await;
         if !node.has_leader_lease() {
             continue;
         }
-        let status = sources.collect().await;
+        let status = api.status().await;
         let Some(assessment) = status.assessment.filter(|_| status.active.is_some()) else {
             continue;
         };

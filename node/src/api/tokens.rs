@@ -168,7 +168,7 @@ pub(super) async fn admit_host(
     let place = applicant.place(&token, &file.resolved(), &file.source);
     let place = place.map_err(Status::failed_precondition)?;
     let outcome = match token.role {
-        HostRole::Server => api.status.servers.agent_outcome(place.address),
+        HostRole::Server => api.servers.agent_outcome(place.address),
         HostRole::Atm | HostRole::Witness => {
             voter_names(node).contains(&place.name).then(String::new)
         }

@@ -52,7 +52,7 @@ pub(super) async fn trace(
 
 /// Traces all forwarding ATMs, interleaving their frames in order of arrival at this ATM.
 pub(super) async fn trace_all(api: &Api, request: &v1::TraceRequest) -> Result<Decisions, Status> {
-    let (node, fan_out) = (&api.node, &api.status.forwarders.fan_out);
+    let (node, fan_out) = (&api.node, &api.forwarders.fan_out);
     // Fail instead of falling back to a local trace on a backup, which would show no frames.
     let own = async {
         if node.read(|state| filter(state, request).map(|_| fan_out.is_forwarder(state)))? {

@@ -21,7 +21,6 @@ use super::convert::{self, Loads, Names};
 use super::fan_out::{self, Answer, FanOut, Link};
 use super::relay::Client;
 use crate::cluster::Node;
-use crate::forwarding::dataplane::Dataplane;
 
 /// The timeout for fetching an ATM's counters. A status request may wait for two rounds, and must
 /// still finish within the relaying ATM's `READ_TIMEOUT`.
@@ -324,7 +323,6 @@ type Round = (Instant, Vec<Answer<Arc<AtmUsage>>>);
 /// Collects the [`Usage`] of the cluster.
 pub(crate) struct Forwarders {
     node: Arc<Node>,
-    dataplane: Arc<Dataplane>,
     pub(super) fan_out: FanOut,
     /// Locked during a round, so that at most one request to each ATM is in flight.
     latest: Mutex<Option<Round>>,
@@ -333,11 +331,10 @@ pub(crate) struct Forwarders {
 }
 
 impl Forwarders {
-    pub(crate) fn new(node: Arc<Node>, dataplane: Arc<Dataplane>) -> Self {
+    pub(crate) fn new(node: Arc<Node>) -> Self {
         Self {
             fan_out: FanOut::new(Arc::clone(&node)),
             node,
-            dataplane,
             latest: Mutex::default(),
             history: watch::Sender::default(),
         }
@@ -346,7 +343,7 @@ impl Forwarders {
     /// Returns the usage of all forwarding ATMs, measured after this call began.
     pub(super) async fn usage(&self) -> Usage {
         let others = self.ask_others().await;
-        let snapshot = self.dataplane.engine().snapshot().await.ok();
+        let snapshot = self.node.engine.snapshot().await.ok();
         let (state, _) = self.node.state_machine.state();
         self.combine(&state, snapshot.as_ref(), &others)
     }

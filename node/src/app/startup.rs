@@ -24,7 +24,7 @@ use tracing::{error, info, warn};
 
 use crate::api::http::Web;
 use crate::api::renumbering::Renumbering;
-use crate::api::{self, AdminService, Api, JoinService, Reloader, StatusSources};
+use crate::api::{self, AdminService, Api, JoinService, Reloader};
 use crate::app::atm_role::{Prepared, Resources};
 use crate::app::failure::ExitReason;
 use crate::app::housekeeping::run_housekeeping;
@@ -427,7 +427,9 @@ impl Startup {
             store: store.clone(),
             state_machine: state_machine.clone(),
             lease,
-            engine: Default::default(),
+            engine: self.shared.dataplane.engine().clone(),
+            host: Arc::clone(host),
+            data_dir: directory.clone(),
             floating: Default::default(),
             serving: watch::Sender::new(Arc::new(serving)),
             bgp_stopping: Default::default(),
@@ -451,7 +453,7 @@ impl Startup {
         events: dataplane::SyncEvents,
         (switchovers, requests): Switchovers,
         data: &Arc<Mutex<DataDir>>,
-    ) -> Api {
+    ) -> Arc<Api> {
         let (shared, tasks) = (&self.shared, &mut self.tasks);
         let node = || Arc::clone(this);
         let dataplane = || Arc::clone(&shared.dataplane);
@@ -460,8 +462,7 @@ impl Startup {
         let data_dir = || shared.settings.data_dir.clone();
         let (suspicions, received) = mpsc::channel(SUSPICIONS_MAX);
         let (reports, arrived) = mpsc::channel(REPORTS_MAX);
-        let (health, timeline) = (HealthView::default(), Arc::default());
-        let evidence = Evidence::default();
+        let (health, evidence) = (HealthView::default(), Evidence::default());
 
         // Start the tracker first, so that no election prefers this ATM before its tracked checks
         // have run.
@@ -489,20 +490,16 @@ impl Startup {
         self.plan_service.start(Arc::clone(&servers));
         tasks.spawn(Arc::clone(&servers).run(this.stop.clone()));
 
-        let status = StatusSources {
-            node: node(),
-            dataplane: dataplane(),
-            conflicts: shared.conflicts.clone(),
-            health: health.clone(),
-            evidence: evidence.clone(),
-            servers: Arc::clone(&servers),
-            timeline: Arc::clone(&timeline),
-            limits: Default::default(),
-            forwarders: Arc::new(api::Forwarders::new(node(), dataplane())),
-            waits: Arc::default(),
-        };
-        let api = Api::new(status, host(), switchovers);
-        api.spawn(tasks, data_dir());
+        let api = Arc::new(Api::new(
+            node(),
+            dataplane(),
+            shared.conflicts.clone(),
+            health.clone(),
+            evidence.clone(),
+            Arc::clone(&servers),
+            switchovers,
+        ));
+        api.spawn(tasks);
 
         tasks.spawn(
             LeaderMonitor {
@@ -529,11 +526,9 @@ impl Startup {
         let driver = Driver {
             node: node(),
             dataplane: dataplane(),
-            host: host(),
             file: shared.file.clone(),
-            data_dir: data_dir(),
             health,
-            timeline,
+            timeline: Arc::clone(&api.timeline),
             unsaved_epoch: Default::default(),
         };
         tasks.spawn(driver.run(requests));

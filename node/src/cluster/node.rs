@@ -1,7 +1,8 @@
 //! The handles that every subsystem of a running ATM shares.
 
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::Clock;
@@ -24,7 +25,7 @@ use crate::cluster::peer::peers::Peers;
 use crate::cluster::raft::{LogStore, QUEUE_MAX, Raft, WhyElected};
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::channels::Channels;
-use crate::host::Programs;
+use crate::host::{Host, Programs};
 use crate::timing::{Timing, unix_ms};
 
 /// The timeout for committing an entry to the event log. A lost entry is harmless.
@@ -44,8 +45,9 @@ pub(crate) struct Node {
     pub(crate) store: LogStore,
     pub(crate) state_machine: StateMachine,
     pub(crate) lease: LeaseKeeper,
-    /// The packet engine, for fragment queries from other ATMs. Unset until replication starts.
-    pub(crate) engine: OnceLock<dataplane::Handle>,
+    pub(crate) engine: dataplane::Handle,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) data_dir: PathBuf,
     /// The addresses that this ATM should serve, according to the controller's latest decision.
     pub(crate) serving: watch::Sender<Arc<Serving>>,
     /// The floating addresses, routes and rules as last applied to the kernel.

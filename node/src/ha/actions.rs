@@ -114,7 +114,7 @@ impl Driver {
             }
             Action::ProbeAddresses(only) => {
                 return Ok(Outcome::Answers(
-                    standby::probe(&self.host, &self.dataplane, only).await?,
+                    standby::probe(&self.node.host, &self.dataplane, only).await?,
                 ));
             }
             Action::EndStandby => self.dataplane.end_standby().await,

@@ -3,7 +3,6 @@
 //!
 //! Invariant: the controller makes all decisions, and its loop never blocks on an action.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +32,6 @@ use crate::cluster::sync_latency::SLOW;
 use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::health::HealthView;
-use crate::host::Host;
 
 /// The maximum number of tie-breaker requests queued for a busy engine. Any more are dropped.
 const REQUESTS_MAX: usize = 2;
@@ -53,10 +51,8 @@ pub(crate) struct SwitchoverRequest {
 pub(crate) struct Driver {
     pub(crate) node: Arc<Node>,
     pub(crate) dataplane: Arc<Dataplane>,
-    pub(crate) host: Arc<dyn Host>,
     /// The last version applied before startup or, if there is none, the initial file.
     pub(crate) file: ClusterFile,
-    pub(crate) data_dir: PathBuf,
     pub(crate) health: HealthView,
     /// The timestamps of the latest failover, which the API reads.
     pub(crate) timeline: Arc<Mutex<Timeline>>,

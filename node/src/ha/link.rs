@@ -73,7 +73,7 @@ impl Driver {
         if self.node.is_portless {
             return surveys.send_modify(|_| {});
         }
-        let (unheard, shares_frames) = block_in_place(|| identity::unheard(&self.data_dir));
+        let (unheard, shares_frames) = block_in_place(|| identity::unheard(&self.node.data_dir));
         let (verdicts, to_save) = watch::channel((unheard.clone(), shares_frames));
         let mut hearing = Hearing::new(unheard);
         let saved = Survey {
@@ -149,10 +149,12 @@ impl Driver {
     /// disk, because both ATMs may restart during a partition.
     async fn keep_saving(&self, mut verdicts: watch::Receiver<(BTreeSet<NodeId>, bool)>) {
         while verdicts.changed().await.is_ok() {
-            let (directory, members) =
-                (self.data_dir.clone(), verdicts.borrow_and_update().clone());
+            let (directory, members) = (
+                self.node.data_dir.clone(),
+                verdicts.borrow_and_update().clone(),
+            );
             let save = move || identity::save_unheard(&directory, &members);
-            if let Err(error) = host::blocking(&*self.host, save).await.flatten() {
+            if let Err(error) = host::blocking(&*self.node.host, save).await.flatten() {
                 warn!(%error, "cannot save which ATMs are not heard");
                 tokio::time::sleep(SAVE_RETRY).await;
                 verdicts.mark_changed();
@@ -169,9 +171,9 @@ impl Driver {
             .ok()
             .and_then(|it| *it)
         {
-            let directory = self.data_dir.clone();
+            let directory = self.node.data_dir.clone();
             let save = move || identity::save_standalone_epoch(&directory, epoch);
-            if let Err(error) = host::blocking(&*self.host, save).await.flatten() {
+            if let Err(error) = host::blocking(&*self.node.host, save).await.flatten() {
                 warn!(%error, "cannot save the epoch");
                 tokio::time::sleep(SAVE_RETRY).await;
             } else {

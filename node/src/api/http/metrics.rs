@@ -58,7 +58,7 @@ impl Web {
                 let names = ["atm_address_packets_total", "atm_address_bytes_total"];
                 scrape.add_traffic(names, &[("address", address)], traffic);
             }
-            let status = api.status.collect().await;
+            let status = api.status().await;
             scrape.process(api);
             scrape.cluster(&status);
             scrape.servers(api, &status);
@@ -209,7 +209,7 @@ impl Scrape {
                 .address
                 .parse()
                 .ok()
-                .and_then(|at| api.status.servers.key_expiry(at))
+                .and_then(|at| api.servers.key_expiry(at))
             {
                 let left = until.duration_since(SystemTime::now()).unwrap_or_default();
                 self.add_time(
@@ -260,7 +260,7 @@ impl Scrape {
                 labels,
                 api.node.serving().status(address).has_role(),
             );
-            let outages = api.status.evidence.outage_total(address);
+            let outages = api.evidence.outage_total(address);
             self.add_time("atm_address_outage_seconds_total", labels, outages);
         }
     }

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use tonic::Status;
 use trust::Role;
 
+use super::Api;
 use super::assessment::service_statuses;
 use super::commit::{author, await_linearizable, commit, refusal_status, refused};
 use super::errors;
-use super::status::StatusSources;
 use crate::cluster::Node;
 use crate::cluster::rpc::access;
 use crate::host::Caller;
@@ -24,10 +24,10 @@ const LATE: &str = "no quorum committed the change in time; it may still be comm
 const AUDITED_NAMES_MAX: usize = 8;
 
 pub(super) async fn get_part(
-    sources: &StatusSources,
+    api: &Api,
     request: v1::GetPartRequest,
 ) -> Result<v1::GetPartResponse, Status> {
-    let node = &sources.node;
+    let node = &api.node;
     let name = choose_part(request.part, access::original_caller().as_ref())?;
     await_linearizable(node).await?;
     let found = node.read(|state| {
@@ -39,7 +39,7 @@ pub(super) async fn get_part(
         return Err(refused(Refusal::UnknownPart(name)));
     };
     let statuses = match request.with_statuses {
-        true => service_statuses(&sources.collect().await, &name),
+        true => service_statuses(&api.status().await, &name),
         false => Vec::new(),
     };
     Ok(v1::GetPartResponse {

@@ -25,7 +25,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
 /// Relays the engine's queries to the other forwarding ATMs, and passes their answers back. Runs
 /// until the engine stops.
 pub(crate) async fn ask(node: &Node, engine: &Handle, mut questions: mpsc::Receiver<DatagramKey>) {
-    let _set_once = node.engine.set(engine.clone());
     let mut keys = Vec::new();
     while questions.recv_many(&mut keys, DATAGRAMS_MAX).await > 0 {
         let datagrams: Vec<_> = keys.iter().map(to_message).collect();
@@ -69,9 +68,7 @@ pub(super) async fn answer(
     let keys = datagrams.iter().take(DATAGRAMS_MAX).map(from_message);
     let keys: Option<Vec<DatagramKey>> = keys.collect();
     let keys = keys.ok_or_else(|| Status::invalid_argument("a datagram is malformed"))?;
-    let Some(engine) = node.engine.get() else {
-        return Ok(Vec::new());
-    };
+    let engine = &node.engine;
     let found = engine.read(move |forwarder, now| {
         let found = (0..).zip(keys).filter_map(|(position, key)| {
             let (service, server) = forwarder.server_of_datagram(key, now)?;

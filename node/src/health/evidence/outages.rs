@@ -236,14 +236,11 @@ fn find_holder(
 
 /// Returns the time of the last beacon in which another ATM has stated this `role`.
 fn last_beacon(node: &Node, role: Role) -> Instant {
-    let latest = node.engine.get().and_then(|engine| {
-        let heard = engine.heard();
-        let heard = heard.borrow();
-        let beacons = heard.beacons.values();
-        let matching = beacons.filter(|(it, _)| it.node != node.id && it.role == role);
-        matching.map(|(_, at)| *at).max()
-    });
-    latest.unwrap_or(Instant::BOOT)
+    let heard = node.engine.heard();
+    let heard = heard.borrow();
+    let beacons = heard.beacons.values();
+    let matching = beacons.filter(|(it, _)| it.node != node.id && it.role == role);
+    matching.map(|(_, at)| *at).max().unwrap_or(Instant::BOOT)
 }
 
 fn describe(addresses: &[IpAddr], length: Duration, cause: Cause) -> String {
