@@ -154,7 +154,7 @@ impl<'n> ClusterView<'n> {
             }),
             tie_breaker: tie_breaker.map(|it| it.to_string()).unwrap_or_default(),
             without_vote: !self.voters.contains(&id),
-            behind: reachable && applied_index < node.local.survey.settled_index(),
+            behind: reachable && applied_index < node.local.peer_table.settled_index(),
             cannot_reach: hello.map_or_else(Vec::new, |it| self.unreached_by(it)),
             interfaces: interfaces.collect(),
             software: known.map_or_else(String::new, |known| known.software.clone()),

@@ -43,7 +43,7 @@ use crate::cluster::raft::{
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
 use crate::cluster::rpc::renewal::keep_renewed;
-use crate::cluster::{Node, members, node_lease, peer_table, survey};
+use crate::cluster::{Node, members, node_lease, peer_table};
 use crate::cluster_file::{ClusterFile, peer_addrs_of};
 use crate::forwarding::replicator;
 use crate::ha::driver::{Driver, SwitchoverRequest};
@@ -459,7 +459,6 @@ impl Startup {
         let dataplane = || Arc::clone(&shared.dataplane);
         let host = || Arc::clone(&shared.host);
         let engine = || shared.dataplane.engine().clone();
-        let data_dir = || shared.settings.data_dir.clone();
         let (suspicions, received) = mpsc::channel(SUSPICIONS_MAX);
         let (reports, arrived) = mpsc::channel(REPORTS_MAX);
         let (health, evidence) = (HealthView::default(), Evidence::default());
@@ -547,9 +546,13 @@ impl Startup {
             forwarding.wait_for_end_of_standby().await;
             probes.await;
         });
-        tasks.spawn(standby::run(node(), dataplane(), host(), data_dir()));
+        tasks.spawn(standby::run(
+            node(),
+            dataplane(),
+            host(),
+            this.data_dir.clone(),
+        ));
         tasks.spawn(peer_table::run(node()));
-        tasks.spawn(survey::run(node(), host(), data_dir()));
         tasks.spawn(self_check::run(node(), dataplane()));
         let counters = Arc::clone(&api.replicator);
         tasks.spawn(replicator::run(node(), engine(), events, counters));

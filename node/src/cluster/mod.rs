@@ -11,7 +11,6 @@ pub(crate) mod planned_stop;
 pub(crate) mod raft;
 pub(crate) mod replica;
 pub(crate) mod rpc;
-pub(crate) mod survey;
 pub(crate) mod sync_latency;
 
 pub(crate) use node::{FloatingReached, Node, ProposeError, TieBreakerStatus};

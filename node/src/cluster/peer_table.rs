@@ -43,6 +43,8 @@ pub(crate) struct PeerTable {
     is_due: Notify,
     /// The time since which this ATM's own link has shown signs of loss.
     lossy_since: Mutex<Option<Instant>>,
+    /// This ATM's applied index at the last two periodic queries, the older one first.
+    applied: Mutex<[u64; 2]>,
 }
 
 #[derive(Debug)]
@@ -58,6 +60,12 @@ pub(crate) struct Entry {
 }
 
 impl PeerTable {
+    /// Returns an index that this ATM had applied at least a second ago. An ATM that has not
+    /// reached this index is lagging. Later entries may simply still be in flight.
+    pub(crate) fn settled_index(&self) -> u64 {
+        self.applied.lock()[0]
+    }
+
     /// Returns the status of each member that has replied to the latest query.
     pub(crate) fn statuses(&self) -> Vec<Arc<v1::HelloResponse>> {
         self.select(Entry::is_current)
@@ -185,7 +193,12 @@ pub(crate) async fn run(node: Arc<Node>) {
             biased;
             Some(name) = queries.next() => drop(busy.remove::<String>(&name)),
             () = table.is_due.notified() => queried.clear(),
-            _ = tick.tick() => queried.clear(),
+            _ = tick.tick() => {
+                queried.clear();
+                let index = node.state_machine.read_at(|_, index| index);
+                let mut applied = table.applied.lock();
+                *applied = [applied[1], index];
+            }
         }
         for peer in node.peers.now().iter() {
             if queried.contains(&peer.name) || !busy.insert(peer.name.clone()) {

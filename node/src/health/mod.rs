@@ -8,6 +8,7 @@
 mod bypassed_rules;
 mod check;
 mod connections;
+mod disk;
 mod dissent;
 mod error;
 pub(crate) mod evidence;

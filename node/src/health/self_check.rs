@@ -13,12 +13,10 @@ use proto::peer::v1::HelloResponse;
 use tokio::time::timeout;
 
 use super::connections;
+use super::disk::DiskCheck;
 use super::silence::SilenceCheck;
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
-use crate::cluster::peer_table::read_fitness;
-use crate::cluster::survey::{DISK_HANGS, WRITE_MAX};
-use crate::cluster::sync_latency::SLOW;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::off_link;
 use crate::timing::{TICK, next_poll};
@@ -29,11 +27,13 @@ const CHECK_INTERVAL: Duration = TICK;
 
 /// Checks this ATM until the task is aborted.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
+    let disk = DiskCheck::default();
     // The other checks may wait for a lock that is held until the engine responds.
     tokio::join!(
         check_engine(&node, &dataplane),
         connections::run(&node, dataplane.host()),
-        check_host(&node, &dataplane)
+        check_host(&node, &dataplane, &disk),
+        disk.keep_probing(&node)
     );
 }
 
@@ -49,49 +49,17 @@ async fn check_engine(node: &Node, dataplane: &Dataplane) {
     }
 }
 
-async fn check_host(node: &Node, dataplane: &Dataplane) {
+async fn check_host(node: &Node, dataplane: &Dataplane, disk: &DiskCheck) {
     let mut silence = SilenceCheck::default();
     loop {
         check_loss(node, dataplane);
-        check_disk(node);
+        disk.run(node);
         check_peer_port(node);
         silence.run(node, dataplane).await;
         check_interfaces(node, dataplane).await;
         check_forwarding(node, dataplane).await;
         next_poll(&*node.clock, CHECK_INTERVAL).await;
     }
-}
-
-fn check_disk(node: &Node) {
-    let (pending, latency) = (node.store.busy_for(), *node.store.latency());
-    let monitor = &node.local.monitor;
-    let error = node.store.error();
-    let error = error.map(|it| format!("it cannot write to its data_dir: {it}"));
-    let hang = (pending > WRITE_MAX).then(|| DISK_HANGS.to_owned());
-    monitor.set(
-        Kind::DiskFailed,
-        error.or(hang).or(node.local.survey.disk_fault()),
-    );
-    let slow = match latency.is_slow(pending) {
-        true => Some(Finding::new("", SLOW.as_millis())),
-        false => (latency.has_backlog() || pending >= SLOW).then(Finding::suspected),
-    };
-    monitor.observe(Kind::DiskSlow, slow);
-    monitor.set(Kind::SlowElection, find_slow_election(node));
-}
-
-/// On the active ATM, returns the names of the ATMs with bad disks if the election of its successor
-/// would need one of them. A vote must be stored, and only a tie-breaker can replace it (ADR-0051).
-fn find_slow_election(node: &Node) -> Option<String> {
-    let statuses = node.local.peer_table.statuses();
-    let (bad, good): (Vec<_>, Vec<_>) = statuses
-        .iter()
-        .partition(|it| read_fitness(it).faults.keys().any(|it| it.is_of_disk()));
-    let is_needed = !bad.is_empty()
-        && node.has_leader_lease()
-        && good.len() <= node.state_machine.members().len() / 2
-        && !statuses.iter().any(|it| it.hears_tie_breaker);
-    is_needed.then(|| Vec::from_iter(bad.iter().map(|it| it.name.as_str())).join(" and "))
 }
 
 fn check_loss(node: &Node, dataplane: &Dataplane) {

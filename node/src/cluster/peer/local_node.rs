@@ -28,7 +28,6 @@ use crate::cluster::planned_stop::PlannedStops;
 use crate::cluster::raft::{Atm, Raft, matched};
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::{PeerHint, Unauthorized};
-use crate::cluster::survey::Survey;
 
 const SOFTWARE: &str = env!("CARGO_PKG_VERSION");
 
@@ -51,7 +50,6 @@ pub(crate) struct LocalNode {
     pub(crate) incarnation: String,
     pub(crate) start: Start,
     pub(crate) monitor: Arc<SharedMonitor>,
-    pub(crate) survey: Survey,
     pub(crate) peer_table: PeerTable,
     /// The state of this ATM's tie-breaker, or `None` if the cluster has none.
     pub(crate) tie_breaker: Mutex<Option<TieBreakerStatus>>,
@@ -164,7 +162,6 @@ impl LocalNode {
             digest,
             incarnation,
             start,
-            survey: Survey::default(),
             peer_table: PeerTable::default(),
             tie_breaker: Mutex::default(),
             recent_clients: Mutex::default(),
