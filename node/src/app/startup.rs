@@ -402,9 +402,6 @@ impl Startup {
         let raft = Raft::new(id.0, config, network, store.clone(), state_machine.clone());
         let raft = seeded(host.random(), raft).await;
         let raft = raft.map_err(|error| ExitReason::ConsensusEnded(error.to_string()))?;
-        self.shared
-            .view
-            .set_raft(raft.clone(), state_machine.clone(), lease.clone());
         let (conflicts, name) = (self.shared.conflicts.clone(), self.shared.name.clone());
         self.local.attach_raft(
             (member.clone(), founders.clone()),

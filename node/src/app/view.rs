@@ -22,9 +22,15 @@ use crate::cluster::replica::StateMachine;
 #[derive(Clone)]
 pub struct AtmView {
     forwarding_lease: Arc<LeaseCell>,
-    leases: Arc<OnceLock<LeaseKeeper>>,
-    consensus: Arc<OnceLock<(Raft, StateMachine)>>,
-    node: Arc<OnceLock<Weak<Node>>>,
+    running: Arc<OnceLock<Running>>,
+}
+
+/// The handles that exist once Raft has started. All but `node` stay usable after a failure.
+struct Running {
+    node: Weak<Node>,
+    raft: Raft,
+    state_machine: StateMachine,
+    leases: LeaseKeeper,
 }
 
 /// An ATM's role in Raft. The leader is not necessarily active, because the lease decides that.
@@ -53,25 +59,22 @@ impl AtmView {
     pub(super) fn new(forwarding_lease: Arc<LeaseCell>) -> Self {
         Self {
             forwarding_lease,
-            leases: Arc::default(),
-            consensus: Arc::default(),
-            node: Arc::default(),
+            running: Arc::default(),
         }
-    }
-
-    pub(super) fn set_raft(&self, raft: Raft, state_machine: StateMachine, leases: LeaseKeeper) {
-        // `set` cannot fail, because this function is called only once per process.
-        let _ = self.leases.set(leases);
-        let _ = self.consensus.set((raft, state_machine));
     }
 
     pub(super) fn set_node(&self, node: &Arc<Node>) {
         // `set` cannot fail, because this function is called only once per process.
-        let _ = self.node.set(Arc::downgrade(node));
+        let _ = self.running.set(Running {
+            node: Arc::downgrade(node),
+            raft: node.raft.clone(),
+            state_machine: node.state_machine.clone(),
+            leases: node.lease.clone(),
+        });
     }
 
     pub(super) fn node(&self) -> Option<Arc<Node>> {
-        self.node.get()?.upgrade()
+        self.running.get()?.node.upgrade()
     }
 
     /// Describes this ATM's role in one line, without asking another ATM.
@@ -104,7 +107,7 @@ impl AtmView {
     /// Returns this ATM's role for `address`, according to the state used for forwarding. Ignores
     /// lease expiry.
     pub fn address_role(&self, address: IpAddr) -> AddressRole {
-        let role = self.leases.get().and_then(|leases| {
+        let role = self.running.get().and_then(|Running { leases, .. }| {
             self.state_in_use(|state| {
                 state
                     .leases()
@@ -117,13 +120,12 @@ impl AtmView {
 
     /// Returns the latest lease that this ATM held while active. It may have expired.
     pub fn lease(&self) -> Option<Lease> {
-        self.leases.get()?.current()
+        self.running.get()?.leases.current()
     }
 
     /// Returns the Raft role, or `None` before Raft has started.
     pub fn role(&self) -> Option<RaftRole> {
-        let (raft, _) = self.consensus.get()?;
-        let metrics = raft.metrics();
+        let metrics = self.running.get()?.raft.metrics();
         let metrics = metrics.borrow_watched();
         Some(RaftRole {
             term: metrics.current_term,
@@ -135,15 +137,15 @@ impl AtmView {
 
     /// Returns the members of the cluster according to the applied log entries.
     pub fn members(&self) -> Vec<GroupMember> {
-        let Some((raft, state_machine)) = self.consensus.get() else {
+        let Some(running) = self.running.get() else {
             return Vec::new();
         };
         let voters: BTreeSet<u64> = {
-            let metrics = raft.metrics();
+            let metrics = running.raft.metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.voter_ids().collect()
         };
-        let members = state_machine.members().into_iter();
+        let members = running.state_machine.members().into_iter();
         let member = |(node, atm): (u64, Atm)| GroupMember {
             node,
             name: atm.name,
@@ -156,7 +158,7 @@ impl AtmView {
     /// Returns true during joint consensus, when both the old and the new voters must form a
     /// quorum.
     pub fn is_changing_voters(&self) -> bool {
-        self.consensus.get().is_some_and(|(raft, _)| {
+        self.running.get().is_some_and(|Running { raft, .. }| {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.get_joint_config().len() > 1
@@ -165,20 +167,18 @@ impl AtmView {
 
     /// Calls `read` with the replicated state and its applied index. No entry is applied meanwhile.
     pub fn state<T>(&self, read: impl FnOnce(&State, u64) -> T) -> Option<T> {
-        let (_, state_machine) = self.consensus.get()?;
-        Some(state_machine.read_at(read))
+        Some(self.running.get()?.state_machine.read_at(read))
     }
 
     /// Calls `read` with the state used for forwarding, which is the fork if there is one.
     pub fn state_in_use<T>(&self, read: impl FnOnce(&State) -> T) -> Option<T> {
-        let (_, state_machine) = self.consensus.get()?;
-        Some(state_machine.read(read))
+        Some(self.running.get()?.state_machine.read(read))
     }
 
     /// Returns true while this ATM works on a fork of the replicated state.
     pub fn is_alone(&self) -> bool {
-        let consensus = self.consensus.get();
-        consensus.is_some_and(|(_, machine)| machine.read_replicated(|_, _| ()).is_none())
+        let running = self.running.get();
+        running.is_some_and(|it| it.state_machine.read_replicated(|_, _| ()).is_none())
     }
 
     /// Returns true if this ATM records new connections later, although it has no fork.
@@ -194,7 +194,7 @@ impl AtmView {
     /// Transfers Raft leadership to the ATM named `to` without giving up the lease. Does nothing on
     /// a follower. Only tests call this, to show that such a transfer causes no split brain.
     pub fn transfer_leadership(&self, to: &str) {
-        let Some((raft, _)) = self.consensus.get() else {
+        let Some(Running { raft, .. }) = self.running.get() else {
             return;
         };
         let target = {
@@ -214,7 +214,7 @@ impl AtmView {
     /// Forces a follower to start an election without its leader's knowledge, as a delayed
     /// leadership transfer would. The simulator uses this to test the lease rules.
     pub async fn force_election(&self) {
-        let Some((raft, _)) = self.consensus.get() else {
+        let Some(Running { raft, .. }) = self.running.get() else {
             return;
         };
         let metrics = raft.metrics().borrow_watched().clone();
