@@ -311,7 +311,7 @@ impl Reloader {
             unapplied = (state != FileState::InForce && !was_in_force).then_some(file.digest);
             (file, state)
         });
-        self.local.set_unapplied_file(unapplied);
+        *self.local.unapplied_file.lock() = unapplied;
         let (path, name) = (self.settings.cluster_config.display(), &self.local.name);
         let notice = match &compared {
             Ok((file, FileState::InForce)) => {

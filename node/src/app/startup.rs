@@ -38,7 +38,7 @@ use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{
-    Atm, HeartbeatPause, LeaderMonitor, PeerNetwork, Raft, SUSPICIONS_MAX, WhyElected, seeded,
+    Atm, HeartbeatPause, LeaderMonitor, PeerNetwork, Raft, SUSPICIONS_MAX, seeded,
 };
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
@@ -432,7 +432,7 @@ impl Startup {
             bgp_stopping: Default::default(),
             doubted_addresses: Default::default(),
             routes_sent: Default::default(),
-            why_elected: WhyElected::default(),
+            why_elected: Mutex::default(),
             timing,
             is_portless: file.has_witness(&self.shared.name),
             clock: host.clock(),

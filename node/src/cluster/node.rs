@@ -13,6 +13,7 @@ use model::ids::{Epoch, NodeId};
 use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,7 @@ use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{LogStore, QUEUE_MAX, Raft, WhyElected};
+use crate::cluster::raft::{LogStore, QUEUE_MAX, Raft};
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::channels::Channels;
 use crate::host::{Host, Programs};
@@ -59,7 +60,9 @@ pub(crate) struct Node {
     pub(crate) doubted_addresses: watch::Sender<std::collections::BTreeSet<IpAddr>>,
     /// The latest epoch in which this ATM sent its BGP routes, and the time they were first sent.
     pub(crate) routes_sent: watch::Sender<Option<(Epoch, model::Instant)>>,
-    pub(crate) why_elected: WhyElected,
+    /// The reason why this ATM started an election, or empty. It is reported as the cause of the
+    /// failover.
+    pub(crate) why_elected: Mutex<String>,
     /// Heartbeat and lease intervals. They are fixed until the process restarts.
     pub(crate) timing: Timing,
     /// True if the process started as a witness and therefore has no packet port.

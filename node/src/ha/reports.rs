@@ -36,12 +36,12 @@ impl Reporter {
         let node = &driver.node;
         match report {
             Report::Elected(term) => {
-                (self.suspicion, self.silence) = (node.why_elected.get(), node.lease.silence());
-                node.why_elected.set(String::new());
+                self.suspicion = std::mem::take(&mut *node.why_elected.lock());
+                self.silence = node.lease.silence();
                 info!(term, "elected");
             }
             Report::SteppingDown { to, why } => {
-                node.why_elected.set(String::new());
+                node.why_elected.lock().clear();
                 info!(
                     to,
                     why, "transferring leadership to an ATM that can serve clients"
@@ -53,7 +53,7 @@ impl Reporter {
                 trace_claim(timeline);
                 let why = self.why_elected(node);
                 info!(why, "reason for the election");
-                node.why_elected.set(why);
+                *node.why_elected.lock() = why;
                 self.held = Some(timeline.epoch);
                 info!(
                     epoch = timeline.epoch.0,
@@ -67,7 +67,7 @@ impl Reporter {
             Report::Deposed(Epoch(epoch)) => {
                 let left_ms = millis(node.lease.left());
                 info!(epoch, left_ms, "lost leadership; the lease will expire");
-                node.why_elected.set(String::new());
+                node.why_elected.lock().clear();
             }
             Report::SwitchingOver { to, why } => {
                 info!(to, why, "switchover begins");
@@ -75,7 +75,7 @@ impl Reporter {
                 node.record_event(EventKind::Switchover, text);
             }
             Report::Releasing => {
-                node.why_elected.set(String::new());
+                node.why_elected.lock().clear();
                 info!("releasing the lease for a switchover");
             }
             // The requester may have disconnected.
@@ -92,7 +92,7 @@ impl Reporter {
             Report::Prepared(timeline) => trace_claim(timeline),
             Report::Standalone(Change::TookOver(Epoch(epoch))) => {
                 let why = "no other ATM was heard, and the tie-breaker answers";
-                node.why_elected.set(why.to_owned());
+                *node.why_elected.lock() = why.to_owned();
                 warn!(epoch, "no other ATM is heard: took over alone");
             }
             Report::Standalone(Change::Lapsed) => {

@@ -460,8 +460,8 @@ impl HealthTask {
 
     fn describe_ownership(&self) -> String {
         let name = &self.node.local.name;
-        match self.node.why_elected.get() {
-            why if why.is_empty() => name.clone(),
+        match self.node.why_elected.lock().as_str() {
+            "" => name.clone(),
             why => format!("{name}: {why}"),
         }
     }

@@ -66,7 +66,7 @@ pub(crate) struct LocalNode {
     /// request, and whether the ATM's previous directory was damaged.
     waiting: Mutex<BTreeMap<String, (String, tokio::time::Instant, bool)>>,
     /// The digest of clusterserver.conf while that file waits to be applied.
-    unapplied_file: Mutex<Bytes>,
+    pub(crate) unapplied_file: Mutex<Option<[u8; 32]>>,
     /// True once another ATM has reached this one at its expected address.
     is_reached: AtomicBool,
     pub(crate) new_addresses: NewAddresses,
@@ -76,7 +76,7 @@ pub(crate) struct LocalNode {
     is_yielding: AtomicBool,
     /// The virtual hosts for which this ATM is promoted and has not finished its demotion. `None`
     /// stands for the top-level `Notify` lines.
-    promoted: Mutex<BTreeSet<Option<String>>>,
+    pub(crate) promoted: Mutex<BTreeSet<Option<String>>>,
     /// The BGP session, or `None` if no address needs one.
     bgp: Mutex<Option<v1::BgpSession>>,
     /// The state of this host while this ATM stands by (ADR-0047).
@@ -213,11 +213,6 @@ impl LocalNode {
         });
     }
 
-    /// Publishes the digest of this host's unapplied file, if any, to the other ATMs.
-    pub(crate) fn set_unapplied_file(&self, digest: Option<[u8; 32]>) {
-        *self.unapplied_file.lock() = digest.map(Bytes::from_owner).unwrap_or_default();
-    }
-
     /// Returns true once another ATM has reached this one at its expected address.
     pub(crate) fn is_reached(&self) -> bool {
         self.is_reached.load(Ordering::Relaxed)
@@ -234,11 +229,6 @@ impl LocalNode {
     /// Records whether this cluster yields a VIP to another cluster.
     pub(crate) fn set_yielding(&self, is_yielding: bool) {
         self.is_yielding.store(is_yielding, Ordering::Relaxed);
-    }
-
-    /// Publishes the scopes in which other ATMs must wait for this ATM's demotion.
-    pub(crate) fn set_promoted(&self, scopes: BTreeSet<Option<String>>) {
-        *self.promoted.lock() = scopes;
     }
 
     /// Returns the state of the BGP session, or `None` if no address needs one.
@@ -557,7 +547,8 @@ impl LocalNode {
         };
         reply.node = part.member.node;
         reply.group = part.member.group();
-        reply.unapplied_file = self.unapplied_file.lock().clone();
+        let unapplied = *self.unapplied_file.lock();
+        reply.unapplied_file = unapplied.map(Bytes::from_owner).unwrap_or_default();
         if !is_rival {
             reply.conflicts = (part.conflicts)();
         }

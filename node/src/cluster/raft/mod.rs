@@ -28,7 +28,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::entry::RaftEntry;
 use openraft_rt::deterministic_rng::DeterministicRng;
 pub(crate) use snapshot_file::{SnapshotError, snapshot_index};
-pub(crate) use suspicion::{LeaderMonitor, SUSPICIONS_MAX, Suspicion, WhyElected};
+pub(crate) use suspicion::{LeaderMonitor, SUSPICIONS_MAX, Suspicion};
 pub(crate) use unanswered::HeartbeatPause;
 
 use crate::cluster::replica::{SnapshotImage, StateMachine};

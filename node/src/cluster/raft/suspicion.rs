@@ -14,7 +14,6 @@ use model::Instant;
 use model::ids::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
-use parking_lot::Mutex;
 use proto::peer::v1;
 use proto::peer::v1::peer_service_client::PeerServiceClient;
 use tokio::sync::mpsc;
@@ -47,21 +46,6 @@ const HELD_MIN: Duration = Duration::from_secs(1);
 
 /// The maximum time that the monitor sleeps when no deadline is pending.
 const IDLE: Duration = Duration::from_secs(1);
-
-/// The reason why this ATM started an election. It is reported as the cause of the failover.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct WhyElected(Arc<Mutex<String>>);
-
-impl WhyElected {
-    pub(crate) fn set(&self, why: String) {
-        *self.0.lock() = why;
-    }
-
-    /// Returns the reason, or an empty string if none was set.
-    pub(crate) fn get(&self) -> String {
-        self.0.lock().clone()
-    }
-}
 
 /// A suspicion received from another voter.
 #[derive(Clone, Copy, Debug)]
@@ -325,7 +309,7 @@ impl LeaderMonitor {
             format!("{name} was silent for {silent_ms} ms, according to {by}")
         };
         info!(why, "a quorum suspects the leader; starting an election");
-        self.node.why_elected.set(why);
+        *self.node.why_elected.lock() = why;
         let request = TransferLeaderRequest::new(leader.vote, self.node.id.0, None);
         match self.node.raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => {}

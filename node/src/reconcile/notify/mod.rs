@@ -258,7 +258,7 @@ impl Notifier {
         }
         let local = &self.node.local;
         let promoted = self.scopes.values().filter(|scope| scope.is_promoted);
-        local.set_promoted(promoted.map(|scope| scope.name.clone()).collect());
+        *local.promoted.lock() = promoted.map(|scope| scope.name.clone()).collect();
         let failed = self.scopes.values().flat_map(|it| it.queues.failed());
         local.monitor.observe(
             Kind::NotifyFailed,
