@@ -28,8 +28,7 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
 use crate::ha::moves;
 use crate::host::Keyring;
-use crate::host::witness::WitnessHost;
-use crate::host::{ApiThread, Host, Listener};
+use crate::host::{ApiThread, Host, Listener, witness};
 use crate::reconcile::conflicts::Conflicts;
 use crate::reconcile::notify::StopPhase;
 use crate::reconcile::{bgp, standby};
@@ -103,11 +102,7 @@ impl Prepared {
         // The local file applies only until the ATM has joined a cluster.
         let has_joined = data.member().is_some() || data.damage().is_some();
         let file = last.filter(|_| has_joined).unwrap_or(file);
-        let host: Arc<dyn Host> = if file.has_witness(name) {
-            Arc::new(WitnessHost(host))
-        } else {
-            host
-        };
+        let is_witness = file.has_witness(name);
         let cell = Arc::new(LeaseCell::new());
         let address = own_address(&file, name, &host.addresses());
         let interfaces = settings.interfaces.iter();
@@ -123,10 +118,12 @@ impl Prepared {
             has_services: !(file.config.services.is_empty() && file.config.parts.is_empty()),
             limits: Limits::default(),
         };
-        let (engine, events) = host.start_engine(config, Arc::clone(&cell))?;
-        if !file.has_witness(name)
-            && let Err(reason) = check_ipv4(&file, engine.interfaces())
-        {
+        let (engine, events) = if is_witness {
+            witness::start_engine(config, host.clock(), Arc::clone(&cell))?
+        } else {
+            host.start_engine(config, Arc::clone(&cell))?
+        };
+        if !is_witness && let Err(reason) = check_ipv4(&file, engine.interfaces()) {
             engine.shutdown().await;
             return Err(reason);
         }
@@ -134,6 +131,7 @@ impl Prepared {
             engine,
             settings.interfaces.clone(),
             Arc::clone(&host),
+            is_witness,
         ));
         let (state, vips) = ((data.path(), data.member().is_some()), recover::vips(&file));
         let has_claims = file
@@ -141,7 +139,7 @@ impl Prepared {
             .virtual_hosts
             .iter()
             .any(|it| it.claim.is_some());
-        if !file.has_witness(name)
+        if !is_witness
             && standby::begin(&host, state, &settings.interfaces, (&vips, has_claims)).await
         {
             dataplane.begin_standby();

@@ -341,7 +341,8 @@ impl Startup {
             // If the owner of the VIPs is another cluster, this ATM may be meant to join it.
             let is_expected = data.founds_alone() || shared.host.runs_keepalived().await;
             let host = Founder {
-                ignores_owners: is_expected && shared.dataplane.is_standby(),
+                ignores_owners: shared.file.has_witness(&shared.name)
+                    || (is_expected && shared.dataplane.is_standby()),
                 host: Arc::clone(&shared.host),
                 interfaces: shared.settings.interfaces.clone(),
                 file: shared.file.clone(),
@@ -612,7 +613,8 @@ fn services(
 
 /// Gives the bootstrap code access to the host.
 struct Founder {
-    /// True if the new cluster is to stand by until the VIPs are free.
+    /// True if the new cluster is to stand by until the VIPs are free, and on a witness, which has
+    /// no interface to probe from.
     ignores_owners: bool,
     host: Arc<dyn Host>,
     interfaces: Vec<String>,

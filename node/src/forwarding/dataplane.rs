@@ -30,11 +30,13 @@ use super::firewall::{Firewall, nat_servers, snat_sources};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::replica::Applied;
 use crate::host::workers::block_in_place;
-use crate::host::{Host, HostFloating, Routes, View};
+use crate::host::{Host, HostFirewall, HostFloating, NoFloating, Routes, View, witness};
 
 /// The packet engine, together with the firewall that keeps the kernel from answering for VIPs.
 pub(crate) struct Dataplane {
     host: Arc<dyn Host>,
+    /// A witness has no firewall, routes or floating addresses.
+    is_witness: bool,
     handle: Handle,
     /// Interface names, indexed by [`IfaceId`].
     interfaces: Vec<String>,
@@ -129,15 +131,29 @@ pub(crate) enum ServerRoute {
 }
 
 impl Dataplane {
-    pub(crate) fn new(handle: Handle, interfaces: Vec<String>, host: Arc<dyn Host>) -> Self {
+    pub(crate) fn new(
+        handle: Handle,
+        interfaces: Vec<String>,
+        host: Arc<dyn Host>,
+        is_witness: bool,
+    ) -> Self {
         let inputs = TableInputs {
             is_view_new: true,
             ..TableInputs::default()
         };
+        let floating: Box<dyn HostFloating> = match is_witness {
+            false => host.floating(&interfaces, &handle),
+            true => Box::new(NoFloating),
+        };
+        let firewall: Arc<dyn HostFirewall> = match is_witness {
+            false => host.firewall(&interfaces).into(),
+            true => Arc::new(witness::empty_network()),
+        };
         Self {
-            floating: host.floating(&interfaces, &handle),
-            firewall: Firewall::spawn(host.firewall(&interfaces).into()),
+            floating,
+            firewall: Firewall::spawn(firewall),
             host,
+            is_witness,
             handle,
             interfaces,
             inputs: Mutex::new(inputs),
@@ -335,7 +351,10 @@ impl Dataplane {
 
     /// Opens the TUN device through which health checks reach a server at a VIP.
     pub(crate) fn probe_path(&self) -> io::Result<ProbePath> {
-        let path = self.host.probe_path(&self.ifaces());
+        let path = match self.is_witness {
+            false => self.host.probe_path(&self.ifaces()),
+            true => Err(io::ErrorKind::Unsupported.into()),
+        };
         path.map_err(|error| {
             let what = "checks at virtual addresses need a TUN device";
             io::Error::new(error.kind(), format!("{what}: {error}"))
@@ -396,7 +415,11 @@ impl Dataplane {
     /// Reads the kernel's routes and addresses once. [`follow`](Self::follow) tracks later changes.
     /// `preferred6` overrides the interface's default IPv6 source address.
     pub(crate) async fn load_routes(&self, preferred6: Option<Ipv6Addr>) {
-        let mut routes = match self.host.routes(&self.interfaces, preferred6) {
+        let routes: io::Result<Box<dyn Routes>> = match self.is_witness {
+            false => self.host.routes(&self.interfaces, preferred6),
+            true => Ok(Box::new(witness::empty_network())),
+        };
+        let mut routes = match routes {
             Ok(routes) => routes,
             Err(error) => {
                 warn!(
@@ -794,6 +817,7 @@ mod tests {
                     handle,
                     vec!["e0".to_owned()],
                     Arc::new(Linux),
+                    false,
                 ));
                 dataplane.load_routes(None).await;
                 let mut state = State::default();

@@ -73,6 +73,7 @@ pub(crate) use processes::ProcessState;
 pub(crate) use programs::Programs;
 pub use programs::Run;
 pub use routing::{IfaceView, View};
+pub(crate) use static_network::NoFloating;
 pub use static_network::StaticNetwork;
 pub use tcp_sockets::TcpSocket;
 
@@ -201,7 +202,7 @@ pub trait Host: Send + Sync {
     /// Returns the manager of the floating addresses on these interfaces. Its fence follows the
     /// lease of `engine`. The default does nothing.
     fn floating(&self, _interfaces: &[String], _engine: &Handle) -> Box<dyn HostFloating> {
-        Box::new(static_network::NoFloating)
+        Box::new(NoFloating)
     }
 
     /// Opens the path for health checks that are addressed to a VIP. See [`ProbePath::open`].

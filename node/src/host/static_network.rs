@@ -35,7 +35,7 @@ impl HostFirewall for StaticNetwork {
 }
 
 /// A stub for hosts that never install floating addresses.
-pub(super) struct NoFloating;
+pub(crate) struct NoFloating;
 
 impl HostFloating for NoFloating {
     fn put(&self, _: FloatingSpec) -> BoxFuture<'_, FloatingReport> {
