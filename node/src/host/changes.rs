@@ -1,15 +1,21 @@
-//! Subscribes to the kernel's netlink change notifications (netlink(7)).
+//! Subscribes to the kernel's netlink change notifications (netlink(7)), and schedules the passes
+//! that react to them.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::io;
 use std::mem::take;
+use std::sync::OnceLock;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use rtnetlink::MulticastGroup;
 use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, bind, socket_with};
 use tokio::net::UnixDatagram;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The socket's receive buffer size. It holds a burst of notifications, such as from loading 50,000
 /// addresses into an nftables set.
@@ -17,7 +23,7 @@ const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
 /// Opens a netlink socket subscribed to the multicast `groups` in this thread's network namespace.
 /// Must be called inside a tokio runtime.
-pub(crate) fn subscribe(protocol: Option<Protocol>, groups: u32) -> io::Result<UnixDatagram> {
+pub(super) fn subscribe(protocol: Option<Protocol>, groups: u32) -> io::Result<UnixDatagram> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
     // Without CAP_NET_ADMIN this fails, and the socket keeps the default buffer size.
@@ -25,6 +31,115 @@ pub(crate) fn subscribe(protocol: Option<Protocol>, groups: u32) -> io::Result<U
     bind(&socket, &SocketAddrNetlink::new(0, groups))?;
     // Tokio has no netlink socket type, but poll(2) and recv(2) work alike on all datagram sockets.
     UnixDatagram::from_std(std::os::unix::net::UnixDatagram::from(socket))
+}
+
+/// The usual delay between a change and the next pass. Changes come in bursts, for example when a
+/// routing daemon starts or a link comes up.
+pub(super) const SETTLE: Duration = Duration::from_millis(50);
+
+/// The delay after a change is at least this multiple of the last pass's duration, which bounds CPU
+/// use.
+const REST: u32 = 4;
+
+/// Says when the next pass over the kernel's network state is due: shortly after a change, or at a
+/// time that the last pass has set. A pass stays due until it [finishes](Self::finish), so a
+/// cancelled one is repeated.
+#[derive(Debug)]
+pub(crate) struct Schedule {
+    /// Holds `None` if subscribing has failed.
+    changes: OnceLock<Option<Changes>>,
+    timing: Mutex<Timing>,
+}
+
+#[derive(Debug)]
+struct Timing {
+    /// The time of the next pass, or `None` if only a change causes one.
+    next: Option<Instant>,
+    /// The delay between a change and the next pass.
+    pause: Duration,
+}
+
+impl Default for Schedule {
+    fn default() -> Self {
+        Self {
+            changes: OnceLock::new(),
+            timing: Mutex::new(Timing {
+                next: None,
+                pause: SETTLE,
+            }),
+        }
+    }
+}
+
+impl Schedule {
+    /// Follows the changes in `groups` from now on. Only the first call has an effect. If it fails,
+    /// passes are due only at the times that [`finish`](Self::finish) sets.
+    pub(crate) fn subscribe(&self, groups: &[MulticastGroup]) -> io::Result<()> {
+        let mask: u32 = groups
+            .iter()
+            .map(|group| 1_u32 << (*group as u32 - 1))
+            .sum();
+        let mut failure = None;
+        self.changes.get_or_init(|| {
+            Changes::new(None, mask)
+                .map_err(|error| failure = Some(error))
+                .ok()
+        });
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Waits until a pass is due. Cancel-safe.
+    pub(crate) async fn wait(&self) {
+        let changed = async {
+            match self.changes() {
+                Some(changes) => changes.wait().await,
+                None => pending().await,
+            }
+        };
+        let next = self.timing.lock().next;
+        match next {
+            Some(next) => {
+                if timeout_at(next, changed).await.is_err() {
+                    return;
+                }
+            }
+            None => changed.await,
+        }
+        sleep_until(self.note_change()).await;
+    }
+
+    /// Brings the next pass forward after a change, and returns its time.
+    pub(crate) fn note_change(&self) -> Instant {
+        let mut timing = self.timing.lock();
+        let settled = Instant::now() + timing.pause;
+        let next = timing.next.map_or(settled, |next| next.min(settled));
+        timing.next = Some(next);
+        next
+    }
+
+    /// Discards the pending notifications. Call this before a pass reads the kernel's state, so
+    /// that any later change causes another pass. Returns their number, if it is known.
+    pub(crate) fn take(&self) -> Option<usize> {
+        self.changes()?.take()
+    }
+
+    /// Ends the pass that began at `begun`. The next one is due at least `settle` after a change,
+    /// but no later than after `interval`.
+    pub(crate) fn finish(&self, begun: Instant, settle: Duration, interval: Option<Duration>) {
+        *self.timing.lock() = Timing {
+            next: interval.map(|interval| Instant::now() + interval),
+            pause: settle.max(begun.elapsed() * REST),
+        };
+    }
+
+    /// Returns true if the next pass has a time.
+    pub(super) fn is_planned(&self) -> bool {
+        self.timing.lock().next.is_some()
+    }
+
+    fn changes(&self) -> Option<&Changes> {
+        self.changes.get()?.as_ref()
+    }
 }
 
 /// The limit on the notifications that are read at once, so that a flood cannot block the thread.
@@ -38,7 +153,7 @@ const ADDRESSES_MAX: usize = 65_536;
 /// Notifications that only renew the lifetime of an address are not counted. Each renewal of a
 /// floating address would otherwise cause a dump of all routes.
 #[derive(Debug)]
-pub(crate) struct Changes {
+pub(super) struct Changes {
     socket: UnixDatagram,
     state: Mutex<Unread>,
 }
@@ -56,14 +171,14 @@ struct Unread {
 
 impl Changes {
     /// See [`subscribe`].
-    pub(crate) fn new(protocol: Option<Protocol>, groups: u32) -> io::Result<Self> {
+    pub(super) fn new(protocol: Option<Protocol>, groups: u32) -> io::Result<Self> {
         let socket = subscribe(protocol, groups)?;
         let state = Mutex::default();
         Ok(Self { socket, state })
     }
 
     /// Waits until there is a notification to [`take`](Self::take). Cancel-safe.
-    pub(crate) async fn wait(&self) {
+    async fn wait(&self) {
         while self.read(|it| it.count == 0 && !it.has_lost) {
             if self.socket.readable().await.is_err() {
                 return;
@@ -72,7 +187,7 @@ impl Changes {
     }
 
     /// Discards the pending notifications. Returns their number, or `None` if some were lost.
-    pub(crate) fn take(&self) -> Option<usize> {
+    pub(super) fn take(&self) -> Option<usize> {
         self.read(|it| {
             let (count, has_lost) = (take(&mut it.count), take(&mut it.has_lost));
             (!has_lost).then_some(count)

@@ -5,25 +5,20 @@ use std::fs::File;
 use std::future::pending;
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::{FloatingKeeper, FloatingReport, FloatingSpec, Handle};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::HostFloating;
-use super::changes::Changes;
+use super::changes::{SETTLE, Schedule};
 use super::filter::NftTable;
-use super::hairpin_routes::subscribe_to_network;
+use super::hairpin_routes::GROUPS;
 
-/// The delay after a change, which lets a burst of changes be handled together.
-const SETTLE: Duration = Duration::from_millis(50);
-/// The delay after a change is at least this multiple of the last pass's duration, which bounds CPU
-/// use.
-const REST: u32 = 4;
 /// The delay before a failed pass is repeated.
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -37,10 +32,9 @@ pub(super) struct KernelFloating {
     /// The latest request, or `None` for a withdrawal. A pass reads it only after locking `keeper`,
     /// so that a cancelled call cannot undo a later one.
     wanted: Arc<Mutex<Option<FloatingSpec>>>,
-    /// The timing of the next pass, or `None` if there is nothing to maintain.
-    schedule: Mutex<Option<Schedule>>,
-    /// Receives netlink notifications. Subscribed before the first address is added.
-    changes: OnceLock<io::Result<Changes>>,
+    /// Subscribed before the first address is added. No pass is planned while there is nothing to
+    /// maintain.
+    schedule: Schedule,
     /// The IPv6 addresses in the latest spec, or `None` if no spec has been applied yet.
     ipv6: Mutex<Option<Vec<Ipv6Addr>>>,
     /// The task that removes the previous process's [`STOPPED_TABLE`]. Passes do not wait for it,
@@ -48,20 +42,12 @@ pub(super) struct KernelFloating {
     clean_up: Mutex<Option<JoinHandle<()>>>,
 }
 
-#[derive(Clone, Copy)]
-struct Schedule {
-    next: Instant,
-    /// The delay between a notification and the next pass.
-    pause: Duration,
-}
-
 impl KernelFloating {
     pub(super) fn new(interfaces: &[String], engine: &Handle) -> Self {
         Self {
             keeper: Arc::new(Mutex::new(FloatingKeeper::new(interfaces, engine))),
             wanted: Arc::default(),
-            schedule: Mutex::default(),
-            changes: OnceLock::new(),
+            schedule: Schedule::default(),
             ipv6: Mutex::default(),
             clean_up: Mutex::default(),
         }
@@ -70,7 +56,7 @@ impl KernelFloating {
     async fn run(&self, spec: Option<FloatingSpec>) -> FloatingReport {
         let has_addresses = spec.as_ref().is_some_and(|it| !it.addresses.is_empty());
         if has_addresses {
-            self.changes.get_or_init(subscribe_to_network);
+            let _polled_anyway = self.schedule.subscribe(&GROUPS);
         }
         *self.wanted.lock() = spec;
         let (keeper, wanted) = (Arc::clone(&self.keeper), Arc::clone(&self.wanted));
@@ -96,10 +82,9 @@ impl KernelFloating {
             };
             (report, RETRY)
         });
-        *self.schedule.lock() = (has_addresses || has_failed).then(|| Schedule {
-            next: Instant::now() + interval,
-            pause: if has_failed { RETRY } else { SETTLE }.max(begun.elapsed() * REST),
-        });
+        let settle = if has_failed { RETRY } else { SETTLE };
+        let interval = (has_addresses || has_failed).then_some(interval);
+        self.schedule.finish(begun, settle, interval);
         report
     }
 }
@@ -182,19 +167,11 @@ impl HostFloating for KernelFloating {
 
     fn due(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            let schedule = *self.schedule.lock();
-            let Some(Schedule { mut next, pause }) = schedule else {
+            if !self.schedule.is_planned() {
                 return pending().await;
-            };
-            let Some(Ok(changes)) = self.changes.get() else {
-                return sleep_until(next).await;
-            };
-            if tokio::time::timeout_at(next, changes.wait()).await.is_ok() {
-                next = next.min(Instant::now() + pause);
-                *self.schedule.lock() = Some(Schedule { next, pause });
-                sleep_until(next).await;
             }
-            changes.take();
+            self.schedule.wait().await;
+            self.schedule.take();
         })
     }
 }

@@ -1,9 +1,8 @@
 //! Maintains the VIP routes for this host and its guests as the network changes (ADR-0017).
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::network::{HairpinRoutes, WrittenRoutes};
@@ -14,20 +13,14 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::changes::Changes;
+use super::changes::{SETTLE, Schedule};
 use super::filter::NftTable;
-
-/// The delay after a change, which lets a burst of changes be handled together.
-const SETTLE: Duration = Duration::from_millis(50);
-/// The delay between repairs is at least this multiple of the last repair's duration, which bounds
-/// CPU use.
-const REST: u32 = 4;
 
 /// The delay before retrying a failed repair.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The netlink groups whose changes can remove or invalidate the hairpin routes.
-const GROUPS: [MulticastGroup; 9] = [
+/// The netlink groups whose changes can remove or invalidate addresses and routes.
+pub(super) const GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Link,
     MulticastGroup::Ipv4Ifaddr,
     MulticastGroup::Ipv6Ifaddr,
@@ -39,12 +32,6 @@ const GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Ipv6Netconf,
 ];
 
-/// Subscribes to changes of links, addresses, routes and rules.
-pub(super) fn subscribe_to_network() -> io::Result<Changes> {
-    let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
-    Changes::new(None, groups.into_iter().sum())
-}
-
 /// A managed set of hairpin routes. They stay in the kernel after this value is dropped.
 #[derive(Debug)]
 pub(crate) struct KeptHairpinRoutes {
@@ -55,8 +42,8 @@ pub(crate) struct KeptHairpinRoutes {
     next: Arc<Mutex<Option<Addresses>>>,
     /// The nftables rules for guests.
     table: NftTable,
-    /// Receives netlink notifications. Subscribed before the first route is installed.
-    changes: OnceLock<Option<Arc<Changes>>>,
+    /// Subscribed before the first route is installed.
+    schedule: Arc<Schedule>,
 }
 
 /// The `vips` and `mixed` fields of [`Wanted`].
@@ -84,7 +71,7 @@ impl KeptHairpinRoutes {
             wanted: Arc::default(),
             next: Arc::default(),
             table: NftTable::new(hairpin_routes.nft_table(), None),
-            changes: OnceLock::new(),
+            schedule: Arc::default(),
         }
     }
 
@@ -107,34 +94,25 @@ impl KeptHairpinRoutes {
     }
 
     async fn keep_routes(&self) {
-        let Some(changes) = self.changes() else {
-            return std::future::pending().await;
-        };
-        let mut pause = SETTLE;
+        let _never_repaired = self.schedule.subscribe(&GROUPS);
         loop {
-            changes.wait().await;
-            tokio::time::sleep(pause).await;
+            self.schedule.wait().await;
             let begun = Instant::now();
-            let done = self.run().await;
-            pause = if done { SETTLE } else { RETRY }.max(begun.elapsed() * REST);
+            let settle = if self.run().await { SETTLE } else { RETRY };
+            self.schedule.finish(begun, settle, None);
         }
-    }
-
-    fn changes(&self) -> &Option<Arc<Changes>> {
-        self.changes
-            .get_or_init(|| subscribe_to_network().ok().map(Arc::new))
     }
 
     /// Updates the desired state and applies it. Returns true on success. The work finishes even if
     /// the caller is cancelled.
     async fn run(&self) -> bool {
-        let changes = self.changes().clone();
+        let _never_repaired = self.schedule.subscribe(&GROUPS);
         let (hairpin_routes, interfaces) = (self.hairpin_routes, self.interfaces.clone());
         let (wanted, table) = (Arc::clone(&self.wanted), self.table.clone());
-        let next = Arc::clone(&self.next);
+        let (next, schedule) = (Arc::clone(&self.next), Arc::clone(&self.schedule));
         let done = tokio::task::spawn_blocking(move || {
             let wanted = &mut *wanted.lock();
-            let count = changes.as_deref().and_then(Changes::take);
+            let count = schedule.take();
             let is_intact = wanted.written.confirm(count.filter(|_| !wanted.failing));
             let next = next.lock().take();
             if let Some(next) = next {

@@ -21,14 +21,8 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::Routes;
-use super::changes::Changes;
+use super::changes::{SETTLE, Schedule};
 
-/// The delay between a change notification and the next read. Changes come in bursts, for example
-/// when a routing daemon starts or a link comes up.
-const SETTLE: Duration = Duration::from_millis(50);
-/// The delay between reads is at least this multiple of the last read's duration, which bounds CPU
-/// use.
-const REST: u32 = 4;
 /// The delay before retrying a failed read.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -88,8 +82,7 @@ impl Default for IfaceView {
 /// that vanish with a link.
 pub(crate) struct RouteMonitor {
     scope: Scope,
-    changes: Changes,
-    pause: Duration,
+    schedule: Schedule,
     /// Set after a failed read, so that the failure is logged only once.
     failing: bool,
 }
@@ -108,7 +101,8 @@ impl RouteMonitor {
     /// Starts monitoring this thread's network namespace. `preferred6` is the IPv6 address to use
     /// on an interface that has it.
     pub(crate) fn open(interfaces: &[String], preferred6: Option<Ipv6Addr>) -> io::Result<Self> {
-        let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
+        let schedule = Schedule::default();
+        schedule.subscribe(&GROUPS)?;
         Ok(Self {
             scope: Scope {
                 interfaces: interfaces.to_vec(),
@@ -116,14 +110,14 @@ impl RouteMonitor {
                 destinations: watch::channel(BTreeSet::new()).1,
                 is_filtered: Arc::default(),
             },
-            changes: Changes::new(None, groups.into_iter().sum())?,
-            pause: SETTLE,
+            schedule,
             failing: false,
         })
     }
 
     fn record_result(&mut self, view: io::Result<View>, begun: Instant) -> Option<View> {
-        self.pause = SETTLE.max(begun.elapsed() * REST);
+        let retry = view.is_err().then_some(RETRY);
+        self.schedule.finish(begun, retry.unwrap_or(SETTLE), retry);
         let interfaces = self.scope.interfaces.join(" ");
         let failed_before = std::mem::replace(&mut self.failing, view.is_err());
         match &view {
@@ -152,18 +146,15 @@ impl Routes for RouteMonitor {
     fn next(&mut self) -> BoxFuture<'_, View> {
         Box::pin(async move {
             loop {
-                if self.failing {
-                    tokio::time::sleep(RETRY).await;
-                } else {
-                    let is_filtered = self.scope.is_filtered.load(Ordering::Relaxed);
-                    tokio::select! {
-                        () = self.changes.wait() => {}
-                        Ok(()) = self.scope.destinations.changed(), if is_filtered => {}
+                let is_filtered = self.scope.is_filtered.load(Ordering::Relaxed);
+                tokio::select! {
+                    () = self.schedule.wait() => {}
+                    Ok(()) = self.scope.destinations.changed(), if is_filtered => {
+                        self.schedule.note_change();
+                        continue;
                     }
-                    tokio::time::sleep(self.pause).await;
                 }
-                // Discard before reading, so that any later change triggers another read.
-                self.changes.take();
+                self.schedule.take();
                 let (scope, begun) = (self.scope.clone(), Instant::now());
                 let view = tokio::task::spawn_blocking(move || scope.read_view()).await;
                 // The task is cancelled only during runtime shutdown.

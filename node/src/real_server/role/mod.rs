@@ -48,6 +48,7 @@ pub use error::ServerRoleError;
 pub use model::server::{Method, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX};
 pub use watch::Drift;
 
+use crate::host::changes::Schedule;
 use crate::host::filter::NftTable;
 use crate::host::hairpin_routes::KeptHairpinRoutes;
 use error::refused;
@@ -119,7 +120,7 @@ pub struct ServerRole {
     local: Option<IpAddr>,
     tables: Tables,
     hairpin_routes: KeptHairpinRoutes,
-    schedule: watch::Schedule,
+    schedule: Schedule,
 }
 
 /// The role's nftables tables.
@@ -169,7 +170,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     let interfaces = std::slice::from_ref(&plan.interface);
     let role = ServerRole {
         hairpin_routes: KeptHairpinRoutes::new(HairpinRoutes::Network, interfaces),
-        schedule: watch::Schedule::new(),
+        schedule: watch::schedule(),
         local: host.local(plan.address),
         plan,
         journal_file,

@@ -4,15 +4,13 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use rtnetlink::MulticastGroup;
-use tokio::net::UnixDatagram;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::host::{HostNetwork, set_up};
 use super::{LOOPBACK, Method, ServerRole, ServerRoleError, sysctl, tunnel};
-use crate::host::changes::subscribe;
+use crate::host::changes::Schedule;
 
 /// Polling interval, needed because the kernel sends no notification for most sysctls.
 const POLL_EVERY: Duration = Duration::from_secs(5);
@@ -20,10 +18,6 @@ const POLL_EVERY: Duration = Duration::from_secs(5);
 /// Delay after a notification. A network manager often removes several addresses, and may restore
 /// them.
 const SETTLE: Duration = Duration::from_millis(200);
-
-/// The maximum number of netlink notifications discarded in one pass. Any left over trigger another
-/// check.
-const NOTIFICATIONS_MAX: usize = 16_384;
 
 const GROUPS: [MulticastGroup; 4] = [
     MulticastGroup::Link,
@@ -43,38 +37,13 @@ pub enum Drift {
     NeedsRestart(String),
 }
 
-/// Says when the next check is due. It outlives [`watch`], which every message from an ATM cancels.
-#[derive(Debug)]
-pub(super) struct Schedule {
-    changes: Option<UnixDatagram>,
-    due: Mutex<Instant>,
-}
-
-impl Schedule {
-    pub(super) fn new() -> Self {
-        let groups = GROUPS.map(|group| 1 << (group as u32 - 1));
-        Self {
-            // If subscribing fails, fall back to polling.
-            changes: subscribe(None, groups.into_iter().sum()).ok(),
-            due: Mutex::new(Instant::now()),
-        }
-    }
-
-    /// Brings the next check forward after a change, and returns its time.
-    pub(super) fn note_change(&self) -> Instant {
-        let mut due = self.due.lock();
-        *due = (Instant::now() + SETTLE).min(*due);
-        *due
-    }
-
-    /// Waits until a check is due. Cancel-safe.
-    async fn wait(&self) {
-        let (due, changes) = (*self.due.lock(), self.changes.as_ref());
-        if timeout_at(due, changed(changes)).await.is_ok() {
-            sleep_until(self.note_change()).await;
-        }
-        discard(changes);
-    }
+/// Returns the schedule of the checks, the first of which is due at once. It outlives [`watch`],
+/// which every message from an ATM cancels.
+pub(super) fn schedule() -> Schedule {
+    let schedule = Schedule::default();
+    let _polled_anyway = schedule.subscribe(&GROUPS);
+    schedule.finish(Instant::now(), SETTLE, Some(Duration::ZERO));
+    schedule
 }
 
 /// Watches the server setup and restores anything that goes missing. Returns the first change
@@ -87,6 +56,8 @@ pub(super) async fn watch(role: &ServerRole) -> Drift {
     let mut failing = false;
     loop {
         role.schedule.wait().await;
+        role.schedule.take();
+        let begun = Instant::now();
         match repair(role).await {
             Ok(None) => failing = false,
             Ok(Some(drift)) => return drift,
@@ -96,23 +67,7 @@ pub(super) async fn watch(role: &ServerRole) -> Drift {
             }
             Err(_) => {}
         }
-        *role.schedule.due.lock() = Instant::now() + POLL_EVERY;
-    }
-}
-
-async fn changed(changes: Option<&UnixDatagram>) {
-    match changes {
-        // Socket errors surface at the next read.
-        Some(changes) => drop(changes.readable().await),
-        None => std::future::pending().await,
-    }
-}
-
-fn discard(changes: Option<&UnixDatagram>) {
-    for _ in 0..NOTIFICATIONS_MAX {
-        if changes.is_none_or(|changes| changes.try_recv(&mut [0]).is_err()) {
-            return;
-        }
+        role.schedule.finish(begun, SETTLE, Some(POLL_EVERY));
     }
 }
 
