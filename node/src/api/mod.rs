@@ -55,7 +55,6 @@ use crate::ha::driver::{SwitchoverRequest, Timeline};
 use crate::health::HealthView;
 use crate::health::evidence::Evidence;
 use crate::real_server::plans::Servers;
-use crate::reconcile::conflicts::Conflicts;
 use crate::reconcile::notify::NotifyCounters;
 use events::EventFollowers;
 pub(crate) use events::event;
@@ -68,7 +67,6 @@ use usage::Forwarders;
 pub(crate) struct Api {
     node: Arc<Node>,
     dataplane: Arc<Dataplane>,
-    conflicts: Conflicts,
     health: HealthView,
     evidence: Evidence,
     servers: Arc<Servers>,
@@ -94,7 +92,6 @@ impl Api {
     pub(crate) fn new(
         node: Arc<Node>,
         dataplane: Arc<Dataplane>,
-        conflicts: Conflicts,
         health: HealthView,
         evidence: Evidence,
         servers: Arc<Servers>,
@@ -104,7 +101,6 @@ impl Api {
             forwarders: Arc::new(Forwarders::new(Arc::clone(&node))),
             node,
             dataplane,
-            conflicts,
             health,
             evidence,
             servers,

@@ -53,7 +53,7 @@ impl Api {
         let (responses, others) = tokio::join!(responses, others);
         let view = ClusterView::new(&self.node, responses);
         let (state, is_active) = (&view.state, view.is_active());
-        let mut conflicts = self.conflicts.report(&self.node.local.name);
+        let mut conflicts = self.node.local.conflicts.lock().clone();
         conflicts.extend(view.hellos().flat_map(|it| it.conflicts.iter().cloned()));
         let is_alone = is_active && self.node.serves_alone();
         let announced = self.dataplane.announced().await;

@@ -29,7 +29,6 @@ use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
 use crate::ha::moves;
 use crate::host::Keyring;
 use crate::host::{ApiThread, Host, Listener, witness};
-use crate::reconcile::conflicts::Conflicts;
 use crate::reconcile::notify::StopPhase;
 use crate::reconcile::{bgp, standby};
 use crate::settings::Settings;
@@ -64,7 +63,6 @@ pub(crate) struct Resources {
     pub(crate) view: AtmView,
     pub(crate) state_machine: StateMachine,
     pub(crate) dataplane: Arc<Dataplane>,
-    pub(crate) conflicts: Conflicts,
     pub(crate) api_thread: ApiThread,
 }
 
@@ -151,7 +149,6 @@ impl Prepared {
             StateMachine::open(data.path(), store.last_id(), applied, Arc::clone(&host)).await?;
         let shared = Resources {
             settings: settings.clone(),
-            conflicts: Conflicts::new(host.clock()),
             api_thread: ApiThread::start(&*host).map_err(ExitReason::Runtime)?,
             host,
             name: name.to_owned(),
@@ -271,15 +268,9 @@ impl AtmRole {
             reloads: calls,
         };
         let dataplane = Arc::clone(&prepared.shared.dataplane);
-        let conflicts = prepared.shared.conflicts.clone();
         let view = prepared.shared.view.clone();
         let api_thread = prepared.shared.api_thread.clone();
         let mut tasks = JoinSet::new();
-        tasks.spawn(
-            conflicts
-                .watch(dataplane.engine().clone(), stop.clone())
-                .map(Ok),
-        );
         tasks.spawn(run_atm(prepared, commands, stop.clone()));
         tasks.spawn(Arc::clone(&dataplane).follow(stop.clone()).map(Ok));
         tasks.spawn(Arc::clone(&dataplane).watch_firewall(stop.clone()).map(Ok));

@@ -403,13 +403,11 @@ impl Startup {
         let raft = Raft::new(id.0, config, network, store.clone(), state_machine.clone());
         let raft = seeded(host.random(), raft).await;
         let raft = raft.map_err(|error| ExitReason::ConsensusEnded(error.to_string()))?;
-        let (conflicts, name) = (self.shared.conflicts.clone(), self.shared.name.clone());
         self.local.attach_raft(
             (member.clone(), founders.clone()),
             raft.clone(),
             state_machine.clone(),
             lease.clone(),
-            Arc::new(move || conflicts.report(&name)),
         );
         info!(node = id.0, name = self.shared.name, "Raft started");
         let mut serving = Serving::default();
@@ -490,7 +488,6 @@ impl Startup {
         let api = Arc::new(Api::new(
             node(),
             dataplane(),
-            shared.conflicts.clone(),
             health.clone(),
             evidence.clone(),
             Arc::clone(&servers),
@@ -531,13 +528,12 @@ impl Startup {
         tasks.spawn(driver.run(requests));
         let firewall = shared.dataplane.firewall().coverage();
         tasks.spawn(bgp::Speaker::new(node(), host(), shared.settings.bgp, firewall).run());
-        tasks.spawn(floating::run(node(), dataplane(), shared.conflicts.clone()));
+        tasks.spawn(floating::run(node(), dataplane()));
         tasks.spawn(crate::reconcile::claim::run(node()));
         tasks.spawn(members::run(node()));
         let ready = shared.dataplane.firewall().coverage().wait_for_table();
         tasks.spawn(node_lease::run(node(), engine(), ready));
-        tasks.spawn(rivals::run(node(), shared.conflicts.clone()));
-        tasks.spawn(health::passive::run(node(), engine(), evidence.clone()));
+        tasks.spawn(health::passive::run(node(), evidence.clone()));
         let probes = evidence::run(node(), dataplane(), host(), evidence);
         let forwarding = dataplane();
         tasks.spawn(async move {

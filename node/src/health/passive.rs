@@ -1,37 +1,33 @@
-//! Reports servers that fail to complete client handshakes.
+//! Publishes what the engine finds by itself: servers that complete no handshakes
+//! (`dataplane_core::Outlier`), the handshakes of each service, and other hosts that claim a VIP.
 //!
-//! The engine detects and ejects them (`dataplane_core::Outlier`). This module only observes.
+//! The engine also acts on these. This module only observes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::Handle;
 use dataplane_core::Outlier;
 use model::state::State;
 
 use super::evidence::Evidence;
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
+use crate::reconcile::publish_conflicts;
 use crate::timing::next_poll;
 
 /// The interval at which the notices are updated.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the notices and the `evidence` up to date until shutdown, or until the engine stops.
-pub(crate) async fn run(node: Arc<Node>, engine: Handle, evidence: Evidence) {
-    let reporting = async {
-        while let Ok(snapshot) = engine.snapshot().await {
-            let findings = node.read(|state| describe(state, &snapshot.outliers));
-            node.local.monitor.observe(Kind::HandshakesFail, findings);
-            evidence.set_activity(snapshot.activity, node.clock.now());
-            next_poll(&*node.clock, POLL_INTERVAL).await;
-        }
-        // The engine has stopped. Another task reports this, so just wait for shutdown.
-        std::future::pending::<()>().await;
-    };
-    tokio::select! {
-        () = node.stop.cancelled() => {}
-        () = reporting => {}
+/// Keeps the notices and the `evidence` up to date until the engine stops.
+pub(crate) async fn run(node: Arc<Node>, evidence: Evidence) {
+    let mut conflicts = Vec::new();
+    while let Ok(snapshot) = node.engine.snapshot().await {
+        publish_conflicts(&node, &conflicts, &snapshot);
+        let findings = node.read(|state| describe(state, &snapshot.outliers));
+        node.local.monitor.observe(Kind::HandshakesFail, findings);
+        evidence.set_activity(snapshot.activity, node.clock.now());
+        conflicts = snapshot.conflicts;
+        next_poll(&*node.clock, POLL_INTERVAL).await;
     }
 }
 

@@ -2,117 +2,46 @@
 //!
 //! The engine detects and expires them (`dataplane_core::Conflict`). This module only observes.
 
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
-
-use dataplane::{Clock, Handle, MacAddr};
-use dataplane_core::{Claimant, Conflict, Rival};
+use dataplane_core::{Claimant, Conflict};
 use model::Instant;
-use parking_lot::Mutex;
 use proto::peer::v1;
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::timing::next_poll;
+use crate::cluster::Node;
 
-/// The polling interval. The engine keeps a conflict for at least a minute, so none is missed.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The current conflicts. Clones share the list.
-#[derive(Clone, Debug)]
-pub(crate) struct Conflicts {
-    known: Arc<Mutex<Vec<Conflict>>>,
-    rivals: Arc<Mutex<Vec<Rival>>>,
-    clock: Arc<dyn Clock>,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-enum Transition {
-    Began(Conflict),
-    Ended(Conflict),
-}
-
-impl Conflicts {
-    /// Creates an empty list. `clock` must be the engine's clock.
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self {
-            known: Arc::default(),
-            rivals: Arc::default(),
-            clock,
-        }
-    }
-
-    /// Polls the engine until `stop`, or until the engine stops.
-    pub(crate) async fn watch(self, engine: Handle, stop: CancellationToken) {
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = next_poll(&*self.clock, POLL_INTERVAL) => {}
-            }
-            let Ok(snapshot) = engine.snapshot().await else {
-                return;
-            };
-            *self.rivals.lock() = snapshot.rivals;
-            for transition in self.update(snapshot.conflicts) {
-                log_transition(&transition);
-            }
-        }
-    }
-
-    /// Returns the current conflicts, marked as seen by the ATM named `atm`.
-    pub(crate) fn report(&self, atm: &str) -> Vec<v1::Conflict> {
-        let now = self.clock.now();
-        let all = self.known.lock();
-        all.iter()
-            .map(|conflict| convert(conflict, now, atm))
-            .collect()
-    }
-
-    /// Returns the VIPs that another cluster also claims.
-    pub(crate) fn rivals(&self) -> Vec<Rival> {
-        self.rivals.lock().clone()
-    }
-
-    /// Replaces the list, and returns the conflicts that began or ended.
-    fn update(&self, now: Vec<Conflict>) -> Vec<Transition> {
-        let mut known = self.known.lock();
-        let is_in =
-            |list: &[Conflict], one: &Conflict| list.iter().any(|other| key(other) == key(one));
-        let begun = now.iter().filter(|one| !is_in(&known, one));
-        let over = known.iter().filter(|one| !is_in(&now, one));
-        let transition = begun
-            .cloned()
-            .map(Transition::Began)
-            .chain(over.cloned().map(Transition::Ended))
-            .collect();
-        *known = now;
-        transition
-    }
-}
-
-/// Returns the key that identifies a conflict. It includes the start time, so a conflict that ends
-/// and recurs between two polls is treated as new.
-fn key(conflict: &Conflict) -> (IpAddr, MacAddr, Instant) {
-    (conflict.vip, conflict.mac, conflict.first)
-}
-
-fn log_transition(transition: &Transition) {
-    match transition {
-        Transition::Began(conflict) => warn!(
+/// Publishes the engine's current conflicts, and logs those that have begun or ended since
+/// `before`. The engine keeps a conflict for at least a minute, so none is missed.
+pub(super) fn publish(node: &Node, before: &[Conflict], current: &[Conflict]) {
+    for conflict in missing_from(before, current) {
+        warn!(
             vip = %conflict.vip,
             mac = %conflict.mac,
             claimant = describe(conflict.claimant),
             "another host claims a virtual address"
-        ),
-        Transition::Ended(conflict) => info!(
+        );
+    }
+    for conflict in missing_from(current, before) {
+        info!(
             vip = %conflict.vip,
             mac = %conflict.mac,
             claims = conflict.claims,
             lasted_s = conflict.last.saturating_since(conflict.first).as_secs(),
             "the other host no longer claims the virtual address"
-        ),
+        );
     }
+    let (local, now) = (&node.local, node.clock.now());
+    *local.conflicts.lock() = current
+        .iter()
+        .map(|it| convert(it, now, &local.name))
+        .collect();
+}
+
+/// Returns those of `conflicts` that `list` lacks. The start time is compared too, so a conflict
+/// that ends and recurs between two polls counts as new.
+fn missing_from<'a>(list: &[Conflict], conflicts: &'a [Conflict]) -> Vec<&'a Conflict> {
+    let key = |it: &Conflict| (it.vip, it.mac, it.first);
+    let is_missing = |it: &&Conflict| list.iter().all(|other| key(other) != key(it));
+    conflicts.iter().filter(is_missing).collect()
 }
 
 fn describe(claimant: Claimant) -> String {
@@ -146,7 +75,10 @@ fn convert(conflict: &Conflict, now: Instant, reported_by: &str) -> v1::Conflict
 
 #[cfg(test)]
 mod tests {
-    use dataplane::SystemClock;
+    use std::net::IpAddr;
+    use std::time::Duration;
+
+    use dataplane::MacAddr;
 
     use super::*;
 
@@ -164,22 +96,16 @@ mod tests {
 
     #[test]
     fn the_start_and_end_of_a_conflict_are_logged_once() {
-        let conflicts = Conflicts::new(Arc::new(SystemClock));
-        assert_eq!(conflicts.update(vec![]), []);
-        let a = conflict(1, 10, 10);
-        assert_eq!(conflicts.update(vec![a.clone()]), [Transition::Began(a)]);
-        let (later, b) = (conflict(1, 10, 40), conflict(2, 40, 40));
-        let both = vec![later.clone(), b.clone()];
-        assert_eq!(conflicts.update(both), [Transition::Began(b.clone())]);
-        assert_eq!(
-            conflicts.update(vec![b.clone()]),
-            [Transition::Ended(later)]
+        let (first, later) = (
+            [conflict(1, 10, 10)],
+            [conflict(1, 10, 40), conflict(2, 40, 40)],
         );
-        let again = conflict(2, 300, 300);
-        assert_eq!(
-            conflicts.update(vec![again.clone()]),
-            [Transition::Began(again), Transition::Ended(b)]
-        );
+        assert_eq!(missing_from(&[], &first), [&first[0]]);
+        assert_eq!(missing_from(&first, &later), [&later[1]]);
+        assert!(missing_from(&later, &first).is_empty());
+        let again = [conflict(2, 300, 300)];
+        assert_eq!(missing_from(&later, &again), [&again[0]]);
+        assert_eq!(missing_from(&again, &later).len(), 2);
     }
 
     #[test]

@@ -22,7 +22,6 @@ use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::firewall::Coverage;
 use crate::forwarding::reconciler::run_pass;
-use crate::reconcile::conflicts::Conflicts;
 use crate::timing::{TICK, next_poll};
 
 /// A pass that takes longer is a fault. The addresses then still have part of their 6 s lifetime.
@@ -47,19 +46,18 @@ struct Inputs {
 }
 
 impl Inputs {
-    fn next(&self, node: &Node, conflicts: &Conflicts) -> Self {
+    fn next(&self, node: &Node) -> Self {
         let mut serving = node.serving();
         if planted::is(Bug::AddressKept) && serving.lease.is_none() && self.serving.lease.is_some()
         {
             serving = Arc::clone(&self.serving);
         }
-        let rivals = conflicts.rivals().into_iter();
         let deadline = node.read(|state| state.confirmed_commit().map(|it| it.until_ms));
         let is_overdue = deadline.is_some_and(|until_ms| until_ms <= node.unix_ms());
         Self {
             is_current: self.is_current || serving.lease.is_some() || node.has_caught_up(),
             is_routing_reverted: is_overdue && (node.serves_alone() || self.is_routing_reverted),
-            yielded: rivals.filter(|it| it.is_yielded).map(|it| it.vip).collect(),
+            yielded: node.local.yielded.lock().clone(),
             serving,
         }
     }
@@ -70,9 +68,9 @@ impl Inputs {
 struct Unfit(Option<(String, Arc<Serving>, Instant)>);
 
 /// Keeps the kernel in sync with [`Serving`] until the task is aborted.
-pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: Conflicts) {
+pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
     let (mut servings, mut firewall) = (node.serving.subscribe(), dataplane.firewall().coverage());
-    let (mut inputs, mut unfit) = (Inputs::default().next(&node, &conflicts), Unfit::default());
+    let (mut inputs, mut unfit) = (Inputs::default().next(&node), Unfit::default());
     loop {
         let mut awaiting = BTreeSet::new();
         let pass = async {
@@ -101,7 +99,7 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, conflicts: C
                 Ok(()) = servings.changed() => false,
                 () = next_poll(&*node.clock, TICK) => false,
             };
-            let next = inputs.next(&node, &conflicts);
+            let next = inputs.next(&node);
             if is_due || next != inputs {
                 inputs = next;
                 break;

@@ -3,19 +3,12 @@
 //! The engine detects such clusters, and yields VIPs to them (`dataplane_core::Rival`).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
 
 use dataplane_core::{Rank, Rival};
 use sha2::{Digest, Sha256};
 
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
-use crate::reconcile::conflicts::Conflicts;
-use crate::timing::next_poll;
-
-/// The interval at which the notices are updated.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of rival clusters reported. Only forged beacons would exceed it.
 const NOTICES_MAX: usize = 4;
@@ -35,23 +28,13 @@ pub(crate) fn rank(group: &[u8], may_be_clone: bool) -> Rank {
     Rank(rank)
 }
 
-/// Keeps the notices about other clusters up to date until shutdown.
-pub(crate) async fn run(node: Arc<Node>, conflicts: Conflicts) {
-    let reporting = async {
-        loop {
-            next_poll(&*node.clock, POLL_INTERVAL).await;
-            let rivals = conflicts.rivals();
-            let yields = rivals.iter().any(|rival| rival.is_yielded);
-            node.local.set_yielding(yields);
-            node.local
-                .monitor
-                .observe(Kind::ForeignCluster, notices(&rivals));
-        }
-    };
-    tokio::select! {
-        () = node.stop.cancelled() => {}
-        () = reporting => {}
-    }
+/// Publishes the VIPs that this cluster yields, and the notices about the other clusters.
+pub(super) fn publish(node: &Node, rivals: &[Rival]) {
+    let yielded = rivals.iter().filter(|it| it.is_yielded);
+    *node.local.yielded.lock() = yielded.map(|it| it.vip).collect();
+    node.local
+        .monitor
+        .observe(Kind::ForeignCluster, notices(rivals));
 }
 
 fn notices(rivals: &[Rival]) -> Vec<Finding> {

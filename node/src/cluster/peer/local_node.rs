@@ -72,8 +72,10 @@ pub(crate) struct LocalNode {
     pub(crate) new_addresses: NewAddresses,
     /// True once this ATM is about to found a cluster. No other ATM may then found one.
     is_founding: AtomicBool,
-    /// True while this cluster yields a VIP to another cluster.
-    is_yielding: AtomicBool,
+    /// The VIPs that this cluster yields to another cluster.
+    pub(crate) yielded: Mutex<Vec<IpAddr>>,
+    /// The other hosts that claim a VIP, as of the last second.
+    pub(crate) conflicts: Mutex<Vec<v1::Conflict>>,
     /// The virtual hosts for which this ATM is promoted and has not finished its demotion. `None`
     /// stands for the top-level `Notify` lines.
     pub(crate) promoted: Mutex<BTreeSet<Option<String>>>,
@@ -140,11 +142,7 @@ struct Participation {
     raft: Raft,
     state_machine: StateMachine,
     lease: LeaseKeeper,
-    conflicts: ConflictSource,
 }
-
-/// A callback that returns the VIP conflicts that this ATM has detected.
-pub(crate) type ConflictSource = Arc<dyn Fn() -> Vec<v1::Conflict> + Send + Sync>;
 
 impl LocalNode {
     /// Creates the identity of an ATM that has not started Raft yet.
@@ -174,7 +172,8 @@ impl LocalNode {
             is_reached: AtomicBool::new(false),
             new_addresses: NewAddresses::default(),
             is_founding: AtomicBool::new(false),
-            is_yielding: AtomicBool::new(false),
+            yielded: Mutex::default(),
+            conflicts: Mutex::default(),
             promoted: Mutex::default(),
             bgp: Mutex::default(),
             standby: Mutex::default(),
@@ -201,7 +200,6 @@ impl LocalNode {
         raft: Raft,
         state_machine: StateMachine,
         lease: LeaseKeeper,
-        conflicts: ConflictSource,
     ) {
         let _ = self.participation.set(Participation {
             member,
@@ -209,7 +207,6 @@ impl LocalNode {
             raft,
             state_machine,
             lease,
-            conflicts,
         });
     }
 
@@ -224,11 +221,6 @@ impl LocalNode {
 
     pub(super) fn set_founding(&self, is_founding: bool) {
         self.is_founding.store(is_founding, Ordering::SeqCst);
-    }
-
-    /// Records whether this cluster yields a VIP to another cluster.
-    pub(crate) fn set_yielding(&self, is_yielding: bool) {
-        self.is_yielding.store(is_yielding, Ordering::Relaxed);
     }
 
     /// Returns the state of the BGP session, or `None` if no address needs one.
@@ -550,11 +542,11 @@ impl LocalNode {
         let unapplied = *self.unapplied_file.lock();
         reply.unapplied_file = unapplied.map(Bytes::from_owner).unwrap_or_default();
         if !is_rival {
-            reply.conflicts = (part.conflicts)();
+            reply.conflicts = self.conflicts.lock().clone();
         }
         // A yielding cluster does not report its leader. ATMs exit when they find another
         // cluster with a leader, so reporting it would stop the cluster that keeps the VIPs.
-        if !(is_rival && self.is_yielding.load(Ordering::Relaxed)) {
+        if !is_rival || self.yielded.lock().is_empty() {
             reply.leader = part.live_leader();
         }
         reply.member_status = part.member_status(&request).into();
