@@ -122,11 +122,7 @@ pub(super) async fn keep_revocations(node: Arc<Node>) {
             next_poll(&*node.clock, RESTORE_INTERVAL).await;
         }
     };
-    tokio::select! {
-        () = node.stop.cancelled() => {}
-        () = copy => {}
-        () = restore => {}
-    }
+    tokio::join!(copy, restore);
 }
 
 /// Copies the cluster's revocations to the keyring.

@@ -82,7 +82,8 @@ pub(super) async fn rotate(
 pub(super) async fn finish_steps(node: Arc<Node>, servers: Arc<Servers>) {
     let (mut finished, mut surveyed) = (Stage(0), None);
     let mut tick = poll_interval(&*node.clock, FINISH_INTERVAL);
-    while (node.stop.run_until_cancelled(tick.tick()).await).is_some() {
+    loop {
+        tick.tick().await;
         let stage = node.channels.keyring().saved_stage();
         if stage <= finished || tokens::issuing_keys(&node).is_err() {
             continue;

@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use crate::cluster::Node;
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::host::workers::block_in_place;
-use crate::host::{self, Host, LogLimits};
+use crate::host::{self, LogLimits};
 use crate::timing::poll_interval;
 
 /// The allowed log size per connection, in bytes. The limit grows with the connection table because
@@ -28,19 +28,14 @@ const CATCH_UP_FACTOR: u64 = 8;
 const MARK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs the periodic maintenance until shutdown.
-pub(crate) async fn run_housekeeping(
-    node: Arc<Node>,
-    data: Arc<Mutex<DataDir>>,
-    host: Arc<dyn Host>,
-) {
+pub(crate) async fn run_housekeeping(node: Arc<Node>, data: Arc<Mutex<DataDir>>) {
     let mut state_watches = node.state_machine.watch();
-    let log_limits = host.log_limits();
+    let log_limits = node.host.log_limits();
     let mut saved = None;
     let mut tick = poll_interval(&*node.clock, Duration::from_secs(1));
     let mut marks = poll_interval(&*node.clock, MARK_INTERVAL);
     loop {
         tokio::select! {
-            () = node.stop.cancelled() => return,
             changed = state_watches.changed() => if changed.is_err() { return },
             _ = tick.tick() => trim_log(&node, log_limits).await,
             _ = marks.tick() => node.store.mark(),
@@ -60,7 +55,7 @@ pub(crate) async fn run_housekeeping(
             }
             data.path().to_owned()
         };
-        if saved != Some(number) && save_version(&node, &*host, directory).await {
+        if saved != Some(number) && save_version(&node, directory).await {
             saved = Some(number);
         }
     }
@@ -95,7 +90,7 @@ async fn trim_log(node: &Node, room: LogLimits) {
 }
 
 /// Saves the current configuration for the next start. Returns false if the caller should retry.
-async fn save_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool {
+async fn save_version(node: &Node, directory: PathBuf) -> bool {
     let found = node.read_group(|state| {
         let (current, (_, version)) = (state.current()?, state.versions().last_key_value()?);
         let applied = Control::ApplyConfig {
@@ -111,7 +106,7 @@ async fn save_version(node: &Node, host: &dyn Host, directory: PathBuf) -> bool 
     let stored = node.state_machine.stored(&Command::Control(applied));
     // A hung disk must not block a thread of the async runtime.
     let save = move || identity::save_last_version(&directory, &stored.0, &source);
-    let saved = host::blocking(host, save).await.flatten();
+    let saved = host::blocking(&*node.host, save).await.flatten();
     if let Err(error) = &saved {
         warn!(%error, "cannot save the version in force for the next start");
     }

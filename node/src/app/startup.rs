@@ -87,7 +87,7 @@ pub(super) async fn run_atm(
         mut data,
         events,
     } = prepared;
-    let mut atm = Startup::new(shared, &data, stop.clone());
+    let mut atm = Startup::new(shared, &data);
     // A killed process may have left its routes and rules.
     let _retried_later = atm.shared.dataplane.floating().withdraw().await;
     atm.serve(listeners).await;
@@ -118,7 +118,6 @@ pub(super) async fn run_atm(
     let (node, pause) = atm.start_raft(&member, &founders).await?;
     atm.shared.view.set_node(&node);
     let data = Arc::new(Mutex::new(data));
-    // Raft is shut down first, then the tasks, and the notifier last.
     let mut notifier = JoinSet::new();
     let stop_notifier = stop.child_token();
     let api = atm.spawn_subsystems(&node, pause, events, commands.switchovers, &data);
@@ -135,7 +134,10 @@ pub(super) async fn run_atm(
 
     let unknown = atm.unknown_atms();
     let outcome = tokio::select! {
-        () = stop.cancelled() => Ok(()),
+        () = stop.cancelled() => {
+            atm.tasks.abort_all();
+            Ok(())
+        }
         reason = consensus_end(&node.raft) => Err(ExitReason::ConsensusEnded(reason)),
         error = stay_member(&node, &member, founders, needed, &unknown) => {
             Err(block_in_place(|| give_up(&mut data.lock(), error)))
@@ -144,7 +146,6 @@ pub(super) async fn run_atm(
     if let Err(error) = node.raft.shutdown().await {
         warn!(%error, "Raft did not shut down cleanly");
     }
-    // After a failure, `stop` is not cancelled yet, so the tasks have to be aborted.
     atm.tasks.shutdown().await;
     let _retried_later = atm.shared.dataplane.floating().withdraw().await;
     node.serving.send_modify(|it| *it = it.expired().into());
@@ -167,12 +168,12 @@ struct Startup {
     peer_service: PeerService,
     admin_service: AdminService,
     plan_service: PlanService,
+    /// All are aborted at shutdown, so none needs to watch for it.
     tasks: JoinSet<()>,
-    stop: CancellationToken,
 }
 
 impl Startup {
-    fn new(shared: Resources, data: &DataDir, stop: CancellationToken) -> Self {
+    fn new(shared: Resources, data: &DataDir) -> Self {
         let atms = peer_addrs_of(shared.file.atms(), shared.settings.peer_listen.port());
         let channels = Channels::new(Arc::clone(&shared.host), shared.keyring.clone());
         let channels = channels.for_atm(&shared.name);
@@ -216,7 +217,6 @@ impl Startup {
             peers,
             channels,
             sessions,
-            stop,
         }
     }
 
@@ -253,7 +253,7 @@ impl Startup {
             scraping: Default::default(),
         };
         self.tasks.spawn(Arc::new(web).run());
-        let (keys, stop) = (Arc::clone(&access), self.stop.clone());
+        let keys = Arc::clone(&access);
         let (peers, channels) = (self.peers.clone(), self.channels.clone());
         let host = Arc::clone(&self.shared.host);
         self.tasks.spawn(async move {
@@ -269,7 +269,6 @@ impl Startup {
                 keys.monitor.set(Kind::Keys, warning);
             };
             tokio::select! {
-                () = stop.cancelled() => {}
                 () = keys.keyring.keep(&*host, others, warn) => {}
                 () = keep_renewed(&channels, others) => {}
             }
@@ -282,13 +281,9 @@ impl Startup {
                 &self.plan_service,
             );
             let router = router.add_service(Checked::new(health_service.clone(), &access));
-            let stop = self.stop.clone();
             self.tasks.spawn(async move {
-                tokio::select! {
-                    () = stop.cancelled() => {}
-                    served = listener.serve(router) => if let Err(error) = served {
-                        error!(%error, "gRPC server stopped");
-                    }
+                if let Err(error) = listener.serve(router).await {
+                    error!(%error, "gRPC server stopped");
                 }
             });
         }
@@ -436,7 +431,6 @@ impl Startup {
             is_portless: file.has_witness(&self.shared.name),
             clock: host.clock(),
             programs: Programs::on_host(Arc::clone(host), &self.shared.settings),
-            stop: self.stop.clone(),
         };
         Ok((Arc::new(node), pause))
     }
@@ -453,8 +447,6 @@ impl Startup {
         let (shared, tasks) = (&self.shared, &mut self.tasks);
         let node = || Arc::clone(this);
         let dataplane = || Arc::clone(&shared.dataplane);
-        let host = || Arc::clone(&shared.host);
-        let engine = || shared.dataplane.engine().clone();
         let (suspicions, received) = mpsc::channel(SUSPICIONS_MAX);
         let (reports, arrived) = mpsc::channel(REPORTS_MAX);
         let (health, evidence) = (HealthView::default(), Evidence::default());
@@ -462,8 +454,8 @@ impl Startup {
         // Start the tracker first, so that no election prefers this ATM before its tracked checks
         // have run.
         let tracker = Tracker::start(node(), &shared.file.config);
-        evidence::sample_at_start(this, &*shared.host, &shared.file);
-        tasks.spawn(tracker.run(engine()));
+        evidence::sample_at_start(this, &shared.file);
+        tasks.spawn(tracker.run());
         self.peer_service.start(Consensus {
             me: this.id.0,
             node: Arc::downgrade(this),
@@ -483,7 +475,7 @@ impl Startup {
             Arc::clone(&this.clock),
         ));
         self.plan_service.start(Arc::clone(&servers));
-        tasks.spawn(Arc::clone(&servers).run(this.stop.clone()));
+        tasks.spawn(Arc::clone(&servers).run());
 
         let api = Arc::new(Api::new(
             node(),
@@ -507,7 +499,6 @@ impl Startup {
             this.raft.metrics(),
             this.timing,
             this.store.clone(),
-            this.stop.clone(),
         ));
         tasks.spawn(health::run(
             node(),
@@ -527,30 +518,25 @@ impl Startup {
         };
         tasks.spawn(driver.run(requests));
         let firewall = shared.dataplane.firewall().coverage();
-        tasks.spawn(bgp::Speaker::new(node(), host(), shared.settings.bgp, firewall).run());
+        tasks.spawn(bgp::Speaker::new(node(), shared.settings.bgp, firewall).run());
         tasks.spawn(floating::run(node(), dataplane()));
         tasks.spawn(crate::reconcile::claim::run(node()));
         tasks.spawn(members::run(node()));
         let ready = shared.dataplane.firewall().coverage().wait_for_table();
-        tasks.spawn(node_lease::run(node(), engine(), ready));
+        tasks.spawn(node_lease::run(node(), ready));
         tasks.spawn(health::passive::run(node(), evidence.clone()));
-        let probes = evidence::run(node(), dataplane(), host(), evidence);
+        let probes = evidence::run(node(), dataplane(), evidence);
         let forwarding = dataplane();
         tasks.spawn(async move {
             forwarding.wait_for_end_of_standby().await;
             probes.await;
         });
-        tasks.spawn(standby::run(
-            node(),
-            dataplane(),
-            host(),
-            this.data_dir.clone(),
-        ));
+        tasks.spawn(standby::run(node(), dataplane()));
         tasks.spawn(peer_table::run(node()));
         tasks.spawn(self_check::run(node(), dataplane()));
         let counters = Arc::clone(&api.replicator);
-        tasks.spawn(replicator::run(node(), engine(), events, counters));
-        tasks.spawn(run_housekeeping(node(), Arc::clone(data), host()));
+        tasks.spawn(replicator::run(node(), events, counters));
+        tasks.spawn(run_housekeeping(node(), Arc::clone(data)));
         api
     }
 }

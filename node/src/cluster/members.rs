@@ -40,45 +40,39 @@ pub(crate) async fn run(node: Arc<Node>) {
     let node = &*node;
     let metrics = node.raft.metrics();
     let (mut voted, mut states) = (false, node.state_machine.watch());
-    let following = async {
-        loop {
-            let votes = {
-                let metrics = metrics.borrow_watched();
-                let mut voters = metrics.membership_config.voter_ids();
-                voters.any(|id| id == node.id.0)
+    loop {
+        let votes = {
+            let metrics = metrics.borrow_watched();
+            let mut voters = metrics.membership_config.voter_ids();
+            voters.any(|id| id == node.id.0)
+        };
+        if votes != voted {
+            voted = votes;
+            let does = if votes {
+                "is now a voter"
+            } else {
+                "is no longer a voter"
             };
-            if votes != voted {
-                voted = votes;
-                let does = if votes {
-                    "is now a voter"
-                } else {
-                    "is no longer a voter"
-                };
-                info!("this ATM {does}");
-            }
-            let wanted = node.read_group(|state| peer_addrs(state, node.peer_port));
-            update_peers(node, &wanted);
-            update_permission(node, &wanted);
-            let notice = match read_view(node, wanted) {
-                Some((view, at)) => {
-                    node.local.stops.release(&view);
-                    step(node, &view, at).await
-                }
-                None => None,
-            };
-            let is_calm = notice.is_none() && votes && node.local.waiting().is_empty();
-            node.local.monitor.set(Kind::MembersChanging, notice);
-            let pause = if is_calm { TICK } else { CHECK_INTERVAL };
-            tokio::select! {
-                () = next_poll(&*node.clock, pause) => {}
-                Ok(()) = states.changed() => {}
-                () = node.local.stops.asked() => {}
-            }
+            info!("this ATM {does}");
         }
-    };
-    tokio::select! {
-        () = node.stop.cancelled() => {}
-        () = following => {}
+        let wanted = node.read_group(|state| peer_addrs(state, node.peer_port));
+        update_peers(node, &wanted);
+        update_permission(node, &wanted);
+        let notice = match read_view(node, wanted) {
+            Some((view, at)) => {
+                node.local.stops.release(&view);
+                step(node, &view, at).await
+            }
+            None => None,
+        };
+        let is_calm = notice.is_none() && votes && node.local.waiting().is_empty();
+        node.local.monitor.set(Kind::MembersChanging, notice);
+        let pause = if is_calm { TICK } else { CHECK_INTERVAL };
+        tokio::select! {
+            () = next_poll(&*node.clock, pause) => {}
+            Ok(()) = states.changed() => {}
+            () = node.local.stops.asked() => {}
+        }
     }
 }
 

@@ -16,7 +16,6 @@ use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::cluster::lease::LeaseKeeper;
@@ -69,8 +68,6 @@ pub(crate) struct Node {
     pub(crate) is_portless: bool,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) programs: Programs,
-    /// Cancelled when the process shuts down.
-    pub(crate) stop: CancellationToken,
 }
 
 /// The result of the latest reconciliation of the kernel's state. It tracks [`Serving`] even if

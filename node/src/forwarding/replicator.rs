@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use dataplane::{Handle, SyncEvent, SyncEvents};
+use dataplane::{SyncEvent, SyncEvents};
 use dataplane_core::DatagramKey;
 use futures_util::future::join4;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
@@ -65,32 +65,22 @@ pub(crate) struct ReplicatorCounters {
 
 struct Replicator {
     node: Arc<Node>,
-    engine: Handle,
     counters: Arc<ReplicatorCounters>,
 }
 
 /// Replicates the engine's connection events until shutdown.
-pub(crate) async fn run(
-    node: Arc<Node>,
-    engine: Handle,
-    events: SyncEvents,
-    counters: Arc<ReplicatorCounters>,
-) {
-    let replicator = Replicator {
-        node,
-        engine,
-        counters,
-    };
+pub(crate) async fn run(node: Arc<Node>, events: SyncEvents, counters: Arc<ReplicatorCounters>) {
+    let replicator = Replicator { node, counters };
     let (settles, to_settle) = mpsc::channel(SETTLES_MAX);
     let (marks, to_mark) = mpsc::channel(SETTLES_MAX);
     let (strays, questions) = mpsc::channel(datagrams::DATAGRAMS_MAX);
-    let all = join4(
+    join4(
         replicator.replicate(events, settles, marks, strays),
         replicator.settle(to_settle),
         replicator.mark(to_mark),
-        datagrams::ask(&replicator.node, &replicator.engine, questions),
-    );
-    replicator.node.stop.run_until_cancelled(all).await;
+        datagrams::ask(&replicator.node, &replicator.node.engine, questions),
+    )
+    .await;
 }
 
 impl Replicator {
@@ -228,7 +218,7 @@ impl Replicator {
                     .fetch_add(refused.len() as u64, Ordering::Relaxed);
                 for (key, refusal) in refused {
                     debug!(?key, %refusal, "connection refused");
-                    if self.engine.refuse(key).await.is_err() {
+                    if self.node.engine.refuse(key).await.is_err() {
                         return;
                     }
                 }
@@ -251,7 +241,7 @@ impl Replicator {
         for change in changes {
             if let ConnectionChange::Open(key, _)
             | ConnectionChange::Ecmp(key, EcmpChange::Acquire { .. }) = change
-                && self.engine.refuse(*key).await.is_err()
+                && self.node.engine.refuse(*key).await.is_err()
             {
                 return;
             }

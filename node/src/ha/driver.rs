@@ -73,7 +73,6 @@ impl Driver {
         };
         tokio::select! {
             biased;
-            () = self.node.stop.cancelled() => {}
             // Poll this branch first, because a flood of frames can exhaust the task's budget.
             _ = async { tokio::join!(send, self.survey_link(&surveyed)) } => {}
             _ = self.drive(switchovers, surveys, requests) => {}

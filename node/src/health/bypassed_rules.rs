@@ -12,7 +12,7 @@ use model::Prefix;
 
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
-use crate::host::{self, Host};
+use crate::host;
 use crate::timing::next_poll;
 
 /// The shortest time between two listings of the rules, which fail2ban may change all the time.
@@ -22,7 +22,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const QUOTED_MAX: usize = 80;
 
 /// Looks at the rules after each change of them or of the configuration. Never returns.
-pub(super) async fn run(node: &Node, host: &Arc<dyn Host>) {
+pub(super) async fn run(node: &Node) {
+    let host = &node.host;
     let (mut has_filter_changed, mut generation) = (host.watch_filter(), None);
     loop {
         next_poll(&*node.clock, INTERVAL).await;

@@ -15,7 +15,6 @@ use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::peer::local_node::HelloPurpose;
 use crate::cluster::peer_table::read_fitness;
-use crate::host::Host;
 use crate::timing::{TICK, next_poll};
 
 /// The interval between two attempts after a failure or a change of the packet filter, and the
@@ -39,10 +38,10 @@ const FAILURES_TO_REPORT: u32 = 5;
 const PROMPT: Duration = Duration::from_millis(100);
 
 /// Runs the check. Never returns.
-pub(super) async fn run(node: &Node, host: &dyn Host) {
+pub(super) async fn run(node: &Node) {
     let mut failures = BTreeMap::<String, u32>::new();
     let (mut begun, mut is_own) = (Instant::now(), false);
-    let (mut has_filter_changed, mut is_calm) = (host.watch_filter(), false);
+    let (mut has_filter_changed, mut is_calm) = (node.host.watch_filter(), false);
     loop {
         let is_new = |count: &u32| *count < FAILURES_TO_REPORT;
         let pause = match failures.values().any(is_new) {

@@ -277,7 +277,6 @@ pub(crate) async fn run(
         task.act();
         task.follow_stall(&dataplane).await;
         tokio::select! {
-            () = node.stop.cancelled() => return,
             changed = state_watches.changed() => if changed.is_err() { return },
             Ok(()) = serving.changed() => {}
             _ = tick.tick() => {

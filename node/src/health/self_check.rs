@@ -31,7 +31,7 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
     // The other checks may wait for a lock that is held until the engine responds.
     tokio::join!(
         check_engine(&node, &dataplane),
-        connections::run(&node, dataplane.host()),
+        connections::run(&node),
         check_host(&node, &dataplane, &disk),
         disk.keep_probing(&node)
     );

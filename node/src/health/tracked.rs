@@ -12,7 +12,6 @@ use std::time::Duration;
 use checks::program::{Call, Privileges, ProgramLimits};
 use checks::{BuiltInAgent, Options, Tls};
 use conf::{Config, Protocol, Track, TrackedCheck};
-use dataplane::Handle;
 use model::command::{Command, Control};
 use model::health::judge::Streak;
 use model::health::{EventKind, Events};
@@ -78,16 +77,15 @@ impl Tracker {
     }
 
     /// Runs the checks until shutdown.
-    pub(crate) async fn run(mut self, engine: Handle) {
+    pub(crate) async fn run(mut self) {
         let node = Arc::clone(&self.node);
         tokio::select! {
-            () = node.stop.cancelled() => {}
-            () = self.check(engine) => {}
+            () = self.check() => {}
             () = record_changes(&node) => {}
         }
     }
 
-    async fn check(&mut self, engine: Handle) {
+    async fn check(&mut self) {
         let mut state_watches = self.node.state_machine.watch();
         let mut servings = self.node.serving.subscribe();
         let mut was_withheld = (false, BTreeSet::new());
@@ -99,7 +97,7 @@ impl Tracker {
             if was_withheld != withheld {
                 was_withheld.clone_from(&withheld);
                 // Ignore errors, because another task reports a stopped engine.
-                let _gone = engine.set_withheld(withheld.0, withheld.1).await;
+                let _gone = self.node.engine.set_withheld(withheld.0, withheld.1).await;
             }
             tokio::select! {
                 changed = state_watches.changed() => if changed.is_err() { return },

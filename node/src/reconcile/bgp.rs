@@ -25,7 +25,7 @@ use crate::cluster::monitor::Kind;
 use crate::cluster::replica::StateWatch;
 use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::firewall::Coverage;
-use crate::host::{BgpStream, Host};
+use crate::host::BgpStream;
 use crate::settings::BgpSettings;
 
 /// The polling interval for inputs that have no change notification.
@@ -62,7 +62,6 @@ enum Failure {
 /// The task that announces routes.
 pub(crate) struct Speaker {
     node: Arc<Node>,
-    host: Arc<dyn Host>,
     settings: BgpSettings,
     wakers: Wakers,
     addresses: Addresses,
@@ -130,12 +129,7 @@ pub(crate) async fn drain(node: &Node) {
 }
 
 impl Speaker {
-    pub(crate) fn new(
-        node: Arc<Node>,
-        host: Arc<dyn Host>,
-        settings: BgpSettings,
-        firewall: Coverage,
-    ) -> Self {
+    pub(crate) fn new(node: Arc<Node>, settings: BgpSettings, firewall: Coverage) -> Self {
         Self {
             wakers: Wakers {
                 stopping: node.bgp_stopping.subscribe(),
@@ -145,7 +139,6 @@ impl Speaker {
                 firewall,
             },
             node,
-            host,
             settings,
             addresses: Addresses::default(),
             routable: BTreeSet::new(),
@@ -194,7 +187,7 @@ impl Speaker {
     async fn connect_and_serve(&mut self) -> Result<(), Failure> {
         self.publish_down("connecting");
         let (from, to) = (self.settings.local_address, self.settings.peer);
-        let mut stream = BufReader::new(in_time(self.host.connect_bgp(from, to)).await?);
+        let mut stream = BufReader::new(in_time(self.node.host.connect_bgp(from, to)).await?);
         let mut session = Session::new(self.settings.session(), self.node.clock.now());
         let outcome = self.serve(&mut stream, &mut session).await;
         if outcome.is_ok() {

@@ -5,7 +5,7 @@
 //! stands by again, so no other host can take the addresses from a cluster that serves.
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
@@ -118,23 +118,13 @@ pub(crate) async fn probe(
 }
 
 /// Publishes the state of this host for as long as this ATM stands by.
-pub(crate) async fn run(
-    node: Arc<Node>,
-    dataplane: Arc<Dataplane>,
-    host: Arc<dyn Host>,
-    data_dir: PathBuf,
-) {
+pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
+    let (host, marker) = (&*node.host, node.data_dir.join(MARKER));
     if node.local.standby().is_none() {
         return;
     }
     info!("standing by, because the addresses are in use");
-    let macs = Vec::from_iter(
-        dataplane
-            .engine()
-            .interfaces()
-            .iter()
-            .map(|it| it.mac.to_string()),
-    );
+    let macs = Vec::from_iter(node.engine.interfaces().iter().map(|it| it.mac.to_string()));
     let (mut may_take_over, mut search_at) = (true, Instant::now());
     while dataplane.is_standby() {
         if Instant::now() >= search_at {
@@ -144,7 +134,7 @@ pub(crate) async fn run(
             );
         }
         let vips = Vec::from_iter(dataplane.announced().await.into_iter().map(|(vip, _)| vip));
-        let address = block_in_place(|| find_on_host(&*host, &vips))
+        let address = block_in_place(|| find_on_host(host, &vips))
             .map(|it| it.to_string())
             .unwrap_or_default();
         node.local.set_standby(Some(v1::Standby {
@@ -156,7 +146,7 @@ pub(crate) async fn run(
     }
     node.local.set_standby(None);
     info!("no longer standing by");
-    let removed = host::blocking(&*host, move || fs::remove_file(data_dir.join(MARKER))).await;
+    let removed = host::blocking(host, move || fs::remove_file(marker)).await;
     if let Err(error) = removed.flatten() {
         warn!(%error, "cannot record whether this ATM stands by");
     }

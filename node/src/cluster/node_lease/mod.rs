@@ -8,7 +8,6 @@ mod renewals;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::Handle;
 use model::ids::Epoch;
 use model::lease::Lease;
 use model::state::State;
@@ -21,16 +20,15 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Renews this ATM's lease until shutdown.
 /// The first renewal waits for `ready`, so that no address moves here before it can be served.
-pub(crate) async fn run(node: Arc<Node>, engine: Handle, ready: impl Future<Output = ()>) {
+pub(crate) async fn run(node: Arc<Node>, ready: impl Future<Output = ()>) {
     if node.is_portless {
         return;
     }
     let report = async {
         ready.await;
-        renewals::follow_engine(&node, &engine).await;
+        renewals::follow_engine(&node, &node.engine).await;
     };
     tokio::select! {
-        () = node.stop.cancelled() => {}
         () = report => {}
         () = renewals::send(&node) => {}
     }

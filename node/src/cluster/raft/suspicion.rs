@@ -113,7 +113,6 @@ impl LeaderMonitor {
                 None => IDLE,
             };
             tokio::select! {
-                () = self.node.stop.cancelled() => return,
                 changed = metrics.changed() => if changed.is_err() { return },
                 Some(Suspicion { from, term, candidacy }) = self.received.recv() => {
                     rules.record_suspicion(from, term, candidacy, self.node.clock.now());

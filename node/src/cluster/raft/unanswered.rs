@@ -14,7 +14,6 @@ use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::InstantOf;
 use openraft::{RaftMetrics, ServerState};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::{LogStore, Metrics, TypeConfig, Vote};
 use crate::timing::Timing;
@@ -33,46 +32,41 @@ impl HeartbeatPause {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Pauses heartbeats whenever no quorum has responded for the detection time. Runs until `stop`
-    /// is cancelled.
+    /// Pauses heartbeats whenever no quorum has responded for the detection time.
     pub(crate) async fn run(
         self,
         me: NodeId,
         mut metrics: Metrics,
         timing: Timing,
         store: LogStore,
-        stop: CancellationToken,
     ) {
-        let watching = async {
-            let mut resumed = TypeConfig::now();
-            loop {
-                let before = last_response(me, &metrics.borrow_watched());
-                let Some((_, sent)) = before else {
-                    let leads = |now: &RaftMetrics<TypeConfig>| last_response(me, now).is_some();
-                    if metrics.wait_until(leads).await.is_err() {
-                        return;
-                    }
-                    continue;
-                };
-                let since = sent.map_or_else(TypeConfig::now, |sent| sent.max(resumed));
-                TypeConfig::sleep_until(since + timing.detection).await;
-                let has_news = |now: &RaftMetrics<TypeConfig>| last_response(me, now) != before;
-                if has_news(&metrics.borrow_watched()) {
-                    continue;
+        let mut resumed = TypeConfig::now();
+        loop {
+            let before = last_response(me, &metrics.borrow_watched());
+            let Some((_, sent)) = before else {
+                let leads = |now: &RaftMetrics<TypeConfig>| last_response(me, now).is_some();
+                if metrics.wait_until(leads).await.is_err() {
+                    return;
                 }
-                if store.awaits_syncs() {
-                    resumed = TypeConfig::now();
-                    continue;
-                }
-                self.0.store(true, Ordering::Relaxed);
-                // Pause long enough for openraft's own election timeout to fire, in case the
-                // followers' suspicion messages are lost.
-                let _ = timeout(2 * timing.election_max, metrics.wait_until(has_news)).await;
-                self.0.store(false, Ordering::Relaxed);
-                resumed = TypeConfig::now();
+                continue;
+            };
+            let since = sent.map_or_else(TypeConfig::now, |sent| sent.max(resumed));
+            TypeConfig::sleep_until(since + timing.detection).await;
+            let has_news = |now: &RaftMetrics<TypeConfig>| last_response(me, now) != before;
+            if has_news(&metrics.borrow_watched()) {
+                continue;
             }
-        };
-        stop.run_until_cancelled(watching).await;
+            if store.awaits_syncs() {
+                resumed = TypeConfig::now();
+                continue;
+            }
+            self.0.store(true, Ordering::Relaxed);
+            // Pause long enough for openraft's own election timeout to fire, in case the
+            // followers' suspicion messages are lost.
+            let _ = timeout(2 * timing.election_max, metrics.wait_until(has_news)).await;
+            self.0.store(false, Ordering::Relaxed);
+            resumed = TypeConfig::now();
+        }
     }
 }
 

@@ -18,8 +18,8 @@ use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::peer::local_node::{address_from, address_to};
 use crate::forwarding::dataplane::Dataplane;
+use crate::host;
 use crate::host::client_watch::{self, ClientWatch};
-use crate::host::{self, Host};
 use crate::timing::next_poll;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -58,12 +58,8 @@ impl Sample {
 }
 
 /// Samples this ATM's clients and checks the routes, until the task is aborted.
-pub(super) async fn run(
-    node: &Node,
-    dataplane: &Dataplane,
-    host: &Arc<dyn Host>,
-    evidence: &Evidence,
-) {
+pub(super) async fn run(node: &Node, dataplane: &Dataplane, evidence: &Evidence) {
+    let host = &node.host;
     let (mut sample, mut watch) = (Sample::default(), ClientWatch::default());
     loop {
         next_poll(&*node.clock, INTERVAL).await;

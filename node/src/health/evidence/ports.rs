@@ -41,13 +41,13 @@ type Defects = BTreeMap<Endpoint, (Defect, Status)>;
 
 /// Keeps the addresses of `file` away from this ATM until the first sample, if it lacks a listener.
 /// A preferred ATM would otherwise take them back before its program has started.
-pub(crate) fn sample_at_start(node: &Node, host: &dyn Host, file: &ClusterFile) {
+pub(crate) fn sample_at_start(node: &Node, file: &ClusterFile) {
     let hosts = file.config.virtual_hosts.iter();
     let hosts = Vec::from_iter(hosts.filter(|it| plan::needs_listeners(it)));
     if hosts.is_empty() || node.is_portless {
         return;
     }
-    let Ok(listeners) = tcp_sockets::listeners(host) else {
+    let Ok(listeners) = tcp_sockets::listeners(&*node.host) else {
         return;
     };
     let mut addresses = BTreeSet::new();
@@ -66,14 +66,14 @@ pub(crate) fn sample_at_start(node: &Node, host: &dyn Host, file: &ClusterFile) 
 }
 
 /// Samples the ports until the task is aborted.
-pub(super) async fn run(node: &Node, host: &Arc<dyn Host>, evidence: &Evidence) {
+pub(super) async fn run(node: &Node, evidence: &Evidence) {
     let (mut defects, mut watched) = (Defects::new(), Vec::new());
     // Wait for the first plan.
     evidence.ports_are_due.notified().await;
     loop {
         let (plan, own) = (evidence.plan(), evidence.own(node));
         let failing = find_failing(node, evidence);
-        let sockets = sample_sockets(host, &plan, !failing.is_empty()).await;
+        let sockets = sample_sockets(&node.host, &plan, !failing.is_empty()).await;
         if let Some((listeners, connections)) = sockets {
             let (name, serving) = (&node.local.name, node.serving());
             let is_owner = |address| serving.status(address).is_announced();

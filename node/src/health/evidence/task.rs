@@ -20,7 +20,6 @@ use super::{Endpoint, Evidence, Kind, clients, mtu, ports};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
 use crate::health::ping::Pinger;
-use crate::host::Host;
 use crate::timing::poll_interval;
 
 /// The pause after a pass, as a multiple of the time that it took, and its limit. It keeps the
@@ -29,26 +28,21 @@ const PAUSE_FACTOR: u32 = 9;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Probes and records outages until the task is aborted. A witness does neither.
-pub(crate) async fn run(
-    node: Arc<Node>,
-    dataplane: Arc<Dataplane>,
-    host: Arc<dyn Host>,
-    evidence: Evidence,
-) {
+pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, evidence: Evidence) {
     if node.is_portless {
         return std::future::pending().await;
     }
     let sender = Sender {
         dataplane,
-        pinger: Pinger::new(host.pings()),
-        host: Arc::clone(&host),
+        pinger: Pinger::new(node.host.pings()),
+        host: Arc::clone(&node.host),
     };
     let (methods, planned) = watch::channel(BTreeMap::new());
     tokio::join!(
-        clients::run(&node, &sender.dataplane, &host, &evidence),
+        clients::run(&node, &sender.dataplane, &evidence),
         mtu::run(&node, &sender.dataplane, &sender.pinger, &evidence),
-        crate::health::bypassed_rules::run(&node, &host),
-        ports::run(&node, &host, &evidence),
+        crate::health::bypassed_rules::run(&node),
+        ports::run(&node, &evidence),
         follow_state(&node, &evidence, methods),
         send_probes(&node, &evidence, &sender, planned),
         record_outages(&node, &evidence),

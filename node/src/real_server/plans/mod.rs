@@ -28,7 +28,6 @@ use proto::server::v1::plan_service_server;
 use reports::{AgentReport, InForce, notice, to_status};
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::debug;
 use trust::{Identity, Stage};
@@ -409,10 +408,10 @@ impl Servers {
         }
     }
 
-    /// Publishes each new configuration version to the agents' sessions until `stop` is cancelled.
+    /// Publishes each new configuration version to the agents' sessions.
     /// A single task watches the state for all sessions, because the state changes with every log
     /// entry but the configuration rarely does.
-    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut state_watches = self.machine.watch();
         let mut tick = poll_interval(&*self.clock, DRAIN_CHECK_EVERY);
         let mut moving_homes = 0;
@@ -424,11 +423,10 @@ impl Servers {
             moving_homes = seen.moving_homes;
             if have_moved || seen.generation != self.version.borrow().generation {
                 self.refresh();
-                self.pause(&stop).await;
+                self.pause().await;
             }
             self.refresh_revoked();
             tokio::select! {
-                () = stop.cancelled() => return,
                 changed = state_watches.changed() => if changed.is_err() { return },
                 _ = tick.tick() => self.refresh(),
             }
@@ -436,13 +434,12 @@ impl Servers {
     }
 
     /// Waits for further changes, so that they are batched into one plan.
-    async fn pause(&self, stop: &CancellationToken) {
+    async fn pause(&self) {
         let agents = AGENTS_MAX - self.session_slots.available_permits();
         let pairs = agents * self.machine.read(|state| state.services().len());
         let pause = PAUSE_PER_PAIR * u32::try_from(pairs).unwrap_or(u32::MAX);
         if pause >= PAUSE_MIN {
-            stop.run_until_cancelled(tokio::time::sleep(pause.min(PAUSE_MAX)))
-                .await;
+            tokio::time::sleep(pause.min(PAUSE_MAX)).await;
         }
     }
 
