@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use model::Instant;
 use model::planted::{self, Bug};
@@ -25,6 +26,9 @@ pub struct Finding {
     pub status: Status,
     /// See [`Condition::addresses`].
     pub addresses: BTreeSet<IpAddr>,
+    /// The time for which it must last, if that depends on the configuration. Until then a
+    /// degradation is suspected, and any other kind is absent.
+    pub grace: Duration,
 }
 
 impl Finding {
@@ -42,6 +46,17 @@ impl Finding {
             status: Status::Suspected,
             ..Self::default()
         }
+    }
+
+    #[must_use]
+    pub fn with_addresses(self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
+        let addresses = addresses.into_iter().collect();
+        Self { addresses, ..self }
+    }
+
+    #[must_use]
+    pub fn with_grace(self, grace: Duration) -> Self {
+        Self { grace, ..self }
     }
 }
 
@@ -111,13 +126,18 @@ impl Monitor {
             .as_ref()
             .map_or((false, 0), |it| (it.has_risen, it.streak));
         let rise = rule.rise * (1 + u32::from(rule.may_hit_all && self.is_active));
-        let has_risen = has_risen || streak + 1 >= rise;
+        let since = before.as_ref().map_or(now, |it| it.condition.since);
+        let has_lasted = now >= since + finding.grace;
+        let has_risen = has_risen || (streak + 1 >= rise && (has_lasted || kind.is_degradation()));
         let condition = Condition {
             kind,
             text: rule.render(&self.atm, &finding.subject, &finding.detail),
             subject: finding.subject,
-            status: finding.status,
-            since: before.as_ref().map_or(now, |it| it.condition.since),
+            status: match has_lasted || !kind.is_degradation() {
+                true => finding.status,
+                false => Status::Suspected,
+            },
+            since,
             addresses: finding.addresses,
         };
         let entry = Entry {
@@ -217,8 +237,6 @@ fn is_hidden(kind: Kind, risen: &BTreeSet<Kind>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn at(seconds: u64) -> Instant {
@@ -254,6 +272,28 @@ mod tests {
             let found = samples.chars().map(|it| {
                 sample(&mut monitor, kind, (it == 'x').then_some(""), at(0));
                 monitor.conditions().fault().map_or('.', |_| 'x')
+            });
+            assert_eq!(String::from_iter(found), expected, "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_degradation_is_suspected_during_its_grace_period() {
+        for (kind, expected) in [
+            (Kind::LocalCheckFailure, "??.??xx"),
+            (Kind::NoServers, ".....xx"),
+        ] {
+            let mut monitor = monitor();
+            let found = "xx.xxxx".chars().zip(0..).map(|(sample, second)| {
+                let finding = Finding::default().with_grace(Duration::from_secs(2));
+                let findings = Vec::from_iter((sample == 'x').then_some(finding));
+                monitor.observe(kind, findings, at(second));
+                monitor.advance(at(second));
+                match monitor.conditions().all().first().map(|it| it.status) {
+                    Some(Status::Suspected) => '?',
+                    Some(Status::Raised) => 'x',
+                    None => '.',
+                }
             });
             assert_eq!(String::from_iter(found), expected, "{kind:?}");
         }

@@ -28,7 +28,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conf::ATMS_MAX;
-use dissent::Dissent;
 use error::Reason;
 use evidence::Evidence;
 use futures_util::future::{BoxFuture, OptionFuture, join_all};
@@ -174,11 +173,10 @@ struct HealthTask {
     scripts: Scripts,
     /// Every check target, with the time for which a result stays fresh.
     fresh_for: BTreeMap<CheckTarget, Duration>,
-    /// The start of the current period in which no server has responded to this ATM.
-    isolated_since: Option<tokio::time::Instant>,
-    /// True if no server has responded for a long time, or servers respond only to other ATMs.
-    is_isolated: bool,
-    dissent: Dissent,
+    /// True if the servers respond only to other ATMs.
+    is_cut_off: bool,
+    /// True while this ATM's results differ from the verdicts.
+    differs: bool,
     /// The targets that the dataplane avoids while it bypasses the log.
     bypass: Option<BTreeSet<CheckTarget>>,
     /// The targets that the active ATM has last doubted, and the time until which that counts.
@@ -232,9 +230,8 @@ pub(crate) async fn run(
         ),
         scripts: Scripts::default(),
         fresh_for: BTreeMap::new(),
-        isolated_since: None,
-        is_isolated: false,
-        dissent: Dissent::default(),
+        is_cut_off: false,
+        differs: false,
         bypass: None,
         doubted: (BTreeSet::new(), now),
         generation: None,
@@ -285,8 +282,8 @@ pub(crate) async fn run(
                 task.judgement.request();
                 task.scripts_are_due = true;
             }
-            _ = compare.tick(), if !task.dissent.is_empty() => {
-                task.dissent.publish(&node, &task.prober, &task.fresh_for);
+            _ = compare.tick(), if task.differs => {
+                task.differs = dissent::compare(&node, &task.prober, &task.fresh_for);
             }
             result = task.prober.next() => {
                 task.view.note_check(&result);
@@ -408,25 +405,19 @@ impl HealthTask {
 
     /// Tells the monitor whether this ATM can reach any server, and which checks it cannot run.
     fn sample_conditions(&mut self) {
-        let now = tokio::time::Instant::now();
-        if !self.prober.sees_all_down() {
-            (self.isolated_since, self.is_isolated) = (None, false);
-        }
-        let since = *self.isolated_since.get_or_insert(now);
-        // Wait before declaring this ATM isolated: if the servers really are down, the other ATMs
-        // detect it within `patience`. The active ATM waits twice as long, so that it does not
-        // switch over to an ATM that has not yet detected the outage.
-        let mut patience = self.fresh_for.values().max().copied().unwrap_or_default();
-        if self.judging.is_some() {
-            patience *= 2;
-        }
-        // `patience` is 0 before the first configuration, but then no target is down either.
-        self.is_isolated |= self.prober.sees_all_down() && now.duration_since(since) >= patience;
-        let is_isolated = self.prober.sees_all_down() && self.is_isolated;
+        let is_isolated = self.prober.sees_all_down();
+        self.is_cut_off &= is_isolated;
+        // If the servers really are down, the other ATMs detect it while a result is fresh. The
+        // active ATM waits twice as long, so that it does not switch over to one that has yet to.
+        let longest = self.fresh_for.values().max().filter(|_| !self.is_cut_off);
+        let grace = longest.map_or(Duration::ZERO, |it| {
+            *it * (1 + u32::from(self.judging.is_some()))
+        });
+        // The failures may have begun just after the previous sample.
+        let finding = Finding::default().with_grace(grace.saturating_sub(REPORT_INTERVAL));
         let monitor = &self.node.local.monitor;
-        monitor.set_if(Kind::NoServers, is_isolated);
-        self.dissent
-            .publish(&self.node, &self.prober, &self.fresh_for);
+        monitor.observe(Kind::NoServers, is_isolated.then_some(finding));
+        self.differs = dissent::compare(&self.node, &self.prober, &self.fresh_for);
         let mut reasons = BTreeMap::<&Reason, Vec<&CheckTarget>>::new();
         for (target, reason) in self.prober.unable() {
             reasons.entry(reason).or_default().push(target);
@@ -479,7 +470,7 @@ impl HealthTask {
         }));
         let atms = self.node.peers.now().len() + 1;
         let judgement = judge.judge(&self.fresh_for, atms, self.node.clock.now());
-        self.is_isolated |= judgement.cut_off.contains(&self.node.id);
+        self.is_cut_off |= judgement.cut_off.contains(&self.node.id);
         self.view
             .set(judgement.suspected, |id| self.node.name_of(id));
 

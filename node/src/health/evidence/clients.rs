@@ -112,10 +112,9 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, evidence: &Evidence)
         let is_lost = |client: &Client| lost.iter().any(|it| it.vip == client.vip);
         let kept = Vec::from_iter(sample.0.iter().rev().map(|it| it.0).filter(is_lost));
         sample.update(kept, node.clock.now());
-        let findings = lost.iter().map(|it| Finding {
-            addresses: [it.vip].into(),
-            ..Finding::new(it.vip, it.address)
-        });
+        let findings = lost
+            .iter()
+            .map(|it| Finding::new(it.vip, it.address).with_addresses([it.vip]));
         monitor.observe(Kind::NoRouteToClients, findings);
         watch.update(sockets, |client| all.iter().any(|it| it.address == client));
         let fault = watch.fault().filter(|it| plan.verifies_port(it.endpoint()));

@@ -58,10 +58,7 @@ pub(crate) fn sample_at_start(node: &Node, file: &ClusterFile) {
         addresses
             .extend(all.filter(|it| !host.ports.each().all(|port| listens(&listeners, *it, port))));
     }
-    let finding = (!addresses.is_empty()).then(|| Finding {
-        addresses,
-        ..Finding::suspected()
-    });
+    let finding = (!addresses.is_empty()).then(|| Finding::suspected().with_addresses(addresses));
     node.local.monitor.observe(Kind::PortDown, finding);
 }
 
