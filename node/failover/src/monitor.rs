@@ -160,7 +160,7 @@ impl Monitor {
         }
         let rule = kind.rule();
         let fall = match rule.fall {
-            Fall::After(_) => return,
+            Fall::After(_) => 1,
             Fall::Samples(_) if rule.may_hit_all && self.is_active => 1,
             Fall::Samples(fall) => fall,
         };
@@ -304,7 +304,7 @@ mod tests {
         for (kind, expected) in [
             (Kind::Keys, ["+", "", "+", "-"]),
             (Kind::BgpDown, ["+", "", "", "-"]),
-            (Kind::CallerRefused, ["+", "", "", ""]),
+            (Kind::CallerRefused, ["+", "", "", "-"]),
         ] {
             let mut monitor = monitor();
             let details = [Some("a"), Some("a"), Some("b"), None];
@@ -316,11 +316,11 @@ mod tests {
     #[test]
     fn an_event_ends_a_while_after_it_was_last_seen() {
         let mut monitor = monitor();
-        let samples = [(1, Some("")), (30, Some("")), (89, None)];
-        let found = samples.map(|(time, it)| sample(&mut monitor, Kind::TableFull, it, at(time)));
-        assert_eq!(found, ["+", "", ""]);
+        let found = [1, 30].map(|time| sample(&mut monitor, Kind::TableFull, Some(""), at(time)));
+        assert_eq!(found, ["+", ""]);
+        assert_eq!(monitor.advance(at(89)), []);
         assert_eq!(monitor.conditions().all()[0].since, at(1));
-        assert_eq!(sample(&mut monitor, Kind::TableFull, None, at(90)), "-");
+        assert!(matches!(monitor.advance(at(90))[..], [Change::Cleared(_)]));
     }
 
     #[test]

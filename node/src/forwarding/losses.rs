@@ -18,7 +18,9 @@ impl Losses {
             .read(|forwarder, _| count(forwarder.counters()))
             .await;
         for (last, (kind, count)) in self.0.iter_mut().zip(counts.into_iter().flatten()) {
-            monitor.set_if(kind, std::mem::replace(last, count) < count);
+            if std::mem::replace(last, count) < count {
+                monitor.set_if(kind, true);
+            }
         }
     }
 }

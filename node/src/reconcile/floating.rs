@@ -11,13 +11,12 @@ use std::time::Duration;
 use conf::VirtualHost;
 use dataplane::{FloatingAddress, FloatingReport, FloatingSpec};
 use failover::serving::{Serving, Status};
-use model::Instant;
 use model::planted::{self, Bug};
 use model::server::ServicePorts;
 use model::state::State;
 use tokio::time::sleep;
 
-use crate::cluster::monitor::Kind;
+use crate::cluster::monitor::{Kind, SharedMonitor};
 use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::firewall::Coverage;
@@ -26,10 +25,6 @@ use crate::timing::{TICK, next_poll};
 
 /// A pass that takes longer is a fault. The addresses then still have part of their 6 s lifetime.
 const DEADLINE: Duration = Duration::from_secs(2);
-
-/// An ATM that failed while active stays unfit this long, because it cannot retry as a backup.
-/// Otherwise two ATMs with the same problem would keep swapping the active role.
-const UNFIT_FOR: Duration = Duration::from_secs(30);
 
 /// The inputs of the spec, in a form that is cheap to read and compare.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -63,14 +58,10 @@ impl Inputs {
     }
 }
 
-/// The last failure while serving: its reason, the addresses served, and its expiry time.
-#[derive(Debug, Default)]
-struct Unfit(Option<(String, Arc<Serving>, Instant)>);
-
 /// Keeps the kernel in sync with [`Serving`] until the task is aborted.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
     let (mut servings, mut firewall) = (node.serving.subscribe(), dataplane.firewall().coverage());
-    let (mut inputs, mut unfit) = (Inputs::default().next(&node), Unfit::default());
+    let (mut inputs, mut failed) = (Inputs::default().next(&node), Arc::default());
     loop {
         let mut awaiting = BTreeSet::new();
         let pass = async {
@@ -90,7 +81,9 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
             }
         };
         let report = run_pass(pass, DEADLINE, report_overdue(&node)).await;
-        publish(&node, &dataplane, report, &inputs, &mut unfit);
+        let failure = report.failures.first();
+        report_failure(&node.local.monitor, failure, &inputs.serving, &mut failed);
+        publish(&node, &report);
         loop {
             let is_due = tokio::select! {
                 biased;
@@ -110,11 +103,13 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
 
 /// Sets a fault, because floating addresses expire unless they are renewed.
 async fn report_overdue(node: &Node) {
-    while node.read(|state| model::floating::addresses(state).is_empty()) {
+    let why = format!("its kernel takes more than {DEADLINE:?} to change addresses: see `dmesg`");
+    loop {
+        if !node.read(model::floating::addresses).is_empty() {
+            node.local.monitor.set(Kind::FloatingRefused, Some(&why));
+        }
         sleep(TICK).await;
     }
-    let why = format!("its kernel takes more than {DEADLINE:?} to change addresses: see `dmesg`");
-    node.local.monitor.set(Kind::FloatingRefused, Some(why));
 }
 
 /// Reconciles the kernel's state once, and publishes the result.
@@ -233,68 +228,60 @@ fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> Floating
 }
 
 /// Shows the outcome of a pass in `status`.
-fn publish(
-    node: &Node,
-    dataplane: &Dataplane,
-    report: FloatingReport,
-    inputs: &Inputs,
-    unfit: &mut Unfit,
-) {
+fn publish(node: &Node, report: &FloatingReport) {
     let monitor = &node.local.monitor;
-    let failure = report.failures.into_iter().next();
-    monitor.set(
-        Kind::FloatingRefused,
-        unfit.update(failure, &inputs.serving, node.clock.now()),
-    );
     monitor.set(Kind::FloatingObstacle, report.obstacles.first());
     // Only a host with BPF can be expected to have a fence.
-    let has_bpf = dataplane.engine().gate_dropped().is_some();
+    let has_bpf = node.engine.gate_dropped().is_some();
     let unfenced = report.unfenced.as_ref();
     monitor.set(Kind::FenceMissing, unfenced.filter(|_| has_bpf));
     monitor.set(Kind::NoFence, unfenced.filter(|_| !has_bpf));
 }
 
-impl Unfit {
-    /// Records the first failure of a pass, if any, and returns the ATM's fault.
-    fn update(
-        &mut self,
-        failure: Option<String>,
-        serving: &Arc<Serving>,
-        now: Instant,
-    ) -> Option<String> {
-        // A failure is cleared only by a pass that covers all the addresses of the failed pass.
-        let then = self.0.as_ref().map_or(serving, |(_, then, _)| then);
-        if serving.owns_all_of(then) {
-            self.0 = (failure.clone()).map(|why| (why, Arc::clone(serving), now + UNFIT_FOR));
-        }
-        self.0
-            .take_if(|(_, then, until)| then.generation != serving.generation || now >= *until);
-        failure.or_else(|| self.0.as_ref().map(|(why, ..)| why.clone()))
+/// Reports the `failure` of a pass. `failed` remembers what this ATM served at the last one, because
+/// a pass with fewer addresses of the same version does not show that it has ended.
+fn report_failure(
+    monitor: &SharedMonitor,
+    failure: Option<&String>,
+    serving: &Arc<Serving>,
+    failed: &mut Arc<Serving>,
+) {
+    if serving.owns_all_of(failed) || serving.generation != failed.generation {
+        *failed = failure.map(|_| Arc::clone(serving)).unwrap_or_default();
+    } else if failure.is_none() {
+        return;
     }
+    monitor.set(Kind::FloatingRefused, failure);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_failure_outlasts_the_lease_until_its_time_or_the_next_version() {
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_outlasts_the_lease_until_its_time_or_the_next_version() {
         let inputs = |epoch: Option<u64>, generation| {
             let mut serving = Serving::default();
             (serving.lease, serving.generation) = (epoch.map(model::ids::Epoch), generation);
             Arc::new(serving)
         };
-        let at = |seconds| Instant::BOOT + Duration::from_secs(seconds);
         let why = || Some("no route".to_owned());
-        for (later, now, fault) in [
-            (inputs(None, 1), at(29), why()),
-            (inputs(None, 1), at(30), None),
-            (inputs(None, 2), at(1), None),
-            (inputs(Some(1), 1), at(1), None),
+        for (later, seconds, fault) in [
+            (inputs(None, 1), 29, why()),
+            (inputs(None, 1), 30, None),
+            (inputs(None, 2), 1, None),
+            (inputs(Some(1), 1), 1, None),
         ] {
-            let mut unfit = Unfit::default();
-            assert_eq!(unfit.update(why(), &inputs(Some(1), 1), at(0)), why());
-            assert_eq!(unfit.update(None, &later, now), fault, "{later:?}");
+            let (monitor, mut failed) = (SharedMonitor::new("atm1"), Arc::default());
+            report_failure(&monitor, why().as_ref(), &inputs(Some(1), 1), &mut failed);
+            assert_eq!(monitor.conditions().fault(), why());
+            sleep(Duration::from_secs(seconds)).await;
+            let changes = monitor.changes();
+            report_failure(&monitor, None, &later, &mut failed);
+            // The next self-check ends the hold-down, and that wakes the controller.
+            monitor.set_if(Kind::NoPacketPort, false);
+            assert_eq!(changes.has_changed().unwrap(), fault.is_none());
+            assert_eq!(monitor.conditions().fault(), fault, "{later:?}");
         }
     }
 }

@@ -47,7 +47,8 @@ impl Effect {
 pub enum Fall {
     /// After this many samples in a row without it.
     Samples(u32),
-    /// This long after it was last seen. The detector reports events, and never their absence.
+    /// After one sample without it, or this long after it was last seen. The detector reports
+    /// events, or cannot always take a sample.
     After(Duration),
 }
 
@@ -265,9 +266,6 @@ mod tests {
             let is_known = |it| matches!(it, "atm" | "subject" | "detail");
             assert!(placeholders.all(is_known), "{kind:?}");
             assert!(rule.suppressed_by.iter().all(|it| *it < kind), "{kind:?}");
-            // The monitor ends these without a sample, and so without waking the controller.
-            let is_event = matches!(rule.fall, Fall::After(_));
-            assert!(!is_event || rule.effect <= Effect::Warning, "{kind:?}");
         }
     }
 

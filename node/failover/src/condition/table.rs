@@ -8,6 +8,10 @@ use super::{Effect, Fall, Rule};
 /// A client that was refused or cut off stays in the status for long enough to be scraped.
 const RECENTLY: Fall = Fall::After(Duration::from_mins(1));
 
+/// A backup cannot retry what failed while it was the owner. If it were fit again at once, two ATMs
+/// with the same problem would keep swapping the addresses.
+const HOLD_DOWN: Fall = Fall::After(Duration::from_secs(30));
+
 macro_rules! kinds {
     ($($kind:ident = $rule:expr;)*) => {
         /// The kind of a condition. Of an ATM's faults, the status shows the one that sorts first.
@@ -71,6 +75,7 @@ kinds! {
         .help("A majority of the ATMs reach each other, but not this one. After a start or a \
                partition, their next query and then its own can each take a second.");
     FloatingRefused = rule("floating-refused", Fault)
+        .fall(HOLD_DOWN)
         .says("{detail}")
         .help("The kernel refuses a [floating address](operations/floating-addresses.md), a route \
                or a rule, or takes seconds to change one.");
