@@ -14,7 +14,6 @@ use checks::program::{Call, Privileges, ProgramExit, ProgramLimits};
 use conf::Claim;
 use model::health::EventKind;
 use model::ids::Epoch;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
@@ -46,8 +45,6 @@ const RETRY_MIN: Duration = Duration::from_millis(500);
 /// The number of takes in a row that must fail before another ATM may get the address.
 const FAILURES_MAX: u32 = 4;
 
-/// The findings about each address, for each of these kinds.
-type Findings = BTreeMap<(Kind, IpAddr), Finding>;
 const KINDS: [Kind; 3] = [Kind::ClaimFailed, Kind::ClaimPending, Kind::ClaimUnknown];
 
 /// Runs a [`Claimer`] for each address, and replaces it whenever the owner or the line changes.
@@ -56,7 +53,6 @@ pub(crate) async fn run(node: Arc<Node>) {
         return std::future::pending().await;
     }
     let (mut states, mut servings) = (node.state_machine.watch(), node.serving.subscribe());
-    let (findings, mut found) = watch::channel(Findings::new());
     let mut running = BTreeMap::<IpAddr, ((Claim, Option<Epoch>), AbortOnDropHandle<()>)>::new();
     let (mut claims, mut generation) = (BTreeMap::new(), None);
     loop {
@@ -71,7 +67,9 @@ pub(crate) async fn run(node: Arc<Node>) {
         for (address, _) in running.extract_if(.., |at, (own, _)| duty(at).as_ref() != Some(own)) {
             // A former owner stays degraded until a check has passed.
             let stays = |kind| kind == Kind::ClaimFailed && claims.contains_key(&address);
-            findings.send_modify(|all| all.retain(|(kind, at), _| *at != address || stays(*kind)));
+            for kind in KINDS.into_iter().filter(|it| !stays(*it)) {
+                node.local.monitor.set_address(kind, address, None);
+            }
         }
         for (&address, claim) in &claims {
             running.entry(address).or_insert_with(|| {
@@ -80,25 +78,14 @@ pub(crate) async fn run(node: Arc<Node>) {
                     address,
                     claim: claim.clone(),
                     token: serving.status(address).token(),
-                    findings: findings.clone(),
                 };
                 let duty = (claim.clone(), claimer.token);
                 (duty, AbortOnDropHandle::new(tokio::spawn(claimer.run())))
             });
         }
-        if found.has_changed().unwrap_or(false) {
-            let all = found.borrow_and_update().clone();
-            for kind in KINDS {
-                let own = all.iter().filter(|((it, _), _)| *it == kind);
-                node.local
-                    .monitor
-                    .observe(kind, own.map(|(_, it)| it.clone()));
-            }
-        }
         tokio::select! {
             Ok(()) = states.changed() => {}
             Ok(()) = servings.changed() => {}
-            Ok(()) = found.changed() => found.mark_changed(),
             () = sleep(crate::timing::TICK), if generation.is_none() => {}
         }
     }
@@ -120,14 +107,19 @@ struct Claimer {
     claim: Claim,
     /// The owner's fencing token, or `None` on a backup.
     token: Option<Epoch>,
-    findings: watch::Sender<Findings>,
 }
 
 impl Claimer {
     async fn run(self) {
         match self.token {
             Some(_) => loop {
-                let is_late = async { self.set(Kind::ClaimPending, Some(Finding::new("", ""))) };
+                let is_late = async {
+                    // Repeat the sample, because the monitor takes only a few addresses at a time.
+                    loop {
+                        self.set(Kind::ClaimPending, Some(Finding::default()));
+                        sleep(ALERT).await;
+                    }
+                };
                 run_pass(self.take_until_routed(), ALERT, is_late).await;
                 KINDS.into_iter().for_each(|kind| self.set(kind, None));
                 self.check_until_elsewhere().await;
@@ -263,15 +255,9 @@ impl Claimer {
     }
 
     fn set(&self, kind: Kind, finding: Option<Finding>) {
-        let (key, address) = ((kind, self.address), self.address);
-        let finding = finding.map(|it| Finding {
-            subject: address.to_string(),
-            addresses: [address].into(),
-            ..it
-        });
-        self.findings.send_if_modified(|all| match finding {
-            Some(finding) => all.insert(key, finding.clone()) != Some(finding),
-            None => all.remove(&key).is_some(),
-        });
+        self.node
+            .local
+            .monitor
+            .set_address(kind, self.address, finding);
     }
 }

@@ -72,6 +72,17 @@ impl SharedMonitor {
         });
     }
 
+    /// Takes a sample of one address, which is also the subject.
+    pub(crate) fn set_address(&self, kind: Kind, address: IpAddr, finding: Option<Finding>) {
+        let subject = address.to_string();
+        self.update(
+            |monitor, now| match finding.map(|it| it.with_addresses([address])) {
+                Some(it) => monitor.observe_present(kind, Finding { subject, ..it }, now),
+                None => monitor.observe_absent(kind, &subject),
+            },
+        );
+    }
+
     /// Records that access control has refused a caller.
     pub(crate) fn record_refusal(&self, address: IpAddr, why: &str) {
         self.set_subject(Kind::CallerRefused, &address.to_string(), Some(why));
