@@ -5,7 +5,6 @@ mod admin_state;
 mod assessment;
 mod atms;
 mod audit;
-mod bgp_events;
 mod clients;
 mod cluster_view;
 mod commit;
@@ -125,8 +124,8 @@ impl Api {
         tasks.spawn(limits::watch_limits(node(), dataplane, self.limits.clone()));
         tasks.spawn(traffic::record(node(), Arc::clone(&self.forwarders)));
         tasks.spawn(Arc::clone(&self.waits).watch(node()));
-        tasks.spawn(bgp_events::record(node()));
-        tasks.spawn(status_events::record(Arc::clone(self)));
+        tasks.spawn(status_events::record_checks(node()));
+        tasks.spawn(status_events::record_level(Arc::clone(self)));
         tasks.spawn(confirmed_commit::revert_unconfirmed(node()));
         tasks.spawn(keys::keep_revocations(node()));
         tasks.spawn(rotation::finish_steps(node(), Arc::clone(&self.servers)));

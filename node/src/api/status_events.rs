@@ -1,24 +1,33 @@
-//! Records each change of the status level as an event and a log line.
+//! Records each change of the status level, of a tracked check and of a BGP session as an event.
+//!
+//! Invariant: the event log is the only state, so a failover neither repeats nor loses an event.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use failover::fitness::Fitness;
-use model::health::{EventKind, Events};
+use model::health::{ClusterEvent, EventKind, Events};
 use model::level::Level as FormatLevel;
 use proto::admin::v1::assessment::Level;
+use proto::peer::v1::{BgpSession, TrackedCheck};
 use tracing::{info, warn};
 
 use super::Api;
 use crate::cluster::Node;
-use crate::cluster::peer_table::read_fitness;
+use crate::cluster::peer_table::{QUERY_INTERVAL, read_fitness};
 use crate::timing::next_poll;
 
 /// The interval between two assessments. Each costs as much as `atmctl status`.
 const INTERVAL: Duration = Duration::from_secs(5);
 
+/// The byte limit for the ATM and check names in an event. The rest of the text is the reason.
+const SUBJECT_BYTES_MAX: usize = 160;
+
+type Event = (EventKind, String);
+
 /// Assesses the cluster while this ATM is active. Never returns.
-pub(super) async fn record(api: Arc<Api>) {
+pub(super) async fn record_level(api: Arc<Api>) {
     let (node, mut logged) = (&api.node, Level::Ok);
     loop {
         next_poll(&*node.clock, INTERVAL).await;
@@ -54,8 +63,7 @@ fn can_commit(node: &Node) -> bool {
     node.serves_alone() || (own && 1 + others.count() > node.state_machine.members().len() / 2)
 }
 
-/// Returns true if the latest such event has this level. The event log is the only state, so a
-/// failover neither repeats nor loses an event.
+/// Returns true if the latest such event has this level.
 fn is_recorded(events: &Events, level: Level) -> bool {
     let latest = events
         .since(0)
@@ -66,4 +74,156 @@ fn is_recorded(events: &Events, level: Level) -> bool {
 
 fn name(level: Level) -> &'static str {
     level.as_str_name().trim_start_matches("LEVEL_")
+}
+
+/// Follows the tracked checks and BGP sessions of all ATMs while this one is active. Never returns.
+pub(super) async fn record_checks(node: Arc<Node>) {
+    let mut changes = node.local.monitor.changes();
+    let record = async |atm: &str, checks: &[TrackedCheck], session: Option<&BgpSession>| {
+        let missing = node.read(|state| {
+            let of_session = session.and_then(|it| session_event(state.events(), atm, it));
+            Vec::from_iter(
+                check_events(state.events(), atm, checks)
+                    .into_iter()
+                    .chain(of_session),
+            )
+        });
+        for (kind, text) in missing {
+            node.commit_event(kind, text).await;
+        }
+    };
+    loop {
+        if node.has_leader_lease() {
+            // Record this ATM's own failure first, because it triggers a switchover.
+            let own = &node.local;
+            record(&own.name, &own.monitor.tracked(), own.bgp().as_ref()).await;
+            for peer in own.peer_table.statuses() {
+                record(&peer.name, &peer.tracked, peer.bgp.as_ref()).await;
+            }
+        }
+        tokio::select! {
+            _ = changes.changed() => {}
+            () = next_poll(&*node.clock, QUERY_INTERVAL) => {}
+        }
+    }
+}
+
+fn check_events(events: &Events, atm: &str, checks: &[TrackedCheck]) -> Vec<Event> {
+    // Two long check names may be truncated to the same event subject. The subject counts as down
+    // if either check is down.
+    let mut failures = BTreeMap::<String, Option<&str>>::new();
+    for check in checks.iter().filter(|check| check.up.is_some()) {
+        let mut subject = format!("{} on {atm}", check.name);
+        if subject.len() > SUBJECT_BYTES_MAX {
+            subject = format!("on {atm}, {}", check.name);
+            subject.truncate(subject.floor_char_boundary(SUBJECT_BYTES_MAX));
+        }
+        let failure = failures.entry(subject).or_default();
+        *failure = failure.or(check.is_down().then_some(check.failure.as_str()));
+    }
+    let changes = failures.into_iter().filter_map(|(subject, failure)| {
+        let down = (EventKind::TrackDown, format!("{subject} fails: "));
+        let up = (EventKind::TrackUp, format!("{subject} passes"));
+        find_change(events, [down, up], failure)
+    });
+    changes.collect()
+}
+
+fn session_event(events: &Events, atm: &str, session: &BgpSession) -> Option<Event> {
+    let failure = Some(session.error.as_str()).filter(|it| !it.is_empty());
+    let forms = [EventKind::BgpDown, EventKind::BgpUp].map(|kind| (kind, format!("{atm}: ")));
+    let (kind, text) = find_change(events, forms, failure)?;
+    let repair = || format!("{text}its BGP session with {} works again", session.peer);
+    match failure {
+        Some(_) => Some((kind, text)),
+        None => session.is_usable().then(|| (kind, repair())),
+    }
+}
+
+/// Returns `down` with the `failure`, or `up` if there is none, unless the log already says so.
+/// Their texts are the prefixes by which earlier events are recognised.
+fn find_change(events: &Events, [down, up]: [Event; 2], failure: Option<&str>) -> Option<Event> {
+    let is = |it: &ClusterEvent, form: &Event| it.kind == form.0 && it.text.starts_with(&form.1);
+    let latest = events
+        .since(0)
+        .filter(|it| is(it, &down) || is(it, &up))
+        .last();
+    match (latest.is_some_and(|it| it.kind == down.0), failure) {
+        (false, Some(why)) => Some((down.0, down.1 + why)),
+        (true, None) => Some(up),
+        (true, Some(_)) | (false, None) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::command::{Command, Control};
+    use model::state::State;
+
+    use super::*;
+
+    /// Adds the missing events of the ATM `atm` to `state`, and returns their kinds.
+    fn record(state: &mut State, atm: &str, name: &str, up: Option<bool>) -> Vec<EventKind> {
+        let check = TrackedCheck {
+            name: name.to_owned(),
+            up,
+            failure: "é".repeat(300),
+            ..TrackedCheck::default()
+        };
+        let missing = check_events(state.events(), atm, &[check]);
+        for (kind, text) in missing.clone() {
+            let at_ms = 1;
+            let _noted = state.apply(Command::Control(Control::Note { at_ms, kind, text }));
+        }
+        missing.into_iter().map(|(kind, _)| kind).collect()
+    }
+
+    #[test]
+    fn each_change_is_one_event_even_if_its_text_is_truncated() {
+        use EventKind::{TrackDown, TrackUp};
+        for name in ["process haproxy".to_owned(), "ü".repeat(500)] {
+            let mut state = State::default();
+            for (atm, up, kind) in [
+                ("atm1", Some(true), None),
+                ("atm1", Some(false), Some(TrackDown)),
+                ("atm1", Some(false), None),
+                ("atm2", Some(true), None),
+                ("atm2", Some(false), Some(TrackDown)),
+                ("atm1", None, None),
+                ("atm1", Some(true), Some(TrackUp)),
+                ("atm1", Some(true), None),
+                ("atm2", Some(false), None),
+            ] {
+                let recorded = record(&mut state, atm, &name, up);
+                assert_eq!(recorded, kind.as_slice(), "{atm} {up:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn each_outage_of_a_session_gives_two_events() {
+        use EventKind::{BgpDown, BgpUp};
+        let mut state = State::default();
+        for (atm, step, error, expected) in [
+            ("atm1", "connecting", "", None),
+            ("atm1", "established", "", None),
+            ("atm1", "idle", "it is down", Some(BgpDown)),
+            ("atm1", "connecting", "it is refused", None),
+            ("atm10", "established", "", None),
+            ("atm1", "established", "", Some(BgpUp)),
+            ("atm1", "established", "", None),
+        ] {
+            let session = BgpSession {
+                state: step.to_owned(),
+                error: error.to_owned(),
+                ..Default::default()
+            };
+            let event = session_event(state.events(), atm, &session);
+            assert_eq!(event.as_ref().map(|(kind, _)| *kind), expected);
+            if let Some((kind, text)) = event {
+                let at_ms = 1;
+                let _noted = state.apply(Command::Control(Control::Note { at_ms, kind, text }));
+            }
+        }
+    }
 }

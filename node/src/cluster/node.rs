@@ -243,14 +243,23 @@ impl Node {
 
     /// Adds an entry to the event log in the background, on a best-effort basis.
     pub(crate) fn record_event(&self, kind: EventKind, text: String) {
+        tokio::spawn(self.commit_event(kind, text));
+    }
+
+    /// Like [`Self::record_event`], but waits for the outcome.
+    pub(crate) fn commit_event(
+        &self,
+        kind: EventKind,
+        text: String,
+    ) -> impl Future<Output = ()> + use<> {
         let at_ms = self.unix_ms();
         let event = Command::Control(Control::Note { at_ms, kind, text });
         let proposal = self.propose(&event, EVENT_TIMEOUT);
-        tokio::spawn(async move {
+        async move {
             if let Err(error) = proposal.await {
                 debug!(%error, "event not committed");
             }
-        });
+        }
     }
 }
 

@@ -1,10 +1,9 @@
-//! Runs the checks of the `Track` lines on this host, and records their changes as events
-//! (ADR-0030).
+//! Runs the checks of the `Track` lines on this host (ADR-0030).
 //!
 //! Invariant: this module only reports to the [monitor](crate::cluster::monitor). The
 //! controller decides on a switchover or a move.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,28 +11,19 @@ use std::time::Duration;
 use checks::program::{Call, Privileges, ProgramLimits};
 use checks::{BuiltInAgent, Options, Tls};
 use conf::{Config, Protocol, Track, TrackedCheck};
-use model::command::{Command, Control};
 use model::health::judge::Streak;
-use model::health::{EventKind, Events};
 use model::state::Ineligibility;
 use proto::peer::v1;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
-use super::COMMIT_TIMEOUT;
 use super::check::agent_target;
 use crate::cluster::Node;
 use crate::host::{ProcessState, Programs, Run, processes};
 
 /// The interval at which a new process checks whether its state has caught up.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The interval at which the active ATM collects the results of the others for the event log.
-const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The byte limit for the ATM and check names in an event. The rest of the text is the reason.
-const SUBJECT_BYTES_MAX: usize = 160;
 
 /// The length limit of a failure message, in characters. Every Hello response includes it.
 const FAILURE_CHARS_MAX: usize = 300;
@@ -78,14 +68,6 @@ impl Tracker {
 
     /// Runs the checks until shutdown.
     pub(crate) async fn run(mut self) {
-        let node = Arc::clone(&self.node);
-        tokio::select! {
-            () = self.check() => {}
-            () = record_changes(&node) => {}
-        }
-    }
-
-    async fn check(&mut self) {
         let mut state_watches = self.node.state_machine.watch();
         let mut servings = self.node.serving.subscribe();
         let mut was_withheld = (false, BTreeSet::new());
@@ -282,116 +264,12 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
     }
 }
 
-/// Adds every ATM's changed verdicts to the event log while this ATM is active. Never returns.
-async fn record_changes(node: &Node) {
-    let mut tracked = node.local.monitor.watch_tracked();
-    loop {
-        let own = tracked.borrow_and_update().clone();
-        if !own.is_empty() && node.has_leader_lease() {
-            // Record this ATM's own failure first, because it triggers a switchover.
-            record_events(node, &node.local.name, &own).await;
-            for peer in node.local.peer_table.statuses() {
-                record_events(node, &peer.name, &peer.tracked).await;
-            }
-        }
-        tokio::select! {
-            _ = tracked.changed() => {}
-            () = sleep(EVENTS_INTERVAL), if !own.is_empty() => {}
-        }
-    }
-}
-
-async fn record_events(node: &Node, atm: &str, checks: &[v1::TrackedCheck]) {
-    for (kind, text) in node.read(|state| missing_events(state.events(), atm, checks)) {
-        let at_ms = node.unix_ms();
-        let event = Command::Control(Control::Note { at_ms, kind, text });
-        if let Err(error) = node.propose(&event, COMMIT_TIMEOUT).await {
-            debug!(%error, "event not committed");
-            return;
-        }
-    }
-}
-
-/// Returns an event for each verdict of `atm` that differs from the last one in the event log. No
-/// other state is kept, so a failover neither repeats nor loses an event.
-fn missing_events(
-    events: &Events,
-    atm: &str,
-    checks: &[v1::TrackedCheck],
-) -> Vec<(EventKind, String)> {
-    // Two long check names may be truncated to the same event subject. The subject counts as down
-    // if either check is down.
-    let mut failures = BTreeMap::<String, Option<&str>>::new();
-    for check in checks.iter().filter(|check| check.up.is_some()) {
-        let mut subject = format!("{} on {atm}", check.name);
-        if subject.len() > SUBJECT_BYTES_MAX {
-            subject = format!("on {atm}, {}", check.name);
-            subject.truncate(subject.floor_char_boundary(SUBJECT_BYTES_MAX));
-        }
-        let failure = failures.entry(subject).or_default();
-        *failure = failure.or(check.is_down().then_some(check.failure.as_str()));
-    }
-    let changes = failures.into_iter().filter_map(|(subject, failure)| {
-        let (fails, passes) = (format!("{subject} fails: "), format!("{subject} passes"));
-        let was_down = events.since(0).fold(false, |was_down, event| {
-            let is_down = event.kind == EventKind::TrackDown && event.text.starts_with(&fails);
-            let is_up = event.kind == EventKind::TrackUp && event.text == passes;
-            is_down || (was_down && !is_up)
-        });
-        match (was_down, failure) {
-            (false, Some(why)) => Some((EventKind::TrackDown, fails + why)),
-            (true, None) => Some((EventKind::TrackUp, passes)),
-            (true, Some(_)) | (false, None) => None,
-        }
-    });
-    changes.collect()
-}
-
 #[cfg(test)]
 mod tests {
-    use model::state::State;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
-
-    /// Adds the missing events of the ATM `atm` to `state`, and returns their kinds.
-    fn record(state: &mut State, atm: &str, name: &str, up: Option<bool>) -> Vec<EventKind> {
-        let check = v1::TrackedCheck {
-            name: name.to_owned(),
-            up,
-            failure: "é".repeat(FAILURE_CHARS_MAX),
-            ..v1::TrackedCheck::default()
-        };
-        let missing = missing_events(state.events(), atm, &[check]);
-        for (kind, text) in missing.clone() {
-            let at_ms = 1;
-            let _noted = state.apply(Command::Control(Control::Note { at_ms, kind, text }));
-        }
-        missing.into_iter().map(|(kind, _)| kind).collect()
-    }
-
-    #[test]
-    fn each_change_is_one_event_even_if_its_text_is_truncated() {
-        use EventKind::{TrackDown, TrackUp};
-        for name in ["process haproxy".to_owned(), "ü".repeat(500)] {
-            let mut state = State::default();
-            for (atm, up, kind) in [
-                ("atm1", Some(true), None),
-                ("atm1", Some(false), Some(TrackDown)),
-                ("atm1", Some(false), None),
-                ("atm2", Some(true), None),
-                ("atm2", Some(false), Some(TrackDown)),
-                ("atm1", None, None),
-                ("atm1", Some(true), Some(TrackUp)),
-                ("atm1", Some(true), None),
-                ("atm2", Some(false), None),
-            ] {
-                let recorded = record(&mut state, atm, &name, up);
-                assert_eq!(recorded, kind.as_slice(), "{atm} {up:?}");
-            }
-        }
-    }
 
     #[tokio::test]
     async fn a_url_needs_the_expected_status_and_a_port_only_a_listener() {

@@ -24,7 +24,7 @@ pub(crate) struct SharedMonitor {
     /// The monitor, and the fitness of which `changes` has last told.
     state: Mutex<(Monitor, Fitness)>,
     started: tokio::time::Instant,
-    tracked: watch::Sender<Vec<TrackedCheck>>,
+    tracked: Mutex<Vec<TrackedCheck>>,
     changes: watch::Sender<()>,
 }
 
@@ -33,7 +33,7 @@ impl SharedMonitor {
         Self {
             state: Mutex::new((Monitor::new(atm.to_owned()), Fitness::default())),
             started: tokio::time::Instant::now(),
-            tracked: watch::Sender::default(),
+            tracked: Mutex::default(),
             changes: watch::Sender::default(),
         }
     }
@@ -106,19 +106,14 @@ impl SharedMonitor {
             monitor.observe(Kind::TrackedDown, first(TrackedCheck::is_fault), now);
             monitor.observe(Kind::TrackedPending, first(|it| it.up.is_none()), now);
         });
-        if *self.tracked.borrow() != results {
-            self.tracked.send_replace(results);
+        if *self.tracked.lock() != results {
+            *self.tracked.lock() = results;
             self.announce_change();
         }
     }
 
     pub(crate) fn tracked(&self) -> Vec<TrackedCheck> {
-        self.tracked.borrow().clone()
-    }
-
-    /// Subscribes to the state of the tracked checks.
-    pub(crate) fn watch_tracked(&self) -> watch::Receiver<Vec<TrackedCheck>> {
-        self.tracked.subscribe()
+        self.tracked.lock().clone()
     }
 
     /// Subscribes to the changes of this ATM's fitness.
