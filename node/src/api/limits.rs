@@ -11,11 +11,8 @@ use tokio::sync::watch;
 use super::convert::{self, Loads};
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
-use crate::forwarding::dataplane::Dataplane;
-use crate::forwarding::losses::Losses;
 use crate::host;
-use crate::timing::Timing;
-use crate::timing::next_poll;
+use crate::timing::{Timing, next_poll};
 
 /// The latest usage of each bounded resource.
 pub(super) type LimitUsage = watch::Sender<Vec<v1::Limit>>;
@@ -34,12 +31,7 @@ fn needs_restart(node: &Node) -> bool {
 }
 
 /// Periodically publishes the resource usage and updates the related notices. Never returns.
-pub(crate) async fn watch_limits(
-    node: Arc<Node>,
-    dataplane: Arc<Dataplane>,
-    published: LimitUsage,
-) {
-    let mut losses = Losses::default();
+pub(crate) async fn watch_limits(node: Arc<Node>, published: LimitUsage) {
     loop {
         let mut limits = Vec::new();
         // Only the active ATM knows which connections are idle and could be evicted.
@@ -61,10 +53,6 @@ pub(crate) async fn watch_limits(
         monitor.observe(Kind::NearLimit, scarce);
         monitor.set_if(Kind::RestartNeeded, needs_restart(&node));
         published.send_replace(limits);
-        // A witness stores every connection, but has no routes and no clients.
-        if !node.is_portless {
-            losses.sample(monitor, &dataplane).await;
-        }
         next_poll(&*node.clock, INTERVAL).await;
     }
 }

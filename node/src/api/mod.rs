@@ -120,8 +120,7 @@ impl Api {
     /// revert unconfirmed commits, sync revocations, and finish the steps of a CA rotation.
     pub(crate) fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
         let node = || Arc::clone(&self.node);
-        let dataplane = Arc::clone(&self.dataplane);
-        tasks.spawn(limits::watch_limits(node(), dataplane, self.limits.clone()));
+        tasks.spawn(limits::watch_limits(node(), self.limits.clone()));
         tasks.spawn(traffic::record(node(), Arc::clone(&self.forwarders)));
         tasks.spawn(Arc::clone(&self.waits).watch(node()));
         tasks.spawn(status_events::record_checks(node()));

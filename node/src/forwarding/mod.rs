@@ -2,7 +2,6 @@
 
 pub(crate) mod dataplane;
 pub(crate) mod firewall;
-pub(crate) mod losses;
 pub(crate) mod off_link;
 pub(crate) mod reconciler;
 pub(crate) mod replicator;

@@ -3,14 +3,12 @@
 //! The lease only proves that the other ATMs can reach the active one. Its link to the clients and
 //! servers may still be down.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::Loss;
 use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1::HelloResponse;
-use tokio::time::timeout;
 
 use super::connections;
 use super::disk::DiskCheck;
@@ -28,25 +26,11 @@ const CHECK_INTERVAL: Duration = TICK;
 /// Checks this ATM until the task is aborted.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
     let disk = DiskCheck::default();
-    // The other checks may wait for a lock that is held until the engine responds.
     tokio::join!(
-        check_engine(&node, &dataplane),
         connections::run(&node),
         check_host(&node, &dataplane, &disk),
         disk.keep_probing(&node)
     );
-}
-
-/// Checks that the packet engine responds. If it hung, Raft would keep renewing its lease.
-async fn check_engine(node: &Node, dataplane: &Dataplane) {
-    loop {
-        next_poll(&*node.clock, CHECK_INTERVAL).await;
-        let mut response = pin!(dataplane.engine().barrier());
-        while timeout(CHECK_INTERVAL, &mut response).await.is_err() {
-            node.local.monitor.set_if(Kind::EngineStalled, true);
-        }
-        node.local.monitor.set_if(Kind::EngineStalled, false);
-    }
 }
 
 async fn check_host(node: &Node, dataplane: &Dataplane, disk: &DiskCheck) {
