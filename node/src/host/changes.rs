@@ -5,11 +5,15 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;
 use std::mem::take;
+use std::net::IpAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rtnetlink::MulticastGroup;
+use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
@@ -159,14 +163,14 @@ pub(super) struct Changes {
 }
 
 /// The index of an interface, and one of its addresses.
-type AddressKey = (u32, Vec<u8>);
+type AddressKey = (u32, IpAddr);
 
 #[derive(Debug, Default)]
 struct Unread {
     count: usize,
     has_lost: bool,
     /// The latest notification for each interface and address, without its lifetimes.
-    addresses: BTreeMap<AddressKey, Vec<u8>>,
+    addresses: BTreeMap<AddressKey, AddressMessage>,
 }
 
 impl Changes {
@@ -227,29 +231,25 @@ impl Unread {
 
 /// Returns the interface and the address in an RTM_NEWADDR, and all else that a renewal leaves
 /// unchanged. That includes the time of creation, so an address that is added again differs.
-fn read_address(message: &[u8]) -> Option<(AddressKey, Vec<u8>)> {
-    // See rtnetlink(7), and `struct ifaddrmsg` and `struct ifa_cacheinfo` in linux/if_addr.h.
+fn read_address(bytes: &[u8]) -> Option<(AddressKey, AddressMessage)> {
+    // Parse no other kind, because a routing daemon may change a million routes.
     const RTM_NEWADDR: u16 = 20;
-    const IFA_ADDRESS: u16 = 1;
-    const IFA_CACHEINFO: u16 = 6;
-    let word = |bytes: &[u8], at: usize| Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
-    let length = u32::from_ne_bytes(*message.first_chunk()?);
-    if word(message, 4)? != RTM_NEWADDR || usize::try_from(length) != Ok(message.len()) {
+    bytes
+        .get(4..6)
+        .filter(|it| *it == RTM_NEWADDR.to_ne_bytes())?;
+    let payload = NetlinkMessage::deserialize(bytes).ok()?.payload;
+    let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewAddress(mut message)) = payload else {
         return None;
-    }
-    let (header, mut attributes) = message.get(16..)?.split_first_chunk::<8>()?;
-    let (mut address, mut rest) = (None, header.to_vec());
-    while !attributes.is_empty() {
-        let length = usize::from(word(attributes, 0)?);
-        let value = attributes.get(4..length)?;
-        match word(attributes, 2)? {
-            IFA_ADDRESS => address = Some(value.to_vec()),
-            IFA_CACHEINFO => rest.extend(value.get(8..12)?),
-            _ => rest.extend(&attributes[..length]),
+    };
+    let mut key = None;
+    for attribute in &mut message.attributes {
+        if let AddressAttribute::Address(address) = attribute {
+            key = Some((message.header.index, *address));
+        } else if let AddressAttribute::CacheInfo(times) = attribute {
+            (times.ifa_preferred, times.ifa_valid, times.tstamp) = (0, 0, 0);
         }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
     }
-    Some(((u32::from_ne_bytes(*header.last_chunk()?), address?), rest))
+    Some((key?, message))
 }
 
 #[cfg(test)]

@@ -4,22 +4,18 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use netlink_packet_sock_diag::inet::nlas::Nla;
+use netlink_packet_sock_diag::inet::{
+    ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags,
+};
+use netlink_packet_sock_diag::{AF_INET, AF_INET6, IPPROTO_TCP, SockDiagMessage};
+use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
 };
 
 use super::Host;
 
-// The constants and layouts are those of linux/netlink.h and linux/inet_diag.h.
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const NLM_F_REQUEST_DUMP: u16 = 0x301;
-const NLMSG_DONE: u16 = 3;
-const HEADER_LEN: usize = 16;
-const REQUEST_LEN: u8 = 72;
-const INET_DIAG_MSG_LEN: usize = 72;
-const INET_DIAG_MEMINFO: u16 = 1;
-const INET_DIAG_SKV6ONLY: u16 = 11;
-const IPPROTO_TCP: u8 = 6;
 /// Sets of the states in net/tcp_states.h. The second has all that follow a handshake:
 /// ESTABLISHED, FIN_WAIT1, FIN_WAIT2, TIME_WAIT, CLOSE_WAIT, LAST_ACK and CLOSING.
 const LISTENING: u32 = 1 << 10;
@@ -31,6 +27,10 @@ const CLOSE_WAIT: u32 = 1 << 8;
 
 /// The number of sockets of each IP version after which a list ends.
 pub(crate) const SOCKETS_MAX: usize = 4096;
+
+/// The offset of `idiag_retrans` in a reply. The crate drops it if the probe timer runs, as it does
+/// when a local filter refuses the data.
+const RETRANSMISSIONS_AT: usize = 19;
 
 /// The largest datagram that the kernel sends in a dump.
 const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
@@ -108,13 +108,13 @@ pub(crate) fn listeners(host: &dyn Host) -> io::Result<Vec<TcpSocket>> {
 }
 
 pub(super) fn list(states: u32, most: usize) -> io::Result<Vec<TcpSocket>> {
-    let mut all = dump(AddressFamily::INET, states, most)?;
+    let mut all = dump(AF_INET, states, most)?;
     // The kernel may have no IPv6.
-    all.extend(dump(AddressFamily::INET6, states, most).unwrap_or_default());
+    all.extend(dump(AF_INET6, states, most).unwrap_or_default());
     Ok(all)
 }
 
-fn dump(family: AddressFamily, states: u32, most: usize) -> io::Result<Vec<TcpSocket>> {
+fn dump(family: u8, states: u32, most: usize) -> io::Result<Vec<TcpSocket>> {
     let (kind, flags) = (SocketType::RAW, SocketFlags::CLOEXEC);
     let socket = socket_with(
         AddressFamily::NETLINK,
@@ -122,68 +122,49 @@ fn dump(family: AddressFamily, states: u32, most: usize) -> io::Result<Vec<TcpSo
         flags,
         Some(netlink::SOCK_DIAG),
     )?;
-    let mut request = [0; REQUEST_LEN as usize];
-    request[..4].copy_from_slice(&u32::from(REQUEST_LEN).to_ne_bytes());
-    request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    request[6..8].copy_from_slice(&NLM_F_REQUEST_DUMP.to_ne_bytes());
-    request[16..18].copy_from_slice(&[family.as_raw().to_le_bytes()[0], IPPROTO_TCP]);
-    request[18] = 1 << (INET_DIAG_MEMINFO - 1);
-    request[20..24].copy_from_slice(&states.to_ne_bytes());
-    send(&socket, &request, SendFlags::empty())?;
+    let mut request = NetlinkMessage::from(SockDiagMessage::InetRequest(InetRequest {
+        family,
+        protocol: IPPROTO_TCP,
+        extensions: ExtensionFlags::MEMINFO,
+        states: StateFlags::from_bits_retain(states),
+        socket_id: SocketId::new_v6(),
+    }));
+    request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+    request.finalize();
     let (mut found, mut buffer) = (Vec::new(), vec![0; DATAGRAM_BYTES_MAX]);
+    request.serialize(&mut buffer);
+    send(&socket, &buffer[..request.buffer_len()], SendFlags::empty())?;
     while found.len() < most {
         let (length, _) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
         let mut rest = &buffer[..length];
-        while let (Some(length), Some(kind)) = (bytes(rest, 0), bytes(rest, 4)) {
-            let length = u32::from_ne_bytes(length) as usize;
-            match (u16::from_ne_bytes(kind), rest.get(HEADER_LEN..length)) {
-                (NLMSG_DONE, _) => return Ok(found),
-                (SOCK_DIAG_BY_FAMILY, Some(message)) => found.extend(parse(family, message)),
-                _ => return Err(io::Error::other("the kernel does not list its TCP sockets")),
+        while !rest.is_empty() {
+            let reply = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;
+            if let NetlinkPayload::Done(_) = reply.payload {
+                return Ok(found);
             }
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+            let NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(it)) = reply.payload
+            else {
+                return Err(io::Error::other("the kernel does not list its TCP sockets"));
+            };
+            found.push(convert(&it, rest[RETRANSMISSIONS_AT]));
+            rest = rest.get(reply.header.length as usize..).unwrap_or_default();
         }
     }
     Ok(found)
 }
 
-/// Parses a `struct inet_diag_msg` and its attributes.
-fn parse(family: AddressFamily, message: &[u8]) -> Option<TcpSocket> {
-    let address = |at| match family {
-        AddressFamily::INET => bytes::<4>(message, at).map(IpAddr::from),
-        _ => bytes::<16>(message, at).map(IpAddr::from),
-    };
-    let mut found = TcpSocket {
-        address: SocketAddr::new(address(8)?, u16::from_be_bytes(bytes(message, 4)?)),
-        peer: SocketAddr::new(
-            address(24)?.to_canonical(),
-            u16::from_be_bytes(bytes(message, 6)?),
-        ),
-        retransmissions: *message.get(3)?,
-        state: *message.get(1)?,
-        has_gap: false,
-        is_v6_only: false,
-        inode: u32::from_ne_bytes(bytes(message, 68)?),
-    };
-    let mut rest = message.get(INET_DIAG_MSG_LEN..)?;
-    while let (Some(length), Some(kind)) = (bytes(rest, 0), bytes(rest, 2)) {
-        let length = usize::from(u16::from_ne_bytes(length));
-        let value = rest.get(4..length)?;
-        match u16::from_ne_bytes(kind) {
-            // The receive buffer uses memory, although `idiag_rqueue` is zero.
-            INET_DIAG_MEMINFO => {
-                found.has_gap = bytes(value, 0)? != [0; 4] && bytes(message, 56)? == [0; 4];
-            }
-            INET_DIAG_SKV6ONLY => found.is_v6_only = value != [0],
-            _ => {}
-        }
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+fn convert(InetResponse { header, nlas }: &InetResponse, retransmissions: u8) -> TcpSocket {
+    let id = &header.socket_id;
+    let holds_data = |it: &Nla| matches!(it, Nla::LegacyMemInfo(used) if used.receive_queue > 0);
+    TcpSocket {
+        address: SocketAddr::new(id.source_address, id.source_port),
+        peer: SocketAddr::new(id.destination_address.to_canonical(), id.destination_port),
+        retransmissions,
+        has_gap: header.recv_queue == 0 && nlas.iter().any(holds_data),
+        is_v6_only: nlas.contains(&Nla::SkV6Only(true)),
+        inode: header.inode,
+        state: header.state,
     }
-    Some(found)
-}
-
-fn bytes<const N: usize>(all: &[u8], at: usize) -> Option<[u8; N]> {
-    all.get(at..)?.first_chunk().copied()
 }
 
 #[cfg(test)]
