@@ -86,11 +86,7 @@ impl Timing {
 
     /// Builds the openraft configuration.
     pub(crate) fn raft_config(&self, log: LogLimits) -> openraft::Config {
-        let millis = |duration: Duration| {
-            u64::try_from(duration.as_millis())
-                .unwrap_or(u64::MAX)
-                .max(1)
-        };
+        let millis = |duration| millis(duration).max(1);
         openraft::Config {
             cluster_name: "atm".into(),
             // The lease lasts 0.9 x MaxLostHeartbeats x HeartBeatDelay. At this shorter interval,
@@ -125,7 +121,12 @@ impl Timing {
 
 /// Returns the wall-clock time in milliseconds since the Unix epoch, for event timestamps.
 pub(crate) fn unix_ms(clock: &dyn Clock) -> u64 {
-    u64::try_from(clock.since_1970().as_millis()).unwrap_or(u64::MAX)
+    millis(clock.since_1970())
+}
+
+/// Converts a duration for a field that ends in `_ms`.
+pub(crate) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

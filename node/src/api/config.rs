@@ -265,8 +265,7 @@ fn check_ipv4(node: &Node, file: &ClusterFile) -> Result<(), Status> {
     lacking.retain(|name| {
         let own: Vec<IpAddr> = node.read(|state| {
             let members = state.members().values().filter(|atm| atm.name == *name);
-            let ifaces = members.flat_map(|atm| &atm.ifaces);
-            ifaces.flat_map(|iface| iface.addresses.clone()).collect()
+            members.flat_map(|atm| atm.addresses()).collect()
         });
         !file.has_witness(name) && !own.is_empty() && own.iter().all(IpAddr::is_ipv6)
     });

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use conf::Diagnostic;
 use dataplane_core::{Load, ServiceCount};
@@ -16,6 +15,7 @@ use proto::peer::v1 as peer;
 use tonic::Status;
 
 use crate::health::HealthDetails;
+pub(super) use crate::timing::millis;
 
 pub(super) fn warning(found: &Diagnostic) -> v1::Warning {
     v1::Warning {
@@ -508,11 +508,6 @@ fn admin_state(state: &State, server: &str, service: &str) -> Option<v1::AdminSt
         by: present.by.clone(),
         at_unix_ms: present.at_ms,
     })
-}
-
-/// Converts a duration for a field that ends in `_ms`.
-pub(super) fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

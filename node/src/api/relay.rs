@@ -127,9 +127,7 @@ async fn explain_no_quorum(node: &Node, status: Status) -> Status {
 
 /// Returns the names of the ATMs that have a vote.
 pub(super) fn voter_names(node: &Node) -> BTreeSet<String> {
-    let metrics = node.raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let members = &metrics.membership_config;
+    let members = node.membership();
     let voters = members.voter_ids();
     let known = voters.filter_map(|id| Some(members.get_node(&id)?.name.clone()));
     known.collect()

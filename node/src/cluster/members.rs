@@ -38,14 +38,9 @@ type Changes = ChangeMembers<u64, Atm>;
 /// Tracks the membership, and changes it while this ATM leads. Runs until shutdown.
 pub(crate) async fn run(node: Arc<Node>) {
     let node = &*node;
-    let metrics = node.raft.metrics();
     let (mut voted, mut states) = (false, node.state_machine.watch());
     loop {
-        let votes = {
-            let metrics = metrics.borrow_watched();
-            let mut voters = metrics.membership_config.voter_ids();
-            voters.any(|id| id == node.id.0)
-        };
+        let votes = node.membership().voter_ids().any(|id| id == node.id.0);
         if votes != voted {
             voted = votes;
             let does = if votes {

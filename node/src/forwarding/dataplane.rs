@@ -341,12 +341,9 @@ impl Dataplane {
     pub(crate) async fn is_independent(&self, address: IpAddr) -> bool {
         let inputs = self.inputs.lock().await;
         let state = inputs.last.as_ref().map(|last| &last.state);
-        let members = state.iter().flat_map(|state| state.members().values());
-        let mut of_atms = members
-            .flat_map(|member| &member.ifaces)
-            .flat_map(|iface| &iface.addresses)
-            .chain(inputs.view.iter().flat_map(|view| &view.own));
-        !of_atms.any(|it| *it == address) && inputs.announced.iter().all(|(vip, _)| *vip != address)
+        let mut of_atms = state.map(State::member_addresses).unwrap_or_default();
+        of_atms.extend(inputs.view.iter().flat_map(|view| &view.own));
+        !of_atms.contains(&address) && inputs.announced.iter().all(|(vip, _)| *vip != address)
     }
 
     /// Opens the TUN device through which health checks reach a server at a VIP.

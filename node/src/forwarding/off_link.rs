@@ -35,19 +35,10 @@ pub(crate) async fn find(node: &Node, dataplane: &Dataplane) -> Option<Finding> 
     if !atms.iter().any(|(name, _)| name == own) || node.fault().is_some() {
         return None;
     }
-    let members = node.state_machine.members();
     for (other, configured) in atms.into_iter().filter(|(name, _)| name != own) {
-        let id = members.iter().find(|(_, atm)| atm.name == other);
-        let Some(id) = id.map(|(id, _)| model::ids::NodeId(*id)) else {
-            continue;
-        };
         let addresses: Vec<IpAddr> = node.read(|state| {
-            let ifaces = state
-                .members()
-                .get(&id)
-                .into_iter()
-                .flat_map(|it| &it.ifaces);
-            ifaces.flat_map(|it| it.addresses.iter().copied()).collect()
+            let members = state.members().values().filter(|it| it.name == other);
+            members.flat_map(|it| it.addresses()).collect()
         });
         let mut shares_link = addresses.is_empty();
         for address in addresses.into_iter().chain([configured]) {

@@ -14,7 +14,6 @@ use model::Instant;
 use model::ha::beacon::Role;
 use model::ids::NodeId;
 use model::state::State;
-use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -86,14 +85,6 @@ impl Driver {
             self.keep_saving(to_save),
             self.keep_saving_epoch(),
         );
-    }
-
-    /// Returns the node IDs of all members, sorted.
-    fn members(&self) -> Vec<u64> {
-        let metrics = self.node.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let members = metrics.membership_config.nodes();
-        members.map(|(id, _)| *id).collect()
     }
 
     async fn keep_surveying(
@@ -185,12 +176,12 @@ impl Driver {
 
     /// Adds the latest beacons to `hearing`. Returns true if any has arrived since the start.
     fn listen(&self, hearing: &mut Hearing) -> bool {
-        let (node, members) = (&self.node, self.members());
+        let (node, members) = (&self.node, self.node.membership());
         let (heard, now) = (self.dataplane.engine().heard(), node.clock.now());
         let beacons = &heard.borrow().beacons;
         hearing.clear(|id| {
             // Just after the start, Raft has not published its members yet.
-            let has_left = !members.is_empty() && !members.contains(&id.0);
+            let has_left = members.nodes().count() > 0 && members.get_node(&id.0).is_none();
             has_left
                 || beacons
                     .get(&id)
@@ -279,8 +270,7 @@ impl Driver {
                     None => self.file.address(&atm.host),
                 };
                 let members = state.members().values().filter(|it| it.name == name);
-                let ifaces = members.flat_map(|member| &member.ifaces);
-                let reported = ifaces.flat_map(|iface| iface.addresses.iter().copied());
+                let reported = members.flat_map(|it| it.addresses());
                 reported.chain(configured).collect()
             });
             addresses.collect()

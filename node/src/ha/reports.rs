@@ -13,6 +13,7 @@ use tracing::{info, trace, warn};
 use super::driver::{Driver, Responder};
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
+use crate::timing::millis;
 
 #[derive(Default)]
 pub(super) struct Reporter {
@@ -171,8 +172,4 @@ fn trace_claim(timeline: Timeline) {
     let (applied_ns, table_ns) = (timeline.begun.as_nanos(), timeline.table.as_nanos());
     let (epoch, now_ns) = (timeline.epoch.0, timeline.claimed.as_nanos());
     trace!(target: "lease", epoch, applied_ns, table_ns, now_ns, "claimed");
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -622,19 +622,11 @@ impl HealthTask {
             self.judgement.request();
             return self.send_doubts(doubts);
         }
-        let leader = {
-            let metrics = self.node.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let leader = metrics.current_leader.filter(|id| *id != self.node.id.0);
-            leader.and_then(|id| {
-                let atm = metrics.membership_config.get_node(&id)?;
-                Some((id, atm.name.clone()))
-            })
-        };
-        let Some((leader, name)) = leader else {
+        let Some(leader) = self.node.raft.metrics().borrow_watched().current_leader else {
             return;
         };
-        let Some(other) = self.node.peers.named(&name) else {
+        // This ATM is not among the peers.
+        let Some(other) = self.node.peers.named(&self.node.name_of(NodeId(leader))) else {
             return;
         };
         self.scripts.forget_all_but(&self.live_runs());

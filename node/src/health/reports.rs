@@ -10,6 +10,7 @@ use prost::bytes::Bytes;
 use proto::peer::v1;
 
 use super::scripts::Statuses;
+use crate::timing::millis;
 
 /// A health report from another ATM.
 pub(super) struct PeerReport {
@@ -36,7 +37,7 @@ pub(super) fn to_wire(
             service: target.service,
             vip: target.vip.map(|vip| vip.to_string()).unwrap_or_default(),
             up: report.down.is_none(),
-            age_ms: u64::try_from(report.age.as_millis()).unwrap_or(u64::MAX),
+            age_ms: millis(report.age),
             agent_gone: report.down == Some(DownReason::AgentGone),
             not_started: matches!(report.down, Some(DownReason::NotStarted(_))),
             reason: report
@@ -51,7 +52,7 @@ pub(super) fn to_wire(
             service: target.service,
             vip: target.vip.map(|vip| vip.to_string()).unwrap_or_default(),
             primary: role == Role::Primary,
-            age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+            age_ms: millis(age),
         });
     let scripts = scripts
         .into_iter()

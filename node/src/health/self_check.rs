@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane_core::Loss;
-use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1::HelloResponse;
 
 use super::connections;
@@ -59,8 +58,7 @@ fn check_loss(node: &Node, dataplane: &Dataplane) {
 /// Checks that the other ATMs can call this one. If only its own calls worked, it would keep the
 /// leader lease, but get no node lease renewals, no reports of servers and no relayed commands.
 fn check_peer_port(node: &Node) {
-    let metrics = node.raft.server_metrics();
-    let voters = Vec::from_iter(metrics.borrow_watched().membership_config.voter_ids());
+    let voters = Vec::from_iter(node.membership().voter_ids());
     let is_closed = is_cut_off(node.id.0, &voters, &node.local.peer_table.statuses());
     let port = is_closed.then_some(node.peer_port);
     node.local.monitor.set(Kind::PeerPortClosed, port);

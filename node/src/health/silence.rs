@@ -98,9 +98,7 @@ fn beacon_senders(node: &Node, dataplane: &Dataplane) -> Vec<u64> {
 fn is_silent(node: &Node, silence: &Silence, atm: u64) -> bool {
     node.state_machine.read(|state| {
         let member = state.members().get(&NodeId(atm));
-        let ifaces = member.into_iter().flat_map(|member| &member.ifaces);
-        let mut addresses = ifaces.flat_map(|iface| &iface.addresses);
-        addresses.any(|address| silence.atms.contains(address))
+        member.is_some_and(|it| it.addresses().any(|own| silence.atms.contains(&own)))
     })
 }
 

@@ -8,6 +8,7 @@ use proto::peer::v1;
 use tracing::{info, warn};
 
 use crate::cluster::Node;
+use crate::timing::millis;
 
 /// Publishes the engine's current conflicts, and logs those that have begun or ended since
 /// `before`. The engine keeps a conflict for at least a minute, so none is missed.
@@ -54,8 +55,7 @@ fn describe(claimant: Claimant) -> String {
 
 fn convert(conflict: &Conflict, now: Instant, reported_by: &str) -> v1::Conflict {
     use v1::conflict::Claimant as Wire;
-    let ago =
-        |then: Instant| u64::try_from(now.saturating_since(then).as_millis()).unwrap_or(u64::MAX);
+    let ago = |then: Instant| millis(now.saturating_since(then));
     let (claimant, atm) = match conflict.claimant {
         Claimant::Foreign => (Wire::Foreign, String::new()),
         Claimant::Atm(address) => (Wire::Atm, address.to_string()),

@@ -10,6 +10,7 @@ use model::Instant;
 use proto::peer::v1;
 
 use crate::cluster::peer::local_node::{address_from, address_to};
+use crate::timing::millis;
 
 /// Writes `conditions` into a Hello response. `is_legacy` is true if the caller runs 0.1.0.
 pub(crate) fn write(
@@ -23,7 +24,7 @@ pub(crate) fn write(
         effect: it.kind.effect().name().to_owned(),
         subject: it.subject.clone(),
         is_suspected: it.status == Status::Suspected,
-        age_ms: u64::try_from(now.saturating_since(it.since).as_millis()).unwrap_or(u64::MAX),
+        age_ms: millis(now.saturating_since(it.since)),
         text: it.text.clone(),
         addresses: it.addresses.iter().map(address_to).collect(),
     };

@@ -25,6 +25,7 @@ use tracing::{info, warn};
 use super::{Atm, RoleMetrics, Vote, codec, voters};
 use crate::cluster::Node;
 use crate::cluster::rpc::channels;
+use crate::timing::millis;
 
 /// The capacity of the queue of received suspicions. Each of up to six peers resends its suspicion
 /// at least every [`RESEND_MAX`].
@@ -223,7 +224,7 @@ impl LeaderMonitor {
             info!(
                 leader = self.node.name_of(leader.id),
                 refused,
-                silent_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX),
+                silent_ms = millis(silence),
                 "the leader is suspected"
             );
         }

@@ -45,10 +45,7 @@ fn find_neighbours(node: &Node) -> Vec<(String, IpAddr)> {
     node.read(|state| {
         let members = state.members().values();
         let others = members.filter(|it| it.name != node.local.name && reached.contains(&it.name));
-        let addresses = others.flat_map(|member| {
-            let addresses = member.ifaces.iter().flat_map(|it| &it.addresses);
-            addresses.map(|it| (member.name.clone(), *it))
-        });
+        let addresses = others.flat_map(|atm| atm.addresses().map(|it| (atm.name.clone(), it)));
         addresses.collect()
     })
 }

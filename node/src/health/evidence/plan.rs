@@ -211,7 +211,7 @@ pub(super) fn needs_listeners(host: &conf::VirtualHost) -> bool {
 
 fn find_atm(state: &State, address: IpAddr) -> Option<String> {
     let mut members = state.members().values();
-    let found = members.find(|atm| atm.ifaces.iter().any(|it| it.addresses.contains(&address)));
+    let found = members.find(|atm| atm.addresses().any(|it| it == address));
     found.map(|atm| atm.name.clone())
 }
 
@@ -226,8 +226,8 @@ fn find_neighbours(state: &State, vip: IpAddr) -> Vec<(String, IpAddr)> {
     let members =
         members.filter(|it| state.ineligibility(&it.name) != Some(Ineligibility::Witness));
     let closest = members.filter_map(|member| {
-        let own = member.ifaces.iter().flat_map(|iface| &iface.addresses);
-        let (_, address) = own.filter_map(|it| Some((distance(it)?, *it))).min()?;
+        let own = member.addresses();
+        let (_, address) = own.filter_map(|it| Some((distance(&it)?, it))).min()?;
         Some((member.name.clone(), address))
     });
     closest.collect()

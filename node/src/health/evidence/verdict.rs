@@ -7,6 +7,7 @@ use proto::admin::v1::Evidence;
 use proto::admin::v1::evidence::State;
 
 use super::{Failure, Observation};
+use crate::timing::millis;
 
 /// Probes must fail for this long to prove an outage. By then the owner has looked for clients.
 const PROOF: Duration = Duration::from_secs(6);
@@ -51,7 +52,7 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
     let evidence = |state: State, (at, atm): (Instant, &str)| Evidence {
         state: state.into(),
         atm: atm.to_owned(),
-        age_ms: u64::try_from(now.saturating_since(at).as_millis()).unwrap_or(u64::MAX),
+        age_ms: millis(now.saturating_since(at)),
         ..Evidence::default()
     };
     let (handshake, passed) = (latest(|it| it.handshake), latest(|it| it.passed));

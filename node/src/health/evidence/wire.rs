@@ -9,9 +9,10 @@ use proto::peer::v1::endpoint_observation::Kind as WireKind;
 use super::{Arrival, Endpoint, Failure, Kind, Observation};
 use crate::cluster::peer::local_node::{address_from, address_to};
 use crate::health::reports::cut;
+use crate::timing::millis;
 
 pub(super) fn encode(endpoint: Endpoint, seen: Observation, now: Instant) -> EndpointObservation {
-    let age = |at: Instant| u64::try_from(now.saturating_since(at).as_millis()).unwrap_or(u64::MAX);
+    let age = |at: Instant| millis(now.saturating_since(at));
     let kind = match endpoint.kind {
         Kind::Tcp => WireKind::Tcp,
         Kind::Udp => WireKind::Udp,

@@ -28,6 +28,13 @@ pub struct MemberEntry {
     pub ifaces: Vec<IfaceEntry>,
 }
 
+impl MemberEntry {
+    /// Returns the member's own addresses on all of its interfaces.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.ifaces.iter().flat_map(|it| &it.addresses).copied()
+    }
+}
+
 /// A network interface on which a member forwards packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IfaceEntry {

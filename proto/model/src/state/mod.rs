@@ -336,8 +336,8 @@ impl State {
 
     /// Returns the addresses of all members' interfaces.
     pub fn member_addresses(&self) -> BTreeSet<IpAddr> {
-        let ifaces = self.members().values().flat_map(|it| &it.ifaces);
-        ifaces.flat_map(|it| &it.addresses).copied().collect()
+        let members = self.members().values();
+        members.flat_map(MemberEntry::addresses).collect()
     }
 
     /// Like [`Current::reached_by`], but also knows an ATM by the addresses of its interfaces.

@@ -385,10 +385,8 @@ impl Access {
                 let mut members = state.members().values();
                 is_configured(self.atms(state))
                     || is_configured(self.local.new_addresses.get())
-                    || members.any(|member| {
-                        let mut own = member.ifaces.iter().flat_map(|iface| &iface.addresses);
-                        is_other(&member.name) && own.any(|own| *own == address)
-                    })
+                    || members
+                        .any(|it| is_other(&it.name) && it.addresses().any(|own| own == address))
             })
     }
 
