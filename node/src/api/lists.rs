@@ -15,9 +15,8 @@ use model::state::State;
 use proto::admin::v1;
 use tonic::Status;
 
-use super::{Api, clients, convert, errors};
+use super::{clients, convert, errors};
 use crate::cluster::Node;
-use crate::forwarding::dataplane::Dataplane;
 
 /// The number of entries per response message. Looking up this many connections blocks the
 /// dataplane for about 50 microseconds.
@@ -69,10 +68,9 @@ impl EntryFilter {
 
 /// Lists the connections that this ATM forwards or, with `local`, the records in its replica.
 pub(super) async fn list_connections(
-    api: &Api,
+    node: &Arc<Node>,
     request: v1::ListConnectionsRequest,
 ) -> Result<Pages<v1::ListConnectionsResponse>, Status> {
-    let (node, dataplane) = (&api.node, &api.dataplane);
     let (state, _) = node.state_machine.state();
     let (service, server) = (request.service, &request.server);
     let wanted = EntryFilter::new(&state, (service, server), &request.client, request.limit)?;
@@ -86,10 +84,10 @@ pub(super) async fn list_connections(
         let records = state.connections().iter().map(|(key, it)| (key, it.server));
         records.filter(is_wanted).collect()
     } else {
-        scan_engine(api, &state, is_wanted).await?
+        scan_engine(node, &state, is_wanted).await?
     };
     if !request.states.is_empty() {
-        found = in_states(node, dataplane, &found, &request.states).await?;
+        found = in_states(node, &found, &request.states).await?;
     }
     let (token, limit) = (&request.page_token, wanted.limit);
     let total = found.len() as u64;
@@ -101,13 +99,12 @@ pub(super) async fn list_connections(
     };
     let first = stream::iter([Ok(empty.clone())]);
     let pages: Vec<Vec<_>> = found.chunks(PAGE).map(<[_]>::to_vec).collect();
-    let shared = Arc::new((Arc::clone(node), Arc::clone(dataplane), state));
+    let shared = Arc::new((Arc::clone(node), state));
     let pages = stream::iter(pages).then(move |page| {
         let (shared, mut response) = (Arc::clone(&shared), empty.clone());
         async move {
-            let (node, dataplane, state) = &*shared;
-            let keys = page.iter().map(|(key, _)| *key).collect();
-            let mut progress = progress(node, dataplane, keys).await.into_iter();
+            let (node, state) = &*shared;
+            let mut progress = progress(node, &page).await.into_iter();
             response.connections.extend(page.iter().filter_map(|entry| {
                 connection(state, &node.local.name, entry, progress.next().flatten())
             }));
@@ -120,18 +117,18 @@ pub(super) async fn list_connections(
 /// Returns the engine's connections to the addresses that this ATM serves, sorted. Includes
 /// unrecorded connections.
 async fn scan_engine(
-    api: &Api,
+    node: &Node,
     state: &State,
     is_wanted: impl Fn(&(ConnectionKey, ServerId)) -> bool,
 ) -> Result<Vec<(ConnectionKey, ServerId)>, Status> {
-    let (lease, services) = (api.node.own_lease(state), state.services().iter());
+    let (lease, services) = (node.own_lease(state), state.services().iter());
     let served: BTreeSet<VirtualServiceId> = services
         .filter(|(_, it)| state.leases().address_role(it.vip, lease) != AddressRole::None)
         .map(|(id, _)| *id)
         .collect();
     let (mut found, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
-        let engine = api.dataplane.engine();
+        let engine = &node.engine;
         let step = engine.read(move |forwarder, _| forwarder.list_connections(from, SCAN_STEP));
         let (mut entries, rest) = step.await.map_err(|it| errors::try_again(it.to_string()))?;
         entries.retain(|entry| served.contains(&entry.0.service) && is_wanted(entry));
@@ -151,7 +148,6 @@ async fn scan_engine(
 /// Returns the connections of `found` that are in one of `states`.
 async fn in_states(
     node: &Node,
-    dataplane: &Dataplane,
     found: &[(ConnectionKey, ServerId)],
     states: &[String],
 ) -> Result<Vec<(ConnectionKey, ServerId)>, Status> {
@@ -166,8 +162,7 @@ async fn in_states(
     }
     let mut kept = Vec::new();
     for page in found.chunks(PAGE) {
-        let keys = page.iter().map(|(key, _)| *key).collect();
-        let known = progress(node, dataplane, keys).await;
+        let known = progress(node, page).await;
         for (entry, progress) in page.iter().zip(known) {
             if progress.is_some_and(|it| states.iter().any(|state| state == it.state)) {
                 kept.push(*entry);
@@ -179,16 +174,12 @@ async fn in_states(
 
 /// Queries the dataplane for the state of the given connections. Returns an empty list on a backup,
 /// which sees no packets.
-async fn progress(
-    node: &Node,
-    dataplane: &Dataplane,
-    keys: Vec<ConnectionKey>,
-) -> Vec<Option<Progress>> {
+async fn progress(node: &Node, page: &[(ConnectionKey, ServerId)]) -> Vec<Option<Progress>> {
     if !node.is_forwarding() {
         return Vec::new();
     }
-    let engine = dataplane.engine();
-    engine.progress(keys).await.unwrap_or_default()
+    let keys = page.iter().map(|(key, _)| *key).collect();
+    node.engine.progress(keys).await.unwrap_or_default()
 }
 
 /// Lists the sticky clients with their servers.

@@ -102,7 +102,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<Self::ListConnectionsStream>, Status> {
         let api = self.api()?;
         let pages = match request.get_ref().local || relay::is_relayed(&request) {
-            true => lists::list_connections(api, request.into_inner()).await,
+            true => lists::list_connections(&api.node, request.into_inner()).await,
             false => shared_lists::merged(api, request.into_inner()).await,
         };
         pages.map(Response::new)
@@ -443,7 +443,7 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<Self::TraceStream>, Status> {
         let api = self.api()?;
         let decisions = match request.get_ref().local || relay::is_relayed(&request) {
-            true => trace::trace(&api.node, &api.dataplane, request.get_ref()).await,
+            true => trace::trace(&api.node, request.get_ref()).await,
             false => trace::trace_all(api, request.get_ref()).await,
         };
         decisions.map(Response::new)

@@ -34,7 +34,8 @@ pub(super) async fn merged(
         let pages = client.list_connections(request).await?;
         Ok(pages.map(StreamExt::boxed))
     };
-    let (limit, own) = (request.limit, lists::list_connections(api, request.clone()));
+    let own = lists::list_connections(&api.node, request.clone());
+    let limit = request.limit;
     let answers = fan_out.ask_forwarders(request, (Link::Own, PAGE_TIMEOUT), call, own);
     Ok(Merge::new(answers.await?, limit).into_pages())
 }

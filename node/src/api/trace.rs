@@ -16,7 +16,6 @@ use super::lists::Pages;
 use super::relay::{Client, READ_TIMEOUT};
 use super::{Api, clients, errors};
 use crate::cluster::Node;
-use crate::forwarding::dataplane::Dataplane;
 
 /// The response stream of `Trace`.
 pub(super) type Decisions = Pages<v1::TraceResponse>;
@@ -24,12 +23,11 @@ pub(super) type Decisions = Pages<v1::TraceResponse>;
 /// Traces the matching frames until the client disconnects or the engine stops.
 pub(super) async fn trace(
     node: &Arc<Node>,
-    dataplane: &Dataplane,
     request: &v1::TraceRequest,
 ) -> Result<Decisions, Status> {
     let (state, _) = node.state_machine.state();
     let filter = filter(&state, request)?;
-    let trace = dataplane.engine().trace(filter).await;
+    let trace = node.engine.trace(filter).await;
     let trace = trace.map_err(|error| match error {
         TraceError::TooMany => Status::resource_exhausted(error.to_string()),
         TraceError::Gone => errors::try_again(error.to_string()),
@@ -56,7 +54,7 @@ pub(super) async fn trace_all(api: &Api, request: &v1::TraceRequest) -> Result<D
     // Fail instead of falling back to a local trace on a backup, which would show no frames.
     let own = async {
         if node.read(|state| filter(state, request).map(|_| fan_out.is_forwarder(state)))? {
-            return trace(node, &api.dataplane, request).await;
+            return trace(node, request).await;
         }
         let why = "no forwarding ATM can be traced: it does not answer, or has too many traces";
         Err(errors::try_again(why))
