@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use dataplane::{Decision, Trace, TraceError, TraceFilter, Traced};
+use dataplane::{Decision, TraceError, TraceFilter, Traced};
 use futures_util::{StreamExt, stream};
 use model::state::State;
 use proto::admin::v1;
@@ -33,15 +33,21 @@ pub(super) async fn trace(
         TraceError::Gone => errors::try_again(error.to_string()),
     })?;
     let begun = Event::Started(node.local.name.clone());
-    let reader = TraceReader {
-        trace,
-        generation: state.generation(),
-        state: state.for_forwarding(),
-        node: Arc::clone(node),
-    };
-    let events = stream::unfold(reader, |mut reader| async move {
-        let event = reader.next().await?;
-        Some((event, reader))
+    let traced = stream::unfold(trace, |mut trace| async move {
+        let traced = trace.next().await?;
+        Some((traced, trace))
+    });
+    let (node, mut state) = (Arc::clone(node), state.for_forwarding());
+    let events = traced.map(move |traced| match traced {
+        Traced::Missed(missed) => Event::Missed(missed),
+        Traced::Decision(decision) => {
+            // Copy the state only when the configuration changes. Copying it for every frame
+            // would be too slow.
+            if node.state_machine.watch().borrow().generation != state.generation() {
+                state = node.state_machine.state().0.for_forwarding();
+            }
+            Event::Frame(Box::new(frame(&state, &decision, &node)))
+        }
     });
     let events = stream::iter([begun]).chain(events);
     let replies = events.map(|event| Ok(v1::TraceResponse { event: Some(event) }));
@@ -101,33 +107,6 @@ fn events_of(atm: String, decisions: Decisions) -> stream::BoxStream<'static, Ev
         Some((Event::SilentAtm(fan_out::silent(&atm, &why)), None))
     });
     events.boxed()
-}
-
-/// Reads a trace and resolves its service and server IDs to names.
-struct TraceReader {
-    trace: Trace,
-    /// The configuration version that `state` was copied at.
-    generation: u64,
-    state: State,
-    node: Arc<Node>,
-}
-
-impl TraceReader {
-    async fn next(&mut self) -> Option<Event> {
-        Some(match self.trace.next().await? {
-            Traced::Missed(missed) => Event::Missed(missed),
-            Traced::Decision(decision) => {
-                // Copy the state only when the configuration changes. Copying it for every frame
-                // would be too slow.
-                if self.node.state_machine.watch().borrow().generation != self.generation {
-                    let (state, _) = self.node.state_machine.state();
-                    self.generation = state.generation();
-                    self.state = state.for_forwarding();
-                }
-                Event::Frame(Box::new(frame(&self.state, &decision, &self.node)))
-            }
-        })
-    }
 }
 
 /// Builds the dataplane's filter from a request, resolving service names to their current IDs.
