@@ -129,11 +129,7 @@ pub(super) async fn forget_atm(
     let by = author(node, &request.comment)?;
     let name = atm_name(node, &request.name);
     let is_alone = node.serves_alone();
-    if is_alone {
-        check_local_revision(node, request.expected_revision)?;
-    } else {
-        check_revision(node, request.expected_revision).await?;
-    }
+    check_revision(node, request.expected_revision).await?;
     let (member, voters, is_pair, at) = {
         let metrics = node.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -225,15 +221,6 @@ async fn force_out(node: &Node, (member, name): (u64, &str), force: bool) -> Res
     removed.map_err(|_| Status::deadline_exceeded(late))?
 }
 
-/// Checks a request's `expected_revision` without a quorum. Zero skips the check.
-fn check_local_revision(node: &Node, expected: u64) -> Result<(), Status> {
-    if expected == 0 {
-        return Ok(());
-    }
-    let checked = node.read(|state| state.check_revision(expected));
-    checked.map_err(refused)
-}
-
 /// Lets this ATM take over by the tie-breaker, if `request` enables it and no quorum could commit
 /// that. The request is then applied to the fork, like any change while alone (ADR-0031).
 pub(super) async fn take_over_to_enable(
@@ -252,7 +239,10 @@ pub(super) async fn take_over_to_enable(
     };
     // A request that will be refused must cause no takeover.
     author(node, &request.comment)?;
-    check_local_revision(node, request.expected_revision)?;
+    if request.expected_revision != 0 {
+        let checked = node.read(|state| state.check_revision(request.expected_revision));
+        checked.map_err(refused)?;
+    }
     let take_over = async {
         let _enabling = node.local.enabling.lock().await;
         while !node.serves_alone() {
