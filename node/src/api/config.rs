@@ -72,28 +72,23 @@ pub(super) async fn apply_config(
             message.into(),
         ));
     }
-    let was_witness = |peer_addr: &PeerAddr| {
-        let bar = node.read(|state| state.ineligibility(&peer_addr.name));
-        bar == Some(Ineligibility::Witness) && !file.has_witness(&peer_addr.name)
-    };
-    let all = peer_addrs_of(file.atms(), node.peer_port).into_iter();
-    warnings.extend(all.filter(was_witness).map(|peer_addr| {
-        let name = peer_addr.name;
-        let what =
-            format!("{name} is no longer a witness: restart its atmd if it was started as one");
-        convert::general_warning("witness-after-restart", what)
-    }));
+    for (name, _) in file.atms() {
+        let bar = node.read(|state| state.ineligibility(&name));
+        if bar == Some(Ineligibility::Witness) && !file.has_witness(&name) {
+            let what =
+                format!("{name} is no longer a witness: restart its atmd if it was started as one");
+            warnings.push(convert::general_warning("witness-after-restart", what));
+        }
+    }
     warnings.extend(off_link_vips(node, dataplane, &file).await);
     warnings.extend(missing_programs(node, &file.config).await);
     warnings.extend(node.programs.refusals(&file.config).into_iter().map(|why| {
         let what = format!("{} will not use {why}", node.local.name);
         convert::general_warning("not-allowed", what)
     }));
-    let current = node.read(|state| {
-        state
-            .versions()
-            .last_key_value()
-            .map(|(number, version)| (*number, version.source.clone(), version.hosts.clone()))
+    let (current, is_same) = node.read(|state| match state.versions().last_key_value() {
+        Some((number, it)) => (*number, it.source == file.source && it.hosts == file.hosts),
+        None => (ConfigNumber(0), false),
     });
     let expected =
         (request.expected_version != 0).then_some(ConfigNumber(request.expected_version));
@@ -120,23 +115,20 @@ pub(super) async fn apply_config(
     if !members.is_empty() {
         warnings.extend(risks(node, &before, &after).await);
     }
-    if let Some((number, source, hosts)) = &current
-        && *source == file.source
-        && *hosts == file.hosts
+    if is_same
         // Do not skip an identical version while it is unconfirmed. Applying it again either
         // confirms it or extends its deadline.
         && node.read(|state| state.confirmed_commit().is_none())
-        && expected.is_none_or(|expected| expected == *number)
+        && expected.is_none_or(|expected| expected == current)
     {
         return Ok(v1::ApplyConfigResponse {
-            version: number.0,
+            version: current.0,
             warnings,
             unchanged: true,
             ..Default::default()
         });
     }
     if request.dry_run {
-        let (current, _, _) = current.unwrap_or_default();
         if let Some(expected) = expected.filter(|expected| *expected != current) {
             return Err(refused(Refusal::OtherVersion { expected, current }));
         }
