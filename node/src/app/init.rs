@@ -45,8 +45,7 @@ async fn supervise_child() -> io::Result<u8> {
     let child = Command::new(env::current_exe()?)
         .args(env::args_os().skip(1))
         .spawn()?;
-    let child = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    let child = child.ok_or_else(|| io::Error::other("the child has no number"))?;
+    let child = Pid::from_child(&child);
     let mut passing = tokio::task::JoinSet::new();
     for (number, mut arriving) in passed_on {
         passing.spawn(async move {

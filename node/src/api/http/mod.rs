@@ -11,7 +11,7 @@ mod metrics;
 mod server;
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -92,18 +92,14 @@ impl Web {
             .await?;
         let mut address = listener.local_addr().ok()?;
         if address.ip().is_unspecified() {
-            address.set_ip(self.own_address().unwrap_or(address.ip()));
+            let own = self.access.file.atm_address(&self.access.name);
+            address.set_ip(own.unwrap_or(address.ip()));
         }
         self.sessions.address.get_or_init(|| address);
         let serve_connection = |stream, from| Arc::clone(self).serve_connection(stream, from);
         let (rules, thread) = (&self.settings.access, &self.access.thread);
         let accept = async { server::accept(listener, rules, thread, serve_connection).await };
         tokio::join!(self.keep_certificate(address.ip()), accept).1
-    }
-
-    fn own_address(&self) -> Option<IpAddr> {
-        let mut atms = self.access.file.atms().into_iter();
-        atms.find_map(|(name, address)| (name == self.access.name).then_some(address))
     }
 
     async fn listen(&self, setting: &str, address: SocketAddr) -> Option<TcpListener> {
