@@ -85,13 +85,10 @@ pub(super) async fn explain_server(
 
     let latest = health.reasons.get(&CheckTarget::new(*id, HOST));
     let is_gone = latest.is_some_and(|(latest, _)| latest.down == Some(DownReason::AgentGone));
-    let whole = server_facts(
-        &server,
-        is_pinged(&state, &name),
-        is_gone,
-        (entry.address, route),
-        mac,
-    );
+    let config = state.current().map(|it| &it.config);
+    let is_pinged =
+        config.is_some_and(|all| all.servers.iter().any(|it| it.name == name && !it.noping));
+    let whole = server_facts(&server, is_pinged, is_gone, (entry.address, route), mac);
     let whole = with_others(whole, own_name, "", &others);
     let services = server.services.iter();
     let mut names: Vec<&str> = services.map(|service| service.name.as_str()).collect();
@@ -112,8 +109,10 @@ pub(super) async fn explain_server(
             &now.verdicts.by_service(),
         );
         let offer = server.services.iter().find(|offer| offer.name == service);
+        let has_check = |it: &conf::Service| it.name == service && it.agent != Agent::None;
+        let is_checked = config.is_some_and(|all| all.services.iter().any(has_check));
         let mut facts = match offer {
-            Some(offer) => service_facts(offer, is_checked(&state, service), &frames),
+            Some(offer) => service_facts(offer, is_checked, &frames),
             None => vec![fact(
                 service,
                 "weight",
@@ -201,22 +200,6 @@ fn fact(service: &str, what: &str, effect: Effect, text: impl Into<String>) -> v
         effect: effect.into(),
         text: text.into(),
     }
-}
-
-fn is_pinged(state: &State, name: &str) -> bool {
-    let mut servers = state
-        .current()
-        .into_iter()
-        .flat_map(|it| &it.config.servers);
-    servers.any(|it| it.name == name && !it.noping)
-}
-
-fn is_checked(state: &State, name: &str) -> bool {
-    let mut services = state
-        .current()
-        .into_iter()
-        .flat_map(|it| &it.config.services);
-    services.any(|it| it.name == name && it.agent != Agent::None)
 }
 
 /// Describes a disabled or draining admin state. Returns `None` if the admin state does not
