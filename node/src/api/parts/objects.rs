@@ -115,18 +115,11 @@ fn pool_from(pool: v1::PartPool) -> Result<Arc<PartPool>, String> {
 }
 
 fn server_from(server: v1::PartServer) -> Result<PartServer, String> {
-    let v1::PartServer {
-        addresses,
-        method,
-        weight,
-        drained,
-        ..
-    } = server;
     Ok(PartServer {
-        addresses: parse_all::<IpAddr, _>(&addresses, "an IP address")?,
-        method: one_of("method", &method, &ForwardingMethod::NAMES)?,
-        weight: narrow("weight", weight.unwrap_or(1))?,
-        is_drained: drained,
+        addresses: parse_all::<IpAddr, _>(&server.addresses, "an IP address")?,
+        method: one_of("method", &server.method, &ForwardingMethod::NAMES)?,
+        weight: narrow("weight", server.weight.unwrap_or(1))?,
+        is_drained: server.drained,
     })
 }
 
