@@ -47,12 +47,7 @@ pub(crate) async fn run_housekeeping(node: Arc<Node>, data: Arc<Mutex<DataDir>>)
         let (number, level) = node.read_group(|state| (state.config_number(), state.level()));
         let directory = {
             let mut data = data.lock();
-            if data
-                .member()
-                .is_some_and(|member| member.format_level != level)
-            {
-                block_in_place(|| save_level(&mut data, level));
-            }
+            save_level(&mut data, level);
             data.path().to_owned()
         };
         if saved != Some(number) && save_version(&node, directory).await {
@@ -115,10 +110,10 @@ async fn save_version(node: &Node, directory: PathBuf) -> bool {
 
 /// Saves the cluster's format level, so that an older atmd that cannot read it refuses to start.
 fn save_level(data: &mut DataDir, level: Level) {
-    let Some(member) = data.member().cloned() else {
+    let Some(member) = data.member().filter(|it| it.format_level != level).cloned() else {
         return;
     };
-    match data.set_member(member.at_level(level)) {
+    match block_in_place(|| data.set_member(member.at_level(level))) {
         Ok(()) => info!(%level, "format level of the group"),
         Err(error) => warn!(%error, "cannot save the group's format level"),
     }
