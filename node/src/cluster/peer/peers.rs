@@ -65,21 +65,26 @@ impl Peers {
             let known = before
                 .iter()
                 .find(|other| other.name == name && other.address == address);
-            let other = match (known, self.channels.to_peer(&address)) {
-                (Some(known), _) => known.clone(),
-                (None, Ok(channel)) => PeerClient {
-                    name,
-                    address,
-                    client: peer_client(channel),
-                },
-                (None, Err(error)) => {
-                    warn!(%error, name, address, "ignoring an ATM with an invalid address");
-                    continue;
+            match known
+                .cloned()
+                .map_or_else(|| self.client(&name, &address), Ok)
+            {
+                Ok(other) => peers.push(other),
+                Err(error) => {
+                    warn!(%error, name, address, "ignoring an ATM with an invalid address")
                 }
-            };
-            peers.push(other);
+            }
         }
         *self.list.lock() = peers.into();
+    }
+
+    /// Creates a client with a connection of its own, which opens on first use.
+    fn client(&self, name: &str, address: &str) -> Result<PeerClient, tonic::transport::Error> {
+        Ok(PeerClient {
+            name: name.to_owned(),
+            address: address.to_owned(),
+            client: peer_client(self.channels.to_peer(address)?),
+        })
     }
 
     /// Returns those of the future members `atms` that do not reply. The list stays as it is.
@@ -142,25 +147,14 @@ impl Peers {
         PeerAddr { name, address }: PeerAddr,
         request: v1::HelloRequest,
     ) -> Option<v1::HelloResponse> {
-        let client = peer_client(self.channels.to_peer(&address).ok()?);
-        let other = PeerClient {
-            name,
-            address,
-            client,
-        };
+        let other = self.client(&name, &address).ok()?;
         other.ask(request).await.ok()
     }
 
     /// Returns a client for the alternative address of an ATM whose address is changing.
     fn elsewhere(&self, other: &PeerClient) -> Option<PeerClient> {
         let address = self.channels.elsewhere(&other.name, &other.address)?;
-        let client = peer_client(self.channels.to_peer(&address).ok()?);
-        let name = other.name.clone();
-        Some(PeerClient {
-            name,
-            address,
-            client,
-        })
+        self.client(&other.name, &address).ok()
     }
 
     /// Returns true if the expected ATM responded, and if so records its address.
