@@ -217,12 +217,11 @@ impl LocalNode {
                     }
                 };
                 if !reply.group.is_empty() {
-                    check_level(&other, &reply)?;
+                    let level = check_level(&other, &reply)?;
                     if reply.leader != 0 {
                         data.note_group()?;
                     }
                     if reply.caller_node != 0 {
-                        let level = Level(u8::try_from(reply.format_level).unwrap_or(u8::MAX));
                         let member = Member::new(reply.caller_node, &reply.group, level);
                         return Ok(GroupEntry::Member(member));
                     }
@@ -379,8 +378,7 @@ impl LocalNode {
                     // The request also confirms to a moved ATM that the cluster expects it at its
                     // new address. A leader that was cut off may have been removed by force.
                     let replies = peers.hello(self, HelloPurpose::Query).await;
-                    let mut known = replies.iter().filter_map(|(_, it)| it.as_ref().ok());
-                    if known.any(|reply| self.is_removed(member, reply)) {
+                    if answers(&replies).any(|reply| self.is_removed(member, reply)) {
                         return BootstrapError::Left;
                     }
                     foreign = find_other_groups(member, replies);
@@ -441,17 +439,21 @@ impl LocalNode {
     }
 }
 
+/// Returns the responses of the peers that have answered.
+fn answers(replies: &HelloResults) -> impl Iterator<Item = &v1::HelloResponse> {
+    replies.iter().filter_map(|(_, reply)| reply.as_ref().ok())
+}
+
 /// Returns true if no peer knows this member and the peers that responded form a majority together
 /// with this ATM. A peer that did not respond might know it.
 fn is_unknown(member: &Member, replies: &HelloResults) -> bool {
-    let mut answers = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
-    let is_majority = 1 + answers.clone().count() > replies.len().div_ceil(2);
+    let is_majority = 1 + answers(replies).count() > replies.len().div_ceil(2);
     // Compare cluster IDs, because a cluster that was founded concurrently uses the same node IDs.
     let knows_member = |reply: &v1::HelloResponse| {
         reply.caller_node == member.node
             && (reply.group.is_empty() || reply.group == member.group())
     };
-    is_majority && !answers.any(knows_member)
+    is_majority && !answers(replies).any(knows_member)
 }
 
 /// Initializes Raft once a majority of all ATMs has joined the new cluster. At most one cluster can
@@ -465,15 +467,9 @@ pub(crate) async fn found(
 ) -> Result<(), BootstrapError> {
     let begun = tokio::time::Instant::now();
     loop {
-        let responses = peers
-            .hello(local_node, HelloPurpose::Query)
-            .await
-            .into_iter();
-        let ready = responses.filter(|(_, reply)| {
-            let reply = reply.as_ref();
-            reply.is_ok_and(|reply| reply.group == group)
-        });
-        if (ready.count() + 1) * 2 > atms {
+        let replies = peers.hello(local_node, HelloPurpose::Query).await;
+        let ready = answers(&replies).filter(|it| it.group == group).count();
+        if (ready + 1) * 2 > atms {
             break;
         }
         if begun.elapsed() > GIVE_UP {
@@ -488,10 +484,10 @@ pub(crate) async fn found(
     Ok(())
 }
 
-/// Checks that this version can read the format level of the peer's cluster.
-fn check_level(other: &PeerClient, reply: &v1::HelloResponse) -> Result<(), BootstrapError> {
+/// Returns the format level of the peer's cluster. Fails if this version cannot read it.
+fn check_level(other: &PeerClient, reply: &v1::HelloResponse) -> Result<Level, BootstrapError> {
     let level = Level(u8::try_from(reply.format_level).unwrap_or(u8::MAX));
-    level.check().map(drop).map_err(|source| {
+    level.check().map_err(|source| {
         let peer = other.name.clone();
         BootstrapError::Newer { peer, source }
     })
