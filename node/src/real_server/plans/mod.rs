@@ -16,8 +16,7 @@ use conf::ForwardingMethod;
 use dataplane::{Clock, Handle};
 use dataplane_core::ServerSockets;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
-use model::Instant;
-use model::ids::{ConfigNumber, ServerId};
+use model::ids::ServerId;
 use model::server::{Names, NodePlan, Presence, Resolved, ServerSpec, draining};
 use model::state::{Current, ServerEntry, State};
 use parking_lot::{Mutex, MutexGuard};
@@ -389,15 +388,7 @@ impl Servers {
             sends_from: dataplane.sends_from(),
             engine: dataplane.engine().clone(),
             session_slots: Arc::new(Semaphore::new(AGENTS_MAX)),
-            version: watch::Sender::new(InForce {
-                version: ConfigNumber(0),
-                generation: 0,
-                since: Instant::BOOT,
-                current: None,
-                by_tunnel: Arc::default(),
-                draining: Arc::default(),
-                leaving: Arc::from([]),
-            }),
+            version: watch::Sender::default(),
             revoked: watch::Sender::default(),
             stage: watch::Sender::default(),
             reports: Mutex::default(),

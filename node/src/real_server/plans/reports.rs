@@ -23,7 +23,7 @@ const ERROR_MAX: usize = 500;
 const COUNTERS_MAX: usize = 32;
 
 /// The configuration version in effect on this ATM, and what is still draining from earlier ones.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct InForce {
     pub(super) version: ConfigNumber,
     pub(super) generation: u64,

@@ -17,7 +17,7 @@ use super::sysctl::Setting;
 use crate::host::lock::{create_private, try_lock};
 
 /// The changes that must be undone to restore the host.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Journal {
     version: u32,
@@ -42,7 +42,7 @@ pub(super) struct Journal {
 }
 
 /// Identifies one network namespace during one boot.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Namespace {
     boot_id: String,
@@ -79,18 +79,10 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 impl Journal {
     /// Creates an empty journal for this boot and this thread's network namespace.
     pub(super) fn new(path: &Path) -> Result<Self, ServerRoleError> {
-        let host = Namespace::this().map_err(at(path))?;
         Ok(Self {
             version: VERSION,
-            host,
-            sysctls: Vec::new(),
-            addresses: Vec::new(),
-            tunnel: false,
-            tunnel_6in4: false,
-            raised_loopback: false,
-            table: false,
-            arp_table: false,
-            hairpin_routes: false,
+            host: Namespace::this().map_err(at(path))?,
+            ..Self::default()
         })
     }
 }
