@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use conf::Ports;
 use model::ids::ConfigNumber;
 use model::server::{Method, Names, NodePlan, ServerSpec, ServicePorts, VIPS_MAX};
+use proto::admin::v1 as admin;
 use proto::server::v1;
 use v1::server_config::Method as Wire;
 
@@ -61,6 +62,21 @@ pub(crate) fn names_from(names: v1::ServerNames) -> Result<Names, InvalidMessage
         host_names: names.host_names,
         addresses: addresses("names.addresses", &names.addresses, ADDRESSES_MAX)?,
     })
+}
+
+/// Converts the fields of a report that both the ATMs and the server show in their status.
+pub(super) fn report_to_status(report: &v1::FollowRequest) -> admin::ServerReport {
+    let counters = report.counters.iter();
+    admin::ServerReport {
+        from_file: report.config_version == 0,
+        config_version: report.config_version,
+        error: report.error.clone(),
+        software: report.software.clone(),
+        load_1m: report.load_1m,
+        connections: report.connections,
+        counters: counters.map(|it| (it.name.clone(), it.value)).collect(),
+        ..Default::default()
+    }
 }
 
 /// Encodes a plan. `sends_from` lists the source addresses of this ATM's packets.

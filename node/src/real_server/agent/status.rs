@@ -19,6 +19,8 @@ use tonic::codegen::http;
 use tonic::server::{Grpc, NamedService, UnaryService};
 use tonic_prost::ProstCodec;
 
+use crate::real_server::wire;
+
 /// One ATM's verdicts on this server.
 #[derive(Clone, Debug)]
 pub(super) struct Verdicts {
@@ -119,23 +121,12 @@ impl AgentState {
             Method::Direct => "direct",
             Method::Nat => "nat",
         };
-        let counters = self.report.counters.iter();
-        let report = admin::ServerReport {
-            from_file: self.report.config_version == 0,
-            config_version: self.report.config_version,
-            error: self.report.error.clone(),
-            software: self.report.software.clone(),
-            load_1m: self.report.load_1m,
-            connections: self.report.connections,
-            counters: counters.map(|it| (it.name.clone(), it.value)).collect(),
-            ..Default::default()
-        };
         let server = |(name, services): (&String, _)| admin::ServerStatus {
             name: name.clone(),
             address: part.address.to_string(),
             method: method.to_owned(),
             services,
-            report: Some(report.clone()),
+            report: Some(wire::report_to_status(&self.report)),
             ..Default::default()
         };
         by_server.into_iter().map(server).collect()

@@ -12,6 +12,8 @@ use model::state::Current;
 use proto::admin::v1 as admin;
 use proto::server::v1;
 
+use crate::real_server::wire;
+
 /// A report is stale after four missed reporting intervals.
 const STALE_AFTER: Duration = Duration::from_secs(20);
 
@@ -108,25 +110,15 @@ fn bounded(mut report: v1::FollowRequest) -> v1::FollowRequest {
 /// Converts a report for the status API.
 pub(super) fn to_status(latest: &AgentReport, now: Instant) -> admin::ServerReport {
     let (age, report) = (now.saturating_since(latest.at), &latest.report);
-    let counters = report
-        .counters
-        .iter()
-        .map(|counter| (counter.name.clone(), counter.value));
     admin::ServerReport {
         age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
         stale: age > STALE_AFTER,
-        from_file: report.config_version == 0,
-        config_version: report.config_version,
-        error: report.error.clone(),
-        load_1m: report.load_1m,
-        connections: report.connections,
-        counters: counters.collect(),
-        software: report.software.clone(),
         client_fault: report.client_fault.clone().map(|it| admin::ClientFault {
             address: it.address,
             port: it.port,
             text: it.text,
         }),
+        ..wire::report_to_status(report)
     }
 }
 
