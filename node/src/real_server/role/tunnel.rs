@@ -31,26 +31,19 @@ pub(super) async fn open(
     table: &NftTable,
 ) -> Result<TunnelEndpoint, ServerRoleError> {
     let kernel = in_kernel(plan, host)?;
-    let tun = match kernel {
-        Some(_) => None,
-        None => {
-            let tun = Tun::create(TUNNEL_DEVICE);
-            Some(tun.map_err(|source| ServerRoleError::NoTun { source })?)
-        }
+    let configure_devices = async {
+        prepare(names(kernel), plan, host)?;
+        host.install_rules(table, plan, kernel).await?;
+        names(kernel).iter().copied().try_for_each(set_up)
     };
-    prepare(names(kernel), plan, host)?;
-    host.install_rules(table, plan, kernel).await?;
-    for device in names(kernel) {
-        set_up(device)?;
+    if let Some(devices) = kernel {
+        configure_devices.await?;
+        return Ok(TunnelEndpoint::Kernel(devices));
     }
-    Ok(match (tun, kernel) {
-        (Some(tun), _) => {
-            let filter = Filter::new(&plan.vips, &plan.atms);
-            TunnelEndpoint::Process(Decapsulator::start(tun, plan.address, filter)?)
-        }
-        (None, Some(devices)) => TunnelEndpoint::Kernel(devices),
-        (None, None) => TunnelEndpoint::None,
-    })
+    let tun = Tun::create(TUNNEL_DEVICE).map_err(|source| ServerRoleError::NoTun { source })?;
+    configure_devices.await?;
+    let filter = Filter::new(&plan.vips, &plan.atms);
+    Decapsulator::start(tun, plan.address, filter).map(TunnelEndpoint::Process)
 }
 
 /// Creates all kernel tunnel devices that `plan` needs. Creates none if one type is unsupported.
