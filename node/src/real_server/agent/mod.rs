@@ -472,13 +472,9 @@ impl AgentTask {
             .chain(&self.file_atms)
             .map(|(_, address)| *address)
             .collect();
-        let followed = self.followed.keys().copied();
-        let gone: Vec<IpAddr> = followed.filter(|atm| !atms.contains(atm)).collect();
         let mut changed = false;
-        for atm in gone {
-            if let Some(client) = self.followed.remove(&atm) {
-                client.abort();
-            }
+        for (atm, client) in self.followed.extract_if(.., |atm, _| !atms.contains(atm)) {
+            client.abort();
             self.senders.remove(&atm);
             self.verdicts.remove(&atm);
             changed |= self.selector.disconnect(atm);
