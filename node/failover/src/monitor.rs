@@ -26,7 +26,7 @@ pub struct Finding {
     pub status: Status,
     /// See [`Condition::addresses`].
     pub addresses: BTreeSet<IpAddr>,
-    /// The time for which it must last, if that depends on the configuration. Until then a
+    /// The time for which it must last, so that the other ATMs can see it too. Until then a
     /// degradation is suspected, and any other kind is absent.
     pub grace: Duration,
 }

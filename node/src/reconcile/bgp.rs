@@ -20,8 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::uplink::{Uplink, UplinkState};
-use crate::cluster::monitor::Kind;
+use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::replica::StateWatch;
 use crate::cluster::{FloatingReached, Node};
 use crate::forwarding::firewall::Coverage;
@@ -50,6 +49,10 @@ const ERROR_KEPT_FOR: Duration = Duration::from_mins(5);
 const UNFIT_MIN: Duration = Duration::from_secs(30);
 const UNFIT_MAX: Duration = Duration::from_mins(10);
 
+/// The time for which another ATM must have had a default route that this one lacks. The sessions
+/// of a router that restarts come back at different times.
+const UPLINK_GRACE: Duration = Duration::from_secs(2);
+
 /// The reason why a connection has ended.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
@@ -77,8 +80,8 @@ pub(crate) struct Speaker {
     refusal: Option<Refusal>,
     /// The start of the current uninterrupted period of announcing routes.
     announced_since: Option<Instant>,
-    /// The default routes of IPv4 and IPv6.
-    uplinks: [Uplink; 2],
+    /// For IPv4 and IPv6, true once any ATM has had a default route from the routers.
+    had_uplink: [bool; 2],
 }
 
 /// Records that the routing daemon ended a session because of our routes. A backup sends no routes,
@@ -148,7 +151,7 @@ impl Speaker {
             last_error: None,
             refusal: None,
             announced_since: None,
-            uplinks: Default::default(),
+            had_uplink: [false; 2],
         }
     }
 
@@ -377,33 +380,32 @@ impl Speaker {
                     )
                 });
                 let defaults = session.default_routes();
-                let error = error.or(refusal).or(self.check_uplinks(defaults));
-                self.publish(proto::BGP_ESTABLISHED, error.unwrap_or_default(), defaults);
+                let fault = error.or(refusal).map(|why| Finding::new("", why));
+                let fault = fault.or(self.check_uplinks(defaults));
+                self.publish(proto::BGP_ESTABLISHED, fault, defaults);
             }
         }
     }
 
-    /// Compares this ATM's default routes of IPv4 and IPv6 with those of the other ATMs. Returns
-    /// this ATM's fault, if it has one.
-    fn check_uplinks(&mut self, own: [bool; 2]) -> Option<String> {
-        let (local, now) = (&self.node.local, self.node.clock.now());
+    /// Compares this ATM's default routes of IPv4 and IPv6 with those of the other ATMs. Not every
+    /// router sends one, so a missing route is a fault only while another ATM has it.
+    fn check_uplinks(&mut self, own: [bool; 2]) -> Option<Finding> {
+        let local = &self.node.local;
         let (statuses, mut fault, mut lost_by_all) = (local.peer_table.last_known(), None, None);
-        for (at, (version, uplink)) in [4, 6].into_iter().zip(&mut self.uplinks).enumerate() {
+        for (at, version) in [4, 6].into_iter().enumerate() {
             let mut sessions = statuses.iter().filter_map(|it| it.bgp.as_ref());
             let has_other = sessions.any(|it| [it.has_default_ipv4, it.has_default_ipv6][at]);
-            match uplink.observe(own[at], has_other, now) {
-                _ if self
-                    .addresses
-                    .all()
-                    .all(|it| it.is_ipv4() != (version == 4)) => {}
-                UplinkState::Usable => {}
-                UplinkState::Lost => {
-                    fault = Some(format!(
-                        "its routing daemon has no IPv{version} default route from the routers, \
-                         unlike another ATM's: check its BGP sessions with them"
-                    ));
-                }
-                UplinkState::LostByAll => lost_by_all = Some(version),
+            self.had_uplink[at] |= own[at] || has_other;
+            let is_of_version = |it: IpAddr| it.is_ipv4() == (version == 4);
+            let is_missing = !own[at] && self.addresses.all().any(is_of_version);
+            if is_missing && has_other {
+                let why = format!(
+                    "its routing daemon has no IPv{version} default route from the routers, \
+                     unlike another ATM's: check its BGP sessions with them"
+                );
+                fault = Some(Finding::new("", why).with_grace(UPLINK_GRACE));
+            } else if is_missing && self.had_uplink[at] {
+                lost_by_all = Some(version);
             }
         }
         local.monitor.set(Kind::UplinkLost, lost_by_all);
@@ -411,20 +413,21 @@ impl Speaker {
     }
 
     fn publish_down(&self, state: &str) {
-        self.publish(state, self.failure.clone(), [false; 2]);
+        let fault = (!self.failure.is_empty()).then(|| Finding::new("", &self.failure));
+        self.publish(state, fault, [false; 2]);
     }
 
-    /// Publishes the session in `status`. A non-empty `error` marks this ATM as unable to serve.
-    fn publish(&self, state: &str, error: String, default_routes: [bool; 2]) {
+    /// Publishes the session in `status`. A `fault` marks this ATM as unable to serve.
+    fn publish(&self, state: &str, fault: Option<Finding>, default_routes: [bool; 2]) {
         let [has_default_ipv4, has_default_ipv6] = default_routes;
         let local = &self.node.local;
-        let fault = (!error.is_empty()).then(|| error.clone());
-        local.monitor.set(Kind::BgpDown, fault);
+        local.monitor.observe(Kind::BgpDown, fault);
+        let error = local.monitor.conditions().text_of(Kind::BgpDown);
         local.set_bgp(Some(v1::BgpSession {
             state: state.to_owned(),
             peer: self.settings.peer.to_string(),
             routes: prefixes(self.announced.iter()),
-            error,
+            error: error.unwrap_or_default(),
             has_default_ipv4,
             has_default_ipv6,
         }));

@@ -8,7 +8,6 @@ pub(crate) mod floating;
 pub(crate) mod notify;
 pub(crate) mod rivals;
 pub(crate) mod standby;
-mod uplink;
 
 use dataplane::EngineSnapshot;
 use dataplane_core::Conflict;
