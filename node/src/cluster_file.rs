@@ -274,11 +274,7 @@ pub(crate) fn peer_addrs(state: &State, port: u16) -> Vec<PeerAddr> {
     let Some(current) = state.current() else {
         return Vec::new();
     };
-    let resolved = Resolved {
-        config: &current.config,
-        hosts: &current.hosts,
-    };
-    peer_addrs_of(resolved.atms(), port)
+    peer_addrs_of(current.resolved().atms(), port)
 }
 
 /// Pairs each ATM's name with the address of its Peer service.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use model::access::joining::HostRole;
-use model::server::{Names, Resolved};
+use model::server::Names;
 use proto::admin::v1::admin_service_server::AdminService as _;
 use proto::admin::v1::{AdmitHostRequest, AdmitHostResponse};
 use proto::join::v1::{self, join_service_server};
@@ -211,10 +211,7 @@ fn key_file(
 fn is_listed(node: &Node, who: &Identity) -> bool {
     node.read(|state| {
         state.current().is_some_and(|current| {
-            let version = Resolved {
-                config: &current.config,
-                hosts: &current.hosts,
-            };
+            let version = current.resolved();
             if who.role == Role::Peer {
                 return version.atms().iter().any(|(name, _)| who.is_named(name));
             }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conf::Document;
-use model::server::Resolved;
 use proto::admin::v1;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -58,10 +57,7 @@ impl AdminService {
             .api()
             .ok()
             .and_then(|api| api.node.read(|state| state.current().cloned()));
-        let before = current.as_ref().map_or(file.resolved(), |it| Resolved {
-            config: &it.config,
-            hosts: &it.hosts,
-        });
+        let before = current.as_ref().map_or(file.resolved(), |it| it.resolved());
         let own = host.addresses();
         let is_here = |(name, address): &(String, _)| *name == local.name && own.contains(address);
         if before.atms().iter().any(is_here) {

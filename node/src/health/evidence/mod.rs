@@ -64,17 +64,21 @@ enum Kind {
 }
 
 impl Endpoint {
+    const fn new(address: IpAddr, kind: Kind, port: u16) -> Self {
+        Self {
+            address,
+            kind,
+            port,
+        }
+    }
+
     fn is_floating_port(self) -> bool {
         self.kind == Kind::Floating && self.port != 0
     }
 
     /// Returns the same port at an ATM's `own` address.
     const fn on_atm(self, own: IpAddr) -> Self {
-        Self {
-            address: own,
-            kind: Kind::Atm,
-            port: self.port,
-        }
+        Self::new(own, Kind::Atm, self.port)
     }
 }
 

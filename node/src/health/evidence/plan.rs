@@ -75,12 +75,8 @@ impl PlannedService {
 
 impl PlannedAddress {
     pub(super) fn endpoints(&self, address: IpAddr) -> impl Iterator<Item = Endpoint> {
-        let kind = Kind::Floating;
-        self.ports.iter().map(move |&port| Endpoint {
-            address,
-            kind,
-            port,
-        })
+        let endpoint = move |port: &u16| Endpoint::new(address, Kind::Floating, *port);
+        self.ports.iter().map(endpoint)
     }
 }
 
@@ -264,13 +260,5 @@ fn plan_service(
             )
         }
     };
-    let address = entry.vip;
-    (
-        Endpoint {
-            address,
-            kind,
-            port,
-        },
-        method,
-    )
+    (Endpoint::new(entry.vip, kind, port), method)
 }

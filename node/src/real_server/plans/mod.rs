@@ -17,7 +17,7 @@ use dataplane::{Clock, Handle};
 use dataplane_core::ServerSockets;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use model::ids::ServerId;
-use model::server::{Names, NodePlan, Presence, Resolved, ServerSpec, draining};
+use model::server::{Names, NodePlan, Presence, ServerSpec, draining};
 use model::state::{Current, ServerEntry, State};
 use parking_lot::{Mutex, MutexGuard};
 use prost::bytes::Bytes;
@@ -180,13 +180,6 @@ fn certified(who: &Identity) -> Names {
     }
 }
 
-fn resolved(current: &Current) -> Resolved<'_> {
-    Resolved {
-        config: &current.config,
-        hosts: &current.hosts,
-    }
-}
-
 /// The ATM's side of one agent's connection.
 struct AgentSession {
     servers: Arc<Servers>,
@@ -290,7 +283,7 @@ impl AgentSession {
     fn plan(&mut self) -> Option<NodePlan> {
         let in_force = self.versions.borrow_and_update().clone();
         let (current, draining) = (in_force.current?, in_force.draining);
-        let version = resolved(&current);
+        let version = current.resolved();
         let leaving = in_force.leaving.iter().cloned();
         let plan = NodePlan {
             group: self.servers.group.to_vec(),
@@ -454,7 +447,7 @@ impl Servers {
     fn send_empty_plan(&self, names: &Names, why: String) -> Result<Response<Plans>, Status> {
         let mut versions = self.version.subscribe();
         let current = versions.borrow_and_update().current.clone();
-        let current = current.filter(|current| names.server(&resolved(current)).is_none());
+        let current = current.filter(|current| names.server(&current.resolved()).is_none());
         let current = current.ok_or_else(|| Status::permission_denied(why))?;
         let no_part = v1::FollowResponse {
             // Send only a hash, because knowing the cluster ID would authorize the host.
@@ -483,7 +476,7 @@ impl Servers {
     /// Returns the name and address of a server in the current version.
     fn find(&self, names: &Names) -> Option<(String, IpAddr)> {
         let current = self.version.borrow().current.clone()?;
-        let version = resolved(&current);
+        let version = current.resolved();
         let line = names.server(&version)?;
         Some((line.name.clone(), current.address(&line.host)?))
     }
@@ -544,7 +537,7 @@ impl Servers {
 
     /// Returns the cluster members that are no longer in the current configuration.
     fn leaving(&self, state: &State) -> Vec<(String, IpAddr)> {
-        let current = state.current().map(resolved);
+        let current = state.current().map(Current::resolved);
         let wanted = current.map(|version| version.atms()).unwrap_or_default();
         let members = self.machine.members().into_values();
         let members = members.filter_map(|atm| {

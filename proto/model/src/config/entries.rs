@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use conf::{Config, ForwardingMethod, HostAddr, Ports, Protocol};
 
+use super::names::Resolved;
 use crate::Prefix;
 use crate::ids::ConfigNumber;
 
@@ -42,6 +43,14 @@ pub struct Current {
 }
 
 impl Current {
+    /// Returns this version, including its parts, with the addresses of its host names.
+    pub fn resolved(&self) -> Resolved<'_> {
+        Resolved {
+            config: &self.config,
+            hosts: &self.hosts,
+        }
+    }
+
     /// Returns the address of `host` in this version.
     pub fn address(&self, host: &HostAddr) -> Option<IpAddr> {
         host.address(&self.hosts)

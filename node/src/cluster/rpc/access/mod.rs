@@ -20,7 +20,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::{BoxFuture, ready};
 use model::Prefix;
-use model::server::Resolved;
 use model::state::State;
 use parking_lot::Mutex;
 use tonic::body::Body;
@@ -394,11 +393,7 @@ impl Access {
         let Some(current) = state.current() else {
             return self.file.atms();
         };
-        let version = Resolved {
-            config: &current.config,
-            hosts: &current.hosts,
-        };
-        version.atms()
+        current.resolved().atms()
     }
 
     /// Returns true if `address` belongs to a configured server, or to a removed one that still has
