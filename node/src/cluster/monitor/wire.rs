@@ -3,28 +3,19 @@
 //! Version 0.1.0 has seven fields in place of the list. [`legacy`] converts them, and can go with
 //! format level 1.
 
-use std::time::Duration;
-
 use failover::condition::{Condition, Conditions, Effect, Kind, Status};
 use model::Instant;
 use proto::peer::v1;
 
 use crate::cluster::peer::local_node::{address_from, address_to};
-use crate::timing::millis;
 
 /// Writes `conditions` into a Hello response. `is_legacy` is true if the caller runs 0.1.0.
-pub(crate) fn write(
-    conditions: &Conditions,
-    now: Instant,
-    is_legacy: bool,
-    reply: &mut v1::HelloResponse,
-) {
+pub(crate) fn write(conditions: &Conditions, is_legacy: bool, reply: &mut v1::HelloResponse) {
     let encode = |it: &Condition| v1::Condition {
         kind: it.kind.name().to_owned(),
         effect: it.kind.effect().name().to_owned(),
         subject: it.subject.clone(),
         is_suspected: it.status == Status::Suspected,
-        age_ms: millis(now.saturating_since(it.since)),
         text: it.text.clone(),
         addresses: it.addresses.iter().map(address_to).collect(),
     };
@@ -34,9 +25,9 @@ pub(crate) fn write(
     }
 }
 
-/// Reads the conditions in a Hello response that has arrived at `now`. A kind from a newer version
-/// keeps its effect, except that an unknown degradation is only a warning.
-pub(crate) fn read_at(reply: &v1::HelloResponse, now: Instant) -> Conditions {
+/// Reads the conditions in a Hello response, which lack [`Condition::since`]. A kind from a newer
+/// version keeps its effect, except that an unknown degradation is only a warning.
+pub(crate) fn read(reply: &v1::HelloResponse) -> Conditions {
     let decode = |it: &v1::Condition| Condition {
         kind: Kind::from_name(&it.kind).unwrap_or_else(|| unknown_kind(&it.effect)),
         subject: it.subject.clone(),
@@ -44,17 +35,12 @@ pub(crate) fn read_at(reply: &v1::HelloResponse, now: Instant) -> Conditions {
             true => Status::Suspected,
             false => Status::Raised,
         },
-        since: now.saturating_sub(Duration::from_millis(it.age_ms)),
+        since: Instant::BOOT,
         text: it.text.clone(),
         addresses: it.addresses.iter().filter_map(address_from).collect(),
     };
     let listed = reply.conditions.iter().map(decode);
-    listed.chain(legacy::read(reply, now)).collect()
-}
-
-/// Like [`read_at`], for a caller that does not need [`Condition::since`].
-pub(crate) fn read(reply: &v1::HelloResponse) -> Conditions {
-    read_at(reply, Instant::BOOT)
+    listed.chain(legacy::read(reply)).collect()
 }
 
 fn unknown_kind(effect: &str) -> Kind {
@@ -120,7 +106,7 @@ mod legacy {
         reply.impaired_addresses = fitness.impaired.iter().map(address_to).collect();
     }
 
-    pub(super) fn read(reply: &v1::HelloResponse, since: Instant) -> Vec<Condition> {
+    pub(super) fn read(reply: &v1::HelloResponse) -> Vec<Condition> {
         let kind = |need: i32| {
             let known = NEEDS.iter().find(|it| i32::from(it.1) == need);
             known.map_or(Kind::UnknownFault, |it| it.0)
@@ -132,7 +118,7 @@ mod legacy {
                 kind,
                 subject: String::new(),
                 status,
-                since,
+                since: Instant::BOOT,
                 text: text.to_owned(),
                 addresses: addresses.collect(),
             }
@@ -178,16 +164,16 @@ mod tests {
     }
 
     #[test]
-    fn conditions_arrive_with_their_age() {
-        let (mut reply, now) = (Default::default(), Instant::BOOT + Duration::from_secs(9));
-        write(&sample(), now, false, &mut reply);
-        assert_eq!(read_at(&reply, now), sample());
+    fn conditions_arrive_as_they_were_sent() {
+        let mut reply = v1::HelloResponse::default();
+        write(&sample(), false, &mut reply);
+        assert_eq!(read(&reply), sample());
     }
 
     #[test]
     fn the_fields_of_the_first_release_have_the_same_effects() {
         let mut reply = v1::HelloResponse::default();
-        write(&sample(), Instant::BOOT, true, &mut reply);
+        write(&sample(), true, &mut reply);
         assert_eq!(reply.fault, "no-carrier has no carrier");
         assert_eq!(reply.vote_fault, "atm1 cannot vote: disk-fault");
         let summary = |it: Conditions| {
@@ -200,7 +186,7 @@ mod tests {
     #[test]
     fn a_kind_of_a_later_release_keeps_its_effect() {
         let mut reply = v1::HelloResponse::default();
-        write(&sample(), Instant::BOOT, false, &mut reply);
+        write(&sample(), false, &mut reply);
         for condition in &mut reply.conditions {
             condition.kind = "new".to_owned();
         }

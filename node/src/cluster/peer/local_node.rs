@@ -248,8 +248,7 @@ impl LocalNode {
         let shown = own.all().iter();
         let shown = shown.filter(|it| is_trusted || it.kind.prevents_takeover());
         let is_legacy = request.format_level <= Level::FIRST.0.into();
-        let now = self.monitor.now();
-        monitor::wire::write(&shown.cloned().collect(), now, is_legacy, reply);
+        monitor::wire::write(&shown.cloned().collect(), is_legacy, reply);
     }
 
     /// Sets or clears the damage that ended this ATM's previous membership. While it is set, this
