@@ -282,7 +282,7 @@ pub enum LogFormat {
 }
 
 /// The maximum number of interfaces on one ATM.
-const IFACES_MAX: usize = 16;
+pub(crate) const IFACES_MAX: usize = 16;
 
 /// Deserializes a list of strings and parses each as a `T`.
 fn parsed<'de, T, L, D>(from: D) -> Result<L, D::Error>

@@ -18,11 +18,11 @@ const HOST_NAMES_MAX: usize = 4;
 const ADDRESSES_MAX: usize = VIPS_MAX + 4096;
 
 /// The maximum number of source addresses accepted from an ATM. An ATM sends one per address
-/// family, and the rest is headroom for later releases.
-const SENDS_FROM_MAX: usize = 8;
+/// family and interface.
+const SENDS_FROM_MAX: usize = 2 * crate::settings::IFACES_MAX;
 
-/// The maximum number of ATMs in a plan.
-const ATMS_MAX: usize = conf::ATMS_MAX;
+/// The maximum number of ATMs in a plan: the configured ones, and the members that are leaving.
+const ATMS_MAX: usize = 2 * conf::ATMS_MAX;
 
 /// An error from decoding a message of the Plan service.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -250,6 +250,14 @@ mod tests {
     }
 
     #[test]
+    fn the_largest_cluster_can_replace_an_atm_and_use_all_interfaces() {
+        let mut sent = plan_to(&plan(), &[IpAddr::from([10, 2, 0, 1]); 32]);
+        sent.atms = vec![sent.atms[0].clone(); conf::ATMS_MAX + 1];
+        assert_eq!(sends_from(&sent).unwrap().len(), 32);
+        assert_eq!(plan_from(sent).unwrap().atms.len(), 8);
+    }
+
+    #[test]
     fn errors_name_the_invalid_field() {
         let mut wrong = plan_to(&plan(), &[]);
         wrong.server.as_mut().unwrap().method = 9;
@@ -259,10 +267,10 @@ mod tests {
         let error = plan_from(wrong).unwrap_err().to_string();
         assert_eq!(error, "server.vips: \"10.1.0\" is not an IP address");
         let mut wrong = plan_to(&plan(), &[]);
-        wrong.atms = vec![wrong.atms[0].clone(); 8];
+        wrong.atms = vec![wrong.atms[0].clone(); 15];
         assert!(matches!(
             plan_from(wrong),
-            Err(InvalidMessage::TooMany { count: 8, .. })
+            Err(InvalidMessage::TooMany { count: 15, .. })
         ));
     }
 }
