@@ -166,7 +166,9 @@ fn add_up(state: &State, answers: Vec<Answer<v1::GetCountersResponse>>) -> v1::G
             }
         }
         sum.by_interface.extend(answer.by_interface);
-        sum.floating.extend(answer.floating);
+        for (address, traffic) in answer.floating {
+            sum.floating.entry(address).or_default().include(&traffic);
+        }
     }
     let usage = Usage { parts };
     let total = usage.sum();
@@ -184,8 +186,13 @@ mod tests {
     fn counters_add_up_but_maxima_do_not() {
         let answer = |atm: &str, value: u64| {
             let names = ["transmit", "leader-silence-max-us"];
+            let traffic = v1::Traffic {
+                opened: value,
+                ..Default::default()
+            };
             let response = v1::GetCountersResponse {
                 counters: names.map(|name| (name.to_owned(), value)).into(),
+                floating: [("10.0.0.100".to_owned(), traffic)].into(),
                 by_service: vec![v1::ServiceCounter {
                     value,
                     ..Default::default()
@@ -199,6 +206,7 @@ mod tests {
         let sum = add_up(&State::default(), answers);
         assert_eq!(Vec::from_iter(sum.counters.into_values()), [5, 7]);
         assert_eq!((sum.by_service.len(), sum.by_service[0].value), (1, 7));
+        assert_eq!(sum.floating["10.0.0.100"].opened, 7);
         assert_eq!((sum.shares.len(), &*sum.shares[2].error), (3, "why"));
     }
 }
