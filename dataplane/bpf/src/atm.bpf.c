@@ -756,6 +756,14 @@ INLINE void count_floating(struct __sk_buff *skb, struct work *work)
 		traffic->syns += tcp->syn && !tcp->ack;
 }
 
+// Returns true for the common protocols in which user space finds nothing of interest, unless a
+// packet has one of its addresses. linux/in.h lacks the numbers of OSPF and VRRP.
+INLINE bool may_bypass(__u8 protocol)
+{
+	return protocol == IPPROTO_TCP || protocol == IPPROTO_UDP || protocol == IPPROTO_GRE ||
+	       protocol == IPPROTO_ESP || protocol == 89 || protocol == 112;
+}
+
 // Returns true if user space would certainly leave this frame to the host, without updating any
 // state. This mirrors `Forwarder::classify`.
 INLINE bool is_for_host(struct __sk_buff *skb, struct work *work, volatile struct shared *shared)
@@ -766,14 +774,12 @@ INLINE bool is_for_host(struct __sk_buff *skb, struct work *work, volatile struc
 	if (!shared->roles || skb_load_bytes(skb, 0, work->in.link, ETH_HLEN + sizeof(*v4)))
 		return false;
 	if (work->in.type == swap16(ETH_P_IP)) {
-		if ((v4->protocol != IPPROTO_TCP && v4->protocol != IPPROTO_UDP) ||
-		    v4->frag_off & ~swap16(DONT_FRAGMENT))
+		if (!may_bypass(v4->protocol) || v4->frag_off & ~swap16(DONT_FRAGMENT))
 			return false;
 		from = roles_of(work, &v4->saddr, false);
 		to = roles_of(work, &v4->daddr, false);
 	} else {
-		if (work->in.type != swap16(ETH_P_IPV6) ||
-		    (v6->nexthdr != IPPROTO_TCP && v6->nexthdr != IPPROTO_UDP) ||
+		if (work->in.type != swap16(ETH_P_IPV6) || !may_bypass(v6->nexthdr) ||
 		    skb_load_bytes(skb, ETH_HLEN, &work->in.v6.ip, sizeof(*v6)))
 			return false;
 		from = roles_of(work, &v6->saddr, true);

@@ -30,7 +30,7 @@ pub(crate) struct Roles {
 /// The traffic of a floating address since this ATM got it. Bytes include the IP header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FloatingTraffic {
-    /// TCP and UDP only.
+    /// Without ICMP and fragments.
     pub packets_in: u64,
     pub bytes_in: u64,
     pub packets_out: u64,

@@ -20,12 +20,13 @@ fn syn(from: Ipv4Addr, to: Ipv4Addr) -> Packet {
 }
 
 #[test]
-fn only_whole_tcp_and_udp_packets_of_the_host_bypass_the_forwarder() {
+fn only_whole_packets_of_the_host_bypass_the_forwarder() {
     if !KernelOracle::is_there() {
         return;
     }
     let mut rig = Rig::active6();
     let udp = || Packet::udp((CLIENT, 1), (ATM_ADDRESS, 53), b"a query!");
+    let raw = |to, protocol| Packet::new(CLIENT, to, protocol, vec![0; 32]);
     let routed = Ipv4Addr::new(172, 17, 0, 2);
     let ping = Packet::icmp(CLIENT, ATM_ADDRESS, 8, 0, [0; 4], b"ping");
     let tunnel = syn(CLIENT, VIP).in_tunnel(SERVERS[0], ATM_ADDRESS, 1);
@@ -42,6 +43,9 @@ fn only_whole_tcp_and_udp_packets_of_the_host_bypass_the_forwarder() {
             false,
         ),
         ("a last fragment", udp().with(|p| p.fragment = 3), false),
+        ("IPsec", raw(ATM_ADDRESS, 50), true),
+        ("IPsec to a VIP", raw(VIP, 50), false),
+        ("VRRP", raw(Ipv4Addr::new(224, 0, 0, 18), 112), true),
         ("ICMP", ping, false),
         ("a tunnel", tunnel, false),
     ] {
@@ -70,6 +74,8 @@ fn a_floating_address_is_bypassed_only_under_the_lease_and_without_services() {
     rig.lease(1, at(1000));
     assert!(rig.bypasses(&plain));
     assert!(!rig.bypasses(&mixed));
+    let ipsec = Packet::new(CLIENT, FLOATING, 50, vec![0; 32]);
+    assert!(rig.bypasses(&ipsec.frame(ROUTER, ATM)));
     rig.now = at(1000);
     assert!(!rig.bypasses(&plain), "the lease has expired");
     rig.install(table());
