@@ -395,6 +395,12 @@ impl Handle {
         self.shared.offload.kernel.clone()
     }
 
+    /// Takes the sample of the handshakes with floating addresses. Only the fast path has one.
+    pub fn take_handshakes(&self, now: Instant) -> Vec<dataplane_bpf::Handshake> {
+        let kernel = self.shared.offload.kernel.as_ref();
+        kernel.map_or_else(Vec::new, |it| it.take_handshakes(now.as_nanos()))
+    }
+
     /// Returns how many frames the egress gate has dropped, or `None` without a gate.
     pub fn gate_dropped(&self) -> Option<u64> {
         Some(self.shared.offload.kernel.as_ref()?.dropped())

@@ -30,6 +30,7 @@ mod wake;
 mod who_has;
 
 pub use clock::{Clock, SystemClock, boottime};
+pub use dataplane_bpf::Handshake;
 pub use dataplane_core::{IfaceId, MacAddr};
 pub use engine::{EngineExit, EngineSnapshot, IfaceCounters};
 pub use events::{EventSender, SyncEvent, SyncEvents, queue as event_queue};

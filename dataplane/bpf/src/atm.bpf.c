@@ -203,6 +203,18 @@ struct floating {
 	__u64 syns;
 };
 
+// A sampled TCP handshake with a floating address. The layout must match `Kernel::take_handshakes`.
+#define HANDSHAKES 32
+enum { UNUSED, REQUESTED, ACKNOWLEDGED, SERVED };
+struct handshake {
+	__u32 address[4], client[4];
+	__u16 port, client_port;
+	__u32 state;
+	__u64 first_syn_at, last_syn_at;
+};
+// A client's next SYN replaces its unanswered one after this long. TCP retransmits after 1 s.
+#define HANDSHAKE_NS 900000000ull
+
 // The frames that went to user space in a round, and in the one before.
 struct backlog {
 	__u32 round, current, previous;
@@ -232,6 +244,8 @@ SEC("maps") struct map atm_offsets = { BPF_MAP_TYPE_ARRAY, 4, 4, 1, 0 };
 SEC("maps") struct map atm_roles = { BPF_MAP_TYPE_HASH, 16, 4, 1 << 16, BPF_F_NO_PREALLOC };
 // The traffic of each address whose only role is FLOATING.
 SEC("maps") struct map atm_floating = { BPF_MAP_TYPE_PERCPU_HASH, 16, sizeof(struct floating), 4096, BPF_F_NO_PREALLOC };
+// Indexed by a hash of both addresses. An entry stays until user space takes it.
+SEC("maps") struct map atm_handshakes = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct handshake), HANDSHAKES, 0 };
 SEC("maps") struct map atm_bypassed = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct bypassed), BYPASS_INTERFACES, 0 };
 // Indexed by a hash of the destination address, protocol and port.
 SEC("maps") struct map atm_backlogs = {
@@ -741,6 +755,43 @@ INLINE void count_frame(struct __sk_buff *skb, struct volume *volume)
 	volume->bytes += skb->len - ETH_HLEN;
 }
 
+// Takes the last words of both addresses, and space for the index.
+INLINE struct handshake *find_handshake(__u32 address, __u32 client, __u32 *index)
+{
+	*index = hash_word(address, client) % HANDSHAKES;
+	return map_lookup_elem(&atm_handshakes, index);
+}
+
+// Follows a client's segment before the host's firewall sees it (ADR-0046). A busy address only
+// reads its entries. CPUs may overwrite each other's, which spoils one sample.
+INLINE void sample_request(struct work *work, const struct tcphdr *tcp, bool is_ipv6)
+{
+	const __u32 *source6 = (const void *)&work->in.v6.ip.saddr;
+	const __u32 client = is_ipv6 ? source6[3] : work->in.v4.ip.saddr;
+	struct handshake *entry = find_handshake(work->address[3], client, &work->index);
+	if (!entry || (entry->state != UNUSED && (entry->state != REQUESTED || entry->client[3] != client)))
+		return;
+	if (!tcp->syn) {
+		if (entry->state == REQUESTED && entry->client_port == tcp->source)
+			entry->state = ACKNOWLEDGED;
+		return;
+	}
+	const __u64 now = ktime_get_boot_ns();
+	if (tcp->ack || now < entry->last_syn_at + HANDSHAKE_NS)
+		return;
+	copy(entry->address, work->address, 16);
+	// An IPv4 client has the same prefix as the address.
+	copy(entry->client, work->address, 12);
+	if (is_ipv6)
+		copy(entry->client, source6, 12);
+	entry->client[3] = client;
+	entry->port = tcp->dest;
+	entry->client_port = tcp->source;
+	entry->first_syn_at = entry->first_syn_at ?: now;
+	entry->last_syn_at = now;
+	entry->state = REQUESTED;
+}
+
 // Counts a frame that the host receives at the floating address in `work->address`.
 INLINE void count_floating(struct __sk_buff *skb, struct work *work)
 {
@@ -752,8 +803,10 @@ INLINE void count_floating(struct __sk_buff *skb, struct work *work)
 	const __u8 protocol = is_ipv6 ? work->in.v6.ip.nexthdr : work->in.v4.ip.protocol;
 	const __u32 transport = ETH_HLEN + (is_ipv6 ? 40 : work->in.v4.ip.ihl * 4);
 	const struct tcphdr *tcp = &work->out.v6.transport.tcp;
-	if (protocol == IPPROTO_TCP && !skb_load_bytes(skb, transport, (void *)tcp, sizeof(*tcp)))
-		traffic->syns += tcp->syn && !tcp->ack;
+	if (protocol != IPPROTO_TCP || skb_load_bytes(skb, transport, (void *)tcp, sizeof(*tcp)))
+		return;
+	traffic->syns += tcp->syn && !tcp->ack;
+	sample_request(work, tcp, is_ipv6);
 }
 
 // Returns true for the common protocols in which user space finds nothing of interest, unless a
@@ -994,6 +1047,28 @@ INLINE bool names_floating(struct __sk_buff *skb, bool has_lease)
 	       is_fenced(skb, source, has_lease);
 }
 
+// Marks a sampled client as served once the host sends it data or a FIN, which no forged segment
+// brings about. This overwrites `source`, and overlooks segments with IP options.
+INLINE void sample_reply(struct __sk_buff *skb, struct source *source)
+{
+	const bool is_ipv6 = skb->protocol == swap16(ETH_P_IPV6);
+	const __u32 address = source->address[3];
+	// The TCP header follows the destination address.
+	struct {
+		__u32 client;
+		__u16 port, client_port;
+	} *ends = (void *)source->address;
+	const __u32 transport = is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr);
+	load_network(skb, transport - 4, ends, sizeof(*ends));
+	struct handshake *entry = find_handshake(address, ends->client, &source->prefix_len);
+	if (!entry || entry->state != ACKNOWLEDGED || entry->client[3] != ends->client ||
+	    entry->port != ends->port || entry->client_port != ends->client_port)
+		return;
+	__u32 *flags = &source->address[3];
+	if (load_network(skb, transport + 12, flags, 4) && *flags & (TCP_FLAG_PSH | TCP_FLAG_FIN))
+		entry->state = SERVED;
+}
+
 // Counts a frame that the host sends from a floating address.
 INLINE void count_reply(struct __sk_buff *skb)
 {
@@ -1006,8 +1081,10 @@ INLINE void count_reply(struct __sk_buff *skb)
 	else if (skb->protocol == swap16(ETH_P_IPV6))
 		load_network(skb, offsetof(struct ipv6hdr, saddr), source->address, 16);
 	struct floating *traffic = map_lookup_elem(&atm_floating, source->address);
-	if (traffic)
-		count_frame(skb, &traffic->out);
+	if (!traffic)
+		return;
+	count_frame(skb, &traffic->out);
+	sample_reply(skb, source);
 }
 
 // Runs at the tc egress hook, even after atmd has exited. While the lease is valid, it drops only

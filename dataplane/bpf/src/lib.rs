@@ -10,6 +10,7 @@
 
 mod bypass;
 mod fence;
+mod handshakes;
 mod homes;
 mod shared;
 
@@ -32,6 +33,7 @@ use parking_lot::Mutex;
 
 pub use bypass::{Bypassed, FloatingTraffic};
 pub use fence::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey};
+pub use handshakes::Handshake;
 pub use homes::ReportBytes;
 use shared::{SharedField, SharedPage};
 
@@ -91,6 +93,7 @@ pub struct Kernel {
     offsets: Mutex<Array<MapData, u32>>,
     fenced: Mutex<fence::FenceMap>,
     roles: Mutex<bypass::Roles>,
+    handshakes: Mutex<handshakes::HandshakeMap>,
     bypassed: PerCpuArray<MapData, [u64; 3]>,
     homes: Option<homes::Homes>,
     shared: SharedPage,
@@ -164,6 +167,7 @@ impl Kernel {
         let traffic = map("atm_floating")?.try_into().map_err(flatten_error)?;
         Ok(Self {
             roles: Mutex::new(bypass::Roles::new(roles, traffic)),
+            handshakes: Mutex::new(map("atm_handshakes")?.try_into().map_err(flatten_error)?),
             bypassed: map("atm_bypassed")?.try_into().map_err(flatten_error)?,
             current: Mutex::new(current),
             entries: Mutex::new(entries),

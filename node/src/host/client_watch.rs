@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
 use conf::Prefix;
+use dataplane::Handshake;
 
 use super::Host;
 use super::tcp_sockets::{self, SOCKETS_MAX, TcpSocket};
@@ -35,6 +36,17 @@ struct Connection {
     client_port: u16,
 }
 
+impl Connection {
+    fn new(address: SocketAddr, client: SocketAddr) -> Self {
+        Self {
+            address: address.ip().to_canonical(),
+            client: client.ip(),
+            port: address.port(),
+            client_port: client.port(),
+        }
+    }
+}
+
 /// The connections of remote clients to this host's addresses, at one time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sample {
@@ -44,6 +56,9 @@ pub(crate) struct Sample {
     stalled: BTreeSet<Connection>,
     /// The connections that no program has accepted yet, including those of near clients.
     queued: BTreeSet<Connection>,
+    /// The handshakes at the interface since the previous sample.
+    served: BTreeSet<Connection>,
+    unanswered: BTreeSet<Connection>,
 }
 
 impl Sample {
@@ -54,12 +69,9 @@ impl Sample {
             return Self::default();
         }
         let select_outside = |sockets: &[TcpSocket], near: &[Prefix]| {
-            let all = sockets.iter().map(|it| Connection {
-                address: it.address.ip().to_canonical(),
-                client: it.peer.ip(),
-                port: it.address.port(),
-                client_port: it.peer.port(),
-            });
+            let all = sockets
+                .iter()
+                .map(|it| Connection::new(it.address, it.peer));
             let is_remote = |client| !near.iter().any(|it| it.contains(client));
             all.filter(|it| addresses.contains(&it.address) && is_remote(it.client))
                 .collect()
@@ -78,12 +90,22 @@ impl Sample {
             stuck: select_outside(&stuck, near),
             stalled: select_outside(&stalled, near),
             queued: select_outside(&queued, &[]),
+            ..Self::default()
         }
+    }
+
+    pub(crate) fn add(&mut self, handshake: Handshake) {
+        let connection = Connection::new(handshake.address, handshake.client);
+        match handshake.is_served {
+            true => self.served.insert(connection),
+            false => self.unanswered.insert(connection),
+        };
     }
 
     /// Returns the address and the client of each connection that has completed its handshake.
     pub(crate) fn clients(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
-        self.completed.iter().map(|it| (it.address, it.client))
+        let all = self.completed.union(&self.served);
+        all.map(|it| (it.address, it.client))
     }
 }
 
@@ -152,17 +174,18 @@ impl ClientWatch {
     /// Takes the next sample. `was_served` is true for clients that another host has served.
     pub(crate) fn update(&mut self, sample: Sample, was_served: impl Fn(IpAddr) -> bool) {
         let opened = &sample.completed - &self.before.completed;
-        for it in opened.iter().take(KNOWN_MAX) {
+        for it in opened.union(&sample.served).take(KNOWN_MAX) {
             if !self.known.contains(&it.client) {
                 self.known.push_front(it.client);
             }
         }
         self.known.truncate(KNOWN_MAX);
         let fault = |symptom| move |example| ClientFault { example, symptom };
-        let working = BTreeSet::from_iter(opened.iter().map(|it| it.address));
+        let working = BTreeSet::from_iter(opened.union(&sample.served).map(|it| it.address));
         let is_known = |client| self.known.contains(&client) || was_served(client);
         let mut stuck = sample.stuck.difference(&self.before.stuck).copied();
         let stuck = stuck.find(|it| !working.contains(&it.address) && is_known(it.client));
+        let stuck = stuck.or(self.find_unanswered(&sample, &working, &was_served));
         let queued = sample.queued.intersection(&self.before.queued).next();
         let found = (queued.copied().map(fault(Symptom::Queued)))
             .or(stuck.map(fault(Symptom::Stuck)))
@@ -179,6 +202,25 @@ impl ClientWatch {
         self.fault = (found.map(|it| (it, FAULT_SAMPLES)))
             .or(earlier.map(|(fault, left)| (fault, left - 1)));
         (self.before, self.opened) = (sample, opened);
+    }
+
+    /// Looks for an address at which two known clients get no reply, and none is served. A client
+    /// that fails while others are served has probably been banned, and is forgotten.
+    fn find_unanswered(
+        &mut self,
+        sample: &Sample,
+        working: &BTreeSet<IpAddr>,
+        was_served: impl Fn(IpAddr) -> bool,
+    ) -> Option<Connection> {
+        let all = sample.unanswered.iter().copied();
+        let (banned, mut failing): (Vec<_>, Vec<_>) =
+            all.partition(|it| working.contains(&it.address));
+        self.known
+            .retain(|client| banned.iter().all(|it| it.client != *client));
+        let is_new = self.known.is_empty();
+        failing.retain(|it| self.known.contains(&it.client) || (is_new && was_served(it.client)));
+        let pair = failing.windows(2).find(|it| it[0].address == it[1].address);
+        pair.map(|it| it[0])
     }
 
     /// Looks for an address at which all connections that were new in the previous sample have
@@ -200,7 +242,8 @@ mod tests {
 
     /// Returns whether there is a fault after the `samples`, which slashes separate. Each word is a
     /// connection: its client's number, a letter for its port, and `?` if it is stuck, `!` if it
-    /// has stalled or `.` if it is queued. Client 1 was served before.
+    /// has stalled or `.` if it is queued. `+` and `-` mark a served and an unanswered handshake
+    /// at the interface. Client 1 was served before.
     fn has_fault(samples: &str) -> bool {
         let mut watch = ClientWatch::default();
         for words in samples.split('/') {
@@ -214,6 +257,8 @@ mod tests {
                 };
                 match word.get(2) {
                     Some(b'?') => sample.stuck.insert(connection),
+                    Some(b'+') => sample.served.insert(connection),
+                    Some(b'-') => sample.unanswered.insert(connection),
                     Some(b'.') => sample.queued.insert(connection),
                     _ => sample.completed.insert(connection),
                 };
@@ -235,6 +280,12 @@ mod tests {
             ("a flood beside clients", "9a / 8a 9a 1a? 2a?", false),
             ("a pause between attempts", "1a? / 1a? / 1a?", true),
             ("left over from an outage", "1a? / 1a? / 1a? / 1a?", false),
+            ("a client with short connections", "9a+ / 9b?", true),
+            ("a firewall", "8a+ 9a+ / 8b- 9b-", true),
+            ("its repair", "8a+ 9a+ / 8b- 9b- / 8c+", false),
+            ("a scan", "9a+ / 2a- 3a- 4a-", false),
+            ("one ban", "8a+ 9a+ / 8b-", false),
+            ("two bans", "1a+ 8a+ / 1b- 9a+ / 1c- 8b-", false),
             ("a repair", "1a? / 1a? 1b", false),
         ] {
             assert_eq!(has_fault(samples), is_failing, "{what}");

@@ -2,13 +2,15 @@
 //! miss, while clients are still served (ADR-0046).
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::mpsc::{self, TryRecvError};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
 use std::time::Duration;
 
 use chaos_tests::nemesis::{Fault, GrayFault};
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{AddressFamily, SocketType, bind, connect, socket};
 
-use crate::common::require_lab;
+use crate::common::{ensure, require_lab, retry};
 use crate::fixture::{Spec, TestCluster};
 use crate::forwarding::replies::nat_spec;
 use crate::forwarding::scenarios::{Family, Path};
@@ -154,6 +156,71 @@ fn an_owner_without_a_route_to_its_clients_gives_way_but_not_for_a_ban() {
     let (owner, backup) = cluster.active_and_backup();
     cluster.exec_line(&backup, &delete);
     assert_eq!(cluster.wait_for_successor(&owner), backup);
+}
+
+/// Reads a greeting and closes first, like curl, so that the server keeps no socket.
+fn visit(from: Ipv4Addr, to: SocketAddr) -> std::io::Result<()> {
+    let client = socket(AddressFamily::INET, SocketType::STREAM, None)?;
+    for timeout in [Timeout::Send, Timeout::Recv] {
+        set_socket_timeout(&client, timeout, Some(Duration::from_millis(300)))?;
+    }
+    bind(&client, &SocketAddr::from((from, 0)))?;
+    connect(&client, &to)?;
+    TcpStream::from(client).read_exact(&mut [0; 2])
+}
+
+/// Calls `test` with the owner of a floating address and a backup, while remote clients keep
+/// opening connections that last for a millisecond.
+fn with_brief_clients(test: impl FnOnce(&TestCluster, &str, &str)) {
+    let conf = floating("").replace("EndAtmPool", " AddAtm 10.1.0.3\nEndAtmPool");
+    let (cluster, backup) = start(Spec::file(conf).lab(|lab| lab.client_behind_router(None)));
+    let (lab, (owner, _)) = (cluster.lab(), cluster.active());
+    let listener = cluster.inside(&owner, || TcpListener::bind("0.0.0.0:8080").unwrap());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            let _closed = stream.write_all(b"hi").and_then(|()| stream.read(&mut [0]));
+        }
+    });
+    let own = cluster.host("client").address().to_bits();
+    let clients = [1, 2, 3].map(|it| Ipv4Addr::from(own ^ it));
+    let to = SocketAddr::from((cluster.vip(), 8080));
+    for client in clients {
+        cluster.exec_line("client", &format!("ip address add {client} dev eth0"));
+        let is_served = || cluster.inside("client", || visit(client, to).is_ok());
+        retry("a greeting", || ensure(is_served(), "none".to_owned()));
+    }
+    let (stop, stopped) = mpsc::channel::<()>();
+    std::thread::scope(|scope| {
+        let ask = move || {
+            while stopped.recv_timeout(Duration::from_millis(500)) == Err(RecvTimeoutError::Timeout)
+            {
+                let _results = clients.map(|it| visit(it, to));
+            }
+        };
+        scope.spawn(move || lab.in_netns("client", ask).unwrap());
+        let _stop = stop;
+        test(&cluster, &owner, &backup);
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn brief_clients_show_a_firewall_that_admits_only_the_lan_and_a_missing_route() {
+    require_lab!();
+    with_brief_clients(|cluster, owner, backup| {
+        for action in ["drop", "reject with tcp reset"] {
+            let rule = format!("ip saddr != 10.1.0.0/24 tcp dport 8080 {action}");
+            cluster.filter(&[owner], "input", &rule);
+            cluster.wait_for_verdict("atm1", 1, "complete no handshake with");
+            cluster.unfilter(&[owner]);
+            cluster.wait_until_ok("atm1");
+        }
+        cluster.exec_line(
+            backup,
+            &format!("ip route add {}", blackhole_for_clients(cluster)),
+        );
+        cluster.wait_for_verdict("atm1", 1, "cannot reply to the clients");
+    });
 }
 
 /// Runs `fault` and then `repair` on the owner of a floating address, and expects the warning

@@ -65,9 +65,15 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, evidence: &Evidence)
         next_poll(&*node.clock, INTERVAL).await;
         let (floating, balanced) = find_sources(node, evidence);
         let (own, sends_from) = (node.read(find_own_networks), dataplane.sends_from());
-        let kernel = Arc::clone(host);
+        let (kernel, plan) = (Arc::clone(host), evidence.plan());
+        let mut handshakes = node.engine.take_handshakes(node.clock.now());
+        handshakes.retain(|it| {
+            let is_near = own.iter().any(|network| network.contains(it.client.ip()));
+            !is_near && floating.contains(&it.address.ip()) && plan.verifies_port(it.address)
+        });
         let find = move || {
-            let sockets = client_watch::Sample::take(&*kernel, &floating, &own);
+            let mut sockets = client_watch::Sample::take(&*kernel, &floating, &own);
+            handshakes.into_iter().for_each(|it| sockets.add(it));
             let accepted = sockets
                 .clients()
                 .map(|(vip, address)| Client { vip, address });
@@ -100,7 +106,6 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, evidence: &Evidence)
             let (vip, address) = address_from(&it.vip).zip(address_from(&it.address))?;
             Some(Client { vip, address })
         });
-        let plan = evidence.plan();
         let all = BTreeSet::from_iter(all.filter(|it| plan.verifies(it.vip)));
         let lost = find_unreachable(&all, |it| {
             // A ban, such as fail2ban's, removes the route to a single address.
