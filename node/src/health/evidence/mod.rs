@@ -372,9 +372,12 @@ impl Evidence {
                             found.set_state(evidence::State::NoProbe);
                         }
                         floating.evidence.push(found);
-                        floating
-                            .closed_ports
-                            .extend(view.closed_ports(endpoint, &planned.atms));
+                        let mut closed = view.closed_ports(endpoint, &planned.atms);
+                        // Only that ATM can tell whether its listeners explain a refusal.
+                        closed.retain(|it| {
+                            !(planned.needs_listeners && probe::is_refusal(&it.failure))
+                        });
+                        floating.closed_ports.extend(closed);
                     }
                 }
             }

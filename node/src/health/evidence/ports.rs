@@ -82,11 +82,13 @@ pub(super) async fn run(node: &Node, evidence: &Evidence) {
             let view = shared.view_of_peers((name, &own), node.clock.now());
             let before = std::mem::take(&mut defects);
             for (address, planned) in plan.floating.iter().filter(|it| it.1.needs_listeners) {
+                let own = planned.atms.iter().find(|it| it.0 == *name);
                 for at in planned.endpoints(*address) {
                     let sample = Sample {
                         name,
                         is_owner: is_owner(*address),
                         listens: listens(&listeners, *address, at.port),
+                        listens_at_own: own.is_some_and(|it| listens(&listeners, it.1, at.port)),
                         is_in_use,
                         was_defective: before.contains_key(&at),
                     };
@@ -179,6 +181,8 @@ struct Sample<'a> {
     name: &'a str,
     is_owner: bool,
     listens: bool,
+    /// True if a program listens at this ATM's own address.
+    listens_at_own: bool,
     /// True if a client has an open connection to any port of this ATM's floating addresses.
     is_in_use: bool,
     /// True if the previous sample had a defect too.
@@ -194,7 +198,10 @@ impl Sample<'_> {
     ) -> Option<(Defect, Status)> {
         let (_, own) = planned.atms.iter().find(|it| it.0 == self.name)?;
         let closed = view.closed_ports(at, &planned.atms);
-        let is_filtered = closed.iter().any(|it| it.atm == self.name);
+        let closed = closed.iter().find(|it| it.atm == self.name);
+        let is_refused = closed.is_some_and(|it| probe::is_refusal(&it.failure));
+        // A program that listens at the floating address alone explains a refusal.
+        let is_filtered = closed.is_some() && (self.listens_at_own || !is_refused);
         if self.is_owner {
             let seen = view.observations(at);
             let failure = verdict::lasting_failure(&seen, view.now)?;
@@ -210,16 +217,22 @@ impl Sample<'_> {
             };
             return Some((defect?, status));
         }
-        if !self.listens && view.judge_plainly(at.on_atm(*own)).state() != State::Probe {
-            let status = if self.was_defective {
-                Status::Raised
-            } else {
-                Status::Suspected
-            };
+        let status = match self.was_defective {
+            true => Status::Raised,
+            false => Status::Suspected,
+        };
+        // A port that is open without a listener leads to a container.
+        let is_open = view.judge_plainly(at.on_atm(*own)).state() == State::Probe;
+        if !self.listens && (self.listens_at_own || !is_open) {
             return Some((Defect::NoListener, status));
         }
-        // The status reports a backup's closed port by itself.
-        is_filtered.then_some((Defect::Filtered, Status::Suspected))
+        // The status reports a backup's silent port by itself.
+        let status = if is_refused {
+            status
+        } else {
+            Status::Suspected
+        };
+        is_filtered.then_some((Defect::Filtered, status))
     }
 }
 
@@ -257,6 +270,7 @@ mod tests {
         name: "atm1",
         is_owner: true,
         listens: true,
+        listens_at_own: false,
         is_in_use: false,
         was_defective: true,
     };
@@ -347,6 +361,33 @@ mod tests {
         assert_eq!(judge(deaf, "vr90"), Some((NoListener, Raised)));
         assert_eq!(judge(deaf, "vt90 1t91 2p97"), None);
         assert_eq!(judge(deaf, "vp97 1r10 2r10"), None);
+    }
+
+    #[test]
+    fn a_listener_at_the_own_address_explains_the_probes_of_that_address() {
+        for (what, listens, listens_at_own, words, expected) in [
+            (
+                "a wrong address",
+                false,
+                true,
+                "1p97 2r10",
+                Some(NoListener),
+            ),
+            ("the right one", true, false, "1r10 2p97", None),
+            ("a reject rule", true, true, "1r10 2p97", Some(Filtered)),
+        ] {
+            let backup = Sample {
+                is_owner: false,
+                listens,
+                listens_at_own,
+                ..OWNER
+            };
+            assert_eq!(
+                judge(backup, words),
+                expected.map(|it| (it, Raised)),
+                "{what}"
+            );
+        }
     }
 
     #[test]
