@@ -318,6 +318,16 @@ impl Dataplane {
         }
     }
 
+    /// Returns the router on the way `from` a VIP `to` a client, if the engine cannot resolve it.
+    pub(crate) async fn silent_router(&self, from: IpAddr, to: IpAddr) -> Option<IpAddr> {
+        // A backup asks nothing on a link whose MAC address it shares.
+        self.interface_towards(from).await?;
+        let routes = Arc::clone(&self.inputs.lock().await.view.as_ref()?.routes);
+        let router = routes.next_hop_from(Some(from), to)?.address;
+        let mac = self.handle.read(move |it, _| it.next_hop(router));
+        (router != to && mac.await.ok()?.is_none()).then_some(router)
+    }
+
     /// Returns the host at `address`, or the default gateway if `address` is unspecified. Returns
     /// `None` unless that host is on the network of an interface or a floating address, and
     /// [independent](Self::is_independent).

@@ -223,6 +223,27 @@ fn brief_clients_show_a_firewall_that_admits_only_the_lan_and_a_missing_route() 
     });
 }
 
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_backup_whose_route_to_the_clients_leads_astray_is_found() {
+    require_lab!();
+    with_brief_clients(|cluster, _, backup| {
+        let client = cluster.host("client").address();
+        let network = conf::Prefix::new(client.into(), 28);
+        let [add, delete] =
+            ["add", "del"].map(|it| format!("ip route {it} {network} via 10.1.0.77"));
+        expect_while(cluster, backup, [&add, &delete], "leads to 10.1.0.77");
+        cluster.exec_line(backup, "ip link add docker0 up type bridge");
+        let add = format!("ip address add {client}/28 dev docker0");
+        expect_while(
+            cluster,
+            backup,
+            [&add, "ip link del docker0"],
+            "ends on docker0",
+        );
+    });
+}
+
 /// Runs `fault` and then `repair` on the owner of a floating address, and expects the warning
 /// `text` in between. A remote client keeps asking for a reply of 4 kB, and gets none.
 #[track_caller]

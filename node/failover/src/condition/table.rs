@@ -208,6 +208,12 @@ kinds! {
         .says("{atm} has lost its IPv{detail} default route from the routers, like all ATMs: \
                check its BGP sessions with them or, if that is intended, restart atmd")
         .help("See [BGP](operations/bgp.md).");
+    WrongRouteToClients = rule("client-next-hop", Warning)
+        .rise(2)
+        .suppressed_by(&[Kind::NoCarrier, Kind::AddressLost, Kind::LinkSilent])
+        .says("the replies of {atm} would miss the clients of {subject}, because its route to \
+               {detail}")
+        .help("The router is silent, or a container network overlaps that of the clients.");
     ClientsStuck = rule("clients", Warning)
         .says("{detail}")
         .help("The clients of a floating address complete no handshake, are not accepted, or lose \

@@ -121,6 +121,13 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, evidence: &Evidence)
             .iter()
             .map(|it| Finding::new(it.vip, it.address).with_addresses([it.vip]));
         monitor.observe(Kind::NoRouteToClients, findings);
+        // The owner's clients show directly whether its replies arrive.
+        let serving = node.serving();
+        let others = all
+            .iter()
+            .filter(|it| !serving.status(it.vip).is_announced());
+        let wrong = find_wrong_route(node, dataplane, others.copied().collect()).await;
+        monitor.observe(Kind::WrongRouteToClients, wrong);
         watch.update(sockets, |client| all.iter().any(|it| it.address == client));
         let fault = watch.fault().filter(|it| plan.verifies_port(it.endpoint()));
         monitor.set(
@@ -128,6 +135,35 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, evidence: &Evidence)
             fault.map(|it| it.describe(&node.local.name)),
         );
     }
+}
+
+/// Looks for a client whose route leads to a silent router, or into a network on an interface that
+/// the dataplane does not use. The ATM that has served it has no such network.
+async fn find_wrong_route(
+    node: &Node,
+    dataplane: &Dataplane,
+    clients: Vec<Client>,
+) -> Option<Finding> {
+    clients.first()?;
+    let (kernel, sends_from) = (Arc::clone(&node.host), dataplane.sends_from());
+    let links = host::blocking(&*node.host, move || kernel.ethernet_links());
+    let links = links.await.unwrap_or_default();
+    for Client { vip, address } in clients {
+        let source = node.host.look_up_route(address, None);
+        let link = links
+            .iter()
+            .find(|link| link.networks.iter().any(|it| it.contains(address)));
+        if let Some(link) = link.filter(|_| source.is_ok_and(|it| !sends_from.contains(&it))) {
+            return Some(Finding::new(
+                vip,
+                format!("{address} ends on {}", link.name),
+            ));
+        } else if let Some(router) = dataplane.silent_router(vip, address).await {
+            let why = format!("{address} leads to {router}, which does not answer");
+            return Some(Finding::new(vip, why));
+        }
+    }
+    None
 }
 
 /// Returns the floating addresses that this ATM holds, and the latest clients of its `nat` servers.
