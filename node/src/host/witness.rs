@@ -10,9 +10,6 @@ use dataplane_core::{Interface, MacAddr};
 
 use super::{IfaceView, StaticNetwork, View};
 
-/// The packet engine's polling interval. On a witness, the engine only applies table updates.
-const ENGINE_STEP: Duration = Duration::from_millis(20);
-
 struct NullPort;
 
 impl Port for NullPort {
@@ -59,7 +56,7 @@ pub(crate) fn start_engine(
                 }
                 tokio::task::yield_now().await;
             }
-            tokio::time::sleep(ENGINE_STEP).await;
+            let _is_due = tokio::time::timeout(stepper.next_timer(), stepper.woken()).await;
         }
     });
     Ok((handle, events))
@@ -101,6 +98,6 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(engine.connections().await, Ok(50_000));
-        assert!(begun.elapsed() <= 2 * ENGINE_STEP, "{:?}", begun.elapsed());
+        assert_eq!(begun.elapsed(), Duration::ZERO);
     }
 }

@@ -91,21 +91,33 @@ const IDLE_BUDGETS: [(&str, f64); 3] = [
     ("new connections", 0.1),
 ];
 
+const PAIR: &str = "AtmPool pair\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\nEndAtmPool\n\
+                    VirtualHost 10.1.0.100/24\nEndVirtualHost\n";
+
 #[test]
 fn an_idle_pair_stays_within_its_budget() {
-    const PAIR: &str = "AtmPool pair\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\nEndAtmPool\n\
-                        VirtualHost 10.1.0.100/24\nEndVirtualHost\n";
     let cluster = start!(Spec::file(PAIR).gateway());
     cluster.wait_until_whole();
-    let processes = find_processes(&cluster);
+    assert_idle(&find_processes(&cluster), IDLE_BUDGETS);
+}
+
+#[test]
+fn an_idle_witness_wakes_no_more_often_than_an_atm_of_a_pair() {
+    let text = PAIR.replace("EndAtmPool", " AddAtm 10.1.0.3 witness\nEndAtmPool");
+    let cluster = start!(Spec::file(text));
+    cluster.wait_until_whole();
+    assert_idle(&find_processes(&cluster)[2..], [IDLE_BUDGETS[0]]);
+}
+
+fn assert_idle<const N: usize>(processes: &[PathBuf], budgets: [(&str, f64); N]) {
     retry("a round within the budget", || {
-        let count = || IDLE_BUDGETS.map(|(name, _)| kernel_count(&processes, name));
+        let count = || budgets.map(|(name, _)| kernel_count(processes, name));
         let (began, before) = (Instant::now(), count());
         thread::sleep(Duration::from_secs(10));
         let (after, seconds) = (count(), began.elapsed().as_secs_f64());
-        let mut budgets = IDLE_BUDGETS.into_iter().enumerate();
+        let mut budgets = budgets.into_iter().enumerate();
         budgets.try_for_each(|(at, (name, budget))| {
-            let each = (after[at] - before[at]) / seconds / 2.0;
+            let each = (after[at] - before[at]) / seconds / processes.len() as f64;
             println!("{each:.2} {name} a second");
             ensure(each <= budget, format!("{each:.2} {name} a second"))
         })
