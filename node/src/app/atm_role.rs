@@ -17,8 +17,8 @@ use trust::Role;
 
 use crate::app::failure::ExitReason;
 use crate::app::startup::{Commands, run_atm};
+use crate::app::storage;
 use crate::app::view::AtmView;
-use crate::app::{recover, storage};
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::planned_stop;
 use crate::cluster::raft::LogStore;
@@ -131,15 +131,7 @@ impl Prepared {
             Arc::clone(&host),
             is_witness,
         ));
-        let (state, vips) = ((data.path(), data.member().is_some()), recover::vips(&file));
-        let has_claims = file
-            .config
-            .virtual_hosts
-            .iter()
-            .any(|it| it.claim.is_some());
-        if !is_witness
-            && standby::begin(&host, state, &settings.interfaces, (&vips, has_claims)).await
-        {
+        if !is_witness && standby::begin(&host, &data, &settings.interfaces, &file).await {
             dataplane.begin_standby();
         }
         // Load the routes first, because restoring a snapshot may compile a table at once.

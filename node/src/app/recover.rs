@@ -5,11 +5,9 @@
 //! safeguard against split brain, recovery first checks that no host answers for the VIPs.
 
 use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::MacAddr;
 use model::command::Control;
 use model::health::EventKind;
 use model::state::State;
@@ -20,7 +18,7 @@ use super::{interfaces, storage};
 use crate::cluster::peer::bootstrap::new_group_id;
 use crate::cluster::peer::identity::{self, DataDirError, Member};
 use crate::cluster::replica::{NoopApplied, StateMachine};
-use crate::cluster_file::{ClusterFile, Part};
+use crate::cluster_file::Part;
 use crate::host::Host;
 use crate::reconcile::standby;
 use crate::settings::Settings;
@@ -55,7 +53,8 @@ pub(super) async fn recover(
     let settings = interfaces::complete(settings, &*host, &[&file], &part)?;
     let can_ask = !settings.interfaces.is_empty();
     if can_ask {
-        match find_vip_owner(&host, &settings.interfaces, &file, PROBE_TIMEOUT).await {
+        let vips = standby::vips(&file);
+        match standby::find_owner(&host, &settings.interfaces, &vips, PROBE_TIMEOUT).await {
             Ok(None) => {}
             Ok(Some((vip, mac))) => return Err(ExitReason::StillServed(vip, mac.to_string())),
             Err(error) => return Err(ExitReason::NotProbed(error)),
@@ -108,30 +107,4 @@ pub(super) async fn recover(
             .to_owned()
     });
     Ok((report_lines.into_iter().chain(not_asked).chain(not_probed)).collect())
-}
-
-/// Probes every VIP on every interface, and returns the first VIP that a host answers for, with
-/// that host's MAC address. Gives up after `wait` if no host replies.
-pub(super) async fn find_vip_owner(
-    host: &Arc<dyn Host>,
-    interfaces: &[String],
-    file: &ClusterFile,
-    wait: Duration,
-) -> io::Result<Option<(IpAddr, MacAddr)>> {
-    let vips = vips(file).into_iter();
-    let everywhere = vips.flat_map(|vip| interfaces.iter().map(move |name| (vip, name.as_str())));
-    let everywhere = Vec::from_iter(everywhere);
-    standby::find_owner(host, &everywhere, wait).await
-}
-
-/// Returns the VIPs that can be probed.
-pub(super) fn vips(file: &ClusterFile) -> Vec<IpAddr> {
-    let hosts = file.config.virtual_hosts.iter();
-    let by_arp = hosts.flat_map(|host| {
-        let vips = host.virtual_addresses().filter_map(|it| file.address(&it));
-        // Skip VIPs announced by BGP: they may be anycast, and a router with proxy ARP would reply
-        // for them.
-        vips.filter(move |vip| host.announce_of(*vip) == conf::Announce::Arp)
-    });
-    by_arp.collect()
 }

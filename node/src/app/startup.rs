@@ -28,7 +28,6 @@ use crate::api::{self, AdminService, Api, JoinService, Reloader};
 use crate::app::atm_role::{Prepared, Resources};
 use crate::app::failure::ExitReason;
 use crate::app::housekeeping::run_housekeeping;
-use crate::app::recover::find_vip_owner;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::monitor::Kind;
 use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
@@ -44,7 +43,7 @@ use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
 use crate::cluster::rpc::renewal::keep_renewed;
 use crate::cluster::{Node, members, node_lease, peer_table};
-use crate::cluster_file::{ClusterFile, peer_addrs_of};
+use crate::cluster_file::peer_addrs_of;
 use crate::forwarding::replicator;
 use crate::ha::driver::{Driver, SwitchoverRequest};
 use crate::health::evidence::{self, Evidence};
@@ -335,12 +334,15 @@ impl Startup {
             }
             // If the owner of the VIPs is another cluster, this ATM may be meant to join it.
             let is_expected = data.founds_alone() || shared.host.runs_keepalived().await;
+            // A witness has no interface to probe from.
+            let ignores_owners = shared.file.has_witness(&shared.name)
+                || (is_expected && shared.dataplane.is_standby());
+            let mut vips = standby::vips(&shared.file);
+            vips.retain(|_| !ignores_owners);
             let host = Founder {
-                ignores_owners: shared.file.has_witness(&shared.name)
-                    || (is_expected && shared.dataplane.is_standby()),
                 host: Arc::clone(&shared.host),
                 interfaces: shared.settings.interfaces.clone(),
-                file: shared.file.clone(),
+                vips,
             };
             local.find_group(&self.atms, peers, data, host).await
         };
@@ -595,21 +597,16 @@ fn services(
 
 /// Gives the bootstrap code access to the host.
 struct Founder {
-    /// True if the new cluster is to stand by until the VIPs are free, and on a witness, which has
-    /// no interface to probe from.
-    ignores_owners: bool,
     host: Arc<dyn Host>,
     interfaces: Vec<String>,
-    file: ClusterFile,
+    /// The addresses that must be free. Empty if the new cluster is to stand by until they are.
+    vips: Vec<std::net::IpAddr>,
 }
 
 impl Founding for Founder {
     async fn find_vip_owner(&self) -> Option<String> {
-        if self.ignores_owners {
-            return None;
-        }
-        let served = find_vip_owner(&self.host, &self.interfaces, &self.file, PROBE_TIMEOUT).await;
-        let (vip, mac) = served.unwrap_or_else(|error| {
+        let served = standby::find_owner(&self.host, &self.interfaces, &self.vips, PROBE_TIMEOUT);
+        let (vip, mac) = served.await.unwrap_or_else(|error| {
             warn!(%error, "cannot check whether another host answers for the VIPs");
             None
         })?;

@@ -5,7 +5,6 @@
 //! stands by again, so no other host can take the addresses from a cluster that serves.
 
 use std::net::IpAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
@@ -17,6 +16,8 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::cluster::Node;
+use crate::cluster::peer::identity::DataDir;
+use crate::cluster_file::ClusterFile;
 use crate::forwarding::dataplane::Dataplane;
 use crate::host::workers::block_in_place;
 use crate::host::{self, Host};
@@ -36,47 +37,63 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(120);
 /// The maximum number of addresses that are probed. Each probe needs a socket and a broadcast.
 const PROBED_MAX: usize = 32;
 
-/// Decides at startup whether this ATM stands by, and records that in `data_dir`. `vips` are the
-/// addresses that are announced by ARP or NDP. One with a `Claim` line cannot be probed, and counts
-/// as taken while keepalived runs.
+/// Decides at startup whether this ATM stands by, and records that in `data`. An address with a
+/// `Claim` line cannot be probed, and counts as taken while keepalived runs.
 ///
 /// A member looks for another owner only if keepalived runs on its host. A stray host with one of
 /// the addresses must not keep a cluster from serving all others after a power cut.
 pub(crate) async fn begin(
     host: &Arc<dyn Host>,
-    (data_dir, is_member): (&Path, bool),
+    data: &DataDir,
     interfaces: &[String],
-    (vips, has_claims): (&[IpAddr], bool),
+    file: &ClusterFile,
 ) -> bool {
-    let marker = data_dir.join(MARKER);
+    let marker = data.path().join(MARKER);
     if marker.exists() {
         return true;
-    } else if is_member && !host.runs_keepalived().await {
+    } else if data.member().is_some() && !host.runs_keepalived().await {
         return false;
     }
-    let probed = vips.iter().take(PROBED_MAX);
-    let everywhere = probed.flat_map(|vip| interfaces.iter().map(|name| (*vip, name.as_str())));
-    let everywhere = Vec::from_iter(everywhere);
-    let is_taken = find_on_host(&**host, vips).is_some()
+    let vips = vips(file);
+    let has_claims = file
+        .config
+        .virtual_hosts
+        .iter()
+        .any(|it| it.claim.is_some());
+    let probed = &vips[..vips.len().min(PROBED_MAX)];
+    let owner = find_owner(host, interfaces, probed, PROBE_TIMEOUT);
+    let is_taken = find_on_host(&**host, &vips).is_some()
         || (has_claims && host.runs_keepalived().await)
-        || matches!(
-            find_owner(host, &everywhere, PROBE_TIMEOUT).await,
-            Ok(Some(_))
-        );
+        || matches!(owner.await, Ok(Some(_)));
     if is_taken && let Err(error) = atomic_file::write(&marker, 0o644, b"") {
         warn!(%error, "cannot record whether this ATM stands by");
     }
     is_taken
 }
 
-/// Probes each address on its interface. Returns the first one that a host answers for within
+/// Returns the VIPs that can be probed.
+pub(crate) fn vips(file: &ClusterFile) -> Vec<IpAddr> {
+    let hosts = file.config.virtual_hosts.iter();
+    let by_arp = hosts.flat_map(|host| {
+        let vips = host.virtual_addresses().filter_map(|it| file.address(&it));
+        // Skip VIPs announced by BGP: they may be anycast, and a router with proxy ARP would reply
+        // for them.
+        vips.filter(move |vip| host.announce_of(*vip) == conf::Announce::Arp)
+    });
+    by_arp.collect()
+}
+
+/// Probes each address on each interface. Returns the first one that a host answers for within
 /// `wait`, with that host's MAC address.
 pub(crate) async fn find_owner(
     host: &Arc<dyn Host>,
-    addresses: &[(IpAddr, &str)],
+    interfaces: &[String],
+    vips: &[IpAddr],
     wait: Duration,
 ) -> io::Result<Option<(IpAddr, MacAddr)>> {
-    Ok(find_owners(host, addresses, wait).await?.first().copied())
+    let everywhere = |vip| interfaces.iter().map(move |name| (vip, name.as_str()));
+    let all = Vec::from_iter(vips.iter().copied().flat_map(everywhere));
+    Ok(find_owners(host, &all, wait).await?.first().copied())
 }
 
 async fn find_owners(
