@@ -559,10 +559,6 @@ impl Dataplane {
         self.view_changes.send_replace(());
     }
 
-    pub(crate) fn host(&self) -> &dyn Host {
-        &*self.host
-    }
-
     /// Subscribes to changes of the kernel's links, addresses and routes.
     pub(crate) fn view_changes(&self) -> watch::Receiver<()> {
         self.view_changes.subscribe()

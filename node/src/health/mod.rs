@@ -222,12 +222,7 @@ pub(crate) async fn run(
     let (mut state_watches, mut serving) = (node.state_machine.watch(), node.serving.subscribe());
     let now = tokio::time::Instant::now();
     let mut task = HealthTask {
-        prober: Prober::new(
-            node.id.0,
-            Arc::clone(&dataplane),
-            Arc::clone(&node.clock),
-            node.programs.clone(),
-        ),
+        prober: Prober::new(&node, Arc::clone(&dataplane)),
         scripts: Scripts::default(),
         fresh_for: BTreeMap::new(),
         is_cut_off: false,
@@ -630,11 +625,9 @@ impl HealthTask {
             return;
         };
         self.scripts.forget_all_but(&self.live_runs());
-        let address = (self.node.group.clone(), leader, self.node.id.0);
-        let version = ConfigNumber(self.generation.unwrap_or(0));
-        let statuses = self.scripts.statuses();
-        let reports = self.prober.reports(&self.servers.gone());
-        let mut report = reports::to_wire(address, version, reports, self.prober.roles(), statuses);
+        let mut own = self.report_of(self.prober.reports(&self.servers.gone()));
+        (own.roles, own.scripts) = (self.prober.roles(), self.scripts.statuses());
+        let mut report = reports::to_wire(own, self.node.group.clone(), leader);
         report.endpoints = self.evidence.report(&self.node);
         self.reporting = Some(Box::pin(async move {
             if let Err(status) = other.report(report, REPORT_TIMEOUT).await {
@@ -673,29 +666,26 @@ impl HealthTask {
             down: Some(DownReason::CheckFailed(String::new())),
             age: Duration::ZERO,
         }));
-        let (node, version) = (&self.node, ConfigNumber(self.generation.unwrap_or(0)));
-        let calls = node
-            .state_machine
-            .members()
-            .into_iter()
-            .filter_map(|(id, atm)| {
-                let (other, address) = (
-                    node.peers.named(&atm.name)?,
-                    (node.group.clone(), id, node.id.0),
-                );
-                let mut report = reports::to_wire(
-                    address,
-                    version,
-                    doubts.clone(),
-                    Vec::new(),
-                    Statuses::new(),
-                );
-                report.is_doubt = true;
-                Some(async move { other.report(report, REPORT_TIMEOUT).await })
-            });
-        let calls = join_all(calls);
+        let (node, own) = (&self.node, self.report_of(doubts));
+        let members = node.state_machine.members().into_iter();
+        let calls = join_all(members.filter_map(|(id, atm)| {
+            let other = node.peers.named(&atm.name)?;
+            let mut report = reports::to_wire(own.clone(), node.group.clone(), id);
+            report.is_doubt = true;
+            Some(async move { other.report(report, REPORT_TIMEOUT).await })
+        }));
         // The next report repeats the doubts.
         self.reporting = Some(Box::pin(async { drop(calls.await) }));
+    }
+
+    fn report_of(&self, reports: Vec<CheckReport>) -> PeerReport {
+        PeerReport {
+            from: self.node.id,
+            version: ConfigNumber(self.generation.unwrap_or(0)),
+            reports,
+            roles: Vec::new(),
+            scripts: Statuses::new(),
+        }
     }
 
     fn receive_doubts(&mut self, arrived: PeerReport) {

@@ -16,8 +16,8 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::check::{Checks, History, phase};
 use super::error::{CheckError, Reason};
 use super::ping::Pinger;
+use crate::cluster::Node;
 use crate::forwarding::dataplane::{Dataplane, ServerRoute};
-use crate::host::Programs;
 
 /// The capacity of the result queue. Checks wait while it is full.
 const RESULTS_MAX: usize = 256;
@@ -88,20 +88,15 @@ impl LastCheck {
 }
 
 impl Prober {
-    pub(super) fn new(
-        me: u64,
-        dataplane: Arc<Dataplane>,
-        clock: Arc<dyn Clock>,
-        programs: Programs,
-    ) -> Self {
+    pub(super) fn new(node: &Node, dataplane: Arc<Dataplane>) -> Self {
         let (sender, results) = mpsc::channel(RESULTS_MAX);
-        let (own, pings) = (dataplane.sends_from(), dataplane.host().pings());
+        let (own, pings) = (dataplane.sends_from(), node.host.pings());
         let opener = Arc::clone(&dataplane);
         let open_path = Arc::new(move || opener.probe_path());
         Self {
-            checks: Checks::new(own, open_path, programs, Pinger::new(pings)),
+            checks: Checks::new(own, open_path, node.programs.clone(), Pinger::new(pings)),
             dataplane,
-            me,
+            me: node.id.0,
             tasks: JoinSet::new(),
             pace: watch::Sender::default(),
             running: BTreeMap::new(),
@@ -109,7 +104,7 @@ impl Prober {
             unable: BTreeMap::new(),
             sender,
             results,
-            clock,
+            clock: Arc::clone(&node.clock),
         }
     }
 

@@ -12,7 +12,8 @@ use proto::peer::v1;
 use super::scripts::Statuses;
 use crate::timing::millis;
 
-/// A health report from another ATM.
+/// The health report of one ATM.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PeerReport {
     pub(crate) from: NodeId,
     /// The generation of the configuration that the server IDs refer to.
@@ -22,15 +23,9 @@ pub(super) struct PeerReport {
     pub(crate) scripts: Statuses,
 }
 
-/// Encodes a health report as a gRPC request addressed to the node `leader`.
-pub(super) fn to_wire(
-    (group, leader, from): (Bytes, u64, u64),
-    version: ConfigNumber,
-    reports: Vec<CheckReport>,
-    roles: Vec<RoleReport>,
-    scripts: Statuses,
-) -> v1::ReportHealthRequest {
-    let observations = reports.into_iter().map(|report| {
+/// Encodes a health report as a gRPC request addressed to the node `target`.
+pub(super) fn to_wire(all: PeerReport, group: Bytes, target: u64) -> v1::ReportHealthRequest {
+    let observations = all.reports.into_iter().map(|report| {
         let target = report.target;
         v1::HealthObservation {
             server: target.server.0.into(),
@@ -45,7 +40,8 @@ pub(super) fn to_wire(
                 .map_or_else(String::new, |reason| reason.to_string()),
         }
     });
-    let roles = roles
+    let roles = all
+        .roles
         .into_iter()
         .map(|RoleReport { target, role, age }| v1::RoleObservation {
             server: target.server.0.into(),
@@ -54,14 +50,15 @@ pub(super) fn to_wire(
             primary: role == Role::Primary,
             age_ms: millis(age),
         });
-    let scripts = scripts
+    let scripts = all
+        .scripts
         .into_iter()
         .map(|(run, ended)| v1::ScriptStatus { run, ended });
     v1::ReportHealthRequest {
         group,
-        target: leader,
-        from,
-        config_version: version.0,
+        target,
+        from: all.from.0,
+        config_version: all.version.0,
         observations: observations.collect(),
         roles: roles.collect(),
         scripts: scripts.collect(),
@@ -158,23 +155,18 @@ mod tests {
             role,
             age: report.age,
         });
-        let mut wire = to_wire(
-            (Bytes::new(), 1, 2),
-            ConfigNumber(9),
-            reports.clone(),
-            roles.to_vec(),
-            scripts.clone(),
-        );
+        let sent = PeerReport {
+            from: NodeId(2),
+            version: ConfigNumber(9),
+            reports,
+            roles: roles.to_vec(),
+            scripts,
+        };
+        let mut wire = to_wire(sent.clone(), Bytes::new(), 1);
         wire.observations.push(v1::HealthObservation {
             server: 70_000,
             ..Default::default()
         });
-        let arrived = from_wire(wire);
-        assert_eq!(
-            (arrived.from, arrived.version),
-            (NodeId(2), ConfigNumber(9))
-        );
-        assert_eq!(arrived.roles, roles);
-        assert_eq!((arrived.reports, arrived.scripts), (reports, scripts));
+        assert_eq!(from_wire(wire), sent);
     }
 }
