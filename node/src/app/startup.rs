@@ -53,7 +53,7 @@ use crate::host::workers::block_in_place;
 use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::reconcile::notify::{StopPhase, notify};
-use crate::reconcile::{bgp, floating, rivals, standby};
+use crate::reconcile::{bgp, claim, floating, rivals, standby};
 use crate::timing::{Timing, unix_ms};
 
 /// Before bootstrapping a cluster, wait this long for another host to answer for a VIP.
@@ -522,17 +522,15 @@ impl Startup {
         let firewall = shared.dataplane.firewall().coverage();
         tasks.spawn(bgp::Speaker::new(node(), shared.settings.bgp, firewall).run());
         tasks.spawn(floating::run(node(), dataplane()));
-        tasks.spawn(crate::reconcile::claim::run(node()));
         tasks.spawn(members::run(node()));
-        let ready = shared.dataplane.firewall().coverage().wait_for_table();
-        tasks.spawn(node_lease::run(node(), ready));
         tasks.spawn(health::passive::run(node(), evidence.clone()));
-        let probes = evidence::run(node(), dataplane(), evidence);
-        let forwarding = dataplane();
-        tasks.spawn(async move {
-            forwarding.wait_for_end_of_standby().await;
-            probes.await;
-        });
+        // A witness owns no address, and probes none.
+        if !this.is_portless {
+            let ready = shared.dataplane.firewall().coverage().wait_for_table();
+            tasks.spawn(node_lease::run(node(), ready));
+            tasks.spawn(claim::run(node()));
+            tasks.spawn(evidence::run(node(), dataplane(), evidence));
+        }
         tasks.spawn(standby::run(node(), dataplane()));
         tasks.spawn(peer_table::run(node()));
         tasks.spawn(self_check::run(node(), dataplane()));

@@ -28,9 +28,7 @@ pub(super) async fn run(node: &Node) {
     loop {
         next_poll(&*node.clock, INTERVAL).await;
         let now = Some(node.read(model::state::State::generation));
-        if node.is_portless
-            || !(has_filter_changed() | (std::mem::replace(&mut generation, now) != now))
-        {
+        if !(has_filter_changed() | (std::mem::replace(&mut generation, now) != now)) {
             continue;
         }
         let services = node.read(|state| {

@@ -49,9 +49,6 @@ const KINDS: [Kind; 3] = [Kind::ClaimFailed, Kind::ClaimPending, Kind::ClaimUnkn
 
 /// Runs a [`Claimer`] for each address, and replaces it whenever the owner or the line changes.
 pub(crate) async fn run(node: Arc<Node>) {
-    if node.is_portless {
-        return std::future::pending().await;
-    }
     let (mut states, mut servings) = (node.state_machine.watch(), node.serving.subscribe());
     let mut running = BTreeMap::<IpAddr, ((Claim, Option<Epoch>), AbortOnDropHandle<()>)>::new();
     let (mut claims, mut generation) = (BTreeMap::new(), None);

@@ -21,9 +21,6 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Renews this ATM's lease until shutdown.
 /// The first renewal waits for `ready`, so that no address moves here before it can be served.
 pub(crate) async fn run(node: Arc<Node>, ready: impl Future<Output = ()>) {
-    if node.is_portless {
-        return;
-    }
     let report = async {
         ready.await;
         renewals::follow_engine(&node, &node.engine).await;

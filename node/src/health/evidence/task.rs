@@ -27,11 +27,9 @@ use crate::timing::poll_interval;
 const PAUSE_FACTOR: u32 = 9;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Probes and records outages until the task is aborted. A witness does neither.
+/// Probes and records outages until the task is aborted.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, evidence: Evidence) {
-    if node.is_portless {
-        return std::future::pending().await;
-    }
+    dataplane.wait_for_end_of_standby().await;
     let sender = Sender {
         dataplane,
         pinger: Pinger::new(node.host.pings()),
