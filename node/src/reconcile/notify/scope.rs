@@ -30,6 +30,7 @@ const PROMOTION_MAX: Duration = Duration::from_secs(5);
 /// The name of a virtual host, or `None` for the top-level `Notify` lines.
 pub(super) type ScopeName = Option<String>;
 
+#[derive(Default)]
 pub(super) struct Scope {
     pub(super) name: ScopeName,
     /// The addresses of the virtual host, as the configuration names them.
@@ -68,16 +69,7 @@ impl Scope {
     pub(super) fn new(name: ScopeName) -> Self {
         Self {
             name,
-            vips: Vec::new(),
-            queues: Queues::default(),
-            role: None,
-            is_promoted: false,
-            own_epoch: Epoch(0),
-            addresses_awaited: None,
-            unpromoted_since: None,
-            lapsed_at: None,
-            awaited_epoch: None,
-            demotions: None,
+            ..Self::default()
         }
     }
 
