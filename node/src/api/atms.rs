@@ -6,7 +6,6 @@ use std::time::Duration;
 use model::command::Control;
 use model::health::EventKind;
 use model::state::Ineligibility;
-use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
 use proto::admin::v1;
 use tokio::sync::{mpsc, oneshot};
@@ -18,7 +17,7 @@ use super::commit::{author, check_revision, commit_change, refused, require_grou
 use super::relay::{self, CHANGE_TIMEOUT, Client, Leadership, no_majority};
 use super::{convert, errors};
 use crate::cluster::Node;
-use crate::cluster::raft::force_sole_member;
+use crate::cluster::raft::{force_sole_member, membership};
 use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
 use crate::ha::moves;
 
@@ -131,9 +130,7 @@ pub(super) async fn forget_atm(
     let is_alone = node.serves_alone();
     check_revision(node, request.expected_revision).await?;
     let (member, voters, is_pair, at) = {
-        let metrics = node.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let members = &metrics.membership_config;
+        let members = membership(&node.raft);
         let mut nodes = members.nodes();
         let named = nodes.find(|(_, atm)| atm.name == name);
         let member = named.map(|(id, atm)| (*id, atm.incarnation.clone()));

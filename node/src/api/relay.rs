@@ -15,6 +15,7 @@ use tonic_types::StatusExt;
 use super::{errors, keys};
 use crate::cluster::Node;
 use crate::cluster::peer::peers::HelloResults;
+use crate::cluster::raft::membership;
 use crate::cluster::rpc::access::relayed_key::{self, RELAYED_KEY};
 use crate::cluster::rpc::access::{self, RELAYED};
 use crate::cluster::rpc::channels;
@@ -127,7 +128,7 @@ async fn explain_no_quorum(node: &Node, status: Status) -> Status {
 
 /// Returns the names of the ATMs that have a vote.
 pub(super) fn voter_names(node: &Node) -> BTreeSet<String> {
-    let members = node.membership();
+    let members = membership(&node.raft);
     let voters = members.voter_ids();
     let known = voters.filter_map(|id| Some(members.get_node(&id)?.name.clone()));
     known.collect()

@@ -1,6 +1,5 @@
 //! Exposes a running ATM's internals to programs that embed the daemon, such as the simulator.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -15,7 +14,7 @@ use openraft::raft::TransferLeaderRequest;
 
 use crate::cluster::Node;
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::raft::{Atm, Raft};
+use crate::cluster::raft::{Atm, Raft, membership};
 use crate::cluster::replica::StateMachine;
 
 /// A handle for inspecting a running ATM. Clones refer to the same ATM.
@@ -140,17 +139,13 @@ impl AtmView {
         let Some(running) = self.running.get() else {
             return Vec::new();
         };
-        let voters: BTreeSet<u64> = {
-            let metrics = running.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.voter_ids().collect()
-        };
+        let logged = membership(&running.raft);
         let members = running.state_machine.members().into_iter();
         let member = |(node, atm): (u64, Atm)| GroupMember {
             node,
             name: atm.name,
             directory: atm.incarnation,
-            votes: voters.contains(&node),
+            votes: logged.voter_ids().any(|it| it == node),
         };
         members.map(member).collect()
     }
@@ -158,11 +153,8 @@ impl AtmView {
     /// Returns true during joint consensus, when both the old and the new voters must form a
     /// quorum.
     pub fn is_changing_voters(&self) -> bool {
-        self.running.get().is_some_and(|Running { raft, .. }| {
-            let metrics = raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.get_joint_config().len() > 1
-        })
+        let running = self.running.get();
+        running.is_some_and(|it| membership(&it.raft).get_joint_config().len() > 1)
     }
 
     /// Calls `read` with the replicated state and its applied index. No entry is applied meanwhile.
@@ -197,14 +189,9 @@ impl AtmView {
         let Some(Running { raft, .. }) = self.running.get() else {
             return;
         };
-        let target = {
-            let metrics = raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let mut nodes = metrics.membership_config.nodes();
-            let named = nodes.find(|(_, atm)| atm.name == to).map(|(id, _)| *id);
-            named.filter(|_| metrics.state == ServerState::Leader)
-        };
-        if let Some(target) = target {
+        let members = membership(raft);
+        let target = members.nodes().find(|(_, atm)| atm.name == to);
+        if let Some((&target, _)) = target.filter(|_| self.role().is_some_and(|it| it.leads)) {
             // Polling the future once queues the request. The caller sees the result as a leader
             // change.
             let _ = raft.trigger().transfer_leader(target).now_or_never();

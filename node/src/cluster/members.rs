@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
-use crate::cluster::raft::{Atm, LogId, matched, voters};
+use crate::cluster::raft::{Atm, LogId, matched, membership, voters};
 use crate::cluster_file::{peer_addrs, peer_addrs_of};
 use crate::timing::{TICK, next_poll};
 
@@ -40,7 +40,7 @@ pub(crate) async fn run(node: Arc<Node>) {
     let node = &*node;
     let (mut voted, mut states) = (false, node.state_machine.watch());
     loop {
-        let votes = node.membership().voter_ids().any(|id| id == node.id.0);
+        let votes = membership(&node.raft).voter_ids().any(|id| id == node.id.0);
         if votes != voted {
             voted = votes;
             let does = if votes {

@@ -22,7 +22,7 @@ use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::peer::bootstrap::SILENCE;
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster::peer::peers::Peers;
-use crate::cluster::raft::{LogStore, QUEUE_MAX, Raft, StoredMembership};
+use crate::cluster::raft::{LogStore, QUEUE_MAX, Raft, membership};
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::channels::Channels;
 use crate::host::{Host, Programs};
@@ -190,14 +190,9 @@ impl Node {
         unix_ms(&*self.clock)
     }
 
-    /// Returns the latest members in this ATM's log, which need not be committed.
-    pub(crate) fn membership(&self) -> Arc<StoredMembership> {
-        Arc::clone(&self.raft.metrics().borrow_watched().membership_config)
-    }
-
     /// Returns the name of a member, or "node N" if the cluster has no such member.
     pub(crate) fn name_of(&self, member: NodeId) -> String {
-        let members = self.membership();
+        let members = membership(&self.raft);
         let known = members.get_node(&member.0);
         known.map_or_else(|| format!("node {}", member.0), |atm| atm.name.clone())
     }

@@ -22,6 +22,7 @@ use crate::cluster::TieBreakerStatus;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::peer::identity;
 use crate::cluster::peer_table::QUERY_INTERVAL;
+use crate::cluster::raft::membership;
 use crate::forwarding::dataplane::ServerRoute;
 use crate::host;
 use crate::host::workers::block_in_place;
@@ -176,7 +177,7 @@ impl Driver {
 
     /// Adds the latest beacons to `hearing`. Returns true if any has arrived since the start.
     fn listen(&self, hearing: &mut Hearing) -> bool {
-        let (node, members) = (&self.node, self.node.membership());
+        let (node, members) = (&self.node, membership(&self.node.raft));
         let (heard, now) = (self.dataplane.engine().heard(), node.clock.now());
         let beacons = &heard.borrow().beacons;
         hearing.clear(|id| {

@@ -14,6 +14,7 @@ use super::disk::DiskCheck;
 use super::silence::SilenceCheck;
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
+use crate::cluster::raft::membership;
 use crate::forwarding::dataplane::Dataplane;
 use crate::forwarding::off_link;
 use crate::timing::{TICK, next_poll};
@@ -58,7 +59,7 @@ fn check_loss(node: &Node, dataplane: &Dataplane) {
 /// Checks that the other ATMs can call this one. If only its own calls worked, it would keep the
 /// leader lease, but get no node lease renewals, no reports of servers and no relayed commands.
 fn check_peer_port(node: &Node) {
-    let voters = Vec::from_iter(node.membership().voter_ids());
+    let voters = Vec::from_iter(membership(&node.raft).voter_ids());
     let is_closed = is_cut_off(node.id.0, &voters, &node.local.peer_table.statuses());
     let port = is_closed.then_some(node.peer_port);
     node.local.monitor.set(Kind::PeerPortClosed, port);

@@ -25,7 +25,7 @@ use crate::cluster::peer::identity::Member;
 use crate::cluster::peer::peers::HELLO_TIMEOUT;
 use crate::cluster::peer_table::PeerTable;
 use crate::cluster::planned_stop::PlannedStops;
-use crate::cluster::raft::{Atm, Raft, matched};
+use crate::cluster::raft::{Atm, Raft, matched, membership};
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::{PeerHint, Unauthorized};
 
@@ -317,10 +317,7 @@ impl LocalNode {
     /// from such a member to learn that the entry is committed.
     pub(crate) fn has_peer_in_log(&self, address: IpAddr) -> bool {
         self.participation.get().is_some_and(|part| {
-            let metrics = part.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let mut members = metrics.membership_config.nodes();
-            members.any(|(_, atm)| {
+            membership(&part.raft).nodes().any(|(_, atm)| {
                 let at = atm.address.parse::<SocketAddr>();
                 atm.name != self.name && at.is_ok_and(|at| at.ip() == address)
             })

@@ -177,6 +177,11 @@ impl fmt::Display for StoredCommand {
     }
 }
 
+/// Returns the latest members in this ATM's log, which need not be committed.
+pub(crate) fn membership(raft: &Raft) -> std::sync::Arc<StoredMembership> {
+    raft.metrics().borrow_watched().membership_config.clone()
+}
+
 /// Converts the voter sets of a membership to the model's type.
 pub(crate) fn voters(membership: &StoredMembership) -> failover::lease::Voters {
     joint_voters(membership.membership())
