@@ -28,10 +28,6 @@ use crate::host;
 use crate::host::workers::block_in_place;
 use crate::timing::{TICK, next_poll};
 
-/// The interval at which the tie-breaker's address and the members are looked up, until this ATM
-/// has caught up. From then on, it looks when they change, and at each [`TICK`].
-const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
-
 /// The retry delay after a failure to save a file.
 const SAVE_RETRY: Duration = Duration::from_secs(10);
 
@@ -99,16 +95,13 @@ impl Driver {
         let (mut frames, mut round_at) = (self.dataplane.engine().heard(), node.clock.now());
         // The view may have changed during the first survey.
         views.mark_changed();
-        let mut is_current = false;
         loop {
-            let pause = if is_current { TICK } else { SURVEY_INTERVAL };
             tokio::select! {
-                () = next_poll(&*node.clock, pause) => {}
+                () = next_poll(&*node.clock, TICK) => {}
                 Ok(()) = states.changed() => {}
                 Ok(()) = views.changed() => {}
                 Ok(()) = frames.changed(), if surveys.borrow().is_deaf => {}
             }
-            is_current = node.has_caught_up() && node.local.is_registered();
             let before = *surveys.borrow();
             if self.node.clock.now() >= round_at {
                 round_at = self.node.clock.now() + QUERY_INTERVAL;

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use checks::program::{Call, Privileges, ProgramLimits};
 use checks::{BuiltInAgent, Options, Tls};
@@ -15,15 +14,12 @@ use model::health::judge::Streak;
 use model::state::Ineligibility;
 use proto::peer::v1;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::check::agent_target;
 use crate::cluster::Node;
 use crate::host::{ProcessState, Programs, Run, processes};
-
-/// The interval at which a new process checks whether its state has caught up.
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The length limit of a failure message, in characters. Every Hello response includes it.
 const FAILURE_CHARS_MAX: usize = 300;
@@ -84,7 +80,6 @@ impl Tracker {
             tokio::select! {
                 changed = state_watches.changed() => if changed.is_err() { return },
                 Ok(()) = servings.changed() => {}
-                () = sleep(CATCH_UP_INTERVAL), if self.version == 0 => {}
                 Some(Ok(finished)) = self.running.join_next() => self.record(finished),
             }
         }
@@ -266,6 +261,8 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 

@@ -83,7 +83,6 @@ pub(crate) async fn run(node: Arc<Node>) {
         tokio::select! {
             Ok(()) = states.changed() => {}
             Ok(()) = servings.changed() => {}
-            () = sleep(crate::timing::TICK), if generation.is_none() => {}
         }
     }
 }

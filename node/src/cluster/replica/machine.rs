@@ -94,6 +94,9 @@ pub(crate) struct StateWatch {
     /// Whenever an ATM's role for an address changes, one of these two fields changes too.
     pub(crate) last_epoch: Epoch,
     pub(crate) node_leases: Vec<(Epoch, bool)>,
+    /// The start count of each member. These two decide [`StateMachine::has_caught_up`].
+    starts: Vec<u64>,
+    is_forked: bool,
 }
 
 /// The replicated state machine, shared by all clones.
@@ -378,7 +381,10 @@ impl StateMachine {
     fn announce(&self) {
         // Read the state under the channel's lock, because Raft and the fork publish concurrently.
         self.shared.state_watch.send_if_modified(|last| {
+            let is_forked = self.is_forked();
             let state_watch = self.read(|state| StateWatch {
+                is_forked,
+                starts: state.members().values().map(|it| it.starts).collect(),
                 config: state.config_number(),
                 generation: state.generation(),
                 leader_epoch: state.leader_epoch().cloned(),

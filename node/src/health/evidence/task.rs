@@ -52,12 +52,12 @@ type Methods = BTreeMap<Endpoint, Method>;
 /// Keeps the plan and the schedule up to date.
 async fn follow_state(node: &Node, evidence: &Evidence, methods: watch::Sender<Methods>) {
     let (mut changes, mut is_first) = (node.state_machine.watch(), true);
-    loop {
+    changes.mark_changed();
+    while changes.changed().await.is_ok() {
         // A stale state may name addresses that now belong to somebody else.
-        while !node.has_caught_up() {
-            sleep(Duration::from_millis(100)).await;
+        if !node.has_caught_up() {
+            continue;
         }
-        changes.mark_unchanged();
         let begun = node.clock.now();
         let plan = Arc::new(node.read(Plan::new));
         let before = std::mem::replace(&mut evidence.shared.lock().plan, Arc::clone(&plan));
@@ -73,9 +73,6 @@ async fn follow_state(node: &Node, evidence: &Evidence, methods: watch::Sender<M
         methods.send_replace(all);
         evidence.changed.notify_one();
         rest(node, begun).await;
-        if changes.changed().await.is_err() {
-            return;
-        }
     }
 }
 

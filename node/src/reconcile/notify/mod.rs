@@ -34,8 +34,7 @@ use crate::cluster::monitor::{Finding, Kind};
 use crate::host::Run;
 use crate::timing::{TICK, next_poll};
 
-/// The interval for polling this ATM's registration and the disk probe, because neither signals its
-/// changes.
+/// The polling interval while a change of role waits for a deadline.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for each shutdown step: pending role changes, the `STOP` calls, and event calls.
 const STOP_MAX: Duration = Duration::from_secs(2);
@@ -139,8 +138,8 @@ pub(crate) async fn notify(
             break;
         }
         let has_lines = notifier.config.all_notify().next().is_some();
-        let is_polled = has_lines || notifier.last_event == 0 || is_waiting;
-        let is_calm = notifier.last_event > 0 && notifier.scopes.values().all(Scope::is_settled);
+        let is_polled = has_lines || is_waiting;
+        let is_calm = notifier.scopes.values().all(Scope::is_settled);
         let pause = if is_calm { TICK } else { POLL_INTERVAL };
         tokio::select! {
             () = stop.cancelled() => break,
