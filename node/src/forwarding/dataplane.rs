@@ -2,7 +2,7 @@
 //!
 //! The forwarding table depends on the replicated state and on the kernel's routes and addresses.
 //! When either changes, the table is recompiled from the latest of both. One lock serializes this,
-//! so an older table never replaces a newer one.
+//! so an older table never replaces a newer one. Another task reports an engine that has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -541,10 +541,8 @@ impl Dataplane {
         }
         let before = inputs.view.as_ref().map_or(&[][..], |view| &view.ifaces);
         for (at, seen) in (0..).zip(&view.ifaces) {
-            if before.get(usize::from(at)) != Some(seen)
-                && self.handle.set_link(IfaceId(at), seen.link).await.is_err()
-            {
-                warn!("the engine has stopped; interface addresses not updated");
+            if before.get(usize::from(at)) != Some(seen) {
+                let _gone = self.handle.set_link(IfaceId(at), seen.link).await;
             }
         }
         if inputs.view.as_ref().map(|old| &old.routes) != Some(&view.routes) {
@@ -647,9 +645,7 @@ impl Dataplane {
             servers: table.servers.clone(),
             ..ForwardingTable::default()
         });
-        if self.handle.install(table).await.is_err() {
-            warn!("the engine has stopped; the table is not installed");
-        }
+        let _gone = self.handle.install(table).await;
         Some(sizes)
     }
 
@@ -695,18 +691,10 @@ impl Dataplane {
             if self.is_standby() {
                 (now.active, now.owners) = Default::default();
             }
-            if last_sent.get(&iface) == Some(&now) {
-                continue;
+            if last_sent.get(&iface) != Some(&now) {
+                let _gone = self.handle.set_other_atms(iface, now.clone()).await;
+                last_sent.insert(iface, now);
             }
-            if self
-                .handle
-                .set_other_atms(iface, now.clone())
-                .await
-                .is_err()
-            {
-                warn!("the engine has stopped; the list of ATMs is not updated");
-            }
-            last_sent.insert(iface, now);
         }
     }
 
@@ -746,9 +734,7 @@ fn find_without_ipv4(table: &ForwardingTable, ifaces: &[Interface]) -> Option<(I
 impl Applied for Dataplane {
     fn connections(&self, changes: Vec<ConnectionChange>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if self.handle.commit(changes).await.is_err() {
-                warn!("the engine has stopped; changes are not installed");
-            }
+            let _gone = self.handle.commit(changes).await;
         })
     }
 
@@ -767,12 +753,9 @@ impl Applied for Dataplane {
             if last.state.current().is_none() {
                 return;
             }
-            let _reported_below = self.handle.expect_snapshot().await;
+            let _gone = self.handle.expect_snapshot().await;
             self.set_state(last).await;
-
-            if self.handle.replace(with).await.is_err() {
-                warn!("the engine has stopped; connections are not installed");
-            }
+            let _gone = self.handle.replace(with).await;
             self.report_table().await;
         })
     }
