@@ -110,7 +110,7 @@ pub(super) async fn run_atm(
     // learns of this start.
     data.set_member(member.clone())?;
     data.note_start()?;
-    atm.local.set_damage(None);
+    atm.local.monitor.observe(Kind::DataDamaged, []);
     let rank = rivals::rank(&member.group(), placement == Placement::Unconfirmed);
     // Ignore errors, because another task reports a stopped engine.
     let _gone = atm.shared.dataplane.engine().set_rank(rank).await;
@@ -190,7 +190,7 @@ impl Startup {
             data.incarnation().to_owned(),
             start,
         ));
-        local.set_damage(data.damage());
+        local.monitor.set(Kind::DataDamaged, data.damage());
         // Assume the worst until the host has been examined.
         let unknown = proto::peer::v1::Standby {
             may_take_over: true,

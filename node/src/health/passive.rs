@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::evidence::Evidence;
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
-use crate::reconcile::publish_conflicts;
+use crate::reconcile::{conflicts, rivals};
 use crate::timing::{TICK, next_poll};
 
 /// The interval at which the notices are updated.
@@ -32,7 +32,8 @@ pub(crate) async fn run(node: Arc<Node>, evidence: Evidence) {
                 node.local.monitor.set_if(kind, true);
             }
         }
-        publish_conflicts(&node, &conflicts, &snapshot);
+        conflicts::publish(&node, &conflicts, &snapshot.conflicts);
+        rivals::publish(&node, &snapshot.rivals);
         let findings = node.read(|state| describe(state, &snapshot.outliers));
         node.local.monitor.observe(Kind::HandshakesFail, findings);
         evidence.set_activity(snapshot.activity, node.clock.now());

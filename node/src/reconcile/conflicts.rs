@@ -12,7 +12,7 @@ use crate::timing::millis;
 
 /// Publishes the engine's current conflicts, and logs those that have begun or ended since
 /// `before`. The engine keeps a conflict for at least a minute, so none is missed.
-pub(super) fn publish(node: &Node, before: &[Conflict], current: &[Conflict]) {
+pub(crate) fn publish(node: &Node, before: &[Conflict], current: &[Conflict]) {
     for conflict in missing_from(before, current) {
         warn!(
             vip = %conflict.vip,

@@ -29,7 +29,7 @@ pub(crate) fn rank(group: &[u8], may_be_clone: bool) -> Rank {
 }
 
 /// Publishes the VIPs that this cluster yields, and the notices about the other clusters.
-pub(super) fn publish(node: &Node, rivals: &[Rival]) {
+pub(crate) fn publish(node: &Node, rivals: &[Rival]) {
     let yielded = rivals.iter().filter(|it| it.is_yielded);
     *node.local.yielded.lock() = yielded.map(|it| it.vip).collect();
     node.local

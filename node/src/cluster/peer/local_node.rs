@@ -251,12 +251,7 @@ impl LocalNode {
         monitor::wire::write(&shown.cloned().collect(), is_legacy, reply);
     }
 
-    /// Sets or clears the damage that ended this ATM's previous membership. While it is set, this
-    /// ATM asks the leader to replace the old member.
-    pub(crate) fn set_damage(&self, damage: Option<&str>) {
-        self.monitor.set(Kind::DataDamaged, damage);
-    }
-
+    /// While this is true, this ATM asks the leader to replace its old member.
     fn was_damaged(&self) -> bool {
         self.monitor
             .conditions()
