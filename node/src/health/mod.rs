@@ -49,7 +49,7 @@ use reports::{PeerReport, from_wire};
 use scripts::{ActivePeriod, Scripts, Statuses};
 use throttle::Throttle;
 use tokio::sync::mpsc;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
@@ -127,23 +127,6 @@ impl HealthView {
             (target.clone(), (latest.clone(), changed_ms))
         });
         *reasons = down.collect();
-    }
-
-    fn set(&self, suspected: BTreeSet<NodeId>, name: impl Fn(NodeId) -> String) {
-        let details = &mut self.lock().suspected;
-        for atm in suspected.difference(details) {
-            warn!(
-                atm = name(*atm),
-                "this ATM sees every server down and others do not; check its own links"
-            );
-        }
-        for atm in details.difference(&suspected) {
-            info!(
-                atm = name(*atm),
-                "this ATM's health checks agree with the others again"
-            );
-        }
-        *details = suspected;
     }
 
     fn lock(&self) -> parking_lot::MutexGuard<'_, HealthDetails> {
@@ -466,8 +449,7 @@ impl HealthTask {
         let atms = self.node.peers.now().len() + 1;
         let judgement = judge.judge(&self.fresh_for, atms, self.node.clock.now());
         self.is_cut_off |= judgement.cut_off.contains(&self.node.id);
-        self.view
-            .set(judgement.suspected, |id| self.node.name_of(id));
+        self.view.lock().suspected = judgement.suspected;
 
         let at_ms = self.node.unix_ms();
         self.view.note_reasons(&judgement.verdicts, at_ms);
@@ -595,7 +577,7 @@ impl HealthTask {
         self.role_votes = RoleVotes::new(now);
         self.scripts.begin_ownership();
         self.scripts_are_due = true;
-        self.view.set(BTreeSet::new(), |id| self.node.name_of(id));
+        self.view.lock().suspected.clear();
         self.view.lock().unchecked.clear();
         self.report.request();
     }
