@@ -80,7 +80,7 @@ pub(super) async fn run(node: &Node, evidence: &Evidence) {
             });
             let shared = evidence.shared.lock();
             let view = shared.view_of_peers((name, &own), node.clock.now());
-            let before = std::mem::take(&mut defects);
+            defects.clear();
             for (address, planned) in plan.floating.iter().filter(|it| it.1.needs_listeners) {
                 let own = planned.atms.iter().find(|it| it.0 == *name);
                 for at in planned.endpoints(*address) {
@@ -90,7 +90,6 @@ pub(super) async fn run(node: &Node, evidence: &Evidence) {
                         listens: listens(&listeners, *address, at.port),
                         listens_at_own: own.is_some_and(|it| listens(&listeners, it.1, at.port)),
                         is_in_use,
-                        was_defective: before.contains_key(&at),
                     };
                     defects.extend(sample.judge(&view, planned, at).map(|it| (at, it)));
                 }
@@ -185,8 +184,6 @@ struct Sample<'a> {
     listens_at_own: bool,
     /// True if a client has an open connection to any port of this ATM's floating addresses.
     is_in_use: bool,
-    /// True if the previous sample had a defect too.
-    was_defective: bool,
 }
 
 impl Sample<'_> {
@@ -217,20 +214,15 @@ impl Sample<'_> {
             };
             return Some((defect?, status));
         }
-        let status = match self.was_defective {
-            true => Status::Raised,
-            false => Status::Suspected,
-        };
         // A port that is open without a listener leads to a container.
         let is_open = view.judge_plainly(at.on_atm(*own)).state() == State::Probe;
         if !self.listens && (self.listens_at_own || !is_open) {
-            return Some((Defect::NoListener, status));
+            return Some((Defect::NoListener, Status::Raised));
         }
         // The status reports a backup's silent port by itself.
-        let status = if is_refused {
-            status
-        } else {
-            Status::Suspected
+        let status = match is_refused {
+            true => Status::Raised,
+            false => Status::Suspected,
         };
         is_filtered.then_some((Defect::Filtered, status))
     }
@@ -252,6 +244,8 @@ fn describe(defects: &Defects) -> Option<Finding> {
     let alike = defects.iter().filter(|(_, it)| it.1 == status);
     Some(Finding {
         status,
+        // A program may just be restarting, so this takes a second sample.
+        grace: RETRY / 2,
         addresses: alike.map(|(at, _)| at.address).collect(),
         ..Finding::new("", format!("{address}: {why}"))
     })
@@ -272,7 +266,6 @@ mod tests {
         listens: true,
         listens_at_own: false,
         is_in_use: false,
-        was_defective: true,
     };
 
     /// Judges at second 100. Each word is an observation: the host (`v` for the floating address),
