@@ -70,25 +70,13 @@ fn table_limits(state: &State, loads: &Loads) -> [v1::Limit; 3] {
         }
     }
     let most = state.catalog().connections_max() as u64;
+    let (open, records_max) = (convert::sum(loads).0, state.records_max() as u64);
+    let sticky = state.sticky().len() as u64;
+    let ports = ports.into_values().max().unwrap_or(0);
     [
-        limit(
-            "connections",
-            convert::sum(loads).0,
-            state.records_max() as u64,
-            "NumConnections",
-        ),
-        limit(
-            "sticky-clients",
-            state.sticky().len() as u64,
-            most,
-            "NumConnections",
-        ),
-        limit(
-            "source-ports",
-            ports.into_values().max().unwrap_or(0),
-            SOURCE_PORTS,
-            "source=",
-        ),
+        limit("connections", open, records_max, "NumConnections"),
+        limit("sticky-clients", sticky, most, "NumConnections"),
+        limit("source-ports", ports, SOURCE_PORTS, "source="),
     ]
 }
 
