@@ -97,18 +97,10 @@ impl PeerTable {
         wanted.map(|entry| Arc::clone(&entry.reply)).collect()
     }
 
-    /// Returns the node IDs of the members that have replied within [`REACHED_FOR`].
-    pub(crate) fn reached(&self) -> Vec<u64> {
-        let entries = self.entries.borrow();
-        let reached = entries.values().filter(|it| it.is_reached());
-        reached.map(|it| it.reply.node).collect()
-    }
-
-    /// Like [`Self::reached`], but returns the names.
-    pub(crate) fn reached_names(&self) -> Vec<String> {
-        let entries = self.entries.borrow();
-        let reached = entries.iter().filter(|(_, it)| it.is_reached());
-        reached.map(|(name, _)| name.clone()).collect()
+    /// Returns the names of the members that have replied within [`REACHED_FOR`], by node ID.
+    pub(crate) fn reached(&self) -> BTreeMap<u64, String> {
+        let replies = self.select(Entry::is_reached).into_iter();
+        replies.map(|it| (it.node, it.name.clone())).collect()
     }
 
     /// Subscribes to the results of the queries.

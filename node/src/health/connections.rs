@@ -54,9 +54,9 @@ pub(super) async fn run(node: &Node) {
         }
         begun = Instant::now();
         // An ATM that does not reply at all is reported elsewhere.
-        let reached = node.local.peer_table.reached_names();
+        let reached = node.local.peer_table.reached();
         let attempted = reached.len();
-        let attempts = reached.into_iter().map(|name| async move {
+        let attempts = reached.into_values().map(|name| async move {
             let has_failed = !connects(node, &name).await;
             has_failed.then_some(name)
         });

@@ -36,7 +36,7 @@ impl SilenceCheck {
         let mut answering = Vec::new();
         let reached = node.local.peer_table.reached();
         let is_suspect = |(_, silence): &(&str, Silence)| {
-            reached.iter().any(|atm| is_silent(node, silence, *atm))
+            reached.keys().any(|atm| is_silent(node, silence, *atm))
         };
         if dataplane.silences().iter().any(is_suspect) {
             // Query the peers again, because the peer table may still list an ATM that has just
@@ -54,7 +54,7 @@ impl SilenceCheck {
                 }
             }
         } else {
-            heard.extend(reached);
+            heard.extend(reached.into_keys());
             answering.extend(node.local.peer_table.statuses().iter().map(|it| it.node));
         }
         self.count_running(&heard, answering);

@@ -505,7 +505,7 @@ impl LocalNode {
             name: self.name.clone(),
             digest: Bytes::copy_from_slice(&self.digest),
             incarnation: self.incarnation.clone(),
-            reached: self.peer_table.reached(),
+            reached: self.peer_table.reached().into_keys().collect(),
             is_stopping: self.stops.is_own(),
             hears_tie_breaker,
             ..Default::default()

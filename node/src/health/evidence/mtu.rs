@@ -5,6 +5,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use model::ids::NodeId;
+
 use super::Evidence;
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
@@ -41,10 +43,11 @@ pub(super) async fn run(node: &Node, dataplane: &Dataplane, pinger: &Pinger, evi
 
 /// Returns the name and the addresses of each other ATM that runs.
 fn find_neighbours(node: &Node) -> Vec<(String, IpAddr)> {
-    let reached = node.local.peer_table.reached_names();
+    let reached = node.local.peer_table.reached();
     node.read(|state| {
-        let members = state.members().values();
-        let others = members.filter(|it| it.name != node.local.name && reached.contains(&it.name));
+        let others = reached
+            .keys()
+            .filter_map(|id| state.members().get(&NodeId(*id)));
         let addresses = others.flat_map(|atm| atm.addresses().map(|it| (atm.name.clone(), it)));
         addresses.collect()
     })
