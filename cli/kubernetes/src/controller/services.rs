@@ -154,19 +154,8 @@ impl Controller {
         }
         let mut nodes = Nodes::new(&self.cache.nodes.state());
         nodes.cordoned = cordoned;
-        let (claims, mut next, mut steps) = (self.claims(), self.part.borrow().clone(), Vec::new());
-        for (key, (service, slices)) in keys.iter().zip(&objects) {
-            let inputs = Inputs {
-                part: &next,
-                owner: &owner,
-                claims: &claims,
-                nodes: &nodes,
-                slices,
-            };
-            let step = self.plan(key, service.as_ref(), &inputs);
-            next.apply(step.change.as_slice(), next.version);
-            steps.push(step);
-        }
+        let claims = self.claims();
+        let mut steps = self.plan_batch(keys, &objects, &owner, &claims, &nodes);
         let changes = Vec::from_iter(steps.iter().filter_map(|it| it.change.clone()));
         // Commit even if there is no change, to confirm the version that a status is based on.
         let outcome = match steps.iter().all(Step::is_empty) {
@@ -176,9 +165,6 @@ impl Controller {
         match (outcome, &objects[..]) {
             (Ok(()), _) => {}
             (Err(Failure::Refused(why)), [(Some(service), slices)]) => {
-                self.refused
-                    .borrow_mut()
-                    .insert(Key::new(service), Instant::now());
                 let part = self.part.borrow().clone();
                 let inputs = Inputs {
                     part: &part,
@@ -187,12 +173,7 @@ impl Controller {
                     nodes: &nodes,
                     slices,
                 };
-                let plan = |context: &Context<'_>| plan::refused(service, &why, context);
-                steps = vec![self.with_context(Some(service), &inputs, plan)];
-                match self.commit(atm, steps[0].change.as_slice()).await {
-                    Ok(()) | Err(Failure::Refused(_)) => {}
-                    Err(other) => return Err(other),
-                }
+                steps = vec![self.handle_refusal(atm, service, &why, &inputs).await?];
             }
             (Err(other), _) => return Err(other),
         }
@@ -200,6 +181,50 @@ impl Controller {
         Ok(all
             .map(|((service, _), step)| Some((service?, step)))
             .collect())
+    }
+
+    /// Plans one step for each Service. Each plan sees the changes of the earlier ones.
+    fn plan_batch(
+        &self,
+        keys: &[&Key],
+        objects: &[(Option<Service>, Vec<Arc<EndpointSlice>>)],
+        owner: &str,
+        claims: &dyn Deref<Target = Claims>,
+        nodes: &Nodes,
+    ) -> Vec<Step> {
+        let (mut next, mut steps) = (self.part.borrow().clone(), Vec::new());
+        for (key, (service, slices)) in keys.iter().zip(objects) {
+            let inputs = Inputs {
+                part: &next,
+                owner,
+                claims,
+                nodes,
+                slices,
+            };
+            let step = self.plan(key, service.as_ref(), &inputs);
+            next.apply(step.change.as_slice(), next.version);
+            steps.push(step);
+        }
+        steps
+    }
+
+    /// Plans and commits the step for a Service whose change the ATMs have refused.
+    async fn handle_refusal(
+        &self,
+        atm: &mut Atm,
+        service: &Service,
+        why: &str,
+        inputs: &Inputs<'_>,
+    ) -> Result<Step, Failure> {
+        self.refused
+            .borrow_mut()
+            .insert(Key::new(service), Instant::now());
+        let plan = |context: &Context<'_>| plan::refused(service, why, context);
+        let step = self.with_context(Some(service), inputs, plan);
+        match self.commit(atm, step.change.as_slice()).await {
+            Ok(()) | Err(Failure::Refused(_)) => Ok(step),
+            Err(other) => Err(other),
+        }
     }
 
     /// Only the controller that writes the status publishes the events, so none appears twice.
