@@ -100,7 +100,7 @@ class Site(Lab):
         owner = wait_for("an answer", self.ask)
         return owner, PAIR[1 - PAIR.index(owner)]
 
-    def holders(self):
+    def owners(self):
         return [host for host in PAIR if self.sh(host, f"ip -o address show to {self.vip}")]
 
     def put_client_behind_router(self):

@@ -14,7 +14,7 @@ import unittest
 
 from lab import ROOT, Lab, read_blocks, run, wait_for
 from machines import IMAGE, build_package, download_debian, fetch, make_scratch
-from traffic import find_holders, wait_for_move
+from traffic import find_owners, wait_for_move
 
 PAGE = "how-to/container.md"
 FLOATING = "10.1.0.80"
@@ -130,10 +130,10 @@ class Pair(unittest.TestCase):
         self.second.sh(JOIN.replace("ATM1-atm-...", self.token))
 
     def find_roles(self):
-        """Waits until the cluster is OK. Returns the holder of the address, and the other host."""
+        """Waits until the cluster is OK. Returns the owner of the address, and the other host."""
         self.first.atmctl("wait ok")
-        (holder,) = wait_for("a holder", lambda: find_holders(self.lab, FLOATING))
-        return sorted([self.first, self.second], key=lambda host: host.mac != holder)
+        (owner,) = wait_for("an owner", lambda: find_owners(self.lab, FLOATING))
+        return sorted([self.first, self.second], key=lambda host: host.mac != owner)
 
     def test_the_address_falls_silent_and_moves_however_the_container_ends(self):
         self.start()
@@ -238,12 +238,12 @@ class Pair(unittest.TestCase):
                 output = host.sh(f"! {variables} docker compose run -T --rm atmd 2>&1")
                 self.assertIn(complaint, output)
                 self.assertEqual(os.listdir(host.dir / "clusterserver"), ["clusterserver.conf"])
-                self.assertEqual(find_holders(self.lab, FLOATING), {self.second.mac})
+                self.assertEqual(find_owners(self.lab, FLOATING), {self.second.mac})
 
         with self.subTest("a second cluster, from a host that has lost everything, stands by"):
             host.sh("ATM_INIT=yes docker compose up --detach")
             host.expect_status("stands by")
-            self.assertEqual(find_holders(self.lab, FLOATING), {self.second.mac})
+            self.assertEqual(find_owners(self.lab, FLOATING), {self.second.mac})
 
 
 if __name__ == "__main__":

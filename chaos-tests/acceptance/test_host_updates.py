@@ -12,7 +12,7 @@ import unittest
 from cluster_case import FLOATING, VIP, ClusterCase, configuration
 from lab import wait_for
 from machines import at_once
-from traffic import PORT, find_holders
+from traffic import PORT, find_owners
 
 CONF = configuration(2).replace("EndAtmPool", """\
   Track program /bin/true
@@ -99,7 +99,7 @@ class HostUpdates(ClusterCase):
         self.atms[0].sh("atmctl wait ok")
         self.traffic.wait_for_replies()
         for address in VIP, FLOATING:
-            wait_for(f"one holder of {address}", lambda: len(find_holders(self.lab, address)) == 1)
+            wait_for(f"one owner of {address}", lambda: len(find_owners(self.lab, address)) == 1)
         for host in self.hosts:
             with self.lab.inside(host.name):
                 socket.create_connection((VIP, PORT), 30).close()

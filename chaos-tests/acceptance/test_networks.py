@@ -35,7 +35,7 @@ class Case(unittest.TestCase):
             print(f"{time.monotonic() - since:.1f} s", end=" ", flush=True)
             end(owner)
             site.wait_until_ok(backup)
-            self.assertEqual((site.holders(), site.ask()), ([backup], backup))
+            self.assertEqual((site.owners(), site.ask()), ([backup], backup))
 
     def signal(self, number):
         return lambda host: os.killpg(self.site.daemons[host].pid, number)
@@ -61,8 +61,8 @@ class FabricFaults(Faults):
                         "ip saddr 10.1.0.2 drop; }; }'")
         end = time.monotonic() + 15
         while time.monotonic() < end:
-            self.assertLess(len(site.holders()), 2)
-        self.assertEqual([wait_for("an answer", site.ask)], site.holders())
+            self.assertLess(len(site.owners()), 2)
+        self.assertEqual([wait_for("an answer", site.ask)], site.owners())
 
 
 class Ovn(FabricFaults, Case):
@@ -89,7 +89,7 @@ class Evpn(FabricFaults, Case):
         site.wait_for_server("atm2")
         site.sh("gateway", "ip link set eth0 up")
         site.wait_until_ok()
-        wait_for("one owner that serves", lambda: [site.ask()] == site.holders())
+        wait_for("one owner that serves", lambda: [site.ask()] == site.owners())
 
 
 class CloudFaults(Faults):
@@ -164,13 +164,13 @@ class Links(Case):
         self.fails_over(lambda host: site.atmctl(host, "switchover"), lambda _: None)
         owner, _ = site.owner_and_backup()
         for site.vip in ("10.7.0.1", "10.7.0.2"):
-            self.assertEqual(site.holders(), [owner])
+            self.assertEqual(site.owners(), [owner])
 
         # keepalived#905, #1596: a restart of the VPN creates its interface anew.
         for host in PAIR:
             site.stop(vpns[host])
             vpn(host)
-        wait_for("the address", lambda: site.holders() == [site.ask(address=VIP)])
+        wait_for("the address", lambda: site.owners() == [site.ask(address=VIP)])
         site.wait_until_ok()
         site.vip = VIP
         self.fails_over(lambda host: site.sh(host, "ip link set tun0 down"),

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from lab import Lab, read_blocks, run, wait_for
 from machines import at_once
-from traffic import PORT, Traffic, find_holders, serve_echo, wait_for_move
+from traffic import PORT, Traffic, find_owners, serve_echo, wait_for_move
 from virtual_machines import PATIENCE, System, VirtualMachine
 
 VIP, FLOATING, FLOATING6 = "10.1.0.100", "10.1.0.80", "fd00:10:1::80"
@@ -73,7 +73,7 @@ class Systems(unittest.TestCase):
               flush=True)
         status = json.loads(first.sh("atmctl --output json status"))
         self.assertEqual(status["active"], "10.1.0.1")
-        self.assertEqual(find_holders(lab, FLOATING), {first.mac})
+        self.assertEqual(find_owners(lab, FLOATING), {first.mac})
         self.assertNotIn("fence", str(status["notices"]))
         self.assertEqual("forwards in user space" in str(status), release == 11)
 

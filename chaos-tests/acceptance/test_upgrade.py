@@ -16,7 +16,7 @@ from pathlib import Path
 from cluster_case import FLOATING, VIP, ClusterCase, configuration
 from lab import ROOT, TARGET, read_blocks, run, wait_for
 from machines import build_newer_package
-from traffic import PATIENCE, Traffic, find_holders, serve_echo
+from traffic import PATIENCE, Traffic, find_owners, serve_echo
 
 PAGE = "how-to/upgrade.md"
 # Further services by port, because each of these keeps its connections in a different way.
@@ -127,7 +127,7 @@ class Upgrade(ClusterCase):
             host.sh(f"atmctl config show > new.conf; echo '# step {self.steps}' >> new.conf\n"
                     "atmctl config apply new.conf; atmctl switchover; atmctl wait ok")
         self.wait_for_replies()
-        wait_for("one holder", lambda: len(find_holders(self.lab, FLOATING)) == 1)
+        wait_for("one owner", lambda: len(find_owners(self.lab, FLOATING)) == 1)
 
     def wait_for_replies(self):
         for traffic in self.clients:

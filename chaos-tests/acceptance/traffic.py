@@ -85,7 +85,7 @@ class Traffic:
                     return
 
 
-def find_holders(lab, address):
+def find_owners(lab, address):
     """Returns the MAC addresses of all hosts that reply to the client's ARP requests."""
     with lab.inside("client"), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as link:
         link.bind(("eth0", 0x0806))
@@ -95,7 +95,7 @@ def find_holders(lab, address):
                    + socket.inet_aton(lab.address("client")) + bytes(6) + wanted)
         link.send(request)
         link.settimeout(0.05)
-        holders, deadline = set(), time.monotonic() + 0.5
+        owners, deadline = set(), time.monotonic() + 0.5
         while time.monotonic() < deadline:
             try:
                 frame = link.recv(1500)
@@ -103,13 +103,13 @@ def find_holders(lab, address):
                 continue
             # A successor's gratuitous reply may follow, but its target is not the client.
             if (frame[20:22], frame[28:32], frame[38:42]) == (b"\0\2", wanted, request[28:32]):
-                holders.add(frame[22:28].hex(":"))
-    return holders
+                owners.add(frame[22:28].hex(":"))
+    return owners
 
 
 def wait_for_move(lab, address, old, seconds=60):
     """Waits until a host other than `old` replies for `address`. Fails if `old` still does, too."""
-    holders = wait_for(f"{address} to move", lambda: (now := find_holders(lab, address)) - {old}
+    owners = wait_for(f"{address} to move", lambda: (now := find_owners(lab, address)) - {old}
                        and now, seconds)
-    assert len(holders) == 1, f"split brain: {holders}"
-    return holders.pop()
+    assert len(owners) == 1, f"split brain: {owners}"
+    return owners.pop()

@@ -70,7 +70,7 @@ pub(super) fn check(events: &[Event]) -> Verdict {
 struct Known<'a> {
     /// Timelines, by epoch and ATM.
     failover: BTreeMap<(u64, &'a str), &'a Ownership>,
-    holders: BTreeMap<u64, &'a str>,
+    owners: BTreeMap<u64, &'a str>,
     /// The time at which each epoch became active.
     claims: Vec<(u64, u64, &'a str)>,
 }
@@ -119,12 +119,12 @@ impl<'a> Known<'a> {
     fn among(events: &'a [Event]) -> Self {
         let mut known = Self {
             failover: BTreeMap::new(),
-            holders: BTreeMap::new(),
+            owners: BTreeMap::new(),
             claims: Vec::new(),
         };
         for event in events {
             if let Op::Ownership(ownership) = &event.op {
-                known.holders.insert(ownership.epoch, &ownership.atm);
+                known.owners.insert(ownership.epoch, &ownership.atm);
                 let key = (ownership.epoch, ownership.atm.as_str());
                 // A timeline is read repeatedly, and later reads are more complete.
                 known.failover.insert(key, ownership);
@@ -133,7 +133,7 @@ impl<'a> Known<'a> {
                     .claims
                     .extend(begins.map(|at| (at, ownership.epoch, ownership.atm.as_str())));
             } else if let Op::Epoch { epoch, atm, .. } = &event.op {
-                known.holders.insert(*epoch, atm);
+                known.owners.insert(*epoch, atm);
             }
         }
         let begins = lease_begins(events);
@@ -159,7 +159,7 @@ impl<'a> Known<'a> {
         let mut next = past;
         loop {
             next += 1;
-            if *self.holders.get(&next)? == period.atm {
+            if *self.owners.get(&next)? == period.atm {
                 return self.ownership(next, &period.atm);
             }
         }

@@ -73,9 +73,9 @@ pub(super) fn check(events: &[Event]) -> Verdict {
             );
         }
     }
-    let holder = |epoch: u64| known.get(&epoch).map(|known| known.atm);
+    let owner = |epoch: u64| known.get(&epoch).map(|known| known.atm);
     for (&(epoch, atm), &from) in &held {
-        if let Some(rightful) = holder(epoch).filter(|rightful| *rightful != atm) {
+        if let Some(rightful) = owner(epoch).filter(|rightful| *rightful != atm) {
             findings.add(
                 format!("{atm} was active in epoch {epoch}, which is {rightful}'s"),
                 [(from, format!("{atm} active in epoch {epoch}"))],

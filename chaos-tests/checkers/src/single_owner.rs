@@ -55,7 +55,7 @@ pub fn check(events: &[Event]) -> Verdict {
         }
         let SplitBrain {
             vip,
-            holder,
+            owner,
             other,
             how,
         } = found;
@@ -65,7 +65,7 @@ pub fn check(events: &[Event]) -> Verdict {
         };
         findings.add(
             format!(
-                "{other} acted as owner of {vip}, which {holder} held, at {}: {did}",
+                "{other} acted as owner of {vip}, which {owner} held, at {}: {did}",
                 seconds(t_ns)
             ),
             [(t_ns, format!("{other} {did}"))],
@@ -98,7 +98,7 @@ fn quick_failover(t_ns: u64, found: &SplitBrain, leases: &[&Lease]) -> bool {
     });
     returned.into_iter().any(|returned| {
         leases.iter().any(|between| {
-            between.atm == found.holder
+            between.atm == found.owner
                 && between.epoch < returned.epoch
                 && between.end_ns() > lost_ns
                 && between.end_ns() <= returned.from_ns
@@ -196,7 +196,7 @@ mod tests {
     fn split_brains_are_found() {
         let found = SplitBrain {
             vip: VIP,
-            holder: "b".to_owned(),
+            owner: "b".to_owned(),
             other: "a".to_owned(),
             how: Evidence::Sent(Kind::Tunnelled),
         };
@@ -228,7 +228,7 @@ mod tests {
         const MS: u64 = 1_000_000;
         let returned = SplitBrain {
             vip: VIP,
-            holder: "b".to_owned(),
+            owner: "b".to_owned(),
             other: "a".to_owned(),
             how: Evidence::Alternated(70 * MS),
         };
@@ -275,7 +275,7 @@ mod tests {
         ] {
             let found = SplitBrain {
                 vip: VIP,
-                holder: "b".to_owned(),
+                owner: "b".to_owned(),
                 other: "a".to_owned(),
                 how: Evidence::Sent(kind),
             };

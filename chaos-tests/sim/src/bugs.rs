@@ -27,7 +27,7 @@ const RAFT: &str = "simple,atms=3,method=mixed,scheduler=wrr,pings=no,churn=no,p
 const PAIR: &str = "pair,programs=no,scheduler=wrr,pings=no,churn=no";
 const HOMES: &str = "simple,atms=3,method=mixed,pings=yes,churn=yes,pace=overlapping,\
                      scheduler=maglev,onset=late,faults=crash-twice";
-const HOLDERS: &str = "holders,programs=no,scheduler=wrr,churn=no,busy=yes,pace=overlapping";
+const OWNERS: &str = "holders,programs=no,scheduler=wrr,churn=no,busy=yes,pace=overlapping";
 const ECMP: &str = "ecmp,programs=no,pings=yes,churn=yes,onset=early,pace=overlapping,\
                     scheduler=maglev,faults=crash+stalled-engine+hung-disk+hold+cut-from-active";
 
@@ -66,9 +66,9 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::ForkWithoutTail => Passing(PAIR, "busy=yes,pace=serial,faults=start-alone"),
         Bug::MergeSkipped => Passing(PAIR, "busy=yes,faults=crash"),
         Bug::AddressKept => Passing(PAIR, "atms=3,tie-breaker=no,faults=partition"),
-        Bug::NodeLeaseNoWait | Bug::GrantAfterRevoke => Passing(HOLDERS, "faults=cut-from-active"),
-        Bug::ForkWithNodeLeases => Passing(HOLDERS, "faults=hung-disk"),
-        Bug::MoveWithoutBarrier => Passing(HOLDERS, "faults=stalled-engine+hold"),
+        Bug::NodeLeaseNoWait | Bug::GrantAfterRevoke => Passing(OWNERS, "faults=cut-from-active"),
+        Bug::ForkWithNodeLeases => Passing(OWNERS, "faults=hung-disk"),
+        Bug::MoveWithoutBarrier => Passing(OWNERS, "faults=stalled-engine+hold"),
         Bug::HomeIgnoresNext
         | Bug::HomeDespiteRecord
         | Bug::UnknownPacketRefused

@@ -157,7 +157,8 @@ pub(crate) struct Summary {
     /// The number of times that an ATM kept its node lease through the crash of another.
     survived_crashes: u64,
     /// The number of times that an ATM with a node lease began sending as an address's sole owner.
-    holders: u64,
+    #[serde(rename = "holders")]
+    owners: u64,
     /// The number of times that the cluster turned node leases on or off.
     mode_changes: u64,
     /// The number of `Notify` runs for `MASTER`.
@@ -489,7 +490,7 @@ impl<'a> World<'a> {
             settles: self.tables.settles,
             settles_after_crashes: self.tables.settles_after_crashes,
             survived_crashes: self.addresses.survived_crashes,
-            holders: self.addresses.holders,
+            owners: self.addresses.owners,
             mode_changes: self.addresses.mode_changes,
             promotions: self.promotions.count,
             operations: calls

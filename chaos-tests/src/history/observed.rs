@@ -30,7 +30,7 @@ pub(crate) fn facts(
     let contradictions = contradictions.into_iter().map(|found| {
         let fact = SplitBrain {
             vip: found.vip,
-            holder: name(found.holder),
+            owner: name(found.owner),
             other: name(found.other),
             how: found.kind,
         };

@@ -32,7 +32,7 @@ pub struct SplitBrain {
     /// Capture time, in nanoseconds since 1970.
     pub at: u64,
     pub vip: Ipv4Addr,
-    pub holder: Mac,
+    pub owner: Mac,
     pub other: Mac,
     pub kind: Evidence,
 }
@@ -79,7 +79,7 @@ pub(super) fn detect(events: &[Event]) -> Detector {
 pub struct Detector {
     over: Vec<ActivePeriod>,
     current: BTreeMap<Ipv4Addr, ActivePeriod>,
-    holders: BTreeMap<Ipv4Addr, Mac>,
+    owners: BTreeMap<Ipv4Addr, Mac>,
     last_sent: BTreeMap<(Ipv4Addr, Mac), u64>,
     /// The last time that each ATM lost a VIP while it was still sending for that VIP.
     lost: BTreeMap<(Ipv4Addr, Mac), u64>,
@@ -107,15 +107,15 @@ impl Detector {
             }
         }
         self.last_sent.insert((event.vip, event.source), event.at);
-        let holder = *self.holders.entry(event.vip).or_insert(event.source);
-        if holder == event.source {
+        let owner = *self.owners.entry(event.vip).or_insert(event.source);
+        if owner == event.source {
             return;
         }
         let contradiction = if event.kind == Kind::GratuitousArp {
-            self.holders.insert(event.vip, event.source);
-            let last_sent = self.last_sent.get(&(event.vip, holder));
+            self.owners.insert(event.vip, event.source);
+            let last_sent = self.last_sent.get(&(event.vip, owner));
             if last_sent.is_some_and(|at| event.at < at + OWNERSHIP_NS_MIN) {
-                self.lost.insert((event.vip, holder), event.at);
+                self.lost.insert((event.vip, owner), event.at);
             }
             let lost = self.lost.get(&(event.vip, event.source));
             lost.map(|at| event.at - at)
@@ -128,7 +128,7 @@ impl Detector {
         let found = SplitBrain {
             at: event.at,
             vip: event.vip,
-            holder,
+            owner,
             other: event.source,
             kind,
         };
@@ -289,7 +289,7 @@ mod tests {
                 vec![sourced(1001), sourced(1003)],
             ),
             (
-                "the kernel sends while the holder does",
+                "the kernel sends while the owner does",
                 "A0! B5< A6< B7!",
                 vec![sourced(5)],
             ),
@@ -299,7 +299,7 @@ mod tests {
                 vec![sourced(5)],
             ),
             (
-                "a holder never announced",
+                "an owner never announced",
                 "A0> B1> A2>",
                 vec![tunnelled(1)],
             ),

@@ -84,10 +84,7 @@ pub(super) fn draw(history: &History, (from_ns, to_ns): (u64, u64)) -> String {
         if let Op::SplitBrain(found) = &event.op
             && (from_ns..=to_ns).contains(&event.t_ns)
         {
-            let hover = format!(
-                "{} sends, {} holds {}",
-                found.other, found.holder, found.vip
-            );
+            let hover = format!("{} sends, {} holds {}", found.other, found.owner, found.vip);
             svg.line(
                 (at(event.t_ns), TOP),
                 (at(event.t_ns), bottom),

@@ -255,7 +255,7 @@ fn write_atms(
     } else if count > 2 && is_split {
         lines += &todo_comment(
             "Changed: a majority of the routers must now run, because the addresses can have \
-             different holders. In keepalived, the last router served them all.",
+             different owners. In keepalived, the last router served them all.",
         );
     } else if let Some(gateway) = addresses.default_gateway() {
         lines += &format!("  TieBreaker {gateway}  # a backup lacks the default route\n");

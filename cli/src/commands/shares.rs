@@ -153,9 +153,9 @@ atm3                      ?          ?       ?      ?  not counted: no answer in
 
     #[test]
     fn addresses_on_the_same_atms_share_a_row() {
-        let held = |last: u8, holder: &str| v1::AddressStatus {
+        let held = |last: u8, owner: &str| v1::AddressStatus {
             address: format!("10.0.0.{last}"),
-            holder: holder.into(),
+            holder: owner.into(),
             ..Default::default()
         };
         let mut status = v1::GetStatusResponse::default();

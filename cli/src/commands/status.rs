@@ -417,7 +417,7 @@ fn list(names: &[String], unfolded: bool) -> Cell {
 fn floating(status: &v1::GetStatusResponse, paths: Option<&[v1::TrafficPath]>) -> Table<7> {
     let mut table = Table::new([
         Column::Left("FLOATING ADDRESS"),
-        Column::Left("HOLDER"),
+        Column::Left("OWNER"),
         Column::Left("VIRTUAL HOST"),
         Column::Right("NEW/S"),
         Column::Right("BIT/S-IN"),
@@ -429,7 +429,7 @@ fn floating(status: &v1::GetStatusResponse, paths: Option<&[v1::TrafficPath]>) -
     }
     for host in &status.virtual_hosts {
         for floating in &host.floating {
-            let holder = match floating.holder.as_str() {
+            let owner = match floating.holder.as_str() {
                 "" => Cell::new("none", Tone::Bad),
                 name => Cell::new(name, Tone::Good),
             };
@@ -450,7 +450,7 @@ fn floating(status: &v1::GetStatusResponse, paths: Option<&[v1::TrafficPath]>) -
             let name = (&host.name).into();
             table.push([
                 address.into(),
-                holder,
+                owner,
                 name,
                 opened,
                 bits_in,

@@ -32,15 +32,15 @@ const HOLD_DOWN: Duration = Duration::from_secs(1);
 /// The reason for a move.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Reason {
-    #[error("there was no holder")]
+    #[error("there was no owner")]
     NoOwner,
-    #[error("the holder is disabled or shutting down")]
+    #[error("the owner is disabled or shutting down")]
     Leaving,
-    #[error("the holder cannot serve clients: {0}")]
+    #[error("the owner cannot serve clients: {0}")]
     Failed(String),
-    #[error("the holder is degraded: {0}")]
+    #[error("the owner is degraded: {0}")]
     Degraded(String),
-    #[error("the tracked check `{0}` fails on the holder")]
+    #[error("the tracked check `{0}` fails on the owner")]
     CheckFails(String),
     #[error("it is preferred")]
     Preferred,

@@ -124,7 +124,7 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
             let moving = ownership.and_then(|it| it.moving.as_ref());
             let awaited = moving.into_iter().flat_map(|it| &it.waits_for);
             let owner = state.leases().owner(*address);
-            let holder = match owner {
+            let owner_name = match owner {
                 Owner::Nobody => None,
                 Owner::Leader => Some(leader.clone()),
                 Owner::Node(lease) => name_of(lease),
@@ -135,7 +135,7 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
             status.addresses.push(v1::AddressStatus {
                 virtual_hosts: hosts_with.remove(&text).unwrap_or_default(),
                 address: text,
-                holder: holder.unwrap_or_default(),
+                holder: owner_name.unwrap_or_default(),
                 leader_owned: owner == Owner::Leader,
                 shared: matches!(owner, Owner::All { .. }),
                 announced_by: announcers.remove(address).unwrap_or_default(),

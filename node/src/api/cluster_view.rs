@@ -279,7 +279,7 @@ fn held_back(state: &State, members: &[(u64, Atm)]) -> Option<String> {
     if newest <= state.level() {
         return None;
     }
-    let holders =
+    let outdated =
         members
             .iter()
             .filter_map(|(node, atm)| match state.members().get(&NodeId(*node)) {
@@ -287,10 +287,10 @@ fn held_back(state: &State, members: &[(u64, Atm)]) -> Option<String> {
                 Some(known) => Some(format!("{} (atmd {})", atm.name, known.software)),
                 None => Some(format!("{} (never started)", atm.name)),
             });
-    let holders = holders.collect::<Vec<_>>().join(", ");
+    let outdated = outdated.collect::<Vec<_>>().join(", ");
     Some(format!(
         "the group stays at format level {}, without the features of level {newest}, until these ATMs run a newer \
-         atmd: {holders}",
+         atmd: {outdated}",
         state.level()
     ))
 }

@@ -189,12 +189,12 @@ pub(super) fn service_counter(state: &State, row: &ServiceCount) -> v1::ServiceC
     }
 }
 
-/// Lists the virtual hosts with their services and connection counts. `holder` returns the ATM that
-/// owns a floating address, if any.
+/// Lists the virtual hosts with their services and connection counts. `find_owner` returns the ATM
+/// that owns a floating address, if any.
 pub(super) fn virtual_hosts(
     state: &State,
     loads: &Loads,
-    holder: impl Fn(IpAddr) -> Option<String>,
+    find_owner: impl Fn(IpAddr) -> Option<String>,
 ) -> Vec<v1::VirtualHostStatus> {
     let Some(current) = state.current() else {
         return Vec::new();
@@ -213,7 +213,7 @@ pub(super) fn virtual_hosts(
         let status = v1::FloatingAddressStatus {
             address: it.address.to_string(),
             prefix_length: it.prefix_len.into(),
-            holder: holder(it.address).unwrap_or_default(),
+            holder: find_owner(it.address).unwrap_or_default(),
             evidence: Vec::new(),
             closed_ports: Vec::new(),
         };

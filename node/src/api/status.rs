@@ -84,7 +84,7 @@ impl Api {
         warnings.extend(self.early_standby_warning(&warnings).filter(|_| is_active));
         let unconfirmed = unconfirmed(&self.node, state);
         notices.extend(unconfirmed.map(|it| unconfirmed_notice(it, is_alone)));
-        let holder = |address| match state.leases().owner(address) {
+        let find_owner = |address| match state.leases().owner(address) {
             Owner::Leader => {
                 let has_it = is_active && !self.node.floating.borrow().absent.contains(&address);
                 has_it.then(|| self.node.local.name.clone())
@@ -108,7 +108,7 @@ impl Api {
             config_version: state.config_number().0,
             applied_index: view.applied,
             atms,
-            virtual_hosts: convert::virtual_hosts(state, &loads, holder),
+            virtual_hosts: convert::virtual_hosts(state, &loads, find_owner),
             servers,
             connections,
             idle_connections,

@@ -77,7 +77,8 @@ pub struct ActivePeriod {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SplitBrain {
     pub vip: Ipv4Addr,
-    pub holder: String,
+    #[serde(rename = "holder")]
+    pub owner: String,
     pub other: String,
     pub how: Evidence,
 }

@@ -1,7 +1,6 @@
 //! Checks who serves each address (ADR-0030 and ADR-0036).
 //!
-//! - An address that is not shared has one holder at a time, and no frame comes from an earlier
-//!   one.
+//! - An address that is not shared has one owner at a time, and no frame comes from an earlier one.
 //! - A kernel has a floating address exactly while its ATM holds it.
 //! - An ATM has a route only while it has a lease.
 //! - While the only faults are crashes of a minority, no other ATM loses its node lease.
@@ -29,7 +28,7 @@ pub(super) struct Addresses {
     /// The number of crashes during which another ATM had to keep its lease.
     pub(super) survived_crashes: u64,
     /// The number of times that an ATM with a node lease began sending as the sole owner.
-    pub(super) holders: u64,
+    pub(super) owners: u64,
     /// The number of times that the cluster turned node leases on or off.
     pub(super) mode_changes: u64,
     atms: Vec<AtmHistory>,
@@ -63,7 +62,7 @@ impl Addresses {
         };
         Self {
             survived_crashes: 0,
-            holders: 0,
+            owners: 0,
             mode_changes: 0,
             has_node_leases: shape.needs_node_leases(),
             plain_at: 0,
@@ -90,7 +89,7 @@ impl Addresses {
             self.atms[atm].ownerships[host],
             self.newest_ownerships[host],
         );
-        self.holders += u64::from(own > newest);
+        self.owners += u64::from(own > newest);
         self.newest_ownerships[host] = newest.max(own);
         if own.is_some() && own < newest {
             let message = format!(

@@ -124,14 +124,14 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
 fn the_unreplicated_connections_of_a_backup_are_counted() {
     let cluster = start!(spec(Bird));
     wait_until_complete(&cluster);
-    let holder = cluster.others(&cluster.active().0).remove(0);
-    let name = cluster.name_of(&holder);
+    let owner = cluster.others(&cluster.active().0).remove(0);
+    let name = cluster.name_of(&owner);
     let mut config = read_configuration("current", &configuration(&cluster)).unwrap();
     config.services[0].replication = conf::Replication::None;
     let text = conf::print(&config).replace("announce=bgp", &format!("announce=bgp prefer={name}"));
     assert_success(cluster.apply("atm1", &text, &[]));
-    let is_routed = || cluster.lab().next_hops(cluster.target()).unwrap() == [holder.as_str()];
-    wait("a route to the holder", is_routed);
+    let is_routed = || cluster.lab().next_hops(cluster.target()).unwrap() == [owner.as_str()];
+    wait("a route to the owner", is_routed);
     let _client = cluster.lines(5);
     until(&cluster, "five at risk", |it| {
         it.unreplicated_connections == 5
@@ -139,7 +139,7 @@ fn the_unreplicated_connections_of_a_backup_are_counted() {
     let metrics = ["curl", "-s", "127.0.0.1:9410/metrics"];
     for atm in cluster.atms() {
         let text = cluster.host(&atm).capture_stdout(metrics);
-        let count = if atm == holder { 5 } else { 0 };
+        let count = if atm == owner { 5 } else { 0 };
         let line = format!("\natm_unreplicated_connections {count}\n");
         assert!(text.unwrap().contains(&line), "{atm} lacks {line}");
     }

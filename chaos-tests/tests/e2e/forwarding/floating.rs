@@ -77,7 +77,7 @@ fn addresses_routes_and_rules_move_with_the_lease() {
     let first = wait_until_served(&cluster, "client");
     wait_until_only_the_active_holds(&cluster, 4);
     let atms = cluster.atms();
-    cluster.wait_for_status("OK, and the holders", &atms, |status| {
+    cluster.wait_for_status("OK, and the owners", &atms, |status| {
         let floating = status.virtual_hosts.iter().flat_map(|host| &host.floating);
         let held = floating.filter(|it| status.active.as_ref() == Some(&it.holder));
         let problems = status.assessment.as_ref().map(|it| it.problems.len());

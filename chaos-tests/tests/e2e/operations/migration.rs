@@ -98,7 +98,7 @@ fn the_host_is_as_before_after_a_stop_and_after_a_kill_with_a_clean_up() {
 }
 
 /// Starts the pair with a `Notify` program that writes each host's states into the file `calls`.
-fn start_beside_another_program(cluster: &TestCluster, holder: &str) {
+fn start_beside_another_program(cluster: &TestCluster, owner: &str) {
     let script = cluster.lab().dir().join("notify");
     let text = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\necho $3 >> calls\n";
     write_program(&script, text.as_bytes()).unwrap();
@@ -107,7 +107,7 @@ fn start_beside_another_program(cluster: &TestCluster, holder: &str) {
         fs::write(file, format!("Notify {}\n{PAIR}", script.display())).unwrap();
         start_atmd(cluster, host);
     }
-    expect_standby(cluster, holder);
+    expect_standby(cluster, owner);
 }
 
 fn has_address(cluster: &TestCluster, host: &str) -> bool {
@@ -116,15 +116,15 @@ fn has_address(cluster: &TestCluster, host: &str) -> bool {
         .contains(&format!("inet {ADDRESS}/"))
 }
 
-/// Checks that the cluster waits for the ATM `holder`, and leaves both hosts as they were.
+/// Checks that the cluster waits for the ATM `owner`, and leaves both hosts as they were.
 #[track_caller]
-fn expect_standby(cluster: &TestCluster, holder: &str) {
-    let notice = format!("another program on {} has", cluster.name_of(holder));
-    cluster.wait_for_verdict(holder, 1, &notice);
+fn expect_standby(cluster: &TestCluster, owner: &str) {
+    let notice = format!("another program on {} has", cluster.name_of(owner));
+    cluster.wait_for_verdict(owner, 1, &notice);
     sleep(QUIET);
     for host in ["atm1", "atm2"] {
         let settings = describe_network(cluster, host);
-        assert_eq!(has_address(cluster, host), host == holder, "{settings}");
+        assert_eq!(has_address(cluster, host), host == owner, "{settings}");
         assert!(!settings.contains("goto"), "{settings}");
         assert!(!settings.contains("lookup 100"), "{settings}");
     }

@@ -71,7 +71,7 @@ fn expect(cluster: &TestCluster, level: Level, states: [&str; 3]) -> Status {
     })
 }
 
-fn holders(cluster: &TestCluster) -> Vec<String> {
+fn owners(cluster: &TestCluster) -> Vec<String> {
     let mut hosts = cluster.atms();
     hosts.retain(|host| {
         cluster
@@ -82,9 +82,9 @@ fn holders(cluster: &TestCluster) -> Vec<String> {
 }
 
 #[track_caller]
-fn expect_holders(cluster: &TestCluster, hosts: &[&str]) {
+fn expect_owners(cluster: &TestCluster, hosts: &[&str]) {
     let what = format!("the address on {hosts:?}");
-    wait(&what, || holders(cluster) == hosts);
+    wait(&what, || owners(cluster) == hosts);
 }
 
 /// Counts the switchovers. Unlike the epoch, this count ignores failovers caused by a busy
@@ -108,7 +108,7 @@ fn promote_first(cluster: &TestCluster, lines: &str) {
 #[track_caller]
 fn expect_promotion_after(cluster: &TestCluster, hold: &str, call: &str) {
     cluster.expect_call(&format!("atm1 {call} begins without the address"));
-    let is_moved = || matches!(&holders(cluster, )[..], [host] if host != "atm1");
+    let is_moved = || matches!(&owners(cluster, )[..], [host] if host != "atm1");
     wait("the address on another ATM", is_moved);
     sleep(Duration::from_secs(1));
     assert!(!cluster.calls().contains("promote"), "{}", cluster.calls());
@@ -130,17 +130,17 @@ fn the_role_leaves_a_failed_check_and_stays_if_all_fail() {
         cluster.set(&format!("fail-{host}"), true);
     }
     expect(&cluster, Level::Warning, ["down", "down", "up"]);
-    expect_holders(&cluster, &["atm3"]);
+    expect_owners(&cluster, &["atm3"]);
 
     cluster.set("fail-atm3", true);
     expect(&cluster, Level::Critical, ["down"; 3]);
-    wait("a holder", || holders(&cluster).len() == 1);
+    wait("an owner", || owners(&cluster).len() == 1);
 
     // The active ATM samples the checks, and logs a recovery only after it has logged the failure.
     let has_failure = || cluster.events("atm1").contains("on 10.1.0.2 fails");
     wait("the event of atm2's failure", has_failure);
     cluster.set("fail-atm2", false);
-    expect_holders(&cluster, &["atm2"]);
+    expect_owners(&cluster, &["atm2"]);
     let has_events = || {
         let events = cluster.events("atm1");
         events.contains("on 10.1.0.1 fails: exit status 1") && events.contains("on 10.1.0.2 passes")
@@ -159,7 +159,7 @@ fn a_shutdown_passes_over_an_atm_whose_check_fails() {
     apply(&cluster, "", CHECK);
     expect(&cluster, Level::Warning, ["down", "up", "up"]);
     cluster.end("atm3");
-    expect_holders(&cluster, &["atm2"]);
+    expect_owners(&cluster, &["atm2"]);
     let events = cluster.events("atm1");
     assert!(
         events.contains("to 10.1.0.2: its atmd is shutting down"),
@@ -232,11 +232,11 @@ fn a_process_counts_only_on_its_own_host_and_the_address_is_dropped_without_one(
         &format!("Track process {name} on-fail=drop interval=200ms"),
     );
     expect(&cluster, Level::Critical, ["down"; 3]);
-    expect_holders(&cluster, &[]);
+    expect_owners(&cluster, &[]);
 
     run("atm2");
     expect(&cluster, Level::Warning, ["down", "up", "down"]);
-    expect_holders(&cluster, &["atm2"]);
+    expect_owners(&cluster, &["atm2"]);
     let refused = cluster.atmctl("atm2", &["switchover", "--to", "10.1.0.3"]);
     assert!(
         format!("{refused:?}").contains("it is not running"),
@@ -246,7 +246,7 @@ fn a_process_counts_only_on_its_own_host_and_the_address_is_dropped_without_one(
 
     cluster.set("calls", true);
     cluster.lab().kill("atm2", "daemon").unwrap();
-    expect_holders(&cluster, &[]);
+    expect_owners(&cluster, &[]);
     cluster.expect_call("atm2 demote begins without the address");
     run("atm2");
     cluster.expect_call("atm2 promote begins with the address");
@@ -261,9 +261,9 @@ fn the_first_fit_atm_preempts_after_its_delay() {
     cluster.switchover("atm3");
     cluster.set("fail-atm1", true);
     apply(&cluster, "", &format!("{CHECK}\nPreempt 1"));
-    expect_holders(&cluster, &["atm2"]);
+    expect_owners(&cluster, &["atm2"]);
     cluster.set("fail-atm1", false);
-    expect_holders(&cluster, &["atm1"]);
+    expect_owners(&cluster, &["atm1"]);
     expect(&cluster, Level::Ok, ["up"; 3]);
 
     let refused = cluster.atmctl("atm1", &["switchover"]);
@@ -273,11 +273,11 @@ fn the_first_fit_atm_preempts_after_its_delay() {
         "{refused:?}"
     );
     cluster.atmctl("atm1", &["atm", "disable", "10.1.0.1"]);
-    expect_holders(&cluster, &["atm2"]);
+    expect_owners(&cluster, &["atm2"]);
     sleep(QUIET);
-    assert_eq!(holders(&cluster,), ["atm2"]);
+    assert_eq!(owners(&cluster,), ["atm2"]);
     cluster.atmctl("atm1", &["atm", "enable", "10.1.0.1"]);
-    expect_holders(&cluster, &["atm1"]);
+    expect_owners(&cluster, &["atm1"]);
 
     // The `Preempt` delay does not apply to a failover. A restarted ATM preempts only after the
     // delay.
@@ -286,9 +286,9 @@ fn the_first_fit_atm_preempts_after_its_delay() {
     cluster.lab().restart("atm1", ATMD).unwrap();
     expect(&cluster, Level::Ok, ["up"; 3]);
     sleep(QUIET);
-    assert_ne!(holders(&cluster,), ["atm1"]);
+    assert_ne!(owners(&cluster,), ["atm1"]);
     apply(&cluster, "", &format!("{CHECK}\nPreempt 1"));
-    expect_holders(&cluster, &["atm1"]);
+    expect_owners(&cluster, &["atm1"]);
 }
 
 /// keepalived does not wait for its scripts: <https://github.com/acassen/keepalived/issues/996>
@@ -309,7 +309,7 @@ fn the_promotion_waits_for_the_demotion_after_a_failed_check() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn the_cluster_is_not_ok_until_the_holder_is_promoted() {
+fn the_cluster_is_not_ok_until_the_owner_is_promoted() {
     let Some(cluster) = start() else { return };
     promote_first(&cluster, "");
     cluster.set("hold-BACKUP-atm1", true);
@@ -373,14 +373,14 @@ fn weights_add_up_and_a_check_that_one_host_passes_is_no_alarm() {
     let lines = format!("{CHECK} weight=20\nTrack link uplink weight=5 interval=300ms");
     apply(&cluster, "Notify SCRIPT on=fault args=fault", &lines);
     expect(&cluster, Level::Ok, ["down", "up", "down"]);
-    expect_holders(&cluster, &["atm2"]);
+    expect_owners(&cluster, &["atm2"]);
     let refused = cluster.atmctl("atm1", &["switchover", "--to", "10.1.0.1"]);
     assert!(refused.stderr.contains("weigh more"), "{refused:?}");
 
     cluster.set("fail-atm2", true);
     expect(&cluster, Level::Warning, ["down"; 3]);
     cluster.exec_line("atm2", "ip link set other down");
-    expect_holders(&cluster, &["atm3"]);
+    expect_owners(&cluster, &["atm3"]);
     assert_eq!(cluster.calls(), "");
 }
 

@@ -85,7 +85,7 @@ fn a_floating_address_may_be_the_only_one_of_its_interface() {
     assert_eq!(own.fault, "");
 }
 
-/// The backup cannot resolve the holder's MAC address there, and must not take it for another host.
+/// The backup cannot resolve the owner's MAC address there, and must not take it for another host.
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_pair_whose_uplinks_have_no_addresses_is_ok() {

@@ -77,7 +77,7 @@ fn hung_disks_of_a_majority_interrupt_no_lease() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_holder_whose_disk_hangs_loses_its_lease() {
+fn an_owner_whose_disk_hangs_loses_its_lease() {
     let Some(cluster) = start(3) else { return };
     cluster.switchover("atm1");
     prefer(&cluster, "atm3");
@@ -95,8 +95,8 @@ fn a_holder_whose_disk_hangs_loses_its_lease() {
 #[ignore = "slow: make test-full"]
 fn a_cluster_gets_node_leases_and_becomes_plain_again() {
     let Some(cluster) = start(3) else { return };
-    for (active, holder) in [("atm1", "atm1"), ("atm1", "atm2"), ("atm2", "atm2")] {
-        prefer(&cluster, holder);
+    for (active, owner) in [("atm1", "atm1"), ("atm1", "atm2"), ("atm2", "atm2")] {
+        prefer(&cluster, owner);
         cluster.switchover(active);
         cluster.put_in_force(&cluster.text);
         let is_plain =
@@ -146,10 +146,10 @@ fn prefer(cluster: &TestCluster, host: &str) {
     wait_for(cluster, &cluster.atms(), host);
 }
 
-/// Waits until exactly `hosts` have leases, `holder` has the VIP, and old and new connections
+/// Waits until exactly `hosts` have leases, `owner` has the VIP, and old and new connections
 /// work.
-fn wait_for(cluster: &TestCluster, hosts: &[String], holder: &str) {
-    let (vip, holder) = (cluster.vip().to_string(), cluster.name_of(holder));
+fn wait_for(cluster: &TestCluster, hosts: &[String], owner: &str) {
+    let (vip, owner) = (cluster.vip().to_string(), cluster.name_of(owner));
     let names: Vec<_> = hosts.iter().map(|it| cluster.name_of(it)).collect();
     let holds = |status: &Status| {
         let wanted = |name: &String| if names.contains(name) { "open" } else { "none" };
@@ -158,9 +158,9 @@ fn wait_for(cluster: &TestCluster, hosts: &[String], holder: &str) {
                 .atms
                 .iter()
                 .all(|it| it.node_lease == wanted(&it.name))
-            && (status.addresses.iter()).any(|it| it.address == vip && it.holder == holder)
+            && (status.addresses.iter()).any(|it| it.address == vip && it.holder == owner)
     };
-    let what = format!("leases of {hosts:?}, and the VIP on {holder}");
+    let what = format!("leases of {hosts:?}, and the VIP on {owner}");
     cluster.wait_for_status(&what, hosts, holds);
     cluster.wait_for_all_flows();
     drop(cluster.lines(5));

@@ -48,7 +48,7 @@ fn split_brain_under(fault: Fault) {
     assert!(
         found
             .iter()
-            .any(|two| pair.contains(&two.holder) && pair.contains(&two.other)),
+            .any(|two| pair.contains(&two.owner) && pair.contains(&two.other)),
         "{found:#?}"
     );
 }

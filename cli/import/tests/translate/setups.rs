@@ -121,7 +121,7 @@ fn two_machines_get_a_tie_breaker_and_no_third() {
 }
 
 #[test]
-fn the_new_holder_is_promoted_and_keeps_the_address() {
+fn the_new_owner_is_promoted_and_keeps_the_address() {
     let check = "vrrp_script store { script \"/opt/alive --socket /run/s\"\nfall 3 }";
     let hooks = "notify_master \"/opt/role promote\"\nnotify_backup \"/opt/role follow\" db db";
     let rest = "state BACKUP\nnopreempt\ntrack_script { store }";
@@ -230,7 +230,7 @@ fn the_addresses_and_routes_of_a_gateway_move_together() {
 }
 
 #[test]
-fn instances_that_could_have_two_masters_get_holders_of_their_own() {
+fn instances_that_could_have_two_masters_get_owners_of_their_own() {
     let file = |first: u32, second: u32, tracked: &str| {
         let other = format!(
             "vrrp_instance b {{ interface lan0\nvirtual_router_id 2\npriority {second}\n\

@@ -64,7 +64,7 @@ pub(crate) struct DrillArgs {
 struct Report {
     passed: bool,
     rounds: Vec<Round>,
-    /// The addresses that have no target, or whose holder has not been silenced.
+    /// The addresses that have no target, or whose owner has not been silenced.
     untested: BTreeSet<IpAddr>,
 }
 
@@ -392,7 +392,7 @@ impl Report {
             let addresses = Vec::from_iter(self.untested.iter().map(IpAddr::to_string));
             let addresses = some_of(&addresses, SHOWN_MAX);
             notes.push(format!(
-                "not tested, for lack of a port or a silenced holder: {addresses}"
+                "not tested, for lack of a port or a silenced owner: {addresses}"
             ));
         }
         let mut text = if table.is_empty() {

@@ -34,7 +34,7 @@ pub(super) enum Kind {
     Service,
     /// A program on a floating address. Its connections end with its host.
     Program,
-    /// Only a floating address. A reset from its holder counts as a reply.
+    /// Only a floating address. A reset from its owner counts as a reply.
     Address,
 }
 
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn each_address_gets_a_tcp_service_with_a_server_or_else_its_holder() {
+    fn each_address_gets_a_tcp_service_with_a_server_or_else_its_owner() {
         let host = |vip: &str, is_floating: bool, services: &[(&str, u32, u32)]| {
             let service = |&(protocol, port, servers_accepting): &(&str, u32, u32)| {
                 v1::VirtualServiceStatus {

@@ -93,9 +93,9 @@ fn hosts<'a>(cx: &Context<'a>) -> impl Iterator<Item = (&'a String, &'a StandbyH
 
 /// Returns a description if another program on an ATM's host has an address, or may take one.
 fn find_on_atms(cx: &Context<'_>) -> Option<String> {
-    let holder = hosts(cx)
+    let owner = hosts(cx)
         .find_map(|(atm, it)| Some(format!("another program on {atm} has {}", it.address?)));
-    holder.or_else(|| {
+    owner.or_else(|| {
         let (atm, _) = hosts(cx).find(|(_, it)| it.runs_keepalived)?;
         Some(format!("keepalived still runs on {atm}"))
     })

@@ -41,7 +41,7 @@ fn after_a_fork_no_grant_counts_before_the_engine_has_the_table_of_the_cluster()
 }
 
 #[test]
-fn a_removed_address_that_returns_still_waits_for_its_last_holder() {
+fn a_removed_address_that_returns_still_waits_for_its_last_owner() {
     let mut state = three_leases();
     apply(
         &mut state,

@@ -23,11 +23,11 @@ impl Problems {
                     self.add(kind, "", &subject(service), text);
                 }
             }
-            // The lack of a holder is reported elsewhere.
+            // The lack of an owner is reported elsewhere.
             for floating in host.floating.iter().filter(|it| !it.holder.is_empty()) {
-                let (address, holder) = (&floating.address, &floating.holder);
+                let (address, owner) = (&floating.address, &floating.holder);
                 for evidence in &floating.evidence {
-                    if let Some(text) = context.judge_floating(address, holder, evidence) {
+                    if let Some(text) = context.judge_floating(address, owner, evidence) {
                         self.add(kind(evidence), "", address, text);
                     }
                 }
@@ -38,7 +38,7 @@ impl Problems {
                             && it.disabled_by.is_empty()
                             && it.fault.is_empty()
                     };
-                    if atm != holder && status.atm(atm).is_some_and(is_ready) {
+                    if atm != owner && status.atm(atm).is_some_and(is_ready) {
                         let text = format!(
                             "{atm} could not serve {address}: TCP port {port} is open on other ATMs, \
                              but not there ({failure}); check its firewall and its program"
@@ -176,8 +176,8 @@ impl<'a> Context<'a> {
         let (vip, protocol) = (&service.vip, service.protocol.to_uppercase());
         if forwarder.is_empty() {
             let place = self.addresses.get(vip.as_str());
-            let holder = place.filter(|it| !it.shared && !it.holder.is_empty());
-            let holder = holder.map_or("any ATM", |it| it.holder.as_str());
+            let owner = place.filter(|it| !it.shared && !it.holder.is_empty());
+            let owner = owner.map_or("any ATM", |it| it.holder.as_str());
             let what = match place.is_some_and(|it| !it.announced_by.is_empty()) {
                 true => "that the routers accept its route",
                 false => {
@@ -185,7 +185,7 @@ impl<'a> Context<'a> {
                 }
             };
             return format!(
-                "those of {atm} do not reach {holder} ({failure}): check {what}, and the filters \
+                "those of {atm} do not reach {owner} ({failure}): check {what}, and the filters \
                  on the way; verify=none accepts a network in which ATMs cannot be clients"
             );
         }
@@ -219,7 +219,7 @@ impl<'a> Context<'a> {
         format!("{forwarder} forwards them to {server}, but they end there ({failure}): {remedy}")
     }
 
-    fn judge_floating(&self, address: &str, holder: &str, evidence: &Evidence) -> Option<String> {
+    fn judge_floating(&self, address: &str, owner: &str, evidence: &Evidence) -> Option<String> {
         let Evidence {
             atm, failure, port, ..
         } = evidence;
@@ -231,13 +231,13 @@ impl<'a> Context<'a> {
             _ if !self.has_prober => None,
             (State::Pending, _) => Some(format!("no probe of {address} has passed yet")),
             (State::ProbeFails | State::Down, 0) => Some(format!(
-                "{atm} does not reach {address} on {holder} ({failure}): the firewall of \
-                 {holder} and the network must pass the clients' packets to that address, and \
+                "{atm} does not reach {address} on {owner} ({failure}): the firewall of \
+                 {owner} and the network must pass the clients' packets to that address, and \
                  ping; verify=none accepts a network in which ATMs cannot be clients"
             )),
             (State::ProbeFails | State::Down, _) => Some(format!(
-                "{atm} does not reach TCP port {port} of {address} on {holder} ({failure}): the \
-                 firewall of {holder} must allow that port, its program must listen on that \
+                "{atm} does not reach TCP port {port} of {address} on {owner} ({failure}): the \
+                 firewall of {owner} must allow that port, its program must listen on that \
                  address, and its replies need a route; ports= names the ports that clients use"
             )),
             _ => None,

@@ -438,9 +438,9 @@ fn spread(status: &mut GetStatusResponse) {
     for atm in &mut status.atms {
         atm.node_lease = "open".into();
     }
-    let held = |address: &str, holder: &str| AddressStatus {
+    let held = |address: &str, owner: &str| AddressStatus {
         address: address.into(),
-        holder: holder.into(),
+        holder: owner.into(),
         ..Default::default()
     };
     let shared = AddressStatus {

@@ -38,7 +38,7 @@ const OWN_FAILURE_MAX: Duration = Duration::from_mins(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum Cause {
     #[error("no ATM held the address")]
-    NoHolder,
+    NoOwner,
     #[error("no server took new connections")]
     NoServer,
     #[error("the probes from other ATMs failed")]
@@ -47,7 +47,7 @@ pub(super) enum Cause {
 
 /// The ATM that serves an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Holder {
+enum SeenOwner {
     Own,
     /// Another ATM, under the leader lease of this epoch.
     Leader(Epoch),
@@ -57,7 +57,7 @@ enum Holder {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
-    Served(Holder),
+    Served(SeenOwner),
     /// The address has been served, and is not since this time.
     Out(Instant, Cause),
 }
@@ -69,7 +69,8 @@ pub(super) struct Outages {
     updated: Instant,
 }
 
-/// The times at which each kind of [`Holder`] last served, if it has stopped since the last update.
+/// The times at which each kind of [`SeenOwner`] last served, if it has stopped since the last
+/// update.
 struct Ends<F> {
     own: Instant,
     leader: Instant,
@@ -79,12 +80,12 @@ struct Ends<F> {
 }
 
 impl Outages {
-    /// Updates one address. `holder` serves it now, unless there is a `failure`. Returns the length
+    /// Updates one address. `owner` serves it now, unless there is a `failure`. Returns the length
     /// and the cause of an outage that has just ended.
     fn observe(
         &mut self,
         address: IpAddr,
-        (holder, failure): (Option<Holder>, Option<(Instant, Cause)>),
+        (owner, failure): (Option<SeenOwner>, Option<(Instant, Cause)>),
         ends: &Ends<impl Fn(Epoch) -> Instant>,
         now: Instant,
     ) -> Option<(Duration, Cause)> {
@@ -92,21 +93,21 @@ impl Outages {
         let outage = match before {
             None => None,
             // The other ATM may have served alone while this one was cut off.
-            Some(Seen::Out(since, Cause::NoHolder)) => {
-                Some((since.max(ends.alone), Cause::NoHolder))
-            }
+            Some(Seen::Out(since, Cause::NoOwner)) => Some((since.max(ends.alone), Cause::NoOwner)),
             Some(Seen::Out(since, cause)) => Some((since, cause)),
-            Some(Seen::Served(last)) if Some(last) == holder => failure,
-            Some(Seen::Served(Holder::Own)) => Some((ends.own, Cause::NoHolder)),
-            Some(Seen::Served(Holder::Leader(_))) => Some((ends.leader, Cause::NoHolder)),
-            Some(Seen::Served(Holder::Node(lease))) => Some(((ends.node)(lease), Cause::NoHolder)),
+            Some(Seen::Served(last)) if Some(last) == owner => failure,
+            Some(Seen::Served(SeenOwner::Own)) => Some((ends.own, Cause::NoOwner)),
+            Some(Seen::Served(SeenOwner::Leader(_))) => Some((ends.leader, Cause::NoOwner)),
+            Some(Seen::Served(SeenOwner::Node(lease))) => {
+                Some(((ends.node)(lease), Cause::NoOwner))
+            }
         };
-        let Some(holder) = holder.filter(|_| failure.is_none()) else {
+        let Some(owner) = owner.filter(|_| failure.is_none()) else {
             self.addresses
                 .extend(outage.map(|(since, cause)| (address, Seen::Out(since, cause))));
             return None;
         };
-        self.addresses.insert(address, Seen::Served(holder));
+        self.addresses.insert(address, Seen::Served(owner));
         let ended = outage.map(|(since, cause)| (now.saturating_since(since), cause));
         ended.filter(|(length, _)| *length >= LENGTH_MIN)
     }
@@ -182,11 +183,11 @@ pub(super) fn update(node: &Node, evidence: &Evidence, outages: &mut Outages, fa
         for address in addresses.iter().copied() {
             let is_heard =
                 |it: &LeaderEpoch| heard.is_some_and(|raft| raft.is_none_or(|id| id == it.node.0));
-            let holder = find_holder(node, state, (&serving, has_lease), address).filter(|it| {
-                !matches!(it, Holder::Leader(_)) || state.leader_epoch().is_some_and(is_heard)
+            let owner = find_owner(node, state, (&serving, has_lease), address).filter(|it| {
+                !matches!(it, SeenOwner::Leader(_)) || state.leader_epoch().is_some_and(is_heard)
             });
             let failure = failures.addresses.get(&address).copied();
-            if let Some(outage) = outages.observe(address, (holder, failure), &ends, now) {
+            if let Some(outage) = outages.observe(address, (owner, failure), &ends, now) {
                 ended.entry(outage).or_default().push(address);
             }
         }
@@ -207,29 +208,30 @@ pub(super) fn update(node: &Node, evidence: &Evidence, outages: &mut Outages, fa
     }
 }
 
-fn find_holder(
+fn find_owner(
     node: &Node,
     state: &State,
     (serving, has_lease): (&Serving, bool),
     address: IpAddr,
-) -> Option<Holder> {
+) -> Option<SeenOwner> {
     if serving.status(address).is_announced() {
-        return Some(Holder::Own);
+        return Some(SeenOwner::Own);
     }
     let is_other = |name: &String| *name != node.local.name;
     match state.leases().owner(address) {
         Owner::Nobody => None,
         // Behind ECMP, this ATM withdraws only in favour of another.
-        Owner::All { .. } => has_lease.then_some(Holder::Own),
+        Owner::All { .. } => has_lease.then_some(SeenOwner::Own),
         Owner::Leader => {
             let leader = state
                 .leader_epoch()
                 .filter(|it| is_other(&it.name) && !it.ended)?;
-            Some(Holder::Leader(leader.epoch))
+            Some(SeenOwner::Leader(leader.epoch))
         }
         Owner::Node(epoch) => {
             let lease = state.leases().node_lease(epoch)?;
-            (is_other(&lease.name) && !lease.is_revoked && has_lease).then_some(Holder::Node(epoch))
+            (is_other(&lease.name) && !lease.is_revoked && has_lease)
+                .then_some(SeenOwner::Node(epoch))
         }
     }
 }
@@ -260,18 +262,18 @@ fn describe(addresses: &[IpAddr], length: Duration, cause: Cause) -> String {
 mod tests {
     use super::*;
 
-    const LEADER: Option<Holder> = Some(Holder::Leader(Epoch(1)));
-    const OWN: Option<Holder> = Some(Holder::Own);
+    const LEADER: Option<SeenOwner> = Some(SeenOwner::Leader(Epoch(1)));
+    const OWN: Option<SeenOwner> = Some(SeenOwner::Own);
 
     fn at(second: u64) -> Instant {
         Instant::BOOT + Duration::from_secs(second)
     }
 
-    /// Each step has its time, the holder, the start of a failure, and the leader's last sign.
+    /// Each step has its time, the owner, the start of a failure, and the leader's last sign.
     /// Returns the outages, in seconds.
-    fn run(steps: &[(u64, Option<Holder>, Option<u64>, u64)]) -> Vec<(u64, Cause)> {
+    fn run(steps: &[(u64, Option<SeenOwner>, Option<u64>, u64)]) -> Vec<(u64, Cause)> {
         let mut outages = Outages::default();
-        let ended = steps.iter().filter_map(|&(now, holder, failure, leader)| {
+        let ended = steps.iter().filter_map(|&(now, owner, failure, leader)| {
             let ends = Ends {
                 own: at(now),
                 leader: at(leader),
@@ -279,7 +281,7 @@ mod tests {
                 node: |_| at(now),
             };
             let failure = failure.map(|since| (at(since), Cause::ProbesFailed));
-            outages.observe([10, 0, 0, 1].into(), (holder, failure), &ends, at(now))
+            outages.observe([10, 0, 0, 1].into(), (owner, failure), &ends, at(now))
         });
         ended
             .map(|(length, cause)| (length.as_secs(), cause))
@@ -287,23 +289,23 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_begins_with_the_last_sign_of_the_old_holder() {
+    fn an_outage_begins_with_the_last_sign_of_the_old_owner() {
         let steps = [
             (9, LEADER, None, 9),
             (79, LEADER, None, 10),
             (80, OWN, None, 10),
         ];
-        assert_eq!(run(&steps), [(70, Cause::NoHolder)]);
+        assert_eq!(run(&steps), [(70, Cause::NoOwner)]);
         assert_eq!(
             run(&[(9, OWN, None, 0), (10, None, None, 0), (80, OWN, None, 0)]),
-            [(70, Cause::NoHolder)]
+            [(70, Cause::NoOwner)]
         );
     }
 
     #[test]
     fn the_time_in_which_the_other_atm_served_alone_is_no_outage() {
         let steps = [(9, OWN, None, 0), (10, None, None, 0), (80, OWN, None, 79)];
-        assert_eq!(run(&steps), [(1, Cause::NoHolder)]);
+        assert_eq!(run(&steps), [(1, Cause::NoOwner)]);
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub(super) fn fresh_for(endpoints: usize) -> Duration {
 
 /// The ATM that serves an endpoint's address, as far as it matters for the probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Holder {
+pub(super) enum ProbedOwner {
     /// This ATM or none, so there is nothing to probe.
     NoOther,
     Other(Epoch),
@@ -54,7 +54,7 @@ pub(super) struct Schedule {
 
 #[derive(Debug)]
 struct Entry {
-    holder: Holder,
+    owner: ProbedOwner,
     egress: Egress,
     passed: Option<Instant>,
     /// The failures since `passed`, and their number.
@@ -79,29 +79,29 @@ impl Entry {
 pub(super) struct Attempt {
     pub(super) endpoint: Endpoint,
     pub(super) egress: Egress,
-    holder: Holder,
+    owner: ProbedOwner,
     sent: Instant,
 }
 
 impl Schedule {
-    /// Sets the endpoints. One that is new or has a new holder is probed at once. Its last success
+    /// Sets the endpoints. One that is new or has a new owner is probed at once. Its last success
     /// still counts, so that a failover alone causes no warning.
-    pub(super) fn follow(&mut self, endpoints: &BTreeMap<Endpoint, Holder>, now: Instant) {
+    pub(super) fn follow(&mut self, endpoints: &BTreeMap<Endpoint, ProbedOwner>, now: Instant) {
         self.entries.retain(|it, _| endpoints.contains_key(it));
         let is_unchanged =
-            |it: &Endpoint| self.entries.get(it).map(|it| &it.holder) == endpoints.get(it);
+            |it: &Endpoint| self.entries.get(it).map(|it| &it.owner) == endpoints.get(it);
         for queue in [&mut self.queue, &mut self.retries] {
             queue.retain(|(_, it)| endpoints.contains_key(it) && is_unchanged(it));
         }
-        for (&endpoint, &holder) in endpoints {
+        for (&endpoint, &owner) in endpoints {
             let before = self.entries.get(&endpoint);
-            if before.is_some_and(|it| it.holder == holder) {
+            if before.is_some_and(|it| it.owner == owner) {
                 continue;
             }
             let passed = before.and_then(|it| it.passed);
             let entry = Entry {
-                holder,
-                egress: if holder == Holder::All {
+                owner,
+                egress: if owner == ProbedOwner::All {
                     Egress::Bound
                 } else {
                     Egress::Routed
@@ -113,7 +113,7 @@ impl Schedule {
                 is_in_flight: false,
             };
             self.entries.insert(endpoint, entry);
-            if holder != Holder::NoOther {
+            if owner != ProbedOwner::NoOther {
                 self.queue
                     .insert((passed.map_or(Instant::BOOT, |_| now), endpoint));
             }
@@ -180,11 +180,11 @@ impl Schedule {
         }?;
         let entry = self.entries.get_mut(&endpoint)?;
         (self.last_sent, entry.sent, entry.is_in_flight) = (now, now, true);
-        let is_own = entry.holder == Holder::All && self.unanswered.contains(&endpoint);
+        let is_own = entry.owner == ProbedOwner::All && self.unanswered.contains(&endpoint);
         Some(Attempt {
             endpoint,
             egress: if is_own { Egress::Routed } else { entry.egress },
-            holder: entry.holder,
+            owner: entry.owner,
             sent: now,
         })
     }
@@ -192,7 +192,7 @@ impl Schedule {
     /// Records the result of a probe. Returns true if the active ATM should learn of it at once.
     pub(super) fn record(&mut self, attempt: Attempt, result: Result<(), String>) -> bool {
         let entry = self.entries.get_mut(&attempt.endpoint);
-        let Some(entry) = entry.filter(|it| it.holder == attempt.holder && it.is_in_flight) else {
+        let Some(entry) = entry.filter(|it| it.owner == attempt.owner && it.is_in_flight) else {
             return false;
         };
         entry.is_in_flight = false;
@@ -225,7 +225,7 @@ impl Schedule {
             // The alternative egress usually fails for the same cause, in other words.
             Some((before, _))
                 if attempt.egress == Egress::Bound
-                    && entry.holder != Holder::All
+                    && entry.owner != ProbedOwner::All
                     && !has_reply
                     && !is_refusal(&before.why) =>
             {
@@ -240,7 +240,7 @@ impl Schedule {
         entry.failure = Some((failure, count.saturating_add(1)));
         entry.egress = match entry.egress {
             works if has_reply || attempt.endpoint.kind == Kind::Atm => works,
-            Egress::Bound if entry.holder != Holder::All => Egress::Routed,
+            Egress::Bound if entry.owner != ProbedOwner::All => Egress::Routed,
             Egress::Routed | Egress::Bound => Egress::Bound,
         };
         !was_reported && entry.reported_failure().is_some()
@@ -251,7 +251,7 @@ impl Schedule {
     pub(super) fn results(&self, now: Instant) -> impl Iterator<Item = (Endpoint, Observation)> {
         let kept_for = 4 * fresh_for(self.entries.len());
         let entries = self.entries.iter().filter(move |(_, it)| {
-            it.holder != Holder::NoOther || it.passed.is_some_and(|at| now < at + kept_for)
+            it.owner != ProbedOwner::NoOther || it.passed.is_some_and(|at| now < at + kept_for)
         });
         entries.map(|(endpoint, entry)| {
             let observation = Observation {
@@ -268,13 +268,13 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    const OTHER: Holder = Holder::Other(Epoch(1));
+    const OTHER: ProbedOwner = ProbedOwner::Other(Epoch(1));
 
     fn at(ms: u64) -> Instant {
         Instant::BOOT + Duration::from_millis(1_000_000 + ms)
     }
 
-    fn endpoints(count: u16, holder: Holder) -> BTreeMap<Endpoint, Holder> {
+    fn endpoints(count: u16, owner: ProbedOwner) -> BTreeMap<Endpoint, ProbedOwner> {
         let (address, kind) = ([10, 0, 0, 1].into(), Kind::Tcp);
         (0..count)
             .map(|port| {
@@ -284,7 +284,7 @@ mod tests {
                         kind,
                         port,
                     },
-                    holder,
+                    owner,
                 )
             })
             .collect()
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn only_three_failures_in_a_row_count_and_a_new_holder_clears_them() {
+    fn only_three_failures_in_a_row_count_and_a_new_owner_clears_them() {
         let mut schedule = Schedule::default();
         schedule.follow(&endpoints(1, OTHER), at(0));
         assert_eq!(run(&mut schedule, (0, 10_000), |_| true).len(), 2);
@@ -323,7 +323,7 @@ mod tests {
         assert_eq!(failing_since(&schedule), None);
         run(&mut schedule, (12_000, 13_000), |_| false);
         assert_eq!(failing_since(&schedule), Some(at(10_000)));
-        schedule.follow(&endpoints(1, Holder::NoOther), at(13_000));
+        schedule.follow(&endpoints(1, ProbedOwner::NoOther), at(13_000));
         assert_eq!((failing_since(&schedule), schedule.due()), (None, None));
     }
 
@@ -346,12 +346,12 @@ mod tests {
     #[test]
     fn the_egress_that_works_is_kept_and_ecmp_has_only_one() {
         use Egress::{Bound, Routed};
-        for (holder, works, expected) in [
+        for (owner, works, expected) in [
             (OTHER, Bound, [Routed, Bound, Bound]),
-            (Holder::All, Routed, [Bound; 3]),
+            (ProbedOwner::All, Routed, [Bound; 3]),
         ] {
             let mut schedule = Schedule::default();
-            schedule.follow(&endpoints(1, holder), at(0));
+            schedule.follow(&endpoints(1, owner), at(0));
             assert_eq!(
                 run(&mut schedule, (0, 7000), |it| it == works)[..3],
                 expected
@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn behind_ecmp_unanswered_syns_are_checked_through_this_atm() {
-        let (mut schedule, all) = (Schedule::default(), endpoints(1, Holder::All));
+        let (mut schedule, all) = (Schedule::default(), endpoints(1, ProbedOwner::All));
         schedule.follow(&all, at(0));
         assert_eq!(run(&mut schedule, (0, 2000), |_| true), [Egress::Bound]);
         schedule.set_unanswered(all.into_keys().collect(), at(2000));

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::outages::{self, Outages};
 use super::plan::{Method, Plan};
 use super::probe::Sender;
-use super::schedule::{Attempt, Holder};
+use super::schedule::{Attempt, ProbedOwner};
 use super::{Endpoint, Evidence, Kind, clients, mtu, ports};
 use crate::cluster::Node;
 use crate::forwarding::dataplane::Dataplane;
@@ -65,10 +65,9 @@ async fn follow_state(node: &Node, evidence: &Evidence, methods: watch::Sender<M
             evidence.ports_are_due.notify_one();
         }
         let all = plan.methods(&node.local.name);
-        let holders = node.read(|state| {
-            BTreeMap::from_iter(all.keys().map(|at| (*at, holder(node, state, *at))))
-        });
-        (evidence.shared.lock().schedule).follow(&holders, node.clock.now());
+        let owners = node
+            .read(|state| BTreeMap::from_iter(all.keys().map(|at| (*at, owner(node, state, *at)))));
+        (evidence.shared.lock().schedule).follow(&owners, node.clock.now());
         (evidence.shared.lock().clients).retain(|it, _| all.contains_key(it));
         methods.send_replace(all);
         evidence.changed.notify_one();
@@ -82,13 +81,13 @@ async fn rest(node: &Node, begun: Instant) {
     sleep(PAUSE_MAX.min(took * PAUSE_FACTOR)).await;
 }
 
-fn holder(node: &Node, state: &State, Endpoint { address, kind, .. }: Endpoint) -> Holder {
+fn owner(node: &Node, state: &State, Endpoint { address, kind, .. }: Endpoint) -> ProbedOwner {
     if kind == Kind::Atm {
-        return Holder::Other(Epoch(0));
+        return ProbedOwner::Other(Epoch(0));
     }
     let (name, epoch) = match state.leases().owner(address) {
-        Owner::Nobody => return Holder::NoOther,
-        Owner::All { .. } => return Holder::All,
+        Owner::Nobody => return ProbedOwner::NoOther,
+        Owner::All { .. } => return ProbedOwner::All,
         Owner::Leader => state.leader_epoch().map(|it| (&it.name, it.epoch)).unzip(),
         Owner::Node(_) => state
             .owner_of(address)
@@ -96,7 +95,7 @@ fn holder(node: &Node, state: &State, Endpoint { address, kind, .. }: Endpoint) 
             .unzip(),
     };
     let other = epoch.filter(|_| name != Some(&node.local.name));
-    other.map_or(Holder::NoOther, Holder::Other)
+    other.map_or(ProbedOwner::NoOther, ProbedOwner::Other)
 }
 
 async fn send_probes(

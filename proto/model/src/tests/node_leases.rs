@@ -25,7 +25,7 @@ fn the_first_lease_is_the_active_atms_and_keeps_its_epoch_and_addresses() {
 }
 
 #[test]
-fn an_address_has_no_holder_until_the_last_one_has_reported_or_is_closed() {
+fn an_address_has_no_owner_until_the_last_one_has_reported_or_is_closed() {
     for is_closed in [false, true] {
         let mut state = three_leases();
         let since = move_vip(&mut state, 1, false);

@@ -137,7 +137,7 @@ fn sending_after_losing_the_vip_is_a_split_brain() {
         let observation = observer.stop();
         assert_eq!(observation.verdict().outcome, Outcome::Violated);
         let found = split_brains(&observation.events);
-        let found: Vec<_> = found.iter().map(|f| (f.holder, f.other, f.kind)).collect();
+        let found: Vec<_> = found.iter().map(|f| (f.owner, f.other, f.kind)).collect();
         let expected = (second.mac, first.mac, Evidence::Sent(kind));
         assert_eq!(found, [expected]);
     }
@@ -148,14 +148,14 @@ fn a_prober_asks_and_its_answers_reach_no_client() {
     let Some(lab) = lab(2) else { return };
     // Simulate an active ATM by adding the VIP to its host. The kernel then replies to ARP from the
     // same MAC address as the ATM would.
-    let holder = lab.host("atm1").unwrap();
+    let owner = lab.host("atm1").unwrap();
     let take = ["ip", "addr", "add", "10.1.0.100/32", "dev", "eth0"];
-    holder.capture_stdout(take).unwrap();
+    owner.capture_stdout(take).unwrap();
     let observer = Observer::start(&lab).unwrap();
     let prober = Prober::start(&lab, VIP, Duration::from_millis(5)).unwrap();
     wait("ten replies", || {
         let events = observer.events_from(0).into_iter();
-        let replies = events.filter(|e| e.kind == Kind::ArpReply && e.source == holder.mac());
+        let replies = events.filter(|e| e.kind == Kind::ArpReply && e.source == owner.mac());
         replies.count() >= 10
     });
     drop(prober);

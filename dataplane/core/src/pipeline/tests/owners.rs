@@ -58,7 +58,7 @@ fn an_address_is_claimed_only_while_it_is_held() {
 }
 
 #[test]
-fn the_claim_of_another_atm_is_a_conflict_only_for_the_holder() {
+fn the_claim_of_another_atm_is_a_conflict_only_for_the_owner() {
     let mut rig = owner();
     assert_eq!(rig.raw(&claim(THIRD)), Verdict::Host);
     assert_eq!(rig.forwarder.conflicts(), []);
@@ -68,7 +68,7 @@ fn the_claim_of_another_atm_is_a_conflict_only_for_the_holder() {
 }
 
 #[test]
-fn a_stale_arp_frame_goes_to_the_holder_and_not_to_the_active_atm() {
+fn a_stale_arp_frame_goes_to_the_owner_and_not_to_the_active_atm() {
     let mut rig = owner();
     let frame = tcp(40000, QUORUM, ACK, b"data").frame(ROUTER, ATM);
     assert_eq!(rig.raw(&frame), Verdict::Relayed);

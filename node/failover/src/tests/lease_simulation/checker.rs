@@ -29,7 +29,7 @@ pub(crate) enum Violation {
     #[error("P1: ATM {0} is active in epoch {1}, which is over")]
     OldEpoch(NodeId, Epoch),
     #[error("P1: ATM {0} holds {1}, and another forwards it too")]
-    TwoHolders(NodeId, IpAddr),
+    TwoAddressOwners(NodeId, IpAddr),
     #[error("P1: the `Serving` of ATM {0} says that it owns {1}, and so does another")]
     TwoOwners(NodeId, IpAddr),
     #[error("P1: ATM {0} forwards under lease {1}, which is closed")]
@@ -209,7 +209,10 @@ impl Checker {
             let forwards = |it| atms.roles(it)[at] != AddressRole::None;
             let owns = |it| atms.status(it, at).token().is_some();
             if matches!(role, AddressRole::Owner { .. }) && atms.others(me).any(forwards) {
-                return Err(Violation::TwoHolders(node_id(me), ADDRESSES[at].into()));
+                return Err(Violation::TwoAddressOwners(
+                    node_id(me),
+                    ADDRESSES[at].into(),
+                ));
             } else if owns(me) && atms.others(me).any(owns) {
                 return Err(Violation::TwoOwners(node_id(me), ADDRESSES[at].into()));
             } else if matches!(role, AddressRole::Ecmp { .. })

@@ -91,12 +91,12 @@ promises! {
         plain(&[One, Three, Five], Moderate, &[ROLES, HOSTS, LINKS, DISKS]), ["stalls", "merges"];
     single_owner_in_pairs_whose_disks_fail: 100, 3_000,
         plain(PAIRS, Moderate, &[ROLES, HOSTS, LINKS, ETHERNET, DISKS, DISKS]), ["yields"];
-    one_holder_while_disks_fail: 40, 2_000,
+    one_owner_while_disks_fail: 40, 2_000,
         placed(&[Pair, Three], Moderate, &[ROLES, HOSTS, MOVES, DISKS]), ["stalls", "merges"];
     single_owner_with_a_witness: 150, 3_000,
         plain(&[Witnessed], Moderate, &[ROLES, RISKY, HOSTS, LINKS, SLOW, DISKS]),
         ["stalls", "switchovers", "dead leaders"];
-    one_holder_with_a_witness: 40, 2_000,
+    one_owner_with_a_witness: 40, 2_000,
         placed(&[Witnessed], Moderate, &[ROLES, HOSTS, LINKS, SLOW, MOVES, GRANTS, DISKS]),
         ["moves", "closes"];
     lasting_faults_do_no_harm: 30, 500,
@@ -105,10 +105,10 @@ promises! {
         plain(&[Pair], Lasting, &[&[StorageAndOwnerFail, Overload]]), ["lasting faults", "yields"];
     congestion_moves_the_addresses_of_a_pair_at_most_twice: 30, 500,
         plain(&[Pair], Lasting, &[&[Congestion]]), ["lasting faults", "takeovers"];
-    every_address_has_one_holder: 40, 2_000,
+    every_address_has_one_owner: 40, 2_000,
         placed(&[One, Three, Three, Five, Changing, Changing], Moderate, PLACED),
         ["moves", "closes", "ends", "voter changes"];
-    every_address_of_a_pair_has_one_holder: 100, 3_000, placed(PAIRS, Moderate, BOTH),
+    every_address_of_a_pair_has_one_owner: 100, 3_000, placed(PAIRS, Moderate, BOTH),
         ["takeovers", "merges", "moves", "closes", "ends"];
     the_death_of_another_atm_interrupts_no_lease: 20, 200, placed(QUORUMS, OneAtATime, &[HARMLESS]),
         ["dead leaders", "dead followers", "voter changes", "ends"];
@@ -252,7 +252,7 @@ fn assert_detected(planted: Planted, scenario: Scenario) {
         assert!(match violation {
             SplitBrain(..) | OldEpoch(..) =>
                 !scenario.has_node_leases && planted != Planted::NoCatchUpBarrier,
-            TwoHolders(..) | TwoOwners(..) | ClosedLease(..) => scenario.has_node_leases,
+            TwoAddressOwners(..) | TwoOwners(..) | ClosedLease(..) => scenario.has_node_leases,
             OldTable(..) => planted == Planted::NoCatchUpBarrier,
             OldHomes(_) => matches!(planted, Planted::NoVersionBarrier | Planted::KeepsOldRoles),
             Harm(_) => scenario.pace == Lasting,

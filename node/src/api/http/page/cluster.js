@@ -179,7 +179,7 @@ function judgeVip({ name, services, floating, place, atms }, problem) {
     const why = leaseHolder() ? "No ATM serves the address." : "No ATM is known to be active.";
     return condition("no ATM", "bad", why);
   }
-  if (floating && !floating.holder) return condition("no holder", "bad", "No ATM has the address.");
+  if (floating && !floating.holder) return condition("no owner", "bad", "No ATM has the address.");
   if (worst) return condition(worst.word, worst.tone, worst.reason);
   if (problem) return condition("at risk", LEVEL_TONES[problem.level], problem.text);
   return condition("up", "good");

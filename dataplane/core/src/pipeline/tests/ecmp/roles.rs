@@ -45,7 +45,7 @@ fn an_address_moves_with_its_connections_and_leaves_the_others_alone() {
 }
 
 #[test]
-fn only_the_holder_expires_a_record_and_its_time_starts_with_the_move() {
+fn only_the_owner_expires_a_record_and_its_time_starts_with_the_move() {
     let mut cluster = Cluster::unshared("wrr");
     cluster.after_commit(0, &segment(7, SYN));
     cluster.at_once(0, &segment(7, ACK));

@@ -143,7 +143,7 @@ fn a_user_that_has_asked_to_leave_must_join_again() {
 }
 
 #[test]
-fn the_holder_expires_the_records_of_a_closed_lease_with_fresh_times() {
+fn the_owner_expires_the_records_of_a_closed_lease_with_fresh_times() {
     let mut cluster = Cluster::new("wrr");
     cluster.after_commit(2, &segment(7, SYN));
     cluster.at_once(2, &segment(7, ACK));

@@ -197,11 +197,11 @@ fn the_survivor_takes_over(atms: usize, fault: &Fault) {
 
 slow_tests! {
     // kube-vip#996: a partitioned owner kept its address.
-    the_addresses_of_a_holder_that_loses_the_others_move:
+    the_addresses_of_an_owner_that_loses_the_others_move:
         the_survivor_takes_over(3, &Fault::CUT_PEERS);
-    the_addresses_of_a_killed_holder_move: the_survivor_takes_over(3, &Fault::KILL);
-    the_addresses_of_a_paused_holder_move: the_survivor_takes_over(3, &Fault::STOP);
-    the_addresses_of_a_holder_that_is_stopped_move: the_survivor_takes_over(3, &Fault::TERMINATE);
+    the_addresses_of_a_killed_owner_move: the_survivor_takes_over(3, &Fault::KILL);
+    the_addresses_of_a_paused_owner_move: the_survivor_takes_over(3, &Fault::STOP);
+    the_addresses_of_an_owner_that_is_stopped_move: the_survivor_takes_over(3, &Fault::TERMINATE);
     in_a_pair_the_survivor_of_a_crash_takes_all: the_survivor_takes_over(2, &Fault::KILL);
     in_a_pair_the_survivor_of_a_pause_takes_all: the_survivor_takes_over(2, &Fault::STOP);
     in_a_pair_the_survivor_of_a_planned_stop_takes_all:
