@@ -32,7 +32,7 @@ SCRAPE_SECONDS = 5
 QUIET_SECONDS = int(os.environ.get("ATM_QUIET_SECONDS") or 90)
 VIPS = [VIP, "10.1.0.101"]
 FIRING = 'ALERTS{alertstate="firing"}'
-# BGP, node leases and homes have metrics of their own.
+# BGP, node leases and hashing have metrics of their own.
 ECMP_CONF = CONF.replace("EndServices", "Service plain tcp:8 none\nEndServices") + """
 ServerPool Plain
   AddServer serv2 plain/1

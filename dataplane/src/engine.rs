@@ -5,7 +5,7 @@
 //! sends the resulting frames. Requests are acknowledged last, so any frames that they caused have
 //! been sent or discarded by then.
 
-mod homes;
+mod hashing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,7 +20,7 @@ use dataplane_core::{
     Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms, Outlier, Rank,
     Replacement, Rival, ServerSockets,
 };
-pub(crate) use homes::Reports;
+pub(crate) use hashing::Reports;
 use model::Instant;
 use model::command::Control;
 use model::connections::handover::Handover;
@@ -291,7 +291,7 @@ impl Engine {
         });
         let epoch = lease.map(|lease| lease.epoch);
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
-            self.withdraw_homes(now);
+            self.withdraw_hashing_maps(now);
         }
         self.forwarder.set_lease(lease, now, &mut self.tx_queue);
         if arrived.is_empty() {
@@ -365,7 +365,7 @@ impl Engine {
             }
         }
         self.update_flow_entries();
-        self.update_homes(now);
+        self.update_hashing(now);
         let recording = self.forwarder.recorded_version();
         if std::mem::replace(&mut self.recording.0, recording) != recording {
             self.recording.1.send_replace(recording);
@@ -541,13 +541,13 @@ impl Engine {
                     for OpenPort { opener, .. } in self.ports.iter_mut().filter(|_| has_services) {
                         opener.is_too_small |= !std::mem::replace(&mut opener.has_services, true);
                     }
-                    self.withdraw_homes(now);
+                    self.withdraw_hashing_maps(now);
                     self.forwarder.install(*table, now);
                     self.forwarder.announce_first(now, &mut self.tx_queue);
                     self.offload.follow_table(&mut self.forwarder);
                 }
                 EngineRequest::AwaitingFirewall(awaiting) => {
-                    self.withdraw_homes(now);
+                    self.withdraw_hashing_maps(now);
                     self.forwarder.set_awaiting_firewall(awaiting, now);
                     self.forwarder.announce_first(now, &mut self.tx_queue);
                 }
@@ -586,7 +586,7 @@ impl Engine {
                 }
                 EngineRequest::ExpectSnapshot => self.forwarder.expect_snapshot(),
                 EngineRequest::Replace(with) => {
-                    self.withdraw_homes(now);
+                    self.withdraw_hashing_maps(now);
                     self.replacement = Some(with);
                 }
                 EngineRequest::Refuse(key) => self.forwarder.refuse(key, now),
@@ -601,7 +601,7 @@ impl Engine {
                     let _gone = wanted.send(self.forwarder.take_handover());
                 }
                 EngineRequest::Relinquish(stopped) => {
-                    self.withdraw_homes(now);
+                    self.withdraw_hashing_maps(now);
                     self.tx_queue.relinquish();
                     self.forwarder.set_lease(None, now, &mut self.tx_queue);
                     responses.relinquished.push(stopped);
@@ -615,7 +615,7 @@ impl Engine {
                     read(&self.forwarder, now);
                 }
                 EngineRequest::Trace(trace, begun) => {
-                    self.withdraw_homes(now);
+                    self.withdraw_hashing_maps(now);
                     // A failed send needs no cleanup: the caller has also dropped its end of the
                     // trace.
                     let _gone = begun.send(self.traces.begin(trace));

@@ -21,18 +21,18 @@ pub enum SyncEvent {
         epoch: Epoch,
         key: ConnectionKey,
         change: EcmpChange,
-        /// The latest version of the homes in the table when the request was made.
+        /// The latest version of the hash table in the forwarding table when the request was made.
         seen: u32,
     },
     /// A datagram to an ECMP address lacks its first fragment, which another ATM may have
     /// forwarded.
     FindDatagram(DatagramKey),
-    /// A service's homes may move to this version of its server set (ADR-0032). Valid only in the
-    /// given epoch, because a later epoch may introduce orphans.
+    /// A service's hash table may move to this version of its server set (ADR-0032). Valid only in
+    /// the given epoch, because a later epoch may introduce orphans.
     Settle(Epoch, VirtualServiceId, u32),
     /// A service opens connections without a record, or is about to (ADR-0032).
     MarkHashed(VirtualServiceId),
-    /// This ATM would like to avoid a home of an ECMP service (ADR-0037).
+    /// This ATM would like to avoid a hashed server of an ECMP service (ADR-0037).
     Watch(VirtualServiceId, ServerId),
 }
 

@@ -326,7 +326,7 @@ fn assemble(
         forwarder.fast_path().enable();
     }
     if offload.reports().is_some() {
-        forwarder.enable_home_maps();
+        forwarder.enable_hashing_maps();
     }
     let mut ports = Vec::new();
     for (wanted, (interface, (receiver, sender))) in config.ifaces.into_iter().zip(ifaces) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::{io, thread};
 
 use dataplane_bpf::{Kernel, uses_tc_filters};
-use dataplane_core::{FastPath, Forwarder, HomeMaps, IfaceId};
+use dataplane_core::{FastPath, Forwarder, HashingMaps, IfaceId};
 use model::planted::{self, Bug};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -22,7 +22,7 @@ use crate::tc_filters::{FilterKeeper, TcFilters};
 /// plus 192 bytes per entry.
 const ENTRIES_MAX: u32 = 1 << 22;
 
-const WITHOUT_HOMES: &str = "has forwarded short connections in user space";
+const WITHOUT_HASHING: &str = "has forwarded short connections in user space";
 
 /// Selects where the packets of established connections are forwarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,9 +62,9 @@ impl KernelOffload {
             OffloadMode::Off => Kernel::load(0, 0),
             OffloadMode::Auto | OffloadMode::Xdp => {
                 let counters = FastPath::COUNTERS_MAX;
-                Kernel::load_with_homes(0, counters, &HomeMaps::SIZES).or_else(|error| {
+                Kernel::load_with_hashing(0, counters, &HashingMaps::SIZES).or_else(|error| {
                     let kernel = Kernel::load(0, counters)?;
-                    offload.note(WITHOUT_HOMES, &error);
+                    offload.note(WITHOUT_HASHING, &error);
                     Ok(kernel)
                 })
             }
@@ -93,7 +93,7 @@ impl KernelOffload {
             .filter(|_| self.mode != OffloadMode::Off)
     }
 
-    /// Returns the descriptor of the kernel's report ring, if the fast path has home maps.
+    /// Returns the descriptor of the kernel's report ring, if the fast path has hashing maps.
     pub(crate) fn reports(&self) -> Option<BorrowedFd<'_>> {
         self.fast_path()?.reports()
     }
@@ -107,13 +107,17 @@ impl KernelOffload {
         }
     }
 
-    /// Fills and enables the home maps, which must have been withdrawn.
-    pub(crate) fn publish_homes(&self, maps: &HomeMaps) {
+    /// Fills and enables the hashing maps, which must have been withdrawn.
+    pub(crate) fn publish_hashing_maps(&self, maps: &HashingMaps) {
         if let Some(kernel) = self.fast_path()
-            && let Err(error) =
-                kernel.publish_homes(&maps.services, &maps.slots, &maps.templates, &maps.sources)
+            && let Err(error) = kernel.publish_hashing_maps(
+                &maps.services,
+                &maps.slots,
+                &maps.templates,
+                &maps.sources,
+            )
         {
-            self.note(WITHOUT_HOMES, &error);
+            self.note(WITHOUT_HASHING, &error);
         }
     }
 

@@ -3,8 +3,9 @@
 //!
 //! A client cannot see the log index of that record, but two kinds of listing give an upper bound.
 //! One is any listing that shows the connection. The other is a listing at the end of a run, which
-//! waits until connections at their homes are recorded (ADR-0032). Every listing at or after the
-//! lowest bound must show the connection. Earlier listings may omit it, because an ATM may lag.
+//! waits until connections on their hashed servers are recorded (ADR-0032). Every listing at or
+//! after the lowest bound must show the connection. Earlier listings may omit it, because an ATM
+//! may lag.
 
 use std::collections::BTreeMap;
 

@@ -22,10 +22,10 @@ enum Exposure {
     Elsewhere,
 }
 
-/// The pinned features for testing Raft and the lease, pairs, homes, node leases and ECMP.
+/// The pinned features for testing Raft and the lease, pairs, hashing, node leases and ECMP.
 const RAFT: &str = "simple,atms=3,method=mixed,scheduler=wrr,pings=no,churn=no,pace=overlapping";
 const PAIR: &str = "pair,programs=no,scheduler=wrr,pings=no,churn=no";
-const HOMES: &str = "simple,atms=3,method=mixed,pings=yes,churn=yes,pace=overlapping,\
+const HASHING: &str = "simple,atms=3,method=mixed,pings=yes,churn=yes,pace=overlapping,\
                      scheduler=maglev,onset=late,faults=crash-twice";
 const OWNERS: &str = "holders,programs=no,scheduler=wrr,churn=no,busy=yes,pace=overlapping";
 const ECMP: &str = "ecmp,programs=no,pings=yes,churn=yes,onset=early,pace=overlapping,\
@@ -69,21 +69,21 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::NodeLeaseNoWait | Bug::GrantAfterRevoke => Passing(OWNERS, "faults=cut-from-active"),
         Bug::ForkWithNodeLeases => Passing(OWNERS, "faults=hung-disk"),
         Bug::MoveWithoutBarrier => Passing(OWNERS, "faults=stalled-engine+hold"),
-        Bug::HomeIgnoresNext
-        | Bug::HomeDespiteRecord
+        Bug::HashingIgnoresNext
+        | Bug::HashedDespiteRecord
         | Bug::UnknownPacketRefused
         | Bug::SettleBeforeRecords
         | Bug::SettleWithoutWait
         | Bug::OrphansForgotten
-        | Bug::HomeBeforeEntry
-        | Bug::LongLivedNotRecorded => Passing(HOMES, ""),
+        | Bug::HashedBeforeEntry
+        | Bug::LongLivedNotRecorded => Passing(HASHING, ""),
         // These bugs need a server with only unrecorded connections, so keep the load low.
-        Bug::HomeServerDropped => Passing(HOMES, "busy=no,onset=early"),
+        Bug::HashedServerDropped => Passing(HASHING, "busy=no,onset=early"),
         // A slow log keeps the `Settle` in flight. The orphans of a failover would prevent it.
-        Bug::SettleAnyVersion => Passing(HOMES, "busy=yes,onset=early,faults=slow-disk"),
+        Bug::SettleAnyVersion => Passing(HASHING, "busy=yes,onset=early,faults=slow-disk"),
         Bug::ProposalUnfenced => Passing(ECMP, "busy=yes,faults=stalled-engine+hung-disk+hold"),
         Bug::KnownAtOnce
-        | Bug::WatchedGoesHome
+        | Bug::WatchedIsHashed
         | Bug::LastRecordWins
         | Bug::EcmpSettleEarly
         | Bug::KnownNotRecorded => Passing(ECMP, ""),
@@ -120,11 +120,11 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::PartialListBelieved
         | Bug::FloodFillsLog
         | Bug::UnreportedForgotten
-        | Bug::RemovedHomeUsed
-        | Bug::OrphansHomeRemoved
-        | Bug::UsedHomeRemoved
+        | Bug::RemovedClientUsed
+        | Bug::OrphansClientRemoved
+        | Bug::UsedClientRemoved
         | Bug::LateRecordBinds
-        | Bug::HomeBeforeBinding
+        | Bug::HashedBeforeBinding
         | Bug::PhaseNotInherited
         | Bug::OldRecordsCounted
         | Bug::UpdatesNotHandedOver

@@ -147,10 +147,11 @@ pub(crate) struct Summary {
     /// The number of acknowledged connections.
     connections: usize,
     /// The number of connections that were unrecorded when their SYN reached the server.
-    at_home: u64,
+    #[serde(rename = "at_home")]
+    hashed: u64,
     /// The number of connections without a record, summed over all takeovers.
     orphans: u64,
-    /// The number of times that the agreed server set of the homes has changed.
+    /// The number of times that the agreed server set of the hash table has changed.
     settles: u64,
     /// The number of times that a service's wait for orphans ended after a crash.
     settles_after_crashes: u64,
@@ -485,7 +486,7 @@ impl<'a> World<'a> {
             alone_ms: self.promises.alone_ms,
             overlap_ms: self.promises.overlap_ms,
             connections: self.connections.acknowledged().count(),
-            at_home: self.tables.at_home,
+            hashed: self.tables.hashed,
             orphans: self.tables.orphans,
             settles: self.tables.settles,
             settles_after_crashes: self.tables.settles_after_crashes,

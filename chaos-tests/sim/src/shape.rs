@@ -195,9 +195,9 @@ pub(crate) enum Method {
 pub(crate) enum Scheduler {
     /// Every connection is held until its record is committed.
     Wrr,
-    /// Connections go to their homes while the service is busy or the log is slow.
+    /// Connections go to their hashed servers while the service is busy or the log is slow.
     Auto,
-    /// Connections go to their homes whenever they can.
+    /// Connections go to their hashed servers whenever they can.
     Maglev,
 }
 

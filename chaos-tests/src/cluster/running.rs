@@ -343,8 +343,8 @@ impl Cluster {
             .collect())
     }
 
-    /// Waits until the ATM on `host` lists `count` connections, and returns them. A connection at
-    /// its home is listed only after a second (ADR-0032).
+    /// Waits until the ATM on `host` lists `count` connections, and returns them. A connection on
+    /// its hashed server is listed only after a second (ADR-0032).
     pub fn wait_for_records(
         &self,
         host: &str,

@@ -201,8 +201,8 @@ impl Workloads {
     /// Waits until all ATMs have the same state, then records each one's version and connections.
     /// Call [`Self::settle`] first.
     pub fn demand(&self, limit: Duration) -> Result<(), String> {
-        // A connection at its home is recorded only after a delay (ADR-0032). The checker reports
-        // connections that are never recorded.
+        // A connection on its hashed server is recorded only after a delay (ADR-0032). The checker
+        // reports connections that are never recorded.
         let by = Instant::now() + limit / 2;
         while self.expects_records() && !self.are_all_recorded() && Instant::now() < by {
             std::thread::sleep(POLL_INTERVAL);

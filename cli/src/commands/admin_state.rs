@@ -254,16 +254,16 @@ fn remaining(
         busy.push(format!("the connections on {atms} cannot be counted"));
     }
     let services = status.virtual_hosts.iter().flat_map(|host| &host.services);
-    let homes = services.filter_map(|service| service.homes.as_ref());
-    let homes =
-        Vec::from_iter(homes.filter(|it| servers.iter().any(|name| it.leaving.contains(name))));
-    if homes.iter().any(|it| it.unconfirmed_ms > 0) {
+    let hashing = services.filter_map(|service| service.homes.as_ref());
+    let hashing =
+        Vec::from_iter(hashing.filter(|it| servers.iter().any(|name| it.leaving.contains(name))));
+    if hashing.iter().any(|it| it.unconfirmed_ms > 0) {
         busy.push("not every ATM has confirmed the change".to_owned());
     }
     // A failed ATM's unrecorded connections are not counted until their next packets arrive, and
     // its records are not counted while their address is moving.
     let is_recent = Duration::from_millis(status.forwarders_unchanged_ms) < idle_after;
-    let has_orphans = is_recent && homes.iter().any(|it| it.orphans);
+    let has_orphans = is_recent && hashing.iter().any(|it| it.orphans);
     let mut placed = status.placed_addresses();
     if busy.is_empty() && placed.any(|it| has_orphans || it.holder.is_empty()) {
         busy.push("there may be connections from before the last change of the ATMs".to_owned());

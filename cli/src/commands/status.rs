@@ -176,7 +176,7 @@ fn sections(
     page.append(admin_states(status));
     page.append(conflicts(status));
     if verbose {
-        page.append(moving_homes(status, unfolded));
+        page.append(rehashing(status, unfolded));
         page.append(virtual_hosts(status));
     }
     if verbose || arguments.select.is_some() {
@@ -569,23 +569,27 @@ fn state(service: &v1::ServerServiceStatus) -> Cell {
     }
 }
 
-/// Lists the virtual services whose homes have not yet settled after a server change.
-fn moving_homes(status: &v1::GetStatusResponse, unfolded: bool) -> Table<4> {
+/// Lists the virtual services whose hash tables have not yet settled after a server change.
+fn rehashing(status: &v1::GetStatusResponse, unfolded: bool) -> Table<4> {
     let mut table = Table::new([
-        Column::Left("MOVING HOMES"),
+        Column::Left("REHASHING"),
         Column::Left("ADDRESS"),
         Column::Left("LEAVING"),
         Column::Left("WAITING FOR"),
     ]);
     for service in status.virtual_hosts.iter().flat_map(|host| &host.services) {
-        let Some(homes) = service.homes.as_ref().filter(|homes| homes.moving) else {
+        let Some(hashing) = service.homes.as_ref().filter(|hashing| hashing.moving) else {
             continue;
         };
-        let cause = if homes.orphans { "orphans" } else { "records" };
+        let cause = if hashing.orphans {
+            "orphans"
+        } else {
+            "records"
+        };
         table.push([
             (&service.name).into(),
             (&service.vip).into(),
-            list(&homes.leaving, unfolded),
+            list(&hashing.leaving, unfolded),
             cause.into(),
         ]);
     }

@@ -366,7 +366,7 @@ fn the_table_of_a_cluster_without_an_active_atm() {
 }
 
 #[test]
-fn homes_are_listed_while_they_wait_to_move() {
+fn a_service_is_listed_while_its_hash_table_waits_to_change() {
     let mut status = example();
     status.virtual_hosts[0].services[0].homes = Some(v1::HomesStatus {
         moving: true,
@@ -376,8 +376,8 @@ fn homes_are_listed_while_they_wait_to_move() {
     });
     let output = atmctl_against(&double(status), &["status", "-v"]).done();
     let table = "
-MOVING HOMES  ADDRESS     LEAVING      WAITING FOR
-smtp          10.0.0.100  serv1,serv2  orphans
+REHASHING  ADDRESS     LEAVING      WAITING FOR
+smtp       10.0.0.100  serv1,serv2  orphans
 ";
     output.assert_stdout_has(table);
 }

@@ -3,9 +3,9 @@
 // `make bpf` compiles this file.
 //
 // The fast path is only a cache. A flow entry records how the user-space core forwarded one packet,
-// and the fast path forwards the flow's other ordinary packets the same way. The home maps record
-// where the core would send a busy service's other TCP segments (ADR-0034). All remaining packets
-// for the cluster go to user space unchanged.
+// and the fast path forwards the flow's other ordinary packets the same way. The hashing maps
+// record where the core would send a busy service's other TCP segments (ADR-0034). All remaining
+// packets for the cluster go to user space unchanged.
 //
 // Packets are accessed only through helpers, and little is kept on the stack. Without CAP_PERFMON,
 // the verifier refuses pointer comparisons and adds a barrier after each store to the stack.
@@ -77,14 +77,15 @@ struct shared {
 	__u64 deadline, dropped, epoch, generation, lost, paused_until;
 	// All roles that occur in `atm_roles`, and ROLES_VALID. It is 0 while that map changes.
 	__u64 roles;
-	// The version of the home maps, or 0 while they are withdrawn.
+	// The version of the hashing maps, or 0 while they are withdrawn.
 	__u64 homes_version;
 	// Wake user space when `atm_reports` holds this many bytes. 0 means no wake-up.
 	__u64 wake_at;
 	__u64 interfaces[256];
 	// Whether some value in `atm_fenced` has the bit FENCE_ALWAYS.
 	__u64 fence_always;
-	// One bit for each service in the home maps, set if a segment did not fit into `atm_reports`.
+	// One bit for each service in the hashing maps, set if a segment did not fit into
+	// `atm_reports`.
 	__u64 unreported;
 	// Advanced by user space, which has read all frames from before the previous round.
 	__u64 round;
@@ -147,7 +148,7 @@ struct network {
 	__u32 prefix_len, is_ipv6, address[4];
 };
 
-// A segment that was sent to its home. The layout must match `Report` in dataplane/core.
+// A segment that was sent to its hashed server. The layout must match `Report` in dataplane/core.
 struct report {
 	__u32 client[4];
 	struct tcphdr tcp;
@@ -174,7 +175,7 @@ struct work {
 	__u32 packets, bytes;
 	// Set for a SYN, FIN or RST, which no flow entry covers.
 	__u32 changes_state, is_syn;
-	// The keys of the home maps.
+	// The keys of the hashing maps.
 	__u32 index;
 	struct service homes;
 	struct network client;
@@ -255,8 +256,8 @@ SEC("maps") struct map atm_backlogs = {
 // matching packets from the fence. The FENCE_ALWAYS bit marks addresses that other ATMs own.
 #define FENCE_ALWAYS 0x80000000u
 SEC("maps") struct map atm_fenced = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct source), 4, 1 << 18, BPF_F_NO_PREALLOC };
-// The home maps. The loader sets their sizes. `atm_services` maps a flow key with a zeroed source
-// to the service and its table in `atm_slots`. Each word there holds four slots, and each
+// The hashing maps. The loader sets their sizes. `atm_services` maps a flow key with a zeroed
+// source to the service and its table in `atm_slots`. Each word there holds four slots, and each
 // slot holds a 1-based index into `atm_templates`.
 SEC("maps") struct map atm_services = { BPF_MAP_TYPE_HASH, sizeof(struct key), 4, 1, BPF_F_NO_PREALLOC };
 SEC("maps") struct map atm_slots = { BPF_MAP_TYPE_ARRAY, 4, 8, 1, BPF_F_MMAPABLE };
@@ -460,8 +461,8 @@ INLINE __u16 find_slot(struct work *work, __u64 hash)
 	return word_at(work, &atm_slots, work->homes.table * SLOT_WORDS + slot / 4, 0) >> slot % 4 * 16;
 }
 
-// Copies the template for the segment's home to `work->entry`, and stores the template's index in
-// `work->index`. Returns false if there is no template, or if user space must handle this
+// Copies the template for the segment's hashed server to `work->entry`, and stores the template's
+// index in `work->index`. Returns false if there is no template, or if user space must handle this
 // connection or source.
 INLINE bool find_template(struct work *work)
 {
@@ -501,7 +502,8 @@ INLINE void void_flow_entry(struct work *work)
 		found->mtu = 0;
 }
 
-// Returns whether the segment can go to its home, and reports it to user space if so (ADR-0034).
+// Returns whether the segment can go to its hashed server, and reports it to user space if so
+// (ADR-0034).
 INLINE bool goes_home(struct work *work, volatile struct shared *shared, bool is_xdp)
 {
 	work->homes_version = shared->homes_version;

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use aya::maps::{HashMap, MapData, PerCpuHashMap, PerCpuValues};
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 
-use crate::homes::update;
+use crate::hashing::update;
 use crate::shared::SharedField;
 use crate::{Kernel, flatten_error};
 

@@ -3,7 +3,7 @@
 //! The egress gate drops marked frames after the lease's deadline (ADR-0006). The fast path
 //! forwards packets by flow entries, which the core builds and this crate treats as opaque bytes
 //! (ADR-0022). The fence drops the packets of floating addresses after the same deadline
-//! (ADR-0030). The bypass keeps the host's own traffic from the engine (ADR-0033). The home maps
+//! (ADR-0030). The bypass keeps the host's own traffic from the engine (ADR-0033). The hashing maps
 //! forward short connections (ADR-0034). All need CAP_BPF and CAP_NET_ADMIN. The gate and the fence
 //! need Linux 5.10, and the others a newer one. Times are nanoseconds of this process's
 //! CLOCK_BOOTTIME.
@@ -11,7 +11,7 @@
 mod bypass;
 mod fence;
 mod handshakes;
-mod homes;
+mod hashing;
 mod shared;
 
 use std::any::Any;
@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 pub use bypass::{Bypassed, FloatingTraffic};
 pub use fence::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey};
 pub use handshakes::Handshake;
-pub use homes::ReportBytes;
+pub use hashing::ReportBytes;
 use shared::{SharedField, SharedPage};
 
 /// The `SO_MARK` of frames that need the lease. The egress gate lets all other frames pass.
@@ -95,7 +95,7 @@ pub struct Kernel {
     roles: Mutex<bypass::Roles>,
     handshakes: Mutex<handshakes::HandshakeMap>,
     bypassed: PerCpuArray<MapData, [u64; 3]>,
-    homes: Option<homes::Homes>,
+    hashing: Option<hashing::HashingMaps>,
     shared: SharedPage,
     /// The offset of this process's clock from the kernel's, which is nonzero in a time namespace.
     ahead: i64,
@@ -121,12 +121,12 @@ impl Kernel {
     /// Loads the BPF object, with capacity for `entries_max` flow entries and `counters_max`
     /// counters. The egress gate drops all marked frames until a deadline is set.
     pub fn load(entries_max: u32, counters_max: u32) -> io::Result<Self> {
-        Self::load_with_homes(entries_max, counters_max, &[])
+        Self::load_with_hashing(entries_max, counters_max, &[])
     }
 
-    /// Like [`load`](Self::load), but also creates home maps unless `sizes` is empty. `sizes` gives
-    /// each map's name and number of entries.
-    pub fn load_with_homes(
+    /// Like [`load`](Self::load), but also creates hashing maps unless `sizes` is empty. `sizes`
+    /// gives each map's name and number of entries.
+    pub fn load_with_hashing(
         entries_max: u32,
         counters_max: u32,
         sizes: &[(&str, u32)],
@@ -136,7 +136,7 @@ impl Kernel {
             loader.map_max_entries(name, *size);
         }
         if !sizes.is_empty() {
-            loader.map_max_entries("atm_reports", homes::RING_LEN);
+            loader.map_max_entries("atm_reports", hashing::RING_LEN);
         }
         let mut object = loader
             .btf(None)
@@ -148,8 +148,8 @@ impl Kernel {
             return Err(io::ErrorKind::NotFound.into());
         };
         let shared = SharedPage::new(shared.fd())?;
-        let homes = (!sizes.is_empty()).then(|| homes::Homes::new(&mut object, sizes));
-        let homes = homes.transpose()?;
+        let hashing = (!sizes.is_empty()).then(|| hashing::HashingMaps::new(&mut object, sizes));
+        let hashing = hashing.transpose()?;
         let mut map = |name| object.take_map(name).ok_or(io::ErrorKind::NotFound);
         let offsets = std::fs::read_to_string(TIME_NAMESPACE).unwrap_or_default();
         let mut current: ArrayOfMaps<MapData, EntryMap> =
@@ -178,7 +178,7 @@ impl Kernel {
                 object,
                 links: BTreeMap::new(),
             }),
-            homes,
+            hashing,
             shared,
             ahead: boottime_ahead(&offsets),
         })

@@ -59,11 +59,11 @@ pub use neighbour::loss::Loss;
 pub use neighbour::probe::Silence;
 pub use offload::ClusterAddresses;
 pub use offload::fast_path::{FastPath, FlowEntry, FlowKey};
-pub use offload::home_maps::{CachedClient, HomeMaps, Report};
+pub use offload::hashing_maps::{CachedClient, HashingMaps, Report};
 pub use outliers::Outlier;
 pub use pipeline::FlowLabels;
 pub use pipeline::server_sockets::ServerSockets;
-pub use scheduler::home_table::HomeTable;
+pub use scheduler::hashing_table::HashingTable;
 pub use sink::Sink;
 pub use table::{
     AwaitingFirewall, ForwardingTable, Interface, Limits, NextHop, RealServer, Roles,

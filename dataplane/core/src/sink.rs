@@ -54,13 +54,13 @@ pub trait Sink {
     }
 
     /// Requests a change to a connection record at an ECMP address (ADR-0037). `seen` is the latest
-    /// version of the homes in the table. Returns `false` if the queue is full.
+    /// version of the hash table in the forwarding table. Returns `false` if the queue is full.
     fn share(&mut self, _key: ConnectionKey, _change: EcmpChange, _seen: u32) -> bool {
         false
     }
 
-    /// Requests that the connections of a home at an ECMP address need a record, so that this ATM
-    /// may avoid the server (ADR-0037). Returns `false` if the queue is full.
+    /// Requests that the connections of a hashed server at an ECMP address need a record, so that
+    /// this ATM may avoid the server (ADR-0037). Returns `false` if the queue is full.
     fn watch(&mut self, _service: VirtualServiceId, _server: ServerId) -> bool {
         false
     }
@@ -71,11 +71,11 @@ pub trait Sink {
         false
     }
 
-    /// Requests a change to a sticky client: `Stick`, `Unstick` or `ClientHome`. Returns `false` if
-    /// the queue is full; the forwarder retries later.
+    /// Requests a change to a sticky client: `Stick`, `Unstick` or `ClientServer`. Returns `false`
+    /// if the queue is full; the forwarder retries later.
     fn change_client(&mut self, change: ConnectionChange) -> bool;
 
-    /// Requests that a service's `next` set of homes become its `current` one, if it still has this
+    /// Requests that a service's `next` server set become its `current` one, if it still has this
     /// version (ADR-0032). Returns `false` if the queue is full; the forwarder retries later.
     fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool;
 

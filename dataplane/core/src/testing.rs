@@ -41,17 +41,17 @@ pub struct Recorder {
     pub closed: Vec<ConnectionKey>,
     /// The requested updates of phases.
     pub updated: Vec<(ConnectionKey, Update)>,
-    /// The requested ECMP record changes, each with the latest version of the homes.
+    /// The requested ECMP record changes, each with the latest version of the hash table.
     pub shared: Vec<(ConnectionKey, EcmpChange, u32)>,
     /// The datagrams that the forwarder asked the other ATMs to look up.
     pub datagrams: Vec<DatagramKey>,
     /// The requested changes to sticky clients.
     pub clients: Vec<ConnectionChange>,
-    /// The requests to settle a service, with the version of its homes.
+    /// The requests to settle a service, with the version of its hash table.
     pub settled: Vec<(VirtualServiceId, u32)>,
     /// The requests to mark a service as hashed.
     pub marked: Vec<VirtualServiceId>,
-    /// The requests to watch a home.
+    /// The requests to watch a hashed server.
     pub watched: Vec<(VirtualServiceId, ServerId)>,
     /// Set this to simulate a full replicator queue.
     pub full: bool,
@@ -135,7 +135,7 @@ pub fn virtual_service(
         server_port: None,
         outbound: false,
         per_packet: false,
-        homes: Default::default(),
+        hashing: Default::default(),
         scheduler: Scheduler::Wrr,
         replication: Replication::None,
         silent: false,

@@ -138,7 +138,7 @@ impl Replay {
             interfaces.any(|it| it.addresses().any(|own| own == address))
         });
         for service in &mut table.services {
-            service.homes.is_hashed = true;
+            service.hashing.is_hashed = true;
         }
         let limits = Limits {
             // Held frames are released before the next frame, so few are ever pending.

@@ -25,8 +25,8 @@ enum Wait {
     Unchanged(Epoch, usize),
     /// The move of an address, with the epoch at which it began.
     Move(IpAddr, Epoch),
-    /// A version of a service's homes at an ECMP address.
-    Homes(VirtualServiceId, u32),
+    /// A version of a service's hash table at an ECMP address.
+    Hashing(VirtualServiceId, u32),
 }
 
 /// The time when this ATM first saw each current condition. Tracked locally, because the replicated
@@ -62,19 +62,19 @@ fn waits(state: &State) -> BTreeSet<Wait> {
     let ownerships = state.leases().ownerships();
     let moves = ownerships.filter_map(|(at, it)| Some(Wait::Move(at, it.moving.as_ref()?.since)));
     let services = state.services().keys();
-    let homes = services.filter_map(|service| unconfirmed_homes(state, *service));
-    moves.chain(homes).chain([unchanged(state)]).collect()
+    let hashing = services.filter_map(|service| unconfirmed_hashing(state, *service));
+    moves.chain(hashing).chain([unchanged(state)]).collect()
 }
 
 fn unchanged(state: &State) -> Wait {
     Wait::Unchanged(state.last_epoch(), state.node_leases().count())
 }
 
-fn unconfirmed_homes(state: &State, service: VirtualServiceId) -> Option<Wait> {
+fn unconfirmed_hashing(state: &State, service: VirtualServiceId) -> Option<Wait> {
     let ownership = state.ownership(state.services().get(&service)?.vip)?;
-    let version = state.homes(service)?.version;
-    (ownership.is_ecmp && !state.leases().are_homes_recorded(version))
-        .then_some(Wait::Homes(service, version))
+    let version = state.hashing(service)?.version;
+    (ownership.is_ecmp && !state.leases().is_hashing_recorded(version))
+        .then_some(Wait::Hashing(service, version))
 }
 
 /// Returns the value of the `node_lease` field in an ATM's status.
@@ -151,7 +151,7 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
     let is_full = state.connections().len() * 10 >= state.records_max() * 9;
     let mut unconfirmed = BTreeMap::new();
     for (id, entry) in state.services() {
-        if let Some(wait) = unconfirmed_homes(state, *id) {
+        if let Some(wait) = unconfirmed_hashing(state, *id) {
             let key = (entry.vip.to_string(), entry.name.clone());
             unconfirmed.insert(key, waits.age_ms(wait));
         }
@@ -160,8 +160,8 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
     for service in hosts.flat_map(|host| &mut host.services) {
         let key = (service.vip.clone(), service.name.clone());
         if let Some(age_ms) = unconfirmed.get(&key) {
-            let homes = service.homes.get_or_insert_default();
-            (homes.unconfirmed_ms, homes.table_full) = (*age_ms, is_full);
+            let hashing = service.homes.get_or_insert_default();
+            (hashing.unconfirmed_ms, hashing.table_full) = (*age_ms, is_full);
         }
     }
 }

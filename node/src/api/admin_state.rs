@@ -167,8 +167,8 @@ fn connections(state: &State, loads: &Loads, keys: &[OverrideKey]) -> (u64, u64)
     }))
 }
 
-/// Returns true if the server, or one of its services, may be the home of an orphan. A TCP service
-/// that has only used round robin has no orphans, because it recorded all connections.
+/// Returns true if the server, or one of its services, may be the hashed server of an orphan. A TCP
+/// service that has only used round robin has no orphans, because it recorded all connections.
 fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
     state.services().iter().any(|(service, entry)| {
         let is_ecmp = state.ownership(entry.vip).is_some_and(|it| it.is_ecmp);
@@ -178,10 +178,12 @@ fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
                 .catalog()
                 .settings(*service)
                 .is_some_and(|it| it.scheduler == Scheduler::Auto && !it.sticky);
-        let homes = state.homes(*service);
-        let homes = homes.filter(|it| it.has_live_orphans() && (it.is_hashed || !takes_turns));
-        let mut servers = homes.into_iter().flat_map(|homes| &homes.current);
-        servers.any(|home| home.is_home && is_named(state, key, *service, home.server))
+        let hashing = state.hashing(*service);
+        let hashing = hashing.filter(|it| it.has_live_orphans() && (it.is_hashed || !takes_turns));
+        let mut servers = hashing.into_iter().flat_map(|hashing| &hashing.current);
+        servers.any(|hashed_server| {
+            hashed_server.is_hashable && is_named(state, key, *service, hashed_server.server)
+        })
     })
 }
 

@@ -285,7 +285,7 @@ fn virtual_service(
     v1::VirtualServiceStatus {
         servers_accepting: u32::try_from(accepting.len()).unwrap_or(u32::MAX),
         servers_configured: u32::try_from(configured).unwrap_or(u32::MAX),
-        homes: homes(state, id),
+        homes: hashing(state, id),
         auto_mode: String::new(),
         evidence: None,
         members: Vec::new(),
@@ -314,23 +314,23 @@ fn virtual_service(
     }
 }
 
-fn homes(state: &State, service: VirtualServiceId) -> Option<v1::HomesStatus> {
-    let homes = state.homes(service).filter(|it| !it.current.is_empty())?;
-    let is_moving = homes.current != homes.next;
-    let leaving = homes
+fn hashing(state: &State, service: VirtualServiceId) -> Option<v1::HomesStatus> {
+    let hashing = state.hashing(service).filter(|it| !it.current.is_empty())?;
+    let is_moving = hashing.current != hashing.next;
+    let leaving = hashing
         .current
         .iter()
         .take_while(|_| is_moving)
-        .filter(|home| {
-            let next = homes
+        .filter(|old| {
+            let next = hashing
                 .next
-                .binary_search_by_key(&home.server, |it| it.server);
-            home.is_home && next.is_err()
+                .binary_search_by_key(&old.server, |it| it.server);
+            old.is_hashable && next.is_err()
         });
-    let leaving = leaving.filter_map(|home| state.servers().get(&home.server));
+    let leaving = leaving.filter_map(|old| state.servers().get(&old.server));
     Some(v1::HomesStatus {
         moving: is_moving,
-        orphans: homes.has_live_orphans(),
+        orphans: hashing.has_live_orphans(),
         unconfirmed_ms: 0,
         table_full: false,
         leaving: leaving.map(|server| server.name.clone()).collect(),

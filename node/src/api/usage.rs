@@ -62,14 +62,14 @@ impl AtmUsage {
         let at_risk = at_risk(&loads, |service| {
             let entry = state.services().get(&service);
             let role = entry.map(|it| state.leases().address_role(it.vip, lease));
-            let at_home = snapshot.unrecorded.get(&service).copied().unwrap_or(0);
+            let hashed = snapshot.unrecorded.get(&service).copied().unwrap_or(0);
             let paths = recorded.range((service, ServerId(0))..=(service, ServerId(u16::MAX)));
             match role {
-                // An ECMP connection is always either recorded or at its home (ADR-0037).
+                // An ECMP connection is always either recorded or on its hashed server (ADR-0037).
                 Some(AddressRole::Ecmp { .. }) => u64::MAX,
                 // A fork's records are not replicated to any other ATM.
-                _ if is_alone => at_home.into(),
-                _ => u64::from(at_home) + paths.map(|(_, count)| count).sum::<u64>(),
+                _ if is_alone => hashed.into(),
+                _ => u64::from(hashed) + paths.map(|(_, count)| count).sum::<u64>(),
             }
         });
         let counters = &snapshot.verdicts;
@@ -173,7 +173,7 @@ impl AtmUsage {
 }
 
 /// Counts the live connections that a failover would lose. `safe` returns how many of a service's
-/// entries, live or idle, have a record or are at their homes.
+/// entries, live or idle, have a record or are on their hashed servers.
 fn at_risk(loads: &Loads, safe: impl Fn(VirtualServiceId) -> u64) -> u64 {
     let mut by_service = BTreeMap::<VirtualServiceId, (u64, u64)>::new();
     for ((service, _), load) in loads {
@@ -471,7 +471,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_live_connections_without_a_record_or_a_home_are_at_risk() {
+    fn only_live_connections_without_a_record_or_a_hashed_server_are_at_risk() {
         let load = |service, live, idle| {
             (
                 (VirtualServiceId(service), PATH.1),

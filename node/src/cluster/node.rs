@@ -275,7 +275,7 @@ fn backlog_max(command: &Command) -> usize {
         command,
         Command::Connections { .. }
             | Command::Control(
-                Control::Settle { .. } | Control::MarkHashed { .. } | Control::WatchHomes { .. }
+                Control::Settle { .. } | Control::MarkHashed { .. } | Control::WatchServers { .. }
             )
     ) {
         QUEUE_MAX / 4 * 3

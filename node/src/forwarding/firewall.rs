@@ -206,7 +206,7 @@ pub(super) fn snat_sources(table: &ForwardingTable) -> Vec<IpAddr> {
 }
 
 /// Returns the addresses and ports from which NAT servers reply. A service that was removed from a
-/// server is included while the server still has connections or homes for it.
+/// server is included while the server still has connections for it or is in its hash table.
 pub(super) fn nat_servers(state: &State) -> Vec<NatServer> {
     let is_nat = |server: &&ServerEntry| server.method == ForwardingMethod::Nat;
     if !state.servers().values().any(|server| is_nat(&server)) {
@@ -249,11 +249,12 @@ pub(super) fn nat_servers(state: &State) -> Vec<NatServer> {
             .for_each(|(id, _)| add_server(*id, &ports));
     }
     let mut by_set = PerList::default();
-    for (id, set) in state.usage().homes_in_use() {
+    for (id, set) in state.usage().hashed_servers_in_use() {
         add_service(by_set.get(set, ServicePorts::default), id);
     }
     for (set, ports) in by_set.into_entries() {
-        set.iter().for_each(|home| add_server(home.server, &ports));
+        set.iter()
+            .for_each(|hashed_server| add_server(hashed_server.server, &ports));
     }
     for (service, server) in state.connections().counts().keys() {
         let mut ports = ServicePorts::default();
@@ -380,7 +381,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_replies_of_a_removed_nat_server_are_expected_while_it_is_a_home() {
+    fn the_replies_of_a_removed_nat_server_are_expected_while_it_is_a_hashed_server() {
         let mut state = State::default();
         apply(&mut state, &config("nat"));
         state.apply(Command::Control(Control::BeginEpoch {

@@ -1,9 +1,9 @@
 //! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
 //! Changes that arrive while an entry is in flight go into the next one. An entry costs as much as
-//! a hundred records, so see also [`pause`] and [`CLOSE_DELAY`] (ADR-0032). Requests to
-//! settle homes (ADR-0032), to watch them or to mark a service as hashed use separate entries, so
-//! sync records never wait for them.
+//! a hundred records, so see also [`pause`] and [`CLOSE_DELAY`] (ADR-0032). Requests to settle hash
+//! tables (ADR-0032), to watch servers or to mark a service as hashed use separate entries, so sync
+//! records never wait for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,7 +44,7 @@ const SETTLES_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
 /// The fields of [`SyncEvent::Settle`].
 type SettleRequest = (Epoch, VirtualServiceId, u32);
 
-/// A request to mark a service as hashed or, with a server, to watch that home of the service.
+/// A request to mark a service as hashed or, with a server, to watch that server.
 type MarkRequest = (VirtualServiceId, Option<ServerId>);
 
 /// Replication counters since the process started.
@@ -59,7 +59,7 @@ pub(crate) struct ReplicatorCounters {
     /// Connection changes refused because the lease or quorum was lost, the epoch was stale, or the
     /// table was full.
     pub(crate) refused: AtomicU64,
-    /// Log entries that settled the homes of one or more services.
+    /// Log entries that settled the hash tables of one or more services.
     pub(crate) settled: AtomicU64,
 }
 
@@ -158,15 +158,15 @@ impl Replicator {
         }
     }
 
-    /// Commits requests to mark services as hashed, and to watch homes. The engine repeats any that
-    /// fail.
+    /// Commits requests to mark services as hashed, and to watch hashed servers. The engine repeats
+    /// any that fail.
     async fn mark(&self, mut requests: mpsc::Receiver<MarkRequest>) {
         let mut batch = Vec::new();
         while requests.recv_many(&mut batch, SETTLES_MAX).await > 0 {
-            let (mut services, mut homes) = (Vec::new(), Vec::new());
+            let (mut services, mut servers) = (Vec::new(), Vec::new());
             for (service, server) in BTreeSet::from_iter(batch.drain(..)) {
                 match server {
-                    Some(server) => homes.push((service, server)),
+                    Some(server) => servers.push((service, server)),
                     None => services.push(service),
                 }
             }
@@ -174,10 +174,10 @@ impl Replicator {
                 continue;
             };
             let marks = (!services.is_empty()).then_some(Control::MarkHashed { epoch, services });
-            let watches = (!homes.is_empty()).then_some(Control::WatchHomes { epoch, homes });
+            let watches = (!servers.is_empty()).then_some(Control::WatchServers { epoch, servers });
             for command in marks.into_iter().chain(watches).map(Command::Control) {
                 if let Err(error) = self.node.propose_as_member(&command, COMMIT_TIMEOUT).await {
-                    debug!(%error, "homes not marked");
+                    debug!(%error, "services not marked as hashed");
                 }
             }
         }
@@ -254,10 +254,10 @@ impl Replicator {
 async fn await_urgent(events: &mut SyncEvents, batch: &mut Vec<SyncEvent>) {
     let (deadline, mut waited) = (Instant::now() + CLOSE_DELAY, 0);
     let can_wait = |event: &SyncEvent| {
-        use ConnectionChange::{ClientHome, Close, Stick, Update};
+        use ConnectionChange::{ClientServer, Close, Stick, Update};
         matches!(
             event,
-            SyncEvent::Record(_, Close(_) | Stick(..) | ClientHome(_, Some(_)))
+            SyncEvent::Record(_, Close(_) | Stick(..) | ClientServer(_, Some(_)))
         ) || matches!(event, SyncEvent::Record(_, Update(_, it)) if it.phase != Phase::Active)
     };
     while batch.len() < BATCH_CHANGES_MAX && batch[waited..].iter().all(can_wait) {

@@ -245,7 +245,8 @@ pub trait Host: Send + Sync {
     }
 
     /// Returns a replacement for the hours for which a connection may be silent, so that a short
-    /// simulation sees the homes settle after a crash. See [`ForwardingTable::longest_silence`].
+    /// simulation sees the hash table settle after a crash. See
+    /// [`ForwardingTable::longest_silence`].
     ///
     /// [`ForwardingTable::longest_silence`]: dataplane_core::ForwardingTable::longest_silence
     fn longest_silence(&self) -> Option<Duration> {

@@ -371,7 +371,7 @@ impl NotifyState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheduler {
     /// Uses `Wrr` normally, and `Maglev` while the service is busy or the Raft log is slow. A
-    /// service without homes always uses `Wrr` (ADR-0032).
+    /// service without a hash table always uses `Wrr` (ADR-0032).
     #[default]
     Auto,
     /// Smooth weighted round robin.

@@ -13,7 +13,7 @@ pub struct Level(pub u8);
 impl Level {
     /// The level at which every new cluster starts.
     pub const FIRST: Self = Self(1);
-    /// Adds the phases of connections, `timeout=`, and homes for `sh` and `sticky`.
+    /// Adds the phases of connections, `timeout=`, and hashing for `sh` and `sticky`.
     pub const SECOND: Self = Self(2);
 
     /// Returns the newest level that this build can read and write.

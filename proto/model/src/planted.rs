@@ -80,17 +80,18 @@ pub enum Bug {
     GrantAfterRevoke,
     /// An address gets a new owner before the previous owner has released it.
     MoveWithoutBarrier,
-    /// A version of the homes counts as installed everywhere before every ATM has reported it.
+    /// A version of the hash table counts as installed everywhere before every ATM has reported it.
     KnownAtOnce,
-    /// A first packet is sent to its home without a record, although the next server set gives the
-    /// connection a different home.
-    HomeIgnoresNext,
-    /// A first packet is sent to its home although the log may have a record for another server.
-    HomeDespiteRecord,
+    /// A first packet is sent to its hashed server without a record, although the next server set
+    /// gives the connection a different hashed server.
+    HashingIgnoresNext,
+    /// A first packet is sent to its hashed server although the log may have a record for another
+    /// server.
+    HashedDespiteRecord,
     /// A packet with no connection table entry is refused although its service may have orphans.
     UnknownPacketRefused,
-    /// The active ATM settles a server set before recording the connections whose homes will
-    /// change.
+    /// The active ATM settles a server set before recording the connections whose hashed servers
+    /// will change.
     SettleBeforeRecords,
     /// The active ATM settles a server set without waiting for idle orphans.
     SettleWithoutWait,
@@ -99,12 +100,13 @@ pub enum Bug {
     /// A new epoch ignores any unrecorded connections left by the previous epoch.
     OrphansForgotten,
     /// A removed server or service is dropped although it is in a current server set.
-    HomeServerDropped,
-    /// A packet is sent to its home although its connection table entry specifies another server.
-    HomeBeforeEntry,
-    /// A connection to its home server is never recorded, however long it stays open.
+    HashedServerDropped,
+    /// A packet is sent to its hashed server although its connection table entry specifies another
+    /// server.
+    HashedBeforeEntry,
+    /// A connection to its hashed server is never recorded, however long it stays open.
     LongLivedNotRecorded,
-    /// A short-lived connection to its home server is recorded unnecessarily.
+    /// A short-lived connection to its hashed server is recorded unnecessarily.
     ShortRecorded,
     /// An open TCP connection stops counting after `ConnectionTimeout` without a packet.
     SilenceEndsConnection,
@@ -122,16 +124,16 @@ pub enum Bug {
     RevivalNotReplicated,
     /// A SYN is forwarded although its record says that the connection has closed.
     ReuseNotRecorded,
-    /// A sticky client's first packet goes to its home before its binding is committed.
-    HomeBeforeBinding,
+    /// A sticky client's first packet goes to its hashed server before its binding is committed.
+    HashedBeforeBinding,
     /// The record of an old connection binds its client to the server that it has left.
     LateRecordBinds,
-    /// A client's home is removed although an unrecorded connection relies on it.
-    UsedHomeRemoved,
-    /// A client's home is removed although it may have orphans.
-    OrphansHomeRemoved,
-    /// A new connection relies on a client's home whose removal is in flight.
-    RemovedHomeUsed,
+    /// A client's stored server is removed although an unrecorded connection relies on it.
+    UsedClientRemoved,
+    /// A client's stored server is removed although it may have orphans.
+    OrphansClientRemoved,
+    /// A new connection relies on a client's stored server whose removal is in flight.
+    RemovedClientUsed,
     /// The engine ignores that the kernel has opened connections without a report.
     UnreportedForgotten,
     /// A flooded service may queue any number of records ahead of the other services'.
@@ -140,22 +142,23 @@ pub enum Bug {
     PartialListBelieved,
     /// A leader with a stalled log takes all addresses, although others renew their node leases.
     ForkWithNodeLeases,
-    /// A first packet that has a home is dropped because the connection table is full.
+    /// A first packet that has a hashed server is dropped because the connection table is full.
     OverflowRefused,
     /// The active ATM does not keep track of having forwarded a packet with no connection table
     /// entry.
     UntrackedForgotten,
-    /// A packet for an ECMP address is sent to its home without a record, despite a remapped slot.
-    WatchedGoesHome,
+    /// A packet for an ECMP address is sent to its hashed server without a record, despite a
+    /// remapped slot.
+    WatchedIsHashed,
     /// A proposal replaces the record that another ATM has created for the connection.
     LastRecordWins,
     /// A record of an ECMP address is removed as soon as any of its users leaves.
     AnyUserCloses,
-    /// A proposal creates a record although the homes have changed since it was made.
+    /// A proposal creates a record although the hash table has changed since it was made.
     ProposalUnfenced,
-    /// The homes of an ECMP address are settled without waiting for orphans.
+    /// The hash tables of an ECMP address are settled without waiting for orphans.
     EcmpSettleEarly,
-    /// An ATM confirms a version of the homes without recording the connections that it knows.
+    /// An ATM confirms a version of the hash table without recording the connections that it knows.
     KnownNotRecorded,
     /// An ATM forwards according to a record without joining it as a user.
     ForwardWithoutJoin,
@@ -206,15 +209,15 @@ impl Bug {
         Self::GrantAfterRevoke,
         Self::MoveWithoutBarrier,
         Self::KnownAtOnce,
-        Self::HomeIgnoresNext,
-        Self::HomeDespiteRecord,
+        Self::HashingIgnoresNext,
+        Self::HashedDespiteRecord,
         Self::UnknownPacketRefused,
         Self::SettleBeforeRecords,
         Self::SettleWithoutWait,
         Self::SettleAnyVersion,
         Self::OrphansForgotten,
-        Self::HomeServerDropped,
-        Self::HomeBeforeEntry,
+        Self::HashedServerDropped,
+        Self::HashedBeforeEntry,
         Self::LongLivedNotRecorded,
         Self::ShortRecorded,
         Self::SilenceEndsConnection,
@@ -225,18 +228,18 @@ impl Bug {
         Self::UpdatesNotHandedOver,
         Self::RevivalNotReplicated,
         Self::ReuseNotRecorded,
-        Self::HomeBeforeBinding,
+        Self::HashedBeforeBinding,
         Self::LateRecordBinds,
-        Self::UsedHomeRemoved,
-        Self::OrphansHomeRemoved,
-        Self::RemovedHomeUsed,
+        Self::UsedClientRemoved,
+        Self::OrphansClientRemoved,
+        Self::RemovedClientUsed,
         Self::UnreportedForgotten,
         Self::FloodFillsLog,
         Self::PartialListBelieved,
         Self::ForkWithNodeLeases,
         Self::OverflowRefused,
         Self::UntrackedForgotten,
-        Self::WatchedGoesHome,
+        Self::WatchedIsHashed,
         Self::LastRecordWins,
         Self::AnyUserCloses,
         Self::ProposalUnfenced,
@@ -287,15 +290,15 @@ impl Bug {
             Self::GrantAfterRevoke => "grant-after-revoke",
             Self::MoveWithoutBarrier => "move-without-barrier",
             Self::KnownAtOnce => "known-at-once",
-            Self::HomeIgnoresNext => "home-ignores-next",
-            Self::HomeDespiteRecord => "home-despite-record",
+            Self::HashingIgnoresNext => "hashing-ignores-next",
+            Self::HashedDespiteRecord => "hashed-despite-record",
             Self::UnknownPacketRefused => "unknown-packet-refused",
             Self::SettleBeforeRecords => "settle-before-records",
             Self::SettleWithoutWait => "settle-without-wait",
             Self::SettleAnyVersion => "settle-any-version",
             Self::OrphansForgotten => "orphans-forgotten",
-            Self::HomeServerDropped => "home-server-dropped",
-            Self::HomeBeforeEntry => "home-before-entry",
+            Self::HashedServerDropped => "hashed-server-dropped",
+            Self::HashedBeforeEntry => "hashed-before-entry",
             Self::LongLivedNotRecorded => "long-lived-not-recorded",
             Self::ShortRecorded => "short-recorded",
             Self::SilenceEndsConnection => "silence-ends-connection",
@@ -306,18 +309,18 @@ impl Bug {
             Self::UpdatesNotHandedOver => "updates-not-handed-over",
             Self::RevivalNotReplicated => "revival-not-replicated",
             Self::ReuseNotRecorded => "reuse-not-recorded",
-            Self::HomeBeforeBinding => "home-before-binding",
+            Self::HashedBeforeBinding => "hashed-before-binding",
             Self::LateRecordBinds => "late-record-binds",
-            Self::UsedHomeRemoved => "used-home-removed",
-            Self::OrphansHomeRemoved => "orphans-home-removed",
-            Self::RemovedHomeUsed => "removed-home-used",
+            Self::UsedClientRemoved => "used-client-removed",
+            Self::OrphansClientRemoved => "orphans-client-removed",
+            Self::RemovedClientUsed => "removed-client-used",
             Self::UnreportedForgotten => "unreported-forgotten",
             Self::FloodFillsLog => "flood-fills-log",
             Self::PartialListBelieved => "partial-list-believed",
             Self::ForkWithNodeLeases => "fork-with-node-leases",
             Self::OverflowRefused => "overflow-refused",
             Self::UntrackedForgotten => "untracked-forgotten",
-            Self::WatchedGoesHome => "watched-goes-home",
+            Self::WatchedIsHashed => "watched-is-hashed",
             Self::LastRecordWins => "last-record-wins",
             Self::AnyUserCloses => "any-user-closes",
             Self::ProposalUnfenced => "proposal-unfenced",

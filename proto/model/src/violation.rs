@@ -22,7 +22,7 @@ pub enum Violation {
     /// Sticky clients of this service are bound to a server that the sticky rules do not allow.
     Sticky(VirtualServiceId, ServerId),
     /// A server set of this service is malformed or has an unknown ID, or its current set is empty.
-    Homes(VirtualServiceId),
+    Hashing(VirtualServiceId),
     /// This node lease has the same member or slot as another, or an epoch that was never assigned.
     NodeLease(Epoch),
     /// This address's ownership refers to a lease that is not open, or has a malformed move.

@@ -196,8 +196,8 @@ impl World<'_> {
             atm.stops_for = atm.stops_for.map(|_| 0);
             atm.starts_at = atm.starts_at.map(|_| self.cluster.now_ms);
         }
-        // Stop moving addresses. A connection at its home is recorded only after it has stayed on
-        // one ATM for a second.
+        // Stop moving addresses. A connection on its hashed server is recorded only after it has
+        // stayed on one ATM for a second.
         self.operators.pool.borrow_mut().rotates = false;
         self.connections.wake(self.cluster.now_ms);
         self.follow_faults();

@@ -1,17 +1,17 @@
 //! Checks which server each packet reaches, and which server the active ATM's state selects.
 //!
-//! The state maps a connection to the server in its record or, without a record, to its home
-//! (ADR-0032). This must always be the server that received the SYN, because any ATM may have to
-//! take over with that state.
+//! The state maps a connection to the server in its record or, without a record, to its hashed
+//! server (ADR-0032). This must always be the server that received the SYN, because any ATM may
+//! have to take over with that state.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use dataplane_core::HomeTable;
+use dataplane_core::HashingTable;
 use model::connections::ConnectionKey;
 use model::connections::sticky::StickyKey;
 use model::ha::ownership::AddressRole;
-use model::homes::{HomeRule, HomeServer, Homes};
+use model::hashing::{HashRule, HashedServer, Hashing};
 use model::ids::{ServerId, VirtualServiceId};
 use model::state::State;
 
@@ -30,18 +30,18 @@ type SetKey = Vec<(ServerId, Option<IpAddr>, u16)>;
 #[derive(Default)]
 pub(super) struct Tables {
     /// The number of connections that were unrecorded when their SYN reached the server.
-    pub(super) at_home: u64,
+    pub(super) hashed: u64,
     /// The number of connections without a record, summed over all takeovers.
     pub(super) orphans: u64,
     /// The number of times that the agreed server set has changed.
     pub(super) settles: u64,
     /// The number of times that a service's wait for orphans ended after a crash.
     pub(super) settles_after_crashes: u64,
-    /// The most recently observed homes of each virtual host.
-    agreed: BTreeMap<usize, Homes>,
+    /// The most recently observed hash table of each virtual host.
+    agreed: BTreeMap<usize, Hashing>,
     /// The server of each sticky client's latest connection to a virtual host.
     sticky: BTreeMap<(usize, Ipv4Addr), u8>,
-    homes: BTreeMap<SetKey, HomeTable>,
+    hashing: BTreeMap<SetKey, HashingTable>,
     /// The last time at which each server may have taken new connections.
     took_ms: BTreeMap<u8, u64>,
 }
@@ -50,26 +50,26 @@ impl Tables {
     /// Returns the address to which `state` sends the packets of a connection.
     pub(super) fn route(&mut self, state: &State, connection: Acknowledged) -> Option<IpAddr> {
         let address = |id: ServerId| state.servers().get(&id).map(|server| server.address);
-        let home = || {
-            let set: &[HomeServer] = homes(state, connection.host)?.current.as_slice();
+        let hashed_server = || {
+            let set: &[HashedServer] = hashing(state, connection.host)?.current.as_slice();
             let key = set
                 .iter()
                 .map(|it| (it.server, address(it.server), it.weight));
-            let table = self.homes.entry(key.collect());
-            let table = table.or_insert_with(|| HomeTable::new(state, set));
+            let table = self.hashing.entry(key.collect());
+            let table = table.or_insert_with(|| HashingTable::new(state, set));
             let client = connection.client.0.into();
-            let server = match HomeRule::for_set(set) {
-                HomeRule::AddressAndPort => table.server(client, connection.client.1),
-                HomeRule::Address => table.server_of_address(client),
-                HomeRule::Client(mask) => state.client_homes().get(&StickyKey {
+            let server = match HashRule::for_set(set) {
+                HashRule::AddressAndPort => table.server(client, connection.client.1),
+                HashRule::Address => table.server_of_address(client),
+                HashRule::Client(mask) => state.client_servers().get(&StickyKey {
                     service: service(state, connection.host)?,
                     client: mask.apply(client),
                 }),
             }?;
-            let is_home = set.iter().any(|it| it.server == server && it.is_home);
-            is_home.then_some(server)
+            let is_hashable = set.iter().any(|it| it.server == server && it.is_hashable);
+            is_hashable.then_some(server)
         };
-        address(record(state, connection).or_else(home)?)
+        address(record(state, connection).or_else(hashed_server)?)
     }
 
     /// Describes the first of `connections` that `state` would not send to its server. Always
@@ -85,7 +85,7 @@ impl Tables {
             let Acknowledged { client, server, .. } = connection;
             let address = self.route(state, connection);
             (address != Some(configuration::server(server).into())).then(|| {
-                let by = record(state, connection).map_or("home", |_| "record");
+                let by = record(state, connection).map_or("hash", |_| "record");
                 format!(
                     "the {by} of {client:?} is {address:?}, but serv{server} acknowledged the \
                      connection"
@@ -94,11 +94,11 @@ impl Tables {
         })
     }
 
-    /// Counts the changes of a virtual host's homes.
-    fn follow_homes(&mut self, host: usize, homes: &Homes) {
-        if let Some(before) = self.agreed.insert(host, homes.clone()) {
-            self.settles += u64::from(before.current != homes.current);
-            self.settles_after_crashes += u64::from(before.has_orphans && !homes.has_orphans);
+    /// Counts the changes of a virtual host's hash table.
+    fn follow_hashing(&mut self, host: usize, hashing: &Hashing) {
+        if let Some(before) = self.agreed.insert(host, hashing.clone()) {
+            self.settles += u64::from(before.current != hashing.current);
+            self.settles_after_crashes += u64::from(before.has_orphans && !hashing.has_orphans);
         }
     }
 
@@ -169,7 +169,7 @@ impl World<'_> {
             return;
         };
         let lost = view.state_in_use(|state| {
-            self.tables.at_home += unrecorded(state, new.iter().copied());
+            self.tables.hashed += unrecorded(state, new.iter().copied());
             self.tables.find_lost(state, new.iter().copied())
         });
         if let Some(message) = lost.flatten() {
@@ -223,7 +223,7 @@ impl World<'_> {
                 tables.orphans += unrecorded(state, connections.acknowledged());
             }
             for host in 0..self.cluster.shape.hosts.len() {
-                homes(state, host).inspect(|homes| tables.follow_homes(host, homes));
+                hashing(state, host).inspect(|hashing| tables.follow_hashing(host, hashing));
             }
             tables.find_lost(state, connections.acknowledged())
         });
@@ -270,8 +270,8 @@ fn unrecorded(state: &State, connections: impl Iterator<Item = Acknowledged>) ->
         .sum()
 }
 
-fn homes(state: &State, host: usize) -> Option<&Homes> {
-    state.homes(service(state, host)?)
+fn hashing(state: &State, host: usize) -> Option<&Hashing> {
+    state.hashing(service(state, host)?)
 }
 
 fn service(state: &State, host: usize) -> Option<VirtualServiceId> {

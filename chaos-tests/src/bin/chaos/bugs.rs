@@ -172,7 +172,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::GrantAfterRevoke
         | Bug::MoveWithoutBarrier
         | Bug::KnownAtOnce
-        | Bug::WatchedGoesHome
+        | Bug::WatchedIsHashed
         | Bug::LastRecordWins
         | Bug::AnyUserCloses
         | Bug::ProposalUnfenced
@@ -211,15 +211,15 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::HalfDoneChange
         | Bug::PromotedBeforeDemotion
         | Bug::GatewayAlone => (3, "process"),
-        Bug::HomeIgnoresNext
-        | Bug::HomeDespiteRecord
+        Bug::HashingIgnoresNext
+        | Bug::HashedDespiteRecord
         | Bug::UnknownPacketRefused
         | Bug::SettleBeforeRecords
         | Bug::SettleWithoutWait
         | Bug::SettleAnyVersion
         | Bug::OrphansForgotten
-        | Bug::HomeServerDropped
-        | Bug::HomeBeforeEntry
+        | Bug::HashedServerDropped
+        | Bug::HashedBeforeEntry
         | Bug::LongLivedNotRecorded
         | Bug::ShortRecorded
         | Bug::SilenceEndsConnection
@@ -229,11 +229,11 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::PartialListBelieved
         | Bug::FloodFillsLog
         | Bug::UnreportedForgotten
-        | Bug::RemovedHomeUsed
-        | Bug::OrphansHomeRemoved
-        | Bug::UsedHomeRemoved
+        | Bug::RemovedClientUsed
+        | Bug::OrphansClientRemoved
+        | Bug::UsedClientRemoved
         | Bug::LateRecordBinds
-        | Bug::HomeBeforeBinding
+        | Bug::HashedBeforeBinding
         | Bug::PhaseNotInherited
         | Bug::OldRecordsCounted
         | Bug::UpdatesNotHandedOver

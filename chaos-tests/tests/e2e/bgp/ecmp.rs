@@ -298,9 +298,9 @@ slow_tests! {
         connections_survive(Setup::Direct4, Scheduler::Maglev);
     direct_ipv6_connections_survive_kills_rehashes_and_server_changes:
         connections_survive(Setup::Direct6, Scheduler::Auto);
-    connections_without_homes_survive_kills_rehashes_and_server_changes:
+    connections_without_hashing_survive_kills_rehashes_and_server_changes:
         connections_survive(Setup::Tunnel, Scheduler::Wrr);
-    errors_and_fragments_find_a_home_through_any_atm:
+    errors_and_fragments_find_a_hashed_server_through_any_atm:
         errors_and_fragments_arrive_anywhere(Scheduler::Auto);
     errors_and_fragments_find_a_record_through_any_atm:
         errors_and_fragments_arrive_anywhere(Scheduler::Wrr);

@@ -101,7 +101,7 @@ fn every_command_covers_all_atms_and_lists_a_moved_connection_once() {
     let clients = BTreeSet::from_iter(all.connections.iter().map(|it| &it.client));
     assert_eq!((all.connections.len(), clients.len()), (60, 60));
     assert_eq!((all.total, all.silent_atms.len()), (60, 0));
-    // These connections have been at their homes for over a second, and have no record.
+    // These connections have been on their hashed servers for over a second, and have no record.
     assert_eq!(
         until(&cluster, "a status", |_| true).unreplicated_connections,
         0

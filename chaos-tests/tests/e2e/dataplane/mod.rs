@@ -8,7 +8,7 @@ mod firewall;
 mod floods;
 mod forwarding;
 mod hairpin;
-mod homes;
+mod hashing;
 mod host_traffic;
 mod multicast;
 mod trace;

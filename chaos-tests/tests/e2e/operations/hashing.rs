@@ -21,7 +21,7 @@ use crate::fixture::{ECHO_PORT, Spec, TestCluster, start};
 /// The size of the connection table.
 const PLACES: u32 = 600;
 
-/// For this long, an ATM that takes over orphans sends SYNs to their old homes (ADR-0032).
+/// For this long, an ATM that takes over orphans sends SYNs to their old hashed servers (ADR-0032).
 const REPEAT_WINDOW: Duration = Duration::from_secs(8);
 
 /// The way a client's connection ends.
@@ -74,7 +74,7 @@ fn ask_from(cluster: &TestCluster, ports: Range<u16>) -> BTreeSet<String> {
         .collect()
 }
 
-fn has_moving_homes(cluster: &TestCluster) -> bool {
+fn is_rehashing(cluster: &TestCluster) -> bool {
     let (_, status) = cluster.active();
     let mut services = status.virtual_hosts[0].services.iter();
     services.any(|service| service.homes.as_ref().unwrap().moving)
@@ -240,10 +240,10 @@ fn play(method: &str, scheduler: Scheduler) {
 
     ask_from(&cluster, proxy.clone());
     young_connections_survive_a_crash_and_a_switchback(&cluster);
-    let (switched_back, is_unsettled) = (Instant::now(), has_moving_homes(&cluster));
+    let (switched_back, is_unsettled) = (Instant::now(), is_rehashing(&cluster));
     a_reused_port_connects_at_its_first_syn(&cluster, 11_000..11_003);
     reused_ports_leave_a_drained_server(&cluster, &proxy);
-    // The old homes lack serv3 if they did not settle between its return and the crash.
+    // The old hash table lacks serv3 if it did not settle between its return and the crash.
     if is_unsettled {
         sleep(REPEAT_WINDOW.saturating_sub(switched_back.elapsed()));
     }

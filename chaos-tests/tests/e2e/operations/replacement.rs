@@ -70,8 +70,8 @@ fn replace_all(is_ecmp: bool, after: After) {
             .flat_map(|server| &server.services);
         new.filter(|service| service.connections > 0).count() == 2
     });
-    let homes = status.virtual_hosts[0].services[0].homes.as_ref().unwrap();
-    assert_eq!(homes.orphans, after == After::Crash, "{homes:?}");
+    let hashing = status.virtual_hosts[0].services[0].homes.as_ref().unwrap();
+    assert_eq!(hashing.orphans, after == After::Crash, "{hashing:?}");
     for load in loads {
         let report = load.finish();
         let lost = [report.refused, report.talks_broken, report.talks_unanswered];

@@ -40,9 +40,9 @@ fn configuration() -> String {
     print(&config)
 }
 
-/// Returns [`configuration`] with homes disabled. A server that is a home is retained for hours
-/// after a failover (ADR-0032), and a loaded machine can fail over at any time.
-fn without_homes() -> String {
+/// Returns [`configuration`] with hashing disabled. A hashed server is retained for hours after a
+/// failover (ADR-0032), and a loaded machine can fail over at any time.
+fn without_hashing() -> String {
     with_scheduler(&configuration(), Scheduler::Wrr).unwrap()
 }
 
@@ -123,7 +123,7 @@ fn snapshot(cluster: &TestCluster, host: &str) -> String {
 #[test]
 fn an_atm_gains_and_loses_the_server_role_without_an_edit_of_its_file() {
     require_lab!();
-    let text = without_homes();
+    let text = without_hashing();
     let cluster = Spec::file(&text).start_after(Lab::give_new_keys);
     let _servers = cluster.serve_lines_on_atms().unwrap();
     let host = &cluster.others(&cluster.active().0)[0];
@@ -163,7 +163,7 @@ fn an_atm_gains_and_loses_the_server_role_without_an_edit_of_its_file() {
 
 #[test]
 fn servers_follow_each_version_and_connections_go_on() {
-    let text = without_homes();
+    let text = without_hashing();
     let cluster = start!(Spec::file(&text));
     let servers = ["serv1", "serv2", "serv3"];
     let first = cluster.vip().to_string();
@@ -226,12 +226,12 @@ fn servers_follow_each_version_and_connections_go_on() {
 
 #[test]
 fn a_removed_server_keeps_its_vip_until_its_connections_close() {
-    removed_server_keeps_its_vip(without_homes());
+    removed_server_keeps_its_vip(without_hashing());
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn a_removed_home_keeps_its_vip_until_its_connections_close() {
+fn a_removed_hashed_server_keeps_its_vip_until_its_connections_close() {
     removed_server_keeps_its_vip(with_scheduler(&configuration(), Scheduler::Maglev).unwrap());
 }
 
@@ -311,7 +311,7 @@ fn a_fallback_that_is_in_no_pool_serves_its_first_client() {
 
 #[test]
 fn a_removed_server_releases_its_vips_and_can_be_added_again() {
-    let text = without_homes();
+    let text = without_hashing();
     let cluster = start!(Spec::file(&text));
     let first = cluster.vip().to_string();
     until_vip(&cluster, "serv3", &first, true);

@@ -26,7 +26,7 @@ fn barrier_holds_under(fault: Fault) {
     let lines = cluster.flowing_lines(CONNECTIONS);
     let (active, _) = cluster.active();
     cluster.wait_for_records(&active, CONNECTIONS);
-    // After a crash, an unknown packet is sent to its home instead of being refused.
+    // After a crash, an unknown packet is sent to its hashed server instead of being refused.
     let unknown = |host: &str| {
         let counters = ["no-connection", "connection-adopted", "packet-untracked"];
         counters.map(|name| cluster.counter(host, name))

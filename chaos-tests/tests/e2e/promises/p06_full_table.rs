@@ -19,7 +19,7 @@ use conf::Scheduler;
 use dataplane_core::testing::{Packet, SYN};
 use rustix::net::{SendFlags, sendto};
 
-use super::p02_homes::raw_socket;
+use super::p02_hashing::raw_socket;
 use crate::common::{assert_unbroken, ensure, require_lab, retry, slow_tests};
 use crate::fixture::{Spec, TestCluster, start};
 
@@ -189,7 +189,7 @@ fn flood(to: SocketAddr, rate: u32, stop: &AtomicBool, sent: &AtomicU64) -> io::
 
 slow_tests! {
     // With `wrr`, short connections also fill the replicated table, and an evicted connection has
-    // no home to fall back on.
+    // no hashed server to fall back on.
     idle_connections_survive_a_table_full_of_records:
         crowd(Scheduler::Wrr, 1_000, 100, 4_000, 200, 100);
     idle_connections_survive_a_million_short_ones:

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chaos_tests::cluster::{SETTLE_MAX, wait_until};
 
-use super::p02_homes::{wait_for_kernel, while_busy};
+use super::p02_hashing::{wait_for_kernel, while_busy};
 use crate::common::slow_tests;
 use crate::fixture::TestCluster;
 use crate::forwarding::scenarios::{Family, Method, Path, Scenario, Vips};

@@ -49,7 +49,7 @@ impl Accounts {
         let updates = connections.pending_updates(now);
         self.updates
             .extend(updates.filter(|it| ids.contains(&it.0.service)));
-        let tracked = services.iter().filter(|it| !it.homes.has_untracked(now));
+        let tracked = services.iter().filter(|it| !it.hashing.has_untracked(now));
         let mut added = BTreeMap::from_iter(tracked.map(|it| (it.id, Account::default())));
         let unrecorded = &connections.unrecorded;
         // Nobody serves the address meanwhile, so stop scanning as early as possible.

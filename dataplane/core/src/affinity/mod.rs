@@ -140,7 +140,7 @@ impl Affinity {
         now: Instant,
         out: &mut impl Sink,
     ) -> Option<Resolution> {
-        use ConnectionChange::{ClientHome, Close, Open, Stick, Unstick, Update};
+        use ConnectionChange::{ClientServer, Close, Open, Stick, Unstick, Update};
         let (connections, flow) = (&mut cx.flows.connections, Flow::from_key);
         match (change, connections.owners.of(change.service())) {
             (
@@ -181,8 +181,8 @@ impl Affinity {
                 }
             }
             (Stick(client, server), _) => connections.sticky.stick(client, server, now),
-            (ClientHome(client, home), _) => {
-                cx.routing.table.set_client_home(client, home);
+            (ClientServer(client, hashed_server), _) => {
+                cx.routing.table.set_client_server(client, hashed_server);
                 self.sweeper.begin(now);
             }
             (Unstick(client), _) => {
@@ -191,7 +191,7 @@ impl Affinity {
                 // The kernel may have opened a connection just as its client expired.
                 if let Some(server) = connections.sticky.server_of(client)
                     && let Ok(service) = cx.routing.table.service_of(client.service)
-                    && service.homes.agreed().has_client_homes()
+                    && service.hashing.agreed().has_client_servers()
                     && let Ok(mut permit) = cx.gate.permit(now, out)
                 {
                     let _best_effort = permit.change_client(Stick(client, server));
@@ -237,7 +237,7 @@ impl Affinity {
     pub(crate) fn begin_settling(&mut self, cx: &Context<'_>, now: Instant) {
         self.recorder.begin(cx, now);
         let mut services = cx.routing.table.services().iter();
-        if services.any(|it| it.homes.agreed().has_client_homes()) {
+        if services.any(|it| it.hashing.agreed().has_client_servers()) {
             self.sweeper.begin(now);
         }
         self.ecmp.next_watching = cx.routing.table.has_ecmp.then_some(now);

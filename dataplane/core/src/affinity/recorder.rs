@@ -1,4 +1,4 @@
-//! Records the connections that this ATM knows at their homes, when the servers change (ADR-0032,
+//! Records the hashed connections that this ATM knows, when the servers change (ADR-0032,
 //! ADR-0037), and those that have bypassed the log (ADR-0051). Their packets flow meanwhile.
 //!
 //! Invariant: once this ATM has confirmed a version of an ECMP service, it has joined a record of
@@ -18,7 +18,7 @@ use super::exclusive::Exclusive;
 use crate::Sink;
 use crate::conntrack::{Connection, ECMP_HOLD_MAX, Flow, SyncEvent, SyncState};
 use crate::pipeline::track::Context;
-use crate::table::homes::ServiceHomes;
+use crate::table::hashing::ServiceHashing;
 use crate::table::services::ServiceTable;
 
 /// The number of entries examined per call, which takes about 100 µs.
@@ -48,7 +48,7 @@ pub(crate) struct Recorder {
 
 #[derive(Debug)]
 struct Pass {
-    /// The latest version of the homes when the pass began.
+    /// The latest version of the hash table when the pass began.
     version: u32,
     /// The ID of the next entry to examine.
     next: usize,
@@ -61,20 +61,22 @@ struct Pass {
 }
 
 impl Recorder {
-    /// Returns the last version of the homes for which the ECMP connections have their records.
+    /// Returns the last version of the hash table for which the ECMP connections have their
+    /// records.
     pub(crate) const fn confirmed(&self) -> Option<u32> {
         self.confirmed
     }
 
-    /// Returns whether this ATM has made its records for the version of an ECMP service's homes.
-    pub(super) fn has_confirmed(&self, homes: &ServiceHomes) -> bool {
-        let covers = |version| is_at_least(version, homes.agreed().version);
+    /// Returns whether this ATM has made its records for the version of an ECMP service's hash
+    /// table.
+    pub(super) fn has_confirmed(&self, hashing: &ServiceHashing) -> bool {
+        let covers = |version| is_at_least(version, hashing.agreed().version);
         // An ATM that got its lease after the confirmation knew no connection then.
-        homes.is_confirmed() || self.confirmed.is_some_and(covers)
+        hashing.is_confirmed() || self.confirmed.is_some_and(covers)
     }
 
     /// Returns whether the records do not fit. The change then waits, and new connections may go to
-    /// their old homes, because another pass will follow.
+    /// their old hashed servers, because another pass will follow.
     pub(super) const fn is_refused(&self) -> bool {
         self.is_refused
     }
@@ -101,9 +103,9 @@ impl Recorder {
         if let Some(pass) = &mut self.pass {
             pass.owes_records |= table.roles.bypasses_log;
         }
-        let mut ecmp = table.services().iter().filter(|it| it.homes.is_ecmp());
-        if ecmp.all(|it| self.has_confirmed(&it.homes)) {
-            self.confirmed = Some(table.roles.homes_version);
+        let mut ecmp = table.services().iter().filter(|it| it.hashing.is_ecmp());
+        if ecmp.all(|it| self.has_confirmed(&it.hashing)) {
+            self.confirmed = Some(table.roles.hashing_version);
         }
         if self.pass.is_none() {
             self.due = self.is_needed(cx).then_some(now);
@@ -118,10 +120,10 @@ impl Recorder {
 
     fn is_needed(&self, cx: &Context<'_>) -> bool {
         let (table, unrecorded) = (&cx.routing.table, &cx.flows.connections.unrecorded);
-        let mut held = table.services().iter().filter(|it| it.homes.is_held());
+        let mut held = table.services().iter().filter(|it| it.hashing.is_held());
         let is_moving =
-            held.any(|it| unrecorded.count(it.id) > 0 && it.homes.agreed().is_remapped());
-        self.confirmed != Some(table.roles.homes_version)
+            held.any(|it| unrecorded.count(it.id) > 0 && it.hashing.agreed().is_remapped());
+        self.confirmed != Some(table.roles.hashing_version)
             || (cx.gate.lease().is_some()
                 && (is_moving || (self.owes_records && !table.roles.bypasses_log)))
     }
@@ -144,7 +146,7 @@ impl Recorder {
         let mut pass = self.pass.take().unwrap_or_else(|| {
             self.is_refused = false;
             Pass {
-                version: cx.routing.table.roles.homes_version,
+                version: cx.routing.table.roles.hashing_version,
                 next: 0,
                 has_failed: false,
                 has_unrecorded: false,
@@ -178,11 +180,12 @@ impl Recorder {
         for id in connections.entries.slice(pass.next, SLICE) {
             let entry = &connections[id];
             let (flow, binding) = entry.owner();
-            let homes = table.service_of(flow.service()).map(|it| &it.homes);
-            let is_sent = match homes {
-                Ok(homes) if homes.is_ecmp() => {
+            let hashing = table.service_of(flow.service()).map(|it| &it.hashing);
+            let is_sent = match hashing {
+                Ok(hashing) if hashing.is_ecmp() => {
                     let is_remapped = || {
-                        homes.stable(flow).is_none() && homes.current(flow) == Some(binding.server)
+                        hashing.stable(flow).is_none()
+                            && hashing.current(flow) == Some(binding.server)
                     };
                     let needs_record = !entry.is_free()
                         && entry.record.is_unjoined()
@@ -194,22 +197,22 @@ impl Recorder {
                         let (proposal, ticket) =
                             (Proposal::Open(binding.server), waits.take_ticket());
                         let change = EcmpChange::Acquire { proposal, ticket };
-                        let seen = table.roles.homes_version;
+                        let seen = table.roles.hashing_version;
                         let permit = permit.as_mut();
                         let is_sent = permit.is_some_and(|it| it.share(flow.key(), change, seen));
                         if is_sent {
                             self.in_flight
-                                .insert(flow, (ticket, homes.agreed().version));
+                                .insert(flow, (ticket, hashing.agreed().version));
                         }
                         is_sent
                     }
                 }
-                Ok(homes) if homes.is_held() && entry.is_unrecorded() => {
-                    let needs_record = homes.next(flow) != Some(binding.server)
+                Ok(hashing) if hashing.is_held() && entry.is_unrecorded() => {
+                    let needs_record = hashing.next(flow) != Some(binding.server)
                         && !planted::is(Bug::SettleBeforeRecords);
                     pass.has_unrecorded |= needs_record;
                     if needs_record
-                        && entry.record == SyncState::Home
+                        && entry.record == SyncState::Hashed
                         && exclusive.in_doubt.has_capacity_for(flow)
                         && !planted::is(Bug::LongLivedNotRecorded)
                         && permit
@@ -252,7 +255,7 @@ impl Recorder {
         if !pass.has_failed && is_reported && self.confirmed.is_none_or(is_newer) {
             self.confirmed = Some(pass.version);
         }
-        let version = cx.routing.table.roles.homes_version;
+        let version = cx.routing.table.roles.hashing_version;
         let is_urgent = self.confirmed != Some(version) && !self.is_refused;
         self.owes_records = pass.owes_records;
         let is_unfinished =
@@ -282,7 +285,7 @@ impl Recorder {
         self.in_flight.remove(&flow);
         // In another version, the entry may belong to a later connection.
         let service = cx.service(flow);
-        let is_current = service.is_ok_and(|it| it.homes.agreed().version == version);
+        let is_current = service.is_ok_and(|it| it.hashing.agreed().version == version);
         let connections = &mut cx.flows.connections;
         if outcome != Outcome::Granted || !is_current {
             pass.has_failed = true;
@@ -312,17 +315,17 @@ pub(super) fn has_bypassed_log(table: &ServiceTable, entry: &Connection) -> bool
             .is_ok_and(|it| it.replication != Replication::None)
 }
 
-/// Reports the ECMP services that may have connections without an entry, so that their homes do not
-/// settle early. Returns true once the log has all of these reports.
+/// Reports the ECMP services that may have connections without an entry, so that their hash tables
+/// do not settle early. Returns true once the log has all of these reports.
 fn report_untracked(cx: &mut Context<'_>, now: Instant, out: &mut impl Sink) -> bool {
-    let seen = cx.routing.table.roles.homes_version;
+    let seen = cx.routing.table.roles.hashing_version;
     let (mut permit, mut is_reported) = (cx.gate.permit(now, out).ok(), true);
     for service in cx.routing.table.services_mut() {
-        if service.homes.is_ecmp() && service.homes.needs_report(now) {
+        if service.hashing.is_ecmp() && service.hashing.needs_report(now) {
             let key = Flow::new(service.vip, 0, service.id, 0).key();
             let permit = permit.as_mut();
             let send = || permit.is_some_and(|it| it.share(key, EcmpChange::Postpone, seen));
-            service.homes.report_untracked(now, send);
+            service.hashing.report_untracked(now, send);
             is_reported = false;
         }
     }

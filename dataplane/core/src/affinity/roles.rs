@@ -31,7 +31,7 @@ impl Affinity {
             let Ok(earlier) = old.service_of(service.id) else {
                 continue;
             };
-            if !is_same_ownership(earlier.homes.role, service.homes.role) {
+            if !is_same_ownership(earlier.hashing.role, service.hashing.role) {
                 moved.insert(service.id);
                 changed.push((service.id, RefSet::ALL));
             } else if let (
@@ -77,8 +77,8 @@ impl Affinity {
             self.moved_away.remove(*id);
             if let (Ok(before), Ok(service)) =
                 (old.service_of(*id), cx.routing.table.service_of(*id))
-                && let AddressRole::Owner { since: Some(since) } = before.homes.role
-                && service.homes.role == AddressRole::None
+                && let AddressRole::Owner { since: Some(since) } = before.hashing.role
+                && service.hashing.role == AddressRole::None
                 && cx.gate.lease().is_some()
             {
                 self.moved_away.since = self.moved_away.since.max(since);
@@ -116,12 +116,12 @@ impl Affinity {
         let table = &mut cx.routing.table;
         for service in table.services_mut().iter_mut().filter(|it| is_moved(it.id)) {
             // A move to ECMP mode adds no orphans, so this ATM must remember what it did not track.
-            let had_untracked = service.homes.is_ecmp() && service.homes.has_untracked(now);
-            service.homes.begin_epoch(now);
+            let had_untracked = service.hashing.is_ecmp() && service.hashing.has_untracked(now);
+            service.hashing.begin_epoch(now);
             service.outliers.clear();
             let old = old.service_of(service.id);
-            if old.is_ok_and(|it| it.homes.is_ecmp() || (it.homes.is_held() && had_untracked)) {
-                service.homes.note_untracked(now);
+            if old.is_ok_and(|it| it.hashing.is_ecmp() || (it.hashing.is_held() && had_untracked)) {
+                service.hashing.note_untracked(now);
             }
         }
     }
@@ -161,9 +161,9 @@ fn owners(table: &ServiceTable) -> ExpiryOwners {
     };
     let services = table.services().iter();
     ExpiryOwners {
-        by_service: Some(services.map(|it| (it.id, owner(it.homes.role))).collect()),
+        by_service: Some(services.map(|it| (it.id, owner(it.hashing.role))).collect()),
         has_ecmp: table.has_ecmp,
         last_epoch: roles.last_epoch,
-        homes_version: roles.homes_version,
+        hashing_version: roles.hashing_version,
     }
 }

@@ -22,12 +22,12 @@ pub(super) fn pick_server(
     let service = table.service_mut_of(flow.service())?;
     service.end_ejections(now);
     let is_log_slow = connections.backlog.is_log_slow(now);
-    service.homes.note_first_packet(is_log_slow, now);
-    if planted::is(Bug::HomeIgnoresNext)
-        && service.homes.is_hashing()
-        && let Some(home) = service.homes.current(flow)
+    service.hashing.note_first_packet(is_log_slow, now);
+    if planted::is(Bug::HashingIgnoresNext)
+        && service.hashing.is_hashing()
+        && let Some(hashed_server) = service.hashing.current(flow)
     {
-        return Ok(home);
+        return Ok(hashed_server);
     }
     if let Some(server) = connections.sticky.server(flow)
         && service.is_healthy(server)
@@ -148,11 +148,15 @@ pub(super) fn server_of_callback(
     }
 }
 
-/// Returns the home of a flow without an entry, if the flow could be a live connection.
-pub(crate) fn home_of_unknown(table: &ServiceTable, flow: Flow, now: Instant) -> Option<ServerId> {
+/// Returns the hashed server of a flow without an entry, if the flow could be a live connection.
+pub(crate) fn hashed_server_of_unknown(
+    table: &ServiceTable,
+    flow: Flow,
+    now: Instant,
+) -> Option<ServerId> {
     if planted::is(Bug::UnknownPacketRefused) {
         return None;
     }
     let service = table.service_of(flow.service()).ok()?;
-    service.homes.home_of_unknown(flow, now)
+    service.hashing.hashed_server_of_unknown(flow, now)
 }

@@ -1,4 +1,4 @@
-//! The active ATM's background work for homes (ADR-0032). It records long-lived connections, and
+//! The active ATM's background work for hashing (ADR-0032). It records long-lived connections, and
 //! requests `Settle` once no unrecorded connection depends on a service's `current` set.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::Sink;
 use crate::conntrack::{Connections, SyncEvent};
 use crate::gate::TxPermit;
 use crate::pipeline::track::Context;
-use crate::table::homes::{ServiceHomes, Settling};
+use crate::table::hashing::{ServiceHashing, Settling};
 
 /// The time between two passes over the long-lived connections. The records of one pass share a
 /// log entry, and so a page on each disk.
@@ -48,10 +48,10 @@ impl Settler {
     /// Triggers an immediate check of the unsettled services, after a new table or epoch.
     pub(super) fn begin(&mut self, cx: &Context<'_>, exclusive: &mut Exclusive, now: Instant) {
         let mut services = cx.routing.table.services().iter();
-        let is_unsettled = services.any(|service| !service.homes.agreed().is_settled());
+        let is_unsettled = services.any(|service| !service.hashing.agreed().is_settled());
         self.next_settling = is_unsettled.then_some(now);
         let mut services = cx.routing.table.services().iter();
-        let needs_mark = services.any(|service| service.homes.needs_mark());
+        let needs_mark = services.any(|service| service.hashing.needs_mark());
         exclusive.next_marking = needs_mark.then_some(now);
     }
 
@@ -96,7 +96,7 @@ impl Settler {
         };
         if exclusive.next_marking.take_if(|due| *due <= now).is_some() {
             let services = cx.routing.table.services().iter();
-            for service in services.filter(|service| service.homes.needs_mark()) {
+            for service in services.filter(|service| service.hashing.needs_mark()) {
                 let _repeated_anyway = permit.mark_hashed(service.id);
                 exclusive.next_marking = Some(now + SETTLE_INTERVAL);
             }
@@ -114,15 +114,15 @@ impl Settler {
             let services = cx.routing.table.services_mut().iter_mut();
             let due = services.filter_map(|service| {
                 // The ATMs of an ECMP address can avoid a server only in remapped slots.
-                let homes = &service.homes;
-                if homes.is_ecmp()
-                    && homes.agreed().is_remapped()
+                let hashing = &service.hashing;
+                if hashing.is_ecmp()
+                    && hashing.agreed().is_remapped()
                     && service.avoided(now).next().is_some()
                 {
                     return Some(now + SETTLE_INTERVAL);
                 }
-                let (id, homes) = (service.id, &mut service.homes);
-                settle(id, homes, connections, &mut budget, now, &mut permit)
+                let (id, hashing) = (service.id, &mut service.hashing);
+                settle(id, hashing, connections, &mut budget, now, &mut permit)
             });
             self.next_settling = due.min();
         }
@@ -160,7 +160,7 @@ impl Settler {
                 && exclusive.in_doubt.has_capacity_for(flow)
             {
                 if connections.owners.slot(flow.service()).is_some() {
-                    connections.sync(id, SyncEvent::KeptAtHome);
+                    connections.sync(id, SyncEvent::KeptAsHashed);
                 } else if permit.open(flow.key(), binding) {
                     connections.sync(id, SyncEvent::OpenRequested);
                 } else {
@@ -172,8 +172,8 @@ impl Settler {
     }
 }
 
-/// Asks the log to watch the homes of ECMP services that this ATM would like to avoid (ADR-0037).
-/// Does nothing before `due`, and sets it again if a request may have to be repeated.
+/// Asks the log to watch the hashed servers of ECMP services that this ATM would like to avoid
+/// (ADR-0037). Does nothing before `due`, and sets it again if a request may have to be repeated.
 pub(super) fn watch_avoided(
     cx: &Context<'_>,
     due: &mut Option<Instant>,
@@ -184,9 +184,9 @@ pub(super) fn watch_avoided(
         return;
     }
     let services = cx.routing.table.services().iter();
-    for service in services.filter(|service| service.homes.is_ecmp()) {
+    for service in services.filter(|service| service.hashing.is_ecmp()) {
         for server in service.avoided(now) {
-            if service.homes.is_lasting(server) {
+            if service.hashing.is_lasting(server) {
                 let permit = cx.gate.permit(now, out);
                 let _repeated_anyway = permit.is_ok_and(|mut it| it.watch(service.id, server));
                 *due = Some(now + SETTLE_INTERVAL);
@@ -199,36 +199,36 @@ pub(super) fn watch_avoided(
 /// service is settled. Each entry examined decrements `budget`.
 fn settle<S: Sink>(
     service: VirtualServiceId,
-    homes: &mut ServiceHomes,
+    hashing: &mut ServiceHashing,
     connections: &Connections,
     budget: &mut usize,
     now: Instant,
     permit: &mut TxPermit<'_, S>,
 ) -> Option<Instant> {
-    if homes.agreed().is_settled() {
+    if hashing.agreed().is_settled() {
         return None;
     }
-    match homes.role {
+    match hashing.role {
         AddressRole::Owner { .. } => {}
         AddressRole::Ecmp { is_owner: true, .. } => {
-            let due = homes.all_recorded_at()?;
+            let due = hashing.all_recorded_at()?;
             if now < due && !planted::is(Bug::EcmpSettleEarly) {
                 return Some(due);
             }
         }
         AddressRole::Ecmp { .. } | AddressRole::None => return None,
     }
-    let due = match homes.settling {
+    let due = match hashing.settling {
         Settling::Ready(due) => due,
-        Settling::Scanning(_) if homes.is_ecmp() => now,
+        Settling::Scanning(_) if hashing.is_ecmp() => now,
         Settling::Scanning(_)
-            if homes.expects_unknown(now) && !planted::is(Bug::SettleWithoutWait) =>
+            if hashing.expects_unknown(now) && !planted::is(Bug::SettleWithoutWait) =>
         {
-            return homes.unknown_until();
+            return hashing.unknown_until();
         }
-        Settling::Scanning(from) => match scan(service, homes, connections, from, budget) {
+        Settling::Scanning(from) => match scan(service, hashing, connections, from, budget) {
             Some(next) => {
-                homes.settling = Settling::Scanning(next);
+                hashing.settling = Settling::Scanning(next);
                 let is_waiting = *budget > 0;
                 return Some(if is_waiting {
                     now + SETTLE_INTERVAL
@@ -242,25 +242,25 @@ fn settle<S: Sink>(
     if now < due {
         return Some(due);
     }
-    let _repeated_anyway = permit.settle(service, homes.agreed().version);
-    homes.settling = Settling::Ready(now + SETTLE_INTERVAL);
+    let _repeated_anyway = permit.settle(service, hashing.agreed().version);
+    hashing.settling = Settling::Ready(now + SETTLE_INTERVAL);
     Some(now + SETTLE_INTERVAL)
 }
 
-/// Searches from ID `from` for an unrecorded connection whose home differs in the `next` server
-/// set. Returns the ID at which to continue, or `None` if there is no such connection.
+/// Searches from ID `from` for an unrecorded connection whose hashed server differs in the `next`
+/// server set. Returns the ID at which to continue, or `None` if there is no such connection.
 ///
 /// One pass is enough, because a new connection stays unrecorded only if `current` and `next` give
-/// it the same home. Adopting a connection restarts the scan.
+/// it the same hashed server. Adopting a connection restarts the scan.
 fn scan(
     service: VirtualServiceId,
-    homes: &ServiceHomes,
+    hashing: &ServiceHashing,
     connections: &Connections,
     from: usize,
     budget: &mut usize,
 ) -> Option<usize> {
     if connections.unrecorded.count(service) == 0
-        || homes.agreed().current == homes.agreed().next
+        || hashing.agreed().current == hashing.agreed().next
         || planted::is(Bug::SettleBeforeRecords)
     {
         return None;
@@ -271,7 +271,7 @@ fn scan(
         let entry = &connections[id];
         entry.is_unrecorded()
             && entry.flow.service() == service
-            && homes.next(entry.flow) != Some(entry.binding.server)
+            && hashing.next(entry.flow) != Some(entry.binding.server)
     });
     let passed = depending.unwrap_or(len);
     let is_complete = depending.is_none() && len < *budget;

@@ -1,6 +1,7 @@
-//! Removes the homes of sticky clients that have expired or moved (ADR-0032).
+//! Removes the stored servers of sticky clients that have expired or moved (ADR-0032).
 //!
-//! Invariant: a removal is requested only if no connection relies on the home, known or unknown.
+//! Invariant: a removal is requested only if no connection relies on the stored server, known or
+//! unknown.
 
 use std::net::IpAddr;
 use std::ops::Bound;
@@ -14,9 +15,10 @@ use model::planted::{self, Bug};
 use crate::Sink;
 use crate::gate::TxPermit;
 use crate::pipeline::track::Context;
-use crate::table::homes::ServiceHomes;
+use crate::table::hashing::ServiceHashing;
 
-/// The time between two sweeps. A client that has moved waits for records until it has a new home.
+/// The time between two sweeps. A client that has moved waits for records until it has a new stored
+/// server.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// The number of clients or connections examined per call, which takes about 100 µs.
 const SLICE: usize = 512;
@@ -33,7 +35,7 @@ pub(super) struct Sweeper {
 enum Step {
     /// Finds the candidates, from this index of a service and this client on.
     Mark(usize, Bound<IpAddr>),
-    /// Spares the homes of unrecorded connections, from this entry on.
+    /// Spares the stored servers that unrecorded connections rely on, from this entry on.
     Spare(usize),
     Remove,
 }
@@ -75,8 +77,8 @@ impl Sweeper {
         };
         let (step, due) = next.unwrap_or((Step::default(), now + INTERVAL));
         let mut services = cx.routing.table.services().iter();
-        let has_homes = services.any(|it| !it.homes.clients.is_empty());
-        (self.step, self.due) = (step, has_homes.then_some(due));
+        let has_hashing = services.any(|it| !it.hashing.clients.is_empty());
+        (self.step, self.due) = (step, has_hashing.then_some(due));
     }
 }
 
@@ -92,22 +94,23 @@ fn mark(
         let Some(service) = services.get_mut(at) else {
             let has_candidates = services
                 .iter()
-                .any(|it| !it.homes.clients.candidates.is_empty());
+                .any(|it| !it.hashing.clients.candidates.is_empty());
             return has_candidates.then_some(Step::Spare(0));
         };
-        let next = service.homes.clients.first_from(from);
-        let Some((client, home)) = next.filter(|_| may_remove(&service.homes, now)) else {
+        let next = service.hashing.clients.first_from(from);
+        let Some((client, hashed_server)) = next.filter(|_| may_remove(&service.hashing, now))
+        else {
             (at, from) = (at + 1, Bound::Unbounded);
             continue;
         };
-        let (clients, service) = (&mut service.homes.clients, service.id);
+        let (clients, service) = (&mut service.hashing.clients, service.id);
         let server = cx
             .flows
             .connections
             .sticky
             .server_of(StickyKey { service, client });
         // An earlier request for the removal may have been lost.
-        if server != Some(home) || clients.removing.contains(&client) {
+        if server != Some(hashed_server) || clients.removing.contains(&client) {
             clients.candidates.insert(client);
         }
         from = Bound::Excluded(client);
@@ -118,7 +121,7 @@ fn mark(
 fn spare(cx: &mut Context<'_>, from: usize) -> Step {
     let connections = &cx.flows.connections;
     let ids = connections.entries.slice(from, SLICE);
-    if ids.is_empty() || planted::is(Bug::UsedHomeRemoved) {
+    if ids.is_empty() || planted::is(Bug::UsedClientRemoved) {
         return Step::Remove;
     }
     for entry in ids
@@ -126,10 +129,10 @@ fn spare(cx: &mut Context<'_>, from: usize) -> Step {
         .filter(|it| it.is_unrecorded())
     {
         if let Ok(service) = cx.routing.table.service_mut_of(entry.flow.service())
-            && let Some(mask) = client_mask(&service.homes)
+            && let Some(mask) = client_mask(&service.hashing)
         {
             let client = mask.apply(entry.flow.client());
-            service.homes.clients.candidates.remove(&client);
+            service.hashing.clients.candidates.remove(&client);
         }
     }
     Step::Spare(from + SLICE)
@@ -139,13 +142,13 @@ fn spare(cx: &mut Context<'_>, from: usize) -> Step {
 fn remove<S: Sink>(cx: &mut Context<'_>, now: Instant, permit: &mut TxPermit<'_, S>) -> bool {
     let mut budget = SLICE;
     for service in cx.routing.table.services_mut() {
-        let is_allowed = may_remove(&service.homes, now);
-        let (clients, service) = (&mut service.homes.clients, service.id);
+        let is_allowed = may_remove(&service.hashing, now);
+        let (clients, service) = (&mut service.hashing.clients, service.id);
         while budget > 0
             && let Some(client) = clients.candidates.pop_first()
         {
             budget -= 1;
-            let removal = ConnectionChange::ClientHome(StickyKey { service, client }, None);
+            let removal = ConnectionChange::ClientServer(StickyKey { service, client }, None);
             if is_allowed && permit.change_client(removal) {
                 clients.removing.insert(client);
             }
@@ -154,12 +157,12 @@ fn remove<S: Sink>(cx: &mut Context<'_>, now: Instant, permit: &mut TxPermit<'_,
     budget == 0
 }
 
-fn may_remove(homes: &ServiceHomes, now: Instant) -> bool {
-    homes.is_held()
-        && client_mask(homes).is_some()
-        && (!homes.expects_unknown(now) || planted::is(Bug::OrphansHomeRemoved))
+fn may_remove(hashing: &ServiceHashing, now: Instant) -> bool {
+    hashing.is_held()
+        && client_mask(hashing).is_some()
+        && (!hashing.expects_unknown(now) || planted::is(Bug::OrphansClientRemoved))
 }
 
-fn client_mask(homes: &ServiceHomes) -> Option<ClientMask> {
-    homes.rule()?.client_mask()
+fn client_mask(hashing: &ServiceHashing) -> Option<ClientMask> {
+    hashing.rule()?.client_mask()
 }

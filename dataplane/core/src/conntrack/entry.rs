@@ -18,7 +18,7 @@ use super::wheel::ExpiryQueue;
 use crate::DropReason;
 use crate::conntrack::packed::Packed;
 use crate::offload::fast_path::EntryOwner;
-use crate::table::homes::REPEAT_WINDOW;
+use crate::table::hashing::REPEAT_WINDOW;
 
 /// How long a connection's first packets may wait for its sync record. After 1 s the client
 /// retransmits its SYN (RFC 6298 §2.1), which starts a new attempt.

@@ -9,8 +9,8 @@ mod clients;
 mod entries;
 mod entry;
 mod expiry;
+mod hashing;
 mod held;
-mod homes;
 mod index;
 mod loads;
 mod owners;
@@ -36,8 +36,8 @@ pub(crate) use entry::{Connection, ECMP_HOLD_MAX, Flow, SegmentKind};
 use entry::{FlowState, GRACE};
 use expiry::Timers;
 pub(crate) use expiry::{EXPIRE_BATCH, Expiry, OVER_MAX, idle_max};
+use hashing::{Backlog, Unrecorded};
 use held::HeldPackets;
-use homes::{Backlog, Unrecorded};
 use index::Index;
 pub use loads::Load;
 use loads::LoadTable;
@@ -103,8 +103,8 @@ pub(crate) struct Connections {
     by_reverse_key: ReverseIndex,
     pub(crate) sticky: Sticky,
     pub(crate) fast_path: FastPath,
-    /// The keys that the home maps must leave to user space. They include every entry that does not
-    /// rely on its home.
+    /// The keys that the hashing maps must leave to user space. They include every entry that does
+    /// not rely on its hashed server.
     pub(crate) punts: Punts,
     /// The most recent timestamp that a caller has passed in.
     pub(crate) latest: Instant,
@@ -320,11 +320,11 @@ impl Connections {
     }
 
     /// Marks a connection's record as committed. If the connection is pending or was sent to its
-    /// home, its binding is replaced with the record's.
+    /// hashed server, its binding is replaced with the record's.
     pub(crate) fn confirm(&mut self, id: u32, binding: Binding, now: Instant) {
         let entry = &self[id];
         let (state, protocol) = (entry.state, entry.protocol);
-        let was_at_home = entry.record.relies_on_home();
+        let was_hashed = entry.record.relies_on_hashing();
         self.sync(id, SyncEvent::Opened);
         if state == FlowState::Leaving {
             self.sync(id, SyncEvent::CloseRequested);
@@ -332,7 +332,7 @@ impl Connections {
         if state == FlowState::Pending {
             self.set_state(id, FlowState::first(protocol), now);
             self.set_binding(id, binding);
-        } else if was_at_home {
+        } else if was_hashed {
             self.set_binding(id, binding);
         }
         self.apply_update(id, Update::default(), now);
@@ -343,11 +343,11 @@ impl Connections {
     pub(crate) fn sync(&mut self, id: u32, event: SyncEvent) {
         let entry = &mut self.entries[id];
         let after = entry.record.after(event);
-        if entry.record.relies_on_home() && !after.relies_on_home() {
+        if entry.record.relies_on_hashing() && !after.relies_on_hashing() {
             self.unrecorded.remove(id, entry);
             self.punts.set(entry.flow, true);
         }
-        if std::mem::replace(&mut entry.record, after) != after && after.relies_on_home() {
+        if std::mem::replace(&mut entry.record, after) != after && after.relies_on_hashing() {
             self.unrecorded.update_long_lived(&self.entries, id);
         }
     }
@@ -475,7 +475,7 @@ impl Connections {
         let (flow, server, before) = (entry.flow, entry.binding.server, entry.state);
         entry.state = FlowState::Gone;
         self.unrecorded.remove(id, entry);
-        if !entry.record.relies_on_home() {
+        if !entry.record.relies_on_hashing() {
             self.punts.set(flow, false);
         }
         self.by_reverse_key.remove(id, entry);
@@ -487,8 +487,8 @@ impl Connections {
     }
 
     /// Removes a replicated connection that is missing from `snapshot`. A missing connection that
-    /// relies on its home is also removed and becomes an orphan, because a snapshot from a merge
-    /// may have reassigned its IDs.
+    /// relies on its hashed server is also removed and becomes an orphan, because a snapshot from a
+    /// merge may have reassigned its IDs.
     pub(crate) fn remove_unless_in(&mut self, id: u32, snapshot: &ConnectionTable) {
         let entry = &self.entries[id];
         let is_replicated = entry.record.is_recorded() || entry.is_unrecorded();
@@ -528,7 +528,7 @@ impl Connections {
             requested_phase: Phase::Active,
         };
         self.unrecorded.add(&entry);
-        if !record.relies_on_home() {
+        if !record.relies_on_hashing() {
             self.punts.set(flow, true);
         }
         let id = self.entries.insert(entry, now);
@@ -548,7 +548,7 @@ impl Connections {
         if before == FlowState::Established && state != before {
             self.fast_path.withdraw(id, entry.owner());
         }
-        if entry.record == SyncState::Home {
+        if entry.record == SyncState::Hashed {
             self.unrecorded.update_long_lived(&self.entries, id);
         }
         if state == FlowState::Pending {

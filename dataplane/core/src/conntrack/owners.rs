@@ -40,8 +40,8 @@ pub(crate) struct ExpiryOwners {
     pub(crate) has_ecmp: bool,
     /// See [`Roles::last_epoch`](crate::Roles::last_epoch).
     pub(crate) last_epoch: u32,
-    /// See [`Roles::homes_version`](crate::Roles::homes_version).
-    pub(crate) homes_version: u32,
+    /// See [`Roles::hashing_version`](crate::Roles::hashing_version).
+    pub(crate) hashing_version: u32,
 }
 
 impl ExpiryOwners {
@@ -113,7 +113,7 @@ impl Connections {
             return self.sync(id, SyncEvent::RecordedWhilePending);
         }
         if is_known {
-            self.sync(id, SyncEvent::RecordedAtHome);
+            self.sync(id, SyncEvent::RecordedAsHashed);
         } else if !(is_joined && is_same && users.overlaps(own)) {
             self.sync(id, SyncEvent::Recorded);
         }
@@ -183,7 +183,7 @@ impl Connections {
     }
 
     /// Removes the unrecorded entries of the services that match `is_moved`. None of them may be
-    /// pending. Services that match `is_ecmp` keep the connections at their homes.
+    /// pending. Services that match `is_ecmp` keep the connections on their hashed servers.
     pub(crate) fn forget_unrecorded_if(
         &mut self,
         is_moved: impl Fn(VirtualServiceId) -> bool,

@@ -15,7 +15,7 @@ use model::Instant;
 use super::entries::TICK;
 use super::entry::{FlowState, SegmentKind};
 use super::{Connection, Connections};
-use crate::table::homes::REPEAT_WINDOW;
+use crate::table::hashing::REPEAT_WINDOW;
 
 /// The size of the sequence window. A blind guess hits it with a probability of 1 in 4,096. If a
 /// client sends more bytes than this, its FIN is not trusted, so its entry remains for

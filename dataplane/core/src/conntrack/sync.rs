@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SyncState {
     /// The connection is not replicated. For an ECMP address, this state marks a long-lived
-    /// connection that stays at its home.
+    /// connection that stays on its hashed server.
     Local,
     /// The connection's open record has been requested but is not committed yet.
     Requested,
@@ -14,11 +14,11 @@ pub(crate) enum SyncState {
     CloseRequested,
     /// An earlier connection with this key is still committed, and this one is pending.
     Reopening,
-    /// The connection went to its home server, and no record is in flight (ADR-0032).
-    Home,
-    /// Like `Home`, but the open record has been requested in the background.
+    /// The connection went to its hashed server, and no record is in flight (ADR-0032).
+    Hashed,
+    /// Like `Hashed`, but the open record has been requested in the background.
     Recording,
-    /// An ECMP connection that this ATM knew at its home has got a record for the same server. Its
+    /// A hashed ECMP connection that this ATM knew has got a record for the same server. Its
     /// packets are forwarded while this ATM joins that record in the background (ADR-0037).
     Joining,
     /// This ATM has joined the record of an ECMP connection and may forward its packets, because
@@ -42,13 +42,13 @@ pub(crate) enum SyncEvent {
     RecordedWhilePending,
     /// The key has a record that this ATM has not joined.
     Recorded,
-    /// The key has a record that confirms the connection's home.
-    RecordedAtHome,
+    /// The key has a record that confirms the connection's hashed server.
+    RecordedAsHashed,
     /// The latest request to join the record was granted.
     Granted,
-    /// The connection stays at its home permanently. Its punt bit is then set and it can have a
-    /// flow entry, so that the kernel stops reporting its segments (ADR-0034).
-    KeptAtHome,
+    /// The connection stays on its hashed server permanently. Its punt bit is then set and it can
+    /// have a flow entry, so that the kernel stops reporting its segments (ADR-0034).
+    KeptAsHashed,
     NewEpoch,
     NewRole,
 }
@@ -56,18 +56,18 @@ pub(crate) enum SyncEvent {
 impl SyncState {
     pub(super) const fn after(self, event: SyncEvent) -> Self {
         match (event, self) {
-            (SyncEvent::OpenRequested, Self::Home) => Self::Recording,
+            (SyncEvent::OpenRequested, Self::Hashed) => Self::Recording,
             (SyncEvent::OpenRequested, Self::Local) => Self::Requested,
             (SyncEvent::OpenRequested, _) if self.is_recorded() => Self::Reopening,
-            (SyncEvent::OpenRefused, _) if self.relies_on_home() => Self::Home,
-            (SyncEvent::OpenRefused, _) | (SyncEvent::KeptAtHome, Self::Home) => Self::Local,
+            (SyncEvent::OpenRefused, _) if self.relies_on_hashing() => Self::Hashed,
+            (SyncEvent::OpenRefused, _) | (SyncEvent::KeptAsHashed, Self::Hashed) => Self::Local,
             (SyncEvent::Opened, Self::CloseRequested) => self,
             (SyncEvent::Opened | SyncEvent::Recorded, _) => Self::Committed,
             (SyncEvent::CloseRequested, _) if self.is_recorded() => Self::CloseRequested,
             (SyncEvent::CloseRequested, Self::Recording) => Self::Requested,
             (SyncEvent::Reopened, _) => Self::Requested,
             (SyncEvent::RecordedWhilePending, _) => Self::Reopening,
-            (SyncEvent::RecordedAtHome, _) => Self::Joining,
+            (SyncEvent::RecordedAsHashed, _) => Self::Joining,
             (SyncEvent::Granted, _) => Self::Joined,
             // A new epoch cancels a pending close, because the log rejects batches from earlier
             // epochs (ADR-0002). A new role does not.
@@ -85,13 +85,13 @@ impl SyncState {
     }
 
     /// Returns whether the next active ATM could find the connection's server only by hashing.
-    pub(crate) const fn relies_on_home(self) -> bool {
-        matches!(self, Self::Home | Self::Recording)
+    pub(crate) const fn relies_on_hashing(self) -> bool {
+        matches!(self, Self::Hashed | Self::Recording)
     }
 
     /// Returns whether the connection can end without a close record.
     pub(crate) const fn is_local(self) -> bool {
-        matches!(self, Self::Local | Self::Home)
+        matches!(self, Self::Local | Self::Hashed)
     }
 
     /// Returns whether this ATM has forwarded an ECMP connection without joining a record of it.
@@ -117,7 +117,7 @@ impl SyncState {
 mod tests {
     use super::SyncEvent::*;
     use super::SyncState::{
-        CloseRequested as X, Committed as C, Home as H, Joined as J, Joining as I, Local as L,
+        CloseRequested as X, Committed as C, Hashed as H, Joined as J, Joining as I, Local as L,
         Recording as G, Reopening as O, Requested as R,
     };
 
@@ -132,9 +132,9 @@ mod tests {
             ([R, R, R, R, R, R, R, R, R], Reopened),
             ([O, O, O, O, O, O, O, O, O], RecordedWhilePending),
             ([C, C, C, C, C, C, C, C, C], Recorded),
-            ([I, I, I, I, I, I, I, I, I], RecordedAtHome),
+            ([I, I, I, I, I, I, I, I, I], RecordedAsHashed),
             ([J, J, J, J, J, J, J, J, J], Granted),
-            ([L, L, G, R, C, X, O, J, I], KeptAtHome),
+            ([L, L, G, R, C, X, O, J, I], KeptAsHashed),
             ([L, H, G, R, C, C, O, C, C], NewEpoch),
             ([L, H, G, R, C, X, O, C, C], NewRole),
         ] {

@@ -55,15 +55,15 @@ pub enum Event {
     Bypassed,
     /// This ATM opened a connection.
     ConnectionOpened,
-    /// A connection was sent to its home server without waiting for a record. It also counts as
+    /// A connection was sent to its hashed server without waiting for a record. It also counts as
     /// opened.
-    ConnectionAtHome,
-    /// An entry was created for an unknown TCP connection at its home server. It also counts as
+    ConnectionHashed,
+    /// An entry was created for an unknown TCP connection at its hashed server. It also counts as
     /// opened.
     ConnectionAdopted,
     /// This ATM joined the record of an existing connection to an ECMP address.
     ConnectionJoined,
-    /// A packet was forwarded to or from its home server without a connection table entry.
+    /// A packet was forwarded to or from its hashed server without a connection table entry.
     PacketUntracked,
     /// A connection ended after a FIN or an RST.
     ConnectionClosed,
@@ -105,7 +105,7 @@ impl Event {
         Self::Offloaded,
         Self::Bypassed,
         Self::ConnectionOpened,
-        Self::ConnectionAtHome,
+        Self::ConnectionHashed,
         Self::ConnectionAdopted,
         Self::ConnectionJoined,
         Self::PacketUntracked,
@@ -139,7 +139,7 @@ impl Event {
             Self::Offloaded => "offloaded",
             Self::Bypassed => "bypassed",
             Self::ConnectionOpened => "connection-opened",
-            Self::ConnectionAtHome => "connection-at-home",
+            Self::ConnectionHashed => "connection-at-home",
             Self::ConnectionAdopted => "connection-adopted",
             Self::ConnectionJoined => "connection-joined",
             Self::PacketUntracked => "packet-untracked",

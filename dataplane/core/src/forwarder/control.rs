@@ -38,7 +38,7 @@ impl Forwarder {
         if table.applied_index < self.pipeline.routing.table.applied_index {
             return;
         }
-        self.forget_home_maps();
+        self.forget_hashing_maps();
         let (affinity, cx) = &mut self.pipeline.split();
         let connections = &mut cx.flows.connections;
         connections.configure(table.connections_max, table.services.len());
@@ -93,7 +93,7 @@ impl Forwarder {
         self.fast_path().invalidate_all();
     }
 
-    /// Replaces [`ForwardingTable::awaiting_firewall`]. The caller must withdraw the home maps
+    /// Replaces [`ForwardingTable::awaiting_firewall`]. The caller must withdraw the hashing maps
     /// first.
     pub fn set_awaiting_firewall(&mut self, awaiting: crate::AwaitingFirewall, now: Instant) {
         let released = self.pipeline.routing.table.set_awaiting_firewall(awaiting);
@@ -155,7 +155,7 @@ impl Forwarder {
                 affinity.moved_away = Accounts::default();
                 affinity.recorder.abandon_pass(now);
                 for service in cx.routing.table.services_mut() {
-                    service.homes.begin_epoch(now);
+                    service.hashing.begin_epoch(now);
                 }
                 affinity.begin_settling(cx, now);
                 cx.routing.table.forget_outliers();
@@ -214,9 +214,9 @@ impl Forwarder {
 
     /// Reports that a connection's sync record was rejected or abandoned.
     ///
-    /// If the connection was waiting for the record, it is dropped with its packets. If it is at
-    /// its home, the request is retried. Otherwise it continues unreplicated. For an ECMP address,
-    /// the forwarding decision is made again instead.
+    /// If the connection was waiting for the record, it is dropped with its packets. If it is on
+    /// its hashed server, the request is retried. Otherwise it continues unreplicated. For an ECMP
+    /// address, the forwarding decision is made again instead.
     pub fn refuse(&mut self, key: ConnectionKey, now: Instant) {
         let (affinity, cx) = &mut self.pipeline.split();
         affinity.refuse(cx, Flow::from_key(&key), now);

@@ -26,7 +26,7 @@ use crate::frame::FrameInfo;
 use crate::gate::Resolving;
 use crate::neighbour::ifaces::Nic;
 use crate::offload::fast_path::Direction;
-use crate::offload::home_maps::Offloader;
+use crate::offload::hashing_maps::Offloader;
 use crate::pipeline::Pipeline;
 use crate::{
     Activity, Counters, FlowKey, FlowLabels, Frame, HashSeed, IfaceId, Interface, Limits, MacAddr,
@@ -151,7 +151,7 @@ impl Forwarder {
         self.pipeline.flows.connections.backlog.pending
     }
 
-    /// Returns the number of connections that went to their home server and have no committed
+    /// Returns the number of connections that went to their hashed server and have no committed
     /// record.
     pub const fn unrecorded(&self) -> usize {
         self.pipeline.flows.connections.unrecorded.len()
@@ -174,7 +174,8 @@ impl Forwarder {
         let is_log_slow = self.pipeline.flows.connections.backlog.is_log_slow(now);
         let services = self.pipeline.routing.table.services().iter();
         let hashing = services.filter(|service| {
-            service.homes.role != AddressRole::None && service.homes.auto_hashes(is_log_slow, now)
+            service.hashing.role != AddressRole::None
+                && service.hashing.auto_hashes(is_log_slow, now)
         });
         hashing.map(|service| service.id).collect()
     }
@@ -184,15 +185,15 @@ impl Forwarder {
     pub fn handover(&self, now: Instant) -> Handover {
         let services = self.pipeline.routing.table.services().iter();
         let (held, mut accounts) = (
-            services.filter(|it| it.homes.is_held()),
+            services.filter(|it| it.hashing.is_held()),
             Accounts::default(),
         );
         accounts.add(held, &self.pipeline.flows.connections, now);
         accounts.into_handover()
     }
 
-    /// Returns the last version of the homes for which this ATM has recorded the ECMP connections
-    /// that it knows.
+    /// Returns the last version of the hash table for which this ATM has recorded the ECMP
+    /// connections that it knows.
     pub const fn recorded_version(&self) -> Option<u32> {
         self.pipeline.affinity.recorder.confirmed()
     }

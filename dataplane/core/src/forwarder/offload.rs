@@ -8,7 +8,7 @@ use model::planted::{self, Bug};
 use super::Forwarder;
 use crate::conntrack::Flow;
 use crate::offload::ClusterAddresses;
-use crate::offload::home_maps::{self, HomeMaps, Report, Template};
+use crate::offload::hashing_maps::{self, HashingMaps, Report, Template};
 use crate::{CachedClient, FastPath, Sink};
 
 impl Forwarder {
@@ -43,9 +43,9 @@ impl Forwarder {
         fast_path.count(read, &mut self.pipeline.counters);
     }
 
-    /// Enables the home maps. Call this before the first connection is added. From then on, call
+    /// Enables the hashing maps. Call this before the first connection is added. From then on, call
     /// [`take_punts`](Self::take_punts) and [`take_clients`](Self::take_clients) after each batch.
-    pub fn enable_home_maps(&mut self) {
+    pub fn enable_hashing_maps(&mut self) {
         self.pipeline.flows.connections.punts.enable();
         self.pipeline.flows.connections.sticky.changed = Some(Vec::new());
         self.pipeline.affinity.exclusive.in_doubt.keep_changes();
@@ -77,34 +77,35 @@ impl Forwarder {
             .collect()
     }
 
-    /// Returns when [`review_home_maps`](Self::review_home_maps) should next be called, if at all.
+    /// Returns when [`review_hashing_maps`](Self::review_hashing_maps) should next be called, if at
+    /// all.
     pub fn next_review(&self) -> Option<Instant> {
         self.offloader.next_review(&self.pipeline.flows)
     }
 
     /// Returns whether the kernel's maps are out of date. If so, withdraw them, replay their
-    /// reports, and publish the result of [`build_home_maps`](Self::build_home_maps).
-    pub fn review_home_maps(&mut self, now: Instant) -> bool {
-        self.pipeline.flows.has_gone_home = false;
+    /// reports, and publish the result of [`build_hashing_maps`](Self::build_hashing_maps).
+    pub fn review_hashing_maps(&mut self, now: Instant) -> bool {
+        self.pipeline.flows.has_sent_by_hash = false;
         let wanted = self.templates(now);
         self.offloader.review(&wanted, now)
     }
 
-    /// Records that the home maps were withdrawn and all their reports replayed. Call this before
-    /// installing a table, loading a snapshot, or starting or ending an epoch.
-    pub fn forget_home_maps(&mut self) {
+    /// Records that the hashing maps were withdrawn and all their reports replayed. Call this
+    /// before installing a table, loading a snapshot, or starting or ending an epoch.
+    pub fn forget_hashing_maps(&mut self) {
         self.offloader.forget();
     }
 
     /// Returns the maps to publish, if any. The previous ones must have been withdrawn, and all of
     /// their reports replayed.
-    pub fn build_home_maps(&mut self, now: Instant) -> Option<HomeMaps> {
+    pub fn build_hashing_maps(&mut self, now: Instant) -> Option<HashingMaps> {
         let wanted = self.templates(now);
         self.offloader.build(&self.pipeline.routing, wanted, now)
     }
 
     /// Updates the connection table for a segment that the kernel forwarded using the latest
-    /// [`HomeMaps`]. Sends no frame, and works without the lease.
+    /// [`HashingMaps`]. Sends no frame, and works without the lease.
     pub fn replay(&mut self, report: &Report, now: Instant, out: &mut impl Sink) {
         if let Some(sent) = self.offloader.parse(&self.pipeline.routing.table, report) {
             self.pipeline.replay(sent, now, out);
@@ -112,7 +113,7 @@ impl Forwarder {
     }
 
     /// Notes that the kernel has forwarded segments without a report, because its ring was full.
-    /// `services` has a bit for each service of the latest [`HomeMaps`].
+    /// `services` has a bit for each service of the latest [`HashingMaps`].
     pub fn note_unreported(&mut self, services: u64, now: Instant) {
         let (affinity, cx) = &mut self.pipeline.split();
         for (bit, service) in self.offloader.services.iter().enumerate() {
@@ -127,6 +128,6 @@ impl Forwarder {
         if self.announcer.is_beginning() {
             return Vec::new();
         }
-        home_maps::templates(&mut self.pipeline.context(), now)
+        hashing_maps::templates(&mut self.pipeline.context(), now)
     }
 }

@@ -24,7 +24,7 @@ pub struct Replacement {
     table: ConnectionTable,
     connections: Box<dyn Iterator<Item = (ConnectionKey, Record)> + Send>,
     clients: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
-    client_homes: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
+    client_servers: Box<dyn Iterator<Item = (StickyKey, ServerId)> + Send>,
     step: usize,
     /// The index of the entry at which the current step resumes.
     next: usize,
@@ -39,7 +39,7 @@ enum ReplaceStep {
     ForgetClients,
     Clients,
     CountClients,
-    ClientHomes,
+    ClientServers,
 }
 
 const STEPS: [ReplaceStep; 6] = [
@@ -48,14 +48,14 @@ const STEPS: [ReplaceStep; 6] = [
     ReplaceStep::ForgetClients,
     ReplaceStep::Clients,
     ReplaceStep::CountClients,
-    ReplaceStep::ClientHomes,
+    ReplaceStep::ClientServers,
 ];
 
 impl Replacement {
     /// Prepares to load all records of `state`.
     pub fn from_state(state: &State) -> Self {
         Self {
-            client_homes: Box::new(state.client_homes().clone().into_servers()),
+            client_servers: Box::new(state.client_servers().clone().into_servers()),
             ..Self::new(
                 state.connections().clone(),
                 state.sticky().clone().into_servers(),
@@ -72,7 +72,7 @@ impl Replacement {
             connections: Box::new(table.clone().into_records()),
             table,
             clients: Box::new(clients.into_iter()),
-            client_homes: Box::new(std::iter::empty()),
+            client_servers: Box::new(std::iter::empty()),
             step: 0,
             next: 0,
         }
@@ -92,7 +92,7 @@ impl Forwarder {
     ///
     /// A connection that is missing from the snapshot is removed, unless it is unreplicated or its
     /// record is still in flight. These exceptions do not apply to connections that rely on their
-    /// home.
+    /// hashed server.
     ///
     /// A connection in the snapshot is assigned the server given there. Its held packets are
     /// dropped, because an ATM that needs a snapshot is out of date and must not send.
@@ -102,7 +102,7 @@ impl Forwarder {
             // Unrecorded connections are about to lose their entries. Mark every service as having
             // untracked connections, because the service IDs may have changed.
             for service in cx.routing.table.services_mut() {
-                service.homes.note_untracked(now);
+                service.hashing.note_untracked(now);
             }
         }
         if (with.step, with.next) == (0, 0) && cx.routing.table.has_ecmp {
@@ -112,8 +112,8 @@ impl Forwarder {
             affinity.give_up_if(cx, |id| shared.contains(&id), DropReason::NotActive);
             affinity.recorder.abandon_pass(now);
             let services = cx.routing.table.services_mut().iter_mut();
-            for service in services.filter(|it| it.homes.is_ecmp()) {
-                service.homes.note_untracked(now);
+            for service in services.filter(|it| it.hashing.is_ecmp()) {
+                service.hashing.note_untracked(now);
             }
         }
         while let Some(step) = STEPS.get(with.step) {
@@ -177,17 +177,17 @@ impl FlowTracker {
                 }
                 return false;
             }
-            ReplaceStep::ClientHomes => {
+            ReplaceStep::ClientServers => {
                 if with.next == SLICE {
                     for service in table.services_mut() {
-                        service.homes.clients.clear();
+                        service.hashing.clients.clear();
                     }
                 }
                 for _ in 0..SLICE {
-                    let Some((key, home)) = with.client_homes.next() else {
+                    let Some((key, hashed_server)) = with.client_servers.next() else {
                         return true;
                     };
-                    table.set_client_home(key, Some(home));
+                    table.set_client_server(key, Some(hashed_server));
                 }
                 return false;
             }

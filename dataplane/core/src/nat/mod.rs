@@ -199,12 +199,18 @@ pub(crate) fn may_be_taken(
     let Some(reply) = reverse_key(table, flow, server.into()) else {
         return false;
     };
-    table.reply_sources.candidates(reply).any(|(other, home)| {
-        let homes = table.service_of(other.service()).map(|it| &it.homes);
-        other.service() != flow.service()
-            && homes.is_ok_and(|it| it.has_hashed() && it.home_of_unknown(other, now) == Some(home))
-            && connections.find(other).is_none()
-    })
+    table
+        .reply_sources
+        .candidates(reply)
+        .any(|(other, hashed_server)| {
+            let hashing = table.service_of(other.service()).map(|it| &it.hashing);
+            other.service() != flow.service()
+                && hashing.is_ok_and(|it| {
+                    it.has_hashed()
+                        && it.hashed_server_of_unknown(other, now) == Some(hashed_server)
+                })
+                && connections.find(other).is_none()
+        })
 }
 
 fn keeps_ports(connections: &Connections, id: u32, now: Instant) -> bool {

@@ -121,13 +121,13 @@ fn keeps_service(old: &ServiceTable, new: &ServiceTable, id: VirtualServiceId) -
 
 fn forwards_alike(one: &CompiledService, other: &CompiledService) -> bool {
     let settings = |it: &CompiledService| (it.vip, it.protocol, it.outbound, it.server_port);
-    let (sets, other_sets) = (one.homes.agreed(), other.homes.agreed());
+    let (sets, other_sets) = (one.hashing.agreed(), other.hashing.agreed());
     // At an ECMP address, an unrecorded flow must leave the fast path when its slot is remapped.
-    let keeps_homes = !one.homes.is_ecmp()
+    let keeps_hashed = !one.hashing.is_ecmp()
         || ((&sets.current, &sets.next, &sets.watched)
             == (&other_sets.current, &other_sets.next, &other_sets.watched));
-    is_same_ownership(one.homes.role, other.homes.role)
-        && keeps_homes
+    is_same_ownership(one.hashing.role, other.hashing.role)
+        && keeps_hashed
         && settings(one) == settings(other)
         && one.ports == other.ports
 }

@@ -2,7 +2,7 @@
 
 pub(crate) mod fast_path;
 pub(crate) mod handshakes;
-pub(crate) mod home_maps;
+pub(crate) mod hashing_maps;
 pub(crate) mod invalidation;
 pub(crate) mod punts;
 

@@ -1,5 +1,5 @@
 //! Tracks the flow keys whose segments the kernel must punt to user space instead of sending them
-//! to their homes. ADR-0034 calls these keys vetoes.
+//! to their hashed servers. ADR-0034 calls these keys vetoes.
 //!
 //! Invariant: a bit of the kernel's bitmap is set while any such key hashes to it.
 

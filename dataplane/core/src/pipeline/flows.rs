@@ -24,8 +24,9 @@ use crate::{Counters, DropReason, Event, HashSeed, Limits, Sink, nat};
 #[derive(Debug)]
 pub(crate) struct FlowTracker {
     pub(crate) connections: Connections,
-    /// Set if a connection has been sent to its home since the home maps were last reviewed.
-    pub(crate) has_gone_home: bool,
+    /// Set if a connection has been sent to its hashed server since the hashing maps were last
+    /// reviewed.
+    pub(crate) has_sent_by_hash: bool,
     /// See [`Forwarder::sample_transfers`](crate::Forwarder::sample_transfers).
     pub(crate) samples_transfers: bool,
     pub(crate) lost_handshakes: LostHandshakes,
@@ -39,7 +40,7 @@ impl FlowTracker {
     pub(super) fn new(limits: &Limits, seed: &HashSeed) -> Self {
         Self {
             connections: Connections::new(limits, seed),
-            has_gone_home: false,
+            has_sent_by_hash: false,
             samples_transfers: false,
             lost_handshakes: LostHandshakes::default(),
             socket_lists: SocketLists::default(),
@@ -71,7 +72,8 @@ impl FlowTracker {
         let may_be_unknown = |flow: &Flow| {
             let service = table.service_of(flow.service());
             protocol == Protocol::Tcp
-                && service.is_ok_and(|it| it.homes.unknown_until().is_some() || it.homes.is_ecmp())
+                && service
+                    .is_ok_and(|it| it.hashing.unknown_until().is_some() || it.hashing.is_ecmp())
         };
         // A removed service has no servers, so its UDP flows move to the service that took over the
         // port.
@@ -152,7 +154,7 @@ impl FlowTracker {
             self.connections.remove(id);
             return true;
         }
-        let (key, seen) = (entry.flow.key(), self.connections.owners.homes_version);
+        let (key, seen) = (entry.flow.key(), self.connections.owners.hashing_version);
         let asked = match self.connections.owners.release_request(entry) {
             Some(leave) => permit.share(key, leave, seen),
             None => permit.close(key),

@@ -187,8 +187,9 @@ impl Pipeline {
             _ if self.is_ecmp(flow) => ecmp::binding(&self.context(), flow)?,
             Some(id) => self.flows.connections[id].usable_binding()?,
             None => {
-                let home = schedule::home_of_unknown(&self.routing.table, flow, now);
-                home.ok_or(DropReason::NoConnection)?.into()
+                let hashed_server =
+                    schedule::hashed_server_of_unknown(&self.routing.table, flow, now);
+                hashed_server.ok_or(DropReason::NoConnection)?.into()
             }
         };
         let path = self.path_to_server(flow, binding)?;
@@ -200,7 +201,13 @@ impl Pipeline {
     }
 
     /// Like [`Context::adopt`], but uses the quota of the connection's policy.
-    fn adopt(&mut self, flow: Flow, home: ServerId, syn: Option<u32>, now: Instant) -> Option<u32> {
+    fn adopt(
+        &mut self,
+        flow: Flow,
+        hashed_server: ServerId,
+        syn: Option<u32>,
+        now: Instant,
+    ) -> Option<u32> {
         let is_ecmp = self.is_ecmp(flow);
         let (affinity, cx) = &mut self.split();
         let quota = if is_ecmp {
@@ -208,7 +215,7 @@ impl Pipeline {
         } else {
             &mut affinity.exclusive.adoptions
         };
-        cx.adopt(flow, home, syn, quota, now)
+        cx.adopt(flow, hashed_server, syn, quota, now)
     }
 
     /// Rejects a dropped packet with a TCP reset or an ICMP error, unless `reject=silent` applies.

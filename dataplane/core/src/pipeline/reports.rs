@@ -1,4 +1,4 @@
-//! Tracks the segments that the kernel has sent to their homes (ADR-0034). They update the
+//! Tracks the segments that the kernel has sent to their hashed servers (ADR-0034). They update the
 //! connection table as in `segment`, except that the server has already been chosen.
 
 use std::time::Duration;
@@ -15,16 +15,16 @@ use crate::transport::Segment;
 impl Pipeline {
     pub(crate) fn replay(
         &mut self,
-        (flow, home, segment): (Flow, ServerId, Segment),
+        (flow, hashed_server, segment): (Flow, ServerId, Segment),
         now: Instant,
         out: &mut impl Sink,
     ) {
         if self.is_probe(flow) {
-            return self.record_probe(flow, Some(home), None, now);
+            return self.record_probe(flow, Some(hashed_server), None, now);
         }
         let (affinity, cx) = &mut self.split();
         let known = cx.flows.connections.find(flow);
-        let known = known.filter(|id| !cx.remove_reused_home(*id, &segment));
+        let known = known.filter(|id| !cx.remove_reused_hashed(*id, &segment));
         let id = match known {
             Some(id) => Some(id),
             None if segment.opens => {
@@ -32,16 +32,18 @@ impl Pipeline {
                     cx.flows
                         .make_room(flow.service(), cx.counters, now, &mut permit);
                 }
-                if cx.open_at_home(flow, home, &segment, now).is_err() {
+                if cx.open_hashed(flow, hashed_server, &segment, now).is_err() {
                     affinity.exclusive.note_overflow(cx, flow, now);
                 }
                 return;
             }
-            None => self.replay_unknown(flow, home, &segment, now),
+            None => self.replay_unknown(flow, hashed_server, &segment, now),
         };
         let connections = &mut self.flows.connections;
         // Ignore a segment that went to a different server before the entry's punt bit was set.
-        let Some(id) = id.filter(|id| connections[*id].usable_binding() == Ok(home.into())) else {
+        let Some(id) =
+            id.filter(|id| connections[*id].usable_binding() == Ok(hashed_server.into()))
+        else {
             return;
         };
         connections.inherit(id);
@@ -58,15 +60,15 @@ impl Pipeline {
     fn replay_unknown(
         &mut self,
         flow: Flow,
-        home: ServerId,
+        hashed_server: ServerId,
         segment: &Segment,
         now: Instant,
     ) -> Option<u32> {
         let may_complete = self.flows.lost_handshakes.contains(flow, now);
         let may_live = !segment.resets()
             && (may_complete
-                || schedule::home_of_unknown(&self.routing.table, flow, now).is_some());
-        if may_live && let Some(id) = self.adopt(flow, home, None, now) {
+                || schedule::hashed_server_of_unknown(&self.routing.table, flow, now).is_some());
+        if may_live && let Some(id) = self.adopt(flow, hashed_server, None, now) {
             return Some(id);
         }
         self.context().note_untracked(flow, may_live, now);

@@ -1,7 +1,7 @@
 //! The reverse path: packets from servers behind NAT, which leave with the VIP as their source.
 //!
-//! A packet is left to the host if it matches neither a tracked connection nor an untracked one at
-//! its home. These servers may have other traffic, which this host's kernel routes.
+//! A packet is left to the host if it matches neither a tracked connection nor an untracked one on
+//! its hashed server. These servers may have other traffic, which this host's kernel routes.
 
 use conf::Protocol;
 use dataplane_wire::icmp::{self, Icmp, Quote};
@@ -78,13 +78,13 @@ impl Pipeline {
                     return self.hold_early_fragment(key, frame, packet, now);
                 };
                 let Some(id) = self.flows.connections.find(flow) else {
-                    let Some(home) = server else {
+                    let Some(hashed_server) = server else {
                         return Some(Err(DropReason::NoConnection));
                     };
-                    if !self.routing.came_from_server(home, frame) {
+                    if !self.routing.came_from_server(hashed_server, frame) {
                         return None;
                     }
-                    let (to, piece) = ((flow, home), Piece::Later);
+                    let (to, piece) = ((flow, hashed_server), Piece::Later);
                     let sent = self.send_untracked_reply(frame, packet, to, piece, now, out);
                     let (relay, ifaces) = (&mut self.relay, &self.routing.ifaces);
                     return Some(relay.relay_if_fenced(ifaces, sent, frame, packet, now, out));
@@ -171,7 +171,8 @@ impl Pipeline {
         Some(result)
     }
 
-    /// Returns the untracked connection that a server's packet may belong to, and its home.
+    /// Returns the untracked connection that a server's packet may belong to, and its hashed
+    /// server.
     #[cold]
     fn find_unknown_reply(
         &self,
@@ -181,12 +182,12 @@ impl Pipeline {
     ) -> Option<(Flow, ServerId)> {
         let candidates = self.routing.table.reply_sources.candidates(reply);
         let mut matching = candidates.filter(|(flow, server)| {
-            schedule::home_of_unknown(&self.routing.table, *flow, now) == Some(*server)
+            schedule::hashed_server_of_unknown(&self.routing.table, *flow, now) == Some(*server)
                 && self.flows.connections.find(*flow).is_none()
                 && self.routing.came_from_server(*server, frame)
         });
         let found = matching.next()?;
-        // After a service gains ports, two services may use the same port on a home server. Only
+        // After a service gains ports, two services may use the same port on a hashed server. Only
         // the client's next packet then shows which VIP it uses.
         if matching.next().is_some() {
             return None;
@@ -205,7 +206,7 @@ impl Pipeline {
     /// Adopts the connection of a server's packet if that is allowed, and returns its ID.
     fn adopt_by_reply(
         &mut self,
-        (flow, home): (Flow, ServerId),
+        (flow, hashed_server): (Flow, ServerId),
         segment: &Segment,
         frame: FrameInfo,
         now: Instant,
@@ -220,7 +221,7 @@ impl Pipeline {
         // still counts as an exchange.
         if is_current
             && segment.protocol == Protocol::Tcp
-            && let Some(id) = self.adopt(flow, home, syn, now)
+            && let Some(id) = self.adopt(flow, hashed_server, syn, now)
         {
             return Some(id);
         }
@@ -235,13 +236,15 @@ impl Pipeline {
         &mut self,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
-        (flow, home): (Flow, ServerId),
+        (flow, hashed_server): (Flow, ServerId),
         piece: Piece,
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let mut permit = self.permit_for((flow, home), frame, now, out)?;
-        let path = self.routing.reverse_path(flow, home.into(), false, now)?;
+        let mut permit = self.permit_for((flow, hashed_server), frame, now, out)?;
+        let path = self
+            .routing
+            .reverse_path(flow, hashed_server.into(), false, now)?;
         if piece == Piece::WithHeader && packet.ttl() <= 1 {
             let routing = &mut self.routing;
             return self
@@ -256,17 +259,17 @@ impl Pipeline {
     #[cold]
     fn forward_untracked<S: Sink>(
         &mut self,
-        (flow, home): (Flow, ServerId),
+        (flow, hashed_server): (Flow, ServerId),
         datagram: Option<DatagramKey>,
         frame: FrameInfo,
         packet: &mut Ip<&mut [u8]>,
         now: Instant,
         out: &mut S,
     ) -> Result<Verdict, DropReason> {
-        let to = (flow, home);
+        let to = (flow, hashed_server);
         let verdict = self.send_untracked_reply(frame, packet, to, Piece::WithHeader, now, out)?;
         if let (Some(key), Verdict::Transmit) = (datagram, verdict) {
-            let server = Some(home);
+            let server = Some(hashed_server);
             let target = FragmentTarget { flow, server };
             for mut part in self.flows.fragments.first(key, target, false, now) {
                 let sent = Ip::parse_mut(&mut part)
@@ -286,7 +289,7 @@ impl Pipeline {
 
     /// Relays a server's reply that reaches a backup with no sync record of the connection. The
     /// host firewall stops the kernel from routing such a reply. If the reply is the first fragment
-    /// of `datagram` and comes from a home server, later fragments are relayed too.
+    /// of `datagram` and comes from a hashed server, later fragments are relayed too.
     #[cold]
     fn relay_early_reply<S: Sink>(
         &mut self,
@@ -302,11 +305,11 @@ impl Pipeline {
             .check_reverse_path(&self.routing.table, peer.peer, now)
             .err()?;
         let table = &self.routing.table;
-        let at_home = table
+        let hashed = table
             .reply_sources
             .candidates(*peer)
-            .find(|(_, home)| self.routing.came_from_server(*home, frame));
-        let is_reply = (at_home.is_some()
+            .find(|(_, hashed_server)| self.routing.came_from_server(*hashed_server, frame));
+        let is_reply = (hashed.is_some()
             || table.serves_port(peer.server, peer.protocol, peer.server_port))
             && !self.routing.is_atm_address(peer.peer)
             && !self.routing.is_spoofed(peer.server, frame);
@@ -316,8 +319,8 @@ impl Pipeline {
             .atms
             .relay_to(frame.link.source, packet.destination())?;
         is_reply.then(|| {
-            if let (Some(key), Some((flow, home))) = (datagram, at_home) {
-                let server = Some(home);
+            if let (Some(key), Some((flow, hashed_server))) = (datagram, hashed) {
+                let server = Some(hashed_server);
                 let target = FragmentTarget { flow, server };
                 // There are no held fragments to release, because this ATM has no lease.
                 self.flows.fragments.first(key, target, false, now);

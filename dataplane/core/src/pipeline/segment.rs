@@ -159,7 +159,8 @@ impl Pipeline {
     }
 
     /// Enforces `allow=`. A client outside the ranges may only continue a connection that has an
-    /// entry. Its other packets are not sent to a home, because they may belong to new connections.
+    /// entry. Its other packets are not sent to a hashed server, because they may belong to new
+    /// connections.
     #[inline(never)]
     pub(super) fn check_allowed(&self, flow: Flow, is_syn: bool) -> Result<(), DropReason> {
         let service = self.routing.table.service_of(flow.service())?;

@@ -101,8 +101,8 @@ impl Context<'_> {
         now: Instant,
     ) -> Result<u32, DropReason> {
         self.count_opened(owner.0, owner.1.server);
-        if record == SyncState::Home {
-            self.counters.count_event(Event::ConnectionAtHome);
+        if record == SyncState::Hashed {
+            self.counters.count_event(Event::ConnectionHashed);
         }
         let connections = &mut self.flows.connections;
         let id = connections.open(owner, first.protocol, record, held, now)?;
@@ -116,27 +116,34 @@ impl Context<'_> {
     }
 
     /// Creates an entry for a connection whose first packet bypasses the scheduler and is sent to
-    /// its home.
-    pub(crate) fn open_at_home(
+    /// its hashed server.
+    pub(crate) fn open_hashed(
         &mut self,
         flow: Flow,
-        home: ServerId,
+        hashed_server: ServerId,
         first: &Segment,
         now: Instant,
     ) -> Result<u32, DropReason> {
         let is_log_slow = self.flows.connections.backlog.is_log_slow(now);
-        let homes = &mut self.service_mut(flow)?.homes;
-        homes.note_first_packet(is_log_slow, now);
+        let hashing = &mut self.service_mut(flow)?.hashing;
+        hashing.note_first_packet(is_log_slow, now);
         self.flows.connections.admit(flow.service(), false)?;
-        self.open((flow, home.into()), first, SyncState::Home, None, now)
+        self.open(
+            (flow, hashed_server.into()),
+            first,
+            SyncState::Hashed,
+            None,
+            now,
+        )
     }
 
-    /// Creates an entry for a TCP connection at its home, unless the quota or the table's capacity
-    /// is exhausted. A half-open connection (`syn` is set) needs no record, and so uses no quota.
+    /// Creates an entry for a TCP connection on its hashed server, unless the quota or the table's
+    /// capacity is exhausted. A half-open connection (`syn` is set) needs no record, and so uses no
+    /// quota.
     pub(crate) fn adopt(
         &mut self,
         flow: Flow,
-        home: ServerId,
+        hashed_server: ServerId,
         syn: Option<u32>,
         quota: &mut Limiter,
         now: Instant,
@@ -146,11 +153,14 @@ impl Context<'_> {
             return None;
         }
         let service = self.service_mut(flow).ok()?;
-        service.homes.restart_scan();
-        let id = self.flows.connections.adopt_at_home(flow, home, syn, now);
+        service.hashing.restart_scan();
+        let id = self
+            .flows
+            .connections
+            .adopt_hashed(flow, hashed_server, syn, now);
         self.link(id);
         self.counters.count_event(Event::ConnectionAdopted);
-        self.count_opened(flow, home);
+        self.count_opened(flow, hashed_server);
         Some(id)
     }
 
@@ -164,7 +174,7 @@ impl Context<'_> {
         self.counters.count_event(Event::PacketUntracked);
         let shows_life = shows_life && !planted::is(Bug::UntrackedForgotten);
         if shows_life && let Ok(service) = self.service_mut(flow) {
-            service.homes.note_untracked(now);
+            service.hashing.note_untracked(now);
             self.flows.connections.sticky.refresh(flow, now);
         }
     }
@@ -172,10 +182,10 @@ impl Context<'_> {
     /// Removes the entry of a closed, unrecorded connection if `segment` opens a new connection
     /// with the same key. Returns whether the entry was removed.
     #[inline(always)]
-    pub(crate) fn remove_reused_home(&mut self, id: u32, segment: &Segment) -> bool {
+    pub(crate) fn remove_reused_hashed(&mut self, id: u32, segment: &Segment) -> bool {
         let connections = &mut self.flows.connections;
         let is_reused =
-            segment.kind == SegmentKind::Syn && connections[id].is_reused_home(segment.sequence);
+            segment.kind == SegmentKind::Syn && connections[id].is_reused_hashed(segment.sequence);
         if is_reused {
             connections.remove(id);
             self.counters.count_event(Event::ConnectionClosed);
@@ -194,7 +204,7 @@ impl Context<'_> {
 
     pub(crate) fn ecmp_services(&self) -> BTreeSet<VirtualServiceId> {
         let services = self.routing.table.services().iter();
-        let shared = services.filter(|service| service.homes.is_ecmp());
+        let shared = services.filter(|service| service.hashing.is_ecmp());
         shared.map(|service| service.id).collect()
     }
 

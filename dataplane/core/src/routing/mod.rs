@@ -68,7 +68,7 @@ impl Routing {
     /// Compiles and installs `new`, and returns the table that it replaces.
     pub(crate) fn install(&mut self, new: ForwardingTable, now: Instant) -> ServiceTable {
         let mut compiled = ServiceTable::compile(new, &self.table, &mut self.ifaces, now);
-        compiled.take_client_homes(&mut self.table);
+        compiled.take_client_servers(&mut self.table);
         self.path_mtus
             .retain(|server| compiled.is_tunnel_end(server));
         std::mem::replace(&mut self.table, compiled)

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
-use model::homes::HomeServer;
+use model::hashing::HashedServer;
 use model::ids::ServerId;
 use model::{PerList, SharedList};
 
@@ -97,7 +97,7 @@ pub(crate) struct LookupTables {
     /// The addresses of the server lists already stored in `all`, so that each list is compared
     /// only once.
     kept: ConfigSet<usize>,
-    by_set: PerList<HomeServer, Option<Lookup>>,
+    by_set: PerList<HashedServer, Option<Lookup>>,
 }
 
 impl LookupTables {
@@ -108,7 +108,7 @@ impl LookupTables {
     }
 
     /// Returns the lookup table for a server set. The table is filled on first use.
-    pub(crate) fn of_homes(&mut self, set: &SharedList<HomeServer>) -> Lookup {
+    pub(crate) fn for_hashed_servers(&mut self, set: &SharedList<HashedServer>) -> Lookup {
         if let Some(known) = self.by_set.get(set, || None) {
             return known.clone();
         }
@@ -136,7 +136,7 @@ impl LookupTables {
     }
 
     /// Like [`get`](Self::get), but fills a new table lazily, because a quiet service never looks
-    /// up its homes.
+    /// up its hashed servers.
     pub(crate) fn get_unfilled(&mut self, share: &[(ServerId, u16)]) -> Lookup {
         let seed = |id: ServerId| self.seeds.get(&id).copied().unwrap_or(id.0.into());
         let weighted = share.iter().filter(|(_, weight)| *weight > 0);

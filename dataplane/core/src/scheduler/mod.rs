@@ -4,7 +4,7 @@
 //! existing connection. This module does not depend on packets or on the connection table.
 
 pub(crate) mod hash;
-pub(crate) mod home_table;
+pub(crate) mod hashing_table;
 mod lookup;
 mod slow_start;
 #[cfg(test)]

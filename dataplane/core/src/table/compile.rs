@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use conf::{ForwardingMethod, Ports, Protocol, Replication};
 use model::ha::ownership::AddressRole;
+use model::hashing::Hashing;
 use model::health::{CheckTarget, HOST};
-use model::homes::Homes;
 use model::ids::{Epoch, ServerId};
 use model::level::Level;
 use model::state::{ServiceEntry, State};
@@ -75,7 +75,7 @@ impl ForwardingTable {
         let pool = &current.config.atm_pool;
         let mut silent_vips = BTreeSet::new();
         let mut services = Vec::with_capacity(state.services().len());
-        let no_homes = Homes::default();
+        let no_hashing = Hashing::default();
         let hosts = current.config.virtual_hosts.iter();
         let silent_hosts: BTreeSet<String> = hosts
             .filter(|host| host.silent)
@@ -121,7 +121,7 @@ impl ForwardingTable {
                 offering: rotation.offering,
                 serving: rotation.serving,
                 reset: rotation.reset,
-                homes: state.homes(id).unwrap_or(&no_homes).clone(),
+                hashing: state.hashing(id).unwrap_or(&no_hashing).clone(),
             });
         }
         let servers = state.servers().iter().map(|(id, entry)| {
@@ -198,14 +198,14 @@ impl ForwardingTable {
         let owned = owned.map(|(it, _)| (it, leases.address_role(it, lease)));
         let spreading = services
             .iter()
-            .filter(|it| !leases.are_homes_recorded(it.homes.version));
+            .filter(|it| !leases.is_hashing_recorded(it.hashing.version));
         let roles = Roles {
             addresses: owned.collect(),
             default: leases.default_role(),
             open_slots: leases.open_slots(),
             last_epoch: leases.last_epoch_bits(),
             bypasses_log: false,
-            homes_version: state.homes_version(),
+            hashing_version: state.hashing_version(),
             spreading: spreading.map(|service| service.id).collect(),
         };
         Self {

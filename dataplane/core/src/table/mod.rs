@@ -1,9 +1,9 @@
 //! The forwarding table: the part of the replicated state that the packet path needs. It is
 //! replaced as a whole between two batches of frames.
 
-mod client_homes;
+mod client_servers;
 mod compile;
-pub(crate) mod homes;
+pub(crate) mod hashing;
 mod lists;
 mod networks;
 mod rotation;
@@ -19,7 +19,7 @@ use conf::{ForwardingMethod, Ports, Protocol, Replication, Scheduler};
 use model::connections::ecmp::RefSet;
 use model::connections::sticky::StickyRules;
 use model::ha::ownership::AddressRole;
-use model::homes::Homes;
+use model::hashing::Hashing;
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Prefix, SharedList};
 
@@ -133,9 +133,9 @@ pub struct ForwardingTable {
     pub connection_timeout: Duration,
     /// Whether the cluster's format level allows updates of phases.
     pub replicates_phases: bool,
-    /// The idle time after which a connection no longer prevents its home from changing. If
-    /// `connection_timeout` is longer, that applies instead. `None` selects the protocol's limit: 2
-    /// h 4 min for TCP, and 5 min for UDP.
+    /// The idle time after which a connection no longer prevents its hashed server from changing.
+    /// If `connection_timeout` is longer, that applies instead. `None` selects the protocol's
+    /// limit: 2 h 4 min for TCP, and 5 min for UDP.
     pub longest_silence: Option<Duration>,
     /// The interval of gratuitous ARP and neighbour advertisements after the initial burst
     /// (`SendArpDelay`).
@@ -160,7 +160,7 @@ impl ForwardingTable {
     }
 }
 
-/// This ATM's role for each address (ADR-0036), and the progress of the homes (ADR-0037).
+/// This ATM's role for each address (ADR-0036), and the progress of the hash tables (ADR-0037).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roles {
     pub addresses: BTreeMap<IpAddr, AddressRole>,
@@ -172,9 +172,9 @@ pub struct Roles {
     pub last_epoch: u32,
     /// See [`ForwardingTable::bypass_log`].
     pub bypasses_log: bool,
-    /// The latest version assigned to the homes of any service.
-    pub homes_version: u32,
-    /// The services whose latest homes not every ATM has confirmed yet, sorted.
+    /// The latest version assigned to the hash table of any service.
+    pub hashing_version: u32,
+    /// The services with a hash table that some ATM has yet to confirm, sorted.
     pub spreading: Vec<VirtualServiceId>,
 }
 
@@ -186,7 +186,7 @@ impl Default for Roles {
             open_slots: RefSet::NONE,
             last_epoch: 0,
             bypasses_log: false,
-            homes_version: 0,
+            hashing_version: 0,
             spreading: Vec::new(),
         }
     }
@@ -340,9 +340,9 @@ pub struct VirtualService {
     pub serving: SharedList<ServerId>,
     /// The servers that are down and whose connections must be reset, sorted.
     pub reset: SharedList<ServerId>,
-    /// The server sets from which connections' homes are chosen (ADR-0032). Empty if the service
-    /// has no homes.
-    pub homes: Homes,
+    /// The server sets from which connections' hashed servers are chosen (ADR-0032). Empty if the
+    /// service has no hash table.
+    pub hashing: Hashing,
 }
 
 /// A server behind a VIP.

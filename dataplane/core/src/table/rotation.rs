@@ -69,7 +69,7 @@ impl CompiledService {
 
     /// Returns the scheduler to use for the most recent new connection.
     pub(crate) fn picker(&mut self) -> &mut Picker {
-        self.homes.picker().unwrap_or(&mut self.picker)
+        self.hashing.picker().unwrap_or(&mut self.picker)
     }
 
     /// Returns the server for the next probe. The servers that take new connections take turns.
@@ -134,7 +134,7 @@ impl CompiledService {
             let scaled = u16::from(percent(server)) * u16::from(FULL) / u16::from(highest);
             u8::try_from(scaled).unwrap_or(FULL)
         };
-        let picker = self.homes.picker().unwrap_or(&mut self.picker);
+        let picker = self.hashing.picker().unwrap_or(&mut self.picker);
         picker.pick_reduced(client, draw, load, relative)
     }
 }

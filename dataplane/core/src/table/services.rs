@@ -18,7 +18,7 @@ use crate::hashing::{ConfigMap, ConfigSet};
 use crate::neighbour::ifaces::Ifaces;
 use crate::outliers::Outliers;
 use crate::scheduler::{LookupTables, Picker, SlowStart};
-use crate::table::homes::{ReplySources, ServiceHomes};
+use crate::table::hashing::{ReplySources, ServiceHashing};
 use crate::table::lists::ServerLists;
 use crate::table::networks::NetworkSet;
 use crate::{
@@ -116,7 +116,7 @@ pub(crate) struct CompiledService {
     /// An additional allow list for ports that are not in `ports`. Empty allows all.
     pub(crate) former_allow: NetworkSet,
     pub(super) picker: Picker,
-    pub(crate) homes: ServiceHomes,
+    pub(crate) hashing: ServiceHashing,
     pub(super) slow_start: SlowStart,
     pub(super) passive_checks: bool,
     pub(crate) outliers: Outliers,
@@ -211,7 +211,7 @@ impl ServiceTable {
         let with_services = table.services.iter().map(|it| AddressKey::from(it.vip));
         Self {
             reply_sources: ReplySources::new(&table),
-            has_ecmp: services.iter().any(|service| service.homes.is_ecmp()),
+            has_ecmp: services.iter().any(|service| service.hashing.is_ecmp()),
             restricts_clients: services
                 .iter()
                 .any(|it| !it.allow.is_empty() || !it.former_allow.is_empty()),
@@ -244,24 +244,24 @@ impl ServiceTable {
         }
     }
 
-    /// Moves the clients' homes here from `previous`. They are too many to be copied.
-    pub(crate) fn take_client_homes(&mut self, previous: &mut Self) {
+    /// Moves the clients' stored servers here from `previous`. They are too many to be copied.
+    pub(crate) fn take_client_servers(&mut self, previous: &mut Self) {
         for service in &mut self.services {
-            if service.homes.agreed().has_client_homes()
+            if service.hashing.agreed().has_client_servers()
                 && let Ok(old) = previous.service_mut_of(service.id)
             {
-                service.homes.clients = std::mem::take(&mut old.homes.clients);
-                if service.homes.rule() != old.homes.rule() {
-                    service.homes.clients.candidates.clear();
+                service.hashing.clients = std::mem::take(&mut old.hashing.clients);
+                if service.hashing.rule() != old.hashing.rule() {
+                    service.hashing.clients.candidates.clear();
                 }
             }
         }
     }
 
-    /// Applies a committed change to a client's home.
-    pub(crate) fn set_client_home(&mut self, key: StickyKey, home: Option<ServerId>) {
+    /// Applies a committed change to a client's stored server.
+    pub(crate) fn set_client_server(&mut self, key: StickyKey, hashed_server: Option<ServerId>) {
         if let Ok(service) = self.service_mut_of(key.service) {
-            service.homes.clients.set(key.client, home);
+            service.hashing.clients.set(key.client, hashed_server);
         }
     }
 
@@ -776,7 +776,7 @@ fn compile_services(
     let mut tables =
         LookupTables::from_pickers(previous.services.iter().map(|service| &service.picker));
     for service in &previous.services {
-        service.homes.keep_tables(&mut tables);
+        service.hashing.keep_tables(&mut tables);
     }
     tables.set_addresses(
         table
@@ -839,10 +839,10 @@ fn compile_services(
                 allow: NetworkSet::new(service.allow.clone()),
                 former_allow: NetworkSet::new(service.former_allow.clone()),
                 picker,
-                homes: ServiceHomes::new(
+                hashing: ServiceHashing::new(
                     service,
                     table,
-                    old.map(|old| &old.homes),
+                    old.map(|old| &old.hashing),
                     &mut tables,
                     now,
                 ),

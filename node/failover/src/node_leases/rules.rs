@@ -26,7 +26,7 @@ const EXPIRED: Instant = Instant::from_nanos(1);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     pub last_epoch: Epoch,
-    /// The last version of the homes.
+    /// The last version of the hash table.
     pub version: u32,
 }
 
@@ -36,7 +36,7 @@ impl Progress {
     pub fn from_state(state: &State) -> Self {
         Self {
             last_epoch: state.last_epoch(),
-            version: state.homes_version(),
+            version: state.hashing_version(),
         }
     }
 
@@ -58,7 +58,7 @@ pub struct Renewal {
     /// The duration of the sender's leases.
     pub length: Duration,
     pub progress: Progress,
-    /// The last version of the homes for which the sender has recorded the connections that it
+    /// The last version of the hash table for which the sender has recorded the connections that it
     /// knows in the remapped slots (ADR-0037).
     pub recorded: Option<u32>,
     /// The sender's last applied log index. Its new connections stall if this index lags.

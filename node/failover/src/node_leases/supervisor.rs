@@ -290,11 +290,11 @@ impl Supervisor {
         })
     }
 
-    /// Returns a `HomesRecorded` command for the latest version of the homes that every ATM with
-    /// an open lease has reported as recorded, unless the state already has that version.
+    /// Returns a `HashingRecorded` command for the latest version of the hash table that every ATM
+    /// with an open lease has reported as recorded, unless the state already has that version.
     fn known(&self, state: &State, epoch: Epoch) -> Option<Control> {
         state.leases().ownerships().find(|(_, it)| it.is_ecmp)?;
-        let last = state.homes_version();
+        let last = state.hashing_version();
         let mut behind = 0;
         for lease in state.node_leases() {
             if !planted::is(Bug::KnownAtOnce) {
@@ -303,8 +303,8 @@ impl Supervisor {
             }
         }
         let version = last.wrapping_sub(behind.cast_unsigned());
-        (!state.leases().are_homes_recorded(version))
-            .then_some(Control::HomesRecorded { epoch, version })
+        (!state.leases().is_hashing_recorded(version))
+            .then_some(Control::HashingRecorded { epoch, version })
     }
 
     /// Returns the next command for reverting to a plain cluster, if the configuration does not

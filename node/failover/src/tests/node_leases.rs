@@ -140,7 +140,7 @@ fn renewal(state: &State, node: u64) -> Renewal {
         lease: Some(Epoch(node)),
         length: LENGTH,
         progress: Progress::from_state(state),
-        recorded: Some(state.homes_version()),
+        recorded: Some(state.hashing_version()),
         ..Renewal::default()
     }
 }

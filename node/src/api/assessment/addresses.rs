@@ -49,11 +49,11 @@ impl Problems {
             }
         }
         for service in services() {
-            let homes = service.homes.as_ref();
-            if let Some(homes) = homes.filter(|it| it.unconfirmed_ms >= STUCK_AFTER_MS) {
+            let hashing = service.homes.as_ref();
+            if let Some(hashing) = hashing.filter(|it| it.unconfirmed_ms >= STUCK_AFTER_MS) {
                 let (name, vip) = (&service.name, &service.vip);
-                let seconds = homes.unconfirmed_ms / 1000;
-                let text = match homes.table_full {
+                let seconds = hashing.unconfirmed_ms / 1000;
+                let text = match hashing.table_full {
                     true => format!(
                         "a change of {name} at {vip} has waited {seconds} s, because the records \
                          of its connections do not fit: raise NumConnections"

@@ -198,9 +198,9 @@ impl Scrape {
                     labels,
                     service.servers_accepting,
                 );
-                if let Some(homes) = &service.homes {
-                    self.add("atm_service_homes_moving", labels, homes.moving);
-                    self.add("atm_service_orphans", labels, homes.orphans);
+                if let Some(hashing) = &service.homes {
+                    self.add("atm_service_homes_moving", labels, hashing.moving);
+                    self.add("atm_service_orphans", labels, hashing.orphans);
                 }
             }
         }

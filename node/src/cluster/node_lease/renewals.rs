@@ -136,7 +136,9 @@ async fn hand_over(node: &Node, engine: &Handle) {
         let command = Command::Control(handover);
         let committed = node.propose_as_member(&command, HANDOVER_TIMEOUT);
         if !matches!(timeout(HANDOVER_TIMEOUT, committed).await, Ok(Ok(_))) {
-            info!("moving addresses without their connections' records; they stay at their homes");
+            info!(
+                "moving addresses without their connections' records; they stay on their hashed servers"
+            );
         }
     }
 }

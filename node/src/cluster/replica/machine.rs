@@ -88,8 +88,9 @@ pub(crate) struct StateWatch {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// The sequence number of the latest event.
     pub(crate) events: u64,
-    /// The number of virtual services whose homes are waiting to move to a new set of servers.
-    pub(crate) moving_homes: usize,
+    /// The number of virtual services whose hash tables are waiting to move to a new set of
+    /// servers.
+    pub(crate) rehashing: usize,
     /// The state's last epoch. `node_leases` lists each open node lease and whether it is revoked.
     /// Whenever an ATM's role for an address changes, one of these two fields changes too.
     pub(crate) last_epoch: Epoch,
@@ -302,7 +303,8 @@ impl StateMachine {
         self.shared.writing.try_lock().is_err()
     }
 
-    /// Subscribes to changes of the configuration, the ownership, the event log and the homes.
+    /// Subscribes to changes of the configuration, the ownership, the event log and the hash
+    /// tables.
     pub(crate) fn watch(&self) -> watch::Receiver<StateWatch> {
         self.shared.state_watch.subscribe()
     }
@@ -393,9 +395,9 @@ impl StateMachine {
                 node_leases: (state.node_leases())
                     .map(|lease| (lease.epoch, lease.is_revoked))
                     .collect(),
-                moving_homes: (state.services().keys())
-                    .filter_map(|service| state.homes(*service))
-                    .filter(|homes| homes.current != homes.next)
+                rehashing: (state.services().keys())
+                    .filter_map(|service| state.hashing(*service))
+                    .filter(|hashing| hashing.current != hashing.next)
                     .count(),
             });
             let changed = *last != state_watch;

@@ -24,7 +24,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_millis(20);
 
 impl Node {
-    /// Commits a command about connections or their homes, as [`Self::propose`] does, but on any
+    /// Commits a command about connections or hash tables, as [`Self::propose`] does, but on any
     /// ATM that has a node lease. Returns once this ATM has applied the entry.
     ///
     /// The command is resent to each new leader until `timeout`. The state machine refuses a
@@ -153,7 +153,7 @@ const fn member_epoch(command: &Command) -> Option<Epoch> {
         Control::Settle { epoch, .. }
         | Control::MarkHashed { epoch, .. }
         | Control::HandOver { epoch, .. }
-        | Control::WatchHomes { epoch, .. },
+        | Control::WatchServers { epoch, .. },
     ) = command
     {
         Some(*epoch)
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_proposes_only_numbered_batches_and_homes() {
+    fn a_member_proposes_only_numbered_batches_and_hashing_commands() {
         let epoch = Epoch(7);
         let batch = |batch| Command::Connections {
             epoch,
@@ -177,7 +177,7 @@ mod tests {
         };
         let services = Vec::new();
         let settle = Command::Control(Control::Settle { epoch, services });
-        let known = Command::Control(Control::HomesRecorded { epoch, version: 1 });
+        let known = Command::Control(Control::HashingRecorded { epoch, version: 1 });
         let epochs = [batch(1), settle, batch(0), known].map(|it| member_epoch(&it));
         assert_eq!(epochs, [Some(epoch), Some(epoch), None, None]);
     }

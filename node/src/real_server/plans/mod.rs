@@ -398,13 +398,13 @@ impl Servers {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut state_watches = self.machine.watch();
         let mut tick = poll_interval(&*self.clock, DRAIN_CHECK_EVERY);
-        let mut moving_homes = 0;
+        let mut rehashing = 0;
         loop {
             let seen = state_watches.borrow_and_update().clone();
-            // A server keeps a removed VIP or tunnel until the service's homes have moved to other
-            // servers.
-            let have_moved = seen.moving_homes < moving_homes;
-            moving_homes = seen.moving_homes;
+            // A server keeps a removed VIP or tunnel until the service's hash table has moved to
+            // other servers.
+            let have_moved = seen.rehashing < rehashing;
+            rehashing = seen.rehashing;
             if have_moved || seen.generation != self.version.borrow().generation {
                 self.refresh();
                 self.pause().await;

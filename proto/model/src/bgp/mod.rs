@@ -73,9 +73,12 @@ impl Addresses {
             .keys()
             .filter(|(id, _)| is_routed(id));
         servers.extend(recorded.map(|(_, server)| *server));
-        let homes = state.usage().homes_in_use().filter(|(id, _)| is_routed(id));
+        let hashing = state
+            .usage()
+            .hashed_servers_in_use()
+            .filter(|(id, _)| is_routed(id));
         servers.extend(
-            SharedList::distinct(homes.map(|(_, set)| set))
+            SharedList::distinct(hashing.map(|(_, set)| set))
                 .flatten()
                 .map(|it| it.server),
         );

@@ -1,5 +1,5 @@
 //! Keeps enforcing `allow=` for removed services and ports. Their packets are still forwarded to
-//! the home servers even if the connection is unknown, so disallowed clients must still be
+//! the hashed servers even if the connection is unknown, so disallowed clients must still be
 //! rejected.
 
 use std::collections::BTreeSet;

@@ -46,7 +46,7 @@ impl RefSet {
 pub enum Proposal {
     /// Proposes no server, and only joins an existing record.
     Join,
-    /// Proposes the home server for a packet that may be spoofed. No record is created once the
+    /// Proposes the hashed server for a packet that may be spoofed. No record is created once the
     /// table is 75 % full.
     Adopt(ServerId),
     Open(ServerId),
@@ -69,7 +69,7 @@ impl Proposal {
 pub enum Outcome {
     /// The proposer is a user of the record. It may forward the connection until it sends `Release`.
     Granted,
-    /// The proposer must try again, because the homes have changed or other ATMs must leave the
+    /// The proposer must try again, because the hash table has changed or other ATMs must leave the
     /// record first.
     Retry,
     /// There is no record to join.

@@ -60,8 +60,8 @@ impl From<ServerId> for Binding {
 /// A sync record: one change to the replicated connection table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionChange {
-    /// Binds a new connection to a server. On a sticky service without homes, this also makes the
-    /// client stick to that server.
+    /// Binds a new connection to a server. On a sticky service without a hash table, this also
+    /// makes the client stick to that server.
     Open(ConnectionKey, Binding),
     /// Removes a connection that has expired, or was evicted.
     Close(ConnectionKey),
@@ -71,8 +71,9 @@ pub enum ConnectionChange {
     Unstick(StickyKey),
     /// Binds a sticky client to a server, whether or not it has a connection.
     Stick(StickyKey, ServerId),
-    /// Gives a sticky client a home unless it has one, or with `None` removes its home (ADR-0032).
-    ClientHome(StickyKey, Option<ServerId>),
+    /// Gives a sticky client a stored server unless it has one, or with `None` removes that server
+    /// (ADR-0032).
+    ClientServer(StickyKey, Option<ServerId>),
     /// A change to a connection of an ECMP address (ADR-0037).
     Ecmp(ConnectionKey, EcmpChange),
 }
@@ -103,8 +104,8 @@ const RETRY: u8 = 14;
 const NO_RECORD: u8 = 15;
 const REFUSED: u8 = 16;
 const UPDATE: u8 = 17;
-const ADD_HOME: u8 = 18;
-const REMOVE_HOME: u8 = 19;
+const ADD_CLIENT_SERVER: u8 = 18;
+const REMOVE_CLIENT_SERVER: u8 = 19;
 
 impl ConnectionChange {
     /// Returns the affected connection, or `None` for the record of a sticky client.
@@ -113,7 +114,7 @@ impl ConnectionChange {
             Self::Open(key, _) | Self::Close(key) | Self::Update(key, _) | Self::Ecmp(key, _) => {
                 Some(key)
             }
-            Self::Unstick(_) | Self::Stick(..) | Self::ClientHome(..) => None,
+            Self::Unstick(_) | Self::Stick(..) | Self::ClientServer(..) => None,
         }
     }
 
@@ -122,7 +123,7 @@ impl ConnectionChange {
             Self::Open(key, _) | Self::Close(key) | Self::Update(key, _) | Self::Ecmp(key, _) => {
                 key.service
             }
-            Self::Unstick(client) | Self::Stick(client, _) | Self::ClientHome(client, _) => {
+            Self::Unstick(client) | Self::Stick(client, _) | Self::ClientServer(client, _) => {
                 client.service
             }
         }
@@ -146,8 +147,12 @@ impl ConnectionChange {
             }
             Self::Unstick(key) => fields(UNSTICK, ServerId(0).into(), &portless(*key)),
             Self::Stick(key, server) => fields(STICK, (*server).into(), &portless(*key)),
-            Self::ClientHome(key, Some(home)) => fields(ADD_HOME, (*home).into(), &portless(*key)),
-            Self::ClientHome(key, None) => fields(REMOVE_HOME, ServerId(0).into(), &portless(*key)),
+            Self::ClientServer(key, Some(hashed_server)) => {
+                fields(ADD_CLIENT_SERVER, (*hashed_server).into(), &portless(*key))
+            }
+            Self::ClientServer(key, None) => {
+                fields(REMOVE_CLIENT_SERVER, ServerId(0).into(), &portless(*key))
+            }
             Self::Ecmp(key, change) => encode_ecmp(key, *change),
         }
     }
@@ -170,8 +175,8 @@ impl ConnectionChange {
             }
             UNSTICK => Ok(Self::Unstick(sticky(key))),
             STICK => Ok(Self::Stick(sticky(key), binding.server)),
-            ADD_HOME => Ok(Self::ClientHome(sticky(key), Some(binding.server))),
-            REMOVE_HOME => Ok(Self::ClientHome(sticky(key), None)),
+            ADD_CLIENT_SERVER => Ok(Self::ClientServer(sticky(key), Some(binding.server))),
+            REMOVE_CLIENT_SERVER => Ok(Self::ClientServer(sticky(key), None)),
             kind => Ok(Self::Ecmp(key, decode_ecmp(kind, bytes[1], binding)?)),
         }
     }
@@ -277,7 +282,7 @@ pub(crate) enum SnapshotRecord {
     Connection(ConnectionKey, Binding, RefSet),
     Phase(ConnectionKey, Phase),
     Sticky(StickyKey, ServerId),
-    ClientHome(StickyKey, ServerId),
+    ClientServer(StickyKey, ServerId),
 }
 
 impl SnapshotRecord {
@@ -285,7 +290,9 @@ impl SnapshotRecord {
         match self {
             Self::Connection(key, binding, users) => with_users(OPEN, *binding, *users, key),
             Self::Phase(key, phase) => ConnectionChange::Update(*key, (*phase).into()).encode(),
-            Self::ClientHome(key, home) => ConnectionChange::ClientHome(*key, Some(*home)).encode(),
+            Self::ClientServer(key, hashed_server) => {
+                ConnectionChange::ClientServer(*key, Some(*hashed_server)).encode()
+            }
             Self::Sticky(key, server) => fields(STICK, (*server).into(), &portless(*key)),
         }
     }
@@ -296,7 +303,7 @@ impl SnapshotRecord {
             OPEN => Ok(Self::Connection(key, binding, parse_users(bytes[1]))),
             UPDATE => Ok(Self::Phase(key, parse_phase(bytes[1])?)),
             STICK => Ok(Self::Sticky(sticky(key), binding.server)),
-            ADD_HOME => Ok(Self::ClientHome(sticky(key), binding.server)),
+            ADD_CLIENT_SERVER => Ok(Self::ClientServer(sticky(key), binding.server)),
             kind => Err(BadRecord(kind)),
         }
     }

@@ -1,7 +1,7 @@
 //! Sticky sessions, which send a client's new connections to the server of its previous one.
 //!
 //! Each `Open` record binds the client to that connection's server, or a `Stick` record does if the
-//! service has homes. The binding lasts until `persist=` has elapsed since the client's last
+//! service has a hash table. The binding lasts until `persist=` has elapsed since the client's last
 //! connection, or until the server or service is removed. The expiry needs a sync record
 //! ([`Unstick`](crate::connections::ConnectionChange::Unstick)).
 

@@ -78,12 +78,12 @@ pub struct LeaseTable {
     pub(crate) last_epoch: Epoch,
     /// The last leader epoch that was also used for a node lease.
     pub(crate) last_reused_epoch: Epoch,
-    /// The version of the homes for which every ATM with an open lease has made its records.
+    /// The version of the hash table for which every ATM with an open lease has made its records.
     pub(crate) known: u32,
 }
 
 impl LeaseTable {
-    /// Returns the latest version of the homes that every ATM with a node lease has.
+    /// Returns the latest version of the hash table that every ATM with a node lease has.
     pub const fn known_version(&self) -> u32 {
         self.known
     }
@@ -118,9 +118,9 @@ impl LeaseTable {
         self.last_epoch.max(owned.unwrap_or_default())
     }
 
-    /// Returns true if every ATM that may forward has made its records for this version of the
-    /// homes, or for a later one.
-    pub fn are_homes_recorded(&self, version: u32) -> bool {
+    /// Returns true if every ATM that may forward has made its records for this version of the hash
+    /// table, or for a later one.
+    pub fn is_hashing_recorded(&self, version: u32) -> bool {
         !self.has_node_leases() || is_at_least(self.known, version)
     }
 

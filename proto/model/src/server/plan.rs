@@ -164,7 +164,7 @@ pub fn draining(state: &State) -> BTreeMap<IpAddr, Draining> {
     draining
 }
 
-/// Returns the (service, server) pairs from [`crate::homes::Usage::in_use`] in which
+/// Returns the (service, server) pairs from [`crate::hashing::Usage::in_use`] in which
 /// the server no longer offers the service.
 fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
     let none = SharedList::default();
@@ -179,7 +179,7 @@ fn no_longer_offered(state: &State) -> Vec<(VirtualServiceId, ServerId)> {
         .filter(|(id, server)| offering(*id).binary_search(server).is_err())
         .collect();
     let mut by_set = PerList::<_, PerList<_, Vec<ServerId>>>::default();
-    for (id, set) in state.usage().homes_in_use() {
+    for (id, set) in state.usage().hashed_servers_in_use() {
         let offering = offering(id);
         let gone = by_set.get(set, PerList::default).get(offering, || {
             let servers = set.iter().map(|it| it.server);

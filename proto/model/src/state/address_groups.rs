@@ -10,7 +10,7 @@ use conf::{Active, ForwardingMethod, VirtualHost};
 
 use crate::PerList;
 use crate::config::catalog::Catalog;
-use crate::homes::Usage;
+use crate::hashing::Usage;
 use crate::ids::ServerId;
 use crate::state::{ServiceEntry, State};
 
@@ -124,7 +124,7 @@ impl Catalog {
             }
         }
         let mut by_set = PerList::<_, BTreeSet<IpAddr>>::default();
-        for (service, set) in usage.homes_in_use().take_while(|_| has_nat) {
+        for (service, set) in usage.hashed_servers_in_use().take_while(|_| has_nat) {
             let addresses = by_set.get(set, || {
                 set.iter()
                     .flat_map(|it| replies_to(it.server, false))

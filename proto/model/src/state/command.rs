@@ -41,8 +41,8 @@ pub enum Command {
         epoch: Epoch,
         /// A sequence number within the node lease, used to refuse late or duplicate batches.
         batch: u64,
-        /// The latest version of the homes that the proposer had seen when it made the changes.
-        /// Only ECMP addresses need it (ADR-0037).
+        /// The latest version of the hash table that the proposer had seen when it made the
+        /// changes. Only ECMP addresses need it (ADR-0037).
         seen: u32,
         /// The changes, in order. A batch holds at most [`BATCH_CHANGES_MAX`].
         changes: Vec<ConnectionChange>,
@@ -105,7 +105,8 @@ pub enum Control {
     /// wait.
     EndEpoch {
         epoch: Epoch,
-        /// Any service with homes that is not listed may have orphans from now on (ADR-0032).
+        /// Any service with a hash table that is not listed may have orphans from now on
+        /// (ADR-0032).
         handover: Handover,
     },
     /// Passes on the connections of addresses that are moving away from the proposer (ADR-0032).
@@ -122,24 +123,24 @@ pub enum Control {
     Settle {
         /// The proposer's epoch.
         epoch: Epoch,
-        /// Each service and the expected version of its homes. A service is skipped if its version
-        /// differs.
+        /// Each service and the expected version of its hash table. A service is skipped if its
+        /// version differs.
         services: Vec<(VirtualServiceId, u32)>,
     },
     /// Marks the listed services as able to open unrecorded connections, so that a successor
-    /// forwards their SYNs to the home servers (ADR-0032).
+    /// forwards their SYNs to the hashed servers (ADR-0032).
     MarkHashed {
         /// The proposer's epoch.
         epoch: Epoch,
-        /// The services to mark. Services without homes are skipped.
+        /// The services to mark. Services without a hash table are skipped.
         services: Vec<VirtualServiceId>,
     },
-    /// Makes the connections of these homes need a record until the next `Settle`, so that the ATMs
-    /// of an ECMP address may choose other servers for them (ADR-0037).
-    WatchHomes {
+    /// Makes the connections of these hashed servers need a record until the next `Settle`, so that
+    /// the ATMs of an ECMP address may choose other servers for them (ADR-0037).
+    WatchServers {
         /// The proposer's node lease.
         epoch: Epoch,
-        homes: Vec<(VirtualServiceId, ServerId)>,
+        servers: Vec<(VirtualServiceId, ServerId)>,
     },
     /// Changes the node leases (ADR-0036).
     Lease {
@@ -157,9 +158,9 @@ pub enum Control {
         to: Epoch,
         is_ecmp: bool,
     },
-    /// Records that every ATM with an open node lease has this version of the homes, and has
+    /// Records that every ATM with an open node lease has this version of the hash table, and has
     /// recorded the connections that it knows in the remapped slots (ADR-0037).
-    HomesRecorded {
+    HashingRecorded {
         /// The proposer's epoch as the active ATM.
         epoch: Epoch,
         version: u32,
@@ -282,7 +283,8 @@ pub enum BadCommand {
 }
 
 impl Command {
-    /// Creates a batch for the active ATM's epoch, which needs no sequence number or homes version.
+    /// Creates a batch for the active ATM's epoch, which needs no sequence number or hash table
+    /// version.
     #[must_use]
     pub const fn connections(epoch: Epoch, changes: Vec<ConnectionChange>) -> Self {
         Self::Connections {

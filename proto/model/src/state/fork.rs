@@ -34,8 +34,8 @@ impl Fork {
     /// cluster epoch at any time and discard its unrecorded connections.
     pub fn new(mut state: State) -> Self {
         state
-            .homes
-            .add_orphans(|_, homes| !homes.has_live_orphans());
+            .hashing
+            .add_orphans(|_, hashing| !hashing.has_live_orphans());
         Self {
             first_event: state.events().last(),
             first_blocks: state.access.blocks.clone(),
@@ -101,7 +101,7 @@ impl Fork {
     }
 
     /// Removes the records and the settling of services with `on-stall=wait`. Their first packets
-    /// then stay held, or go to a home that the other ATMs know too.
+    /// then stay held, or go to a hashed server that the other ATMs know too.
     pub fn without_waiting(state: &State, mut command: Command) -> Command {
         let goes_on = |id| {
             !state
@@ -118,20 +118,20 @@ impl Fork {
     }
 
     /// Removes services with unchanged server sets from a `Settle`, so that their orphan flags stay
-    /// set. Changed sets must still be settled, or a drained server would remain a home while the
-    /// ATM serves alone.
+    /// set. Changed sets must still be settled, or a drained server would stay in the hash table
+    /// while the ATM serves alone.
     fn without_idle_settles(&self, mut command: Command) -> Command {
         if let Command::Control(Control::Settle { services, .. }) = &mut command {
-            let homes = |id| self.state.homes(id);
-            services.retain(|(id, _)| homes(*id).is_some_and(|it| it.is_remapped()));
+            let hashing = |id| self.state.hashing(id);
+            services.retain(|(id, _)| hashing(*id).is_some_and(|it| it.is_remapped()));
         }
         command
     }
 
     fn keep_orphans(&mut self) {
         self.state
-            .homes
-            .add_orphans(|_, homes| !homes.has_live_orphans());
+            .hashing
+            .add_orphans(|_, hashing| !hashing.has_live_orphans());
     }
 
     /// Encodes the admin states that were set since the fork, for [`restore`](Self::restore).
@@ -251,8 +251,8 @@ fn is_local(control: &Control) -> bool {
         | Control::RevokeToken { .. }
         | Control::Move { .. }
         | Control::HandOver { .. }
-        | Control::HomesRecorded { .. }
-        | Control::WatchHomes { .. }
+        | Control::HashingRecorded { .. }
+        | Control::WatchServers { .. }
         | Control::Merge(_) => false,
         // Disabling an ATM needs another that takes over.
         Control::SetAtmState { enabled, .. } => *enabled,

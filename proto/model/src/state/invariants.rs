@@ -49,14 +49,14 @@ impl State {
             }
         }
         let mut valid = PerList::default();
-        for (id, homes) in &self.homes.services {
-            let is_valid = !homes.current.is_empty()
+        for (id, hashing) in &self.hashing.services {
+            let is_valid = !hashing.current.is_empty()
                 && self.catalog.services.contains_key(id)
-                && [&homes.current, &homes.next]
+                && [&hashing.current, &hashing.next]
                     .into_iter()
                     .all(|set| *valid.get(set, || self.catalog.is_valid_set(*id, set)));
-            if !is_valid && !planted::is(Bug::HomeServerDropped) {
-                found.push(Violation::Homes(*id));
+            if !is_valid && !planted::is(Bug::HashedServerDropped) {
+                found.push(Violation::Hashing(*id));
             }
         }
         if self.catalog.current.as_ref().map(|current| current.number)

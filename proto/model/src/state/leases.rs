@@ -1,5 +1,5 @@
 //! Applies the commands that change epochs, node leases and the owners of addresses. They also
-//! change the homes.
+//! change the hash tables.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use crate::command::{Refusal, Response};
 use crate::config::catalog::Catalog;
 use crate::ha::node_leases::{LeaseChange, LeaseTable, is_at_least};
 use crate::ha::ownership::{Ownership, PendingMove};
-use crate::homes::HomeTable;
+use crate::hashing::HashingTable;
 use crate::ids::{Epoch, NodeId};
 use crate::lease::LeaderEpoch;
 use crate::planted::{self, Bug};
@@ -18,7 +18,7 @@ use crate::state::{Ineligibility, State};
 /// Edits the leases, and marks the services that may have orphans as a result.
 pub(crate) struct LeaseEditor<'a> {
     pub(crate) leases: &'a mut LeaseTable,
-    pub(crate) homes: &'a mut HomeTable,
+    pub(crate) hashing: &'a mut HashingTable,
     pub(crate) catalog: &'a Catalog,
 }
 
@@ -88,16 +88,16 @@ impl State {
 }
 
 impl LeaseEditor<'_> {
-    /// Records that every ATM with an open lease has made its records for `version` of the homes.
-    /// Fails unless `epoch` is the current leader epoch.
-    pub(crate) fn set_homes_recorded(
+    /// Records that every ATM with an open lease has made its records for `version` of the hash
+    /// table. Fails unless `epoch` is the current leader epoch.
+    pub(crate) fn set_hashing_recorded(
         &mut self,
         epoch: Epoch,
         version: u32,
     ) -> Result<Response, Refusal> {
         self.leases.current_ownership(epoch)?;
-        let is_new = !self.leases.are_homes_recorded(version)
-            && is_at_least(self.homes.last_version, version);
+        let is_new = !self.leases.is_hashing_recorded(version)
+            && is_at_least(self.hashing.last_version, version);
         if is_new {
             self.leases.known = version;
         }
@@ -127,8 +127,8 @@ impl LeaseEditor<'_> {
         self.leases.take_epoch();
         let services = &self.catalog.services;
         let is_kept = |id| services.get(&id).is_some_and(|it| kept.contains(&it.vip));
-        self.homes.advance_versions(is_kept);
-        self.homes.add_orphans(|id, _| !is_kept(id));
+        self.hashing.advance_versions(is_kept);
+        self.hashing.add_orphans(|id, _| !is_kept(id));
         true
     }
 
@@ -225,7 +225,7 @@ impl LeaseEditor<'_> {
 
     /// Gives every address to the first lease, whose ATM has served them all until now.
     pub(crate) fn own_all(&mut self, lease: Epoch, addresses: BTreeSet<IpAddr>) {
-        self.leases.known = self.homes.last_version.wrapping_sub(1);
+        self.leases.known = self.hashing.last_version.wrapping_sub(1);
         let ownership = Ownership {
             owner: Some(lease),
             epoch: self.leases.last_epoch(),
@@ -233,7 +233,7 @@ impl LeaseEditor<'_> {
         };
         let addresses = addresses.into_iter();
         self.leases.ownerships = addresses.map(|it| (it, ownership.clone())).collect();
-        self.homes.advance_versions(|_| true);
+        self.hashing.advance_versions(|_| true);
     }
 
     /// Removes a closed lease from all ownership records and moves.
@@ -286,8 +286,8 @@ impl LeaseEditor<'_> {
             service.is_some_and(|service| addresses.contains(&service.vip))
         };
         match are_known {
-            true => self.homes.advance_versions(is_affected),
-            false => self.homes.add_orphans(|id, _| is_affected(id)),
+            true => self.hashing.advance_versions(is_affected),
+            false => self.hashing.add_orphans(|id, _| is_affected(id)),
         }
     }
 
@@ -313,10 +313,10 @@ impl LeaseEditor<'_> {
         // With node leases, the addresses stay with their owners.
         if !self.leases.has_node_leases() {
             if self.leases.owning_leader().is_some() {
-                self.homes.add_orphans(|_, _| true);
+                self.hashing.add_orphans(|_, _| true);
             }
-            for homes in self.homes.services.values_mut() {
-                homes.is_hashed &= homes.has_orphans;
+            for hashing in self.hashing.services.values_mut() {
+                hashing.is_hashed &= hashing.has_orphans;
             }
         }
         let epoch = Epoch(self.leases.last_epoch().max(above).0.saturating_add(1));

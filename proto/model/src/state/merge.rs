@@ -1,8 +1,8 @@
 //! Merges the changes of a [`Fork`] into the cluster, as ordinary commands (ADR-0031).
 //!
 //! The cluster is authoritative for the configuration and members. The fork is authoritative for
-//! connections, sticky clients, homes and health, because it served the clients. Admin states and
-//! blocks are taken from the fork only if an operator changed them there.
+//! connections, sticky clients, hash tables and health, because it served the clients. Admin states
+//! and blocks are taken from the fork only if an operator changed them there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::connections::ecmp::{EcmpChange, RefSet};
 use crate::connections::phase::Phase;
 use crate::connections::sticky::StickyKey;
 use crate::connections::{Binding, ConnectionChange, ConnectionKey};
+use crate::hashing::HashedServer;
 use crate::health::{
     CheckTarget, ClusterEvent, Outage, Override, OverrideKey, RUNS_MAX, RoleEntry, ScriptRun,
 };
-use crate::homes::HomeServer;
 use crate::ids::{ConfigNumber, Epoch, ServerId, VirtualServiceId};
 use crate::state::fork::Fork;
 use crate::state::{ServerEntry, ServiceEntry, State};
@@ -39,9 +39,9 @@ pub struct Merge {
     pub(crate) servers: BTreeMap<ServerId, ServerEntry>,
     pub(crate) services: BTreeMap<VirtualServiceId, ServiceEntry>,
     /// The fork's current server sets that differ from the cluster's.
-    pub(crate) homes: BTreeMap<VirtualServiceId, Vec<HomeServer>>,
+    pub(crate) hashing: BTreeMap<VirtualServiceId, Vec<HashedServer>>,
     /// The last version that the fork has given to a server set.
-    pub(crate) homes_version: u32,
+    pub(crate) hashing_version: u32,
     /// The targets that are pending in the cluster but have a verdict in the fork.
     pub(crate) judged: Vec<CheckTarget>,
     /// All targets that are down.
@@ -116,8 +116,8 @@ impl Merger {
             version: self.version,
             servers: self.servers.differing(state.servers(), group.servers()),
             services: self.differing_services(state, group),
-            homes: self.homes(state, group),
-            homes_version: state.homes.last_version,
+            hashing: self.hashing(state, group),
+            hashing_version: state.hashing.last_version,
             judged: judged.filter(|it| group.pending().contains(it)).collect(),
             outages: outages.collect(),
             roles: roles.collect(),
@@ -196,21 +196,22 @@ impl Merger {
             }
         }
         records.append(&mut stuck);
-        records.extend(self.client_homes(fork, group));
+        records.extend(self.client_servers(fork, group));
         records
     }
 
-    /// Returns the records that give the clients of `group` the homes that they have in `fork`.
-    fn client_homes(&self, fork: &State, group: &State) -> Vec<ConnectionChange> {
-        let (known, mut wanted) = (group.client_homes(), fork.client_homes().clone());
+    /// Returns the records that give the clients of `group` the stored servers that they have in
+    /// `fork`.
+    fn client_servers(&self, fork: &State, group: &State) -> Vec<ConnectionChange> {
+        let (known, mut wanted) = (group.client_servers(), fork.client_servers().clone());
         if !self.keeps_ids() {
-            for (client, home) in std::mem::take(&mut wanted).into_servers() {
-                if let Some((service, home)) = self
+            for (client, hashed_server) in std::mem::take(&mut wanted).into_servers() {
+                if let Some((service, hashed_server)) = self
                     .services
                     .in_group(client.service)
-                    .zip(self.servers.in_group(home))
+                    .zip(self.servers.in_group(hashed_server))
                 {
-                    wanted.set(StickyKey { service, ..client }, home);
+                    wanted.set(StickyKey { service, ..client }, hashed_server);
                 }
             }
         }
@@ -218,26 +219,39 @@ impl Merger {
         let removed = changed
             .iter()
             .filter_map(|it| known.get(it).map(|_| (*it, None)));
-        let added = changed
-            .iter()
-            .filter_map(|it| wanted.get(it).map(|home| (*it, Some(home))));
+        let added = changed.iter().filter_map(|it| {
+            wanted
+                .get(it)
+                .map(|hashed_server| (*it, Some(hashed_server)))
+        });
         removed
             .chain(added)
-            .map(|(client, home)| ConnectionChange::ClientHome(client, home))
+            .map(|(client, hashed_server)| ConnectionChange::ClientServer(client, hashed_server))
             .collect()
     }
 
     /// Returns the fork's current server sets that differ from the cluster's, using cluster IDs.
-    fn homes(&self, fork: &State, group: &State) -> BTreeMap<VirtualServiceId, Vec<HomeServer>> {
-        let home = |home: &HomeServer| {
-            let server = self.servers.in_group(home.server)?;
-            Some(HomeServer { server, ..*home })
+    fn hashing(
+        &self,
+        fork: &State,
+        group: &State,
+    ) -> BTreeMap<VirtualServiceId, Vec<HashedServer>> {
+        let hashed_server = |hashed_server: &HashedServer| {
+            let server = self.servers.in_group(hashed_server.server)?;
+            Some(HashedServer {
+                server,
+                ..*hashed_server
+            })
         };
-        let sets = fork.homes.services.iter().filter_map(|(own, homes)| {
+        let sets = fork.hashing.services.iter().filter_map(|(own, hashing)| {
             let id = self.services.in_group(*own)?;
-            let mut set: Vec<_> = homes.current.iter().map(home).collect::<Option<_>>()?;
+            let mut set: Vec<_> = hashing
+                .current
+                .iter()
+                .map(hashed_server)
+                .collect::<Option<_>>()?;
             set.sort_unstable_by_key(|it| it.server);
-            let differs = group.homes(id).is_none_or(|known| known.current != set);
+            let differs = group.hashing(id).is_none_or(|known| known.current != set);
             differs.then_some((id, set))
         });
         sets.collect()
@@ -434,11 +448,11 @@ impl State {
         health.next_run = advance(health.next_run, merge.next_run);
         health.replace_overrides(catalog, &merge.administered, merge.overrides);
         let availability = health.availability(catalog);
-        self.homes.merge_homes(
+        self.hashing.merge_sets(
             availability,
             self.roster.level,
-            merge.homes,
-            merge.homes_version,
+            merge.hashing,
+            merge.hashing_version,
         );
         self.roster
             .disabled_atms

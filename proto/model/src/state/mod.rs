@@ -41,10 +41,10 @@ use crate::ha::node_leases::{LeaseTable, NodeLease};
 use crate::ha::ownership::Ownership;
 use crate::ha::roster::Roster;
 pub use crate::ha::roster::{IfaceEntry, Ineligibility, MemberEntry};
+use crate::hashing::{Hashing, HashingTable, Usage};
 use crate::health::{
     Availability, CheckPlan, CheckTarget, Events, Health, Override, OverrideKey, ScriptRun,
 };
-use crate::homes::{HomeTable, Homes, Usage};
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::lease::LeaderEpoch;
 use crate::level::Level;
@@ -59,7 +59,7 @@ pub struct State {
     pub(crate) roster: Roster,
     pub(crate) leases: LeaseTable,
     pub(crate) health: Health,
-    pub(crate) homes: HomeTable,
+    pub(crate) hashing: HashingTable,
     pub(crate) records: Records,
     pub(crate) access: Access,
 }
@@ -130,16 +130,16 @@ impl State {
                 handover,
             } => Ok(self.hand_over(epoch, since, handover)),
             Control::Settle { epoch, services } => {
-                let released = self.homes.settle(catalog, leases, epoch, services)?;
-                let usage = Usage::new(&self.records.connections, &self.homes, leases);
+                let released = self.hashing.settle(catalog, leases, epoch, services)?;
+                let usage = Usage::new(&self.records.connections, &self.hashing, leases);
                 self.catalog.drop_removed(usage, &released);
                 Ok(Response::Changed(!released.is_empty()))
             }
             Control::MarkHashed { epoch, services } => {
-                self.homes.mark_hashed(catalog, leases, epoch, &services)
+                self.hashing.mark_hashed(catalog, leases, epoch, &services)
             }
-            Control::WatchHomes { epoch, homes } => {
-                Ok(self.homes.watch(catalog, leases, epoch, &homes))
+            Control::WatchServers { epoch, servers } => {
+                Ok(self.hashing.watch(catalog, leases, epoch, &servers))
             }
             Control::Lease { epoch, change } => self.change_leases(epoch, change),
             Control::Move {
@@ -148,8 +148,8 @@ impl State {
                 to,
                 is_ecmp,
             } => self.edit_leases().begin_move(epoch, addresses, to, is_ecmp),
-            Control::HomesRecorded { epoch, version } => {
-                self.edit_leases().set_homes_recorded(epoch, version)
+            Control::HashingRecorded { epoch, version } => {
+                self.edit_leases().set_hashing_recorded(epoch, version)
             }
             Control::Register { node, member } => roster.register(catalog, node, member),
             Control::SetAtmState {
@@ -250,7 +250,7 @@ impl State {
     }
 
     pub fn usage(&self) -> Usage<'_> {
-        Usage::new(self.connections(), &self.homes, &self.leases)
+        Usage::new(self.connections(), &self.hashing, &self.leases)
     }
 
     /// See [`Catalog::config_number`].
@@ -310,7 +310,7 @@ impl State {
             catalog: self.catalog.for_forwarding(),
             roster: self.roster.clone(),
             leases: self.leases.clone(),
-            homes: self.homes.clone(),
+            hashing: self.hashing.clone(),
             health: self.health.for_forwarding(),
             ..Self::default()
         };
@@ -385,10 +385,10 @@ impl State {
         &self.records.sticky
     }
 
-    /// Returns the servers of the sticky clients' unrecorded connections. A home never changes, and
-    /// outlasts its client's binding until the forwarding ATM removes it (ADR-0032).
-    pub fn client_homes(&self) -> &StickyTable {
-        &self.records.client_homes
+    /// Returns the servers of the sticky clients' unrecorded connections. A stored server never
+    /// changes, and outlasts its client's binding until the forwarding ATM removes it (ADR-0032).
+    pub fn client_servers(&self) -> &StickyTable {
+        &self.records.client_servers
     }
 
     /// Returns the sticky rules of the current configuration.
@@ -421,13 +421,13 @@ impl State {
     }
 
     /// Returns the server sets of a virtual service, or `None` if both are empty.
-    pub fn homes(&self, service: VirtualServiceId) -> Option<&Homes> {
-        self.homes.services.get(&service)
+    pub fn hashing(&self, service: VirtualServiceId) -> Option<&Hashing> {
+        self.hashing.services.get(&service)
     }
 
-    /// Returns the version that was last given to the homes of any service.
-    pub const fn homes_version(&self) -> u32 {
-        self.homes.last_version
+    /// Returns the version that was last given to the hash table of any service.
+    pub const fn hashing_version(&self) -> u32 {
+        self.hashing.last_version
     }
 
     /// Returns the tokens that have not been revoked, keyed by ID. Some may have expired.
@@ -490,7 +490,7 @@ impl State {
         version: Option<ConfigVersion>,
     ) -> Result<(), Refusal> {
         let (catalog, health) = (&mut self.catalog, &mut self.health);
-        let usage = Usage::new(&self.records.connections, &self.homes, &self.leases);
+        let usage = Usage::new(&self.records.connections, &self.hashing, &self.leases);
         let in_use = LazyCell::new(|| usage.servers_in_use());
         let is_used = |id: ServerId| in_use.contains(&id);
         let servers = renumber(&catalog.servers, wanted_servers(&current), is_used)?;
@@ -535,22 +535,22 @@ impl State {
         Ok(())
     }
 
-    /// Updates the writers and the homes, which are derived from the other tables.
+    /// Updates the writers and the hash tables, which are derived from the other tables.
     pub(crate) fn reconcile(&mut self) {
         self.health.choose_writers(&self.catalog);
-        // Before the first epoch, no connection can depend on the homes.
+        // Before the first epoch, no connection can depend on the hash tables.
         let is_unused = self.leader_epoch().is_none();
         let availability = self.health.availability(&self.catalog);
-        self.homes
-            .update_homes(availability, self.roster.level, is_unused);
-        let client_homes = &mut self.records.client_homes;
-        client_homes.retain(|service, _| self.homes.has_client_homes(service));
+        self.hashing
+            .update_hashing(availability, self.roster.level, is_unused);
+        let client_servers = &mut self.records.client_servers;
+        client_servers.retain(|service, _| self.hashing.has_client_servers(service));
     }
 
     pub(crate) fn edit_leases(&mut self) -> LeaseEditor<'_> {
         LeaseEditor {
             leases: &mut self.leases,
-            homes: &mut self.homes,
+            hashing: &mut self.hashing,
             catalog: &self.catalog,
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The layout is: the format level (one byte), the length of the head (8 bytes, big endian), the
 //! head (an `atm/store/v1` message), one record per connection, one per phase other than `Active`,
-//! one per sticky client, and one per client's home. Derived data is not stored.
+//! one per sticky client, and one per client's stored server. Derived data is not stored.
 
 use sha2::{Digest, Sha256};
 
@@ -68,8 +68,8 @@ impl State {
         for (key, server) in self.records.sticky.iter() {
             write(&SnapshotRecord::Sticky(key, server).encode());
         }
-        for (key, home) in self.records.client_homes.iter() {
-            write(&SnapshotRecord::ClientHome(key, home).encode());
+        for (key, hashed_server) in self.records.client_servers.iter() {
+            write(&SnapshotRecord::ClientServer(key, hashed_server).encode());
         }
     }
 
@@ -134,10 +134,12 @@ impl Records {
                 {
                     self.connections.set_phase(&key, phase);
                 }
-                SnapshotRecord::ClientHome(key, home) if self.client_homes.get(&key).is_none() => {
-                    self.client_homes.set(key, home);
+                SnapshotRecord::ClientServer(key, hashed_server)
+                    if self.client_servers.get(&key).is_none() =>
+                {
+                    self.client_servers.set(key, hashed_server);
                 }
-                SnapshotRecord::ClientHome(..)
+                SnapshotRecord::ClientServer(..)
                 | SnapshotRecord::Connection(..)
                 | SnapshotRecord::Phase(..)
                 | SnapshotRecord::Sticky(..) => {

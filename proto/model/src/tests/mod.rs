@@ -1,7 +1,7 @@
 //! Tests that span several modules.
 
+mod hashing;
 mod health;
-mod homes;
 mod node_leases;
 mod room;
 mod state_properties;

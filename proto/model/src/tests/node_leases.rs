@@ -62,11 +62,11 @@ fn the_end_of_the_leases_leaves_orphans_unless_the_active_atm_goes_on_serving() 
         ),
     ];
     for (what, prepare, above, has_orphans) in cases {
-        let (mut state, above) = (three_leases_with_homes(), Epoch(above));
+        let (mut state, above) = (three_leases_with_hashing(), Epoch(above));
         prepare(&mut state);
         change(&mut state, LeaseChange::End { above });
-        let homes = state.homes(VirtualServiceId(1)).unwrap();
-        assert_eq!(homes.has_orphans, has_orphans, "{what}");
+        let hashing = state.hashing(VirtualServiceId(1)).unwrap();
+        assert_eq!(hashing.has_orphans, has_orphans, "{what}");
     }
 }
 
@@ -92,14 +92,14 @@ fn a_move_leaves_orphans_unless_the_last_owner_hands_its_connections_over() {
             true,
         ),
     ] {
-        let mut state = three_leases_with_homes();
+        let mut state = three_leases_with_hashing();
         move_vip(&mut state, 1, false);
         assert!(state.leases().awaits_handover(owner));
         command.map(|it| apply(&mut state, it));
         let since = move_vip(&mut state, 2, false);
         reached(&mut state, 0, since);
-        let homes = state.homes(VirtualServiceId(1)).unwrap();
-        let found = (homes.has_orphans, state.connections().len());
+        let hashing = state.hashing(VirtualServiceId(1)).unwrap();
+        let found = (hashing.has_orphans, state.connections().len());
         assert_eq!(found, (has_orphans, usize::from(!has_orphans)), "{what}");
     }
 }
@@ -173,7 +173,7 @@ pub(super) fn stored_examples() -> (Vec<Control>, State) {
         LeaseChange::End { above: Epoch(5) },
     ];
     let mut commands = Vec::from(changes.map(|change| Control::Lease { epoch, change }));
-    commands.push(Control::HomesRecorded { epoch, version: 6 });
+    commands.push(Control::HashingRecorded { epoch, version: 6 });
     commands.push(Control::Move {
         epoch,
         addresses: vec![VIP],
@@ -209,8 +209,8 @@ fn hand_over(epoch: Epoch, since: Epoch, server: ServerId) -> Control {
     }
 }
 
-/// Returns [`three_leases`] with servers that need no check, so that the services have homes.
-fn three_leases_with_homes() -> State {
+/// Returns [`three_leases`] with servers that need no check, so that the services have hash tables.
+fn three_leases_with_hashing() -> State {
     let mut state = three_leases();
     let text = conf::print(&state.current().unwrap().file);
     let text = text

@@ -105,8 +105,8 @@ fn cluster(services: u16) -> State {
 
 /// Returns the number of server sets in memory.
 fn sets(state: &State) -> usize {
-    let homes = state.homes.services.values();
-    SharedList::distinct(homes.flat_map(|homes| [&homes.current, &homes.next])).count()
+    let hashing = state.hashing.services.values();
+    SharedList::distinct(hashing.flat_map(|hashing| [&hashing.current, &hashing.next])).count()
 }
 
 #[test]
@@ -116,9 +116,9 @@ fn services_with_the_same_check_share_it_and_their_lists() {
     assert_eq!(state.catalog().targets().len(), 100 * (1 + 3));
     let shares = Vec::from_iter(state.availability().rotations().map(|(.., it)| it.share));
     assert_eq!(SharedList::distinct(shares.iter()).count(), 3);
-    assert_eq!((state.homes.services.len(), sets(&state)), (2000, 1));
-    let homes = &state.homes(VirtualServiceId(1)).unwrap().current;
-    assert_eq!(homes.iter().filter(|it| it.is_home).count(), 90);
+    assert_eq!((state.hashing.services.len(), sets(&state)), (2000, 1));
+    let hashing = &state.hashing(VirtualServiceId(1)).unwrap().current;
+    assert_eq!(hashing.iter().filter(|it| it.is_hashable).count(), 90);
 
     let bytes = state.encode();
     assert!(bytes.len() < 2000 * 200, "{} bytes", bytes.len());
@@ -154,12 +154,12 @@ fn one_verdict_takes_a_server_from_all_services_with_that_check() {
 }
 
 #[test]
-fn a_new_service_leaves_the_checks_and_homes_of_the_others_alone() {
+fn a_new_service_leaves_the_checks_and_hashed_servers_of_the_others_alone() {
     let before = cluster(SERVICES);
     let mut state = before.clone();
     change(&mut state, put([host(SERVICES)]));
     assert_eq!(state.generation(), before.generation() + 1);
-    assert_eq!(state.homes_version(), before.homes_version() + 1);
+    assert_eq!(state.hashing_version(), before.hashing_version() + 1);
     assert!(state.catalog().check_plan() == before.catalog().check_plan());
     assert_eq!(state.catalog().targets(), before.catalog().targets());
     assert_eq!(sets(&state), 1);
@@ -169,7 +169,7 @@ fn a_new_service_leaves_the_checks_and_homes_of_the_others_alone() {
 }
 
 #[test]
-fn a_removed_server_keeps_its_vips_until_the_homes_have_left_it() {
+fn a_removed_server_keeps_its_vips_while_it_is_in_the_hash_table() {
     let mut state = cluster(3);
     let delete_servers = vec![("nodes".to_owned(), "n007".to_owned())];
     change(
@@ -184,10 +184,10 @@ fn a_removed_server_keeps_its_vips_until_the_homes_have_left_it() {
     assert_eq!(kept, [(IpAddr::from([10, 2, 0, 7]), 3)]);
 
     let services = state
-        .homes
+        .hashing
         .services
         .iter()
-        .map(|(id, homes)| (*id, homes.version));
+        .map(|(id, hashing)| (*id, hashing.version));
     let settle = Control::Settle {
         epoch: Epoch(1),
         services: services.collect(),
@@ -232,7 +232,7 @@ fn another_server_port_makes_another_service() {
 #[test]
 fn the_removed_services_of_a_part_cannot_use_up_the_ids() {
     let mut state = cluster(SERVICES);
-    // Each port change creates new services, and the old ones remain until their homes have
+    // Each port change creates new services, and the old ones remain until their hash tables have
     // settled.
     let refusal = (1..10).find_map(|round| {
         let mut hosts: Vec<_> = (0..SERVICES).map(host).collect();

@@ -343,9 +343,9 @@ fn the_first_level_is_written_and_read_as_ever() {
                 records: Vec::new(),
             },
         },
-        Control::WatchHomes {
+        Control::WatchServers {
             epoch: Epoch(1),
-            homes: vec![(VirtualServiceId(4), ServerId(2))],
+            servers: vec![(VirtualServiceId(4), ServerId(2))],
         },
     ] {
         let command = Command::Control(last);
@@ -451,8 +451,8 @@ fn the_second_level_adds_phases_and_timeouts() {
     compare(Level::SECOND, &written);
 }
 
-/// Uses `on-stall=`, `name=`, `ports=`, the homes of sticky clients, panic mode and the event
-/// `status`.
+/// Uses `on-stall=`, `name=`, `ports=`, the stored servers of sticky clients, panic mode and the
+/// event `status`.
 fn further_commands_of_the_second_level() -> [(&'static str, Command); 5] {
     let config = CONFIG.replace("scheduler=wrr", "scheduler=sh on-stall=wait");
     let config = config.replace("AddAtm atm2.my.org", "AddAtm 10.1.0.2 name=atm2.my.org");
@@ -478,8 +478,8 @@ fn further_commands_of_the_second_level() -> [(&'static str, Command); 5] {
     };
     let changes = vec![
         ConnectionChange::Stick(client(100), server),
-        ConnectionChange::ClientHome(client(100), Some(server)),
-        ConnectionChange::ClientHome(client(101), None),
+        ConnectionChange::ClientServer(client(100), Some(server)),
+        ConnectionChange::ClientServer(client(101), None),
     ];
     let verdicts = Control::Verdicts {
         epoch,

@@ -2,8 +2,8 @@
 //! `records` handles the log's replies.
 //!
 //! Invariant: a packet is forwarded in only two cases. If this ATM has joined the connection's
-//! record, the packet goes to the recorded server. It goes to its home if no ATM can have chosen
-//! another server: the slot is not remapped, or this ATM has not confirmed the change yet.
+//! record, the packet goes to the recorded server. It goes to its hashed server if no ATM can have
+//! chosen another server: the slot is not remapped, or this ATM has not confirmed the change yet.
 
 pub(crate) mod records;
 mod unmatched;
@@ -33,7 +33,8 @@ use unmatched::UnmatchedFragments;
 /// unknown connections at once, but they are indistinguishable from forged segments.
 const QUOTA_INTERVAL: Duration = Duration::from_micros(500);
 const QUOTA_BURST: u32 = 10_000;
-/// The delay between a retransmitted SYN and the search for homes to watch, which limits its rate.
+/// The delay between a retransmitted SYN and the search for hashed servers to watch, which limits
+/// its rate.
 const WATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// The policy for the addresses that several ATMs forward.
@@ -45,7 +46,7 @@ pub(crate) struct Ecmp {
     pub(crate) adoptions: Limiter,
     /// Rate-limits log requests for unknown connections. Excess packets are dropped.
     pub(crate) requests: Limiter,
-    /// The time of the next search for homes that this ATM would like to avoid.
+    /// The time of the next search for hashed servers that this ATM would like to avoid.
     pub(super) next_watching: Option<Instant>,
 }
 
@@ -93,7 +94,7 @@ impl Ecmp {
                 self.waits.note_packet(flow, segment, now);
                 return Ok(Decision::Hold(id));
             }
-            if cx.remove_reused_home(id, segment) {
+            if cx.remove_reused_hashed(id, segment) {
                 found = None;
             } else if matches!(segment.kind, SegmentKind::Syn | SegmentKind::Reset)
                 && let Some(decision) =
@@ -136,26 +137,28 @@ impl Ecmp {
                 false => Intent::Move,
             }
         } else {
-            let homes = &service.homes;
+            let hashing = &service.hashing;
             // A retransmitted or forged SYN must not move a connection that is known to be alive.
             let is_alive = || {
                 entry.is_some_and(|(id, entry)| {
                     let server = entry.binding.server;
                     (entry.is_open() || entry.may_be_alive() || !segment.opens)
-                        && homes.current(flow) == Some(server)
+                        && hashing.current(flow) == Some(server)
                         && keeps(id, server)
                 })
             };
-            // Until this ATM confirms the change, no ATM chooses another server than the home.
-            let stays = |home: &ServerId| {
-                let has_no_room = recorder.is_refused() && service.serves(*home);
-                (!recorder.has_confirmed(homes) && (has_no_room || is_alive()))
-                    || planted::is(Bug::WatchedGoesHome)
+            // Until this ATM confirms the change, every ATM chooses the hashed server.
+            let stays = |hashed_server: &ServerId| {
+                let has_no_room = recorder.is_refused() && service.serves(*hashed_server);
+                (!recorder.has_confirmed(hashing) && (has_no_room || is_alive()))
+                    || planted::is(Bug::WatchedIsHashed)
             };
-            let home = homes.stable(flow);
-            if let Some(home) = home.or_else(|| homes.current(flow).filter(stays)) {
-                let id = self.entry_at_home(cx, (flow, home), found, segment, now, permit);
-                return forward(cx, flow, id, home.into(), segment, now);
+            let hashed_server = hashing.stable(flow);
+            if let Some(hashed_server) =
+                hashed_server.or_else(|| hashing.current(flow).filter(stays))
+            {
+                let id = self.hashed_entry(cx, (flow, hashed_server), found, segment, now, permit);
+                return forward(cx, flow, id, hashed_server.into(), segment, now);
             }
             match (is_alive(), segment.opens) {
                 (true, _) => Intent::Known,
@@ -167,7 +170,7 @@ impl Ecmp {
     }
 
     /// Shows a segment to the passive checks. Returns the server that its connection should move
-    /// to, if any. Only a record can move it, so the home of a suspect is watched first.
+    /// to, if any. Only a record can move it, so the hashed server of a suspect is watched first.
     fn observe(
         &mut self,
         cx: &mut Context<'_>,
@@ -183,39 +186,39 @@ impl Ecmp {
         if segment.kind == SegmentKind::Syn {
             self.next_watching.get_or_insert(now + WATCH_DELAY);
         }
-        let may_move = entry.record == SyncState::Joined && service.homes.is_confirmed();
+        let may_move = entry.record == SyncState::Joined && service.hashing.is_confirmed();
         cx.observe_handshake(id, segment.kind, may_move, now)
     }
 
-    /// Finds or, if allowed, creates the entry of a connection that goes to its home.
-    fn entry_at_home<S: Sink>(
+    /// Finds or, if allowed, creates the entry of a connection that goes to its hashed server.
+    fn hashed_entry<S: Sink>(
         &mut self,
         cx: &mut Context<'_>,
-        (flow, home): (Flow, ServerId),
+        (flow, hashed_server): (Flow, ServerId),
         found: Option<u32>,
         segment: &Segment,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Option<u32> {
         if let Some(id) = found {
-            if cx.flows.connections[id].usable_binding() == Ok(home.into()) {
+            if cx.flows.connections[id].usable_binding() == Ok(hashed_server.into()) {
                 return found;
             }
-            // The entry belongs to an earlier connection, from before the homes were settled.
+            // The entry belongs to an earlier connection, from before the hash table was settled.
             cx.flows.connections.remove(id);
         }
         if !segment.opens {
             return if segment.resets() {
                 None
             } else {
-                cx.adopt(flow, home, None, &mut self.adoptions, now)
+                cx.adopt(flow, hashed_server, None, &mut self.adoptions, now)
             };
         }
-        cx.flows.has_gone_home = true;
+        cx.flows.has_sent_by_hash = true;
         cx.flows.make_room(flow.service(), cx.counters, now, permit);
-        let id = cx.open_at_home(flow, home, segment, now).ok();
+        let id = cx.open_hashed(flow, hashed_server, segment, now).ok();
         if let (None, Ok(service)) = (id, cx.service_mut(flow)) {
-            service.homes.note_overflow(now);
+            service.hashing.note_overflow(now);
         }
         id
     }
@@ -263,7 +266,7 @@ impl Ecmp {
             let service = cx.routing.table.service_of(flow.service())?;
             let server = proposal
                 .and_then(Proposal::server)
-                .or_else(|| service.homes.current(flow));
+                .or_else(|| service.hashing.current(flow));
             let binding = server.unwrap_or(Connection::NO_SERVER).into();
             let (connections, record) = (&mut cx.flows.connections, SyncState::Requested);
             connections.open((flow, binding), service.protocol, record, Some(first), now)?
@@ -292,18 +295,20 @@ fn forward(
     Ok(Decision::Forward(target))
 }
 
-/// Returns a connection's recorded binding, or its home if it has no record. Never waits.
+/// Returns a connection's recorded binding, or its hashed server if it has no record. Never waits.
 pub(crate) fn binding(cx: &Context<'_>, flow: Flow) -> Result<Binding, DropReason> {
     let entry = cx.flows.connections.get(flow);
     if let Some(entry) = entry.filter(|entry| entry.record.is_recorded()) {
         return Ok(entry.binding);
     }
-    let home = cx.service(flow)?.homes.current(flow);
-    home.map(Binding::from).ok_or(DropReason::NoConnection)
+    let hashed_server = cx.service(flow)?.hashing.current(flow);
+    hashed_server
+        .map(Binding::from)
+        .ok_or(DropReason::NoConnection)
 }
 
 /// Returns the proposal for a connection. `recorded` is the server in its record, if any. Returns
-/// `None` if the proposal must wait until every ATM has confirmed the version of the homes.
+/// `None` if the proposal must wait until every ATM has confirmed the version of the hash table.
 fn proposal(
     cx: &mut Context<'_>,
     flow: Flow,
@@ -312,26 +317,26 @@ fn proposal(
     now: Instant,
 ) -> Result<Option<Proposal>, DropReason> {
     let service = cx.service(flow)?;
-    let (homes, home) = (&service.homes, service.homes.current(flow));
+    let (hashing, hashed_server) = (&service.hashing, service.hashing.current(flow));
     match intent {
         Intent::Open | Intent::Known | Intent::Unknown if recorded.is_some() => {
             return Ok(Some(Proposal::Join));
         }
-        Intent::Known => return Ok(Some(home.map_or(Proposal::Join, Proposal::Open))),
-        Intent::Unknown => return Ok(Some(home.map_or(Proposal::Join, Proposal::Adopt))),
-        Intent::Trial(server) if homes.is_confirmed() => {
+        Intent::Known => return Ok(Some(hashed_server.map_or(Proposal::Join, Proposal::Open))),
+        Intent::Unknown => return Ok(Some(hashed_server.map_or(Proposal::Join, Proposal::Adopt))),
+        Intent::Trial(server) if hashing.is_confirmed() => {
             return Ok(Some(Proposal::Replace(server)));
         }
         Intent::Trial(_) => return Ok(None),
         Intent::Open | Intent::Move => {}
     }
-    let is_unconfirmed = !homes.is_confirmed() && !homes.agreed().current.is_empty();
-    let stays = |home: &ServerId| {
-        let may_exist = is_unconfirmed || homes.keeps_at_home(flow, *home, now);
-        homes.stable(flow).is_some() || (may_exist && service.takes(*home))
+    let is_unconfirmed = !hashing.is_confirmed() && !hashing.agreed().current.is_empty();
+    let stays = |hashed_server: &ServerId| {
+        let may_exist = is_unconfirmed || hashing.keeps_on_hashed_server(flow, *hashed_server, now);
+        hashing.stable(flow).is_some() || (may_exist && service.takes(*hashed_server))
     };
-    let server = match home.filter(stays) {
-        Some(home) => home,
+    let server = match hashed_server.filter(stays) {
+        Some(hashed_server) => hashed_server,
         None if is_unconfirmed => return Ok(None),
         None => schedule::pick_server(cx, flow, now)?,
     };
@@ -350,12 +355,12 @@ pub(crate) fn postpone_settle<S: Sink>(
     now: Instant,
     permit: &mut TxPermit<'_, S>,
 ) {
-    let seen = cx.flows.connections.owners.homes_version;
+    let seen = cx.flows.connections.owners.hashing_version;
     if let Ok(service) = cx.service_mut(flow)
-        && service.homes.current(flow) != service.homes.stable(flow)
+        && service.hashing.current(flow) != service.hashing.stable(flow)
     {
         let send = || permit.share(flow.key(), EcmpChange::Postpone, seen);
-        service.homes.note_untracked(now);
-        service.homes.report_untracked(now, send);
+        service.hashing.note_untracked(now);
+        service.hashing.report_untracked(now, send);
     }
 }

@@ -23,12 +23,12 @@ use crate::{DropReason, Event, Sink};
 
 /// The delay before retrying a request that was refused or could not be made.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// The maximum number of requests per held packet. A packet needs three requests if the homes
-/// change twice while it waits.
+/// The maximum number of requests per held packet. A packet needs three requests if the hash table
+/// changes twice while it waits.
 const REQUESTS_MAX: u8 = 8;
-/// The maximum age at which a held SYN may still be assigned a server other than its home. An older
-/// SYN may have been retransmitted, and a lagging ATM may have sent the copy to its home. The limit
-/// is well below a client's first timeout of 1 s (RFC 6298 §2.1).
+/// The maximum age at which a held SYN may still be assigned a server other than its hashed server.
+/// An older SYN may have been retransmitted, and a lagging ATM may have sent the copy to its hashed
+/// server. The limit is well below a client's first timeout of 1 s (RFC 6298 §2.1).
 const SYN_AGE_MAX: Duration = Duration::from_millis(250);
 /// The number of connections retried per call, which takes about 100 µs.
 pub(crate) const RETRY_SLICE: usize = 256;
@@ -128,7 +128,7 @@ impl Ecmp {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) {
-        let (waits, seen) = (&mut self.waits, cx.flows.connections.owners.homes_version);
+        let (waits, seen) = (&mut self.waits, cx.flows.connections.owners.hashing_version);
         let ticket = waits.last_ticket.wrapping_add(1);
         if let (Some(wait), Some(proposal)) = (waits.by_flow.get_mut(&flow), proposal)
             && permit.share(flow.key(), EcmpChange::Acquire { proposal, ticket }, seen)
@@ -193,7 +193,7 @@ impl Ecmp {
             Ok(Some(Proposal::Join)) if has_no_record => DropReason::NoConnection,
             Ok(_) if wait.requests >= REQUESTS_MAX => DropReason::RecordRefused,
             Ok(Some(Proposal::Open(server)))
-                if now > wait.heard + SYN_AGE_MAX && leaves_tcp_home(cx, flow, server) =>
+                if now > wait.heard + SYN_AGE_MAX && leaves_hashed_server(cx, flow, server) =>
             {
                 DropReason::HoldExpired
             }
@@ -241,7 +241,7 @@ impl Ecmp {
             }
             EcmpChange::Postpone => {
                 if let Ok(service) = cx.service_mut(flow) {
-                    service.homes.postpone(now);
+                    service.hashing.postpone(now);
                 }
             }
             EcmpChange::Acquire { .. } | EcmpChange::Release { .. } => {}
@@ -324,12 +324,13 @@ pub(crate) fn apply_end(cx: &mut Context<'_>, flow: Flow) {
     }
 }
 
-/// Returns whether a TCP connection has a home other than `server`.
-fn leaves_tcp_home(cx: &Context<'_>, flow: Flow, server: ServerId) -> bool {
+/// Returns whether a TCP connection has a hashed server other than `server`.
+fn leaves_hashed_server(cx: &Context<'_>, flow: Flow, server: ServerId) -> bool {
     let service = cx.service(flow);
     service.is_ok_and(|service| {
-        let home = service.homes.current(flow);
-        service.protocol == Protocol::Tcp && home.is_some_and(|home| home != server)
+        let hashed_server = service.hashing.current(flow);
+        service.protocol == Protocol::Tcp
+            && hashed_server.is_some_and(|hashed_server| hashed_server != server)
     })
 }
 

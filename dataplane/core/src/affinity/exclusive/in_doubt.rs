@@ -2,10 +2,10 @@
 //! key, but the connection table has no matching entry. This happens if an open record was
 //! abandoned, or if an entry was evicted before its close record was committed.
 //!
-//! A connection with such a key must not go to its home without a record, because the next active
-//! ATM would use the old record and choose another server (ADR-0032). The doubt ends when the log
-//! commits an open record, which creates an entry. It also ends when the log commits a close record
-//! after all open records.
+//! A connection with such a key must not go to its hashed server without a record, because the next
+//! active ATM would use the old record and choose another server (ADR-0032). The doubt ends when
+//! the log commits an open record, which creates an entry. It also ends when the log commits a
+//! close record after all open records.
 //!
 //! The first record of a key wins in the log. A connection that does not wait for its own record
 //! must therefore use the server of the abandoned one (ADR-0051).

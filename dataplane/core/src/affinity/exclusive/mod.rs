@@ -1,9 +1,9 @@
 //! Decides how to forward packets for addresses that a single ATM serves (ADR-0032). A packet goes
-//! to the server in its entry, waits for a record, or goes to its home unrecorded. `records`
-//! handles the log.
+//! to the server in its entry, waits for a record, or goes to its hashed server unrecorded.
+//! `records` handles the log.
 //!
-//! Invariant: a live connection without a record always uses its home in the service's `current`
-//! server set.
+//! Invariant: a live connection without a record always uses its hashed server in the service's
+//! `current` server set.
 
 mod in_doubt;
 pub(crate) mod records;
@@ -96,7 +96,7 @@ impl Exclusive {
             connections.check_sequence(id, segment.kind, segment.sequence, now);
             return Ok(Decision::Hold(id));
         };
-        if cx.remove_reused_home(id, segment) {
+        if cx.remove_reused_hashed(id, segment) {
             return self.decide_new(cx, flow, segment, frame, now, permit);
         }
         if matches!(segment.kind, SegmentKind::Syn | SegmentKind::Reset)
@@ -107,8 +107,9 @@ impl Exclusive {
             return Ok(decision);
         }
         let service = cx.routing.table.service_of(flow.service())?;
-        let home = planted::is(Bug::HomeBeforeEntry).then(|| service.homes.current(flow));
-        let binding = home.flatten().map_or(binding, Binding::from);
+        let hashed_server =
+            planted::is(Bug::HashedBeforeEntry).then(|| service.hashing.current(flow));
+        let binding = hashed_server.flatten().map_or(binding, Binding::from);
         if service.outbound {
             return Ok(Decision::OutboundReply(id));
         }
@@ -173,17 +174,18 @@ impl Exclusive {
         if schedule::is_client_full(cx, flow)? {
             return Err(DropReason::ClientFull);
         }
-        let server = if let Some(home) = self.home_of_datagram(cx, flow, frame, now) {
-            cx.service_mut(flow)?.homes.restart_scan();
-            home
-        } else if let Some(home) = self.home_of_syn(cx, flow, frame, now) {
-            home
-        } else {
-            let picked = schedule::pick_server(cx, flow, now)?;
-            self.server_of_retransmission(cx, flow).unwrap_or(picked)
-        };
+        let server =
+            if let Some(hashed_server) = self.hashed_server_of_datagram(cx, flow, frame, now) {
+                cx.service_mut(flow)?.hashing.restart_scan();
+                hashed_server
+            } else if let Some(hashed_server) = self.hashed_server_of_syn(cx, flow, frame, now) {
+                hashed_server
+            } else {
+                let picked = schedule::pick_server(cx, flow, now)?;
+                self.server_of_retransmission(cx, flow).unwrap_or(picked)
+            };
         match self.admit(cx, (flow, server), None, frame, now, permit) {
-            Err(DropReason::TableFull) => self.overflow_to_home(cx, flow, frame, now),
+            Err(DropReason::TableFull) => self.overflow_by_hash(cx, flow, frame, now),
             decided => decided,
         }
     }
@@ -217,10 +219,10 @@ impl Exclusive {
         // log.
         let follows_record =
             before.is_some() || displaced.is_some_and(|id| !connections[id].record.is_local());
-        let is_at_home = (!follows_record || planted::is(Bug::HomeDespiteRecord))
-            && self.goes_home(cx, flow, server, frame, now);
+        let is_on_hashed_server = (!follows_record || planted::is(Bug::HashedDespiteRecord))
+            && self.goes_by_hash(cx, flow, server, frame, now);
         let (record, holds) = match replication(service, binding) {
-            _ if is_at_home => (SyncState::Home, false),
+            _ if is_on_hashed_server => (SyncState::Hashed, false),
             Replication::None => (SyncState::Local, false),
             Replication::Async => {
                 let may_lose = !self.in_doubt.abandoned(flow).agrees_with(server);
@@ -248,7 +250,7 @@ impl Exclusive {
     }
 
     /// Returns whether a first packet may go to `server` without waiting for a record.
-    fn goes_home(
+    fn goes_by_hash(
         &self,
         cx: &Context<'_>,
         flow: Flow,
@@ -259,30 +261,35 @@ impl Exclusive {
         let Ok(service) = cx.service(flow) else {
             return false;
         };
-        let homes = &service.homes;
-        let is_hashed_home = homes.may_skip_record()
-            && (homes.stable(flow) == Some(server)
-                || (planted::is(Bug::HomeIgnoresNext) && homes.current(flow) == Some(server)));
-        (is_hashed_home && self.may_go_unrecorded(cx, flow, server, frame, now))
-            || self.home_of_datagram(cx, flow, frame, now) == Some(server)
+        let hashing = &service.hashing;
+        let is_always_hashed = hashing.may_skip_record()
+            && (hashing.stable(flow) == Some(server)
+                || (planted::is(Bug::HashingIgnoresNext) && hashing.current(flow) == Some(server)));
+        (is_always_hashed && self.may_go_unrecorded(cx, flow, server, frame, now))
+            || self.hashed_server_of_datagram(cx, flow, frame, now) == Some(server)
     }
 
     /// Returns the server for a datagram that has no entry and may belong to an existing flow. A
     /// drain wins over such a flow at once, and any other change of the servers within seconds.
-    fn home_of_datagram(
+    fn hashed_server_of_datagram(
         &self,
         cx: &Context<'_>,
         flow: Flow,
         frame: &FrameInfo,
         now: Instant,
     ) -> Option<ServerId> {
-        let home = self.healthy_home_of_datagram(cx, flow, frame, now)?;
+        let hashed_server = self.healthy_hashed_server(cx, flow, frame, now)?;
         let service = cx.service(flow).ok()?;
-        (service.takes(home) && service.homes.keeps_at_home(flow, home, now)).then_some(home)
+        (service.takes(hashed_server)
+            && service
+                .hashing
+                .keeps_on_hashed_server(flow, hashed_server, now))
+        .then_some(hashed_server)
     }
 
-    /// Like [`home_of_datagram`](Self::home_of_datagram), but regardless of drains and weights.
-    fn healthy_home_of_datagram(
+    /// Like [`hashed_server_of_datagram`](Self::hashed_server_of_datagram), but regardless of
+    /// drains and weights.
+    fn healthy_hashed_server(
         &self,
         cx: &Context<'_>,
         flow: Flow,
@@ -293,67 +300,74 @@ impl Exclusive {
         if service.protocol != Protocol::Udp {
             return None;
         }
-        schedule::home_of_unknown(&cx.routing.table, flow, now).filter(|home| {
-            service.is_healthy(*home) && self.may_go_unrecorded(cx, flow, *home, frame, now)
+        schedule::hashed_server_of_unknown(&cx.routing.table, flow, now).filter(|hashed_server| {
+            service.is_healthy(*hashed_server)
+                && self.may_go_unrecorded(cx, flow, *hashed_server, frame, now)
         })
     }
 
     /// Returns the server for a SYN that has no entry but may belong to an existing connection, as
     /// a retransmission or a forgery. Such a SYN bypasses the scheduler, but counts as a first
     /// packet.
-    fn home_of_syn(
+    fn hashed_server_of_syn(
         &self,
         cx: &mut Context<'_>,
         flow: Flow,
         frame: &FrameInfo,
         now: Instant,
     ) -> Option<ServerId> {
-        let home = schedule::home_of_unknown(&cx.routing.table, flow, now)?;
-        if !self.may_go_unrecorded(cx, flow, home, frame, now) {
+        let hashed_server = schedule::hashed_server_of_unknown(&cx.routing.table, flow, now)?;
+        if !self.may_go_unrecorded(cx, flow, hashed_server, frame, now) {
             return None;
         }
         let service = cx.routing.table.service_mut_of(flow.service()).ok()?;
         service.end_ejections(now);
-        if service.protocol != Protocol::Tcp || !service.homes.has_hashed() || !service.takes(home)
+        if service.protocol != Protocol::Tcp
+            || !service.hashing.has_hashed()
+            || !service.takes(hashed_server)
         {
             return None;
         }
-        // A newly added server must get its share without waiting for the homes to settle.
-        if !service.homes.keeps_at_home(flow, home, now) {
+        // A newly added server must get its share without waiting for the hash table to settle.
+        if !service
+            .hashing
+            .keeps_on_hashed_server(flow, hashed_server, now)
+        {
             return None;
         }
         let is_log_slow = cx.flows.connections.backlog.is_log_slow(now);
-        service.homes.note_first_packet(is_log_slow, now);
-        Some(home)
+        service.hashing.note_first_packet(is_log_slow, now);
+        Some(hashed_server)
     }
 
-    /// Returns whether a new connection may go to `home` without a record.
+    /// Returns whether a new connection may go to `hashed_server` without a record.
     fn may_go_unrecorded(
         &self,
         cx: &Context<'_>,
         flow: Flow,
-        home: ServerId,
+        hashed_server: ServerId,
         frame: &FrameInfo,
         now: Instant,
     ) -> bool {
         let (table, connections) = (&cx.routing.table, &cx.flows.connections);
         // A NAT connection from an ATM's own host needs a record. Replies to such a host are never
-        // matched to a home by hash, because they may belong to health checks.
+        // matched to a hashed server by hash, because they may belong to health checks.
         let is_from_atm = frame.is_local() || cx.routing.is_atm_address(flow.client());
-        if is_from_atm && nat::reverse_key(table, flow, home.into()).is_some() {
+        if is_from_atm && nat::reverse_key(table, flow, hashed_server.into()).is_some() {
             return false;
         }
-        (!self.in_doubt.contains(flow) || planted::is(Bug::HomeDespiteRecord))
+        (!self.in_doubt.contains(flow) || planted::is(Bug::HashedDespiteRecord))
             && table
-                .server(home)
+                .server(hashed_server)
                 .is_ok_and(|server| server.address != flow.client())
-            && (connections.sticky.is_recorded(flow, home) || planted::is(Bug::HomeBeforeBinding))
-            && !nat::is_taken(table, connections, flow, home, now)
+            && (connections.sticky.is_recorded(flow, hashed_server)
+                || planted::is(Bug::HashedBeforeBinding))
+            && !nat::is_taken(table, connections, flow, hashed_server, now)
     }
 
-    /// Sends a first packet to its home without an entry, because the table is full.
+    /// Sends a first packet to its hashed server without an entry, because the table is full.
     #[cold]
-    fn overflow_to_home(
+    fn overflow_by_hash(
         &mut self,
         cx: &mut Context<'_>,
         flow: Flow,
@@ -362,28 +376,30 @@ impl Exclusive {
     ) -> Result<Decision, DropReason> {
         let service = cx.service(flow)?;
         // Any other server would need a record, for which there is no room.
-        let home = self
-            .healthy_home_of_datagram(cx, flow, frame, now)
+        let hashed_server = self
+            .healthy_hashed_server(cx, flow, frame, now)
             .or_else(|| {
-                let home = service.homes.stable(flow);
-                home.filter(|home| {
-                    service.takes(*home) && self.may_go_unrecorded(cx, flow, *home, frame, now)
+                let hashed_server = service.hashing.stable(flow);
+                hashed_server.filter(|hashed_server| {
+                    service.takes(*hashed_server)
+                        && self.may_go_unrecorded(cx, flow, *hashed_server, frame, now)
                 })
             });
         // A connection without an entry could not be counted towards its client's limit.
-        let home = home.filter(|_| service.max_per_client.is_none() && !collides(cx, flow, home));
-        let home = home.filter(|_| !planted::is(Bug::OverflowRefused));
-        let home = home.ok_or(DropReason::TableFull)?;
+        let hashed_server = hashed_server
+            .filter(|_| service.max_per_client.is_none() && !collides(cx, flow, hashed_server));
+        let hashed_server = hashed_server.filter(|_| !planted::is(Bug::OverflowRefused));
+        let hashed_server = hashed_server.ok_or(DropReason::TableFull)?;
         self.note_overflow(cx, flow, now);
-        Ok(Decision::Forward(Target::untracked(home)))
+        Ok(Decision::Forward(Target::untracked(hashed_server)))
     }
 
-    /// Counts a first packet that goes to its home without an entry.
+    /// Counts a first packet that goes to its hashed server without an entry.
     pub(crate) fn note_overflow(&mut self, cx: &mut Context<'_>, flow: Flow, now: Instant) {
         if let Ok(service) = cx.service_mut(flow) {
-            service.homes.note_overflow(now);
+            service.hashing.note_overflow(now);
         }
-        cx.flows.has_gone_home = true;
+        cx.flows.has_sent_by_hash = true;
         self.begin_marking(cx, flow, now);
         cx.note_untracked(flow, true, now);
     }
@@ -391,7 +407,7 @@ impl Exclusive {
     /// Schedules requests to mark a service as hashed, if its latest first packet requires it.
     fn begin_marking(&mut self, cx: &Context<'_>, flow: Flow, now: Instant) {
         let service = cx.service(flow);
-        if service.is_ok_and(|service| service.homes.needs_mark()) {
+        if service.is_ok_and(|service| service.hashing.needs_mark()) {
             self.next_marking.get_or_insert(now);
         }
     }
@@ -409,18 +425,18 @@ impl Exclusive {
         now: Instant,
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Decision, DropReason> {
-        let home = schedule::home_of_unknown(&cx.routing.table, flow, now);
-        let home = home.filter(|_| !collides(cx, flow, home));
-        let home = home.ok_or(DropReason::NoConnection)?;
-        let target = Target::new(cx.service(flow)?, segment, None, home.into());
+        let hashed_server = schedule::hashed_server_of_unknown(&cx.routing.table, flow, now);
+        let hashed_server = hashed_server.filter(|_| !collides(cx, flow, hashed_server));
+        let hashed_server = hashed_server.ok_or(DropReason::NoConnection)?;
+        let target = Target::new(cx.service(flow)?, segment, None, hashed_server.into());
         if !target.resets {
             let quota = &mut self.adoptions;
             if !segment.resets()
-                && let Some(id) = cx.adopt(flow, home, None, quota, now)
+                && let Some(id) = cx.adopt(flow, hashed_server, None, quota, now)
             {
                 // The previous ATM has seen its FIN. As an open connection, it would count for
                 // hours because of its last ACK.
-                if cx.service(flow)?.homes.are_unknown_finished(now) {
+                if cx.service(flow)?.hashing.are_unknown_finished(now) {
                     let fin = SegmentKind::Fin(segment.sequence);
                     cx.flows.connections.touch(id, fin, now);
                 }
@@ -447,9 +463,11 @@ fn reschedule(cx: &mut Context<'_>, id: u32, now: Instant) -> Result<Option<Serv
     Ok((server != before.server).then_some(server))
 }
 
-/// Returns whether replies from `home` on this connection would match another connection's entry.
-fn collides(cx: &Context<'_>, flow: Flow, home: Option<ServerId>) -> bool {
-    let reply = home.and_then(|home| nat::reverse_key(&cx.routing.table, flow, home.into()));
+/// Returns whether replies from `hashed_server` on this connection would match another connection's
+/// entry.
+fn collides(cx: &Context<'_>, flow: Flow, hashed_server: Option<ServerId>) -> bool {
+    let reply = hashed_server
+        .and_then(|hashed_server| nat::reverse_key(&cx.routing.table, flow, hashed_server.into()));
     reply.is_some_and(|reply| cx.flows.connections.find_reverse(&reply).is_some())
 }
 

@@ -50,7 +50,7 @@ impl Exclusive {
                     .ok_or(DropReason::ReplicatorFull)?;
             }
         }
-        cx.flows.has_gone_home |= opening.record == SyncState::Home;
+        cx.flows.has_sent_by_hash |= opening.record == SyncState::Hashed;
         let held = opening.holds.then_some(packet);
         let id = cx.open((flow, opening.binding), first, record, held, now)?;
         cx.link(id);
@@ -118,7 +118,7 @@ impl Exclusive {
         let entry = &cx.flows.connections[id];
         let (binding, record) = (entry.binding, entry.record);
         let lives = entry.is_open() || entry.may_be_alive();
-        if record.relies_on_home() {
+        if record.relies_on_hashing() {
             // The record closes an older connection with the same key.
             return;
         }
@@ -145,7 +145,7 @@ impl Exclusive {
     }
 
     /// Abandons an open record. If the connection was waiting for the record, it is dropped. If it
-    /// is at its home, the request is retried. Otherwise it continues unreplicated.
+    /// is on its hashed server, the request is retried. Otherwise it continues unreplicated.
     pub(crate) fn refuse(&mut self, cx: &mut Context<'_>, id: u32, now: Instant) {
         let connections = &mut cx.flows.connections;
         let entry = &connections[id];
@@ -243,7 +243,7 @@ pub(crate) fn record_reuse<S: Sink>(
     let connections = &mut cx.flows.connections;
     let entry = &connections[id];
     let ((flow, binding), record) = (entry.owner(), entry.record);
-    if record.relies_on_home() {
+    if record.relies_on_hashing() {
         return Ok(false);
     }
     // If the log is stuck, the update follows in the background: serving the client comes first.
@@ -311,11 +311,11 @@ fn request_open<S: Sink>(
 ) -> bool {
     let (sticky, server) = (&cx.flows.connections.sticky, binding.server);
     if let (Some(key), Ok(service)) = (sticky.key(flow), cx.service(flow))
-        && service.homes.agreed().has_client_homes()
+        && service.hashing.agreed().has_client_servers()
     {
-        if !service.homes.clients.contains(key.client) {
+        if !service.hashing.clients.contains(key.client) {
             let _repeated_if_full =
-                permit.change_client(ConnectionChange::ClientHome(key, Some(server)));
+                permit.change_client(ConnectionChange::ClientServer(key, Some(server)));
         }
         if !sticky.is_recorded(flow, server)
             && !permit.change_client(ConnectionChange::Stick(key, server))
@@ -328,10 +328,10 @@ fn request_open<S: Sink>(
 
 /// Binds a sticky client if the replicated state has done so for this committed open record.
 fn bind_client(cx: &mut Context<'_>, flow: Flow, binding: Binding, is_open: bool, now: Instant) {
-    let has_homes = cx
+    let has_hashing = cx
         .service(flow)
-        .is_ok_and(|it| it.homes.agreed().has_client_homes());
-    if !has_homes || planted::is(Bug::LateRecordBinds) {
+        .is_ok_and(|it| it.hashing.agreed().has_client_servers());
+    if !has_hashing || planted::is(Bug::LateRecordBinds) {
         cx.flows
             .connections
             .sticky

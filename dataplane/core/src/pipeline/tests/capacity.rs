@@ -1,21 +1,21 @@
 //! Tests that thousands of services share their server lists, even across updates (ADR-0042).
 
 use model::SharedList;
-use model::homes::{HomeServer, Homes};
+use model::hashing::{HashedServer, Hashing};
 
 use super::*;
 use crate::offload::fast_path::{Direction, FlowSpec};
 use crate::{Event, FastPath, FiveTuple, FlowLabels};
 
-/// Returns [`table`] with more VIPs, whose services have the same servers and homes. As in the
+/// Returns [`table`] with more VIPs, whose services have the same servers and hash table. As in the
 /// daemon, each table allocates its own lists.
 fn large_table(vips: u16) -> ForwardingTable {
     let mut table = table();
     let servers: SharedList<_> = [1, 0].map(ServerId).into_iter().collect();
-    let set = [0, 1].map(|id| HomeServer {
+    let set = [0, 1].map(|id| HashedServer {
         server: ServerId(id),
         weight: 1,
-        is_home: true,
+        is_hashable: true,
         rule: Default::default(),
     });
     let set: SharedList<_> = set.into_iter().collect();
@@ -24,10 +24,10 @@ fn large_table(vips: u16) -> ForwardingTable {
         share: servers.iter().map(|id| (*id, 1)).collect(),
         offering: servers.clone(),
         serving: servers,
-        homes: Homes {
+        hashing: Hashing {
             current: set.clone(),
             next: set,
-            ..Homes::default()
+            ..Hashing::default()
         },
         ..table.services[0].clone()
     };

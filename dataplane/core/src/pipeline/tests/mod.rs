@@ -17,7 +17,7 @@ mod floating;
 mod floods;
 mod fragments;
 mod fuzz;
-mod homes;
+mod hashing;
 mod icmp;
 mod ifaces;
 mod invalidation;
@@ -215,7 +215,7 @@ impl Rig {
             now: at(0),
             has_proxy_arp: true,
         };
-        rig.forwarder.enable_home_maps();
+        rig.forwarder.enable_hashing_maps();
         rig.install(table);
         rig
     }
@@ -356,14 +356,14 @@ impl Rig {
             let outcome = (verdict, self.out.frames.len());
             assert_eq!(outcome, (Verdict::Host, sent), "{bytes:02x?} is withheld");
         }
-        // The kernel forwards a stray segment to its home, which is expected to reject it.
+        // The kernel forwards a stray segment to its hashed server, which is expected to reject it.
         if !self.oracle.reports.is_empty() && verdict == drop(DropReason::NoConnection) {
             before.clear();
         }
         // A BPF test run supports neither offloads nor stale frames.
         if offload == Offload::default() && verdict != drop(DropReason::Stale) {
             let mut after = self.oracle.run(&mut self.forwarder, iface, bytes, self.now);
-            // Skip the comparison, because the home maps do not apply to a frame that predates
+            // Skip the comparison, because the hashing maps do not apply to a frame that predates
             // them.
             if !self.oracle.reports.is_empty() {
                 after.clear();

@@ -12,7 +12,7 @@ use dataplane_bpf::Kernel;
 use dataplane_wire::ipv4;
 use model::Instant;
 
-use crate::{ClusterAddresses, FastPath, FlowKey, Forwarder, HomeMaps, IfaceId, Report};
+use crate::{ClusterAddresses, FastPath, FlowKey, Forwarder, HashingMaps, IfaceId, Report};
 
 /// A pool of loaded BPF programs, because loading is slow. `None` if BPF is unavailable.
 static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {
@@ -21,7 +21,7 @@ static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {
 });
 
 fn load() -> std::io::Result<Kernel> {
-    Kernel::load_with_homes(1024, FastPath::COUNTERS_MAX, &HomeMaps::SIZES)
+    Kernel::load_with_hashing(1024, FastPath::COUNTERS_MAX, &HashingMaps::SIZES)
 }
 
 #[derive(Default)]
@@ -32,7 +32,7 @@ pub(super) struct KernelOracle {
     offsets: BTreeSet<u32>,
     addresses: Option<ClusterAddresses>,
     punts: BTreeSet<u32>,
-    /// The reports of the last run: one for each frame that went to its home.
+    /// The reports of the last run: one for each frame that went to its hashed server.
     pub(super) reports: Vec<Report>,
 }
 
@@ -94,10 +94,10 @@ impl KernelOracle {
             kernel.set_punt(bit, is_set);
             self.punts.insert(bit);
         }
-        let has_homes = update_homes(kernel, forwarder, now);
+        let has_hashing = update_hashing(kernel, forwarder, now);
         kernel.set_clients(&forwarder.take_clients());
         self.reports.clear();
-        if (self.rules.is_empty() && !has_homes) || !can_rehearse(frame) {
+        if (self.rules.is_empty() && !has_hashing) || !can_rehearse(frame) {
             return Vec::new();
         }
         kernel.set_generation(forwarder.fast_path().generation());
@@ -125,16 +125,16 @@ fn deadline(forwarder: &Forwarder, now: Instant) -> u64 {
     lease.map_or(1, |()| u64::MAX)
 }
 
-/// Updates the home maps without waiting for their next scheduled review. Returns whether any maps
-/// exist.
-fn update_homes(kernel: &Kernel, forwarder: &mut Forwarder, now: Instant) -> bool {
-    let is_stale = forwarder.next_review().is_some() && forwarder.review_home_maps(now);
+/// Updates the hashing maps without waiting for their next scheduled review. Returns whether any
+/// maps exist.
+fn update_hashing(kernel: &Kernel, forwarder: &mut Forwarder, now: Instant) -> bool {
+    let is_stale = forwarder.next_review().is_some() && forwarder.review_hashing_maps(now);
     if is_stale || forwarder.offloader.templates.is_empty() {
-        kernel.withdraw_homes();
+        kernel.withdraw_hashing_maps();
     }
-    if is_stale && let Some(maps) = forwarder.build_home_maps(now) {
+    if is_stale && let Some(maps) = forwarder.build_hashing_maps(now) {
         kernel
-            .publish_homes(&maps.services, &maps.slots, &maps.templates, &maps.sources)
+            .publish_hashing_maps(&maps.services, &maps.slots, &maps.templates, &maps.sources)
             .unwrap();
     }
     !forwarder.offloader.templates.is_empty()
@@ -167,7 +167,7 @@ impl Drop for KernelOracle {
             for bit in &self.punts {
                 kernel.set_punt(*bit, false);
             }
-            kernel.withdraw_homes();
+            kernel.withdraw_hashing_maps();
             kernel.read_reports(|_| ());
             kernel.take_unreported();
             spare.lock().unwrap().push(kernel);

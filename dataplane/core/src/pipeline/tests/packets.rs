@@ -118,29 +118,29 @@ fn no_scheduler_moves_a_connection_when_servers_come_and_go() {
         table.servers[2].method = ForwardingMethod::Tunnel;
         table.services[1].scheduler = scheduler;
         let shares = [[1, 1, 1], [0, 1, 1], [5, 0, 0], [1, 1, 1]];
-        let mut homes = Vec::new();
+        let mut servers = Vec::new();
         for (step, weights) in (0..).zip(shares) {
             let share = (0..).map(ServerId).zip(weights);
             table.services[1].share = share.filter(|&(_, weight)| weight > 0).collect();
             rig.install(table.clone());
             for port in step * 10..step * 10 + 8 {
-                homes.push((port, send(&mut rig, port, SYN)));
+                servers.push((port, send(&mut rig, port, SYN)));
             }
-            for &(port, home) in &homes {
+            for &(port, hashed_server) in &servers {
                 assert_eq!(
                     send(&mut rig, port, ACK),
-                    home,
+                    hashed_server,
                     "{scheduler:?}, port {port}"
                 );
             }
         }
         let on = |server| {
-            homes
+            servers
                 .iter()
-                .filter(|(_, home)| *home == Some(server))
+                .filter(|(_, hashed_server)| *hashed_server == Some(server))
                 .count()
         };
-        assert!(on(ServerId(0)) >= 8, "{scheduler:?}: {homes:?}");
+        assert!(on(ServerId(0)) >= 8, "{scheduler:?}: {servers:?}");
     }
 }
 

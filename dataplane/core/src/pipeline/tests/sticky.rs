@@ -386,7 +386,7 @@ fn a_syn_flood_leaves_room_for_sticky_clients() {
     let mut table = compiled(CONFIG, 2).1;
     table.connections_max = 100;
     rig.install(table);
-    let home = open(&mut rig, CLIENT, 1);
+    let hashed_server = open(&mut rig, CLIENT, 1);
     close(&mut rig, CLIENT, 1);
     rig.out.opened.clear();
     let forged = (0..400).map(|network| Ipv4Addr::from_bits(0xc612_0001 + (network << 8)));
@@ -401,7 +401,7 @@ fn a_syn_flood_leaves_room_for_sticky_clients() {
         rig.commit(&expired);
         assert!(sticky_clients(&rig) < 100);
     }
-    assert_eq!(open(&mut rig, CLIENT, 2), home);
+    assert_eq!(open(&mut rig, CLIENT, 2), hashed_server);
 }
 
 #[test]

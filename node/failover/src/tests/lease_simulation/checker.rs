@@ -38,8 +38,8 @@ pub(crate) enum Violation {
     OldToken(IpAddr),
     #[error("P3: ATM {0} is active in epoch {1} before its engine has the start of that epoch")]
     OldTable(NodeId, Epoch),
-    #[error("P3: ATM {0} forwards a shared address without the known version of the homes")]
-    OldHomes(NodeId),
+    #[error("P3: ATM {0} forwards a shared address without the known version of the hash table")]
+    OldHashing(NodeId),
     #[error("P4: entry {0} or its response differs between two ATMs")]
     Diverged(usize),
     #[error("ATM {0} has lost its lease without a fault of its own")]
@@ -218,7 +218,7 @@ impl Checker {
             } else if matches!(role, AddressRole::Ecmp { .. })
                 && version < Some(self.truth.leases().known_version())
             {
-                return Err(Violation::OldHomes(node_id(me)));
+                return Err(Violation::OldHashing(node_id(me)));
             }
         }
         Ok(())

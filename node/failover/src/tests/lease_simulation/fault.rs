@@ -60,7 +60,7 @@ pub(crate) enum Planted {
     NoWaitAfterNewVoters,
     /// An ATM acknowledges a move before its engine has applied it.
     NoMoveBarrier,
-    /// An ATM reports a version of the homes before its engine has it.
+    /// An ATM reports a version of the hash table before its engine has it.
     NoVersionBarrier,
     /// The active ATM keeps using grants while it ends the node leases.
     NoStopBeforeEnd,

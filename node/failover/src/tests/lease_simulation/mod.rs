@@ -254,7 +254,7 @@ fn assert_detected(planted: Planted, scenario: Scenario) {
                 !scenario.has_node_leases && planted != Planted::NoCatchUpBarrier,
             TwoAddressOwners(..) | TwoOwners(..) | ClosedLease(..) => scenario.has_node_leases,
             OldTable(..) => planted == Planted::NoCatchUpBarrier,
-            OldHomes(_) => matches!(planted, Planted::NoVersionBarrier | Planted::KeepsOldRoles),
+            OldHashing(_) => matches!(planted, Planted::NoVersionBarrier | Planted::KeepsOldRoles),
             Harm(_) => scenario.pace == Lasting,
             Diverged(_) => planted == Planted::AcknowledgesUnstored,
             OldToken(_) | ActiveWitness | Interrupted(_) | NotRecovered => false,

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the first record for a key wins. An ATM is removed from a record's users only at its
 //! own request, or after its lease has been closed. A record is created only if the proposer had
-//! seen the service's current homes.
+//! seen the service's current hash table.
 
 use conf::Protocol;
 
@@ -13,7 +13,7 @@ use crate::ids::ServerId;
 use crate::planted::{self, Bug};
 use crate::state::records::RecordEditor;
 
-/// The lease that proposed a batch, and the latest version of the homes that its ATM had seen.
+/// The lease that proposed a batch, and the latest version of the hash table that its ATM had seen.
 #[derive(Clone, Copy)]
 pub(crate) struct Proposer {
     pub(crate) slot: u8,
@@ -86,8 +86,8 @@ impl RecordEditor<'_> {
             }
         }
         let is_newer = |version: u32| version.wrapping_sub(proposer.seen).cast_signed() > 0;
-        let homes = self.homes.services.get(&key.service);
-        if homes.is_some_and(|it| is_newer(it.version)) && !planted::is(Bug::ProposalUnfenced) {
+        let hashing = self.hashing.services.get(&key.service);
+        if hashing.is_some_and(|it| is_newer(it.version)) && !planted::is(Bug::ProposalUnfenced) {
             return Outcome::Retry;
         }
         let Some(server) = proposal.server() else {

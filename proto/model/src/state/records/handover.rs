@@ -58,17 +58,17 @@ impl State {
                 records.extend(editor.update(key, update));
             }
         }
-        let homes = &mut self.homes;
+        let hashing = &mut self.hashing;
         finished.retain(|id| {
-            homes
+            hashing
                 .services
                 .get(id)
                 .is_some_and(|it| !it.has_live_orphans())
         });
-        homes.add_orphans(|id, _| services.contains(&id) && !recorded.contains(&id));
+        hashing.add_orphans(|id, _| services.contains(&id) && !recorded.contains(&id));
         for id in finished.intersection(services) {
-            if let Some(homes) = homes.services.get_mut(id) {
-                homes.are_orphans_finished = homes.has_orphans;
+            if let Some(hashing) = hashing.services.get_mut(id) {
+                hashing.are_orphans_finished = hashing.has_orphans;
             }
         }
         Response::HandedOver(records)

@@ -13,8 +13,8 @@ use crate::connections::sticky::{StickyKey, StickyTable};
 use crate::connections::{Binding, ConnectionChange, ConnectionKey, ConnectionTable};
 use crate::ha::node_leases::LeaseTable;
 use crate::ha::ownership::AddressRole;
+use crate::hashing::HashingTable;
 use crate::health::Availability;
-use crate::homes::HomeTable;
 use crate::ids::{Epoch, ServerId};
 use crate::level::Level;
 use crate::state::State;
@@ -28,8 +28,8 @@ pub(crate) struct Records {
     /// stored in snapshots.
     pub(crate) source_ports: SourcePorts,
     pub(crate) sticky: StickyTable,
-    /// See [`State::client_homes`].
-    pub(crate) client_homes: StickyTable,
+    /// See [`State::client_servers`].
+    pub(crate) client_servers: StickyTable,
 }
 
 /// Edits the records, validating each change against the other tables.
@@ -37,7 +37,7 @@ pub(crate) struct RecordEditor<'a> {
     pub(crate) records: &'a mut Records,
     pub(crate) catalog: &'a Catalog,
     pub(crate) leases: &'a LeaseTable,
-    pub(crate) homes: &'a HomeTable,
+    pub(crate) hashing: &'a HashingTable,
     pub(crate) availability: Availability<'a>,
     /// See [`State::records_max`].
     pub(crate) records_max: usize,
@@ -71,7 +71,7 @@ impl State {
             records: &mut self.records,
             catalog: &self.catalog,
             leases: &self.leases,
-            homes: &self.homes,
+            hashing: &self.hashing,
             availability: self.health.availability(&self.catalog),
         }
     }
@@ -135,7 +135,7 @@ impl RecordEditor<'_> {
                     }
                     accepted.push(change);
                     if let Some(client) = self.catalog.sticky_rules.key(key.service, key.client)
-                        && !self.homes.has_client_homes(key.service)
+                        && !self.hashing.has_client_servers(key.service)
                         && !self.bind_client(client, binding.server, has_shares)
                     {
                         accepted.push(ConnectionChange::Unstick(client));
@@ -164,11 +164,14 @@ impl RecordEditor<'_> {
                         },
                     );
                 }
-                ConnectionChange::ClientHome(client, Some(home)) => {
-                    accepted.extend(self.add_client_home(client, home).then_some(change));
+                ConnectionChange::ClientServer(client, Some(hashed_server)) => {
+                    accepted.extend(
+                        self.add_client_server(client, hashed_server)
+                            .then_some(change),
+                    );
                 }
-                ConnectionChange::ClientHome(client, None) => {
-                    self.records.client_homes.remove(&client);
+                ConnectionChange::ClientServer(client, None) => {
+                    self.records.client_servers.remove(&client);
                     accepted.push(change);
                 }
             }
@@ -212,15 +215,15 @@ impl RecordEditor<'_> {
         Some(ConnectionChange::Update(key, update))
     }
 
-    /// Returns false if the table is full, or if the client has a home. That home stays, because
-    /// connections may rely on it.
-    fn add_client_home(&mut self, client: StickyKey, home: ServerId) -> bool {
-        let table = &mut self.records.client_homes;
-        let is_added = self.homes.has_client_homes(client.service)
+    /// Returns false if the table is full, or if the client has a stored server. That server stays,
+    /// because connections may rely on it.
+    fn add_client_server(&mut self, client: StickyKey, hashed_server: ServerId) -> bool {
+        let table = &mut self.records.client_servers;
+        let is_added = self.hashing.has_client_servers(client.service)
             && table.get(&client).is_none()
             && table.len() < self.catalog.connections_max();
         if is_added {
-            table.set(client, home);
+            table.set(client, hashed_server);
         }
         is_added
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use store::command::Change;
 use store::set_admin_state::Action as AdminStateForm;
 
-use super::homes::{service_id, settled, settled_from, watched, watched_from};
+use super::hashing::{service_id, settled, settled_from, watched, watched_from};
 use super::node_leases::{addresses, addresses_from, lease_change, lease_change_from};
 use super::{MalformedRecord, Named, Stored, nanos, narrow, required};
 use crate::Prefix;
@@ -80,9 +80,9 @@ impl Stored for Control {
                 since: since.0,
                 handover: Some(handover.to_form()),
             }),
-            Self::WatchHomes { epoch, homes } => Change::WatchHomes(store::WatchHomes {
+            Self::WatchServers { epoch, servers } => Change::WatchHomes(store::WatchHomes {
                 epoch: epoch.0,
-                homes: homes.into_iter().map(watched).collect(),
+                homes: servers.into_iter().map(watched).collect(),
             }),
             Self::Settle { epoch, services } => Change::Settle(store::Settle {
                 epoch: epoch.0,
@@ -104,10 +104,12 @@ impl Stored for Control {
                 to: to.0,
                 is_ecmp,
             }),
-            Self::HomesRecorded { epoch, version } => Change::HomesRecorded(store::HomesRecorded {
-                epoch: epoch.0,
-                version,
-            }),
+            Self::HashingRecorded { epoch, version } => {
+                Change::HomesRecorded(store::HomesRecorded {
+                    epoch: epoch.0,
+                    version,
+                })
+            }
             Self::Register { node, member } => Change::Register(store::Register {
                 node: node.0,
                 member: Some(member.to_form()),
@@ -234,10 +236,10 @@ impl Stored for Control {
                 handover: required::<Handover>(form.handover, "handover")?,
             },
             Change::WatchHomes(watch) => {
-                let homes = watch.homes.into_iter().map(watched_from);
-                Self::WatchHomes {
+                let servers = watch.homes.into_iter().map(watched_from);
+                Self::WatchServers {
                     epoch: Epoch(watch.epoch),
-                    homes: homes.collect::<Result<_, _>>()?,
+                    servers: servers.collect::<Result<_, _>>()?,
                 }
             }
             Change::Settle(settle) => {
@@ -264,7 +266,7 @@ impl Stored for Control {
                 to: Epoch(form.to),
                 is_ecmp: form.is_ecmp,
             },
-            Change::HomesRecorded(known) => Self::HomesRecorded {
+            Change::HomesRecorded(known) => Self::HashingRecorded {
                 epoch: Epoch(known.epoch),
                 version: known.version,
             },

@@ -4,7 +4,7 @@
 mod command;
 mod config;
 mod floating;
-mod homes;
+mod hashing;
 mod node_leases;
 mod parts;
 mod state;

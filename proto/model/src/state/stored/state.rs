@@ -11,7 +11,7 @@ use store::r#override::Mode as ModeForm;
 use super::command::{
     block_from, revoked_from, stored_block, stored_revoked, stored_token, token_from,
 };
-use super::homes::{current_homes, current_homes_from, homes, homes_from};
+use super::hashing::{current_set, current_set_from, hashing, hashing_from};
 use super::parts::{parts, parts_from};
 use super::{
     MalformedRecord, Named, Stored, address, forms, from_forms, nanos, narrow, port_ranges, ports,
@@ -24,11 +24,11 @@ use crate::config::offers::Offers;
 use crate::config::parts::Parts;
 use crate::ha::node_leases::LeaseTable;
 use crate::ha::roster::Roster;
+use crate::hashing::HashingTable;
 use crate::health::{
     Begun, CheckTarget, ClusterEvent, Events, Health, Mode, Outage, Override, OverrideKey,
     RoleEntry, ScriptRun,
 };
-use crate::homes::HomeTable;
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::lease::LeaderEpoch;
 use crate::level::Level;
@@ -83,9 +83,9 @@ impl Stored for State {
                 .collect(),
             servers: self.catalog.servers.iter().map(server).collect(),
             services: self.catalog.services.iter().map(service).collect(),
-            homes: homes(&self.homes.services),
+            homes: hashing(&self.hashing.services),
             amendments: self.catalog.amendments,
-            homes_version: self.homes.last_version,
+            homes_version: self.hashing.last_version,
             down: down.iter().map(Stored::to_form).collect(),
             pending: pending.iter().map(Stored::to_form).collect(),
             outages: outages.iter().map(outage).collect(),
@@ -158,8 +158,8 @@ impl Stored for State {
                 leader_epoch: form.leader_epoch.map(LeaderEpoch::from_form).transpose()?,
                 ..LeaseTable::from_form(form.node_leases.unwrap_or_default())?
             },
-            homes: HomeTable {
-                services: homes_from(form.homes)?,
+            hashing: HashingTable {
+                services: hashing_from(form.homes)?,
                 last_version: form.homes_version,
             },
             health: Health {
@@ -186,14 +186,14 @@ impl Stored for Merge {
     type Form = store::Merge;
 
     fn to_form(&self) -> store::Merge {
-        let sets = self.homes.iter();
+        let sets = self.hashing.iter();
         store::Merge {
             epoch: self.epoch.0,
             version: self.version.0,
             servers: self.servers.iter().map(server).collect(),
             services: self.services.iter().map(service).collect(),
-            homes: sets.map(|(id, set)| current_homes(*id, set)).collect(),
-            homes_version: self.homes_version,
+            homes: sets.map(|(id, set)| current_set(*id, set)).collect(),
+            homes_version: self.hashing_version,
             judged: forms(&self.judged),
             outages: self.outages.iter().map(outage).collect(),
             roles: self.roles.iter().map(role).collect(),
@@ -215,8 +215,8 @@ impl Stored for Merge {
             version: ConfigNumber(form.version),
             servers: all(form.servers, server_from)?,
             services: all(form.services, service_from)?,
-            homes: all(form.homes, current_homes_from)?,
-            homes_version: form.homes_version,
+            hashing: all(form.homes, current_set_from)?,
+            hashing_version: form.homes_version,
             judged: from_forms(form.judged)?,
             outages: all(form.outages, outage_from)?,
             roles: all(form.roles, role_from)?,

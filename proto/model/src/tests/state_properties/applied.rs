@@ -56,7 +56,7 @@ proptest! {
             clients_stick(&before, &state, &response)?;
             ownerships_only_grow(&before, &state, &command, &response)?;
             numbers_keep_their_meaning(&before, &state)?;
-            homes_move_only_when_settled(&before, &state, &command, &response)?;
+            sets_change_only_when_settled(&before, &state, &command, &response)?;
             marks_last_while_there_are_orphans(&before, &state, &command, &response)?;
             next_sets_follow_the_shares(&before, &state)?;
             health_is_of_the_server(&before, &state, &command)?;
@@ -128,14 +128,14 @@ fn numbers_keep_their_meaning(before: &State, after: &State) -> Checked {
 
 /// Checks that only a matching `Settle` changes a current set or clears its orphans, and that only
 /// an epoch that ends uncleanly adds orphans (ADR-0032).
-fn homes_move_only_when_settled(
+fn sets_change_only_when_settled(
     before: &State,
     after: &State,
     command: &Command,
     response: &Response,
 ) -> Checked {
     let was_open = before.leader_epoch().is_some_and(|it| !it.ended);
-    for (id, old) in &before.homes.services {
+    for (id, old) in &before.hashing.services {
         let mut expected = (old.current.clone(), old.has_orphans);
         match (command, response) {
             (Command::Control(Control::Settle { services, .. }), Response::Changed(_))
@@ -149,9 +149,9 @@ fn homes_move_only_when_settled(
             (_, Response::EpochBegun { .. }) => expected.1 |= was_open,
             (_, _) => {}
         }
-        let new = after.homes(*id).cloned().unwrap_or_default();
+        let new = after.hashing(*id).cloned().unwrap_or_default();
         prop_assert_eq!((new.current, new.has_orphans), expected);
-        if after.homes(*id).is_some() {
+        if after.hashing(*id).is_some() {
             let (was, is) = (&before.services()[id], &after.services()[id]);
             let lost = was.former_ports.without(&is.ports.with(&is.former_ports));
             prop_assert!(lost.is_empty(), "service {} lost the ports {}", id, lost);
@@ -168,8 +168,8 @@ fn marks_last_while_there_are_orphans(
     command: &Command,
     response: &Response,
 ) -> Checked {
-    for (id, new) in &after.homes.services {
-        let old = before.homes(*id).cloned().unwrap_or_default();
+    for (id, new) in &after.hashing.services {
+        let old = before.hashing(*id).cloned().unwrap_or_default();
         let expected = match (command, response) {
             (Command::Control(Control::MarkHashed { services, .. }), Response::Changed(_)) => {
                 prop_assert_eq!(new.version, old.version);
@@ -186,29 +186,35 @@ fn marks_last_while_there_are_orphans(
 /// Checks that each `next` set matches the service's `share`, and gets a new version on change.
 fn next_sets_follow_the_shares(before: &State, after: &State) -> Checked {
     for (id, entry) in after.services() {
-        let homes = after.homes(*id).cloned().unwrap_or_default();
+        let hashing = after.hashing(*id).cloned().unwrap_or_default();
         let mut share = after.share(*id);
         share.retain(|(_, weight)| *weight > 0);
         share.sort_unstable();
-        let is_home = |server: &ServerId| after.servers()[server].source.is_none();
-        let has_home = share.iter().any(|(server, _)| is_home(server));
-        if !has_home
+        let is_hashable = |server: &ServerId| after.servers()[server].source.is_none();
+        let has_hashed_server = share.iter().any(|(server, _)| is_hashable(server));
+        if !has_hashed_server
             || entry.is_outbound()
             || (mask(after, *id).is_some()
                 && (after.level() == crate::level::Level::FIRST || entry.protocol == Protocol::Udp))
         {
             share.clear();
         }
-        let next: Vec<_> = homes.next.iter().map(|it| (it.server, it.weight)).collect();
+        let next: Vec<_> = hashing
+            .next
+            .iter()
+            .map(|it| (it.server, it.weight))
+            .collect();
         prop_assert_eq!(next, share);
         prop_assert!(
-            homes
+            hashing
                 .next
                 .iter()
-                .all(|it| it.is_home == is_home(&it.server))
+                .all(|it| it.is_hashable == is_hashable(&it.server))
         );
-        if after.homes(*id).is_some() && before.homes(*id).is_none_or(|it| it.next != homes.next) {
-            prop_assert!(homes.version > before.homes.last_version);
+        if after.hashing(*id).is_some()
+            && before.hashing(*id).is_none_or(|it| it.next != hashing.next)
+        {
+            prop_assert!(hashing.version > before.hashing.last_version);
         }
     }
     Ok(())
@@ -304,25 +310,26 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
     let limit = after.catalog().connections_max();
     prop_assert!(len <= limit.max(before.connections().len()));
     prop_assert_eq!(after.connections().iter().count(), len);
-    let homes = || {
-        let services = after.homes.services.values();
-        services.flat_map(|homes| &homes.current)
+    let hashing = || {
+        let services = after.hashing.services.values();
+        services.flat_map(|hashing| &hashing.current)
     };
     if !matches!(response, Response::Applied(_)) {
-        // An entry may disappear only if it is unconfigured and `Settle` removed it from the homes.
+        // An entry may disappear only if it is unconfigured and `Settle` removed it from the hash
+        // table.
         let (mut servers, mut services) = (before.servers().clone(), before.services().clone());
         let (used_services, used_servers): (BTreeSet<_>, BTreeSet<_>) =
             after.usage().in_use().unzip();
-        for (id, old) in &before.homes.services {
-            if after.homes(*id).is_none() && !used_services.contains(id) {
+        for (id, old) in &before.hashing.services {
+            if after.hashing(*id).is_none() && !used_services.contains(id) {
                 services.retain(|known, entry| known != id || entry.configured);
             }
-            for home in old
+            for hashed_server in old
                 .current
                 .iter()
                 .filter(|it| !used_servers.contains(&it.server))
             {
-                servers.retain(|known, entry| *known != home.server || entry.configured);
+                servers.retain(|known, entry| *known != hashed_server.server || entry.configured);
             }
         }
         prop_assert_eq!((&servers, &services), (after.servers(), after.services()));
@@ -334,7 +341,9 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
             .iter()
             .any(|(_, binding)| binding.server == *id);
         prop_assert!(
-            entry.configured || is_used || homes().any(|home| home.server == *id),
+            entry.configured
+                || is_used
+                || hashing().any(|hashed_server| hashed_server.server == *id),
             "server {} is kept for nothing",
             id
         );
@@ -345,7 +354,7 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
             .iter()
             .any(|(key, _)| key.service == *id);
         prop_assert!(
-            entry.configured || is_used || after.homes(*id).is_some(),
+            entry.configured || is_used || after.hashing(*id).is_some(),
             "service {} is kept for nothing",
             id
         );
@@ -404,13 +413,13 @@ fn clients_stick(before: &State, after: &State, response: &Response) -> Checked 
             match change {
                 ConnectionChange::Open(key, binding) => {
                     if let Some(client) = after.sticky_rules().key(key.service, key.client)
-                        && !after.homes.has_client_homes(key.service)
+                        && !after.hashing.has_client_servers(key.service)
                     {
                         expected.insert(client, binding.server);
                     }
                 }
                 ConnectionChange::Stick(..)
-                | ConnectionChange::ClientHome(..)
+                | ConnectionChange::ClientServer(..)
                 | ConnectionChange::Ecmp(..) => {
                     unreachable!("histories have no merge")
                 }

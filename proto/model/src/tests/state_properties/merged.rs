@@ -103,8 +103,8 @@ proptest! {
         prop_assert_eq!(group.connections(), own.connections());
         prop_assert_eq!(group.source_ports(), own.source_ports());
         prop_assert_eq!(group.sticky(), own.sticky());
-        for (id, homes) in &own.homes.services {
-            prop_assert_eq!(group.homes(*id).map(|it| &it.current), Some(&homes.current));
+        for (id, hashing) in &own.hashing.services {
+            prop_assert_eq!(group.hashing(*id).map(|it| &it.current), Some(&hashing.current));
         }
         prop_assert_eq!(&group.health.down, &own.health.down);
         prop_assert_eq!(&group.health.outages, &own.health.outages);
@@ -141,9 +141,9 @@ proptest! {
         prop_assert_eq!(group.violations(), []);
         prop_assert_eq!(group.versions(), &versions);
         prop_assert_eq!(&State::decode(&group.encode()).unwrap(), &group);
-        prop_assert!(described_homes(&group).is_superset(&described_homes(fork.state())));
-        for homes in group.homes.services.values() {
-            prop_assert!(homes.has_orphans && homes.version > fork.state().homes.last_version);
+        prop_assert!(described_sets(&group).is_superset(&described_sets(fork.state())));
+        for hashing in group.hashing.services.values() {
+            prop_assert!(hashing.has_orphans && hashing.version > fork.state().hashing.last_version);
         }
         if refused == 0 {
             prop_assert_eq!(described(&group), described(fork.state()));
@@ -399,11 +399,16 @@ fn commit(group: &mut State, records: &[ConnectionChange]) -> usize {
 }
 
 /// Describes the current server sets without IDs.
-fn described_homes(state: &State) -> BTreeSet<String> {
-    let sets = state.homes.services.iter().map(|(id, homes)| {
-        let servers = homes.current.iter().map(|home| {
-            let server = &state.servers()[&home.server];
-            (&server.name, server.address, server.method, home.weight)
+fn described_sets(state: &State) -> BTreeSet<String> {
+    let sets = state.hashing.services.iter().map(|(id, hashing)| {
+        let servers = hashing.current.iter().map(|hashed_server| {
+            let server = &state.servers()[&hashed_server.server];
+            (
+                &server.name,
+                server.address,
+                server.method,
+                hashed_server.weight,
+            )
         });
         let service = &state.services()[id];
         let servers: BTreeSet<_> = servers.collect();

@@ -47,7 +47,8 @@ pub(crate) enum Step {
     },
     Settle {
         behind: u64,
-        /// Pairs of a service ID and the amount to subtract from the current version of its homes.
+        /// Pairs of a service ID and the amount to subtract from the current version of its hash
+        /// table.
         services: Vec<(u16, u32)>,
     },
     MarkHashed {
@@ -253,7 +254,7 @@ impl Step {
             Self::Settle { behind, services } => {
                 let services = services.iter().map(|(id, older)| {
                     let id = VirtualServiceId(*id);
-                    let version = state.homes(id).map_or(0, |homes| homes.version);
+                    let version = state.hashing(id).map_or(0, |hashing| hashing.version);
                     (id, version.saturating_sub(*older))
                 });
                 Control::Settle {

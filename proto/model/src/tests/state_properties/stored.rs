@@ -93,7 +93,8 @@ fn a_batch_that_is_too_long_is_refused() {
         vip_port: 80,
     });
     let batch = |len| Command::connections(Epoch(1), vec![record; len]).encode(Level::FIRST);
-    // The level, the kind, the epoch, the batch number and the version of the homes come first.
+    // The level, the kind, the epoch, the batch number and the version of the hash table come
+    // first.
     assert_eq!(batch(1).len(), 22 + CHANGE_LEN);
     assert!(Command::decode(&batch(BATCH_CHANGES_MAX)).is_ok());
     assert!(Command::decode(&batch(BATCH_CHANGES_MAX + 1)).is_err());

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Returns the ports whose home is the first server, and the third one after the change.
+/// Returns the ports that hash to the first server, and to the third one after the change.
 fn moving_ports() -> Vec<u16> {
     let mut cluster = Cluster::after_crash("auto");
     cluster.replace_server();
@@ -36,7 +36,7 @@ impl Cluster {
 }
 
 #[test]
-fn without_a_crash_the_homes_settle_at_once() {
+fn without_a_crash_the_hash_table_settles_at_once() {
     let ports = moving_ports();
     let mut cluster = Cluster::new("auto");
     assert_eq!(cluster.connect(1, ports[0]), 0);
@@ -177,8 +177,8 @@ fn a_change_waits_while_its_records_do_not_fit() {
     }
     cluster.set_limit([0, 1, 1], 4);
     cluster.wait(5 * SECOND);
-    let version = cluster.state.homes_version();
-    assert!(!cluster.state.leases().are_homes_recorded(version));
+    let version = cluster.state.hashing_version();
+    assert!(!cluster.state.leases().is_hashing_recorded(version));
     for port in old {
         assert_eq!(cluster.at_once(1, &segment(*port, ACK)), 0);
     }
@@ -190,7 +190,7 @@ fn a_change_waits_while_its_records_do_not_fit() {
 }
 
 #[test]
-fn a_returning_server_has_its_slow_start_even_if_it_is_still_a_home() {
+fn a_returning_server_has_its_slow_start_even_if_it_is_still_a_hashed_server() {
     for mut cluster in [Cluster::new, Cluster::after_crash].map(|it| it("auto slow-start=30m")) {
         cluster.wait(31 * MINUTE);
         cluster.set_weights([0, 1, 0]);

@@ -276,7 +276,7 @@ fn each_planted_bug_is_found() {
     use model::planted::{Bug, on_this_thread};
 
     for bug in [
-        Bug::WatchedGoesHome,
+        Bug::WatchedIsHashed,
         Bug::LastRecordWins,
         Bug::AnyUserCloses,
         Bug::ProposalUnfenced,

@@ -102,7 +102,7 @@ impl Cluster {
             cluster.set_health(server, true);
         }
         let versions = cluster.state.services().keys();
-        let versions = versions.filter_map(|id| Some((*id, cluster.state.homes(*id)?.version)));
+        let versions = versions.filter_map(|id| Some((*id, cluster.state.hashing(*id)?.version)));
         let services = versions.collect();
         cluster.control(Control::Settle {
             epoch: OWNERSHIP,
@@ -240,7 +240,7 @@ impl Cluster {
             self.change_lease(LeaseChange::Reached { lease, last_epoch });
         }
         if let Some(version) = reports.iter().map(|it| it.2).min().flatten() {
-            self.control(Control::HomesRecorded {
+            self.control(Control::HashingRecorded {
                 epoch: OWNERSHIP,
                 version,
             });
@@ -354,8 +354,8 @@ impl Cluster {
         self.run();
     }
 
-    /// Returns a cluster that may have orphans, so that its homes do not settle for two hours. An
-    /// ATM has crashed long enough ago that no SYN can be the copy of an orphan's.
+    /// Returns a cluster that may have orphans, so that its hash table does not settle for two
+    /// hours. An ATM has crashed long enough ago that no SYN can be the copy of an orphan's.
     fn after_crash(scheduler: &'static str) -> Self {
         let mut cluster = Self::new(scheduler);
         cluster.restart(2);
@@ -383,22 +383,26 @@ impl Cluster {
         Some(self.state.connections().record(&self.key(port))?.1)
     }
 
-    /// Returns the client ports that have the given `current` and `next` homes on the first ATM.
+    /// Returns the client ports that have the given `current` and `next` hashed servers on the
+    /// first ATM.
     fn ports(&self, current: usize, next: usize) -> Vec<u16> {
         let table = &self.atms[0].rig.forwarder.pipeline.routing.table;
-        let homes = &table.service_of(self.key(0).service).unwrap().homes;
-        let is = |home: Option<ServerId>, server: usize| {
-            home.is_some_and(|id| table.server(id).unwrap().address == SERVERS[server])
+        let hashing = &table.service_of(self.key(0).service).unwrap().hashing;
+        let is = |hashed_server: Option<ServerId>, server: usize| {
+            hashed_server.is_some_and(|id| table.server(id).unwrap().address == SERVERS[server])
         };
         let fits = |port: &u16| {
             let flow = crate::conntrack::Flow::from_key(&self.key(*port));
-            is(homes.current(flow), current) && is(homes.next(flow), next)
+            is(hashing.current(flow), current) && is(hashing.next(flow), next)
         };
         (1..200).filter(fits).collect()
     }
 
     fn is_settled(&self) -> bool {
-        self.state.homes(self.key(0).service).unwrap().is_settled()
+        self.state
+            .hashing(self.key(0).service)
+            .unwrap()
+            .is_settled()
     }
 }
 
@@ -462,9 +466,9 @@ impl Atm {
             self.proposed
                 .push_back(Command::Control(Control::Settle { epoch, services }));
         }
-        let homes = take(&mut out.watched);
-        if !homes.is_empty() {
-            let watch = Control::WatchHomes { epoch, homes };
+        let servers = take(&mut out.watched);
+        if !servers.is_empty() {
+            let watch = Control::WatchServers { epoch, servers };
             self.proposed.push_back(Command::Control(watch));
         }
         if !marked.is_empty() {

@@ -3,8 +3,8 @@
 use super::*;
 use crate::DatagramKey;
 
-/// Returns a cluster with orphans after a change of servers, and a port whose home has moved from
-/// the first server to the third.
+/// Returns a cluster with orphans after a change of servers, and a port whose hashed server has
+/// moved from the first server to the third.
 fn changed() -> (Cluster, u16) {
     let mut cluster = Cluster::after_crash("auto");
     cluster.replace_server();
@@ -88,7 +88,7 @@ fn in_a_watched_slot_old_connections_stay_and_new_ones_move() {
     assert_eq!(cluster.after_commit(0, &segment(old, ACK)), 0);
     assert_eq!(cluster.after_commit(0, &segment(new, SYN)), 2);
     assert_eq!(cluster.at_once(0, &segment(new, ACK)), 2);
-    // The second ATM has not applied the record yet, so it proposes the home as the server.
+    // The second ATM has not applied the record yet, so it proposes the hashed server.
     assert_eq!(cluster.after_commit(1, &segment(new, ACK)), 2);
     assert_eq!(cluster.users(new), both(0, 1));
     cluster.run();
@@ -203,7 +203,7 @@ fn a_syn_for_another_server_waits_until_every_atm_has_the_version() {
 }
 
 #[test]
-fn a_syn_whose_copy_may_have_gone_home_meanwhile_is_dropped() {
+fn a_syn_whose_copy_may_have_gone_by_hash_meanwhile_is_dropped() {
     let (_, port) = changed();
     let mut cluster = Cluster::new("auto");
     cluster.set_weights([0, 1, 1]);
@@ -269,7 +269,7 @@ fn a_drop_at_any_atm_postpones_settling() {
 }
 
 #[test]
-fn without_homes_only_the_log_refuses_a_segment() {
+fn without_hashing_only_the_log_refuses_a_segment() {
     let mut cluster = Cluster::new("wrr");
     let server = cluster.after_commit(0, &segment(7, SYN));
     assert_eq!(cluster.after_commit(1, &segment(7, ACK)), server);

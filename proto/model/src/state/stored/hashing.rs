@@ -7,18 +7,18 @@ use crate::command::BATCH_CHANGES_MAX;
 use crate::connections::ConnectionChange;
 use crate::connections::handover::Handover;
 use crate::connections::sticky::ClientMask;
-use crate::homes::{HomeRule, HomeServer, Homes};
+use crate::hashing::{HashRule, HashedServer, Hashing};
 use crate::ids::{ServerId, VirtualServiceId};
 
-impl Stored for HomeServer {
+impl Stored for HashedServer {
     type Form = store::HomeServer;
 
     fn to_form(&self) -> store::HomeServer {
         store::HomeServer {
             server: self.server.0.into(),
             weight: self.weight.into(),
-            is_home: self.is_home,
-            ignores_port: self.rule == HomeRule::Address,
+            is_home: self.is_hashable,
+            ignores_port: self.rule == HashRule::Address,
             client_mask: self.rule.client_mask().map_or(0, |it| it.0.into()),
         }
     }
@@ -27,28 +27,28 @@ impl Stored for HomeServer {
         Ok(Self {
             server: server_id(form.server)?,
             weight: narrow(form.weight, "weight")?,
-            is_home: form.is_home,
+            is_hashable: form.is_home,
             rule: match narrow(form.client_mask, "client_mask")? {
-                0 if form.ignores_port => HomeRule::Address,
-                0 => HomeRule::AddressAndPort,
-                mask => HomeRule::Client(ClientMask(mask)),
+                0 if form.ignores_port => HashRule::Address,
+                0 => HashRule::AddressAndPort,
+                mask => HashRule::Client(ClientMask(mask)),
             },
         })
     }
 }
 
-/// Converts the homes to their stored form. Each pair of `current` and `next` sets is stored only
-/// once, because thousands of services may share it.
-pub(super) fn homes(all: &BTreeMap<VirtualServiceId, Homes>) -> Vec<store::Homes> {
+/// Converts the hashing state to its stored form. Each pair of `current` and `next` sets is stored
+/// only once, because thousands of services may share it.
+pub(super) fn hashing(all: &BTreeMap<VirtualServiceId, Hashing>) -> Vec<store::Homes> {
     let mut first_with = BTreeMap::new();
-    let stored = all.iter().map(|(service, homes)| {
+    let stored = all.iter().map(|(service, hashing)| {
         let first = *first_with
-            .entry((&homes.current, &homes.next))
+            .entry((&hashing.current, &hashing.next))
             .or_insert(service);
         let (current, next, same_sets_as) = match first == service {
             true => (
-                forms(homes.current.as_slice()),
-                forms(homes.next.as_slice()),
+                forms(hashing.current.as_slice()),
+                forms(hashing.next.as_slice()),
                 0,
             ),
             false => (Vec::new(), Vec::new(), first.0.into()),
@@ -58,26 +58,26 @@ pub(super) fn homes(all: &BTreeMap<VirtualServiceId, Homes>) -> Vec<store::Homes
             current,
             next,
             same_sets_as,
-            version: homes.version,
-            has_orphans: homes.has_orphans,
-            orphans_version: homes.orphans_version,
-            are_orphans_finished: homes.are_orphans_finished,
-            watched: homes.watched.iter().map(|it| it.0.into()).collect(),
-            is_hashed: homes.is_hashed,
+            version: hashing.version,
+            has_orphans: hashing.has_orphans,
+            orphans_version: hashing.orphans_version,
+            are_orphans_finished: hashing.are_orphans_finished,
+            watched: hashing.watched.iter().map(|it| it.0.into()).collect(),
+            is_hashed: hashing.is_hashed,
         }
     });
     stored.collect()
 }
 
-pub(super) fn homes_from(
+pub(super) fn hashing_from(
     stored: Vec<store::Homes>,
-) -> Result<BTreeMap<VirtualServiceId, Homes>, MalformedRecord> {
-    let mut all = BTreeMap::<_, Homes>::new();
+) -> Result<BTreeMap<VirtualServiceId, Hashing>, MalformedRecord> {
+    let mut all = BTreeMap::<_, Hashing>::new();
     for form in stored {
         let (current, next) = match form.same_sets_as {
             0 => (
-                from_forms::<HomeServer>(form.current)?.into(),
-                from_forms::<HomeServer>(form.next)?.into(),
+                from_forms::<HashedServer>(form.current)?.into(),
+                from_forms::<HashedServer>(form.next)?.into(),
             ),
             first => {
                 let first = all
@@ -87,7 +87,7 @@ pub(super) fn homes_from(
             }
         };
         let watched = form.watched.into_iter().map(server_id);
-        let homes = Homes {
+        let hashing = Hashing {
             current,
             next,
             version: form.version,
@@ -97,21 +97,21 @@ pub(super) fn homes_from(
             watched: watched.collect::<Result<_, _>>()?,
             is_hashed: form.is_hashed,
         };
-        all.insert(service_id(form.service)?, homes);
+        all.insert(service_id(form.service)?, hashing);
     }
     Ok(all)
 }
 
-pub(super) fn current_homes(service: VirtualServiceId, set: &[HomeServer]) -> store::CurrentHomes {
+pub(super) fn current_set(service: VirtualServiceId, set: &[HashedServer]) -> store::CurrentHomes {
     store::CurrentHomes {
         service: service.0.into(),
         servers: forms(set),
     }
 }
 
-pub(super) fn current_homes_from(
+pub(super) fn current_set_from(
     form: store::CurrentHomes,
-) -> Result<(VirtualServiceId, Vec<HomeServer>), MalformedRecord> {
+) -> Result<(VirtualServiceId, Vec<HashedServer>), MalformedRecord> {
     Ok((service_id(form.service)?, from_forms(form.servers)?))
 }
 

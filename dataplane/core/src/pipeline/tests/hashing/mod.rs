@@ -1,4 +1,4 @@
-//! Tests of connections that go to their home server without waiting for a record (ADR-0032).
+//! Tests of connections that go to their hashed server without waiting for a record (ADR-0032).
 
 mod by_client;
 mod failovers;
@@ -9,7 +9,7 @@ mod orphans;
 mod settling;
 mod unknown;
 
-use model::homes::{HomeServer, Homes};
+use model::hashing::{HashedServer, Hashing};
 
 use super::blind::numbered;
 use super::*;
@@ -27,43 +27,44 @@ const ALL: &[u16] = &[0, 1, 2];
 const FEWER: &[u16] = &[1, 2];
 const TCP_SILENCE: Duration = Duration::from_mins(124);
 
-fn set(servers: &[u16]) -> model::SharedList<HomeServer> {
-    let home = |id: &u16| HomeServer {
+fn set(servers: &[u16]) -> model::SharedList<HashedServer> {
+    let hashed_server = |id: &u16| HashedServer {
         server: ServerId(*id),
         weight: 1,
-        is_home: true,
+        is_hashable: true,
         rule: Default::default(),
     };
-    servers.iter().map(home).collect()
+    servers.iter().map(hashed_server).collect()
 }
 
-fn homes(current: &[u16], next: &[u16], version: u32) -> Homes {
-    Homes {
+fn server_sets(current: &[u16], next: &[u16], version: u32) -> Hashing {
+    Hashing {
         current: set(current),
         next: set(next),
         version,
         is_hashed: true,
-        ..Homes::default()
+        ..Hashing::default()
     }
 }
 
-fn with_orphans(homes: Homes) -> Homes {
-    Homes {
+fn with_orphans(hashing: Hashing) -> Hashing {
+    Hashing {
         has_orphans: true,
-        ..homes
+        ..hashing
     }
 }
 
-/// Returns a table whose two services have these homes, and use the servers of the `next` set.
-fn table_with(scheduler: Scheduler, homes: &Homes) -> ForwardingTable {
+/// Returns a table whose two services have these server sets, and use the servers of the `next`
+/// set.
+fn table_with(scheduler: Scheduler, hashing: &Hashing) -> ForwardingTable {
     let mut table = table();
     let all: model::SharedList<ServerId> = ALL.iter().copied().map(ServerId).collect();
     let streams = VirtualService {
         scheduler,
-        share: homes.next.iter().map(|it| (it.server, 1)).collect(),
+        share: hashing.next.iter().map(|it| (it.server, 1)).collect(),
         offering: all.clone(),
         serving: all,
-        homes: homes.clone(),
+        hashing: hashing.clone(),
         ..table.services[0].clone()
     };
     let datagrams = VirtualService {
@@ -77,7 +78,7 @@ fn table_with(scheduler: Scheduler, homes: &Homes) -> ForwardingTable {
     table
 }
 
-/// Returns the client ports whose homes in `ALL` and in `FEWER` are these two servers.
+/// Returns the client ports whose hashed servers in `ALL` and in `FEWER` are these two servers.
 fn ports(in_all: u16, in_fewer: u16) -> impl Iterator<Item = u16> {
     let mut tables = LookupTables::default();
     tables.set_addresses((0..).map(ServerId).zip(SERVERS.map(|it| (it.into(), None))));
@@ -91,7 +92,7 @@ fn ports(in_all: u16, in_fewer: u16) -> impl Iterator<Item = u16> {
     })
 }
 
-/// Returns the first client port with these homes in `ALL` and in `FEWER`.
+/// Returns the first client port with these hashed servers in `ALL` and in `FEWER`.
 fn port(in_all: u16, in_fewer: u16) -> u16 {
     ports(in_all, in_fewer).next().unwrap()
 }
@@ -119,16 +120,16 @@ impl Rig {
     }
 
     /// Returns an active ATM whose services always schedule by hash.
-    fn hashing(homes: &Homes) -> Self {
-        Self::serving(table_with(Scheduler::Maglev, homes))
+    fn hashing(hashing: &Hashing) -> Self {
+        Self::serving(table_with(Scheduler::Maglev, hashing))
     }
 
     fn take_over(&mut self, epoch: u64) {
         self.lease(epoch, at(u64::MAX / 4_000_000));
     }
 
-    fn change(&mut self, homes: &Homes) {
-        self.install(table_with(Scheduler::Maglev, homes));
+    fn change(&mut self, hashing: &Hashing) {
+        self.install(table_with(Scheduler::Maglev, hashing));
     }
 
     /// Like `sleep`, but the servers stay resolved.
@@ -163,7 +164,7 @@ impl Rig {
     }
 
     /// Opens a connection, asserts that its SYN is not held, and returns its server.
-    fn connect_home(&mut self, port: u16) -> u16 {
+    fn connect_hashed(&mut self, port: u16) -> u16 {
         self.sent();
         self.forward(&segment(port, SYN, 0));
         let server = self.last_server().unwrap();

@@ -1,16 +1,16 @@
-//! The homes of one virtual service (ADR-0032): its two Maglev tables, whether it schedules by
-//! hash, and how long it may have untracked connections.
+//! The hashing state of one virtual service (ADR-0032): its two Maglev tables, whether it schedules
+//! by hash, and how long it may have untracked connections.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use conf::{ForwardingMethod, Ports, Protocol, Scheduler};
 use model::ha::ownership::AddressRole;
-use model::homes::{HomeRule, HomeServer, Homes};
+use model::hashing::{HashRule, HashedServer, Hashing};
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, PerList, SharedList};
 
-use super::client_homes::ClientHomes;
+use super::client_servers::ClientServers;
 use crate::conntrack::{Flow, OVER_MAX, ReverseKey, idle_max};
 use crate::hashing::ConfigMap;
 use crate::limiter::Limiter;
@@ -25,32 +25,33 @@ const QUIET_BURST: u32 = 64;
 /// others. Each turn costs a disk sync on every ATM, and a hash spreads so many well enough.
 const TURN_INTERVAL: Duration = Duration::from_secs(1);
 const TURN_BURST: u32 = 300;
-/// The time that an unknown handshake or UDP flow has to send its next packet, before its old home
-/// stops overruling a change of the servers. It covers three retransmissions of a SYN, after 1, 3
-/// and 7 s (RFC 6298 §2.1, §5.5).
+/// The time that an unknown handshake or UDP flow has to send its next packet, before its old
+/// hashed server stops overruling a change of the servers. It covers three retransmissions of a
+/// SYN, after 1, 3 and 7 s (RFC 6298 §2.1, §5.5).
 pub(crate) const REPEAT_WINDOW: Duration = Duration::from_secs(8);
 
 /// The minimum time between two reports of untracked ECMP connections.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum time for which a home stays watched. An ATM that still avoids it then asks again.
+/// The minimum time for which a hashed server stays watched. An ATM that still avoids it then asks
+/// again.
 const WATCH_MIN: Duration = Duration::from_secs(30);
 
 /// The agreed server sets of a service, and what the active ATM has observed about them.
 #[derive(Debug)]
-pub(crate) struct ServiceHomes {
-    agreed: Homes,
+pub(crate) struct ServiceHashing {
+    agreed: Hashing,
     /// This ATM's role for the service's VIP.
     pub(crate) role: AddressRole,
     /// For an ECMP address, the time at which all ATMs were confirmed to have made their records
-    /// for this version of the homes.
+    /// for this version of the hash table.
     known_since: Option<Instant>,
     /// The last time that the log reported an untracked ECMP connection in this version.
     postponed: Option<Instant>,
     current: Lookup,
     next: Lookup,
-    pub(crate) clients: ClientHomes,
+    pub(crate) clients: ClientServers,
     protocol: Protocol,
-    /// Set for `auto` without `sticky`, which uses its homes only at times.
+    /// Set for `auto` without `sticky`, which uses hashing only at times.
     is_auto: bool,
     /// The hashing scheduler that `auto` switches to.
     by_hash: Picker,
@@ -72,12 +73,13 @@ struct Activity {
     first_packets: Limiter,
     turns: Limiter,
     is_busy: bool,
-    /// Set once the service has scheduled by hash, or sent an untracked first packet to its home.
+    /// Set once the service has scheduled by hash, or sent an untracked first packet to its hashed
+    /// server.
     has_hashed: bool,
     /// The latest time at which another ATM may have forwarded an orphan's packet.
     orphaned: Instant,
     last_untracked: Option<Instant>,
-    /// The last time that a first packet was sent to its home untracked.
+    /// The last time that a first packet was sent to its hashed server untracked.
     last_overflow: Option<Instant>,
     /// The last time that this ATM reported an untracked ECMP connection to the log.
     last_report: Option<Instant>,
@@ -93,8 +95,8 @@ pub(crate) enum Settling {
     Ready(Instant),
 }
 
-impl ServiceHomes {
-    /// Compiles the homes of `service`. `old` holds its homes from the previous table.
+impl ServiceHashing {
+    /// Compiles the hashing state of `service`. `old` holds that state from the previous table.
     pub(super) fn new(
         service: &VirtualService,
         table: &ForwardingTable,
@@ -102,20 +104,20 @@ impl ServiceHomes {
         tables: &mut LookupTables,
         now: Instant,
     ) -> Self {
-        let agreed = service.homes.clone();
+        let agreed = service.hashing.clone();
         let (connection_timeout, role) = (table.connection_timeout, table.role(service.vip));
         let is_known = table.roles.spreading.binary_search(&service.id).is_err();
         let same_version = old.filter(|old| old.agreed.version == agreed.version);
         let known_before = same_version.filter(|old| old.role == role);
         let known_before = known_before.and_then(|old| old.known_since);
-        let mut lookup = |set: &SharedList<HomeServer>| tables.of_homes(set);
+        let mut lookup = |set: &SharedList<HashedServer>| tables.for_hashed_servers(set);
         let (current, next) = (lookup(&agreed.current), lookup(&agreed.next));
         let mut activity = old.map_or_else(|| Activity::new(now), |old| old.activity.clone());
         if same_version.is_none() {
             activity.last_report = None;
         }
         let has_new_orphans =
-            |old: &Homes| !old.has_orphans || old.orphans_version != agreed.orphans_version;
+            |old: &Hashing| !old.has_orphans || old.orphans_version != agreed.orphans_version;
         if old.is_some_and(|old| has_new_orphans(&old.agreed)) {
             activity.orphaned = now;
         }
@@ -123,10 +125,10 @@ impl ServiceHomes {
         activity.has_hashed |=
             agreed.has_orphans && !agreed.is_hashed && old.is_some_and(|old| old.agreed.is_hashed);
         // A change to `is_hashed` does not invalidate a `Settle` that is in flight.
-        let is_same = |old: &Homes| {
+        let is_same = |old: &Hashing| {
             let is_hashed = agreed.is_hashed;
             agreed
-                == Homes {
+                == Hashing {
                     is_hashed,
                     ..old.clone()
                 }
@@ -143,8 +145,8 @@ impl ServiceHomes {
             next,
             protocol: service.protocol,
             is_auto: service.scheduler == Scheduler::Auto
-                && HomeRule::for_set(&agreed.next) == HomeRule::AddressAndPort,
-            clients: ClientHomes::default(),
+                && HashRule::for_set(&agreed.next) == HashRule::AddressAndPort,
+            clients: ClientServers::default(),
             is_hashing: false,
             may_skip_record: false,
             longest_silence: if is_removed {
@@ -168,14 +170,14 @@ impl ServiceHomes {
         tables.keep(&self.next);
     }
 
-    pub(crate) const fn agreed(&self) -> &Homes {
+    pub(crate) const fn agreed(&self) -> &Hashing {
         &self.agreed
     }
 
     /// Returns the rule of the two sets, or `None` while they have different ones.
-    pub(crate) fn rule(&self) -> Option<HomeRule> {
-        Some(HomeRule::for_set(&self.agreed.current))
-            .filter(|it| *it == HomeRule::for_set(&self.agreed.next))
+    pub(crate) fn rule(&self) -> Option<HashRule> {
+        Some(HashRule::for_set(&self.agreed.current))
+            .filter(|it| *it == HashRule::for_set(&self.agreed.next))
     }
 
     /// Discards the previous epoch's observations. Its untracked connections become orphans.
@@ -235,17 +237,17 @@ impl ServiceHomes {
 
     /// Counts a first packet, and decides whether it is scheduled by hash.
     pub(crate) fn note_first_packet(&mut self, is_log_slow: bool, now: Instant) {
-        let uses_homes = !self.agreed.next.is_empty()
+        let uses_hashing = !self.agreed.next.is_empty()
             && (self.activity.count_first_packet(now)
                 || !self.is_auto
                 || is_log_slow
                 || self.must_hash(now)
                 || !self.activity.turns.take(now));
         self.is_hashing =
-            uses_homes && HomeRule::for_set(&self.agreed.next) == HomeRule::AddressAndPort;
-        self.activity.has_hashed |= uses_homes;
+            uses_hashing && HashRule::for_set(&self.agreed.next) == HashRule::AddressAndPort;
+        self.activity.has_hashed |= uses_hashing;
         // If the log is slow, do not wait for `is_hashed`, which would also be slow to commit.
-        self.may_skip_record = uses_homes && (is_log_slow || !self.needs_mark());
+        self.may_skip_record = uses_hashing && (is_log_slow || !self.needs_mark());
     }
 
     /// Returns whether `auto` would schedule the next new connection by hash.
@@ -255,8 +257,9 @@ impl ServiceHomes {
             && (self.activity.is_still_busy(now) || is_log_slow || self.must_hash(now))
     }
 
-    /// Returns whether first packets go to their homes wherever the two sets agree. The others must
-    /// then go by hash too, because taking turns would give an added server only part of its share.
+    /// Returns whether first packets go to their hashed servers wherever the two sets agree. The
+    /// others must then go by hash too, because taking turns would give an added server only part
+    /// of its share.
     fn must_hash(&self, now: Instant) -> bool {
         let may_be_unknown = self.protocol == Protocol::Udp || self.has_hashed();
         self.is_ecmp() || (may_be_unknown && self.expects_unknown(now))
@@ -268,7 +271,7 @@ impl ServiceHomes {
         self.activity.is_still_busy(now) && self.has_hashed() && !self.needs_mark()
     }
 
-    /// Returns the servers that are homes in both the `current` and the `next` set, and are not
+    /// Returns the hashed servers that are in both the `current` and the `next` set, and are not
     /// watched.
     pub(crate) fn lasting_servers(&self) -> impl Iterator<Item = ServerId> {
         let servers = self.agreed.current.iter().map(|it| it.server);
@@ -277,13 +280,13 @@ impl ServiceHomes {
 
     /// Returns whether [`lasting_servers`](Self::lasting_servers) includes `server`.
     pub(crate) fn is_lasting(&self, server: ServerId) -> bool {
-        let Homes {
+        let Hashing {
             current,
             next,
             watched,
             ..
         } = &self.agreed;
-        is_home(current, server) && is_home(next, server) && !watched.contains(&server)
+        is_hashable(current, server) && is_hashable(next, server) && !watched.contains(&server)
     }
 
     /// Returns the servers of each slot in the `current` and in the `next` set.
@@ -291,15 +294,21 @@ impl ServiceHomes {
         self.current.slots().zip(self.next.slots())
     }
 
-    /// Notes that a first packet was sent to its home untracked.
+    /// Notes that a first packet was sent to its hashed server untracked.
     pub(crate) const fn note_overflow(&mut self, now: Instant) {
         self.activity.has_hashed = true;
         self.activity.last_overflow = Some(now);
     }
 
-    /// Returns whether a first packet that may belong to an unknown connection stays at its `home`.
-    /// If the servers have changed, it does so only shortly after a failover or an overflow.
-    pub(crate) fn keeps_at_home(&self, flow: Flow, home: ServerId, now: Instant) -> bool {
+    /// Returns whether a first packet that may belong to an unknown connection stays at its
+    /// `hashed_server`. If the servers have changed, it does so only shortly after a failover or an
+    /// overflow.
+    pub(crate) fn keeps_on_hashed_server(
+        &self,
+        flow: Flow,
+        hashed_server: ServerId,
+        now: Instant,
+    ) -> bool {
         let has_orphans = self.agreed.has_live_orphans();
         let orphaned = has_orphans.then_some(self.activity.orphaned);
         let untracked = match self.protocol {
@@ -308,7 +317,7 @@ impl ServiceHomes {
             Protocol::Udp => self.activity.last_untracked,
         };
         let is_recent = |latest| now < latest + REPEAT_WINDOW;
-        self.lasts(flow, home) || orphaned.max(untracked).is_some_and(is_recent)
+        self.lasts(flow, hashed_server) || orphaned.max(untracked).is_some_and(is_recent)
     }
 
     /// Returns whether the log has yet to record that this service opens unrecorded connections.
@@ -327,8 +336,8 @@ impl ServiceHomes {
             && (!self.is_auto || self.agreed.is_hashed || self.activity.has_hashed)
     }
 
-    /// Returns whether the most recent new connection may be sent to its home without a sync
-    /// record.
+    /// Returns whether the most recent new connection may be sent to its hashed server without a
+    /// sync record.
     pub(crate) const fn may_skip_record(&self) -> bool {
         self.may_skip_record
     }
@@ -343,28 +352,29 @@ impl ServiceHomes {
         (self.is_hashing && !self.is_outdated).then_some(&mut self.by_hash)
     }
 
-    /// Returns a connection's home in the `current` set, if it has one.
+    /// Returns a connection's hashed server in the `current` set, if it has one.
     pub(crate) fn current(&self, flow: Flow) -> Option<ServerId> {
-        home(&self.agreed.current, &self.current, flow, |it| {
+        hashed_server(&self.agreed.current, &self.current, flow, |it| {
             self.clients.current(it)
         })
     }
 
-    /// Returns a connection's home in the `next` set, if it has one.
+    /// Returns a connection's hashed server in the `next` set, if it has one.
     pub(crate) fn next(&self, flow: Flow) -> Option<ServerId> {
-        home(&self.agreed.next, &self.next, flow, |it| {
+        hashed_server(&self.agreed.next, &self.next, flow, |it| {
             self.clients.next(it)
         })
     }
 
-    /// Returns a connection's home if the `current` and `next` sets agree on it, and it is not
-    /// watched.
+    /// Returns a connection's hashed server if the `current` and `next` sets agree on it, and it is
+    /// not watched.
     pub(crate) fn stable(&self, flow: Flow) -> Option<ServerId> {
-        self.current(flow).filter(|home| self.lasts(flow, *home))
+        self.current(flow)
+            .filter(|hashed_server| self.lasts(flow, *hashed_server))
     }
 
-    fn lasts(&self, flow: Flow, home: ServerId) -> bool {
-        self.next(flow) == Some(home) && !self.agreed.watched.contains(&home)
+    fn lasts(&self, flow: Flow, hashed_server: ServerId) -> bool {
+        self.next(flow) == Some(hashed_server) && !self.agreed.watched.contains(&hashed_server)
     }
 
     /// Returns the time by which every orphan and untracked connection has either been given an
@@ -394,8 +404,8 @@ impl ServiceHomes {
         self.unknown_until().is_some_and(|until| now < until)
     }
 
-    /// Returns the home of a flow that has no entry, if the flow may be a live connection.
-    pub(crate) fn home_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
+    /// Returns the hashed server of a flow that has no entry, if the flow may be a live connection.
+    pub(crate) fn hashed_server_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
         match self.settling {
             _ if self.is_ecmp() => self.current(flow),
             _ if !self.expects_unknown(now) => None,
@@ -424,23 +434,23 @@ impl ServiceHomes {
     }
 }
 
-fn home(
-    set: &[HomeServer],
+fn hashed_server(
+    set: &[HashedServer],
     lookup: &Lookup,
     flow: Flow,
     stored: impl FnOnce(IpAddr) -> Option<ServerId>,
 ) -> Option<ServerId> {
     let server = match set.first()?.rule {
-        HomeRule::AddressAndPort => lookup.server_of(flow.client(), flow.port()),
-        HomeRule::Address => lookup.server_of_address(flow.client()),
-        HomeRule::Client(mask) => stored(mask.apply(flow.client())),
+        HashRule::AddressAndPort => lookup.server_of(flow.client(), flow.port()),
+        HashRule::Address => lookup.server_of_address(flow.client()),
+        HashRule::Client(mask) => stored(mask.apply(flow.client())),
     }?;
-    is_home(set, server).then_some(server)
+    is_hashable(set, server).then_some(server)
 }
 
-fn is_home(set: &[HomeServer], server: ServerId) -> bool {
+fn is_hashable(set: &[HashedServer], server: ServerId) -> bool {
     let at = set.binary_search_by_key(&server, |it| it.server);
-    at.is_ok_and(|at| set[at].is_home)
+    at.is_ok_and(|at| set[at].is_hashable)
 }
 
 impl Activity {
@@ -469,7 +479,7 @@ impl Activity {
     }
 }
 
-/// The home servers whose replies pass through the ATM, keyed by the replies' source address.
+/// The hashed servers whose replies pass through the ATM, keyed by the replies' source address.
 #[derive(Debug, Default)]
 pub(crate) struct ReplySources(ConfigMap<IpAddr, Vec<ReplySource>>);
 
@@ -489,10 +499,10 @@ impl ReplySources {
         let (mut sources, mut by_set) =
             (Self::default(), PerList::<_, Vec<&RealServer>>::default());
         for service in &table.services {
-            let replying = by_set.get(&service.homes.current, || {
-                let homes = service.homes.current.iter().filter(|it| it.is_home);
-                let homes = homes.filter_map(|it| servers.get(&it.server).copied());
-                homes
+            let replying = by_set.get(&service.hashing.current, || {
+                let hashing = service.hashing.current.iter().filter(|it| it.is_hashable);
+                let hashing = hashing.filter_map(|it| servers.get(&it.server).copied());
+                hashing
                     .filter(|it| {
                         it.method == ForwardingMethod::Nat || table.snat_servers.contains(&it.id)
                     })

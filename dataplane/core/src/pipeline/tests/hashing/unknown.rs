@@ -4,8 +4,8 @@ use super::super::nat::{SERVER, SERVER_MAC, from_server, onward};
 use super::*;
 
 fn successor() -> Rig {
-    let homes = with_orphans(homes(ALL, FEWER, 2));
-    Rig::serving(table_with(Scheduler::Auto, &homes))
+    let hashing = with_orphans(server_sets(ALL, FEWER, 2));
+    Rig::serving(table_with(Scheduler::Auto, &hashing))
 }
 
 fn reply(rig: &mut Rig, packet: &Packet) -> Verdict {
@@ -16,7 +16,7 @@ fn reply(rig: &mut Rig, packet: &Packet) -> Verdict {
 #[test]
 fn an_unknown_segment_is_refused_unless_there_may_be_orphans() {
     let refused = drop(DropReason::NoConnection);
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
     assert_eq!(rig.packet(&segment(1, ACK, 1)), refused);
     let mut rig = successor();
     rig.skip(TCP_SILENCE);
@@ -24,7 +24,7 @@ fn an_unknown_segment_is_refused_unless_there_may_be_orphans() {
 }
 
 #[test]
-fn an_orphan_is_adopted_at_its_old_home_and_recorded() {
+fn an_orphan_is_adopted_on_its_old_hashed_server_and_recorded() {
     let (mut rig, port) = (successor(), port(0, 1));
     rig.skip(TCP_SILENCE - SECOND);
     assert_eq!(rig.server_of(&segment(port, RST, 1)), Some(0));
@@ -36,8 +36,8 @@ fn an_orphan_is_adopted_at_its_old_home_and_recorded() {
 }
 
 #[test]
-fn nothing_goes_home_for_a_client_outside_the_allowed_ranges() {
-    let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, FEWER, 2)));
+fn nothing_goes_by_hash_for_a_client_outside_the_allowed_ranges() {
+    let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, FEWER, 2)));
     for service in &mut table.services {
         service.allow = vec!["198.51.100.0/24".parse().unwrap()];
     }
@@ -61,7 +61,7 @@ fn forged_segments_get_entries_only_within_the_quota() {
 
 #[test]
 fn an_orphan_on_a_server_that_is_down_is_reset() {
-    let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, FEWER, 2)));
+    let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, FEWER, 2)));
     table.services[0].reset = vec![ServerId(0)].into();
     let mut rig = Rig::serving(table);
     assert_eq!(rig.packet(&segment(port(0, 1), ACK, 1)), Verdict::Reset);
@@ -69,7 +69,7 @@ fn an_orphan_on_a_server_that_is_down_is_reset() {
 
 #[test]
 fn an_orphan_of_a_removed_service_goes_on() {
-    let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, &[], 2)));
+    let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, &[], 2)));
     let service = &mut table.services[0];
     service.former_ports = std::mem::take(&mut service.ports);
     let mut rig = Rig::serving(table);
@@ -83,8 +83,8 @@ fn an_orphan_of_a_removed_service_goes_on() {
 /// A Kubernetes Service that is deleted and applied again has the same VIP and another NodePort.
 #[test]
 fn a_udp_flow_of_a_removed_service_goes_to_the_new_one_at_its_port() {
-    let mut table = table_with(Scheduler::Wrr, &homes(ALL, ALL, 1));
-    table.services[1].homes = Homes::default();
+    let mut table = table_with(Scheduler::Wrr, &server_sets(ALL, ALL, 1));
+    table.services[1].hashing = Hashing::default();
     let mut rig = Rig::serving(table.clone());
     let open = |rig: &mut Rig| {
         assert_eq!(rig.packet(&datagram(1)), Verdict::Held);
@@ -107,7 +107,7 @@ fn a_udp_flow_of_a_removed_service_goes_to_the_new_one_at_its_port() {
 }
 
 #[test]
-fn a_datagram_goes_to_its_old_home_while_that_is_healthy() {
+fn a_datagram_goes_to_its_old_hashed_server_while_that_is_healthy() {
     let mut rig = successor();
     assert_eq!(rig.server_of(&datagram(port(2, 2))), Some(2));
     assert_eq!(rig.packet(&datagram(port(0, 1))), Verdict::Held);
@@ -121,7 +121,7 @@ fn an_icmp_error_reaches_the_server_of_an_orphan() {
 }
 
 #[test]
-fn a_nat_server_reaches_only_the_clients_whose_home_it_is() {
+fn a_nat_server_reaches_only_the_clients_that_hash_to_it() {
     let (mut rig, own) = (successor(), port(2, 2));
     let to = |client, port| from_server((client, port), QUORUM, ACK, b"data");
     assert_eq!(reply(&mut rig, &to(CLIENT, port(0, 2))), Verdict::Host);
@@ -150,10 +150,10 @@ fn a_syn_that_crosses_the_syn_ack_of_an_orphan_keeps_its_server() {
 
 #[test]
 fn an_untracked_reply_is_translated_from_the_servers_own_port_and_in_fragments() {
-    let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, ALL, 2)));
+    let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, ALL, 2)));
     table.servers[2].port = Some(8053);
-    // The port affects the server's hash, so use a single server to get a known home.
-    table.services[1].homes = with_orphans(homes(&[2], &[2], 2));
+    // The port affects the server's hash, so use a single server to get a known hashed server.
+    table.services[1].hashing = with_orphans(server_sets(&[2], &[2], 2));
     let mut rig = Rig::serving(table);
     let whole = Packet::udp((SERVER, 8053), (CLIENT, 9), &[7; 1000]);
     let part = |range: std::ops::Range<usize>, fragment| {
@@ -175,10 +175,10 @@ fn an_untracked_reply_is_translated_from_the_servers_own_port_and_in_fragments()
 
 #[test]
 fn a_new_epoch_forgets_unrecorded_connections_and_a_record_overrides_them() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
     let (kept, forgotten) = (port(0, 1), port(1, 1));
-    rig.connect_home(kept);
-    rig.connect_home(forgotten);
+    rig.connect_hashed(kept);
+    rig.connect_hashed(forgotten);
     rig.revoke_lease();
     rig.commit_open(key(kept, 1), 1);
     rig.take_over(3);

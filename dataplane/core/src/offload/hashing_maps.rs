@@ -1,5 +1,5 @@
-//! Builds the maps with which the kernel sends the segments of busy services to their homes
-//! (ADR-0034). `pipeline` tracks those segments.
+//! Builds the maps with which the kernel sends the segments of busy services to their hashed
+//! servers (ADR-0034). `pipeline` tracks those segments.
 //!
 //! Invariant: a slot has a template only if the forwarder would send a new connection to that
 //! server at once, and without a record.
@@ -11,7 +11,7 @@ use std::time::Duration;
 use conf::{ForwardingMethod, Protocol};
 use dataplane_wire::tcp::{self, Tcp};
 use model::connections::sticky::StickyKey;
-use model::homes::HomeRule;
+use model::hashing::HashRule;
 use model::ids::{ServerId, VirtualServiceId};
 use model::{Instant, Prefix};
 
@@ -26,10 +26,11 @@ use crate::table::services::{CompiledService, ServiceTable};
 use crate::transport::Segment;
 use crate::{FiveTuple, FlowEntry, FlowKey, FlowLabels, HashSeed, IfaceId};
 
-/// The interval at which the home maps are checked for needed updates.
+/// The interval at which the hashing maps are checked for needed updates.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum interval between rebuilds of the home maps, which take up to 2 ms each. It is short
-/// enough that the maps still get published when the forwarding table changes ten times a second.
+/// The minimum interval between rebuilds of the hashing maps, which take up to 2 ms each. It is
+/// short enough that the maps still get published when the forwarding table changes ten times a
+/// second.
 const BUILD_INTERVAL: Duration = Duration::from_millis(25);
 
 const SERVICES_MAX: u32 = 8;
@@ -37,23 +38,24 @@ const SERVICES_MAX: u32 = 8;
 const PORTS_MAX: u32 = 64;
 const TEMPLATES_MAX: u32 = 4096;
 const SOURCES_MAX: u32 = 16_384;
-/// The number of words per service in [`HomeMaps::slots`].
+/// The number of words per service in [`HashingMaps::slots`].
 const SLOT_WORDS: u32 = PLACES.div_ceil(4);
 /// A sticky service uses this many of its words as a cache of its clients. The next word has the
 /// secret of their hash. It must match `CLIENTS` in atm.bpf.c.
 const CLIENT_WORDS: u32 = 1 << 14;
-/// The value in [`HomeMaps::sources`] that matches no interface.
+/// The value in [`HashingMaps::sources`] that matches no interface.
 const NOWHERE: u32 = 256;
 
-/// A segment that the kernel has sent to its home, laid out as `struct report` in atm.bpf.c.
+/// A segment that the kernel has sent to its hashed server, laid out as `struct report` in
+/// atm.bpf.c.
 pub type Report = [u8; 40];
 
-/// An index into [`HomeMaps::slots`], and a client's word. One without a template removes it.
+/// An index into [`HashingMaps::slots`], and a client's word. One without a template removes it.
 pub type CachedClient = (usize, u64);
 
-/// The contents of the kernel's home maps, laid out as in atm.bpf.c.
+/// The contents of the kernel's hashing maps, laid out as in atm.bpf.c.
 #[derive(Debug, Default)]
-pub struct HomeMaps {
+pub struct HashingMaps {
     /// Maps each VIP and port to its `struct service`.
     pub services: BTreeMap<FlowKey, u32>,
     /// The slots, packed four to a word. Each holds its template's index plus one, or 0 if it has
@@ -65,7 +67,7 @@ pub struct HomeMaps {
     pub sources: BTreeMap<(u32, [u8; 20]), u32>,
 }
 
-impl HomeMaps {
+impl HashingMaps {
     /// The name of each map in atm.bpf.c, and the number of entries that it needs.
     pub const SIZES: [(&str, u32); 5] = [
         ("atm_services", SERVICES_MAX * PORTS_MAX),
@@ -76,7 +78,7 @@ impl HomeMaps {
     ];
 }
 
-/// The forwarding action for one service's segments that have the same home server.
+/// The forwarding action for one service's segments that have the same hashed server.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Template {
     service: VirtualServiceId,
@@ -84,7 +86,7 @@ pub(crate) struct Template {
     entry: FlowEntry,
 }
 
-/// Keeps the kernel's home maps up to date, and reads their reports.
+/// Keeps the kernel's hashing maps up to date, and reads their reports.
 #[derive(Debug)]
 pub(crate) struct Offloader {
     /// The templates to which reports refer, sorted by service.
@@ -114,7 +116,7 @@ impl Offloader {
     }
 
     pub(crate) fn next_review(&self, flows: &FlowTracker) -> Option<Instant> {
-        let is_needed = flows.has_gone_home || self.was_withdrawn || !self.templates.is_empty();
+        let is_needed = flows.has_sent_by_hash || self.was_withdrawn || !self.templates.is_empty();
         (is_needed && flows.connections.punts.is_enabled()).then_some(self.next_review)
     }
 
@@ -137,7 +139,7 @@ impl Offloader {
         routing: &Routing,
         wanted: Vec<Template>,
         now: Instant,
-    ) -> Option<HomeMaps> {
+    ) -> Option<HashingMaps> {
         self.next_build = now + BUILD_INTERVAL;
         self.templates = wanted;
         self.services.clear();
@@ -145,14 +147,14 @@ impl Offloader {
         if templates.is_empty() {
             return None;
         }
-        let mut maps = HomeMaps {
+        let mut maps = HashingMaps {
             sources: special_sources(routing)?,
-            ..HomeMaps::default()
+            ..HashingMaps::default()
         };
         let by_service = templates.chunk_by(|one, other| one.service == other.service);
         for (table, own) in (0..).zip(by_service) {
             let service = routing.table.service_of(own[0].service).ok()?;
-            let (first_word, rule) = (u32::from(table) * SLOT_WORDS, service.homes.rule()?);
+            let (first_word, rule) = (u32::from(table) * SLOT_WORDS, service.hashing.rule()?);
             self.services.push(service.id);
             for port in service.ports.ranges().flatten() {
                 let key = fast_path::key(&from_anywhere(service.vip, port));
@@ -171,7 +173,7 @@ impl Offloader {
                 words[CLIENT_WORDS as usize] = self.secret;
                 continue;
             }
-            for (slot, (current, next)) in service.homes.slots().enumerate() {
+            for (slot, (current, next)) in service.hashing.slots().enumerate() {
                 if current == next
                     && let Some(number) = numbers.get(usize::from(current.0))
                 {
@@ -186,14 +188,14 @@ impl Offloader {
     pub(crate) fn cached_client(&self, cx: &Context<'_>, key: StickyKey) -> Option<CachedClient> {
         let table = self.services.iter().position(|it| *it == key.service)?;
         let flow = Flow::new(key.client, 0, key.service, 0);
-        let homes = &cx.service(flow).ok()?.homes;
-        homes.rule()?.client_mask()?;
-        let home = homes
+        let hashing = &cx.service(flow).ok()?.hashing;
+        hashing.rule()?.client_mask()?;
+        let hashed_server = hashing
             .stable(flow)
             .filter(|it| cx.flows.connections.sticky.is_recorded(flow, *it));
-        let template = home.and_then(|home| {
+        let template = hashed_server.and_then(|hashed_server| {
             self.templates
-                .binary_search_by_key(&(key.service, home), |it| (it.service, it.server))
+                .binary_search_by_key(&(key.service, hashed_server), |it| (it.service, it.server))
                 .ok()
         });
         let hash = hash::client(self.secret, key.client, None);
@@ -202,7 +204,7 @@ impl Offloader {
         Some((word, hash - place + template.map_or(0, |it| it as u64 + 1)))
     }
 
-    /// Returns the connection, the home and the header of a reported segment.
+    /// Returns the connection, the hashed server and the header of a reported segment.
     pub(crate) fn parse(
         &self,
         table: &ServiceTable,
@@ -234,9 +236,9 @@ pub(crate) fn templates(cx: &mut Context<'_>, now: Instant) -> Vec<Template> {
     let services = services.filter(|service| suits_kernel(cx, service, now));
     let candidates: Vec<(VirtualServiceId, Vec<ServerId>)> = services
         .map(|service| {
-            let homes = service.homes.lasting_servers();
-            let homes = homes.filter(|server| service.is_certain_to_take(*server, now));
-            (service.id, homes.collect())
+            let hashing = service.hashing.lasting_servers();
+            let hashing = hashing.filter(|server| service.is_certain_to_take(*server, now));
+            (service.id, hashing.collect())
         })
         .collect();
     let (mut templates, mut services) = (Vec::new(), 0);
@@ -262,8 +264,8 @@ fn suits_kernel(cx: &Context<'_>, service: &CompiledService, now: Instant) -> bo
         let mut former = table.former_services(service.vip, Protocol::Tcp, port);
         former.next().is_some()
     };
-    service.homes.is_busy_by_hash(now)
-        && service.homes.rule().is_some()
+    service.hashing.is_busy_by_hash(now)
+        && service.hashing.rule().is_some()
         && cx.gate.check_service(table, service.id, now).is_ok()
         && service.protocol == Protocol::Tcp
         && service.max_per_client.is_none()
@@ -355,12 +357,12 @@ const MARTIANS: [(IpAddr, u8); 6] = [
 ];
 
 /// Encodes a `struct service`.
-fn encode_service(table: u8, rule: HomeRule, vip: IpAddr) -> u32 {
+fn encode_service(table: u8, rule: HashRule, vip: IpAddr) -> u32 {
     let width: u8 = if vip.is_ipv4() { 32 } else { 128 };
     let (rule, host_bits) = match rule {
-        HomeRule::AddressAndPort => (0, 0),
-        HomeRule::Address => (1, 0),
-        HomeRule::Client(mask) => (2, width.saturating_sub(mask.0)),
+        HashRule::AddressAndPort => (0, 0),
+        HashRule::Address => (1, 0),
+        HashRule::Client(mask) => (2, width.saturating_sub(mask.0)),
     };
     u32::from_ne_bytes([table, rule, host_bits, 0])
 }

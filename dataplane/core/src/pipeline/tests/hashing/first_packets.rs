@@ -3,7 +3,7 @@
 use super::*;
 
 fn default_rig() -> Rig {
-    Rig::serving(table_with(Scheduler::Auto, &homes(ALL, ALL, 1)))
+    Rig::serving(table_with(Scheduler::Auto, &server_sets(ALL, ALL, 1)))
 }
 
 /// Sends a SYN and commits its sync record, if any. Returns whether the SYN was held.
@@ -15,9 +15,9 @@ fn waits(rig: &mut Rig, port: u16) -> bool {
 
 #[test]
 fn short_connections_and_floods_never_reach_the_log() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
     for port in 1..=20 {
-        rig.connect_home(port);
+        rig.connect_hashed(port);
         rig.wait(Duration::from_millis(400));
         assert_eq!(rig.out.opened, [], "a short connection has no record");
         rig.forward(&segment(port, FIN | ACK, 1));
@@ -29,7 +29,7 @@ fn short_connections_and_floods_never_reach_the_log() {
         assert!(rig.server_of(&datagram(port)).is_some());
     }
     assert_eq!(rig.forwarder.unrecorded(), 60);
-    assert_eq!(rig.events(Event::ConnectionAtHome), 60);
+    assert_eq!(rig.events(Event::ConnectionHashed), 60);
     rig.wait(Duration::from_secs(245));
     assert_eq!(
         (rig.forwarder.connections(), rig.forwarder.unrecorded()),
@@ -48,8 +48,8 @@ fn planted_short_recorded_is_detected() {
 
 #[test]
 fn a_connection_that_lasts_is_recorded_until_that_succeeds() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
-    let server = rig.connect_home(7);
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
+    let server = rig.connect_hashed(7);
     let record = (key(7, 1), ServerId(server).into());
     rig.wait(SECOND);
     assert_eq!(rig.out.opened, []);
@@ -77,9 +77,9 @@ fn a_connection_that_lasts_is_recorded_until_that_succeeds() {
 
 #[test]
 fn half_closed_downloads_doubtful_closes_and_long_udp_flows_are_recorded() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
     for (port, offset) in [(1, 1), (2, 1 << 30)] {
-        rig.connect_home(port);
+        rig.connect_hashed(port);
         rig.forward(&segment(port, FIN | ACK, offset));
     }
     rig.forward(&datagram(3));
@@ -92,11 +92,11 @@ fn half_closed_downloads_doubtful_closes_and_long_udp_flows_are_recorded() {
 }
 
 #[test]
-fn a_first_packet_waits_unless_both_sets_give_it_the_same_home() {
-    let mut changing = homes(ALL, FEWER, 2);
-    changing.next[1].is_home = false;
+fn a_first_packet_waits_unless_both_sets_give_it_the_same_hashed_server() {
+    let mut changing = server_sets(ALL, FEWER, 2);
+    changing.next[1].is_hashable = false;
     let mut rig = Rig::hashing(&changing);
-    assert_eq!(rig.connect_home(port(1, 1)), 1);
+    assert_eq!(rig.connect_hashed(port(1, 1)), 1);
     assert!(waits(&mut rig, port(0, 1)));
     assert_eq!(rig.last_server(), Some(1));
     assert!(waits(&mut rig, port(2, 2)));
@@ -121,8 +121,8 @@ fn the_default_scheduler_goes_by_hash_only_while_it_is_busy() {
 #[test]
 fn a_named_scheduler_waits_however_busy_it_is() {
     for scheduler in [Scheduler::Wrr, Scheduler::Wlc] {
-        let mut table = table_with(scheduler, &homes(ALL, ALL, 1));
-        table.services[0].homes = homes(ALL, &[], 2);
+        let mut table = table_with(scheduler, &server_sets(ALL, ALL, 1));
+        table.services[0].hashing = server_sets(ALL, &[], 2);
         let mut rig = Rig::serving(table);
         assert!((1..=100).all(|port| waits(&mut rig, port)));
     }
@@ -158,14 +158,14 @@ fn abandoned(port: u16) -> Rig {
     assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);
     assert_eq!(rig.out.opened, [(key(port, 1), ServerId(0).into())]);
     rig.out.opened.clear();
-    rig.change(&homes(ALL, ALL, 1));
+    rig.change(&server_sets(ALL, ALL, 1));
     rig.wait(2 * SECOND);
     assert_eq!(rig.forwarder.connections(), 0);
     rig
 }
 
 #[test]
-fn a_key_whose_record_may_come_late_does_not_go_home() {
+fn a_key_whose_record_may_come_late_does_not_go_by_hash() {
     let port = port(1, 1);
     let mut rig = abandoned(port);
     assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);
@@ -174,7 +174,7 @@ fn a_key_whose_record_may_come_late_does_not_go_home() {
 }
 
 #[test]
-fn an_abandoned_key_goes_home_again_once_it_is_closed() {
+fn an_abandoned_key_goes_by_hash_again_once_it_is_closed() {
     let port = port(1, 1);
     let mut rig = abandoned(port);
     rig.wait(60 * SECOND);
@@ -183,7 +183,7 @@ fn an_abandoned_key_goes_home_again_once_it_is_closed() {
         [key(port, 1)],
         "one close, however long the log hangs"
     );
-    assert_eq!(rig.connect_home(port), 1);
+    assert_eq!(rig.connect_hashed(port), 1);
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn a_late_record_releases_no_packet_if_its_close_follows() {
 #[test]
 fn a_flow_that_leaves_a_recorded_server_waits_even_at_its_second_try() {
     let port = port(1, 1);
-    let mut rig = Rig::hashing(&homes(FEWER, FEWER, 1));
+    let mut rig = Rig::hashing(&server_sets(FEWER, FEWER, 1));
     rig.commit_open(key(port, 50), 0);
     for _ in 0..2 {
         assert_eq!(rig.packet(&datagram(port)), Verdict::Held);
@@ -215,10 +215,10 @@ fn a_flow_that_leaves_a_recorded_server_waits_even_at_its_second_try() {
 fn a_syn_after_the_close_is_a_new_connection_unless_it_is_a_duplicate() {
     for (offset, waits) in [(0, false), (1 << 24, true)] {
         let port = port(0, 1);
-        let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
-        rig.connect_home(port);
+        let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
+        rig.connect_hashed(port);
         rig.forward(&segment(port, FIN | ACK, 1));
-        let mut table = table_with(Scheduler::Maglev, &homes(ALL, FEWER, 2));
+        let mut table = table_with(Scheduler::Maglev, &server_sets(ALL, FEWER, 2));
         table.services[0].share.push((ServerId(0), 1));
         rig.install(table);
         let verdict = rig.packet(&segment(port, SYN, offset));
@@ -231,7 +231,7 @@ fn a_syn_after_the_close_is_a_new_connection_unless_it_is_a_duplicate() {
 #[should_panic(expected = "left: Drop(TableFull)")]
 fn planted_overflow_refused_is_detected() {
     let _planted = model::planted::on_this_thread(model::planted::Bug::OverflowRefused);
-    with_a_full_table_a_client_is_served_at_its_home();
+    with_a_full_table_a_client_is_served_on_its_hashed_server();
 }
 
 #[cfg(feature = "planted")]
@@ -239,21 +239,21 @@ fn planted_overflow_refused_is_detected() {
 #[should_panic(expected = "the ACK follows the SYN")]
 fn planted_untracked_forgotten_is_detected() {
     let _planted = model::planted::on_this_thread(model::planted::Bug::UntrackedForgotten);
-    with_a_full_table_a_client_is_served_at_its_home();
+    with_a_full_table_a_client_is_served_on_its_hashed_server();
 }
 
 #[test]
-fn with_a_full_table_a_client_is_served_at_its_home() {
-    let mut table = table_with(Scheduler::Maglev, &homes(ALL, FEWER, 2));
+fn with_a_full_table_a_client_is_served_on_its_hashed_server() {
+    let mut table = table_with(Scheduler::Maglev, &server_sets(ALL, FEWER, 2));
     table.connections_max = 8;
     let mut rig = Rig::serving(table.clone());
-    let mut at_home = ports(1, 1);
-    for port in at_home.by_ref().take(8) {
-        rig.connect_home(port);
+    let mut hashed = ports(1, 1);
+    for port in hashed.by_ref().take(8) {
+        rig.connect_hashed(port);
     }
     let full = drop(DropReason::TableFull);
     assert_eq!(rig.packet(&segment(port(0, 1), SYN, 0)), full);
-    assert_eq!(rig.connect_home(at_home.next().unwrap()), 1);
+    assert_eq!(rig.connect_hashed(hashed.next().unwrap()), 1);
     assert_eq!(rig.events(Event::PacketUntracked), 2);
     assert_eq!(rig.forwarder.connections(), 8);
 
@@ -262,13 +262,13 @@ fn with_a_full_table_a_client_is_served_at_its_home() {
     assert_eq!(rig.forwarder.handover(rig.now).recorded, [DATAGRAMS]);
     table.services[0].max_per_client = Some(100);
     rig.install(table);
-    assert_eq!(rig.packet(&segment(at_home.next().unwrap(), SYN, 0)), full);
+    assert_eq!(rig.packet(&segment(hashed.next().unwrap(), SYN, 0)), full);
 }
 
 /// Each turn costs a disk sync on every ATM.
 #[test]
 fn a_quiet_service_takes_one_turn_a_second_in_the_long_run() {
-    let mut rig = Rig::serving(table_with(Scheduler::Auto, &homes(ALL, ALL, 1)));
+    let mut rig = Rig::serving(table_with(Scheduler::Auto, &server_sets(ALL, ALL, 1)));
     let mut turns = |ports: std::ops::Range<u16>| {
         let waits = |port: &u16| {
             rig.record();
@@ -284,7 +284,7 @@ fn a_quiet_service_takes_one_turn_a_second_in_the_long_run() {
 
 #[test]
 fn a_drain_moves_a_finished_udp_exchange_but_not_a_handshake_of_several_datagrams() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
     let mut ports = ports(0, 1);
     let (flow, exchange) = (ports.next().unwrap(), ports.next().unwrap());
     for port in [flow; 5].into_iter().chain([exchange; 2]) {
@@ -292,7 +292,7 @@ fn a_drain_moves_a_finished_udp_exchange_but_not_a_handshake_of_several_datagram
     }
     let load = rig.forwarder.loads()[&(DATAGRAMS, ServerId(0))];
     assert_eq!((load.live, load.idle), (1, 1));
-    let mut drained = table_with(Scheduler::Maglev, &homes(ALL, FEWER, 2));
+    let mut drained = table_with(Scheduler::Maglev, &server_sets(ALL, FEWER, 2));
     let share = [(0, 0), (1, 1), (2, 1)].map(|(id, weight)| (ServerId(id), weight));
     drained.services[1].share = share.into_iter().collect();
     rig.install(drained);

@@ -1,4 +1,4 @@
-//! Tests the segments that the kernel sends to their homes, and their replay (ADR-0034).
+//! Tests the segments that the kernel sends to their hashed servers, and their replay (ADR-0034).
 
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +20,7 @@ fn busy(table: ForwardingTable) -> Option<Rig> {
 }
 
 fn settled(servers: &[u16]) -> ForwardingTable {
-    table_with(Scheduler::Maglev, &homes(servers, servers, 1))
+    table_with(Scheduler::Maglev, &server_sets(servers, servers, 1))
 }
 
 impl Rig {
@@ -89,7 +89,7 @@ fn a_replay_has_the_effect_of_its_segment() {
     assert!(!replayed.out.opened.is_empty());
     assert_eq!(replayed.out.opened, forwarded.out.opened);
     assert_eq!(replayed.forwarder.loads(), forwarded.forwarder.loads());
-    for event in [Event::ConnectionAtHome, Event::ConnectionClosed] {
+    for event in [Event::ConnectionHashed, Event::ConnectionClosed] {
         assert_eq!(replayed.events(event), forwarded.events(event));
     }
 }
@@ -101,7 +101,7 @@ fn only_slots_on_which_both_sets_agree_and_that_need_no_nat_have_a_template() {
     };
     assert_eq!(rig.by_kernel(&segment(port(0, 1), SYN, 0)), Some(0));
     assert_eq!(rig.by_kernel(&segment(port(2, 2), SYN, 0)), None);
-    rig.change(&homes(FEWER, ALL, 2));
+    rig.change(&server_sets(FEWER, ALL, 2));
     assert_eq!(rig.by_kernel(&segment(port(0, 1), SYN, 0)), None);
     assert_eq!(rig.by_kernel(&segment(port(1, 2), SYN, 0)), None);
     assert_eq!(rig.by_kernel(&segment(port(1, 1), SYN, 0)), Some(1));
@@ -116,7 +116,7 @@ fn a_vip_that_is_announced_by_bgp_has_templates_too() {
 }
 
 #[test]
-fn ipv6_clients_have_the_same_homes_in_the_kernel() {
+fn ipv6_clients_have_the_same_hashed_servers_in_the_kernel() {
     let vip: Ipv6Addr = "2001:db8::100".parse().unwrap();
     let mut table = settled(DSR);
     table.vips.push(vip.into());
@@ -166,7 +166,7 @@ fn a_key_with_a_record_is_punted_until_that_is_closed() {
 
 #[test]
 fn a_key_in_doubt_is_punted() {
-    let Some(mut rig) = busy(table_with(Scheduler::Maglev, &homes(FEWER, ALL, 1))) else {
+    let Some(mut rig) = busy(table_with(Scheduler::Maglev, &server_sets(FEWER, ALL, 1))) else {
         return;
     };
     rig.record();
@@ -174,7 +174,7 @@ fn a_key_in_doubt_is_punted() {
     assert_eq!(rig.packet(&syn), Verdict::Held);
     rig.forwarder.refuse(key(port(0, 1), 1), rig.now);
     rig.out.opened.clear();
-    rig.change(&homes(ALL, ALL, 1));
+    rig.change(&server_sets(ALL, ALL, 1));
     assert_eq!((rig.state(port(0, 1)), rig.by_kernel(&syn)), (None, None));
     rig.wait(7 * SECOND);
     assert!(rig.record().contains(&key(port(0, 1), 1)));
@@ -189,28 +189,31 @@ fn a_connection_that_lasts_is_recorded_and_then_gets_a_flow_entry() {
     let Some(mut rig) = busy(settled(DSR)) else {
         return;
     };
-    let home = rig.by_kernel(&segment(7, SYN, 0)).unwrap();
-    assert_eq!(rig.by_kernel(&segment(7, ACK, 1)), Some(home));
+    let hashed_server = rig.by_kernel(&segment(7, SYN, 0)).unwrap();
+    assert_eq!(rig.by_kernel(&segment(7, ACK, 1)), Some(hashed_server));
     rig.wait(2 * SECOND);
-    assert_eq!(rig.out.opened, [(key(7, 1), ServerId(home).into())]);
+    assert_eq!(
+        rig.out.opened,
+        [(key(7, 1), ServerId(hashed_server).into())]
+    );
     rig.record();
     assert_eq!(rig.by_kernel(&segment(7, ACK, 1)), None);
-    assert_eq!(rig.server_of(&segment(7, ACK, 1)), Some(home));
+    assert_eq!(rig.server_of(&segment(7, ACK, 1)), Some(hashed_server));
     assert_eq!(rig.oracle.rules.len(), 1);
 }
 
 #[test]
 fn the_default_takes_turns_again_when_it_is_quiet_and_waits_for_its_mark() {
-    let unmarked = Homes {
+    let unmarked = Hashing {
         is_hashed: false,
-        ..homes(DSR, DSR, 1)
+        ..hashing(DSR, DSR, 1)
     };
     let Some(mut rig) = busy(table_with(Scheduler::Auto, &unmarked)) else {
         return;
     };
     rig.record();
     assert_eq!(rig.by_kernel(&segment(1, SYN, 0)), None);
-    let marked = table_with(Scheduler::Auto, &homes(DSR, DSR, 1));
+    let marked = table_with(Scheduler::Auto, &server_sets(DSR, DSR, 1));
     rig.install(marked);
     rig.forward(&segment(1, SYN, 0));
     // The kernel's reports are enough to keep the service marked as busy.
@@ -315,9 +318,9 @@ fn a_stray_leaves_no_trace_but_an_orphan_is_adopted() {
         .table
         .service_of(STREAMS)
         .unwrap();
-    assert_eq!(service.homes.unknown_until(), None);
+    assert_eq!(service.hashing.unknown_until(), None);
 
-    rig.change(&with_orphans(homes(DSR, DSR, 2)));
+    rig.change(&with_orphans(server_sets(DSR, DSR, 2)));
     assert!(rig.by_kernel(&segment(7, ACK, 1)).is_some());
     assert_eq!(rig.state(7), Some("established"));
 }
@@ -347,7 +350,7 @@ fn a_handshake_that_has_lost_its_entry_to_a_flood_is_not_forgotten() {
         .service_of(STREAMS)
         .unwrap();
     assert_eq!(
-        (rig.state(700), service.homes.unknown_until()),
+        (rig.state(700), service.hashing.unknown_until()),
         (None, None)
     );
     assert!(rig.by_kernel(&segment(1, ACK, 1)).is_some());
@@ -358,7 +361,7 @@ fn a_handshake_that_has_lost_its_entry_to_a_flood_is_not_forgotten() {
         .table
         .service_of(STREAMS)
         .unwrap();
-    assert!(rig.state(1).is_some() || service.homes.has_untracked(rig.now));
+    assert!(rig.state(1).is_some() || service.hashing.has_untracked(rig.now));
 }
 
 #[test]
@@ -379,7 +382,7 @@ fn an_old_flow_entry_does_not_hide_the_next_handshake() {
     let Some(mut rig) = busy(settled(DSR)) else {
         return;
     };
-    rig.connect_home(7);
+    rig.connect_hashed(7);
     assert_eq!(rig.oracle.rules.len(), 1);
     let kernel = rig.oracle.kernel();
     for (flags, offset, reports) in [(ACK, 1, 0), (RST, 1, 2), (SYN, 99, 2), (ACK, 100, 2)] {
@@ -480,7 +483,7 @@ fn no_report_comes_after_a_withdrawal() {
     let Some(mut rig) = busy(settled(DSR)) else {
         return;
     };
-    let maps = rig.forwarder.build_home_maps(rig.now).unwrap();
+    let maps = rig.forwarder.build_hashing_maps(rig.now).unwrap();
     let (kernel, frame) = (rig.oracle.kernel(), segment(7, SYN, 0).frame(ROUTER, ATM));
     let is_done = AtomicBool::new(false);
     let (sent, read, late) = std::thread::scope(|scope| {
@@ -496,10 +499,10 @@ fn no_report_comes_after_a_withdrawal() {
                 break;
             }
             kernel
-                .publish_homes(&maps.services, &maps.slots, &maps.templates, &maps.sources)
+                .publish_hashing_maps(&maps.services, &maps.slots, &maps.templates, &maps.sources)
                 .unwrap();
             std::thread::sleep(Duration::from_micros(50));
-            kernel.withdraw_homes();
+            kernel.withdraw_hashing_maps();
             read += kernel.read_reports(|_| ());
             std::thread::sleep(Duration::from_micros(50));
             late += kernel.read_reports(|_| ());

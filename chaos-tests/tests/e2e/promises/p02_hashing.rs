@@ -1,4 +1,5 @@
-//! P2, P6 and P11 for connections that go to their homes without waiting for a record (ADR-0032).
+//! P2, P6 and P11 for connections that go to their hashed servers without waiting for a record
+//! (ADR-0032).
 
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::os::fd::OwnedFd;
@@ -33,8 +34,8 @@ fn idle_connections_survive_two_crashes(networks: usize, method: &str) {
 
     let removal = take_out(4, Absence::Removed);
     assert_unbroken(cluster.open_idle(40));
-    let went_home = || cluster.counter_total("connection-at-home") > 0;
-    wait("a connection at its home", went_home);
+    let was_hashed = || cluster.counter_total("connection-at-home") > 0;
+    wait("a hashed connection", was_hashed);
 
     let first = cluster.open_idle(40);
     let injected = cluster.fail_over(Fault::KILL);

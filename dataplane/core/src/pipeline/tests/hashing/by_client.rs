@@ -1,4 +1,4 @@
-//! Tests the homes of `sh` and `sticky` services, with two ATMs on the real replicated state.
+//! Tests the hashing of `sh` and `sticky` services, with two ATMs on the real replicated state.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -198,7 +198,7 @@ fn a_client_of_long_standing_does_not_wait_at_the_successor() {
 }
 
 #[test]
-fn a_client_that_returns_to_its_home_waits_for_its_binding() {
+fn a_client_that_returns_to_its_hashed_server_waits_for_its_binding() {
     let mut cluster = Cluster::new("sticky scheduler=sh");
     let (server, _) = cluster.connect(1);
     cluster.forget_clients();
@@ -222,7 +222,7 @@ fn moved() -> Cluster {
 }
 
 #[test]
-fn a_client_that_has_moved_stays_there_and_gets_a_new_home() {
+fn a_client_that_has_moved_stays_there_and_gets_a_new_hashed_server() {
     let mut cluster = moved();
     cluster.pass(40);
     assert_eq!(
@@ -232,7 +232,7 @@ fn a_client_that_has_moved_stays_there_and_gets_a_new_home() {
 }
 
 #[test]
-fn a_home_stays_for_a_half_closed_connection() {
+fn a_hashed_server_stays_for_a_half_closed_connection() {
     let mut cluster = moved();
     cluster.send(2, FIN | ACK);
     cluster.pass(100);
@@ -241,17 +241,17 @@ fn a_home_stays_for_a_half_closed_connection() {
 }
 
 #[test]
-fn a_home_stays_for_a_silent_orphan_but_not_for_ever() {
+fn a_hashed_server_stays_for_a_silent_orphan_but_not_for_ever() {
     let mut cluster = moved();
     cluster.crash();
     cluster.pass(7000);
     assert_eq!(cluster.send(2, ACK), Some(0));
     cluster.pass(600);
-    assert!(cluster.state.client_homes().is_empty());
+    assert!(cluster.state.client_servers().is_empty());
 }
 
 #[test]
-fn no_connection_relies_on_a_home_whose_removal_is_in_flight() {
+fn no_connection_relies_on_a_hashed_server_whose_removal_is_in_flight() {
     let mut cluster = Cluster::new("sticky scheduler=sh");
     let (server, _) = cluster.visit(1);
     cluster.forget_clients();
@@ -259,7 +259,7 @@ fn no_connection_relies_on_a_home_whose_removal_is_in_flight() {
     let removals = take(&mut cluster.atms[0].out.clients);
     assert!(matches!(
         removals[..],
-        [ConnectionChange::ClientHome(_, None)]
+        [ConnectionChange::ClientServer(_, None)]
     ));
     assert_eq!(
         [2, 3].map(|port| cluster.connect(port)),
@@ -316,16 +316,16 @@ fn a_client_expires_after_it_has_closed_an_inherited_connection() {
 }
 
 #[test]
-fn a_merge_brings_the_homes_of_the_fork() {
+fn a_merge_brings_the_hashed_servers_of_the_fork() {
     let mut cluster = moved();
     let mut group = cluster.state.clone();
     cluster.pass(40);
     cluster.connect(4);
     let (fork, epoch) = (Fork::new(cluster.state), group.last_epoch());
-    assert_ne!(group.client_homes(), fork.state().client_homes());
+    assert_ne!(group.client_servers(), fork.state().client_servers());
     let records = Merger::new(fork.state(), &group).records(fork.state(), &group, None);
     group.apply(Command::connections(epoch, records));
-    assert_eq!(group.client_homes(), fork.state().client_homes());
+    assert_eq!(group.client_servers(), fork.state().client_servers());
 }
 
 #[test]
@@ -408,24 +408,24 @@ fn each_planted_bug_fails_its_test() {
     use model::planted::Bug;
     assert_found(&[
         (
-            Bug::HomeBeforeBinding,
-            a_client_that_returns_to_its_home_waits_for_its_binding,
+            Bug::HashedBeforeBinding,
+            a_client_that_returns_to_its_hashed_server_waits_for_its_binding,
         ),
         (
             Bug::LateRecordBinds,
-            a_client_that_has_moved_stays_there_and_gets_a_new_home,
+            a_client_that_has_moved_stays_there_and_gets_a_new_hashed_server,
         ),
         (
-            Bug::UsedHomeRemoved,
-            a_home_stays_for_a_half_closed_connection,
+            Bug::UsedClientRemoved,
+            a_hashed_server_stays_for_a_half_closed_connection,
         ),
         (
-            Bug::OrphansHomeRemoved,
-            a_home_stays_for_a_silent_orphan_but_not_for_ever,
+            Bug::OrphansClientRemoved,
+            a_hashed_server_stays_for_a_silent_orphan_but_not_for_ever,
         ),
         (
-            Bug::RemovedHomeUsed,
-            no_connection_relies_on_a_home_whose_removal_is_in_flight,
+            Bug::RemovedClientUsed,
+            no_connection_relies_on_a_hashed_server_whose_removal_is_in_flight,
         ),
     ]);
 }

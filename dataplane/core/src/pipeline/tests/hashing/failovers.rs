@@ -49,7 +49,7 @@ struct Cluster {
     scheduler: Scheduler,
     connections_max: usize,
     epoch: u64,
-    homes: Homes,
+    hashing: Hashing,
     records: BTreeMap<u16, Binding>,
     in_flight: VecDeque<Request>,
     /// The server of each live connection, and the time of its last packet.
@@ -63,7 +63,7 @@ impl Cluster {
             scheduler,
             connections_max,
             epoch: 1,
-            homes: homes(ALL, ALL, 1),
+            hashing: server_sets(ALL, ALL, 1),
             records: BTreeMap::new(),
             in_flight: VecDeque::new(),
             live: BTreeMap::new(),
@@ -87,8 +87,8 @@ impl Cluster {
             }
             Step::Wait(duration) => self.atms.iter_mut().for_each(|atm| atm.skip(duration)),
             Step::Change(at) => {
-                self.homes.next = set(SETS[at]);
-                self.homes.version += 1;
+                self.hashing.next = set(SETS[at]);
+                self.hashing.version += 1;
                 self.install();
             }
             Step::Crash => self.fail_over(false),
@@ -142,9 +142,9 @@ impl Cluster {
     fn commit(&mut self) {
         let change = match self.in_flight.pop_front() {
             Some(Request::Change(change)) => change,
-            Some(Request::Settle(version)) if version == self.homes.version => {
-                self.homes.current.clone_from(&self.homes.next);
-                self.homes.has_orphans = false;
+            Some(Request::Settle(version)) if version == self.hashing.version => {
+                self.hashing.current.clone_from(&self.hashing.next);
+                self.hashing.has_orphans = false;
                 return self.install();
             }
             Some(Request::Settle(_)) | None => return,
@@ -175,10 +175,10 @@ impl Cluster {
         let handover = old.forwarder.handover(old.now);
         if !is_planned || !handover.recorded.contains(&STREAMS) {
             let is_finished = is_planned && handover.finished.contains(&STREAMS);
-            self.homes.are_orphans_finished = is_finished && !self.homes.has_live_orphans();
-            self.homes.has_orphans = true;
-            self.homes.version += 1;
-            self.homes.orphans_version = self.homes.version;
+            self.hashing.are_orphans_finished = is_finished && !self.hashing.has_live_orphans();
+            self.hashing.has_orphans = true;
+            self.hashing.version += 1;
+            self.hashing.orphans_version = self.hashing.version;
         }
         self.in_flight.clear();
         for (key, binding) in handover.records.into_iter().filter(|_| is_planned) {
@@ -194,7 +194,7 @@ impl Cluster {
     }
 
     fn install(&mut self) {
-        let mut table = table_with(self.scheduler, &self.homes);
+        let mut table = table_with(self.scheduler, &self.hashing);
         table.services.truncate(1);
         table.connections_max = self.connections_max;
         for atm in &mut self.atms {

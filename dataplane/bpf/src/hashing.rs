@@ -1,5 +1,5 @@
-//! Writes the maps with which the fast path sends segments to their homes, and reads its reports
-//! (ADR-0034). The core builds and interprets their contents.
+//! Writes the maps with which the fast path sends segments to their hashed servers, and reads its
+//! reports (ADR-0034). The core builds and interprets their contents.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -32,7 +32,7 @@ const CLIENTS: u64 = 1 << 14;
 /// The prefix length and the bytes of a key of `atm_sources`.
 type Network = (u32, [u8; 20]);
 
-pub(crate) struct Homes {
+pub(crate) struct HashingMaps {
     keyed: Mutex<Keyed>,
     slots: Mapping,
     templates: Mapping,
@@ -54,8 +54,8 @@ struct Keyed {
     version: u64,
 }
 
-impl Homes {
-    /// Takes the home maps from an object that was loaded with these `sizes`.
+impl HashingMaps {
+    /// Takes the hashing maps from an object that was loaded with these `sizes`.
     pub(crate) fn new(object: &mut Ebpf, sizes: &[(&str, u32)]) -> io::Result<Self> {
         let array = |name: &str, each: usize| {
             let size = sizes.iter().find(|(known, _)| *known == name);
@@ -98,15 +98,15 @@ impl Homes {
 
 impl Kernel {
     /// Returns the report ring, which is readable when it is not empty. Returns `None` if the
-    /// programs were loaded without home maps.
+    /// programs were loaded without hashing maps.
     pub fn reports(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.homes.as_ref()?.ring.fd().as_fd())
+        Some(self.hashing.as_ref()?.ring.fd().as_fd())
     }
 
     /// Sets or clears a bit of the punt bitmap.
     pub fn set_punt(&self, bit: u32, is_set: bool) {
-        if let Some(homes) = &self.homes {
-            let (word, mask) = (homes.punts.word(bit as usize / 64), 1 << (bit % 64));
+        if let Some(maps) = &self.hashing {
+            let (word, mask) = (maps.punts.word(bit as usize / 64), 1 << (bit % 64));
             if is_set {
                 word.fetch_or(mask, Ordering::Release);
             } else {
@@ -119,12 +119,12 @@ impl Kernel {
     /// any. The next [`read_reports`](Self::read_reports) then returns all reports that relied on
     /// those.
     pub fn set_clients(&self, words: &[(usize, u64)]) -> bool {
-        let Some(homes) = &self.homes else {
+        let Some(maps) = &self.hashing else {
             return false;
         };
         let mut has_replaced = false;
         for &(at, word) in words {
-            let (slot, has_template) = (homes.slots.word(at), word % CLIENTS != 0);
+            let (slot, has_template) = (maps.slots.word(at), word % CLIENTS != 0);
             let old = slot.load(Ordering::Relaxed);
             // A client without a template must not displace another one: it may be forged.
             if old != word && (has_template || old / CLIENTS == word / CLIENTS) {
@@ -132,9 +132,9 @@ impl Kernel {
                 has_replaced |= old % CLIENTS != 0;
             }
         }
-        let published = self.shared.field(SharedField::HomesVersion);
+        let published = self.shared.field(SharedField::HashingVersion);
         if has_replaced && published.load(Ordering::Relaxed) != 0 {
-            let version = &mut homes.keyed.lock().version;
+            let version = &mut maps.keyed.lock().version;
             *version += 1;
             published.store(*version, Ordering::SeqCst);
             fence(Ordering::SeqCst);
@@ -142,27 +142,27 @@ impl Kernel {
         has_replaced
     }
 
-    /// Stops sending segments to their homes. The next [`read_reports`](Self::read_reports) returns
-    /// all remaining reports.
-    pub fn withdraw_homes(&self) {
-        self.store(SharedField::HomesVersion, 0);
+    /// Stops sending segments to their hashed servers. The next
+    /// [`read_reports`](Self::read_reports) returns all remaining reports.
+    pub fn withdraw_hashing_maps(&self) {
+        self.store(SharedField::HashingVersion, 0);
         fence(Ordering::SeqCst);
     }
 
-    /// Fills the home maps, which must have been withdrawn, and enables them. They stay withdrawn
-    /// on an error, which means that the kernel has no memory.
+    /// Fills the hashing maps, which must have been withdrawn, and enables them. They stay
+    /// withdrawn on an error, which means that the kernel has no memory.
     ///
     /// # Panics
     /// If `slots` or `templates` is longer than its map.
-    pub fn publish_homes(
+    pub fn publish_hashing_maps(
         &self,
         services: &BTreeMap<FlowKeyBytes, u32>,
         slots: &[u64],
         templates: &[FlowEntryBytes],
         sources: &BTreeMap<(u32, [u8; 20]), u32>,
     ) -> io::Result<()> {
-        let homes = self.homes.as_ref().ok_or(io::ErrorKind::Unsupported)?;
-        let keyed = &mut *homes.keyed.lock();
+        let maps = self.hashing.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        let keyed = &mut *maps.keyed.lock();
         update(&mut keyed.known_services, services, |key, value| {
             match value {
                 Some(value) => keyed.services.insert(key, value, 0),
@@ -179,14 +179,14 @@ impl Kernel {
             .map_err(flatten_error)
         })?;
         for (at, word) in slots.iter().enumerate() {
-            homes.slots.word(at).store(*word, Ordering::Relaxed);
+            maps.slots.word(at).store(*word, Ordering::Relaxed);
         }
         for (at, word) in templates.as_flattened().as_chunks().0.iter().enumerate() {
             let word = u64::from_ne_bytes(*word);
-            homes.templates.word(at).store(word, Ordering::Relaxed);
+            maps.templates.word(at).store(word, Ordering::Relaxed);
         }
         keyed.version += 1;
-        self.store(SharedField::HomesVersion, keyed.version);
+        self.store(SharedField::HashingVersion, keyed.version);
         Ok(())
     }
 
@@ -203,14 +203,14 @@ impl Kernel {
     /// Passes all pending reports to `each`, in order, and returns their count. Waits for reports
     /// that are still being written on another CPU.
     pub fn read_reports(&self, mut each: impl FnMut(&ReportBytes)) -> usize {
-        let Some(homes) = &self.homes else {
+        let Some(maps) = &self.hashing else {
             return 0;
         };
-        let consumer = homes.consumer.lock();
-        let (mut position, end) = (consumer.read(0), homes.producer.read(0));
+        let consumer = maps.consumer.lock();
+        let (mut position, end) = (consumer.read(0), maps.producer.read(0));
         let mut count = 0;
         while position < end {
-            let header = homes.read(position, 0);
+            let header = maps.read(position, 0);
             if header & BUSY != 0 {
                 // Yield the CPU to the BPF program. The verifier guarantees that it terminates.
                 thread::sleep(Duration::from_micros(1));
@@ -218,7 +218,7 @@ impl Kernel {
             }
             let mut report = [0; size_of::<ReportBytes>()];
             for (word, bytes) in (1..).zip(report.as_chunks_mut().0) {
-                *bytes = homes.read(position, word).to_ne_bytes();
+                *bytes = maps.read(position, word).to_ne_bytes();
             }
             position += 8 * RECORD_WORDS as u64;
             consumer.word(0).store(position, Ordering::Release);

@@ -7,13 +7,16 @@ use super::*;
 const SECOND_SERVICE: VirtualServiceId = VirtualServiceId(2);
 const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 101);
 
-fn marked(is_hashed: bool, homes: Homes) -> Homes {
-    Homes { is_hashed, ..homes }
+fn marked(is_hashed: bool, hashing: Hashing) -> Hashing {
+    Hashing {
+        is_hashed,
+        ..hashing
+    }
 }
 
 fn successor(is_hashed: bool) -> ForwardingTable {
-    let homes = marked(is_hashed, with_orphans(homes(ALL, ALL, 2)));
-    table_with(Scheduler::Auto, &homes)
+    let hashing = marked(is_hashed, with_orphans(server_sets(ALL, ALL, 2)));
+    table_with(Scheduler::Auto, &hashing)
 }
 
 /// Sends a SYN, commits its record if it has one, and returns its server.
@@ -29,13 +32,13 @@ fn servers_of(rig: &mut Rig, ports: impl Iterator<Item = u16>) -> Vec<u16> {
     syns.map(|syn| open(rig, &syn)).collect()
 }
 
-/// Adds a service that has the same servers and no homes.
+/// Adds a service that has the same servers and no hash table.
 fn with_second_service(mut table: ForwardingTable) -> ForwardingTable {
     table.vips.push(SECOND_VIP.into());
     table.services.push(VirtualService {
         id: SECOND_SERVICE,
         vip: SECOND_VIP.into(),
-        homes: Homes::default(),
+        hashing: Hashing::default(),
         ..table.services[0].clone()
     });
     table
@@ -46,7 +49,7 @@ fn second_syn(port: u16) -> Packet {
 }
 
 #[test]
-fn after_a_crash_a_syn_goes_home_unless_the_service_was_always_quiet() {
+fn after_a_crash_a_syn_goes_by_hash_unless_the_service_was_always_quiet() {
     let mut quiet = Rig::serving(successor(false));
     assert_eq!(servers_of(&mut quiet, ports(1, 1)), [0, 1, 2]);
     let mut rig = Rig::serving(successor(true));
@@ -56,11 +59,11 @@ fn after_a_crash_a_syn_goes_home_unless_the_service_was_always_quiet() {
 }
 
 #[test]
-fn a_syn_goes_to_its_old_home_only_if_that_takes_connections() {
-    let mut added = Rig::hashing(&with_orphans(homes(FEWER, ALL, 2)));
+fn a_syn_goes_to_its_old_hashed_server_only_if_that_takes_connections() {
+    let mut added = Rig::hashing(&with_orphans(server_sets(FEWER, ALL, 2)));
     assert_eq!(open(&mut added, &segment(port(0, 1), SYN, 0)), 1);
     assert_eq!(added.forwarder.unrecorded(), 0);
-    let mut drained = Rig::hashing(&with_orphans(homes(ALL, FEWER, 2)));
+    let mut drained = Rig::hashing(&with_orphans(server_sets(ALL, FEWER, 2)));
     assert_eq!(open(&mut drained, &segment(port(0, 1), SYN, 0)), 1);
 }
 
@@ -68,9 +71,9 @@ fn a_syn_goes_to_its_old_home_only_if_that_takes_connections() {
 fn an_added_server_gets_its_whole_share_within_seconds_of_a_crash() {
     let first_packets: [fn(u16) -> Packet; 2] = [|port| segment(port, SYN, 0), datagram];
     for first in first_packets {
-        let homes = with_orphans(homes(FEWER, ALL, 2));
+        let hashing = with_orphans(server_sets(FEWER, ALL, 2));
         let (mut rig, mut ports) = (
-            Rig::serving(table_with(Scheduler::Auto, &homes)),
+            Rig::serving(table_with(Scheduler::Auto, &hashing)),
             ports(0, 1),
         );
         for (seconds, server) in [(7, 1), (2, 0)] {
@@ -84,7 +87,7 @@ fn an_added_server_gets_its_whole_share_within_seconds_of_a_crash() {
 
 #[test]
 fn a_drain_wins_over_a_udp_flow_that_only_might_exist() {
-    let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, FEWER, 2)));
+    let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, FEWER, 2)));
     // A drained server stays in rotation for its sticky clients.
     table.services[1].share = [(0, 0), (1, 1), (2, 1)]
         .map(|(id, weight)| (ServerId(id), weight))
@@ -96,7 +99,12 @@ fn a_drain_wins_over_a_udp_flow_that_only_might_exist() {
 
 #[test]
 fn a_busy_service_waits_until_it_is_marked() {
-    let table = |is_hashed| table_with(Scheduler::Auto, &marked(is_hashed, homes(ALL, ALL, 1)));
+    let table = |is_hashed| {
+        table_with(
+            Scheduler::Auto,
+            &marked(is_hashed, server_sets(ALL, ALL, 1)),
+        )
+    };
     let mut rig = Rig::serving(table(false));
     for port in 1..=100 {
         assert_eq!(rig.packet(&segment(port, SYN, 0)), Verdict::Held);
@@ -114,7 +122,7 @@ fn a_busy_service_waits_until_it_is_marked() {
 
 #[test]
 fn a_slow_log_does_not_wait_for_the_mark() {
-    let unmarked = marked(false, homes(ALL, ALL, 1));
+    let unmarked = marked(false, server_sets(ALL, ALL, 1));
     let mut rig = Rig::serving(table_with(Scheduler::Auto, &unmarked));
     assert_eq!(rig.packet(&segment(1, SYN, 0)), Verdict::Held);
     rig.wait(SECOND);
@@ -133,7 +141,7 @@ fn a_mark_that_a_merge_has_lost_is_requested_again() {
 
 #[test]
 fn a_repeated_syn_does_not_move_an_untracked_connection() {
-    let mut table = table_with(Scheduler::Auto, &marked(false, homes(ALL, ALL, 1)));
+    let mut table = table_with(Scheduler::Auto, &marked(false, server_sets(ALL, ALL, 1)));
     table.connections_max = 3;
     let mut rig = Rig::serving(table.clone());
     for port in ports(0, 1).take(3) {
@@ -151,7 +159,7 @@ fn a_repeated_syn_does_not_move_an_untracked_connection() {
 
 #[test]
 fn a_connection_that_displaces_a_recorded_one_waits() {
-    let table = table_with(Scheduler::Maglev, &homes(&[2], &[2], 1));
+    let table = table_with(Scheduler::Maglev, &server_sets(&[2], &[2], 1));
     let mut rig = Rig::serving(with_second_service(table));
     assert_eq!(open(&mut rig, &second_syn(7)), 2);
     rig.wait(10 * SECOND);
@@ -160,9 +168,9 @@ fn a_connection_that_displaces_a_recorded_one_waits() {
 }
 
 #[test]
-fn beyond_the_quota_a_segment_for_a_dead_home_fares_like_a_recorded_one() {
+fn beyond_the_quota_a_segment_for_a_dead_hashed_server_fares_like_a_recorded_one() {
     for reset in [vec![], vec![ServerId(0)]] {
-        let mut table = table_with(Scheduler::Auto, &with_orphans(homes(ALL, FEWER, 2)));
+        let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, FEWER, 2)));
         table.services[0].serving.remove(0);
         table.services[0].reset = reset.into();
         let mut rig = Rig::serving(table);
@@ -181,7 +189,7 @@ fn beyond_the_quota_a_segment_for_a_dead_home_fares_like_a_recorded_one() {
 }
 
 #[test]
-fn an_icmp_error_from_the_side_of_a_nat_home_reaches_the_client() {
+fn an_icmp_error_from_the_side_of_a_nat_hashed_server_reaches_the_client() {
     let mut rig = Rig::serving(successor(true));
     for (port, verdict) in [(port(0, 2), Verdict::Host), (port(2, 2), Verdict::Transmit)] {
         let quoted = Packet::udp((CLIENT, port), (SERVER, UDP), b"query").bytes();
@@ -192,8 +200,8 @@ fn an_icmp_error_from_the_side_of_a_nat_home_reaches_the_client() {
 }
 
 #[test]
-fn a_backup_relays_the_replies_of_homes_with_their_fragments() {
-    let mut table = table_with(Scheduler::Auto, &homes(ALL, &[1], 2));
+fn a_backup_relays_the_replies_of_hashed_servers_with_their_fragments() {
+    let mut table = table_with(Scheduler::Auto, &server_sets(ALL, &[1], 2));
     table.applied_index = 3;
     table.snat_servers = vec![ServerId(1)];
     for service in &mut table.services {
@@ -220,7 +228,7 @@ fn a_backup_relays_the_replies_of_homes_with_their_fragments() {
 fn a_client_on_the_host_of_an_atm_waits_for_a_nat_server() {
     let other_atm = Ipv4Addr::new(10, 1, 0, 11);
     for (server, waits) in [(1, false), (2, true)] {
-        let mut table = table_with(Scheduler::Maglev, &homes(&[server], &[server], 1));
+        let mut table = table_with(Scheduler::Maglev, &server_sets(&[server], &[server], 1));
         table.atms = vec![other_atm.into()];
         let mut rig = Rig::serving(table);
         for (client, mac) in [(ATM_ADDRESS, ATM), (other_atm, OTHER_ATM), (CLIENT, ATM)] {
@@ -249,7 +257,7 @@ fn a_new_connection_avoids_the_nat_tuple_of_a_possible_orphan() {
 #[test]
 fn a_reply_that_fits_two_services_waits_for_the_client() {
     let mut table = with_second_service(successor(true));
-    table.services[2].homes = table.services[0].homes.clone();
+    table.services[2].hashing = table.services[0].hashing.clone();
     let (mut rig, port) = (Rig::serving(table), port(2, 2));
     let reply = from_server((CLIENT, port), QUORUM, ACK, b"data").frame(SERVER_MAC, ATM);
     assert_eq!(rig.raw(&reply), Verdict::Host);
@@ -259,8 +267,8 @@ fn a_reply_that_fits_two_services_waits_for_the_client() {
 
 #[test]
 fn a_snapshot_turns_unrecorded_connections_into_unknown_ones() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
-    let server = rig.connect_home(7);
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
+    let server = rig.connect_hashed(7);
     rig.replace(Replacement::new(Default::default(), []));
     assert_eq!(rig.forwarder.connections(), 0);
     assert!(!rig.forwarder.handover(rig.now).recorded.contains(&STREAMS));

@@ -1,4 +1,4 @@
-//! Publishes and withdraws the kernel's home maps, and passes the kernel's reports to the core
+//! Publishes and withdraws the kernel's hashing maps, and passes the kernel's reports to the core
 //! (ADR-0034).
 
 use std::time::Duration;
@@ -57,39 +57,39 @@ impl Engine {
             .replay(&self.offload, &mut self.forwarder, &mut self.tx_queue, now);
     }
 
-    /// Withdraws the home maps, then passes the kernel's remaining reports to the core.
-    pub(super) fn withdraw_homes(&mut self, now: Instant) {
+    /// Withdraws the hashing maps, then passes the kernel's remaining reports to the core.
+    pub(super) fn withdraw_hashing_maps(&mut self, now: Instant) {
         if let Some(kernel) = self.offload.fast_path() {
-            kernel.withdraw_homes();
+            kernel.withdraw_hashing_maps();
         }
         self.replay_reports(now);
-        self.forwarder.forget_home_maps();
+        self.forwarder.forget_hashing_maps();
     }
 
-    /// Returns when the home maps are next due for review. They stay withdrawn while a trace is
+    /// Returns when the hashing maps are next due for review. They stay withdrawn while a trace is
     /// running or a snapshot is loading.
     pub(super) fn next_review(&self) -> Option<Instant> {
         let may_publish = self.traces.is_empty() && self.replacement.is_none();
         self.forwarder.next_review().filter(|_| may_publish)
     }
 
-    /// Writes this batch's changed punt bits to the kernel, and publishes new home maps if an
+    /// Writes this batch's changed punt bits to the kernel, and publishes new hashing maps if an
     /// update is due.
-    pub(super) fn update_homes(&mut self, now: Instant) {
+    pub(super) fn update_hashing(&mut self, now: Instant) {
         let is_due = self.next_review().is_some_and(|due| due <= now);
-        let is_stale = is_due && self.forwarder.review_home_maps(now);
+        let is_stale = is_due && self.forwarder.review_hashing_maps(now);
         let Some(kernel) = self.offload.fast_path() else {
             return;
         };
         if is_stale {
-            kernel.withdraw_homes();
+            kernel.withdraw_hashing_maps();
         }
         if kernel.set_clients(&self.forwarder.take_clients()) || is_stale {
             self.replay_reports(now);
         }
         self.offload.write_punts(&mut self.forwarder);
-        if is_stale && let Some(maps) = self.forwarder.build_home_maps(now) {
-            self.offload.publish_homes(&maps);
+        if is_stale && let Some(maps) = self.forwarder.build_hashing_maps(now) {
+            self.offload.publish_hashing_maps(&maps);
         }
     }
 }

@@ -9,8 +9,8 @@ use super::*;
 /// Opens the connections 1 and 2, which need a record, and the finished ones 3 and 4.
 fn open_some(rig: &mut Rig) {
     rig.forward(&segment(1, SYN, 0));
-    rig.connect_home(2);
-    rig.connect_home(3);
+    rig.connect_hashed(2);
+    rig.connect_hashed(3);
     rig.forward(&segment(3, FIN | ACK, 1));
     rig.forward(&datagram(4));
 }
@@ -21,7 +21,7 @@ fn recorded_ports(handover: &Handover) -> Vec<u16> {
 
 #[test]
 fn only_finished_connections_are_left_without_a_record() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
     open_some(&mut rig);
     let handover = rig.forwarder.handover(rig.now);
     assert_eq!(recorded_ports(&handover), [1, 2]);
@@ -36,8 +36,8 @@ fn only_finished_connections_are_left_without_a_record() {
 
 #[test]
 fn a_service_whose_records_do_not_fit_into_one_entry_gets_orphans() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
-    let mut table = table_with(Scheduler::Maglev, &homes(ALL, ALL, 1));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
+    let mut table = table_with(Scheduler::Maglev, &server_sets(ALL, ALL, 1));
     table.connections_max = 128 * BATCH_CHANGES_MAX;
     rig.install(table);
     for port in (1..).take(BATCH_CHANGES_MAX) {
@@ -52,7 +52,7 @@ fn a_service_whose_records_do_not_fit_into_one_entry_gets_orphans() {
 #[test]
 fn an_address_that_moves_away_is_handed_over_unless_it_has_come_back() {
     let give = |rig: &mut Rig, role| {
-        let mut table = table_with(Scheduler::Maglev, &homes(ALL, ALL, 1));
+        let mut table = table_with(Scheduler::Maglev, &server_sets(ALL, ALL, 1));
         table.roles.default = role;
         rig.install(table);
     };
@@ -60,7 +60,7 @@ fn an_address_that_moves_away_is_handed_over_unless_it_has_come_back() {
         since: Some(Epoch(since)),
     };
     for comes_back in [false, true] {
-        let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+        let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
         give(&mut rig, owner(7));
         open_some(&mut rig);
         give(&mut rig, AddressRole::None);
@@ -83,9 +83,9 @@ fn an_address_that_moves_away_is_handed_over_unless_it_has_come_back() {
 #[test]
 fn the_last_ack_of_a_finished_orphan_does_not_make_it_count() {
     for (are_orphans_finished, counted) in [(true, 0), (false, 1)] {
-        let mut rig = Rig::hashing(&Homes {
+        let mut rig = Rig::hashing(&Hashing {
             are_orphans_finished,
-            ..with_orphans(homes(ALL, ALL, 2))
+            ..with_orphans(server_sets(ALL, ALL, 2))
         });
         for _ in 0..2 {
             assert!(rig.server_of(&segment(1, ACK, 2)).is_some());
@@ -99,11 +99,11 @@ fn the_last_ack_of_a_finished_orphan_does_not_make_it_count() {
 
 #[test]
 fn finished_orphans_get_through_and_delay_no_server() {
-    let homes = Homes {
+    let hashing = Hashing {
         are_orphans_finished: true,
-        ..with_orphans(homes(FEWER, ALL, 2))
+        ..with_orphans(server_sets(FEWER, ALL, 2))
     };
-    let (mut rig, mut ports) = (Rig::hashing(&homes), ports(0, 1));
+    let (mut rig, mut ports) = (Rig::hashing(&hashing), ports(0, 1));
     let (old, new) = (ports.next().unwrap(), ports.next().unwrap());
     assert_eq!(rig.server_of(&segment(old, ACK, 2)), Some(1));
     assert_eq!(rig.packet(&segment(new, SYN, 0)), Verdict::Held);

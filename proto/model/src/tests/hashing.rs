@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::command::{Command, Control, Refusal, Response};
 use crate::connections::{ConnectionChange, ConnectionKey};
+use crate::hashing::HashedServer;
 use crate::health::{AdminState, HOST};
-use crate::homes::HomeServer;
 use crate::ids::{Epoch, ServerId, VirtualServiceId};
 use crate::server::draining;
 use crate::state::State;
@@ -74,10 +74,12 @@ fn epoch(state: &State) -> Epoch {
 
 /// Returns the `Settle` command that the active ATM would propose in this state.
 fn settlement(state: &State) -> Control {
-    let services = state.homes.services.iter();
+    let services = state.hashing.services.iter();
     Control::Settle {
         epoch: epoch(state),
-        services: services.map(|(id, homes)| (*id, homes.version)).collect(),
+        services: services
+            .map(|(id, hashing)| (*id, hashing.version))
+            .collect(),
     }
 }
 
@@ -90,23 +92,27 @@ fn set(server: &str, action: AdminState) -> Control {
     set_admin_state(server, HOST, action)
 }
 
-/// Formats a service's sets as `current>next`. Servers that are not homes are in parentheses, and
-/// `!` marks orphans.
+/// Formats a service's sets as `current>next`. Servers that cannot be hashed servers are in
+/// parentheses, and `!` marks orphans.
 fn sets(state: &State, service: VirtualServiceId) -> String {
-    let Some(homes) = state.homes(service) else {
+    let Some(hashing) = state.hashing(service) else {
         return String::new();
     };
-    let name = |home: &HomeServer| match &state.servers()[&home.server].name {
-        name if home.is_home => name.clone(),
+    let name = |hashed_server: &HashedServer| match &state.servers()[&hashed_server.server].name {
+        name if hashed_server.is_hashable => name.clone(),
         name => format!("({name})"),
     };
-    let names = |set: &[HomeServer]| set.iter().map(name).collect::<String>();
-    let orphans = if homes.has_orphans { "!" } else { "" };
-    format!("{}>{}{orphans}", names(&homes.current), names(&homes.next))
+    let names = |set: &[HashedServer]| set.iter().map(name).collect::<String>();
+    let orphans = if hashing.has_orphans { "!" } else { "" };
+    format!(
+        "{}>{}{orphans}",
+        names(&hashing.current),
+        names(&hashing.next)
+    )
 }
 
 #[test]
-fn only_a_replicated_service_that_may_go_by_hash_has_homes() {
+fn only_a_replicated_service_that_may_go_by_hash_has_a_hash_table() {
     for (service, expected) in [
         ("tcp:80 connect", "ab>ab"),
         ("udp:53 none scheduler=auto", "ab>ab"),
@@ -122,20 +128,20 @@ fn only_a_replicated_service_that_may_go_by_hash_has_homes() {
     ] {
         let state = active(config(text(service, &["a", "b"], &[100])));
         assert_eq!(sets(&state, WEB), expected, "{service}");
-        assert_eq!(state.for_forwarding().homes(WEB), state.homes(WEB));
+        assert_eq!(state.for_forwarding().hashing(WEB), state.hashing(WEB));
     }
 }
 
 #[test]
 fn the_order_of_the_file_does_not_change_a_set() {
     let mut state = active(web(&["a", "b", "c"], &[100]));
-    let before = state.homes(WEB).cloned();
+    let before = state.hashing(WEB).cloned();
     apply(&mut state, web(&["c", "a", "b"], &[100]));
-    assert_eq!(state.homes(WEB), before.as_ref());
+    assert_eq!(state.hashing(WEB), before.as_ref());
 }
 
 #[test]
-fn only_a_settle_of_the_current_epoch_and_version_moves_the_homes() {
+fn only_a_settle_of_the_current_epoch_and_version_changes_the_hash_table() {
     let mut state = active(web(&["a", "b", "c"], &[100]));
     apply(&mut state, set("a", AdminState::Drain { sticky: true }));
     let early = settlement(&state);
@@ -162,7 +168,7 @@ fn only_a_settle_of_the_current_epoch_and_version_moves_the_homes() {
 fn a_settle_that_was_decided_before_an_epoch_does_not_end_its_orphans() {
     let mut state = active(web(&["a", "b"], &[100]));
     apply(&mut state, begin());
-    let services = vec![(WEB, state.homes(WEB).unwrap().version)];
+    let services = vec![(WEB, state.hashing(WEB).unwrap().version)];
     apply(&mut state, begin());
     let epoch = epoch(&state);
     apply(&mut state, Control::Settle { epoch, services });
@@ -176,14 +182,14 @@ fn finished_orphans_never_hide_live_ones() {
         let epoch = epoch(state);
         apply(state, end(epoch, Vec::new(), finished));
         apply(state, begin());
-        let homes = [WEB, OTHER].map(|id| state.homes(id).unwrap());
-        assert!(homes.iter().all(|it| it.has_orphans));
-        homes.map(|it| it.has_live_orphans())
+        let hashing = [WEB, OTHER].map(|id| state.hashing(id).unwrap());
+        assert!(hashing.iter().all(|it| it.has_orphans));
+        hashing.map(|it| it.has_live_orphans())
     };
     assert_eq!(switch_over(&mut state, vec![WEB]), [false, true]);
     assert_eq!(switch_over(&mut state, vec![WEB, OTHER]), [false, true]);
     apply(&mut state, begin());
-    assert!(state.homes(WEB).unwrap().has_live_orphans());
+    assert!(state.hashing(WEB).unwrap().has_live_orphans());
 }
 
 #[test]
@@ -193,7 +199,7 @@ fn only_a_switchover_that_has_recorded_everything_leaves_no_orphans() {
         let epoch = epoch(state);
         apply(state, end(epoch, recorded, Vec::new()));
         apply(state, begin());
-        [WEB, OTHER].map(|id| state.homes(id).unwrap().has_orphans)
+        [WEB, OTHER].map(|id| state.hashing(id).unwrap().has_orphans)
     };
     assert_eq!(switch_over(&mut state, vec![OTHER, WEB]), [false, false]);
     assert_eq!(switch_over(&mut state, vec![OTHER]), [true, false]);
@@ -209,7 +215,7 @@ fn an_empty_set_is_replaced_at_once() {
     apply(&mut state, set("a", AdminState::Disable));
     assert_eq!(sets(&state, WEB), "a>");
     settle(&mut state);
-    assert_eq!(state.homes(WEB), None);
+    assert_eq!(state.hashing(WEB), None);
     apply(&mut state, begin());
     apply(&mut state, set("a", AdminState::Enable));
     assert_eq!(sets(&state, WEB), "a>a");
@@ -227,7 +233,7 @@ fn nothing_is_kept_before_the_first_epoch() {
 }
 
 #[test]
-fn a_removed_home_keeps_its_id_and_its_vip_until_it_is_settled() {
+fn a_removed_hashed_server_keeps_its_id_and_its_vip_until_the_table_is_settled() {
     let mut state = active(web(&["a", "b", "c"], &[100]));
     let key = ConnectionKey {
         client: [192, 0, 2, 1].into(),
@@ -238,7 +244,8 @@ fn a_removed_home_keeps_its_id_and_its_vip_until_it_is_settled() {
     let changes = vec![ConnectionChange::Open(key, ServerId(2).into())];
     let epoch = epoch(&state);
     state.apply(Command::connections(epoch, changes));
-    // If `a` were not still a home, the second of these versions would reuse its ID for `e`.
+    // If `a` were not still a hashed server, the second of these versions would reuse its ID for
+    // `e`.
     apply(&mut state, web(&["c", "d"], &[100]));
     apply(&mut state, web(&["c", "d", "e"], &[100]));
     assert_eq!(sets(&state, WEB), "abc>cde");
@@ -255,7 +262,7 @@ fn a_removed_home_keeps_its_id_and_its_vip_until_it_is_settled() {
 #[test]
 fn a_removed_service_stays_until_it_is_settled_and_its_id_gets_other_versions() {
     let mut state = active(web(&["a"], &[100]));
-    let first = state.homes(WEB).unwrap().version;
+    let first = state.hashing(WEB).unwrap().version;
     apply(&mut state, web(&["a"], &[101]));
     assert_eq!([WEB, OTHER].map(|id| sets(&state, id)), ["a>", "a>a"]);
     let repeated = settlement(&state);
@@ -263,7 +270,7 @@ fn a_removed_service_stays_until_it_is_settled_and_its_id_gets_other_versions() 
     assert!(!state.services().contains_key(&WEB));
 
     apply(&mut state, web(&["a", "b"], &[101, 102]));
-    assert!(state.homes(WEB).unwrap().version > first);
+    assert!(state.hashing(WEB).unwrap().version > first);
     apply(&mut state, set("b", AdminState::Disable));
     assert_eq!(apply(&mut state, repeated), Response::Changed(false));
     assert_eq!(sets(&state, WEB), "ab>a");
@@ -279,9 +286,9 @@ fn a_removed_port_can_still_be_recorded_two_versions_later() {
 }
 
 #[test]
-fn a_revert_finds_the_homes_as_they_were() {
+fn a_revert_finds_the_hashed_servers_as_they_were() {
     let mut state = active(web(&["a", "b"], &[100]));
-    let before = state.homes(WEB).unwrap().current.clone();
+    let before = state.hashing(WEB).unwrap().current.clone();
     apply(&mut state, web(&["c"], &[101]).awaiting_confirmation(1));
     let in_flight = settlement(&state);
     let revert = Control::EndConfirmedCommit {
@@ -292,11 +299,11 @@ fn a_revert_finds_the_homes_as_they_were() {
     apply(&mut state, revert);
     assert_eq!(apply(&mut state, in_flight), Response::Changed(false));
     assert_eq!([WEB, OTHER].map(|id| sets(&state, id)), ["ab>ab", "c>"]);
-    assert_eq!(state.homes(WEB).unwrap().next, before);
+    assert_eq!(state.hashing(WEB).unwrap().next, before);
 }
 
 #[test]
-fn a_nat_port_is_a_home_of_one_service_at_a_time() {
+fn a_nat_port_is_hashed_for_one_service_at_a_time() {
     let servers = ["a nat", "b nat source=10.0.0.50", "c"];
     let both = |state: &State| [WEB, OTHER].map(|id| sets(state, id));
     let mut state = active(web(&servers, &[100, 101]));
@@ -311,16 +318,16 @@ fn a_nat_port_is_a_home_of_one_service_at_a_time() {
     assert_eq!(both(&state), ["(a)(b)c>(a)(b)c", "a(b)c>a(b)c"]);
 
     let full_nat = active(web(&servers[1..2], &[100]));
-    assert_eq!(full_nat.homes(WEB), None);
+    assert_eq!(full_nat.hashing(WEB), None);
 }
 
 #[test]
-fn a_snapshot_with_an_unknown_home_is_refused() {
+fn a_snapshot_with_an_unknown_hashed_server_is_refused() {
     let mut state = active(web(&["a", "b"], &[100]));
     apply(&mut state, web(&["b"], &[100]));
     state.catalog.servers.remove(&ServerId(1));
     match State::decode(&state.encode()) {
-        Err(BadSnapshot::Inconsistent(found)) => assert_eq!(found, [Violation::Homes(WEB)]),
+        Err(BadSnapshot::Inconsistent(found)) => assert_eq!(found, [Violation::Hashing(WEB)]),
         other => panic!("{other:?}"),
     }
 }
@@ -345,7 +352,7 @@ fn a_fork_settles_its_sets_but_keeps_its_orphans() {
 }
 
 #[test]
-fn a_merge_brings_back_the_homes_that_the_group_has_settled_away() {
+fn a_merge_brings_back_the_hashed_servers_that_the_group_has_dropped() {
     let mut group = active(web(&["a", "b"], &[100]));
     apply(&mut group, web(&["b"], &[100]));
     let fork = Fork::new(group.clone());
@@ -363,7 +370,7 @@ fn a_merge_brings_back_the_homes_that_the_group_has_settled_away() {
 #[test]
 fn a_service_stays_hashed_until_an_epoch_begins_without_orphans() {
     let mut state = active(web(&["a", "b"], &[100, 101]));
-    let is_hashed = |state: &State| [WEB, OTHER].map(|id| state.homes(id).unwrap().is_hashed);
+    let is_hashed = |state: &State| [WEB, OTHER].map(|id| state.hashing(id).unwrap().is_hashed);
     let mark = |epoch, service| Control::MarkHashed {
         epoch,
         services: vec![service],

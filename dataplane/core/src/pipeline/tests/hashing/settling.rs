@@ -1,30 +1,30 @@
-//! Tests when the active ATM requests that the `current` set of homes be replaced.
+//! Tests when the active ATM requests that the `current` server set be replaced.
 
 use super::*;
 
 #[test]
 fn a_change_that_moves_no_connection_is_settled_at_once_and_until_it_shows() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
     for port in ports(1, 1).take(1500) {
-        rig.connect_home(port);
+        rig.connect_hashed(port);
     }
-    rig.change(&homes(ALL, FEWER, 2));
+    rig.change(&server_sets(ALL, FEWER, 2));
     rig.wait(Duration::ZERO);
     assert_eq!(rig.settles(), [2]);
     rig.wait(2 * SECOND);
     assert_eq!(rig.settles(), [2, 2]);
-    rig.change(&homes(FEWER, FEWER, 2));
+    rig.change(&server_sets(FEWER, FEWER, 2));
     rig.wait(2 * SECOND);
     assert_eq!(rig.settles(), []);
 }
 
 #[test]
 fn a_connection_that_would_move_must_be_committed_first() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
     for port in ports(1, 1).take(1500).chain([port(0, 1)]) {
-        rig.connect_home(port);
+        rig.connect_hashed(port);
     }
-    rig.change(&homes(ALL, FEWER, 2));
+    rig.change(&server_sets(ALL, FEWER, 2));
     rig.wait(10 * SECOND);
     assert_eq!(rig.settles(), []);
     rig.record();
@@ -34,10 +34,10 @@ fn a_connection_that_would_move_must_be_committed_first() {
 
 #[test]
 fn a_half_closed_connection_that_would_move_is_recorded_at_once() {
-    let (mut rig, port) = (Rig::hashing(&homes(ALL, ALL, 1)), port(0, 1));
-    rig.connect_home(port);
+    let (mut rig, port) = (Rig::hashing(&server_sets(ALL, ALL, 1)), port(0, 1));
+    rig.connect_hashed(port);
     rig.forward(&segment(port, FIN | ACK, 1));
-    rig.change(&homes(ALL, FEWER, 2));
+    rig.change(&server_sets(ALL, FEWER, 2));
     rig.wait(Duration::ZERO);
     assert_eq!((rig.settles(), rig.out.opened.len()), (vec![], 1));
     rig.record();
@@ -47,19 +47,19 @@ fn a_half_closed_connection_that_would_move_is_recorded_at_once() {
 
 #[test]
 fn a_new_version_is_scanned_again() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
-    rig.connect_home(port(1, 1));
-    rig.change(&homes(ALL, FEWER, 2));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
+    rig.connect_hashed(port(1, 1));
+    rig.change(&server_sets(ALL, FEWER, 2));
     rig.wait(Duration::ZERO);
     assert_eq!(rig.settles(), [2]);
-    rig.change(&homes(ALL, &[2], 3));
+    rig.change(&server_sets(ALL, &[2], 3));
     rig.wait(5 * SECOND);
     assert_eq!(rig.settles(), []);
 }
 
 #[test]
 fn orphans_delay_it_by_the_longest_silence_of_their_protocol() {
-    let mut rig = Rig::hashing(&with_orphans(homes(ALL, FEWER, 2)));
+    let mut rig = Rig::hashing(&with_orphans(server_sets(ALL, FEWER, 2)));
     rig.skip(299 * SECOND);
     assert_eq!(rig.out.settled, []);
     rig.wait(SECOND);
@@ -72,7 +72,7 @@ fn orphans_delay_it_by_the_longest_silence_of_their_protocol() {
 
 #[test]
 fn steady_udp_traffic_does_not_delay_it_for_ever() {
-    let mut rig = Rig::hashing(&with_orphans(homes(FEWER, ALL, 2)));
+    let mut rig = Rig::hashing(&with_orphans(server_sets(FEWER, ALL, 2)));
     for port in ports(0, 1).take(45) {
         let _sent_or_held = rig.packet(&datagram(port));
         rig.record();
@@ -84,7 +84,7 @@ fn steady_udp_traffic_does_not_delay_it_for_ever() {
 #[test]
 fn an_untracked_packet_delays_it_unless_it_is_a_reset() {
     for (flags, settles) in [(ACK, false), (RST, true)] {
-        let mut table = table_with(Scheduler::Maglev, &with_orphans(homes(ALL, FEWER, 2)));
+        let mut table = table_with(Scheduler::Maglev, &with_orphans(server_sets(ALL, FEWER, 2)));
         table.connections_max = 0;
         let mut rig = Rig::serving(table);
         rig.skip(TCP_SILENCE / 2);
@@ -98,10 +98,10 @@ fn an_untracked_packet_delays_it_unless_it_is_a_reset() {
 
 #[test]
 fn only_an_atm_with_a_valid_lease_records_and_settles() {
-    let mut rig = Rig::hashing(&homes(ALL, ALL, 1));
-    rig.connect_home(port(1, 1));
+    let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
+    rig.connect_hashed(port(1, 1));
     rig.lease(1, rig.now);
-    rig.change(&homes(ALL, FEWER, 2));
+    rig.change(&server_sets(ALL, FEWER, 2));
     rig.wait(5 * SECOND);
     assert!(rig.out.settled.is_empty() && rig.out.opened.is_empty());
     rig.take_over(1);

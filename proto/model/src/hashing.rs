@@ -1,4 +1,4 @@
-//! The agreed server sets that give each connection a home (ADR-0032).
+//! The agreed server sets that give each connection a hashed server (ADR-0032).
 //!
 //! A service's `current` set determines the server of each unrecorded
 //! connection. Invariant: once an ATM has been active, only `Settle` or the merge of a fork
@@ -23,36 +23,36 @@ use crate::planted::{self, Bug};
 use crate::response::{Refusal, Response};
 use crate::{ListInterner, PerList, SharedList};
 
-/// A server in one of the sets from which a service's homes are computed.
+/// A server in one of the sets from which a service's hash table is computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct HomeServer {
+pub struct HashedServer {
     pub server: ServerId,
     /// The server's effective weight, at least 1.
     pub weight: u16,
     /// False if the next active ATM would need a record to translate the server's replies. Such a
     /// server still has slots in the Maglev table, but its connections are always held until their
     /// records are committed.
-    pub is_home: bool,
+    pub is_hashable: bool,
     /// The same for all servers of a set. Another rule thus makes another set, which must settle.
-    pub rule: HomeRule,
+    pub rule: HashRule,
 }
 
-/// The way in which a connection's home is found among the servers of a set.
+/// The way in which a connection's hashed server is found among the servers of a set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum HomeRule {
+pub enum HashRule {
     /// By a hash of the client's address and port.
     #[default]
     AddressAndPort,
     /// By a hash of the client's address.
     Address,
-    /// In [`State::client_homes`](crate::state::State::client_homes), by the masked address.
+    /// In [`State::client_servers`](crate::state::State::client_servers), by the masked address.
     Client(ClientMask),
 }
 
-impl HomeRule {
+impl HashRule {
     /// Returns the rule of a set, or the default if the set is empty.
     #[must_use]
-    pub fn for_set(set: &[HomeServer]) -> Self {
+    pub fn for_set(set: &[HashedServer]) -> Self {
         set.first().map_or_else(Self::default, |it| it.rule)
     }
 
@@ -75,7 +75,7 @@ impl HomeRule {
         (level >= Level::SECOND).then_some(rule)
     }
 
-    /// Returns the mask of the clients, if they have stored homes.
+    /// Returns the mask of the clients, if they have stored servers.
     #[must_use]
     pub const fn client_mask(self) -> Option<ClientMask> {
         match self {
@@ -87,12 +87,12 @@ impl HomeRule {
 
 /// The server sets of one virtual service. Each is sorted by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Homes {
+pub struct Hashing {
     /// The set that determines the servers of unrecorded connections.
-    pub current: SharedList<HomeServer>,
+    pub current: SharedList<HashedServer>,
     /// The set derived from the configuration, the health verdicts and the admin states. It is
-    /// empty if no new connection can have a home.
-    pub next: SharedList<HomeServer>,
+    /// empty if no new connection can have a hashed server.
+    pub next: SharedList<HashedServer>,
     /// A version that advances whenever `next` changes or there may be new orphans. All services
     /// share one counter, so a late `Settle` cannot match a new service with a reused ID.
     pub version: u32,
@@ -103,20 +103,20 @@ pub struct Homes {
     /// True if the orphans are only closed TCP connections and single UDP exchanges, which a
     /// switchover does not record.
     pub are_orphans_finished: bool,
-    /// The homes whose connections need a record although the sets agree on them, sorted. An ATM
-    /// may then avoid them, for a slow start or a passive check (ADR-0037).
+    /// The hashed servers whose connections need a record although the sets agree on them, sorted.
+    /// An ATM may then avoid them, for a slow start or a passive check (ADR-0037).
     pub watched: Vec<ServerId>,
     /// True if a service with the `auto` scheduler may have opened unrecorded connections. The flag
     /// is cleared when an epoch begins without orphans.
     pub is_hashed: bool,
 }
 
-impl Homes {
-    /// Returns true if either set uses the clients' stored homes. An `Open` then binds no sticky
+impl Hashing {
+    /// Returns true if either set uses the clients' stored servers. An `Open` then binds no sticky
     /// client, because it may record an old connection after its client has moved.
     #[must_use]
-    pub fn has_client_homes(&self) -> bool {
-        let mask = |set| HomeRule::for_set(set).client_mask();
+    pub fn has_client_servers(&self) -> bool {
+        let mask = |set| HashRule::for_set(set).client_mask();
         mask(&self.current).or(mask(&self.next)).is_some()
     }
 
@@ -139,7 +139,7 @@ impl Homes {
     }
 
     /// Makes `next` the `current` set, and returns the previous one.
-    fn settle(&mut self) -> SharedList<HomeServer> {
+    fn settle(&mut self) -> SharedList<HashedServer> {
         (self.has_orphans, self.are_orphans_finished) = (false, false);
         self.orphans_version = 0;
         self.watched.clear();
@@ -147,12 +147,12 @@ impl Homes {
     }
 }
 
-type ServiceSet = (VirtualServiceId, SharedList<HomeServer>);
+type ServiceSet = (VirtualServiceId, SharedList<HashedServer>);
 
-/// The homes of all services. A service whose sets are both empty has no entry.
+/// The hashing state of all services. A service whose sets are both empty has no entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct HomeTable {
-    pub(crate) services: BTreeMap<VirtualServiceId, Homes>,
+pub(crate) struct HashingTable {
+    pub(crate) services: BTreeMap<VirtualServiceId, Hashing>,
     /// The most recently assigned version.
     pub(crate) last_version: u32,
 }
@@ -161,8 +161,8 @@ pub(crate) struct HomeTable {
 #[derive(Clone, Copy)]
 pub struct Usage<'a> {
     pub(crate) connections: &'a ConnectionTable,
-    /// `None` until a connection can depend on the homes.
-    homes: Option<&'a HomeTable>,
+    /// `None` until a connection can depend on the hash tables.
+    hashing: Option<&'a HashingTable>,
 }
 
 fn advance(version: &mut u32) -> u32 {
@@ -170,25 +170,25 @@ fn advance(version: &mut u32) -> u32 {
     *version
 }
 
-impl HomeTable {
-    /// See [`Homes::has_client_homes`].
-    pub(crate) fn has_client_homes(&self, service: VirtualServiceId) -> bool {
+impl HashingTable {
+    /// See [`Hashing::has_client_servers`].
+    pub(crate) fn has_client_servers(&self, service: VirtualServiceId) -> bool {
         self.services
             .get(&service)
-            .is_some_and(Homes::has_client_homes)
+            .is_some_and(Hashing::has_client_servers)
     }
 
     /// Marks the services that match `is_affected` as possibly having new orphans. Also advances
     /// their versions, which invalidates any `Settle` decided earlier.
-    pub(crate) fn add_orphans(&mut self, is_affected: impl Fn(VirtualServiceId, &Homes) -> bool) {
+    pub(crate) fn add_orphans(&mut self, is_affected: impl Fn(VirtualServiceId, &Hashing) -> bool) {
         if planted::is(Bug::OrphansForgotten) {
             return;
         }
-        for (id, homes) in &mut self.services {
-            if is_affected(*id, homes) {
-                homes.version = advance(&mut self.last_version);
-                (homes.has_orphans, homes.are_orphans_finished) = (true, false);
-                homes.orphans_version = homes.version;
+        for (id, hashing) in &mut self.services {
+            if is_affected(*id, hashing) {
+                hashing.version = advance(&mut self.last_version);
+                (hashing.has_orphans, hashing.are_orphans_finished) = (true, false);
+                hashing.orphans_version = hashing.version;
             }
         }
     }
@@ -196,12 +196,12 @@ impl HomeTable {
     /// Advances the versions of the services that match `is_affected`, so that every ATM with a
     /// lease must confirm them again.
     pub(crate) fn advance_versions(&mut self, is_affected: impl Fn(VirtualServiceId) -> bool) {
-        for (_, homes) in self.services.iter_mut().filter(|it| is_affected(*it.0)) {
-            homes.version = advance(&mut self.last_version);
+        for (_, hashing) in self.services.iter_mut().filter(|it| is_affected(*it.0)) {
+            hashing.version = advance(&mut self.last_version);
         }
     }
 
-    /// Adds servers to [`Homes::watched`]. Skips those that are not in the `current` set, and
+    /// Adds servers to [`Hashing::watched`]. Skips those that are not in the `current` set, and
     /// services that the proposer does not forward in ECMP mode.
     pub(crate) fn watch(
         &mut self,
@@ -213,12 +213,12 @@ impl HomeTable {
         let mut is_changed = false;
         for (id, server) in wanted {
             if let Ok(AddressRole::Ecmp { .. }) = leases.writer_role(catalog, epoch, *id)
-                && let Some(homes) = self.services.get_mut(id)
-                && homes.current.iter().any(|it| it.server == *server)
-                && let Err(at) = homes.watched.binary_search(server)
+                && let Some(hashing) = self.services.get_mut(id)
+                && hashing.current.iter().any(|it| it.server == *server)
+                && let Err(at) = hashing.watched.binary_search(server)
             {
-                homes.watched.insert(at, *server);
-                homes.version = advance(&mut self.last_version);
+                hashing.watched.insert(at, *server);
+                hashing.version = advance(&mut self.last_version);
                 is_changed = true;
             }
         }
@@ -243,22 +243,23 @@ impl HomeTable {
                 Ok(AddressRole::Ecmp { is_owner: true, .. }) => true,
                 Ok(AddressRole::Ecmp { .. } | AddressRole::None) | Err(_) => continue,
             };
-            if let Some(homes) = self.services.get_mut(&id)
-                && (homes.version == version || planted::is(Bug::SettleAnyVersion))
-                && !homes.is_settled()
+            if let Some(hashing) = self.services.get_mut(&id)
+                && (hashing.version == version || planted::is(Bug::SettleAnyVersion))
+                && !hashing.is_settled()
             {
-                released.push((id, homes.settle()));
+                released.push((id, hashing.settle()));
                 if is_ecmp {
-                    // Advance the version, so that pending proposals for an old home create no
-                    // records (ADR-0037).
-                    homes.version = advance(&mut self.last_version);
+                    // Advance the version, so that pending proposals for an old hashed server
+                    // create no records (ADR-0037).
+                    hashing.version = advance(&mut self.last_version);
                 }
             }
         }
         Ok(released)
     }
 
-    /// Sets [`Homes::is_hashed`] of each service that has homes. Fails unless `epoch` is current.
+    /// Sets [`Hashing::is_hashed`] of each service that has a hash table. Fails unless `epoch` is
+    /// current.
     pub(crate) fn mark_hashed(
         &mut self,
         catalog: &Catalog,
@@ -270,9 +271,9 @@ impl HomeTable {
         let mut is_changed = false;
         for id in services {
             if let Ok(AddressRole::Owner { .. }) = leases.writer_role(catalog, epoch, *id)
-                && let Some(homes) = self.services.get_mut(id)
+                && let Some(hashing) = self.services.get_mut(id)
             {
-                is_changed |= !std::mem::replace(&mut homes.is_hashed, true);
+                is_changed |= !std::mem::replace(&mut hashing.is_hashed, true);
             }
         }
         Ok(Response::Changed(is_changed))
@@ -281,67 +282,67 @@ impl HomeTable {
     /// Recomputes the `next` sets after a change to the configuration, health verdicts, admin
     /// states or `current` sets. If `is_unused` is true, also replaces the `current` sets
     /// immediately.
-    pub(crate) fn update_homes(
+    pub(crate) fn update_hashing(
         &mut self,
         availability: Availability<'_>,
         level: Level,
         is_unused: bool,
     ) {
-        let wanted = self.wanted_homes(availability, level, is_unused);
+        let wanted = self.wanted_sets(availability, level, is_unused);
         let (services, last_version) = (&mut self.services, &mut self.last_version);
         // Intern the sets, so that comparing them is cheap here and elsewhere.
         let (mut sets, empty) = (ListInterner::default(), SharedList::default());
-        for homes in services.values_mut() {
-            homes.current = sets.intern(&homes.current);
-            homes.next = sets.intern(&homes.next);
+        for hashing in services.values_mut() {
+            hashing.current = sets.intern(&hashing.current);
+            hashing.next = sets.intern(&hashing.next);
         }
         for (id, _) in &wanted {
             services.entry(*id).or_default();
         }
         let mut wanted = wanted.iter().peekable();
-        services.retain(|id, homes| {
+        services.retain(|id, hashing| {
             let next = sets.intern(wanted.next_if(|it| it.0 == *id).map_or(&empty, |it| &it.1));
-            if homes.next != next {
-                homes.next = next;
-                homes.version = advance(last_version);
+            if hashing.next != next {
+                hashing.next = next;
+                hashing.version = advance(last_version);
             }
-            if is_unused || homes.current.is_empty() {
-                homes.settle();
+            if is_unused || hashing.current.is_empty() {
+                hashing.settle();
             }
-            !homes.current.is_empty()
+            !hashing.current.is_empty()
         });
     }
 
     /// Adopts the `current` sets of a fork whose last version was `fork_version`. The fork served
-    /// the clients, so unrecorded connections use its homes.
-    pub(crate) fn merge_homes(
+    /// the clients, so unrecorded connections use its hash table.
+    pub(crate) fn merge_sets(
         &mut self,
         availability: Availability<'_>,
         level: Level,
-        mut sets: BTreeMap<VirtualServiceId, Vec<HomeServer>>,
+        mut sets: BTreeMap<VirtualServiceId, Vec<HashedServer>>,
         fork_version: u32,
     ) {
         sets.retain(|id, set| {
             let known = self.services.get(id);
-            let is_new = known.is_none_or(|homes| homes.current != *set);
+            let is_new = known.is_none_or(|hashing| hashing.current != *set);
             is_new && !set.is_empty() && availability.catalog.is_valid_set(*id, set)
         });
         self.last_version = self.last_version.max(fork_version);
         for (id, set) in &sets {
-            let homes = self.services.entry(*id).or_default();
-            homes.current = set.clone().into();
-            homes.watched.clear();
+            let hashing = self.services.entry(*id).or_default();
+            hashing.current = set.clone().into();
+            hashing.watched.clear();
         }
-        self.update_homes(availability, level, false);
+        self.update_hashing(availability, level, false);
         // Invalidate any `Settle` that was meant for the fork, since it may still reach the
         // cluster.
-        self.add_orphans(|id, homes| {
-            !homes.has_live_orphans() || homes.version <= fork_version || sets.contains_key(&id)
+        self.add_orphans(|id, hashing| {
+            !hashing.has_live_orphans() || hashing.version <= fork_version || sets.contains_key(&id)
         });
     }
 
     /// Returns the `next` sets that are not empty, sorted by service.
-    fn wanted_homes(
+    fn wanted_sets(
         &self,
         availability: Availability<'_>,
         level: Level,
@@ -358,7 +359,7 @@ impl HomeTable {
                 continue;
             };
             let settings = catalog.settings(id);
-            let Some(rule) = settings.and_then(|it| HomeRule::for_service(it, level)) else {
+            let Some(rule) = settings.and_then(|it| HashRule::for_service(it, level)) else {
                 continue;
             };
             let shared = shared.entry(rule).or_default();
@@ -366,18 +367,18 @@ impl HomeTable {
                 let server = catalog.servers.get(server);
                 server.is_some_and(|it| it.method == ForwardingMethod::Nat && it.source.is_none())
             };
-            // Pooled services never use `nat` servers as homes, because each service would need its
-            // own set.
-            let common: &Option<SharedList<HomeServer>> = shared.get(&share, || {
+            // Pooled services never use `nat` servers as hashed servers, because each service would
+            // need its own set.
+            let common: &Option<SharedList<HashedServer>> = shared.get(&share, || {
                 let is_common = group.is_pooled || !share.iter().any(needs_endpoint);
                 is_common.then(|| {
-                    catalog.home_set(&share, rule, |server| {
+                    catalog.hashed_set(&share, rule, |server| {
                         server.method != ForwardingMethod::Nat
                     })
                 })
             });
             let set = common.clone().unwrap_or_else(|| {
-                catalog.home_set(&share, rule, |server| {
+                catalog.hashed_set(&share, rule, |server| {
                     let is_free = endpoints.is_free(id, service, server);
                     if is_free {
                         endpoints.add(id, service, server);
@@ -392,13 +393,13 @@ impl HomeTable {
         wanted
     }
 
-    /// Returns the ports in use by the `nat` servers that are homes in the `current` sets.
+    /// Returns the ports in use by the hashed `nat` servers in the `current` sets.
     fn current_endpoints(&self, catalog: &Catalog) -> NatEndpoints {
         let (mut endpoints, mut by_set) = (NatEndpoints::default(), PerList::default());
-        for (id, homes) in &self.services {
-            let servers: &Vec<&ServerEntry> = by_set.get(&homes.current, || {
-                let homes = homes.current.iter().filter(|it| it.is_home);
-                let servers = homes.filter_map(|it| catalog.servers.get(&it.server));
+        for (id, hashing) in &self.services {
+            let servers: &Vec<&ServerEntry> = by_set.get(&hashing.current, || {
+                let hashing = hashing.current.iter().filter(|it| it.is_hashable);
+                let servers = hashing.filter_map(|it| catalog.servers.get(&it.server));
                 servers
                     .filter(|it| it.method == ForwardingMethod::Nat)
                     .collect::<Vec<_>>()
@@ -416,29 +417,32 @@ impl HomeTable {
 impl<'a> Usage<'a> {
     pub(crate) fn new(
         connections: &'a ConnectionTable,
-        homes: &'a HomeTable,
+        hashing: &'a HashingTable,
         leases: &LeaseTable,
     ) -> Self {
-        let is_used = leases.leader_epoch.is_some() && !planted::is(Bug::HomeServerDropped);
-        let homes = is_used.then_some(homes);
-        Self { connections, homes }
+        let is_used = leases.leader_epoch.is_some() && !planted::is(Bug::HashedServerDropped);
+        let hashing = is_used.then_some(hashing);
+        Self {
+            connections,
+            hashing,
+        }
     }
 
     /// Returns the (service, server) pairs that may have live connections, based on the records and
     /// the `current` sets. The result may contain duplicates.
     pub fn in_use(self) -> impl Iterator<Item = (VirtualServiceId, ServerId)> {
-        let homes = self
-            .homes_in_use()
+        let hashing = self
+            .hashed_servers_in_use()
             .flat_map(|(id, set)| set.iter().map(move |it| (id, it.server)));
-        self.connections.counts().keys().copied().chain(homes)
+        self.connections.counts().keys().copied().chain(hashing)
     }
 
     /// Returns the `current` sets on which a live connection may depend.
-    pub fn homes_in_use(
+    pub fn hashed_servers_in_use(
         self,
-    ) -> impl Iterator<Item = (VirtualServiceId, &'a SharedList<HomeServer>)> {
-        let services = self.homes.into_iter().flat_map(|it| &it.services);
-        services.map(|(id, homes)| (*id, &homes.current))
+    ) -> impl Iterator<Item = (VirtualServiceId, &'a SharedList<HashedServer>)> {
+        let services = self.hashing.into_iter().flat_map(|it| &it.services);
+        services.map(|(id, hashing)| (*id, &hashing.current))
     }
 
     /// Returns the servers that [`in_use`](Self::in_use) pairs with one service.
@@ -448,9 +452,9 @@ impl<'a> Usage<'a> {
     ) -> impl Iterator<Item = ServerId> {
         let own = (service, ServerId(0))..=(service, ServerId(u16::MAX));
         let recorded = self.connections.counts().range(own).map(|(key, _)| key.1);
-        let homes = self.homes.and_then(|it| it.services.get(&service));
-        let homes = homes.into_iter().flat_map(|it| &it.current);
-        recorded.chain(homes.map(|it| it.server))
+        let hashing = self.hashing.and_then(|it| it.services.get(&service));
+        let hashing = hashing.into_iter().flat_map(|it| &it.current);
+        recorded.chain(hashing.map(|it| it.server))
     }
 
     pub(crate) fn is_service_in_use(self, service: VirtualServiceId) -> bool {
@@ -459,7 +463,7 @@ impl<'a> Usage<'a> {
 
     /// Returns every server that appears in [`in_use`](Self::in_use).
     pub(crate) fn servers_in_use(self) -> BTreeSet<ServerId> {
-        let sets = SharedList::distinct(self.homes_in_use().map(|(_, set)| set));
+        let sets = SharedList::distinct(self.hashed_servers_in_use().map(|(_, set)| set));
         let recorded = self.connections.counts().keys().map(|(_, server)| *server);
         recorded.chain(sets.flatten().map(|it| it.server)).collect()
     }
@@ -475,7 +479,7 @@ impl Catalog {
             }
         }
         let in_use = usage.servers_in_use();
-        for HomeServer { server, .. } in
+        for HashedServer { server, .. } in
             SharedList::distinct(released.iter().map(|(_, set)| set)).flatten()
         {
             let is_removed = self.servers.get(server).is_some_and(|it| !it.configured);
@@ -486,35 +490,35 @@ impl Catalog {
     }
 
     /// Returns true if a set is sorted, has no weight of 0, and names only known IDs.
-    pub(crate) fn is_valid_set(&self, service: VirtualServiceId, set: &[HomeServer]) -> bool {
-        let is_valid = |it: &HomeServer| it.weight > 0 && self.servers.contains_key(&it.server);
+    pub(crate) fn is_valid_set(&self, service: VirtualServiceId, set: &[HashedServer]) -> bool {
+        let is_valid = |it: &HashedServer| it.weight > 0 && self.servers.contains_key(&it.server);
         self.services.contains_key(&service)
             && set.iter().all(is_valid)
             && set.is_sorted_by(|one, other| one.server < other.server)
     }
 
-    /// Builds a set from the servers in `share` with a non-zero weight. Calls `is_home` for each
-    /// server without a source address.
-    fn home_set(
+    /// Builds a set from the servers in `share` with a non-zero weight. Calls `is_hashable` for
+    /// each server without a source address.
+    fn hashed_set(
         &self,
         share: &[(ServerId, u16)],
-        rule: HomeRule,
-        mut is_home: impl FnMut(&ServerEntry) -> bool,
-    ) -> SharedList<HomeServer> {
+        rule: HashRule,
+        mut is_hashable: impl FnMut(&ServerEntry) -> bool,
+    ) -> SharedList<HashedServer> {
         let mut set = Vec::new();
         for &(server, weight) in share {
             if let Some(entry) = self.servers.get(&server).filter(|_| weight > 0) {
-                set.push(HomeServer {
+                set.push(HashedServer {
                     server,
                     weight,
-                    is_home: entry.source.is_none() && is_home(entry),
+                    is_hashable: entry.source.is_none() && is_hashable(entry),
                     rule,
                 });
             }
         }
-        // Clear the set if none of its servers can be a home. Keeping it would only retain removed
-        // servers and admit packets of unknown connections.
-        if !set.iter().any(|it| it.is_home) {
+        // Clear the set if none of its servers can be a hashed server. Keeping it would only retain
+        // removed servers and admit packets of unknown connections.
+        if !set.iter().any(|it| it.is_hashable) {
             set.clear();
         }
         set.sort_unstable_by_key(|it| it.server);
@@ -522,9 +526,8 @@ impl Catalog {
     }
 }
 
-/// The ports of `nat` servers that are homes, by address and protocol. A server's reply does not
-/// contain the VIP, so each port must map to one virtual service to translate replies without a
-/// record.
+/// The ports of hashed `nat` servers, by address and protocol. A server's reply does not contain
+/// the VIP, so each port must map to one virtual service to translate replies without a record.
 #[derive(Default)]
 struct NatEndpoints(BTreeMap<(IpAddr, Protocol), Vec<(VirtualServiceId, Ports)>>);
 

@@ -1,4 +1,4 @@
-//! The operator's view of homes (ADR-0032): `status`, drains, and the plans of servers.
+//! The operator's view of hashing (ADR-0032): `status`, drains, and the plans of servers.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -21,7 +21,7 @@ fn configuration() -> String {
     with_scheduler(&text, Scheduler::Maglev).unwrap()
 }
 
-fn homes(status: &Status) -> &HomesStatus {
+fn hashing(status: &Status) -> &HomesStatus {
     status.virtual_hosts[0].services[0].homes.as_ref().unwrap()
 }
 
@@ -42,28 +42,28 @@ fn drain(cluster: &TestCluster, server: &str) -> SetServerStateResponse {
 }
 
 #[test]
-fn after_a_crash_homes_wait_for_orphans_and_the_cluster_is_ok() {
+fn after_a_crash_the_hash_table_waits_for_orphans_and_the_cluster_is_ok() {
     require_lab!();
     let cluster = start();
     let injected = cluster.fail_over(Fault::KILL);
-    assert!(homes(&injected.status).orphans);
+    assert!(hashing(&injected.status).orphans);
     cluster.heal(&injected);
 
     assert!(drain(&cluster, "serv3").orphans);
-    let status = cluster.until("OK while the homes wait", |status| {
-        is_ok(status) && homes(status).leaving.len() == 1
+    let status = cluster.until("OK while the hash table waits", |status| {
+        is_ok(status) && hashing(status).leaving.len() == 1
     });
-    let homes = homes(&status);
-    assert!(homes.moving && homes.orphans, "{homes:?}");
-    assert!(homes.leaving[0].starts_with("serv3"), "{homes:?}");
+    let hashing = hashing(&status);
+    assert!(hashing.moving && hashing.orphans, "{hashing:?}");
+    assert!(hashing.leaving[0].starts_with("serv3"), "{hashing:?}");
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn after_a_switchover_homes_settle_at_once() {
+fn after_a_switchover_the_hash_table_settles_at_once() {
     require_lab!();
     let cluster = start();
-    let is_settled = |status: &Status| *homes(status) == HomesStatus::default();
+    let is_settled = |status: &Status| *hashing(status) == HomesStatus::default();
     cluster.until("settled homes", is_settled);
     let lines = cluster.lines(30);
     // The connections are less than a second old, so most have no record yet.

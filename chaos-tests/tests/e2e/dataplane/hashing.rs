@@ -1,5 +1,5 @@
-//! Tests on real interfaces that the kernel's fast path sends short connections to their homes
-//! (ADR-0034).
+//! Tests on real interfaces that the kernel's fast path sends short connections to their hashed
+//! servers (ADR-0034).
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,7 +9,7 @@ use conf::ForwardingMethod::{self, Direct, Tunnel};
 use conf::Scheduler;
 use dataplane::Count;
 use dataplane_core::{Event, Verdict};
-use model::homes::{HomeServer, Homes};
+use model::hashing::{HashedServer, Hashing};
 use model::ids::ServerId;
 
 use super::fast_path::{MODES, start};
@@ -46,18 +46,18 @@ fn run_rounds(methods: &[ForwardingMethod], batches_max: u64) {
                 stream.unwrap().write_all(b"x").unwrap();
             }
         });
-        let set = vec![HomeServer {
+        let set = vec![HashedServer {
             server: ServerId(1),
             weight: 1,
-            is_home: true,
+            is_hashable: true,
             rule: Default::default(),
         }];
         let mut table = table(method);
         table.services[0].scheduler = Scheduler::Maglev;
-        table.services[0].homes = Homes {
+        table.services[0].hashing = Hashing {
             current: set.clone().into(),
             next: set.into(),
-            ..Homes::default()
+            ..Hashing::default()
         };
         block_on(router.handle.install(table)).unwrap();
 
@@ -65,7 +65,7 @@ fn run_rounds(methods: &[ForwardingMethod], batches_max: u64) {
             let counted = router.snapshot().verdicts;
             let by_engine = counted.verdict(Verdict::Transmit) - counted.event(Event::Offloaded);
             let batches = router.count(Count::Batches);
-            [counted.event(Event::ConnectionAtHome), by_engine, batches]
+            [counted.event(Event::ConnectionHashed), by_engine, batches]
         };
         router.wait_for("a round without the engine", || {
             let before = counts();

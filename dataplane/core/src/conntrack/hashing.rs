@@ -1,7 +1,7 @@
-//! Tracks connections that were sent to their home server and have no committed record (ADR-0032).
-//! Also tracks how long held packets wait for the log.
+//! Tracks connections that were sent to their hashed server and have no committed record
+//! (ADR-0032). Also tracks how long held packets wait for the log.
 //!
-//! Invariant: the counts match the entries for which [`SyncState::relies_on_home`] is true.
+//! Invariant: the counts match the entries for which [`SyncState::relies_on_hashing`] is true.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::hashing::ConfigMap;
 /// the maximum hold time.
 const SLOW_LOG: Duration = Duration::from_millis(500);
 
-/// The connections at their homes that have no committed record.
+/// The connections on their hashed servers that have no committed record.
 #[derive(Debug, Default)]
 pub(crate) struct Unrecorded {
     len: usize,
@@ -33,7 +33,7 @@ pub(crate) struct Unrecorded {
 impl Unrecorded {
     /// Counts a new entry.
     pub(super) fn add(&mut self, entry: &Connection) {
-        if entry.record.relies_on_home() {
+        if entry.record.relies_on_hashing() {
             self.len += 1;
             *self.by_service.entry(entry.flow.service()).or_default() += 1;
         }
@@ -41,7 +41,7 @@ impl Unrecorded {
 
     /// Stops counting an entry. Call this before removing the entry or changing its [`SyncState`].
     pub(super) fn remove(&mut self, id: u32, entry: &Connection) {
-        if !entry.record.relies_on_home() {
+        if !entry.record.relies_on_hashing() {
             return;
         }
         self.len -= 1;
@@ -80,7 +80,8 @@ impl Unrecorded {
             || self.long_lived.contains(&id)
     }
 
-    /// Decides whether a connection at its home needs a record, after its state has changed.
+    /// Decides whether a connection on its hashed server needs a record, after its state has
+    /// changed.
     pub(super) fn update_long_lived(&mut self, entries: &Entries, id: u32) {
         let entry = &entries[id];
         let lasts = matches!(
@@ -88,7 +89,7 @@ impl Unrecorded {
             FlowState::Established | FlowState::Silent | FlowState::Idle
         ) || entry.may_be_alive()
             || (entry.state.is_closing() && entries.is_old(id, entry.seen));
-        if lasts && entry.record == SyncState::Home {
+        if lasts && entry.record == SyncState::Hashed {
             self.long_lived.insert(id);
         } else {
             self.long_lived.remove(&id);
@@ -97,38 +98,40 @@ impl Unrecorded {
 }
 
 impl Connection {
-    /// Returns whether this is a connection at its home that has no committed record.
+    /// Returns whether this is a connection on its hashed server that has no committed record.
     pub(crate) fn is_unrecorded(&self) -> bool {
-        self.state != FlowState::Gone && self.record.relies_on_home()
+        self.state != FlowState::Gone && self.record.relies_on_hashing()
     }
 
     /// Returns true if a segment has the wrong sequence number to complete the handshake of a
-    /// connection at its home. The entry then stays half-open and unrecorded.
+    /// connection on its hashed server. The entry then stays half-open and unrecorded.
     #[inline]
     pub(crate) fn misses_handshake(&self, kind: SegmentKind, sequence: u32) -> bool {
         self.state == FlowState::HalfOpen
-            && self.record == SyncState::Home
+            && self.record == SyncState::Hashed
             && self.trust == Trust::Full
             && matches!(kind, SegmentKind::Ack | SegmentKind::Data(_))
             && !follows(self.sequence, sequence)
     }
 
-    /// Returns whether a connection at its home was reset within the last `waited`, the time that a
-    /// segment spent in the socket. The fast path's report of the RST may have overtaken that
-    /// segment (ADR-0034).
+    /// Returns whether a connection on its hashed server was reset within the last `waited`, the
+    /// time that a segment spent in the socket. The fast path's report of the RST may have
+    /// overtaken that segment (ADR-0034).
     #[inline]
     pub(crate) fn was_reset_since(&self, waited: Duration, now: Instant) -> bool {
-        self.state == FlowState::Reset && self.record == SyncState::Home && now < self.seen + waited
+        self.state == FlowState::Reset
+            && self.record == SyncState::Hashed
+            && now < self.seen + waited
     }
 
     /// Returns whether a SYN starts a new connection that reuses a closed, unrecorded entry. A SYN
     /// whose sequence number precedes the FIN's is only a delayed duplicate, and the server may
     /// still be sending on the old connection.
-    pub(crate) fn is_reused_home(&self, syn: u32) -> bool {
-        self.record == SyncState::Home && self.is_reused(syn)
+    pub(crate) fn is_reused_hashed(&self, syn: u32) -> bool {
+        self.record == SyncState::Hashed && self.is_reused(syn)
     }
 
-    /// Like [`Self::is_reused_home`] for any entry, but false while the client has just
+    /// Like [`Self::is_reused_hashed`] for any entry, but false while the client has just
     /// acknowledged data on a half-closed connection.
     pub(crate) fn is_reused_after_pause(&self, syn: u32, now: Instant) -> bool {
         self.is_reused(syn) && (!self.state.is_closing() || now >= self.seen + LINGER)
@@ -156,7 +159,7 @@ impl Connections {
 
     /// Adds a TCP connection whose SYN this ATM has not tracked. It is half-open if `syn` gives the
     /// SYN's sequence number, and otherwise established.
-    pub(crate) fn adopt_at_home(
+    pub(crate) fn adopt_hashed(
         &mut self,
         flow: Flow,
         server: ServerId,
@@ -169,7 +172,7 @@ impl Connections {
             Protocol::Tcp,
             server.into(),
             state,
-            SyncState::Home,
+            SyncState::Hashed,
             now,
         );
         if let Some(syn) = syn {

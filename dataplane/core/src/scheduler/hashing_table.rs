@@ -1,8 +1,8 @@
-//! Computes a connection's home independently, for programs that verify the forwarder.
+//! Computes a connection's hashed server independently, for programs that verify the forwarder.
 
 use std::net::IpAddr;
 
-use model::homes::HomeServer;
+use model::hashing::HashedServer;
 use model::ids::ServerId;
 use model::state::State;
 
@@ -10,15 +10,18 @@ use super::lookup::{Lookup, LookupTables};
 
 /// The Maglev table of one server set (ADR-0032). Building it takes milliseconds.
 #[derive(Clone, Debug)]
-pub struct HomeTable(Lookup);
+pub struct HashingTable(Lookup);
 
-impl HomeTable {
+impl HashingTable {
     /// Builds the table for `set`, taking the servers' addresses from `state`.
-    pub fn new(state: &State, set: &[HomeServer]) -> Self {
+    pub fn new(state: &State, set: &[HashedServer]) -> Self {
         let mut tables = LookupTables::default();
         let servers = state.servers().iter();
         tables.set_addresses(servers.map(|(id, server)| (*id, (server.address, server.port))));
-        let share: Vec<_> = set.iter().map(|home| (home.server, home.weight)).collect();
+        let share: Vec<_> = set
+            .iter()
+            .map(|hashed_server| (hashed_server.server, hashed_server.weight))
+            .collect();
         Self(tables.get(&share))
     }
 
