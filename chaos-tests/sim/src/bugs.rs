@@ -74,12 +74,13 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::UnknownPacketRefused
         | Bug::SettleBeforeRecords
         | Bug::SettleWithoutWait
-        | Bug::OrphansForgotten
+        | Bug::UnsyncedForgotten
         | Bug::HashedBeforeEntry
         | Bug::LongLivedNotRecorded => Passing(HASHING, ""),
         // These bugs need a server with only unrecorded connections, so keep the load low.
         Bug::HashedServerDropped => Passing(HASHING, "busy=no,onset=early"),
-        // A slow log keeps the `Settle` in flight. The orphans of a failover would prevent it.
+        // A slow log keeps the `Settle` in flight. The unsynced connections of a failover would
+        // prevent it.
         Bug::SettleAnyVersion => Passing(HASHING, "busy=yes,onset=early,faults=slow-disk"),
         Bug::ProposalUnfenced => Passing(ECMP, "busy=yes,faults=stalled-engine+hung-disk+hold"),
         Bug::KnownAtOnce
@@ -121,7 +122,7 @@ const fn exposure(bug: Bug) -> Exposure {
         | Bug::FloodFillsLog
         | Bug::UnreportedForgotten
         | Bug::RemovedClientUsed
-        | Bug::OrphansClientRemoved
+        | Bug::UnsyncedClientRemoved
         | Bug::UsedClientRemoved
         | Bug::LateRecordBinds
         | Bug::HashedBeforeBinding

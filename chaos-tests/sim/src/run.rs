@@ -150,10 +150,11 @@ pub(crate) struct Summary {
     #[serde(rename = "at_home")]
     hashed: u64,
     /// The number of connections without a record, summed over all takeovers.
-    orphans: u64,
+    #[serde(rename = "orphans")]
+    unsynced: u64,
     /// The number of times that the agreed server set of the hash table has changed.
     settles: u64,
-    /// The number of times that a service's wait for orphans ended after a crash.
+    /// The number of times that a service's wait for unsynced connections ended after a crash.
     settles_after_crashes: u64,
     /// The number of times that an ATM kept its node lease through the crash of another.
     survived_crashes: u64,
@@ -487,7 +488,7 @@ impl<'a> World<'a> {
             overlap_ms: self.promises.overlap_ms,
             connections: self.connections.acknowledged().count(),
             hashed: self.tables.hashed,
-            orphans: self.tables.orphans,
+            unsynced: self.tables.unsynced,
             settles: self.tables.settles,
             settles_after_crashes: self.tables.settles_after_crashes,
             survived_crashes: self.addresses.survived_crashes,

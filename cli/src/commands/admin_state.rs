@@ -263,9 +263,9 @@ fn remaining(
     // A failed ATM's unrecorded connections are not counted until their next packets arrive, and
     // its records are not counted while their address is moving.
     let is_recent = Duration::from_millis(status.forwarders_unchanged_ms) < idle_after;
-    let has_orphans = is_recent && hashing.iter().any(|it| it.orphans);
+    let has_unsynced = is_recent && hashing.iter().any(|it| it.orphans);
     let mut placed = status.placed_addresses();
-    if busy.is_empty() && placed.any(|it| has_orphans || it.holder.is_empty()) {
+    if busy.is_empty() && placed.any(|it| has_unsynced || it.holder.is_empty()) {
         busy.push("there may be connections from before the last change of the ATMs".to_owned());
     }
     Ok((!busy.is_empty()).then(|| some_of(&busy, NAMES_MAX)))
@@ -308,14 +308,14 @@ fn describe(
         0 => String::new(),
         idle => format!(", and {idle} idle"),
     };
-    let orphans = match done.orphans {
+    let unsynced = match done.orphans {
         true => {
             "it may also have silent connections from before a failover, which are not counted\n"
         }
         false => "",
     };
     format!(
-        "{target} {what}{before}; {} left{idle}\n{orphans}",
+        "{target} {what}{before}; {} left{idle}\n{unsynced}",
         count(done.connections, "connection")
     )
 }

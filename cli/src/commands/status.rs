@@ -582,7 +582,7 @@ fn rehashing(status: &v1::GetStatusResponse, unfolded: bool) -> Table<4> {
             continue;
         };
         let cause = if hashing.orphans {
-            "orphans"
+            "unsynced connections"
         } else {
             "records"
         };

@@ -65,7 +65,7 @@ fn sends_and_reports_each_admin_state() {
 }
 
 #[test]
-fn a_drain_says_when_its_count_may_lack_orphans() {
+fn a_drain_says_when_its_count_may_lack_unsynced_connections() {
     let double = Double::start(Script {
         server_state: v1::SetServerStateResponse {
             changed: true,

@@ -377,7 +377,7 @@ fn a_service_is_listed_while_its_hash_table_waits_to_change() {
     let output = atmctl_against(&double(status), &["status", "-v"]).done();
     let table = "
 REHASHING  ADDRESS     LEAVING      WAITING FOR
-smtp       10.0.0.100  serv1,serv2  orphans
+smtp       10.0.0.100  serv1,serv2  unsynced connections
 ";
     output.assert_stdout_has(table);
 }

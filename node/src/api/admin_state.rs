@@ -92,7 +92,7 @@ pub(super) async fn set_server_state(
         connections,
         idle_connections,
         index,
-        orphans: node.read(|state| keys.iter().any(|key| may_have_orphans(state, key))),
+        orphans: node.read(|state| keys.iter().any(|key| may_have_unsynced(state, key))),
         server: names.next().unwrap_or_default(),
         also: names.next().unwrap_or_default(),
     })
@@ -167,9 +167,10 @@ fn connections(state: &State, loads: &Loads, keys: &[OverrideKey]) -> (u64, u64)
     }))
 }
 
-/// Returns true if the server, or one of its services, may be the hashed server of an orphan. A TCP
-/// service that has only used round robin has no orphans, because it recorded all connections.
-fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
+/// Returns true if the server, or one of its services, may be the hashed server of an unsynced
+/// connection. A TCP service that has only used round robin has no unsynced connections, because it
+/// recorded all connections.
+fn may_have_unsynced(state: &State, key: &OverrideKey) -> bool {
     state.services().iter().any(|(service, entry)| {
         let is_ecmp = state.ownership(entry.vip).is_some_and(|it| it.is_ecmp);
         let takes_turns = entry.protocol == Protocol::Tcp
@@ -179,7 +180,7 @@ fn may_have_orphans(state: &State, key: &OverrideKey) -> bool {
                 .settings(*service)
                 .is_some_and(|it| it.scheduler == Scheduler::Auto && !it.sticky);
         let hashing = state.hashing(*service);
-        let hashing = hashing.filter(|it| it.has_live_orphans() && (it.is_hashed || !takes_turns));
+        let hashing = hashing.filter(|it| it.has_live_unsynced() && (it.is_hashed || !takes_turns));
         let mut servers = hashing.into_iter().flat_map(|hashing| &hashing.current);
         servers.any(|hashed_server| {
             hashed_server.is_hashable && is_named(state, key, *service, hashed_server.server)
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_service_that_may_have_gone_by_hash_warns_of_orphans() {
+    fn only_a_service_that_may_have_gone_by_hash_warns_of_unsynced_connections() {
         for (service, is_marked, warns) in [
             ("tcp:80 none", false, false),
             ("tcp:80 none", true, true),
@@ -253,7 +254,7 @@ mod tests {
                 server: "a".to_owned(),
                 service: "web".to_owned(),
             };
-            assert_eq!(may_have_orphans(&state, &key), warns, "{service}");
+            assert_eq!(may_have_unsynced(&state, &key), warns, "{service}");
         }
     }
 

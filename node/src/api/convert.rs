@@ -330,7 +330,7 @@ fn hashing(state: &State, service: VirtualServiceId) -> Option<v1::HomesStatus> 
     let leaving = leaving.filter_map(|old| state.servers().get(&old.server));
     Some(v1::HomesStatus {
         moving: is_moving,
-        orphans: hashing.has_live_orphans(),
+        orphans: hashing.has_live_unsynced(),
         unconfirmed_ms: 0,
         table_full: false,
         leaving: leaving.map(|server| server.name.clone()).collect(),

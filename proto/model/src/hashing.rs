@@ -93,21 +93,22 @@ pub struct Hashing {
     /// The set derived from the configuration, the health verdicts and the admin states. It is
     /// empty if no new connection can have a hashed server.
     pub next: SharedList<HashedServer>,
-    /// A version that advances whenever `next` changes or there may be new orphans. All services
-    /// share one counter, so a late `Settle` cannot match a new service with a reused ID.
+    /// A version that advances whenever `next` changes or there may be new unsynced connections.
+    /// All services share one counter, so a late `Settle` cannot match a new service with a reused
+    /// ID.
     pub version: u32,
     /// True if there may be unrecorded connections from an earlier epoch that no ATM is tracking.
-    pub has_orphans: bool,
-    /// The version that last added orphans, or 0 without orphans.
-    pub orphans_version: u32,
-    /// True if the orphans are only closed TCP connections and single UDP exchanges, which a
-    /// switchover does not record.
-    pub are_orphans_finished: bool,
+    pub has_unsynced: bool,
+    /// The version that last added unsynced connections, or 0 if there are none.
+    pub unsynced_version: u32,
+    /// True if the unsynced connections are only closed TCP connections and single UDP exchanges,
+    /// which a switchover does not record.
+    pub are_unsynced_finished: bool,
     /// The hashed servers whose connections need a record although the sets agree on them, sorted.
     /// An ATM may then avoid them, for a slow start or a passive check (ADR-0037).
     pub watched: Vec<ServerId>,
     /// True if a service with the `auto` scheduler may have opened unrecorded connections. The flag
-    /// is cleared when an epoch begins without orphans.
+    /// is cleared when an epoch begins without unsynced connections.
     pub is_hashed: bool,
 }
 
@@ -123,7 +124,7 @@ impl Hashing {
     /// Returns true if `Settle` would change nothing.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        !self.is_remapped() && !self.has_orphans
+        !self.is_remapped() && !self.has_unsynced
     }
 
     /// Returns true if a new connection may need a record because of its slot.
@@ -132,16 +133,17 @@ impl Hashing {
         self.current != self.next || !self.watched.is_empty()
     }
 
-    /// Returns true if there may be orphans that are established or in their handshake.
+    /// Returns true if there may be unsynced connections that are established or in their
+    /// handshake.
     #[must_use]
-    pub const fn has_live_orphans(&self) -> bool {
-        self.has_orphans && !self.are_orphans_finished
+    pub const fn has_live_unsynced(&self) -> bool {
+        self.has_unsynced && !self.are_unsynced_finished
     }
 
     /// Makes `next` the `current` set, and returns the previous one.
     fn settle(&mut self) -> SharedList<HashedServer> {
-        (self.has_orphans, self.are_orphans_finished) = (false, false);
-        self.orphans_version = 0;
+        (self.has_unsynced, self.are_unsynced_finished) = (false, false);
+        self.unsynced_version = 0;
         self.watched.clear();
         std::mem::replace(&mut self.current, self.next.clone())
     }
@@ -178,17 +180,20 @@ impl HashingTable {
             .is_some_and(Hashing::has_client_servers)
     }
 
-    /// Marks the services that match `is_affected` as possibly having new orphans. Also advances
-    /// their versions, which invalidates any `Settle` decided earlier.
-    pub(crate) fn add_orphans(&mut self, is_affected: impl Fn(VirtualServiceId, &Hashing) -> bool) {
-        if planted::is(Bug::OrphansForgotten) {
+    /// Marks the services that match `is_affected` as possibly having new unsynced connections.
+    /// Also advances their versions, which invalidates any `Settle` decided earlier.
+    pub(crate) fn add_unsynced(
+        &mut self,
+        is_affected: impl Fn(VirtualServiceId, &Hashing) -> bool,
+    ) {
+        if planted::is(Bug::UnsyncedForgotten) {
             return;
         }
         for (id, hashing) in &mut self.services {
             if is_affected(*id, hashing) {
                 hashing.version = advance(&mut self.last_version);
-                (hashing.has_orphans, hashing.are_orphans_finished) = (true, false);
-                hashing.orphans_version = hashing.version;
+                (hashing.has_unsynced, hashing.are_unsynced_finished) = (true, false);
+                hashing.unsynced_version = hashing.version;
             }
         }
     }
@@ -336,8 +341,10 @@ impl HashingTable {
         self.update_hashing(availability, level, false);
         // Invalidate any `Settle` that was meant for the fork, since it may still reach the
         // cluster.
-        self.add_orphans(|id, hashing| {
-            !hashing.has_live_orphans() || hashing.version <= fork_version || sets.contains_key(&id)
+        self.add_unsynced(|id, hashing| {
+            !hashing.has_live_unsynced()
+                || hashing.version <= fork_version
+                || sets.contains_key(&id)
         });
     }
 

@@ -88,17 +88,18 @@ pub enum Bug {
     /// A first packet is sent to its hashed server although the log may have a record for another
     /// server.
     HashedDespiteRecord,
-    /// A packet with no connection table entry is refused although its service may have orphans.
+    /// A packet with no connection table entry is refused although its service may have unsynced
+    /// connections.
     UnknownPacketRefused,
     /// The active ATM settles a server set before recording the connections whose hashed servers
     /// will change.
     SettleBeforeRecords,
-    /// The active ATM settles a server set without waiting for idle orphans.
+    /// The active ATM settles a server set without waiting for idle unsynced connections.
     SettleWithoutWait,
     /// `Settle` takes effect although the next server set has changed since it was decided.
     SettleAnyVersion,
     /// A new epoch ignores any unrecorded connections left by the previous epoch.
-    OrphansForgotten,
+    UnsyncedForgotten,
     /// A removed server or service is dropped although it is in a current server set.
     HashedServerDropped,
     /// A packet is sent to its hashed server although its connection table entry specifies another
@@ -130,8 +131,8 @@ pub enum Bug {
     LateRecordBinds,
     /// A client's stored server is removed although an unrecorded connection relies on it.
     UsedClientRemoved,
-    /// A client's stored server is removed although it may have orphans.
-    OrphansClientRemoved,
+    /// A client's stored server is removed although it may have unsynced connections.
+    UnsyncedClientRemoved,
     /// A new connection relies on a client's stored server whose removal is in flight.
     RemovedClientUsed,
     /// The engine ignores that the kernel has opened connections without a report.
@@ -156,7 +157,7 @@ pub enum Bug {
     AnyUserCloses,
     /// A proposal creates a record although the hash table has changed since it was made.
     ProposalUnfenced,
-    /// The hash tables of an ECMP address are settled without waiting for orphans.
+    /// The hash tables of an ECMP address are settled without waiting for unsynced connections.
     EcmpSettleEarly,
     /// An ATM confirms a version of the hash table without recording the connections that it knows.
     KnownNotRecorded,
@@ -215,7 +216,7 @@ impl Bug {
         Self::SettleBeforeRecords,
         Self::SettleWithoutWait,
         Self::SettleAnyVersion,
-        Self::OrphansForgotten,
+        Self::UnsyncedForgotten,
         Self::HashedServerDropped,
         Self::HashedBeforeEntry,
         Self::LongLivedNotRecorded,
@@ -231,7 +232,7 @@ impl Bug {
         Self::HashedBeforeBinding,
         Self::LateRecordBinds,
         Self::UsedClientRemoved,
-        Self::OrphansClientRemoved,
+        Self::UnsyncedClientRemoved,
         Self::RemovedClientUsed,
         Self::UnreportedForgotten,
         Self::FloodFillsLog,
@@ -296,7 +297,7 @@ impl Bug {
             Self::SettleBeforeRecords => "settle-before-records",
             Self::SettleWithoutWait => "settle-without-wait",
             Self::SettleAnyVersion => "settle-any-version",
-            Self::OrphansForgotten => "orphans-forgotten",
+            Self::UnsyncedForgotten => "unsynced-forgotten",
             Self::HashedServerDropped => "hashed-server-dropped",
             Self::HashedBeforeEntry => "hashed-before-entry",
             Self::LongLivedNotRecorded => "long-lived-not-recorded",
@@ -312,7 +313,7 @@ impl Bug {
             Self::HashedBeforeBinding => "hashed-before-binding",
             Self::LateRecordBinds => "late-record-binds",
             Self::UsedClientRemoved => "used-client-removed",
-            Self::OrphansClientRemoved => "orphans-client-removed",
+            Self::UnsyncedClientRemoved => "unsynced-client-removed",
             Self::RemovedClientUsed => "removed-client-used",
             Self::UnreportedForgotten => "unreported-forgotten",
             Self::FloodFillsLog => "flood-fills-log",

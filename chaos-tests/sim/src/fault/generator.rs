@@ -25,8 +25,8 @@ impl Schedule {
     /// - `pace`: whether faults overlap, or come one at a time
     /// - `churn`: whether servers and clients are added and removed around each fault
     /// - `onset`: whether faults start only in the second half of the run. This lets server changes
-    ///   take effect first, because a crash freezes the hash table until its orphans have timed
-    ///   out.
+    ///   take effect first, because a crash freezes the hash table until its unsynced connections
+    ///   have timed out.
     pub(crate) fn draw(
         draws: &mut Draws<'_>,
         shape: &Shape,

@@ -32,10 +32,10 @@ pub(super) struct Tables {
     /// The number of connections that were unrecorded when their SYN reached the server.
     pub(super) hashed: u64,
     /// The number of connections without a record, summed over all takeovers.
-    pub(super) orphans: u64,
+    pub(super) unsynced: u64,
     /// The number of times that the agreed server set has changed.
     pub(super) settles: u64,
-    /// The number of times that a service's wait for orphans ended after a crash.
+    /// The number of times that a service's wait for unsynced connections ended after a crash.
     pub(super) settles_after_crashes: u64,
     /// The most recently observed hash table of each virtual host.
     agreed: BTreeMap<usize, Hashing>,
@@ -98,7 +98,7 @@ impl Tables {
     fn follow_hashing(&mut self, host: usize, hashing: &Hashing) {
         if let Some(before) = self.agreed.insert(host, hashing.clone()) {
             self.settles += u64::from(before.current != hashing.current);
-            self.settles_after_crashes += u64::from(before.has_orphans && !hashing.has_orphans);
+            self.settles_after_crashes += u64::from(before.has_unsynced && !hashing.has_unsynced);
         }
     }
 
@@ -129,7 +129,7 @@ impl Tables {
         }
         // Skip connections that may bypass the scheduler. A reused port keeps its server unless the
         // ATM saw the old connection end. A sticky client may keep a drained server, and a UDP flow
-        // may be mistaken for an orphan.
+        // may be mistaken for an unsynced connection.
         let is_scheduled = |it: &&Acknowledged| {
             let host = cluster.shape.hosts[it.host];
             !(it.reuses_port || host.is_sticky || host.is_udp || cluster.shape.redraws)
@@ -220,7 +220,7 @@ impl World<'_> {
         let (tables, connections) = (&mut self.tables, &self.connections);
         let lost = view.state_in_use(|state| {
             if begins {
-                tables.orphans += unrecorded(state, connections.acknowledged());
+                tables.unsynced += unrecorded(state, connections.acknowledged());
             }
             for host in 0..self.cluster.shape.hosts.len() {
                 hashing(state, host).inspect(|hashing| tables.follow_hashing(host, hashing));

@@ -217,7 +217,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::SettleBeforeRecords
         | Bug::SettleWithoutWait
         | Bug::SettleAnyVersion
-        | Bug::OrphansForgotten
+        | Bug::UnsyncedForgotten
         | Bug::HashedServerDropped
         | Bug::HashedBeforeEntry
         | Bug::LongLivedNotRecorded
@@ -230,7 +230,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::FloodFillsLog
         | Bug::UnreportedForgotten
         | Bug::RemovedClientUsed
-        | Bug::OrphansClientRemoved
+        | Bug::UnsyncedClientRemoved
         | Bug::UsedClientRemoved
         | Bug::LateRecordBinds
         | Bug::HashedBeforeBinding

@@ -188,7 +188,7 @@ fn a_disabled_atm_drains_and_a_silent_one_keeps_a_drain_waiting() {
     assert_unbroken(client);
 
     // The drain must report either the paused ATM as silent or, if its lease was already closed,
-    // the orphans that it left.
+    // the unsynced connections that it left.
     cluster.lab().signal(&other, ATMD, Signal::STOP).unwrap();
     let drained: SetServerStateResponse = atmctl(&["server", "drain", "serv1"]).json().unwrap();
     assert!(!drained.silent_atms.is_empty() || drained.orphans);

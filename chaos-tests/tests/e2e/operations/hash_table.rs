@@ -42,7 +42,7 @@ fn drain(cluster: &TestCluster, server: &str) -> SetServerStateResponse {
 }
 
 #[test]
-fn after_a_crash_the_hash_table_waits_for_orphans_and_the_cluster_is_ok() {
+fn after_a_crash_the_hash_table_waits_for_unsynced_connections_and_the_cluster_is_ok() {
     require_lab!();
     let cluster = start();
     let injected = cluster.fail_over(Fault::KILL);

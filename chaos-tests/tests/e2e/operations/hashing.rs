@@ -1,5 +1,5 @@
 //! Bugs reported against other load balancers in hash scheduling, port reuse and connection sync.
-//! One lab runs all scenarios, first without orphans and then with them (ADR-0032).
+//! One lab runs all scenarios, first without unsynced connections and then with them (ADR-0032).
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -21,7 +21,8 @@ use crate::fixture::{ECHO_PORT, Spec, TestCluster, start};
 /// The size of the connection table.
 const PLACES: u32 = 600;
 
-/// For this long, an ATM that takes over orphans sends SYNs to their old hashed servers (ADR-0032).
+/// For this long, an ATM that takes over unsynced connections sends SYNs to their old hashed
+/// servers (ADR-0032).
 const REPEAT_WINDOW: Duration = Duration::from_secs(8);
 
 /// The way a client's connection ends.

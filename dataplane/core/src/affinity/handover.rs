@@ -102,7 +102,8 @@ impl Accounts {
         self.updates.retain(|(key, _)| key.service != service);
     }
 
-    /// Lists as many services as one log entry holds the records of. The others get orphans.
+    /// Lists as many services as one log entry holds the records of. The others get unsynced
+    /// connections.
     pub(crate) fn into_handover(mut self) -> Handover {
         let mut accounts = Vec::from_iter(self.services);
         accounts.sort_by_key(|(_, it)| it.records.len());

@@ -115,7 +115,8 @@ impl Affinity {
             .forget(|service| is_moved(service) && is_ecmp(service));
         let table = &mut cx.routing.table;
         for service in table.services_mut().iter_mut().filter(|it| is_moved(it.id)) {
-            // A move to ECMP mode adds no orphans, so this ATM must remember what it did not track.
+            // A move to ECMP mode adds no unsynced connections, so this ATM must remember what it
+            // did not track.
             let had_untracked = service.hashing.is_ecmp() && service.hashing.has_untracked(now);
             service.hashing.begin_epoch(now);
             service.outliers.clear();

@@ -160,7 +160,7 @@ fn remove<S: Sink>(cx: &mut Context<'_>, now: Instant, permit: &mut TxPermit<'_,
 fn may_remove(hashing: &ServiceHashing, now: Instant) -> bool {
     hashing.is_held()
         && client_mask(hashing).is_some()
-        && (!hashing.expects_unknown(now) || planted::is(Bug::OrphansClientRemoved))
+        && (!hashing.expects_unknown(now) || planted::is(Bug::UnsyncedClientRemoved))
 }
 
 fn client_mask(hashing: &ServiceHashing) -> Option<ClientMask> {

@@ -487,8 +487,8 @@ impl Connections {
     }
 
     /// Removes a replicated connection that is missing from `snapshot`. A missing connection that
-    /// relies on its hashed server is also removed and becomes an orphan, because a snapshot from a
-    /// merge may have reassigned its IDs.
+    /// relies on its hashed server is also removed and counts as unsynced, because a snapshot from
+    /// a merge may have reassigned its IDs.
     pub(crate) fn remove_unless_in(&mut self, id: u32, snapshot: &ConnectionTable) {
         let entry = &self.entries[id];
         let is_replicated = entry.record.is_recorded() || entry.is_unrecorded();

@@ -86,7 +86,7 @@ impl Connections {
                 self.forget_if_unrecorded(id);
             }
         }
-        // Unrecorded connections become orphans, because another ATM may have been active since.
+        // Unrecorded connections count as unsynced, because another ATM may have been active since.
         for id in self.entries.ids() {
             if self.unrecorded.len() == 0 {
                 break;

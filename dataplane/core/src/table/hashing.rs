@@ -76,8 +76,8 @@ struct Activity {
     /// Set once the service has scheduled by hash, or sent an untracked first packet to its hashed
     /// server.
     has_hashed: bool,
-    /// The latest time at which another ATM may have forwarded an orphan's packet.
-    orphaned: Instant,
+    /// The latest time at which another ATM may have forwarded a packet of an unsynced connection.
+    unsynced: Instant,
     last_untracked: Option<Instant>,
     /// The last time that a first packet was sent to its hashed server untracked.
     last_overflow: Option<Instant>,
@@ -116,14 +116,14 @@ impl ServiceHashing {
         if same_version.is_none() {
             activity.last_report = None;
         }
-        let has_new_orphans =
-            |old: &Hashing| !old.has_orphans || old.orphans_version != agreed.orphans_version;
-        if old.is_some_and(|old| has_new_orphans(&old.agreed)) {
-            activity.orphaned = now;
+        let has_new_unsynced =
+            |old: &Hashing| !old.has_unsynced || old.unsynced_version != agreed.unsynced_version;
+        if old.is_some_and(|old| has_new_unsynced(&old.agreed)) {
+            activity.unsynced = now;
         }
-        // Merging a fork keeps `has_orphans`, but clears `is_hashed`.
+        // Merging a fork keeps `has_unsynced`, but clears `is_hashed`.
         activity.has_hashed |=
-            agreed.has_orphans && !agreed.is_hashed && old.is_some_and(|old| old.agreed.is_hashed);
+            agreed.has_unsynced && !agreed.is_hashed && old.is_some_and(|old| old.agreed.is_hashed);
         // A change to `is_hashed` does not invalidate a `Settle` that is in flight.
         let is_same = |old: &Hashing| {
             let is_hashed = agreed.is_hashed;
@@ -180,7 +180,7 @@ impl ServiceHashing {
             .filter(|it| *it == HashRule::for_set(&self.agreed.next))
     }
 
-    /// Discards the previous epoch's observations. Its untracked connections become orphans.
+    /// Discards the previous epoch's observations. Its untracked connections count as unsynced.
     pub(crate) fn begin_epoch(&mut self, now: Instant) {
         self.activity = Activity::new(now);
         self.clients.begin_epoch();
@@ -309,15 +309,15 @@ impl ServiceHashing {
         hashed_server: ServerId,
         now: Instant,
     ) -> bool {
-        let has_orphans = self.agreed.has_live_orphans();
-        let orphaned = has_orphans.then_some(self.activity.orphaned);
+        let has_unsynced = self.agreed.has_live_unsynced();
+        let unsynced = has_unsynced.then_some(self.activity.unsynced);
         let untracked = match self.protocol {
             // A stray segment is no sign of a handshake.
             Protocol::Tcp => self.activity.last_overflow,
             Protocol::Udp => self.activity.last_untracked,
         };
         let is_recent = |latest| now < latest + REPEAT_WINDOW;
-        self.lasts(flow, hashed_server) || orphaned.max(untracked).is_some_and(is_recent)
+        self.lasts(flow, hashed_server) || unsynced.max(untracked).is_some_and(is_recent)
     }
 
     /// Returns whether the log has yet to record that this service opens unrecorded connections.
@@ -377,25 +377,25 @@ impl ServiceHashing {
         self.next(flow) == Some(hashed_server) && !self.agreed.watched.contains(&hashed_server)
     }
 
-    /// Returns the time by which every orphan and untracked connection has either been given an
+    /// Returns the time by which every unsynced or untracked connection has either been given an
     /// entry or timed out. Returns `None` if there have been no such connections.
     pub(crate) fn unknown_until(&self) -> Option<Instant> {
         let untracked = self.activity.last_untracked;
         let untracked = untracked.map(|last| last + self.longest_silence);
-        if !self.agreed.has_orphans {
+        if !self.agreed.has_unsynced {
             return untracked;
         }
-        let silence = match self.agreed.are_orphans_finished {
+        let silence = match self.agreed.are_unsynced_finished {
             true => self.longest_silence.min(OVER_MAX),
             false => self.longest_silence,
         };
-        untracked.max(Some(self.activity.orphaned + silence))
+        untracked.max(Some(self.activity.unsynced + silence))
     }
 
     /// Returns whether every connection without an entry has been closed by its client.
     pub(crate) fn are_unknown_finished(&self, now: Instant) -> bool {
         let untracked = self.activity.last_untracked;
-        self.agreed.are_orphans_finished
+        self.agreed.are_unsynced_finished
             && untracked.is_none_or(|last| now >= last + self.longest_silence)
     }
 
@@ -460,7 +460,7 @@ impl Activity {
             turns: Limiter::new(TURN_INTERVAL, TURN_BURST),
             is_busy: false,
             has_hashed: false,
-            orphaned: now,
+            unsynced: now,
             last_untracked: None,
             last_overflow: None,
             last_report: None,

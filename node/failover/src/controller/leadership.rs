@@ -192,7 +192,7 @@ impl Leadership {
             Awaited::Barrier => ActionResult::BarrierPassed(is_ok),
             Awaited::Stop => {
                 // After an error, the engine has ended or is fenced, and any service may have
-                // orphans.
+                // unsynced connections.
                 if let Ok(Outcome::Recorded(handover)) = result {
                     self.handover = handover;
                 }

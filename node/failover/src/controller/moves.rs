@@ -93,7 +93,7 @@ impl Moves {
         }
         let to = if group.is_default() || is_ecmp {
             // Keep an ECMP address with its current coordinator: any ATM can do that job, and a
-            // move would create orphans.
+            // move would create unsynced connections.
             let stays = owner.filter(|it| is_ecmp && !it.is_leaving);
             stays.or(find(cx.settings.me)).or(owner)?
         } else if let Some((to, why)) = self

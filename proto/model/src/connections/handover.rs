@@ -5,7 +5,7 @@ use crate::connections::{Binding, ConnectionKey};
 use crate::ids::VirtualServiceId;
 
 /// An ATM's account of its unrecorded connections, made after its last packet. A service that is
-/// not listed may have live orphans.
+/// not listed may have live unsynced connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Handover {
     /// The services whose connections all have a record, in the state or in `records`.

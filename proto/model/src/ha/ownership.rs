@@ -37,7 +37,8 @@ pub struct PendingMove {
     pub waits_for: BTreeSet<Epoch>,
     /// The lease that has served the address by itself, and so knows all its connections.
     pub from: Option<Epoch>,
-    /// True once that lease has handed its connections over. Otherwise the move leaves orphans.
+    /// True once that lease has handed its connections over. Otherwise the move leaves unsynced
+    /// connections.
     pub is_handed_over: bool,
 }
 

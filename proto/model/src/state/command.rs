@@ -105,8 +105,8 @@ pub enum Control {
     /// wait.
     EndEpoch {
         epoch: Epoch,
-        /// Any service with a hash table that is not listed may have orphans from now on
-        /// (ADR-0032).
+        /// Any service with a hash table that is not listed may have unsynced connections from now
+        /// on (ADR-0032).
         handover: Handover,
     },
     /// Passes on the connections of addresses that are moving away from the proposer (ADR-0032).
@@ -118,8 +118,9 @@ pub enum Control {
         since: Epoch,
         handover: Handover,
     },
-    /// Makes each listed service's next server set current, and clears its orphan flag. The active
-    /// ATM proposes this once no connection depends on the old set (ADR-0032).
+    /// Makes each listed service's next server set current, and clears its flag for unsynced
+    /// connections. The active ATM proposes this once no connection depends on the old set
+    /// (ADR-0032).
     Settle {
         /// The proposer's epoch.
         epoch: Epoch,

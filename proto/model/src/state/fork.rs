@@ -30,12 +30,12 @@ pub struct Fork {
 impl Fork {
     /// Forks `state`, which must include every entry of the local log.
     ///
-    /// A fork is always marked as having orphans (ADR-0032), because its ATM may enter a new
-    /// cluster epoch at any time and discard its unrecorded connections.
+    /// A fork is always marked as having unsynced connections (ADR-0032), because its ATM may enter
+    /// a new cluster epoch at any time and discard its unrecorded connections.
     pub fn new(mut state: State) -> Self {
         state
             .hashing
-            .add_orphans(|_, hashing| !hashing.has_live_orphans());
+            .add_unsynced(|_, hashing| !hashing.has_live_unsynced());
         Self {
             first_event: state.events().last(),
             first_blocks: state.access.blocks.clone(),
@@ -89,7 +89,7 @@ impl Fork {
         let command = Self::without_waiting(&self.state, self.without_idle_settles(command));
         let response = self.state.apply(command);
         if !matches!(response, Response::Connections { .. }) {
-            self.keep_orphans();
+            self.keep_unsynced();
         }
         // Record even a repeated drain, because the cluster may not have the original command.
         if matches!(response, Response::Changed(_)) {
@@ -117,9 +117,9 @@ impl Fork {
         command
     }
 
-    /// Removes services with unchanged server sets from a `Settle`, so that their orphan flags stay
-    /// set. Changed sets must still be settled, or a drained server would stay in the hash table
-    /// while the ATM serves alone.
+    /// Removes services with unchanged server sets from a `Settle`, so that their flags for
+    /// unsynced connections stay set. Changed sets must still be settled, or a drained server would
+    /// stay in the hash table while the ATM serves alone.
     fn without_idle_settles(&self, mut command: Command) -> Command {
         if let Command::Control(Control::Settle { services, .. }) = &mut command {
             let hashing = |id| self.state.hashing(id);
@@ -128,10 +128,10 @@ impl Fork {
         command
     }
 
-    fn keep_orphans(&mut self) {
+    fn keep_unsynced(&mut self) {
         self.state
             .hashing
-            .add_orphans(|_, hashing| !hashing.has_live_orphans());
+            .add_unsynced(|_, hashing| !hashing.has_live_unsynced());
     }
 
     /// Encodes the admin states that were set since the fork, for [`restore`](Self::restore).
@@ -174,7 +174,7 @@ impl Fork {
             .disabled_atms
             .retain(|name, _| !enabled_atms.contains(name));
         self.state.reconcile();
-        self.keep_orphans();
+        self.keep_unsynced();
         (self.administered, self.enabled_atms) = (administered, enabled_atms);
         true
     }

@@ -15,7 +15,7 @@ use crate::lease::LeaderEpoch;
 use crate::planted::{self, Bug};
 use crate::state::{Ineligibility, State};
 
-/// Edits the leases, and marks the services that may have orphans as a result.
+/// Edits the leases, and marks the services that may have unsynced connections as a result.
 pub(crate) struct LeaseEditor<'a> {
     pub(crate) leases: &'a mut LeaseTable,
     pub(crate) hashing: &'a mut HashingTable,
@@ -128,7 +128,7 @@ impl LeaseEditor<'_> {
         let services = &self.catalog.services;
         let is_kept = |id| services.get(&id).is_some_and(|it| kept.contains(&it.vip));
         self.hashing.advance_versions(is_kept);
-        self.hashing.add_orphans(|id, _| !is_kept(id));
+        self.hashing.add_unsynced(|id, _| !is_kept(id));
         true
     }
 
@@ -163,7 +163,7 @@ impl LeaseEditor<'_> {
         }
         let since = self.leases.take_epoch();
         let open: BTreeSet<Epoch> = self.leases.open.keys().copied().collect();
-        let (mut orphaned, mut others) = (BTreeSet::new(), BTreeSet::new());
+        let (mut unsynced, mut others) = (BTreeSet::new(), BTreeSet::new());
         for address in &addresses {
             let ownership = self.leases.ownerships.entry(*address).or_default();
             let earlier = ownership.moving.take();
@@ -202,10 +202,10 @@ impl LeaseEditor<'_> {
             });
             match is_ecmp || from.is_some() {
                 true => others.insert(*address),
-                false => orphaned.insert(*address),
+                false => unsynced.insert(*address),
             };
         }
-        self.note_move(&orphaned, false);
+        self.note_move(&unsynced, false);
         self.note_move(&others, true);
         self.finish_moves();
         true
@@ -255,7 +255,7 @@ impl LeaseEditor<'_> {
     /// Completes the moves that are no longer blocked, and removes addresses that no ATM serves.
     fn finish_moves(&mut self) {
         let next = Epoch(self.leases.last_epoch().0.saturating_add(1));
-        let (mut orphaned, mut others) = (BTreeSet::new(), BTreeSet::new());
+        let (mut unsynced, mut others) = (BTreeSet::new(), BTreeSet::new());
         self.leases.ownerships.retain(|address, ownership| {
             if let Some(moving) = ownership.moving.take_if(|it| it.waits_for.is_empty()) {
                 if ownership.owner != moving.to {
@@ -264,21 +264,21 @@ impl LeaseEditor<'_> {
                 ownership.is_ecmp = moving.is_ecmp;
                 match moving.is_handed_over || (moving.is_ecmp && moving.from.is_none()) {
                     true => others.insert(*address),
-                    false => orphaned.insert(*address),
+                    false => unsynced.insert(*address),
                 };
             }
             ownership.owner.is_some() || ownership.is_ecmp || ownership.moving.is_some()
         });
-        if !orphaned.is_empty() || !others.is_empty() {
+        if !unsynced.is_empty() || !others.is_empty() {
             self.leases.last_epoch = next;
-            self.note_move(&orphaned, false);
+            self.note_move(&unsynced, false);
             self.note_move(&others, true);
         }
     }
 
     /// Advances the versions of the services at `addresses`, whose forwarders have changed. They
-    /// get orphans unless their connections `are_known`: to an owner that goes on in ECMP mode, or
-    /// by its handover.
+    /// get unsynced connections unless their connections `are_known`: to an owner that goes on in
+    /// ECMP mode, or by its handover.
     fn note_move(&mut self, addresses: &BTreeSet<IpAddr>, are_known: bool) {
         let services = &self.catalog.services;
         let is_affected = |id| {
@@ -287,7 +287,7 @@ impl LeaseEditor<'_> {
         };
         match are_known {
             true => self.hashing.advance_versions(is_affected),
-            false => self.hashing.add_orphans(|id, _| is_affected(id)),
+            false => self.hashing.add_unsynced(|id, _| is_affected(id)),
         }
     }
 
@@ -313,10 +313,10 @@ impl LeaseEditor<'_> {
         // With node leases, the addresses stay with their owners.
         if !self.leases.has_node_leases() {
             if self.leases.owning_leader().is_some() {
-                self.hashing.add_orphans(|_, _| true);
+                self.hashing.add_unsynced(|_, _| true);
             }
             for hashing in self.hashing.services.values_mut() {
-                hashing.is_hashed &= hashing.has_orphans;
+                hashing.is_hashed &= hashing.has_unsynced;
             }
         }
         let epoch = Epoch(self.leases.last_epoch().max(above).0.saturating_add(1));

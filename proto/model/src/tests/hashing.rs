@@ -1,4 +1,4 @@
-//! Example-based tests of the server sets, their orphans and `Settle` (ADR-0032).
+//! Example-based tests of the server sets, their unsynced connections and `Settle` (ADR-0032).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -93,7 +93,7 @@ fn set(server: &str, action: AdminState) -> Control {
 }
 
 /// Formats a service's sets as `current>next`. Servers that cannot be hashed servers are in
-/// parentheses, and `!` marks orphans.
+/// parentheses, and `!` marks unsynced connections.
 fn sets(state: &State, service: VirtualServiceId) -> String {
     let Some(hashing) = state.hashing(service) else {
         return String::new();
@@ -103,9 +103,9 @@ fn sets(state: &State, service: VirtualServiceId) -> String {
         name => format!("({name})"),
     };
     let names = |set: &[HashedServer]| set.iter().map(name).collect::<String>();
-    let orphans = if hashing.has_orphans { "!" } else { "" };
+    let unsynced = if hashing.has_unsynced { "!" } else { "" };
     format!(
-        "{}>{}{orphans}",
+        "{}>{}{unsynced}",
         names(&hashing.current),
         names(&hashing.next)
     )
@@ -165,7 +165,7 @@ fn only_a_settle_of_the_current_epoch_and_version_changes_the_hash_table() {
 }
 
 #[test]
-fn a_settle_that_was_decided_before_an_epoch_does_not_end_its_orphans() {
+fn a_settle_that_was_decided_before_an_epoch_does_not_end_its_unsynced_connections() {
     let mut state = active(web(&["a", "b"], &[100]));
     apply(&mut state, begin());
     let services = vec![(WEB, state.hashing(WEB).unwrap().version)];
@@ -176,35 +176,35 @@ fn a_settle_that_was_decided_before_an_epoch_does_not_end_its_orphans() {
 }
 
 #[test]
-fn finished_orphans_never_hide_live_ones() {
+fn finished_unsynced_connections_never_hide_live_ones() {
     let mut state = active(web(&["a"], &[100, 101]));
     let switch_over = |state: &mut State, finished| {
         let epoch = epoch(state);
         apply(state, end(epoch, Vec::new(), finished));
         apply(state, begin());
         let hashing = [WEB, OTHER].map(|id| state.hashing(id).unwrap());
-        assert!(hashing.iter().all(|it| it.has_orphans));
-        hashing.map(|it| it.has_live_orphans())
+        assert!(hashing.iter().all(|it| it.has_unsynced));
+        hashing.map(|it| it.has_live_unsynced())
     };
     assert_eq!(switch_over(&mut state, vec![WEB]), [false, true]);
     assert_eq!(switch_over(&mut state, vec![WEB, OTHER]), [false, true]);
     apply(&mut state, begin());
-    assert!(state.hashing(WEB).unwrap().has_live_orphans());
+    assert!(state.hashing(WEB).unwrap().has_live_unsynced());
 }
 
 #[test]
-fn only_a_switchover_that_has_recorded_everything_leaves_no_orphans() {
+fn only_a_switchover_that_has_recorded_everything_leaves_no_unsynced_connections() {
     let mut state = active(web(&["a"], &[100, 101]));
     let switch_over = |state: &mut State, recorded| {
         let epoch = epoch(state);
         apply(state, end(epoch, recorded, Vec::new()));
         apply(state, begin());
-        [WEB, OTHER].map(|id| state.hashing(id).unwrap().has_orphans)
+        [WEB, OTHER].map(|id| state.hashing(id).unwrap().has_unsynced)
     };
     assert_eq!(switch_over(&mut state, vec![OTHER, WEB]), [false, false]);
     assert_eq!(switch_over(&mut state, vec![OTHER]), [true, false]);
     let older = switch_over(&mut state, vec![OTHER, WEB]);
-    assert_eq!(older, [true, false], "older orphans stay");
+    assert_eq!(older, [true, false], "older unsynced connections stay");
     apply(&mut state, begin());
     assert_eq!(sets(&state, OTHER), "a>a!");
 }
@@ -333,7 +333,7 @@ fn a_snapshot_with_an_unknown_hashed_server_is_refused() {
 }
 
 #[test]
-fn a_fork_settles_its_sets_but_keeps_its_orphans() {
+fn a_fork_settles_its_sets_but_keeps_its_unsynced_connections() {
     let mut group = active(web(&["a", "b"], &[100]));
     let mut fork = Fork::new(group.clone());
     let settle_fork = |fork: &mut Fork, group: &State| {
@@ -368,7 +368,7 @@ fn a_merge_brings_back_the_hashed_servers_that_the_group_has_dropped() {
 }
 
 #[test]
-fn a_service_stays_hashed_until_an_epoch_begins_without_orphans() {
+fn a_service_stays_hashed_until_an_epoch_begins_without_unsynced_connections() {
     let mut state = active(web(&["a", "b"], &[100, 101]));
     let is_hashed = |state: &State| [WEB, OTHER].map(|id| state.hashing(id).unwrap().is_hashed);
     let mark = |epoch, service| Control::MarkHashed {

@@ -47,7 +47,7 @@ fn an_address_has_no_owner_until_the_last_one_has_reported_or_is_closed() {
 }
 
 #[test]
-fn the_end_of_the_leases_leaves_orphans_unless_the_active_atm_goes_on_serving() {
+fn the_end_of_the_leases_leaves_unsynced_connections_unless_the_active_atm_goes_on_serving() {
     type Prepare = fn(&mut State);
     let cases: [(&str, Prepare, u64, bool); 5] = [
         ("its own address", |_| (), 0, false),
@@ -61,19 +61,19 @@ fn the_end_of_the_leases_leaves_orphans_unless_the_active_atm_goes_on_serving() 
             true,
         ),
     ];
-    for (what, prepare, above, has_orphans) in cases {
+    for (what, prepare, above, has_unsynced) in cases {
         let (mut state, above) = (three_leases_with_hashing(), Epoch(above));
         prepare(&mut state);
         change(&mut state, LeaseChange::End { above });
         let hashing = state.hashing(VirtualServiceId(1)).unwrap();
-        assert_eq!(hashing.has_orphans, has_orphans, "{what}");
+        assert_eq!(hashing.has_unsynced, has_unsynced, "{what}");
     }
 }
 
 #[test]
-fn a_move_leaves_orphans_unless_the_last_owner_hands_its_connections_over() {
+fn a_move_leaves_unsynced_connections_unless_the_last_owner_hands_its_connections_over() {
     let (owner, known, unknown) = (LEASES[0], ServerId(1), ServerId(9));
-    for (what, command, has_orphans) in [
+    for (what, command, has_unsynced) in [
         ("a handover", Some(hand_over(owner, OWNED, known)), false),
         ("none", None, true),
         (
@@ -99,8 +99,8 @@ fn a_move_leaves_orphans_unless_the_last_owner_hands_its_connections_over() {
         let since = move_vip(&mut state, 2, false);
         reached(&mut state, 0, since);
         let hashing = state.hashing(VirtualServiceId(1)).unwrap();
-        let found = (hashing.has_orphans, state.connections().len());
-        assert_eq!(found, (has_orphans, usize::from(!has_orphans)), "{what}");
+        let found = (hashing.has_unsynced, state.connections().len());
+        assert_eq!(found, (has_unsynced, usize::from(!has_unsynced)), "{what}");
     }
 }
 

@@ -115,7 +115,8 @@ impl StateMachine {
         if fork.restore(&self.shared.forking.saved.borrow()) {
             info!("restored the admin states that were set while alone");
         }
-        // Always deliver a table: a fork has orphans even if nothing else differs (ADR-0032).
+        // Always deliver a table: a fork has unsynced connections even if nothing else differs
+        // (ADR-0032).
         deliveries.push(Delivery {
             records: Vec::new(),
             table: Some(Box::new(fork.state().for_forwarding())),

@@ -1,7 +1,7 @@
 //! Applies the handover of an ATM that stops forwarding on purpose (ADR-0032).
 //!
-//! Invariant: a service stays without live orphans only if its last forwarder has listed it, and
-//! the state has accepted every record of it.
+//! Invariant: a service stays without live unsynced connections only if its last forwarder has
+//! listed it, and the state has accepted every record of it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -37,7 +37,7 @@ impl State {
         self.take_over(&services.map(|(id, _)| *id).collect(), handover)
     }
 
-    /// Adds the records of `services`, and the orphans that remain.
+    /// Adds the records of `services`, and the unsynced connections that remain.
     fn take_over(&mut self, services: &BTreeSet<VirtualServiceId>, handover: Handover) -> Response {
         let (mut recorded, mut finished) = (
             BTreeSet::from_iter(handover.recorded),
@@ -63,12 +63,12 @@ impl State {
             hashing
                 .services
                 .get(id)
-                .is_some_and(|it| !it.has_live_orphans())
+                .is_some_and(|it| !it.has_live_unsynced())
         });
-        hashing.add_orphans(|id, _| services.contains(&id) && !recorded.contains(&id));
+        hashing.add_unsynced(|id, _| services.contains(&id) && !recorded.contains(&id));
         for id in finished.intersection(services) {
             if let Some(hashing) = hashing.services.get_mut(id) {
-                hashing.are_orphans_finished = hashing.has_orphans;
+                hashing.are_unsynced_finished = hashing.has_unsynced;
             }
         }
         Response::HandedOver(records)

@@ -57,7 +57,7 @@ proptest! {
             ownerships_only_grow(&before, &state, &command, &response)?;
             numbers_keep_their_meaning(&before, &state)?;
             sets_change_only_when_settled(&before, &state, &command, &response)?;
-            marks_last_while_there_are_orphans(&before, &state, &command, &response)?;
+            marks_last_while_there_are_unsynced_connections(&before, &state, &command, &response)?;
             next_sets_follow_the_shares(&before, &state)?;
             health_is_of_the_server(&before, &state, &command)?;
             versions_only_grow(&before, &state, &response)?;
@@ -126,8 +126,8 @@ fn numbers_keep_their_meaning(before: &State, after: &State) -> Checked {
     Ok(())
 }
 
-/// Checks that only a matching `Settle` changes a current set or clears its orphans, and that only
-/// an epoch that ends uncleanly adds orphans (ADR-0032).
+/// Checks that only a matching `Settle` changes a current set or clears its unsynced connections,
+/// and that only an epoch that ends uncleanly adds some (ADR-0032).
 fn sets_change_only_when_settled(
     before: &State,
     after: &State,
@@ -136,7 +136,7 @@ fn sets_change_only_when_settled(
 ) -> Checked {
     let was_open = before.leader_epoch().is_some_and(|it| !it.ended);
     for (id, old) in &before.hashing.services {
-        let mut expected = (old.current.clone(), old.has_orphans);
+        let mut expected = (old.current.clone(), old.has_unsynced);
         match (command, response) {
             (Command::Control(Control::Settle { services, .. }), Response::Changed(_))
                 if services.contains(&(*id, old.version)) =>
@@ -150,7 +150,7 @@ fn sets_change_only_when_settled(
             (_, _) => {}
         }
         let new = after.hashing(*id).cloned().unwrap_or_default();
-        prop_assert_eq!((new.current, new.has_orphans), expected);
+        prop_assert_eq!((new.current, new.has_unsynced), expected);
         if after.hashing(*id).is_some() {
             let (was, is) = (&before.services()[id], &after.services()[id]);
             let lost = was.former_ports.without(&is.ports.with(&is.former_ports));
@@ -161,8 +161,8 @@ fn sets_change_only_when_settled(
 }
 
 /// Checks that only `MarkHashed` marks a service as hashed, and that doing so never invalidates a
-/// `Settle`. Only an epoch without orphans may clear the mark (ADR-0032).
-fn marks_last_while_there_are_orphans(
+/// `Settle`. Only an epoch without unsynced connections may clear the mark (ADR-0032).
+fn marks_last_while_there_are_unsynced_connections(
     before: &State,
     after: &State,
     command: &Command,
@@ -175,7 +175,7 @@ fn marks_last_while_there_are_orphans(
                 prop_assert_eq!(new.version, old.version);
                 old.is_hashed || services.contains(id)
             }
-            (_, Response::EpochBegun { .. }) => old.is_hashed && new.has_orphans,
+            (_, Response::EpochBegun { .. }) => old.is_hashed && new.has_unsynced,
             (_, _) => old.is_hashed,
         };
         prop_assert_eq!(new.is_hashed, expected, "service {}", id);

@@ -143,7 +143,7 @@ proptest! {
         prop_assert_eq!(&State::decode(&group.encode()).unwrap(), &group);
         prop_assert!(described_sets(&group).is_superset(&described_sets(fork.state())));
         for hashing in group.hashing.services.values() {
-            prop_assert!(hashing.has_orphans && hashing.version > fork.state().hashing.last_version);
+            prop_assert!(hashing.has_unsynced && hashing.version > fork.state().hashing.last_version);
         }
         if refused == 0 {
             prop_assert_eq!(described(&group), described(fork.state()));

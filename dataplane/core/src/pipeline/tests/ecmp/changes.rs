@@ -82,7 +82,7 @@ fn a_retransmitted_syn_follows_the_first_through_another_atm() {
 }
 
 #[test]
-fn orphans_delay_an_added_server_for_seconds() {
+fn unsynced_connections_delay_an_added_server_for_seconds() {
     let mut cluster = Cluster::new("auto");
     cluster.restart(2);
     cluster.set_weights([1, 1, 1]);
@@ -97,7 +97,7 @@ fn orphans_delay_an_added_server_for_seconds() {
 }
 
 #[test]
-fn a_second_crash_restarts_the_wait_for_orphans_but_a_change_does_not() {
+fn a_second_crash_restarts_the_wait_for_unsynced_connections_but_a_change_does_not() {
     let mut cluster = Cluster::after_crash("auto");
     cluster.wait(100 * MINUTE);
     cluster.restart(1);

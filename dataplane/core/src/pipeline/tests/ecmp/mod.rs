@@ -354,8 +354,9 @@ impl Cluster {
         self.run();
     }
 
-    /// Returns a cluster that may have orphans, so that its hash table does not settle for two
-    /// hours. An ATM has crashed long enough ago that no SYN can be the copy of an orphan's.
+    /// Returns a cluster that may have unsynced connections, so that its hash table does not settle
+    /// for two hours. An ATM has crashed long enough ago that no SYN can be the copy of one that
+    /// opened an unsynced connection.
     fn after_crash(scheduler: &'static str) -> Self {
         let mut cluster = Self::new(scheduler);
         cluster.restart(2);

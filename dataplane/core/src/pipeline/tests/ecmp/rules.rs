@@ -3,8 +3,8 @@
 use super::*;
 use crate::DatagramKey;
 
-/// Returns a cluster with orphans after a change of servers, and a port whose hashed server has
-/// moved from the first server to the third.
+/// Returns a cluster with unsynced connections after a change of servers, and a port whose hashed
+/// server has moved from the first server to the third.
 fn changed() -> (Cluster, u16) {
     let mut cluster = Cluster::after_crash("auto");
     cluster.replace_server();
@@ -233,7 +233,7 @@ fn a_wish_from_an_older_version_is_decided_again() {
 }
 
 #[test]
-fn orphans_delay_the_settling_for_the_longest_silence() {
+fn unsynced_connections_delay_the_settling_for_the_longest_silence() {
     let (mut cluster, old) = changed();
     let new = cluster.ports(0, 2)[1];
     cluster.wait(TCP_SILENCE - MINUTE);

@@ -241,7 +241,7 @@ fn a_hashed_server_stays_for_a_half_closed_connection() {
 }
 
 #[test]
-fn a_hashed_server_stays_for_a_silent_orphan_but_not_for_ever() {
+fn a_hashed_server_stays_for_a_silent_unsynced_connection_but_not_for_ever() {
     let mut cluster = moved();
     cluster.crash();
     cluster.pass(7000);
@@ -420,8 +420,8 @@ fn each_planted_bug_fails_its_test() {
             a_hashed_server_stays_for_a_half_closed_connection,
         ),
         (
-            Bug::OrphansClientRemoved,
-            a_hashed_server_stays_for_a_silent_orphan_but_not_for_ever,
+            Bug::UnsyncedClientRemoved,
+            a_hashed_server_stays_for_a_silent_unsynced_connection_but_not_for_ever,
         ),
         (
             Bug::RemovedClientUsed,

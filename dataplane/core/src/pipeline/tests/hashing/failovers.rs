@@ -144,7 +144,7 @@ impl Cluster {
             Some(Request::Change(change)) => change,
             Some(Request::Settle(version)) if version == self.hashing.version => {
                 self.hashing.current.clone_from(&self.hashing.next);
-                self.hashing.has_orphans = false;
+                self.hashing.has_unsynced = false;
                 return self.install();
             }
             Some(Request::Settle(_)) | None => return,
@@ -175,10 +175,10 @@ impl Cluster {
         let handover = old.forwarder.handover(old.now);
         if !is_planned || !handover.recorded.contains(&STREAMS) {
             let is_finished = is_planned && handover.finished.contains(&STREAMS);
-            self.hashing.are_orphans_finished = is_finished && !self.hashing.has_live_orphans();
-            self.hashing.has_orphans = true;
+            self.hashing.are_unsynced_finished = is_finished && !self.hashing.has_live_unsynced();
+            self.hashing.has_unsynced = true;
             self.hashing.version += 1;
-            self.hashing.orphans_version = self.hashing.version;
+            self.hashing.unsynced_version = self.hashing.version;
         }
         self.in_flight.clear();
         for (key, binding) in handover.records.into_iter().filter(|_| is_planned) {

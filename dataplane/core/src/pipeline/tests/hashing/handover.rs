@@ -35,7 +35,7 @@ fn only_finished_connections_are_left_without_a_record() {
 }
 
 #[test]
-fn a_service_whose_records_do_not_fit_into_one_entry_gets_orphans() {
+fn a_service_whose_records_do_not_fit_into_one_entry_gets_unsynced_connections() {
     let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
     let mut table = table_with(Scheduler::Maglev, &server_sets(ALL, ALL, 1));
     table.connections_max = 128 * BATCH_CHANGES_MAX;
@@ -81,11 +81,11 @@ fn an_address_that_moves_away_is_handed_over_unless_it_has_come_back() {
 
 /// The last ACK of a close may reach the successor. After a crash, an ACK may be a keepalive.
 #[test]
-fn the_last_ack_of_a_finished_orphan_does_not_make_it_count() {
-    for (are_orphans_finished, counted) in [(true, 0), (false, 1)] {
+fn the_last_ack_of_a_finished_unsynced_connection_does_not_make_it_count() {
+    for (are_unsynced_finished, counted) in [(true, 0), (false, 1)] {
         let mut rig = Rig::hashing(&Hashing {
-            are_orphans_finished,
-            ..with_orphans(server_sets(ALL, ALL, 2))
+            are_unsynced_finished,
+            ..with_unsynced(server_sets(ALL, ALL, 2))
         });
         for _ in 0..2 {
             assert!(rig.server_of(&segment(1, ACK, 2)).is_some());
@@ -98,10 +98,10 @@ fn the_last_ack_of_a_finished_orphan_does_not_make_it_count() {
 }
 
 #[test]
-fn finished_orphans_get_through_and_delay_no_server() {
+fn finished_unsynced_connections_get_through_and_delay_no_server() {
     let hashing = Hashing {
-        are_orphans_finished: true,
-        ..with_orphans(server_sets(FEWER, ALL, 2))
+        are_unsynced_finished: true,
+        ..with_unsynced(server_sets(FEWER, ALL, 2))
     };
     let (mut rig, mut ports) = (Rig::hashing(&hashing), ports(0, 1));
     let (old, new) = (ports.next().unwrap(), ports.next().unwrap());

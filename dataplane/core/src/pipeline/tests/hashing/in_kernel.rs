@@ -305,7 +305,7 @@ fn a_source_from_the_network_of_another_interface_stays_in_user_space() {
 }
 
 #[test]
-fn a_stray_leaves_no_trace_but_an_orphan_is_adopted() {
+fn a_stray_leaves_no_trace_but_an_unsynced_connection_is_adopted() {
     let Some(mut rig) = busy(settled(DSR)) else {
         return;
     };
@@ -320,7 +320,7 @@ fn a_stray_leaves_no_trace_but_an_orphan_is_adopted() {
         .unwrap();
     assert_eq!(service.hashing.unknown_until(), None);
 
-    rig.change(&with_orphans(server_sets(DSR, DSR, 2)));
+    rig.change(&with_unsynced(server_sets(DSR, DSR, 2)));
     assert!(rig.by_kernel(&segment(7, ACK, 1)).is_some());
     assert_eq!(rig.state(7), Some("established"));
 }

@@ -5,9 +5,9 @@ mod failovers;
 mod first_packets;
 mod handover;
 mod in_kernel;
-mod orphans;
 mod settling;
 mod unknown;
+mod unsynced;
 
 use model::hashing::{HashedServer, Hashing};
 
@@ -47,9 +47,9 @@ fn server_sets(current: &[u16], next: &[u16], version: u32) -> Hashing {
     }
 }
 
-fn with_orphans(hashing: Hashing) -> Hashing {
+fn with_unsynced(hashing: Hashing) -> Hashing {
     Hashing {
-        has_orphans: true,
+        has_unsynced: true,
         ..hashing
     }
 }

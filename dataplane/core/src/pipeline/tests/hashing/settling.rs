@@ -58,8 +58,8 @@ fn a_new_version_is_scanned_again() {
 }
 
 #[test]
-fn orphans_delay_it_by_the_longest_silence_of_their_protocol() {
-    let mut rig = Rig::hashing(&with_orphans(server_sets(ALL, FEWER, 2)));
+fn unsynced_connections_delay_it_by_the_longest_silence_of_their_protocol() {
+    let mut rig = Rig::hashing(&with_unsynced(server_sets(ALL, FEWER, 2)));
     rig.skip(299 * SECOND);
     assert_eq!(rig.out.settled, []);
     rig.wait(SECOND);
@@ -72,7 +72,7 @@ fn orphans_delay_it_by_the_longest_silence_of_their_protocol() {
 
 #[test]
 fn steady_udp_traffic_does_not_delay_it_for_ever() {
-    let mut rig = Rig::hashing(&with_orphans(server_sets(FEWER, ALL, 2)));
+    let mut rig = Rig::hashing(&with_unsynced(server_sets(FEWER, ALL, 2)));
     for port in ports(0, 1).take(45) {
         let _sent_or_held = rig.packet(&datagram(port));
         rig.record();
@@ -84,7 +84,10 @@ fn steady_udp_traffic_does_not_delay_it_for_ever() {
 #[test]
 fn an_untracked_packet_delays_it_unless_it_is_a_reset() {
     for (flags, settles) in [(ACK, false), (RST, true)] {
-        let mut table = table_with(Scheduler::Maglev, &with_orphans(server_sets(ALL, FEWER, 2)));
+        let mut table = table_with(
+            Scheduler::Maglev,
+            &with_unsynced(server_sets(ALL, FEWER, 2)),
+        );
         table.connections_max = 0;
         let mut rig = Rig::serving(table);
         rig.skip(TCP_SILENCE / 2);

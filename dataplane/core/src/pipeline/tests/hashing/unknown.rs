@@ -1,10 +1,10 @@
-//! Tests packets that have no entry, and may belong to an orphan or an untracked connection.
+//! Tests packets that have no entry, and may belong to an unsynced or an untracked connection.
 
 use super::super::nat::{SERVER, SERVER_MAC, from_server, onward};
 use super::*;
 
 fn successor() -> Rig {
-    let hashing = with_orphans(server_sets(ALL, FEWER, 2));
+    let hashing = with_unsynced(server_sets(ALL, FEWER, 2));
     Rig::serving(table_with(Scheduler::Auto, &hashing))
 }
 
@@ -14,7 +14,7 @@ fn reply(rig: &mut Rig, packet: &Packet) -> Verdict {
 }
 
 #[test]
-fn an_unknown_segment_is_refused_unless_there_may_be_orphans() {
+fn an_unknown_segment_is_refused_unless_there_may_be_unsynced_connections() {
     let refused = drop(DropReason::NoConnection);
     let mut rig = Rig::hashing(&server_sets(ALL, ALL, 1));
     assert_eq!(rig.packet(&segment(1, ACK, 1)), refused);
@@ -24,7 +24,7 @@ fn an_unknown_segment_is_refused_unless_there_may_be_orphans() {
 }
 
 #[test]
-fn an_orphan_is_adopted_on_its_old_hashed_server_and_recorded() {
+fn an_unsynced_connection_is_adopted_on_its_old_hashed_server_and_recorded() {
     let (mut rig, port) = (successor(), port(0, 1));
     rig.skip(TCP_SILENCE - SECOND);
     assert_eq!(rig.server_of(&segment(port, RST, 1)), Some(0));
@@ -37,7 +37,7 @@ fn an_orphan_is_adopted_on_its_old_hashed_server_and_recorded() {
 
 #[test]
 fn nothing_goes_by_hash_for_a_client_outside_the_allowed_ranges() {
-    let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, FEWER, 2)));
+    let mut table = table_with(Scheduler::Auto, &with_unsynced(server_sets(ALL, FEWER, 2)));
     for service in &mut table.services {
         service.allow = vec!["198.51.100.0/24".parse().unwrap()];
     }
@@ -60,16 +60,16 @@ fn forged_segments_get_entries_only_within_the_quota() {
 }
 
 #[test]
-fn an_orphan_on_a_server_that_is_down_is_reset() {
-    let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, FEWER, 2)));
+fn an_unsynced_connection_on_a_server_that_is_down_is_reset() {
+    let mut table = table_with(Scheduler::Auto, &with_unsynced(server_sets(ALL, FEWER, 2)));
     table.services[0].reset = vec![ServerId(0)].into();
     let mut rig = Rig::serving(table);
     assert_eq!(rig.packet(&segment(port(0, 1), ACK, 1)), Verdict::Reset);
 }
 
 #[test]
-fn an_orphan_of_a_removed_service_goes_on() {
-    let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, &[], 2)));
+fn an_unsynced_connection_of_a_removed_service_goes_on() {
+    let mut table = table_with(Scheduler::Auto, &with_unsynced(server_sets(ALL, &[], 2)));
     let service = &mut table.services[0];
     service.former_ports = std::mem::take(&mut service.ports);
     let mut rig = Rig::serving(table);
@@ -114,7 +114,7 @@ fn a_datagram_goes_to_its_old_hashed_server_while_that_is_healthy() {
 }
 
 #[test]
-fn an_icmp_error_reaches_the_server_of_an_orphan() {
+fn an_icmp_error_reaches_the_server_of_an_unsynced_connection() {
     let quoted = Packet::tcp((VIP, QUORUM), (CLIENT, port(1, 1)), ACK, b"").bytes();
     let too_big = Packet::icmp(CLIENT, VIP, 3, 4, [0, 0, 5, 0], &quoted);
     assert_eq!(successor().server_of(&too_big), Some(1));
@@ -138,7 +138,7 @@ fn a_nat_server_reaches_only_the_clients_that_hash_to_it() {
 }
 
 #[test]
-fn a_syn_that_crosses_the_syn_ack_of_an_orphan_keeps_its_server() {
+fn a_syn_that_crosses_the_syn_ack_of_an_unsynced_connection_keeps_its_server() {
     let (mut rig, port) = (successor(), port(2, 2));
     let accepting = from_server((CLIENT, port), QUORUM, SYN | ACK, b"");
     let accepting = numbered(accepting, 8, INITIAL.wrapping_add(1));
@@ -150,10 +150,10 @@ fn a_syn_that_crosses_the_syn_ack_of_an_orphan_keeps_its_server() {
 
 #[test]
 fn an_untracked_reply_is_translated_from_the_servers_own_port_and_in_fragments() {
-    let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, ALL, 2)));
+    let mut table = table_with(Scheduler::Auto, &with_unsynced(server_sets(ALL, ALL, 2)));
     table.servers[2].port = Some(8053);
     // The port affects the server's hash, so use a single server to get a known hashed server.
-    table.services[1].hashing = with_orphans(server_sets(&[2], &[2], 2));
+    table.services[1].hashing = with_unsynced(server_sets(&[2], &[2], 2));
     let mut rig = Rig::serving(table);
     let whole = Packet::udp((SERVER, 8053), (CLIENT, 9), &[7; 1000]);
     let part = |range: std::ops::Range<usize>, fragment| {

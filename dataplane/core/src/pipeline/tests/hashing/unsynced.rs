@@ -15,7 +15,7 @@ fn marked(is_hashed: bool, hashing: Hashing) -> Hashing {
 }
 
 fn successor(is_hashed: bool) -> ForwardingTable {
-    let hashing = marked(is_hashed, with_orphans(server_sets(ALL, ALL, 2)));
+    let hashing = marked(is_hashed, with_unsynced(server_sets(ALL, ALL, 2)));
     table_with(Scheduler::Auto, &hashing)
 }
 
@@ -60,10 +60,10 @@ fn after_a_crash_a_syn_goes_by_hash_unless_the_service_was_always_quiet() {
 
 #[test]
 fn a_syn_goes_to_its_old_hashed_server_only_if_that_takes_connections() {
-    let mut added = Rig::hashing(&with_orphans(server_sets(FEWER, ALL, 2)));
+    let mut added = Rig::hashing(&with_unsynced(server_sets(FEWER, ALL, 2)));
     assert_eq!(open(&mut added, &segment(port(0, 1), SYN, 0)), 1);
     assert_eq!(added.forwarder.unrecorded(), 0);
-    let mut drained = Rig::hashing(&with_orphans(server_sets(ALL, FEWER, 2)));
+    let mut drained = Rig::hashing(&with_unsynced(server_sets(ALL, FEWER, 2)));
     assert_eq!(open(&mut drained, &segment(port(0, 1), SYN, 0)), 1);
 }
 
@@ -71,7 +71,7 @@ fn a_syn_goes_to_its_old_hashed_server_only_if_that_takes_connections() {
 fn an_added_server_gets_its_whole_share_within_seconds_of_a_crash() {
     let first_packets: [fn(u16) -> Packet; 2] = [|port| segment(port, SYN, 0), datagram];
     for first in first_packets {
-        let hashing = with_orphans(server_sets(FEWER, ALL, 2));
+        let hashing = with_unsynced(server_sets(FEWER, ALL, 2));
         let (mut rig, mut ports) = (
             Rig::serving(table_with(Scheduler::Auto, &hashing)),
             ports(0, 1),
@@ -87,7 +87,7 @@ fn an_added_server_gets_its_whole_share_within_seconds_of_a_crash() {
 
 #[test]
 fn a_drain_wins_over_a_udp_flow_that_only_might_exist() {
-    let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, FEWER, 2)));
+    let mut table = table_with(Scheduler::Auto, &with_unsynced(server_sets(ALL, FEWER, 2)));
     // A drained server stays in rotation for its sticky clients.
     table.services[1].share = [(0, 0), (1, 1), (2, 1)]
         .map(|(id, weight)| (ServerId(id), weight))
@@ -170,7 +170,7 @@ fn a_connection_that_displaces_a_recorded_one_waits() {
 #[test]
 fn beyond_the_quota_a_segment_for_a_dead_hashed_server_fares_like_a_recorded_one() {
     for reset in [vec![], vec![ServerId(0)]] {
-        let mut table = table_with(Scheduler::Auto, &with_orphans(server_sets(ALL, FEWER, 2)));
+        let mut table = table_with(Scheduler::Auto, &with_unsynced(server_sets(ALL, FEWER, 2)));
         table.services[0].serving.remove(0);
         table.services[0].reset = reset.into();
         let mut rig = Rig::serving(table);
@@ -245,7 +245,7 @@ fn a_client_on_the_host_of_an_atm_waits_for_a_nat_server() {
 }
 
 #[test]
-fn a_new_connection_avoids_the_nat_tuple_of_a_possible_orphan() {
+fn a_new_connection_avoids_the_nat_tuple_of_a_possible_unsynced_connection() {
     for is_hashed in [false, true] {
         let mut rig = Rig::serving(with_second_service(successor(is_hashed)));
         let syns = ports(2, 2).take(3).map(second_syn);
