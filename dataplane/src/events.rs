@@ -29,7 +29,7 @@ pub enum SyncEvent {
     FindDatagram(DatagramKey),
     /// A service's hash table may move to this version of its server set (ADR-0032). Valid only in
     /// the given epoch, because a later epoch may introduce unsynced connections.
-    Settle(Epoch, VirtualServiceId, u32),
+    CommitHashTable(Epoch, VirtualServiceId, u32),
     /// A service opens connections without a record, or is about to (ADR-0032).
     MarkHashed(VirtualServiceId),
     /// This ATM would like to avoid a hashed server of an ECMP service (ADR-0037).

@@ -421,9 +421,10 @@ impl Sink for TxQueue {
         self.send_event(SyncEvent::MarkHashed(service))
     }
 
-    fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
-        self.authorised
-            .is_some_and(|epoch| self.send_event(SyncEvent::Settle(epoch, service, version)))
+    fn commit_hash_table(&mut self, service: VirtualServiceId, version: u32) -> bool {
+        self.authorised.is_some_and(|epoch| {
+            self.send_event(SyncEvent::CommitHashTable(epoch, service, version))
+        })
     }
 }
 
@@ -732,17 +733,20 @@ mod tests {
     }
 
     #[test]
-    fn a_request_to_settle_names_the_epoch_of_its_batch() {
+    fn a_request_to_commit_the_hash_table_names_the_epoch_of_its_batch() {
         let (mut tx_queue, lease, _stats, mut events) = tx_queue();
         let service = VirtualServiceId(1);
-        assert!(!tx_queue.settle(service, 7));
+        assert!(!tx_queue.commit_hash_table(service, 7));
         lease.grant(Epoch(3), soon());
         tx_queue.begin(boottime());
         lease.grant(Epoch(4), soon());
-        assert!(tx_queue.settle(service, 7));
+        assert!(tx_queue.commit_hash_table(service, 7));
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let event = runtime.unwrap().block_on(events.recv());
-        assert_eq!(event, Some(SyncEvent::Settle(Epoch(3), service, 7)));
+        assert_eq!(
+            event,
+            Some(SyncEvent::CommitHashTable(Epoch(3), service, 7))
+        );
     }
 
     #[test]

@@ -72,21 +72,21 @@ const fn exposure(bug: Bug) -> Exposure {
         Bug::HashingIgnoresNext
         | Bug::HashedDespiteRecord
         | Bug::UnknownPacketRefused
-        | Bug::SettleBeforeRecords
-        | Bug::SettleWithoutWait
+        | Bug::HashCommitBeforeRecords
+        | Bug::HashCommitWithoutWait
         | Bug::UnsyncedForgotten
         | Bug::HashedBeforeEntry
         | Bug::LongLivedNotRecorded => Passing(HASHING, ""),
         // These bugs need a server with only unrecorded connections, so keep the load low.
         Bug::HashedServerDropped => Passing(HASHING, "busy=no,onset=early"),
-        // A slow log keeps the `Settle` in flight. The unsynced connections of a failover would
-        // prevent it.
-        Bug::SettleAnyVersion => Passing(HASHING, "busy=yes,onset=early,faults=slow-disk"),
+        // A slow log keeps the `CommitHashTable` in flight. The unsynced connections of a failover
+        // would prevent it.
+        Bug::HashCommitAnyVersion => Passing(HASHING, "busy=yes,onset=early,faults=slow-disk"),
         Bug::ProposalUnfenced => Passing(ECMP, "busy=yes,faults=stalled-engine+hung-disk+hold"),
         Bug::KnownAtOnce
         | Bug::WatchedIsHashed
         | Bug::LastRecordWins
-        | Bug::EcmpSettleEarly
+        | Bug::EcmpHashCommitEarly
         | Bug::KnownNotRecorded => Passing(ECMP, ""),
         // These bugs involve records, and `wrr` creates one for every connection.
         Bug::AnyUserCloses => Passing(ECMP, "scheduler=wrr,timeout=short"),

@@ -153,9 +153,11 @@ pub(crate) struct Summary {
     #[serde(rename = "orphans")]
     unsynced: u64,
     /// The number of times that the agreed server set of the hash table has changed.
-    settles: u64,
+    #[serde(rename = "settles")]
+    hash_commits: u64,
     /// The number of times that a service's wait for unsynced connections ended after a crash.
-    settles_after_crashes: u64,
+    #[serde(rename = "settles_after_crashes")]
+    hash_commits_after_crashes: u64,
     /// The number of times that an ATM kept its node lease through the crash of another.
     survived_crashes: u64,
     /// The number of times that an ATM with a node lease began sending as an address's sole owner.
@@ -489,8 +491,8 @@ impl<'a> World<'a> {
             connections: self.connections.acknowledged().count(),
             hashed: self.tables.hashed,
             unsynced: self.tables.unsynced,
-            settles: self.tables.settles,
-            settles_after_crashes: self.tables.settles_after_crashes,
+            hash_commits: self.tables.hash_commits,
+            hash_commits_after_crashes: self.tables.hash_commits_after_crashes,
             survived_crashes: self.addresses.survived_crashes,
             owners: self.addresses.owners,
             mode_changes: self.addresses.mode_changes,

@@ -569,7 +569,7 @@ fn state(service: &v1::ServerServiceStatus) -> Cell {
     }
 }
 
-/// Lists the virtual services whose hash tables have not yet settled after a server change.
+/// Lists the virtual services whose hash tables have not yet been committed after a server change.
 fn rehashing(status: &v1::GetStatusResponse, unfolded: bool) -> Table<4> {
     let mut table = Table::new([
         Column::Left("REHASHING"),

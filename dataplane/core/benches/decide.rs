@@ -329,7 +329,7 @@ impl Sink for Null {
         true
     }
 
-    fn settle(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
+    fn commit_hash_table(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
         true
     }
 

@@ -1,9 +1,9 @@
 //! Blocks the forwarder's output unless this ATM holds a valid lease (P1).
 //!
 //! Invariant: only this file calls [`Sink::transmit`], [`Sink::deliver`], [`Sink::relay`],
-//! [`Sink::open`], [`Sink::close`], [`Sink::share`], [`Sink::change_client`] and [`Sink::settle`].
-//! Sending on behalf of a VIP needs a [`TxPermit`], which exists only within a call whose `now` is
-//! before the lease's deadline.
+//! [`Sink::open`], [`Sink::close`], [`Sink::share`], [`Sink::change_client`] and
+//! [`Sink::commit_hash_table`]. Sending on behalf of a VIP needs a [`TxPermit`], which exists only
+//! within a call whose `now` is before the lease's deadline.
 //!
 //! Without the lease, an ATM can only resolve next hops from its own address ([`solicit`]), report
 //! its role to the cluster ([`broadcast`]), [`ping`] another ATM from its own address, and pass
@@ -211,8 +211,8 @@ impl<S: Sink> TxPermit<'_, S> {
     }
 
     #[must_use]
-    pub(crate) fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
-        self.out.settle(service, version)
+    pub(crate) fn commit_hash_table(&mut self, service: VirtualServiceId, version: u32) -> bool {
+        self.out.commit_hash_table(service, version)
     }
 }
 
@@ -354,8 +354,8 @@ impl<S: Sink> Sink for Resolving<'_, S> {
         self.out.mark_hashed(service)
     }
 
-    fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
-        self.out.settle(service, version)
+    fn commit_hash_table(&mut self, service: VirtualServiceId, version: u32) -> bool {
+        self.out.commit_hash_table(service, version)
     }
 
     fn update(&mut self, key: ConnectionKey, update: Update) -> bool {
@@ -423,7 +423,7 @@ impl<S: Sink> Sink for ToAtm<'_, S> {
         false
     }
 
-    fn settle(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
+    fn commit_hash_table(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
         false
     }
 

@@ -77,7 +77,7 @@ pub trait Sink {
 
     /// Requests that a service's `next` server set become its `current` one, if it still has this
     /// version (ADR-0032). Returns `false` if the queue is full; the forwarder retries later.
-    fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool;
+    fn commit_hash_table(&mut self, service: VirtualServiceId, version: u32) -> bool;
 
     /// Requests that a service be marked as one that opens connections without a record (ADR-0032).
     /// Returns `false` if the queue is full; the forwarder retries later.

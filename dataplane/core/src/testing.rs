@@ -47,8 +47,8 @@ pub struct Recorder {
     pub datagrams: Vec<DatagramKey>,
     /// The requested changes to sticky clients.
     pub clients: Vec<ConnectionChange>,
-    /// The requests to settle a service, with the version of its hash table.
-    pub settled: Vec<(VirtualServiceId, u32)>,
+    /// The requests to commit a service's hash table, with its version.
+    pub hash_commits: Vec<(VirtualServiceId, u32)>,
     /// The requests to mark a service as hashed.
     pub marked: Vec<VirtualServiceId>,
     /// The requests to watch a hashed server.
@@ -95,8 +95,8 @@ impl Sink for Recorder {
         enqueue(&mut self.marked, service, self.full)
     }
 
-    fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
-        enqueue(&mut self.settled, (service, version), self.full)
+    fn commit_hash_table(&mut self, service: VirtualServiceId, version: u32) -> bool {
+        enqueue(&mut self.hash_commits, (service, version), self.full)
     }
 
     fn update(&mut self, key: ConnectionKey, update: Update) -> bool {

@@ -454,8 +454,9 @@ impl Sink for ReplaySink<'_, '_> {
         true
     }
 
-    /// A replay is always settled, because its servers never change and it has no earlier epoch.
-    fn settle(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
+    /// A replay's hash tables are always committed, because its servers never change and it has no
+    /// earlier epoch.
+    fn commit_hash_table(&mut self, _service: VirtualServiceId, _version: u32) -> bool {
         true
     }
 

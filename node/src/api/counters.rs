@@ -102,7 +102,7 @@ fn by_name(api: &Api, snapshot: &EngineSnapshot, own: &AtmUsage) -> BTreeMap<Str
         ("replicator-committed", &api.replicator.committed),
         ("replicator-refused", &api.replicator.refused),
         ("replicator-not-stuck", &api.replicator.not_stuck),
-        ("replicator-settled", &api.replicator.settled),
+        ("replicator-settled", &api.replicator.hash_commits),
     ] {
         add(name, value.load(Ordering::Relaxed));
     }

@@ -275,7 +275,9 @@ fn backlog_max(command: &Command) -> usize {
         command,
         Command::Connections { .. }
             | Command::Control(
-                Control::Settle { .. } | Control::MarkHashed { .. } | Control::WatchServers { .. }
+                Control::CommitHashTable { .. }
+                    | Control::MarkHashed { .. }
+                    | Control::WatchServers { .. }
             )
     ) {
         QUEUE_MAX / 4 * 3

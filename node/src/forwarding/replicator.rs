@@ -1,7 +1,7 @@
 //! Writes opened and closed connections to the Raft log, one entry at a time.
 //!
 //! Changes that arrive while an entry is in flight go into the next one. An entry costs as much as
-//! a hundred records, so see also [`pause`] and [`CLOSE_DELAY`] (ADR-0032). Requests to settle hash
+//! a hundred records, so see also [`pause`] and [`CLOSE_DELAY`] (ADR-0032). Requests to commit hash
 //! tables (ADR-0032), to watch servers or to mark a service as hashed use separate entries, so sync
 //! records never wait for them.
 
@@ -37,12 +37,12 @@ const CLOSE_DELAY: Duration = Duration::from_secs(2);
 /// The longest pause between two entries of a busy ATM.
 const PAUSE_MAX: Duration = Duration::from_millis(3);
 
-/// The maximum number of settle requests in the queue and in one entry. Excess requests are
-/// dropped, because the engine repeats them every second.
-const SETTLES_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
+/// The maximum number of requests to commit a hash table in the queue and in one entry. Excess
+/// requests are dropped, because the engine repeats them every second.
+const HASH_COMMITS_MAX: usize = 2 * conf::VIRTUAL_ADDRESSES_MAX;
 
-/// The fields of [`SyncEvent::Settle`].
-type SettleRequest = (Epoch, VirtualServiceId, u32);
+/// The fields of [`SyncEvent::CommitHashTable`].
+type HashCommitRequest = (Epoch, VirtualServiceId, u32);
 
 /// A request to mark a service as hashed or, with a server, to watch that server.
 type MarkRequest = (VirtualServiceId, Option<ServerId>);
@@ -59,8 +59,8 @@ pub(crate) struct ReplicatorCounters {
     /// Connection changes refused because the lease or quorum was lost, the epoch was stale, or the
     /// table was full.
     pub(crate) refused: AtomicU64,
-    /// Log entries that settled the hash tables of one or more services.
-    pub(crate) settled: AtomicU64,
+    /// Log entries that committed the hash tables of one or more services.
+    pub(crate) hash_commits: AtomicU64,
 }
 
 struct Replicator {
@@ -71,12 +71,12 @@ struct Replicator {
 /// Replicates the engine's connection events until shutdown.
 pub(crate) async fn run(node: Arc<Node>, events: SyncEvents, counters: Arc<ReplicatorCounters>) {
     let replicator = Replicator { node, counters };
-    let (settles, to_settle) = mpsc::channel(SETTLES_MAX);
-    let (marks, to_mark) = mpsc::channel(SETTLES_MAX);
+    let (hash_commits, to_commit) = mpsc::channel(HASH_COMMITS_MAX);
+    let (marks, to_mark) = mpsc::channel(HASH_COMMITS_MAX);
     let (strays, questions) = mpsc::channel(datagrams::DATAGRAMS_MAX);
     join4(
-        replicator.replicate(events, settles, marks, strays),
-        replicator.settle(to_settle),
+        replicator.replicate(events, hash_commits, marks, strays),
+        replicator.commit_hash_table(to_commit),
         replicator.mark(to_mark),
         datagrams::ask(&replicator.node, &replicator.node.engine, questions),
     )
@@ -84,11 +84,12 @@ pub(crate) async fn run(node: Arc<Node>, events: SyncEvents, counters: Arc<Repli
 }
 
 impl Replicator {
-    /// Commits sync records, and forwards each settle request after the records that precede it.
+    /// Commits sync records, and forwards each request to commit a hash table after the records
+    /// that precede it.
     async fn replicate(
         &self,
         mut events: SyncEvents,
-        settles: mpsc::Sender<SettleRequest>,
+        hash_commits: mpsc::Sender<HashCommitRequest>,
         marks: mpsc::Sender<MarkRequest>,
         strays: mpsc::Sender<DatagramKey>,
     ) {
@@ -114,7 +115,9 @@ impl Replicator {
                             changes.push(ConnectionChange::Ecmp(key, change));
                         }
                     }
-                    SyncEvent::Settle(epoch, id, version) => requests.push((epoch, id, version)),
+                    SyncEvent::CommitHashTable(epoch, id, version) => {
+                        requests.push((epoch, id, version))
+                    }
                     SyncEvent::FindDatagram(key) => {
                         let _repeated_if_full = strays.try_send(key);
                     }
@@ -132,28 +135,28 @@ impl Replicator {
                     .await;
             }
             for request in requests {
-                let _repeated_if_full = settles.try_send(request);
+                let _repeated_if_full = hash_commits.try_send(request);
             }
             pause(&mut events, clients).await;
         }
     }
 
-    /// Commits settle requests. Failed requests are not retried here, because the engine repeats
-    /// them.
-    async fn settle(&self, mut requests: mpsc::Receiver<SettleRequest>) {
+    /// Proposes `CommitHashTable` for the engine's requests. Failed requests are not retried here,
+    /// because the engine repeats them.
+    async fn commit_hash_table(&self, mut requests: mpsc::Receiver<HashCommitRequest>) {
         let mut batch = Vec::new();
-        while requests.recv_many(&mut batch, SETTLES_MAX).await > 0 {
+        while requests.recv_many(&mut batch, HASH_COMMITS_MAX).await > 0 {
             let lease = self.node.forwarding_lease();
-            let control = lease.and_then(|lease| settlement(lease.epoch, &batch));
+            let control = lease.and_then(|lease| hash_commit(lease.epoch, &batch));
             batch.clear();
             let Some(command) = control.map(Command::Control) else {
                 continue;
             };
             match self.node.propose_as_member(&command, COMMIT_TIMEOUT).await {
                 Ok((Response::Changed(true), _)) => {
-                    self.counters.settled.fetch_add(1, Ordering::Relaxed);
+                    self.counters.hash_commits.fetch_add(1, Ordering::Relaxed);
                 }
-                outcome => debug!(?outcome, "homes not settled"),
+                outcome => debug!(?outcome, "hash tables not committed"),
             }
         }
     }
@@ -162,7 +165,7 @@ impl Replicator {
     /// any that fail.
     async fn mark(&self, mut requests: mpsc::Receiver<MarkRequest>) {
         let mut batch = Vec::new();
-        while requests.recv_many(&mut batch, SETTLES_MAX).await > 0 {
+        while requests.recv_many(&mut batch, HASH_COMMITS_MAX).await > 0 {
             let (mut services, mut servers) = (Vec::new(), Vec::new());
             for (service, server) in BTreeSet::from_iter(batch.drain(..)) {
                 match server {
@@ -308,13 +311,13 @@ async fn pause(events: &mut SyncEvents, clients: usize) {
 
 /// Builds one command from each service's latest request in `epoch`. Returns `None` if there is no
 /// such request.
-fn settlement(epoch: Epoch, requests: &[SettleRequest]) -> Option<Control> {
+fn hash_commit(epoch: Epoch, requests: &[HashCommitRequest]) -> Option<Control> {
     let mut latest = BTreeMap::new();
     for (_, service, version) in requests.iter().filter(|(found_in, ..)| *found_in == epoch) {
         latest.insert(*service, *version);
     }
     let services: Vec<_> = latest.into_iter().collect();
-    (!services.is_empty()).then_some(Control::Settle { epoch, services })
+    (!services.is_empty()).then_some(Control::CommitHashTable { epoch, services })
 }
 
 #[cfg(test)]
@@ -404,8 +407,8 @@ mod tests {
             (epoch, mail, 8),
         ];
         let services = vec![(web, 2), (mail, 8)];
-        let expected = Control::Settle { epoch, services };
-        assert_eq!(settlement(epoch, &requests), Some(expected));
-        assert_eq!(settlement(Epoch(6), &requests), None);
+        let expected = Control::CommitHashTable { epoch, services };
+        assert_eq!(hash_commit(epoch, &requests), Some(expected));
+        assert_eq!(hash_commit(Epoch(6), &requests), None);
     }
 }

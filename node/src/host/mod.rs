@@ -245,7 +245,7 @@ pub trait Host: Send + Sync {
     }
 
     /// Returns a replacement for the hours for which a connection may be silent, so that a short
-    /// simulation sees the hash table settle after a crash. See
+    /// simulation sees the hash table being committed after a crash. See
     /// [`ForwardingTable::longest_silence`].
     ///
     /// [`ForwardingTable::longest_silence`]: dataplane_core::ForwardingTable::longest_silence

@@ -1,8 +1,8 @@
 //! The agreed server sets that give each connection a hashed server (ADR-0032).
 //!
-//! A service's `current` set determines the server of each unrecorded
-//! connection. Invariant: once an ATM has been active, only `Settle` or the merge of a fork
-//! replaces a non-empty set, and the set's servers and service keep their IDs.
+//! A service's `current` set determines the server of each unrecorded connection. Invariant: once
+//! an ATM has been active, only `CommitHashTable` or the merge of a fork replaces a non-empty set,
+//! and the set's servers and service keep their IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,7 +33,8 @@ pub struct HashedServer {
     /// server still has slots in the Maglev table, but its connections are always held until their
     /// records are committed.
     pub is_hashable: bool,
-    /// The same for all servers of a set. Another rule thus makes another set, which must settle.
+    /// The same for all servers of a set. Another rule thus makes another set, which must be
+    /// committed.
     pub rule: HashRule,
 }
 
@@ -94,8 +95,8 @@ pub struct Hashing {
     /// empty if no new connection can have a hashed server.
     pub next: SharedList<HashedServer>,
     /// A version that advances whenever `next` changes or there may be new unsynced connections.
-    /// All services share one counter, so a late `Settle` cannot match a new service with a reused
-    /// ID.
+    /// All services share one counter, so a late `CommitHashTable` cannot match a new service with
+    /// a reused ID.
     pub version: u32,
     /// True if there may be unrecorded connections from an earlier epoch that no ATM is tracking.
     pub has_unsynced: bool,
@@ -121,9 +122,9 @@ impl Hashing {
         mask(&self.current).or(mask(&self.next)).is_some()
     }
 
-    /// Returns true if `Settle` would change nothing.
+    /// Returns true if `CommitHashTable` would change nothing.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
+    pub fn is_table_committed(&self) -> bool {
         !self.is_remapped() && !self.has_unsynced
     }
 
@@ -141,7 +142,7 @@ impl Hashing {
     }
 
     /// Makes `next` the `current` set, and returns the previous one.
-    fn settle(&mut self) -> SharedList<HashedServer> {
+    fn commit_hash_table(&mut self) -> SharedList<HashedServer> {
         (self.has_unsynced, self.are_unsynced_finished) = (false, false);
         self.unsynced_version = 0;
         self.watched.clear();
@@ -181,7 +182,7 @@ impl HashingTable {
     }
 
     /// Marks the services that match `is_affected` as possibly having new unsynced connections.
-    /// Also advances their versions, which invalidates any `Settle` decided earlier.
+    /// Also advances their versions, which invalidates any `CommitHashTable` decided earlier.
     pub(crate) fn add_unsynced(
         &mut self,
         is_affected: impl Fn(VirtualServiceId, &Hashing) -> bool,
@@ -233,7 +234,7 @@ impl HashingTable {
     /// Makes `next` the `current` set of each service whose version still matches. Fails unless
     /// `epoch` is current. With node leases, skips services that other ATMs own. Returns the
     /// replaced sets.
-    pub(crate) fn settle(
+    pub(crate) fn commit_hash_table(
         &mut self,
         catalog: &Catalog,
         leases: &LeaseTable,
@@ -249,10 +250,10 @@ impl HashingTable {
                 Ok(AddressRole::Ecmp { .. } | AddressRole::None) | Err(_) => continue,
             };
             if let Some(hashing) = self.services.get_mut(&id)
-                && (hashing.version == version || planted::is(Bug::SettleAnyVersion))
-                && !hashing.is_settled()
+                && (hashing.version == version || planted::is(Bug::HashCommitAnyVersion))
+                && !hashing.is_table_committed()
             {
-                released.push((id, hashing.settle()));
+                released.push((id, hashing.commit_hash_table()));
                 if is_ecmp {
                     // Advance the version, so that pending proposals for an old hashed server
                     // create no records (ADR-0037).
@@ -312,7 +313,7 @@ impl HashingTable {
                 hashing.version = advance(last_version);
             }
             if is_unused || hashing.current.is_empty() {
-                hashing.settle();
+                hashing.commit_hash_table();
             }
             !hashing.current.is_empty()
         });
@@ -339,8 +340,8 @@ impl HashingTable {
             hashing.watched.clear();
         }
         self.update_hashing(availability, level, false);
-        // Invalidate any `Settle` that was meant for the fork, since it may still reach the
-        // cluster.
+        // Invalidate any `CommitHashTable` that was meant for the fork, since it may still reach
+        // the cluster.
         self.add_unsynced(|id, hashing| {
             !hashing.has_live_unsynced()
                 || hashing.version <= fork_version

@@ -91,13 +91,14 @@ pub enum Bug {
     /// A packet with no connection table entry is refused although its service may have unsynced
     /// connections.
     UnknownPacketRefused,
-    /// The active ATM settles a server set before recording the connections whose hashed servers
+    /// The active ATM commits a server set before recording the connections whose hashed servers
     /// will change.
-    SettleBeforeRecords,
-    /// The active ATM settles a server set without waiting for idle unsynced connections.
-    SettleWithoutWait,
-    /// `Settle` takes effect although the next server set has changed since it was decided.
-    SettleAnyVersion,
+    HashCommitBeforeRecords,
+    /// The active ATM commits a server set without waiting for idle unsynced connections.
+    HashCommitWithoutWait,
+    /// `CommitHashTable` takes effect although the next server set has changed since it was
+    /// decided.
+    HashCommitAnyVersion,
     /// A new epoch ignores any unrecorded connections left by the previous epoch.
     UnsyncedForgotten,
     /// A removed server or service is dropped although it is in a current server set.
@@ -157,8 +158,8 @@ pub enum Bug {
     AnyUserCloses,
     /// A proposal creates a record although the hash table has changed since it was made.
     ProposalUnfenced,
-    /// The hash tables of an ECMP address are settled without waiting for unsynced connections.
-    EcmpSettleEarly,
+    /// The hash tables of an ECMP address are committed without waiting for unsynced connections.
+    EcmpHashCommitEarly,
     /// An ATM confirms a version of the hash table without recording the connections that it knows.
     KnownNotRecorded,
     /// An ATM forwards according to a record without joining it as a user.
@@ -213,9 +214,9 @@ impl Bug {
         Self::HashingIgnoresNext,
         Self::HashedDespiteRecord,
         Self::UnknownPacketRefused,
-        Self::SettleBeforeRecords,
-        Self::SettleWithoutWait,
-        Self::SettleAnyVersion,
+        Self::HashCommitBeforeRecords,
+        Self::HashCommitWithoutWait,
+        Self::HashCommitAnyVersion,
         Self::UnsyncedForgotten,
         Self::HashedServerDropped,
         Self::HashedBeforeEntry,
@@ -244,7 +245,7 @@ impl Bug {
         Self::LastRecordWins,
         Self::AnyUserCloses,
         Self::ProposalUnfenced,
-        Self::EcmpSettleEarly,
+        Self::EcmpHashCommitEarly,
         Self::KnownNotRecorded,
         Self::ForwardWithoutJoin,
         Self::FaultKeepsRole,
@@ -294,9 +295,9 @@ impl Bug {
             Self::HashingIgnoresNext => "hashing-ignores-next",
             Self::HashedDespiteRecord => "hashed-despite-record",
             Self::UnknownPacketRefused => "unknown-packet-refused",
-            Self::SettleBeforeRecords => "settle-before-records",
-            Self::SettleWithoutWait => "settle-without-wait",
-            Self::SettleAnyVersion => "settle-any-version",
+            Self::HashCommitBeforeRecords => "hash-commit-before-records",
+            Self::HashCommitWithoutWait => "hash-commit-without-wait",
+            Self::HashCommitAnyVersion => "hash-commit-any-version",
             Self::UnsyncedForgotten => "unsynced-forgotten",
             Self::HashedServerDropped => "hashed-server-dropped",
             Self::HashedBeforeEntry => "hashed-before-entry",
@@ -325,7 +326,7 @@ impl Bug {
             Self::LastRecordWins => "last-record-wins",
             Self::AnyUserCloses => "any-user-closes",
             Self::ProposalUnfenced => "proposal-unfenced",
-            Self::EcmpSettleEarly => "ecmp-settle-early",
+            Self::EcmpHashCommitEarly => "ecmp-hash-commit-early",
             Self::KnownNotRecorded => "known-not-recorded",
             Self::ForwardWithoutJoin => "forward-without-join",
             Self::FaultKeepsRole => "fault-keeps-role",

@@ -30,8 +30,8 @@ pub enum Response {
     /// The epoch has ended, or the handover was applied. Holds the records that it has added.
     HandedOver(Vec<ConnectionChange>),
     Registered,
-    /// A verdict, admin state, block, revocation or `Settle` was applied. Holds `true` if the state
-    /// changed.
+    /// A verdict, admin state, block, revocation or `CommitHashTable` was applied. Holds `true` if
+    /// the state changed.
     Changed(bool),
     /// An event, script step, confirmation or ATM admin state was recorded. Holds `true` if the
     /// state changed.

@@ -142,7 +142,8 @@ impl Dice<'_> {
                 steps.extend(handshakes_around(host, at_ms));
                 steps.extend(handshakes_around(host, at_ms + change.for_ms));
             }
-            // A second change may race with the `Settle` or the records caused by the first.
+            // A second change may race with the `CommitHashTable` or the records caused by the
+            // first.
             if self.rng.random() {
                 let delay_ms = self.rng.random_range(0..if is_ecmp { 400 } else { 12 });
                 steps.push(self.change_of_server(host).after(at_ms + delay_ms));

@@ -34,9 +34,9 @@ pub(super) struct Tables {
     /// The number of connections without a record, summed over all takeovers.
     pub(super) unsynced: u64,
     /// The number of times that the agreed server set has changed.
-    pub(super) settles: u64,
+    pub(super) hash_commits: u64,
     /// The number of times that a service's wait for unsynced connections ended after a crash.
-    pub(super) settles_after_crashes: u64,
+    pub(super) hash_commits_after_crashes: u64,
     /// The most recently observed hash table of each virtual host.
     agreed: BTreeMap<usize, Hashing>,
     /// The server of each sticky client's latest connection to a virtual host.
@@ -97,8 +97,9 @@ impl Tables {
     /// Counts the changes of a virtual host's hash table.
     fn follow_hashing(&mut self, host: usize, hashing: &Hashing) {
         if let Some(before) = self.agreed.insert(host, hashing.clone()) {
-            self.settles += u64::from(before.current != hashing.current);
-            self.settles_after_crashes += u64::from(before.has_unsynced && !hashing.has_unsynced);
+            self.hash_commits += u64::from(before.current != hashing.current);
+            self.hash_commits_after_crashes +=
+                u64::from(before.has_unsynced && !hashing.has_unsynced);
         }
     }
 

@@ -176,7 +176,7 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         | Bug::LastRecordWins
         | Bug::AnyUserCloses
         | Bug::ProposalUnfenced
-        | Bug::EcmpSettleEarly
+        | Bug::EcmpHashCommitEarly
         | Bug::KnownNotRecorded
         | Bug::ForwardWithoutJoin
         | Bug::FaultKeepsRole
@@ -214,9 +214,9 @@ const fn setting_for(bug: Bug) -> Option<(usize, &'static str)> {
         Bug::HashingIgnoresNext
         | Bug::HashedDespiteRecord
         | Bug::UnknownPacketRefused
-        | Bug::SettleBeforeRecords
-        | Bug::SettleWithoutWait
-        | Bug::SettleAnyVersion
+        | Bug::HashCommitBeforeRecords
+        | Bug::HashCommitWithoutWait
+        | Bug::HashCommitAnyVersion
         | Bug::UnsyncedForgotten
         | Bug::HashedServerDropped
         | Bug::HashedBeforeEntry

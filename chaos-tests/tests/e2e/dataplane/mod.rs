@@ -84,7 +84,7 @@ impl Router {
             while let Some(event) = events.recv().await {
                 let change = match event {
                     SyncEvent::Record(_, change) => change,
-                    SyncEvent::Settle(..)
+                    SyncEvent::CommitHashTable(..)
                     | SyncEvent::MarkHashed(_)
                     | SyncEvent::Watch(..)
                     | SyncEvent::Ecmp { .. }

@@ -60,11 +60,11 @@ fn after_a_crash_the_hash_table_waits_for_unsynced_connections_and_the_cluster_i
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn after_a_switchover_the_hash_table_settles_at_once() {
+fn after_a_switchover_the_hash_table_is_committed_at_once() {
     require_lab!();
     let cluster = start();
-    let is_settled = |status: &Status| *hashing(status) == HomesStatus::default();
-    cluster.until("settled homes", is_settled);
+    let is_table_committed = |status: &Status| *hashing(status) == HomesStatus::default();
+    cluster.until("a committed hash table", is_table_committed);
     let lines = cluster.lines(30);
     // The connections are less than a second old, so most have no record yet.
     let drained = drain(&cluster, "serv3");
@@ -73,14 +73,14 @@ fn after_a_switchover_the_hash_table_settles_at_once() {
     let on_serv3 = servers.filter(|it| it.server.as_deref() == Some("serv3"));
     assert_eq!(drained.connections, on_serv3.count() as u64);
     assert!(!drained.orphans);
-    let before = cluster.until("records and settled homes", |status| {
-        status.unrecorded_connections == 0 && is_settled(status)
+    let before = cluster.until("records and a committed hash table", |status| {
+        status.unrecorded_connections == 0 && is_table_committed(status)
     });
     assert_eq!(before.unreplicated_connections, 0);
 
     cluster.switch_to_backup();
     assert!(!drain(&cluster, "serv2").orphans);
-    cluster.until("settled homes", is_settled);
+    cluster.until("a committed hash table", is_table_committed);
     cluster.assert_survived(lines);
 }
 

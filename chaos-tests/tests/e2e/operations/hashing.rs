@@ -241,11 +241,11 @@ fn play(method: &str, scheduler: Scheduler) {
 
     ask_from(&cluster, proxy.clone());
     young_connections_survive_a_crash_and_a_switchback(&cluster);
-    let (switched_back, is_unsettled) = (Instant::now(), is_rehashing(&cluster));
+    let (switched_back, is_uncommitted) = (Instant::now(), is_rehashing(&cluster));
     a_reused_port_connects_at_its_first_syn(&cluster, 11_000..11_003);
     reused_ports_leave_a_drained_server(&cluster, &proxy);
-    // The old hash table lacks serv3 if it did not settle between its return and the crash.
-    if is_unsettled {
+    // The old hash table lacks serv3 if it was not committed between its return and the crash.
+    if is_uncommitted {
         sleep(REPEAT_WINDOW.saturating_sub(switched_back.elapsed()));
     }
     one_client_reaches_all_servers_that_have_a_weight(&cluster, 13_000..13_120);

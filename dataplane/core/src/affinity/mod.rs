@@ -6,22 +6,22 @@
 pub(crate) mod ecmp;
 pub(crate) mod exclusive;
 pub(crate) mod handover;
+mod hash_commit;
 pub(crate) mod recorder;
 pub(crate) mod roles;
 pub(crate) mod schedule;
-mod settle;
 mod sweeper;
 
 use conf::Protocol;
 use ecmp::{Ecmp, Intent};
 use exclusive::{Exclusive, Opening};
 use handover::Accounts;
+use hash_commit::HashCommitter;
 use model::Instant;
 use model::connections::ecmp::{EcmpChange, Outcome, RefSet};
 use model::connections::{Binding, ConnectionChange};
 use model::ids::{ServerId, VirtualServiceId};
 use recorder::Recorder;
-use settle::Settler;
 
 use self::sweeper::Sweeper;
 use crate::conntrack::{Connections, ExpiryOwner, Flow};
@@ -115,7 +115,7 @@ pub(crate) struct Affinity {
     pub(crate) recorder: Recorder,
     /// The services whose addresses have moved away, until the node asks for their handover.
     pub(crate) moved_away: Accounts,
-    settler: Settler,
+    hash_committer: HashCommitter,
     sweeper: Sweeper,
 }
 
@@ -126,7 +126,7 @@ impl Affinity {
             ecmp: Ecmp::new(),
             recorder: Recorder::default(),
             moved_away: Accounts::default(),
-            settler: Settler::new(),
+            hash_committer: HashCommitter::new(),
             sweeper: Sweeper::default(),
         }
     }
@@ -234,21 +234,24 @@ impl Affinity {
         }
     }
 
-    pub(crate) fn begin_settling(&mut self, cx: &Context<'_>, now: Instant) {
+    pub(crate) fn begin_hash_commits(&mut self, cx: &Context<'_>, now: Instant) {
         self.recorder.begin(cx, now);
         let mut services = cx.routing.table.services().iter();
         if services.any(|it| it.hashing.agreed().has_client_servers()) {
             self.sweeper.begin(now);
         }
         self.ecmp.next_watching = cx.routing.table.has_ecmp.then_some(now);
-        self.settler.begin(cx, &mut self.exclusive, now);
+        self.hash_committer.begin(cx, &mut self.exclusive, now);
     }
 
     pub(crate) fn poll_timeout(&self, gate: &Gate, connections: &Connections) -> Option<Instant> {
-        let settling = |_| self.settler.poll_timeout(connections, &self.exclusive);
+        let hash_commit = |_| {
+            self.hash_committer
+                .poll_timeout(connections, &self.exclusive)
+        };
         let timers = [
             connections.poll_timeout(),
-            gate.lease().and_then(settling),
+            gate.lease().and_then(hash_commit),
             gate.lease().and(self.sweeper.poll_timeout()),
             self.recorder.poll_timeout(),
             self.ecmp.next_watching,
@@ -269,8 +272,8 @@ impl Affinity {
         cx.flows.expire(cx.gate, cx.counters, abandon, now, out);
         let policies = (&self.exclusive, &mut self.ecmp.waits);
         self.recorder.handle_timeout(cx, policies, now, out);
-        settle::watch_avoided(cx, &mut self.ecmp.next_watching, now, out);
-        self.settler
+        hash_commit::watch_avoided(cx, &mut self.ecmp.next_watching, now, out);
+        self.hash_committer
             .handle_timeout(cx, &mut self.exclusive, now, out);
         self.sweeper.handle_timeout(cx, now, out);
         self.ecmp.unmatched.ask(cx, now, out);

@@ -209,7 +209,7 @@ impl Recorder {
                 }
                 Ok(hashing) if hashing.is_held() && entry.is_unrecorded() => {
                     let needs_record = hashing.next(flow) != Some(binding.server)
-                        && !planted::is(Bug::SettleBeforeRecords);
+                        && !planted::is(Bug::HashCommitBeforeRecords);
                     pass.has_unrecorded |= needs_record;
                     if needs_record
                         && entry.record == SyncState::Hashed
@@ -316,7 +316,7 @@ pub(super) fn has_bypassed_log(table: &ServiceTable, entry: &Connection) -> bool
 }
 
 /// Reports the ECMP services that may have connections without an entry, so that their hash tables
-/// do not settle early. Returns true once the log has all of these reports.
+/// are not committed early. Returns true once the log has all of these reports.
 fn report_untracked(cx: &mut Context<'_>, now: Instant, out: &mut impl Sink) -> bool {
     let seen = cx.routing.table.roles.hashing_version;
     let (mut permit, mut is_reported) = (cx.gate.permit(now, out).ok(), true);

@@ -73,7 +73,7 @@ impl Forwarder {
             cx.flows.connections.begin_scan();
         }
         cx.flows.scan_some(&cx.routing.table, cx.counters);
-        affinity.begin_settling(cx, now);
+        affinity.begin_hash_commits(cx, now);
         let added = cx.routing.table.newly_announced(&previous);
         if has_other_vips || !added.is_empty() {
             self.announcer.add_vips(&added, now);
@@ -157,7 +157,7 @@ impl Forwarder {
                 for service in cx.routing.table.services_mut() {
                     service.hashing.begin_epoch(now);
                 }
-                affinity.begin_settling(cx, now);
+                affinity.begin_hash_commits(cx, now);
                 cx.routing.table.forget_outliers();
                 cx.flows.scan_some(&cx.routing.table, cx.counters);
                 let epoch = lease.map_or(0, |lease| lease.epoch.0);

@@ -107,7 +107,8 @@ impl Forwarder {
         }
         if (with.step, with.next) == (0, 0) && cx.routing.table.has_ecmp {
             // A snapshot contains no replies to this ATM's requests, so abandon the pending ECMP
-            // connections. It also does not show what other ATMs dropped, so postpone settling.
+            // connections. It also does not show what other ATMs dropped, so postpone committing
+            // the hash table.
             let shared = cx.ecmp_services();
             affinity.give_up_if(cx, |id| shared.contains(&id), DropReason::NotActive);
             affinity.recorder.abandon_pass(now);

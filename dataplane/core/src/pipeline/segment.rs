@@ -85,7 +85,7 @@ impl Pipeline {
                 let wait = Wait::new(intent, frame, segment, now);
                 let held = ecmp.wait_for_record(cx, (flow, id), wait, packet, now, permit);
                 if held.is_err() && matches!(intent, Intent::Known | Intent::Unknown) {
-                    ecmp::postpone_settle(cx, flow, now, permit);
+                    ecmp::postpone_hash_commit(cx, flow, now, permit);
                 }
                 self.labels.server = held?;
                 return Ok(Verdict::Held);

@@ -64,7 +64,7 @@ pub(crate) struct ServiceHashing {
     /// The maximum time that a live connection may be idle (ADR-0016).
     longest_silence: Duration,
     activity: Activity,
-    pub(crate) settling: Settling,
+    pub(crate) hash_commit: HashCommit,
 }
 
 /// The observations that carry over from one forwarding table to the next.
@@ -87,11 +87,11 @@ struct Activity {
 
 /// The progress towards making `next` the `current` set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Settling {
+pub(crate) enum HashCommit {
     /// The connection table is being scanned. Entries below this ID are known not to depend on
     /// `current`.
     Scanning(usize),
-    /// No connection depends on `current`. Holds the time of the next `Settle` request.
+    /// No connection depends on `current`. Holds the time of the next `CommitHashTable` request.
     Ready(Instant),
 }
 
@@ -124,7 +124,7 @@ impl ServiceHashing {
         // Merging a fork keeps `has_unsynced`, but clears `is_hashed`.
         activity.has_hashed |=
             agreed.has_unsynced && !agreed.is_hashed && old.is_some_and(|old| old.agreed.is_hashed);
-        // A change to `is_hashed` does not invalidate a `Settle` that is in flight.
+        // A change to `is_hashed` does not invalidate a `CommitHashTable` that is in flight.
         let is_same = |old: &Hashing| {
             let is_hashed = agreed.is_hashed;
             agreed
@@ -157,9 +157,9 @@ impl ServiceHashing {
                 connection_timeout.max(table.longest_silence.unwrap_or(idle_max(service.protocol)))
             },
             activity,
-            settling: old
+            hash_commit: old
                 .filter(|old| is_same(&old.agreed))
-                .map_or(Settling::Scanning(0), |old| old.settling),
+                .map_or(HashCommit::Scanning(0), |old| old.hash_commit),
             agreed,
         }
     }
@@ -184,7 +184,7 @@ impl ServiceHashing {
     pub(crate) fn begin_epoch(&mut self, now: Instant) {
         self.activity = Activity::new(now);
         self.clients.begin_epoch();
-        self.settling = Settling::Scanning(0);
+        self.hash_commit = HashCommit::Scanning(0);
         self.known_since = self.known_since.map(|_| now);
     }
 
@@ -208,7 +208,8 @@ impl ServiceHashing {
         self.postponed = Some(now);
     }
 
-    /// Returns whether `Settle` could move an untracked connection that the log does not know of.
+    /// Returns whether `CommitHashTable` could move an untracked connection that the log does not
+    /// know of.
     pub(crate) fn needs_report(&self, now: Instant) -> bool {
         self.agreed.is_remapped() && self.has_untracked(now) && self.postponed.is_none()
     }
@@ -406,12 +407,12 @@ impl ServiceHashing {
 
     /// Returns the hashed server of a flow that has no entry, if the flow may be a live connection.
     pub(crate) fn hashed_server_of_unknown(&self, flow: Flow, now: Instant) -> Option<ServerId> {
-        match self.settling {
+        match self.hash_commit {
             _ if self.is_ecmp() => self.current(flow),
             _ if !self.expects_unknown(now) => None,
-            Settling::Scanning(_) => self.current(flow),
-            // A `Settle` may be in flight, so no new entry may depend on `current`.
-            Settling::Ready(_) => self.stable(flow),
+            HashCommit::Scanning(_) => self.current(flow),
+            // A `CommitHashTable` may be in flight, so no new entry may depend on `current`.
+            HashCommit::Ready(_) => self.stable(flow),
         }
     }
 
@@ -428,7 +429,7 @@ impl ServiceHashing {
 
     /// Restarts the scan, because a new entry may depend on `current`.
     pub(crate) const fn restart_scan(&mut self) {
-        if let Settling::Scanning(next) = &mut self.settling {
+        if let HashCommit::Scanning(next) = &mut self.hash_commit {
             *next = 0;
         }
     }

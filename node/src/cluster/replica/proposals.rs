@@ -150,7 +150,7 @@ const fn member_epoch(command: &Command) -> Option<Epoch> {
         epoch, batch: 1.., ..
     }
     | Command::Control(
-        Control::Settle { epoch, .. }
+        Control::CommitHashTable { epoch, .. }
         | Control::MarkHashed { epoch, .. }
         | Control::HandOver { epoch, .. }
         | Control::WatchServers { epoch, .. },
@@ -176,9 +176,9 @@ mod tests {
             changes: Vec::new(),
         };
         let services = Vec::new();
-        let settle = Command::Control(Control::Settle { epoch, services });
+        let command = Command::Control(Control::CommitHashTable { epoch, services });
         let known = Command::Control(Control::HashingRecorded { epoch, version: 1 });
-        let epochs = [batch(1), settle, batch(0), known].map(|it| member_epoch(&it));
+        let epochs = [batch(1), command, batch(0), known].map(|it| member_epoch(&it));
         assert_eq!(epochs, [Some(epoch), Some(epoch), None, None]);
     }
 }

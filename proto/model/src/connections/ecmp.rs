@@ -87,7 +87,8 @@ pub enum EcmpChange {
     /// unless a lease was opened after `last_epoch`. That field holds the low bits of the latest
     /// epoch that the proposer saw.
     Release { users: RefSet, last_epoch: u32 },
-    /// Reports that a connection may be alive without an entry at any ATM, so `Settle` must wait.
+    /// Reports that a connection may be alive without an entry at any ATM, so `CommitHashTable`
+    /// must wait.
     Postpone,
     /// The current contents of the record. This may be proposed only when a fork is merged.
     Record(Binding, RefSet),

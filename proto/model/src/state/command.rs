@@ -121,7 +121,7 @@ pub enum Control {
     /// Makes each listed service's next server set current, and clears its flag for unsynced
     /// connections. The active ATM proposes this once no connection depends on the old set
     /// (ADR-0032).
-    Settle {
+    CommitHashTable {
         /// The proposer's epoch.
         epoch: Epoch,
         /// Each service and the expected version of its hash table. A service is skipped if its
@@ -136,8 +136,9 @@ pub enum Control {
         /// The services to mark. Services without a hash table are skipped.
         services: Vec<VirtualServiceId>,
     },
-    /// Makes the connections of these hashed servers need a record until the next `Settle`, so that
-    /// the ATMs of an ECMP address may choose other servers for them (ADR-0037).
+    /// Makes the connections of these hashed servers need a record until the next
+    /// `CommitHashTable`, so that the ATMs of an ECMP address may choose other servers for them
+    /// (ADR-0037).
     WatchServers {
         /// The proposer's node lease.
         epoch: Epoch,

@@ -86,7 +86,7 @@ impl Fork {
             Some(Control::SetAtmState { name, .. }) => (None, Some(name.clone())),
             Some(_) | None => (None, None),
         };
-        let command = Self::without_waiting(&self.state, self.without_idle_settles(command));
+        let command = Self::without_waiting(&self.state, self.without_idle_hash_commits(command));
         let response = self.state.apply(command);
         if !matches!(response, Response::Connections { .. }) {
             self.keep_unsynced();
@@ -100,8 +100,8 @@ impl Fork {
         response
     }
 
-    /// Removes the records and the settling of services with `on-stall=wait`. Their first packets
-    /// then stay held, or go to a hashed server that the other ATMs know too.
+    /// Removes the records and the hash table commits of services with `on-stall=wait`. Their first
+    /// packets then stay held, or go to a hashed server that the other ATMs know too.
     pub fn without_waiting(state: &State, mut command: Command) -> Command {
         let goes_on = |id| {
             !state
@@ -111,17 +111,17 @@ impl Fork {
         };
         if let Command::Connections { changes, .. } = &mut command {
             changes.retain(|it| goes_on(it.service()));
-        } else if let Command::Control(Control::Settle { services, .. }) = &mut command {
+        } else if let Command::Control(Control::CommitHashTable { services, .. }) = &mut command {
             services.retain(|(id, _)| goes_on(*id));
         }
         command
     }
 
-    /// Removes services with unchanged server sets from a `Settle`, so that their flags for
-    /// unsynced connections stay set. Changed sets must still be settled, or a drained server would
-    /// stay in the hash table while the ATM serves alone.
-    fn without_idle_settles(&self, mut command: Command) -> Command {
-        if let Command::Control(Control::Settle { services, .. }) = &mut command {
+    /// Removes services with unchanged server sets from a `CommitHashTable`, so that their flags
+    /// for unsynced connections stay set. Changed sets must still be committed, or a drained server
+    /// would stay in the hash table while the ATM serves alone.
+    fn without_idle_hash_commits(&self, mut command: Command) -> Command {
+        if let Command::Control(Control::CommitHashTable { services, .. }) = &mut command {
             let hashing = |id| self.state.hashing(id);
             services.retain(|(id, _)| hashing(*id).is_some_and(|it| it.is_remapped()));
         }
@@ -263,7 +263,7 @@ fn is_local(control: &Control) -> bool {
         Control::Revoke { .. }
         | Control::BeginEpoch { .. }
         | Control::EndEpoch { .. }
-        | Control::Settle { .. }
+        | Control::CommitHashTable { .. }
         | Control::MarkHashed { .. }
         | Control::Verdicts { .. }
         | Control::SetRole { .. }
@@ -283,7 +283,7 @@ pub const fn epoch_of(command: &Command) -> Option<Epoch> {
         Control::Verdicts { epoch, .. }
         | Control::SetRole { epoch, .. }
         | Control::Script { epoch, .. }
-        | Control::Settle { epoch, .. }
+        | Control::CommitHashTable { epoch, .. }
         | Control::MarkHashed { epoch, .. }
         | Control::Lease { epoch, .. }
         | Control::EndEpoch { epoch, .. },

@@ -395,7 +395,7 @@ impl<I: Copy + Ord + From<u16>> Ids<I> {
     }
 
     /// Returns the fork's entries that are missing or different in the cluster. Always includes
-    /// removed entries, because a pending `Settle` in the cluster's log may drop them.
+    /// removed entries, because a pending `CommitHashTable` in the cluster's log may drop them.
     fn differing<T: Numbered + PartialEq>(
         &self,
         fork: &BTreeMap<I, T>,

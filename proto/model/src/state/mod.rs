@@ -129,8 +129,10 @@ impl State {
                 since,
                 handover,
             } => Ok(self.hand_over(epoch, since, handover)),
-            Control::Settle { epoch, services } => {
-                let released = self.hashing.settle(catalog, leases, epoch, services)?;
+            Control::CommitHashTable { epoch, services } => {
+                let released = self
+                    .hashing
+                    .commit_hash_table(catalog, leases, epoch, services)?;
                 let usage = Usage::new(&self.records.connections, &self.hashing, leases);
                 self.catalog.drop_removed(usage, &released);
                 Ok(Response::Changed(!released.is_empty()))

@@ -1,4 +1,5 @@
-//! Example-based tests of the server sets, their unsynced connections and `Settle` (ADR-0032).
+//! Example-based tests of the server sets, their unsynced connections and `CommitHashTable`
+//! (ADR-0032).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -72,10 +73,10 @@ fn epoch(state: &State) -> Epoch {
     state.leader_epoch().unwrap().epoch
 }
 
-/// Returns the `Settle` command that the active ATM would propose in this state.
-fn settlement(state: &State) -> Control {
+/// Returns the `CommitHashTable` command that the active ATM would propose in this state.
+fn hash_commit(state: &State) -> Control {
     let services = state.hashing.services.iter();
-    Control::Settle {
+    Control::CommitHashTable {
         epoch: epoch(state),
         services: services
             .map(|(id, hashing)| (*id, hashing.version))
@@ -83,8 +84,8 @@ fn settlement(state: &State) -> Control {
     }
 }
 
-fn settle(state: &mut State) -> Response {
-    let command = settlement(state);
+fn commit_hash_table(state: &mut State) -> Response {
+    let command = hash_commit(state);
     apply(state, command)
 }
 
@@ -141,10 +142,10 @@ fn the_order_of_the_file_does_not_change_a_set() {
 }
 
 #[test]
-fn only_a_settle_of_the_current_epoch_and_version_changes_the_hash_table() {
+fn only_a_hash_commit_of_the_current_epoch_and_version_changes_the_hash_table() {
     let mut state = active(web(&["a", "b", "c"], &[100]));
     apply(&mut state, set("a", AdminState::Drain { sticky: true }));
-    let early = settlement(&state);
+    let early = hash_commit(&state);
     apply(&mut state, set("b", AdminState::Disable));
     assert_eq!(apply(&mut state, early.clone()), Response::Changed(false));
     assert_eq!(sets(&state, WEB), "abc>c");
@@ -152,26 +153,26 @@ fn only_a_settle_of_the_current_epoch_and_version_changes_the_hash_table() {
     apply(&mut state, set("b", AdminState::Enable));
     assert_eq!(apply(&mut state, early), Response::Changed(false));
 
-    let late = settlement(&state);
+    let late = hash_commit(&state);
     apply(&mut state, begin());
     assert!(matches!(
         apply(&mut state, late),
         Response::Refused(Refusal::StaleEpoch { .. })
     ));
     assert_eq!(sets(&state, WEB), "abc>bc!");
-    assert_eq!(settle(&mut state), Response::Changed(true));
+    assert_eq!(commit_hash_table(&mut state), Response::Changed(true));
     assert_eq!(sets(&state, WEB), "bc>bc");
-    assert_eq!(settle(&mut state), Response::Changed(false));
+    assert_eq!(commit_hash_table(&mut state), Response::Changed(false));
 }
 
 #[test]
-fn a_settle_that_was_decided_before_an_epoch_does_not_end_its_unsynced_connections() {
+fn a_hash_commit_that_was_decided_before_an_epoch_does_not_end_its_unsynced_connections() {
     let mut state = active(web(&["a", "b"], &[100]));
     apply(&mut state, begin());
     let services = vec![(WEB, state.hashing(WEB).unwrap().version)];
     apply(&mut state, begin());
     let epoch = epoch(&state);
-    apply(&mut state, Control::Settle { epoch, services });
+    apply(&mut state, Control::CommitHashTable { epoch, services });
     assert_eq!(sets(&state, WEB), "ab>ab!");
 }
 
@@ -214,7 +215,7 @@ fn an_empty_set_is_replaced_at_once() {
     let mut state = active(web(&["a"], &[100]));
     apply(&mut state, set("a", AdminState::Disable));
     assert_eq!(sets(&state, WEB), "a>");
-    settle(&mut state);
+    commit_hash_table(&mut state);
     assert_eq!(state.hashing(WEB), None);
     apply(&mut state, begin());
     apply(&mut state, set("a", AdminState::Enable));
@@ -233,7 +234,7 @@ fn nothing_is_kept_before_the_first_epoch() {
 }
 
 #[test]
-fn a_removed_hashed_server_keeps_its_id_and_its_vip_until_the_table_is_settled() {
+fn a_removed_hashed_server_keeps_its_id_and_its_vip_until_the_table_is_committed() {
     let mut state = active(web(&["a", "b", "c"], &[100]));
     let key = ConnectionKey {
         client: [192, 0, 2, 1].into(),
@@ -254,18 +255,18 @@ fn a_removed_hashed_server_keeps_its_id_and_its_vip_until_the_table_is_settled()
         servers.flat_map(|it| it.names).collect()
     };
     assert_eq!(kept(&state), ["a", "b"]);
-    settle(&mut state);
+    commit_hash_table(&mut state);
     assert_eq!(kept(&state), ["b"], "it has a record");
     assert!(!state.servers().contains_key(&ServerId(1)));
 }
 
 #[test]
-fn a_removed_service_stays_until_it_is_settled_and_its_id_gets_other_versions() {
+fn a_removed_service_stays_until_it_is_committed_and_its_id_gets_other_versions() {
     let mut state = active(web(&["a"], &[100]));
     let first = state.hashing(WEB).unwrap().version;
     apply(&mut state, web(&["a"], &[101]));
     assert_eq!([WEB, OTHER].map(|id| sets(&state, id)), ["a>", "a>a"]);
-    let repeated = settlement(&state);
+    let repeated = hash_commit(&state);
     apply(&mut state, repeated.clone());
     assert!(!state.services().contains_key(&WEB));
 
@@ -290,7 +291,7 @@ fn a_revert_finds_the_hashed_servers_as_they_were() {
     let mut state = active(web(&["a", "b"], &[100]));
     let before = state.hashing(WEB).unwrap().current.clone();
     apply(&mut state, web(&["c"], &[101]).awaiting_confirmation(1));
-    let in_flight = settlement(&state);
+    let in_flight = hash_commit(&state);
     let revert = Control::EndConfirmedCommit {
         version: state.config_number(),
         confirmed_by: None,
@@ -310,9 +311,9 @@ fn a_nat_port_is_hashed_for_one_service_at_a_time() {
     assert_eq!(both(&state), ["a(b)c>a(b)c", "(a)(b)c>(a)(b)c"]);
     apply(&mut state, web(&servers, &[101]));
     assert_eq!(both(&state), ["a(b)c>", "(a)(b)c>(a)(b)c"]);
-    settle(&mut state);
+    commit_hash_table(&mut state);
     assert_eq!(both(&state), ["", "(a)(b)c>a(b)c"]);
-    settle(&mut state);
+    commit_hash_table(&mut state);
     // The re-added service does not reclaim the NAT server's port, although it has the lower ID.
     apply(&mut state, web(&servers, &[100, 101]));
     assert_eq!(both(&state), ["(a)(b)c>(a)(b)c", "a(b)c>a(b)c"]);
@@ -333,18 +334,18 @@ fn a_snapshot_with_an_unknown_hashed_server_is_refused() {
 }
 
 #[test]
-fn a_fork_settles_its_sets_but_keeps_its_unsynced_connections() {
+fn a_fork_commits_its_sets_but_keeps_its_unsynced_connections() {
     let mut group = active(web(&["a", "b"], &[100]));
     let mut fork = Fork::new(group.clone());
-    let settle_fork = |fork: &mut Fork, group: &State| {
-        fork.apply(Command::Control(settlement(fork.state())), group)
+    let commit_in_fork = |fork: &mut Fork, group: &State| {
+        fork.apply(Command::Control(hash_commit(fork.state())), group)
     };
-    assert_eq!(settle_fork(&mut fork, &group), Response::Changed(false));
+    assert_eq!(commit_in_fork(&mut fork, &group), Response::Changed(false));
     fork.apply(Command::Control(set("a", AdminState::Disable)), &group);
-    assert_eq!(settle_fork(&mut fork, &group), Response::Changed(true));
+    assert_eq!(commit_in_fork(&mut fork, &group), Response::Changed(true));
     assert_eq!(sets(fork.state(), WEB), "b>b!");
 
-    let in_flight = settlement(fork.state());
+    let in_flight = hash_commit(fork.state());
     let merger = Merger::new(fork.state(), &group);
     group.apply(merger.command(&fork, &group, epoch(&group)));
     assert_eq!(apply(&mut group, in_flight), Response::Changed(false));
@@ -357,9 +358,9 @@ fn a_merge_brings_back_the_hashed_servers_that_the_group_has_dropped() {
     apply(&mut group, web(&["b"], &[100]));
     let fork = Fork::new(group.clone());
     let merger = Merger::new(fork.state(), &group);
-    // The `Settle` is in the cluster's log, but is applied only after the merge has begun.
+    // The `CommitHashTable` is in the cluster's log, but is applied only after the merge has begun.
     let first = merger.command(&fork, &group, epoch(&group));
-    settle(&mut group);
+    commit_hash_table(&mut group);
     assert_eq!(group.servers().len(), 1);
     group.apply(first);
     assert_eq!(group.servers().len(), 2, "the records may need it");
@@ -383,7 +384,7 @@ fn a_service_stays_hashed_until_an_epoch_begins_without_unsynced_connections() {
     );
     apply(&mut state, begin());
     apply(&mut state, mark(first, OTHER));
-    settle(&mut state);
+    commit_hash_table(&mut state);
     assert_eq!(is_hashed(&state), [true, false]);
 
     let (epoch, recorded) = (epoch(&state), vec![WEB, OTHER]);

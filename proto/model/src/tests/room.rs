@@ -188,11 +188,11 @@ fn a_removed_server_keeps_its_vips_while_it_is_in_the_hash_table() {
         .services
         .iter()
         .map(|(id, hashing)| (*id, hashing.version));
-    let settle = Control::Settle {
+    let command = Control::CommitHashTable {
         epoch: Epoch(1),
         services: services.collect(),
     };
-    apply(&mut state, settle);
+    apply(&mut state, command);
     assert!(draining(&state).is_empty() && state.servers().len() == 99);
 }
 
@@ -233,7 +233,7 @@ fn another_server_port_makes_another_service() {
 fn the_removed_services_of_a_part_cannot_use_up_the_ids() {
     let mut state = cluster(SERVICES);
     // Each port change creates new services, and the old ones remain until their hash tables have
-    // settled.
+    // been committed.
     let refusal = (1..10).find_map(|round| {
         let mut hosts: Vec<_> = (0..SERVICES).map(host).collect();
         for (_, host) in &mut hosts {

@@ -330,7 +330,7 @@ fn the_first_level_is_written_and_read_as_ever() {
             by: "10.1.0.1".to_owned(),
             at_ms: 9,
         },
-        Control::Settle {
+        Control::CommitHashTable {
             epoch: Epoch(1),
             services: vec![(VirtualServiceId(5), 3)],
         },

@@ -235,9 +235,10 @@ impl Atms {
             let services = out.marked;
             self.controls.push(Control::MarkHashed { epoch, services });
         }
-        if !out.settled.is_empty() {
-            let services = out.settled;
-            self.controls.push(Control::Settle { epoch, services });
+        if !out.hash_commits.is_empty() {
+            let services = out.hash_commits;
+            self.controls
+                .push(Control::CommitHashTable { epoch, services });
         }
         if !self.records.is_empty() || !self.controls.is_empty() {
             self.commit_at.get_or_insert(now + COMMIT);

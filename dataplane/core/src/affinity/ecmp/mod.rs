@@ -204,7 +204,7 @@ impl Ecmp {
             if cx.flows.connections[id].usable_binding() == Ok(hashed_server.into()) {
                 return found;
             }
-            // The entry belongs to an earlier connection, from before the hash table was settled.
+            // The entry belongs to an earlier connection, from before the hash table was committed.
             cx.flows.connections.remove(id);
         }
         if !segment.opens {
@@ -349,7 +349,7 @@ fn proposal(
 
 /// Notifies the address's owner that a connection in a remapped slot may still lack its record.
 #[cold]
-pub(crate) fn postpone_settle<S: Sink>(
+pub(crate) fn postpone_hash_commit<S: Sink>(
     cx: &mut Context<'_>,
     flow: Flow,
     now: Instant,

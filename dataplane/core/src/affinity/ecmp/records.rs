@@ -12,7 +12,7 @@ use model::connections::Binding;
 use model::connections::ecmp::{EcmpChange, Outcome, Proposal, RefSet};
 use model::ids::ServerId;
 
-use super::{Ecmp, Intent, postpone_settle, proposal};
+use super::{Ecmp, Intent, postpone_hash_commit, proposal};
 use crate::affinity::Resolution;
 use crate::conntrack::{Flow, SegmentKind, SyncEvent, SyncState};
 use crate::frame::FrameInfo;
@@ -207,7 +207,7 @@ impl Ecmp {
             return Some(Resolution::Refuse(id, wait.frame, reason));
         }
         if wait.begins.is_none() {
-            postpone_settle(cx, flow, now, &mut permit);
+            postpone_hash_commit(cx, flow, now, &mut permit);
         }
         Some(Resolution::Drop(id, reason))
     }
@@ -285,7 +285,7 @@ impl Ecmp {
             (Outcome::NoRecord, _) => self.decide_again(cx, flow, true, now, out),
             (Outcome::Refused, _) => {
                 if let (None, Ok(mut permit)) = (wait.begins, cx.gate.permit(now, out)) {
-                    postpone_settle(cx, flow, now, &mut permit);
+                    postpone_hash_commit(cx, flow, now, &mut permit);
                 }
                 Some(Resolution::Drop(id, DropReason::RecordRefused))
             }

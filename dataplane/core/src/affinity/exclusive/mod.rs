@@ -328,7 +328,7 @@ impl Exclusive {
         {
             return None;
         }
-        // A newly added server must get its share without waiting for the hash table to settle.
+        // A newly added server must get its share without waiting for the commit of the hash table.
         if !service
             .hashing
             .keeps_on_hashed_server(flow, hashed_server, now)

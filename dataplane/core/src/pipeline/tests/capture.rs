@@ -112,8 +112,8 @@ impl Sink for Capture {
         self.recorder.mark_hashed(service)
     }
 
-    fn settle(&mut self, service: VirtualServiceId, version: u32) -> bool {
-        self.recorder.settle(service, version)
+    fn commit_hash_table(&mut self, service: VirtualServiceId, version: u32) -> bool {
+        self.recorder.commit_hash_table(service, version)
     }
 
     fn update(&mut self, key: ConnectionKey, update: Update) -> bool {

@@ -6,7 +6,9 @@ use std::time::Duration;
 use store::command::Change;
 use store::set_admin_state::Action as AdminStateForm;
 
-use super::hashing::{service_id, settled, settled_from, watched, watched_from};
+use super::hashing::{
+    committed_service, committed_service_from, service_id, watched, watched_from,
+};
 use super::node_leases::{addresses, addresses_from, lease_change, lease_change_from};
 use super::{MalformedRecord, Named, Stored, nanos, narrow, required};
 use crate::Prefix;
@@ -84,9 +86,9 @@ impl Stored for Control {
                 epoch: epoch.0,
                 homes: servers.into_iter().map(watched).collect(),
             }),
-            Self::Settle { epoch, services } => Change::Settle(store::Settle {
+            Self::CommitHashTable { epoch, services } => Change::Settle(store::Settle {
                 epoch: epoch.0,
-                services: services.into_iter().map(settled).collect(),
+                services: services.into_iter().map(committed_service).collect(),
             }),
             Self::MarkHashed { epoch, services } => Change::MarkHashed(store::MarkHashed {
                 epoch: epoch.0,
@@ -242,10 +244,10 @@ impl Stored for Control {
                     servers: servers.collect::<Result<_, _>>()?,
                 }
             }
-            Change::Settle(settle) => {
-                let services = settle.services.into_iter().map(settled_from);
-                Self::Settle {
-                    epoch: Epoch(settle.epoch),
+            Change::Settle(commit) => {
+                let services = commit.services.into_iter().map(committed_service_from);
+                Self::CommitHashTable {
+                    epoch: Epoch(commit.epoch),
                     services: services.collect::<Result<_, _>>()?,
                 }
             }

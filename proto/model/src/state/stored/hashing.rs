@@ -115,14 +115,16 @@ pub(super) fn current_set_from(
     Ok((service_id(form.service)?, from_forms(form.servers)?))
 }
 
-pub(super) fn settled((service, version): (VirtualServiceId, u32)) -> store::SettledService {
+pub(super) fn committed_service(
+    (service, version): (VirtualServiceId, u32),
+) -> store::SettledService {
     store::SettledService {
         service: service.0.into(),
         version,
     }
 }
 
-pub(super) fn settled_from(
+pub(super) fn committed_service_from(
     form: store::SettledService,
 ) -> Result<(VirtualServiceId, u32), MalformedRecord> {
     Ok((service_id(form.service)?, form.version))

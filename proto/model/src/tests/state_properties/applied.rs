@@ -56,7 +56,7 @@ proptest! {
             clients_stick(&before, &state, &response)?;
             ownerships_only_grow(&before, &state, &command, &response)?;
             numbers_keep_their_meaning(&before, &state)?;
-            sets_change_only_when_settled(&before, &state, &command, &response)?;
+            sets_change_only_when_committed(&before, &state, &command, &response)?;
             marks_last_while_there_are_unsynced_connections(&before, &state, &command, &response)?;
             next_sets_follow_the_shares(&before, &state)?;
             health_is_of_the_server(&before, &state, &command)?;
@@ -126,9 +126,9 @@ fn numbers_keep_their_meaning(before: &State, after: &State) -> Checked {
     Ok(())
 }
 
-/// Checks that only a matching `Settle` changes a current set or clears its unsynced connections,
-/// and that only an epoch that ends uncleanly adds some (ADR-0032).
-fn sets_change_only_when_settled(
+/// Checks that only a matching `CommitHashTable` changes a current set or clears its unsynced
+/// connections, and that only an epoch that ends uncleanly adds some (ADR-0032).
+fn sets_change_only_when_committed(
     before: &State,
     after: &State,
     command: &Command,
@@ -138,7 +138,7 @@ fn sets_change_only_when_settled(
     for (id, old) in &before.hashing.services {
         let mut expected = (old.current.clone(), old.has_unsynced);
         match (command, response) {
-            (Command::Control(Control::Settle { services, .. }), Response::Changed(_))
+            (Command::Control(Control::CommitHashTable { services, .. }), Response::Changed(_))
                 if services.contains(&(*id, old.version)) =>
             {
                 expected = (old.next.clone(), false);
@@ -161,7 +161,7 @@ fn sets_change_only_when_settled(
 }
 
 /// Checks that only `MarkHashed` marks a service as hashed, and that doing so never invalidates a
-/// `Settle`. Only an epoch without unsynced connections may clear the mark (ADR-0032).
+/// `CommitHashTable`. Only an epoch without unsynced connections may clear the mark (ADR-0032).
 fn marks_last_while_there_are_unsynced_connections(
     before: &State,
     after: &State,
@@ -315,8 +315,8 @@ fn tables_are_bounded(before: &State, after: &State, response: &Response) -> Che
         services.flat_map(|hashing| &hashing.current)
     };
     if !matches!(response, Response::Applied(_)) {
-        // An entry may disappear only if it is unconfigured and `Settle` removed it from the hash
-        // table.
+        // An entry may disappear only if it is unconfigured and `CommitHashTable` removed it from
+        // the hash table.
         let (mut servers, mut services) = (before.servers().clone(), before.services().clone());
         let (used_services, used_servers): (BTreeSet<_>, BTreeSet<_>) =
             after.usage().in_use().unzip();
@@ -518,7 +518,7 @@ fn ownerships_only_grow(
         (
             Command::Control(
                 Control::EndEpoch { epoch: given, .. }
-                | Control::Settle { epoch: given, .. }
+                | Control::CommitHashTable { epoch: given, .. }
                 | Control::MarkHashed { epoch: given, .. },
             )
             | Command::Connections { epoch: given, .. },

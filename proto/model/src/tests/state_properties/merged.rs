@@ -84,9 +84,9 @@ proptest! {
         let mut fork = Fork::new(group.clone());
         for action in &in_group {
             let command = action.command(&group);
-            // Skip `Settle`. If the cluster and the fork both drop entries, the merge may confuse
-            // removed services that share a port.
-            let drops = matches!(command, Command::Control(Control::Settle { .. }));
+            // Skip `CommitHashTable`. If the cluster and the fork both drop entries, the merge may
+            // confuse removed services that share a port.
+            let drops = matches!(command, Command::Control(Control::CommitHashTable { .. }));
             if Fork::accepts(&command) && !drops {
                 group.apply(command);
             }

@@ -45,7 +45,7 @@ pub(crate) enum Step {
         behind: u64,
         recorded: Vec<u16>,
     },
-    Settle {
+    CommitHashTable {
         behind: u64,
         /// Pairs of a service ID and the amount to subtract from the current version of its hash
         /// table.
@@ -251,13 +251,13 @@ impl Step {
                     ..Default::default()
                 },
             },
-            Self::Settle { behind, services } => {
+            Self::CommitHashTable { behind, services } => {
                 let services = services.iter().map(|(id, older)| {
                     let id = VirtualServiceId(*id);
                     let version = state.hashing(id).map_or(0, |hashing| hashing.version);
                     (id, version.saturating_sub(*older))
                 });
-                Control::Settle {
+                Control::CommitHashTable {
                     epoch: epoch(*behind),
                     services: services.collect(),
                 }
@@ -454,7 +454,7 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
         2 => (late(), vec(1..8_u16, 0..8))
             .prop_map(|(behind, recorded)| Step::End { behind, recorded }),
         3 => (late(), vec((1..8_u16, prop::sample::select(vec![0, 0, 0, 1])), 0..8))
-            .prop_map(|(behind, services)| Step::Settle { behind, services }),
+            .prop_map(|(behind, services)| Step::CommitHashTable { behind, services }),
         2 => (late(), vec(1..8_u16, 0..8))
             .prop_map(|(behind, services)| Step::MarkHashed { behind, services }),
         1 => (1..3_u64, 0..2_u8, 1..=Level::newest().0)

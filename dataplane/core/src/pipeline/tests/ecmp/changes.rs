@@ -36,13 +36,13 @@ impl Cluster {
 }
 
 #[test]
-fn without_a_crash_the_hash_table_settles_at_once() {
+fn without_a_crash_the_hash_table_is_committed_at_once() {
     let ports = moving_ports();
     let mut cluster = Cluster::new("auto");
     assert_eq!(cluster.connect(1, ports[0]), 0);
     cluster.wait(MINUTE);
     cluster.replace_server();
-    assert!(cluster.is_settled());
+    assert!(cluster.is_table_committed());
     assert_eq!(cluster.at_once(1, &segment(ports[0], ACK)), 0);
     assert_eq!(cluster.after_commit(2, &segment(ports[0], ACK)), 0);
     assert_eq!(cluster.at_once(2, &segment(ports[1], SYN)), 2);
@@ -104,13 +104,13 @@ fn a_second_crash_restarts_the_wait_for_unsynced_connections_but_a_change_does_n
     cluster.run();
     cluster.wait(TCP_SILENCE - MINUTE);
     cluster.replace_server();
-    assert!(!cluster.is_settled());
+    assert!(!cluster.is_table_committed());
     cluster.wait(2 * MINUTE);
-    assert!(cluster.is_settled());
+    assert!(cluster.is_table_committed());
 }
 
 #[test]
-fn a_connection_that_no_atm_tracks_delays_the_settling() {
+fn a_connection_that_no_atm_tracks_delays_the_hash_commit() {
     let port = moving_ports()[0];
     let mut cluster = Cluster::new("auto");
     let ecmp = &mut cluster.atms[1].rig.forwarder.pipeline.affinity.ecmp;
@@ -118,7 +118,7 @@ fn a_connection_that_no_atm_tracks_delays_the_settling() {
     assert_eq!(cluster.at_once(1, &segment(port, ACK)), 0);
     cluster.replace_server();
     cluster.wait(100 * MINUTE);
-    assert!(!cluster.is_settled());
+    assert!(!cluster.is_table_committed());
     assert_eq!(cluster.after_commit(2, &segment(port, ACK)), 0);
 }
 
@@ -157,7 +157,7 @@ fn the_records_of_all_atms_fit() {
     }
     cluster.set_limit([0, 1, 1], 10);
     cluster.wait(SECOND);
-    assert!(cluster.is_settled());
+    assert!(cluster.is_table_committed());
     for (atm, port) in (0..3).cycle().zip(ports) {
         assert_eq!(cluster.at_once(atm, &segment(*port, ACK)), 0);
     }
@@ -184,7 +184,7 @@ fn a_change_waits_while_its_records_do_not_fit() {
     }
     cluster.set_limit([0, 1, 1], 100);
     cluster.wait(5 * SECOND);
-    assert!(cluster.is_settled());
+    assert!(cluster.is_table_committed());
     assert_eq!(cluster.at_once(1, &segment(old[19], ACK)), 0);
     assert_eq!(cluster.at_once(1, &segment(new, SYN)), 2);
 }
@@ -201,7 +201,7 @@ fn a_returning_server_has_its_slow_start_even_if_it_is_still_a_hashed_server() {
         let share = servers.filter(|server| *server == 0).count();
         assert!(share < 10, "{share}");
         cluster.wait(TCP_SILENCE);
-        assert!(cluster.is_settled());
+        assert!(cluster.is_table_committed());
     }
 }
 

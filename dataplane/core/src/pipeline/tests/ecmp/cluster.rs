@@ -280,7 +280,7 @@ fn each_planted_bug_is_found() {
         Bug::LastRecordWins,
         Bug::AnyUserCloses,
         Bug::ProposalUnfenced,
-        Bug::EcmpSettleEarly,
+        Bug::EcmpHashCommitEarly,
         Bug::KnownNotRecorded,
         Bug::ForwardWithoutJoin,
     ] {

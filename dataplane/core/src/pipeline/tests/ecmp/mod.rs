@@ -104,7 +104,7 @@ impl Cluster {
         let versions = cluster.state.services().keys();
         let versions = versions.filter_map(|id| Some((*id, cluster.state.hashing(*id)?.version)));
         let services = versions.collect();
-        cluster.control(Control::Settle {
+        cluster.control(Control::CommitHashTable {
             epoch: OWNERSHIP,
             services,
         });
@@ -354,9 +354,9 @@ impl Cluster {
         self.run();
     }
 
-    /// Returns a cluster that may have unsynced connections, so that its hash table does not settle
-    /// for two hours. An ATM has crashed long enough ago that no SYN can be the copy of one that
-    /// opened an unsynced connection.
+    /// Returns a cluster that may have unsynced connections, so that its hash table is not
+    /// committed for two hours. An ATM has crashed long enough ago that no SYN can be the copy of
+    /// one that opened an unsynced connection.
     fn after_crash(scheduler: &'static str) -> Self {
         let mut cluster = Self::new(scheduler);
         cluster.restart(2);
@@ -399,11 +399,11 @@ impl Cluster {
         (1..200).filter(fits).collect()
     }
 
-    fn is_settled(&self) -> bool {
+    fn is_table_committed(&self) -> bool {
         self.state
             .hashing(self.key(0).service)
             .unwrap()
-            .is_settled()
+            .is_table_committed()
     }
 }
 
@@ -462,10 +462,13 @@ impl Atm {
                 changes,
             });
         }
-        let (services, marked) = (take(&mut out.settled), take(&mut out.marked));
+        let (services, marked) = (take(&mut out.hash_commits), take(&mut out.marked));
         if !services.is_empty() {
             self.proposed
-                .push_back(Command::Control(Control::Settle { epoch, services }));
+                .push_back(Command::Control(Control::CommitHashTable {
+                    epoch,
+                    services,
+                }));
         }
         let servers = take(&mut out.watched);
         if !servers.is_empty() {

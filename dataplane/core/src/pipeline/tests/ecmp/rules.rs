@@ -233,20 +233,20 @@ fn a_wish_from_an_older_version_is_decided_again() {
 }
 
 #[test]
-fn unsynced_connections_delay_the_settling_for_the_longest_silence() {
+fn unsynced_connections_delay_the_hash_commit_for_the_longest_silence() {
     let (mut cluster, old) = changed();
     let new = cluster.ports(0, 2)[1];
     cluster.wait(TCP_SILENCE - MINUTE);
-    assert!(!cluster.is_settled());
+    assert!(!cluster.is_table_committed());
     assert_eq!(cluster.after_commit(1, &segment(old, ACK)), 0);
     cluster.wait(2 * MINUTE);
-    assert!(cluster.is_settled());
+    assert!(cluster.is_table_committed());
     assert_eq!(cluster.after_commit(2, &segment(old, ACK)), 0);
     assert_eq!(cluster.at_once(2, &segment(new, SYN)), 2);
 }
 
 #[test]
-fn a_drop_at_any_atm_postpones_settling() {
+fn a_drop_at_any_atm_postpones_the_hash_commit() {
     let (mut cluster, port) = changed();
     cluster.wait(100 * MINUTE);
     let quota = &mut cluster.atms[1]
@@ -263,9 +263,9 @@ fn a_drop_at_any_atm_postpones_settling() {
     );
     cluster.run();
     cluster.wait(TCP_SILENCE - MINUTE);
-    assert!(!cluster.is_settled());
+    assert!(!cluster.is_table_committed());
     cluster.wait(2 * MINUTE);
-    assert!(cluster.is_settled());
+    assert!(cluster.is_table_committed());
 }
 
 #[test]

@@ -102,7 +102,7 @@ impl Cluster {
     /// Commits all requests of the active ATM.
     fn commit(&mut self) {
         let (out, epoch) = (&mut self.atms[0].out, self.state.last_epoch());
-        let (mut changes, services) = (take(&mut out.clients), take(&mut out.settled));
+        let (mut changes, services) = (take(&mut out.clients), take(&mut out.hash_commits));
         changes.extend(out.closed.drain(..).map(ConnectionChange::Close));
         changes.extend(
             out.opened
@@ -110,7 +110,7 @@ impl Cluster {
                 .map(|it| ConnectionChange::Open(it.0, it.1)),
         );
         self.apply(Command::connections(epoch, changes));
-        self.control(Control::Settle { epoch, services });
+        self.control(Control::CommitHashTable { epoch, services });
     }
 
     /// Lets time pass while the log is stuck.

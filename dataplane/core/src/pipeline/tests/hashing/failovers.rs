@@ -40,7 +40,7 @@ fn step() -> impl Strategy<Value = Step> {
 #[derive(Clone, Copy, Debug)]
 enum Request {
     Change(ConnectionChange),
-    Settle(u32),
+    CommitHashTable(u32),
 }
 
 struct Cluster {
@@ -135,19 +135,20 @@ impl Cluster {
             let change = ConnectionChange::Open(key, binding);
             self.in_flight.push_back(Request::Change(change));
         }
-        let settles = active.settles().into_iter();
-        self.in_flight.extend(settles.map(Request::Settle));
+        let hash_commits = active.hash_commits().into_iter();
+        self.in_flight
+            .extend(hash_commits.map(Request::CommitHashTable));
     }
 
     fn commit(&mut self) {
         let change = match self.in_flight.pop_front() {
             Some(Request::Change(change)) => change,
-            Some(Request::Settle(version)) if version == self.hashing.version => {
+            Some(Request::CommitHashTable(version)) if version == self.hashing.version => {
                 self.hashing.current.clone_from(&self.hashing.next);
                 self.hashing.has_unsynced = false;
                 return self.install();
             }
-            Some(Request::Settle(_)) | None => return,
+            Some(Request::CommitHashTable(_)) | None => return,
         };
         let mut opened = None;
         if let ConnectionChange::Open(key, binding) = change {

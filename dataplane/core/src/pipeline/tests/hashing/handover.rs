@@ -111,7 +111,7 @@ fn finished_unsynced_connections_get_through_and_delay_no_server() {
     assert_eq!(rig.last_server(), Some(0));
     rig.wait(239 * SECOND);
     rig.record();
-    assert_eq!(rig.settles(), []);
+    assert_eq!(rig.hash_commits(), []);
     rig.wait(2 * SECOND);
-    assert_eq!(rig.settles().first(), Some(&2));
+    assert_eq!(rig.hash_commits().first(), Some(&2));
 }

@@ -19,7 +19,7 @@ fn busy(table: ForwardingTable) -> Option<Rig> {
     Some(rig)
 }
 
-fn settled(servers: &[u16]) -> ForwardingTable {
+fn committed(servers: &[u16]) -> ForwardingTable {
     table_with(Scheduler::Maglev, &server_sets(servers, servers, 1))
 }
 
@@ -59,7 +59,8 @@ impl Rig {
 
 #[test]
 fn a_replay_has_the_effect_of_its_segment() {
-    let (Some(mut replayed), Some(mut forwarded)) = (busy(settled(DSR)), busy(settled(DSR))) else {
+    let (Some(mut replayed), Some(mut forwarded)) = (busy(committed(DSR)), busy(committed(DSR)))
+    else {
         return;
     };
     let data = |port| numbered(tcp(port, QUORUM, ACK, b"hello"), 4, 0);
@@ -96,7 +97,7 @@ fn a_replay_has_the_effect_of_its_segment() {
 
 #[test]
 fn only_slots_on_which_both_sets_agree_and_that_need_no_nat_have_a_template() {
-    let Some(mut rig) = busy(settled(ALL)) else {
+    let Some(mut rig) = busy(committed(ALL)) else {
         return;
     };
     assert_eq!(rig.by_kernel(&segment(port(0, 1), SYN, 0)), Some(0));
@@ -109,7 +110,7 @@ fn only_slots_on_which_both_sets_agree_and_that_need_no_nat_have_a_template() {
 
 #[test]
 fn a_vip_that_is_announced_by_bgp_has_templates_too() {
-    let mut table = settled(DSR);
+    let mut table = committed(DSR);
     table.routed = vec![VIP.into()];
     let Some(mut rig) = busy(table) else { return };
     assert!(rig.by_kernel(&segment(1, SYN, 0)).is_some());
@@ -118,7 +119,7 @@ fn a_vip_that_is_announced_by_bgp_has_templates_too() {
 #[test]
 fn ipv6_clients_have_the_same_hashed_servers_in_the_kernel() {
     let vip: Ipv6Addr = "2001:db8::100".parse().unwrap();
-    let mut table = settled(DSR);
+    let mut table = committed(DSR);
     table.vips.push(vip.into());
     table.services[0].vip = vip.into();
     let Some(mut rig) = KernelOracle::is_there().then(|| Rig::serving(table)) else {
@@ -145,7 +146,7 @@ fn ipv6_clients_have_the_same_hashed_servers_in_the_kernel() {
 
 #[test]
 fn a_key_with_a_record_is_punted_until_that_is_closed() {
-    let Some(mut rig) = busy(settled(ALL)) else {
+    let Some(mut rig) = busy(committed(ALL)) else {
         return;
     };
     let port = port(0, 1);
@@ -186,7 +187,7 @@ fn a_key_in_doubt_is_punted() {
 
 #[test]
 fn a_connection_that_lasts_is_recorded_and_then_gets_a_flow_entry() {
-    let Some(mut rig) = busy(settled(DSR)) else {
+    let Some(mut rig) = busy(committed(DSR)) else {
         return;
     };
     let hashed_server = rig.by_kernel(&segment(7, SYN, 0)).unwrap();
@@ -206,7 +207,7 @@ fn a_connection_that_lasts_is_recorded_and_then_gets_a_flow_entry() {
 fn the_default_takes_turns_again_when_it_is_quiet_and_waits_for_its_mark() {
     let unmarked = Hashing {
         is_hashed: false,
-        ..hashing(DSR, DSR, 1)
+        ..server_sets(DSR, DSR, 1)
     };
     let Some(mut rig) = busy(table_with(Scheduler::Auto, &unmarked)) else {
         return;
@@ -229,7 +230,7 @@ fn the_default_takes_turns_again_when_it_is_quiet_and_waits_for_its_mark() {
 
 #[test]
 fn special_sources_and_services_stay_in_user_space() {
-    let mut table = settled(DSR);
+    let mut table = committed(DSR);
     table.blocked = vec!["198.51.100.0/24".parse::<Prefix>().unwrap()];
     let Some(mut rig) = busy(table) else {
         return;
@@ -255,11 +256,11 @@ fn special_sources_and_services_stay_in_user_space() {
         |it| (it.share, it.reset) = (vec![].into(), vec![ServerId(0), ServerId(1)].into()),
     ];
     for change in changes {
-        rig.install(settled(DSR));
+        rig.install(committed(DSR));
         rig.forward(&segment(BURST + 100, SYN, 0));
         rig.forward(&segment(BURST + 100, RST, 1));
         assert!(rig.by_kernel(&from(CLIENT)).is_some());
-        let mut table = settled(DSR);
+        let mut table = committed(DSR);
         change(&mut table.services[0]);
         rig.install(table);
         assert_eq!(rig.by_kernel(&from(CLIENT)), None);
@@ -273,7 +274,7 @@ fn a_source_from_the_network_of_another_interface_stays_in_user_space() {
     }
     let mut rig = ifaces::active();
     let mut table = ForwardingTable {
-        services: settled(DSR).services,
+        services: committed(DSR).services,
         connections_max: 10_000,
         ..ifaces::two_networks()
     };
@@ -306,7 +307,7 @@ fn a_source_from_the_network_of_another_interface_stays_in_user_space() {
 
 #[test]
 fn a_stray_leaves_no_trace_but_an_unsynced_connection_is_adopted() {
-    let Some(mut rig) = busy(settled(DSR)) else {
+    let Some(mut rig) = busy(committed(DSR)) else {
         return;
     };
     assert!(rig.by_kernel(&segment(7, ACK, 1)).is_some());
@@ -329,7 +330,7 @@ fn a_stray_leaves_no_trace_but_an_unsynced_connection_is_adopted() {
 fn a_handshake_that_has_lost_its_entry_to_a_flood_is_not_forgotten() {
     let table = ForwardingTable {
         connections_max: 100,
-        ..settled(DSR)
+        ..committed(DSR)
     };
     let Some(mut rig) = busy(table) else {
         return;
@@ -366,7 +367,7 @@ fn a_handshake_that_has_lost_its_entry_to_a_flood_is_not_forgotten() {
 
 #[test]
 fn a_handshake_that_completes_after_its_entry_has_expired_is_adopted() {
-    let Some(mut rig) = busy(settled(DSR)) else {
+    let Some(mut rig) = busy(committed(DSR)) else {
         return;
     };
     assert!(rig.by_kernel(&segment(7, SYN, 0)).is_some());
@@ -379,7 +380,7 @@ fn a_handshake_that_completes_after_its_entry_has_expired_is_adopted() {
 
 #[test]
 fn an_old_flow_entry_does_not_hide_the_next_handshake() {
-    let Some(mut rig) = busy(settled(DSR)) else {
+    let Some(mut rig) = busy(committed(DSR)) else {
         return;
     };
     rig.connect_hashed(7);
@@ -394,7 +395,7 @@ fn an_old_flow_entry_does_not_hide_the_next_handshake() {
 
 #[test]
 fn a_segment_that_a_reported_reset_has_overtaken_revives_nothing() {
-    let Some(mut rig) = busy(settled(DSR)) else {
+    let Some(mut rig) = busy(committed(DSR)) else {
         return;
     };
     for (flags, offset) in [(SYN, 0), (RST, 1)] {
@@ -410,7 +411,7 @@ fn a_segment_that_a_reported_reset_has_overtaken_revives_nothing() {
 
 #[test]
 fn repeated_syns_bring_their_server_back_to_the_passive_checks() {
-    let mut table = settled(ALL);
+    let mut table = committed(ALL);
     table.services[0].passive_checks = true;
     let Some(mut rig) = busy(table) else {
         return;
@@ -426,20 +427,20 @@ fn repeated_syns_bring_their_server_back_to_the_passive_checks() {
 
 #[test]
 fn a_new_table_gets_new_maps_at_once_but_at_most_ten_times_a_second() {
-    let Some(mut rig) = busy(settled(DSR)) else {
+    let Some(mut rig) = busy(committed(DSR)) else {
         return;
     };
     rig.wait(SECOND);
     for is_due in [true, false] {
         assert!(rig.by_kernel(&segment(7, SYN, 0)).is_some());
-        rig.install(settled(DSR));
+        rig.install(committed(DSR));
         assert_eq!(rig.forwarder.next_review().unwrap() <= rig.now, is_due);
     }
 }
 
 #[test]
 fn with_a_full_ring_connections_still_open_and_are_adopted_later() {
-    let Some(mut rig) = busy(settled(DSR)) else {
+    let Some(mut rig) = busy(committed(DSR)) else {
         return;
     };
     let kernel = rig.oracle.kernel();
@@ -480,7 +481,7 @@ fn planted_unreported_forgotten_is_detected() {
 
 #[test]
 fn no_report_comes_after_a_withdrawal() {
-    let Some(mut rig) = busy(settled(DSR)) else {
+    let Some(mut rig) = busy(committed(DSR)) else {
         return;
     };
     let maps = rig.forwarder.build_hashing_maps(rig.now).unwrap();

@@ -1,11 +1,11 @@
 //! Tests of connections that go to their hashed server without waiting for a record (ADR-0032).
 
 mod by_client;
+mod commits;
 mod failovers;
 mod first_packets;
 mod handover;
 mod in_kernel;
-mod settling;
 mod unknown;
 mod unsynced;
 
@@ -177,9 +177,10 @@ impl Rig {
         self.counters().event(event)
     }
 
-    /// Returns the versions in the TCP service's settle requests since the last call.
-    fn settles(&mut self) -> Vec<u32> {
-        let all = std::mem::take(&mut self.out.settled).into_iter();
+    /// Returns the versions in the requests to commit the TCP service's hash table since the last
+    /// call.
+    fn hash_commits(&mut self) -> Vec<u32> {
+        let all = std::mem::take(&mut self.out.hash_commits).into_iter();
         all.filter(|it| it.0 == STREAMS).map(|it| it.1).collect()
     }
 }

@@ -1,5 +1,5 @@
 //! The active ATM's background work for hashing (ADR-0032). It records long-lived connections, and
-//! requests `Settle` once no unrecorded connection depends on a service's `current` set.
+//! requests `CommitHashTable` once no unrecorded connection depends on a service's `current` set.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::Sink;
 use crate::conntrack::{Connections, SyncEvent};
 use crate::gate::TxPermit;
 use crate::pipeline::track::Context;
-use crate::table::hashing::{ServiceHashing, Settling};
+use crate::table::hashing::{HashCommit, ServiceHashing};
 
 /// The time between two passes over the long-lived connections. The records of one pass share a
 /// log entry, and so a page on each disk.
@@ -23,33 +23,34 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of long-lived connections examined per call, which takes about 100 µs.
 const RECORD_SLICE: usize = 512;
 /// The interval at which a blocked scan or a request to the log is retried.
-const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
+const HASH_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of entries that a scan examines per call, which takes about 100 µs.
 const SCAN_SLICE: usize = 1024;
 
 /// The progress of the background work.
 #[derive(Debug)]
-pub(super) struct Settler {
+pub(super) struct HashCommitter {
     last_pass: Instant,
     /// The ID at which the current pass over the long-lived connections continues.
     record_from: u32,
-    next_settling: Option<Instant>,
+    next_hash_commit: Option<Instant>,
 }
 
-impl Settler {
+impl HashCommitter {
     pub(super) const fn new() -> Self {
         Self {
             last_pass: Instant::BOOT,
             record_from: 0,
-            next_settling: None,
+            next_hash_commit: None,
         }
     }
 
-    /// Triggers an immediate check of the unsettled services, after a new table or epoch.
+    /// Triggers an immediate check of the services with uncommitted hash tables, after a new table
+    /// or epoch.
     pub(super) fn begin(&mut self, cx: &Context<'_>, exclusive: &mut Exclusive, now: Instant) {
         let mut services = cx.routing.table.services().iter();
-        let is_unsettled = services.any(|service| !service.hashing.agreed().is_settled());
-        self.next_settling = is_unsettled.then_some(now);
+        let is_uncommitted = services.any(|service| !service.hashing.agreed().is_table_committed());
+        self.next_hash_commit = is_uncommitted.then_some(now);
         let mut services = cx.routing.table.services().iter();
         let needs_mark = services.any(|service| service.hashing.needs_mark());
         exclusive.next_marking = needs_mark.then_some(now);
@@ -65,7 +66,7 @@ impl Settler {
         let long_lived = connections.unrecorded.long_lived_from(0);
         [
             long_lived.map(|_| self.next_pass(connections)),
-            self.next_settling,
+            self.next_hash_commit,
             exclusive.next_marking,
             exclusive.in_doubt.poll_timeout(),
         ]
@@ -90,7 +91,7 @@ impl Settler {
             // The lease has expired, but may be renewed.
             let later = now + BUSY_INTERVAL;
             self.last_pass = now;
-            self.next_settling = self.next_settling.map(|due| due.max(later));
+            self.next_hash_commit = self.next_hash_commit.map(|due| due.max(later));
             exclusive.next_marking = exclusive.next_marking.map(|due| due.max(later));
             return exclusive.in_doubt.postpone(now);
         };
@@ -98,7 +99,7 @@ impl Settler {
             let services = cx.routing.table.services().iter();
             for service in services.filter(|service| service.hashing.needs_mark()) {
                 let _repeated_anyway = permit.mark_hashed(service.id);
-                exclusive.next_marking = Some(now + SETTLE_INTERVAL);
+                exclusive.next_marking = Some(now + HASH_COMMIT_INTERVAL);
             }
         }
         if self.next_pass(&cx.flows.connections) <= now
@@ -109,7 +110,7 @@ impl Settler {
         }
         let connections = &cx.flows.connections;
         exclusive.in_doubt.close_some(connections, now, &mut permit);
-        if self.next_settling.is_some_and(|due| due <= now) {
+        if self.next_hash_commit.is_some_and(|due| due <= now) {
             let mut budget = SCAN_SLICE;
             let services = cx.routing.table.services_mut().iter_mut();
             let due = services.filter_map(|service| {
@@ -119,12 +120,12 @@ impl Settler {
                     && hashing.agreed().is_remapped()
                     && service.avoided(now).next().is_some()
                 {
-                    return Some(now + SETTLE_INTERVAL);
+                    return Some(now + HASH_COMMIT_INTERVAL);
                 }
                 let (id, hashing) = (service.id, &mut service.hashing);
-                settle(id, hashing, connections, &mut budget, now, &mut permit)
+                commit_hash_table(id, hashing, connections, &mut budget, now, &mut permit)
             });
-            self.next_settling = due.min();
+            self.next_hash_commit = due.min();
         }
     }
 
@@ -189,15 +190,15 @@ pub(super) fn watch_avoided(
             if service.hashing.is_lasting(server) {
                 let permit = cx.gate.permit(now, out);
                 let _repeated_anyway = permit.is_ok_and(|mut it| it.watch(service.id, server));
-                *due = Some(now + SETTLE_INTERVAL);
+                *due = Some(now + HASH_COMMIT_INTERVAL);
             }
         }
     }
 }
 
-/// Takes one step towards settling a service. Returns when the next step is due, or `None` if the
-/// service is settled. Each entry examined decrements `budget`.
-fn settle<S: Sink>(
+/// Takes one step towards committing a service's hash table. Returns when the next step is due, or
+/// `None` if the table is committed. Each entry examined decrements `budget`.
+fn commit_hash_table<S: Sink>(
     service: VirtualServiceId,
     hashing: &mut ServiceHashing,
     connections: &Connections,
@@ -205,33 +206,33 @@ fn settle<S: Sink>(
     now: Instant,
     permit: &mut TxPermit<'_, S>,
 ) -> Option<Instant> {
-    if hashing.agreed().is_settled() {
+    if hashing.agreed().is_table_committed() {
         return None;
     }
     match hashing.role {
         AddressRole::Owner { .. } => {}
         AddressRole::Ecmp { is_owner: true, .. } => {
             let due = hashing.all_recorded_at()?;
-            if now < due && !planted::is(Bug::EcmpSettleEarly) {
+            if now < due && !planted::is(Bug::EcmpHashCommitEarly) {
                 return Some(due);
             }
         }
         AddressRole::Ecmp { .. } | AddressRole::None => return None,
     }
-    let due = match hashing.settling {
-        Settling::Ready(due) => due,
-        Settling::Scanning(_) if hashing.is_ecmp() => now,
-        Settling::Scanning(_)
-            if hashing.expects_unknown(now) && !planted::is(Bug::SettleWithoutWait) =>
+    let due = match hashing.hash_commit {
+        HashCommit::Ready(due) => due,
+        HashCommit::Scanning(_) if hashing.is_ecmp() => now,
+        HashCommit::Scanning(_)
+            if hashing.expects_unknown(now) && !planted::is(Bug::HashCommitWithoutWait) =>
         {
             return hashing.unknown_until();
         }
-        Settling::Scanning(from) => match scan(service, hashing, connections, from, budget) {
+        HashCommit::Scanning(from) => match scan(service, hashing, connections, from, budget) {
             Some(next) => {
-                hashing.settling = Settling::Scanning(next);
+                hashing.hash_commit = HashCommit::Scanning(next);
                 let is_waiting = *budget > 0;
                 return Some(if is_waiting {
-                    now + SETTLE_INTERVAL
+                    now + HASH_COMMIT_INTERVAL
                 } else {
                     now
                 });
@@ -242,9 +243,9 @@ fn settle<S: Sink>(
     if now < due {
         return Some(due);
     }
-    let _repeated_anyway = permit.settle(service, hashing.agreed().version);
-    hashing.settling = Settling::Ready(now + SETTLE_INTERVAL);
-    Some(now + SETTLE_INTERVAL)
+    let _repeated_anyway = permit.commit_hash_table(service, hashing.agreed().version);
+    hashing.hash_commit = HashCommit::Ready(now + HASH_COMMIT_INTERVAL);
+    Some(now + HASH_COMMIT_INTERVAL)
 }
 
 /// Searches from ID `from` for an unrecorded connection whose hashed server differs in the `next`
@@ -261,7 +262,7 @@ fn scan(
 ) -> Option<usize> {
     if connections.unrecorded.count(service) == 0
         || hashing.agreed().current == hashing.agreed().next
-        || planted::is(Bug::SettleBeforeRecords)
+        || planted::is(Bug::HashCommitBeforeRecords)
     {
         return None;
     }
