@@ -33,7 +33,7 @@ const EXAMPLE: &str = include_str!("../../../docs/examples/three-atms.conf");
 ///
 /// The servers take their service lists from the example's servers in rotation, and all offer
 /// `lines`. The last server also offers any remaining services. Health checks only open a
-/// connection, because lab hosts have no agent programs.
+/// connection, because lab hosts have no check programs.
 ///
 /// With two networks, the servers are behind NAT in 172.16.0.0/24. With three, the ATMs' addresses
 /// are 10.3.0.1 and so on.

@@ -1,7 +1,7 @@
 //! A shape is a `clusterserver.conf` adapted to run in a lab with stand-ins. No I/O.
 //!
 //! All settings that affect failover are preserved: ATMs, witnesses, timers, placement, forwarding
-//! methods and schedulers. Addresses, health check agents and programs are replaced.
+//! methods and schedulers. Addresses, health checks and programs are replaced.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

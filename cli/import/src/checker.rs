@@ -6,8 +6,8 @@ use crate::statement::{
 };
 
 pub(crate) const DAY_MS: u128 = 86_400_000;
-/// The built-in agents for the checks that ldirectord has and keepalived lacks.
-const AGENTS: [&str; 6] = [
+/// The built-in equivalents of the checks that ldirectord has and keepalived lacks.
+const BUILT_IN_CHECKS: [&str; 6] = [
     "connect",
     "ftpAgent",
     "imapAgent",
@@ -18,7 +18,7 @@ const AGENTS: [&str; 6] = [
 
 #[derive(Clone, PartialEq)]
 pub(crate) struct HealthCheck {
-    pub(crate) agent: CheckAgent,
+    pub(crate) agent: CheckKind,
     /// Options for the `Service` line.
     pub(crate) options: Vec<String>,
     pub(crate) every_ms: u128,
@@ -46,7 +46,7 @@ impl HealthCheck {
 }
 
 #[derive(Clone, PartialEq)]
-pub(crate) enum CheckAgent {
+pub(crate) enum CheckKind {
     BuiltIn(&'static str),
     /// An external check program, given as the arguments of a `Check` line.
     Program(String),
@@ -83,34 +83,36 @@ pub(crate) fn translate(
     let mut options = Vec::new();
     let (agent, retries) = match kind {
         "MISC_CHECK" => (translate_program(checker), 0),
-        "PING_CHECK" => (CheckAgent::BuiltIn("none"), 1),
+        "PING_CHECK" => (CheckKind::BuiltIn("none"), 1),
         "DNS_CHECK" => {
             checker.todo("Changed: dnsAgent asks for `localhost`, and fails if that is refused.");
-            (CheckAgent::BuiltIn("dnsAgent"), 3)
+            (CheckKind::BuiltIn("dnsAgent"), 3)
         }
         "UDP_CHECK" => {
             options = translate_datagram(checker);
-            (CheckAgent::BuiltIn("connect"), 1)
+            (CheckKind::BuiltIn("connect"), 1)
         }
         _ if udp => {
             checker.todo("Left out: only a program of your own can check a UDP service by TCP.");
-            (CheckAgent::Missing, 1)
+            (CheckKind::Missing, 1)
         }
-        "TCP_CHECK" => (CheckAgent::BuiltIn("connect"), 1),
+        "TCP_CHECK" => (CheckKind::BuiltIn("connect"), 1),
         // Only the ldirectord.cf parser generates this statement: `AGENT <built-in agent> [tls]`.
         "AGENT" => {
             options = translate_exchange(checker);
             options.extend((checker.take(2) == "tls").then(|| "tls=implicit".to_owned()));
-            let agent = AGENTS.into_iter().find(|name| *name == checker.word(1));
-            (agent.map_or(CheckAgent::Missing, CheckAgent::BuiltIn), 0)
+            let agent = BUILT_IN_CHECKS
+                .into_iter()
+                .find(|name| *name == checker.word(1));
+            (agent.map_or(CheckKind::Missing, CheckKind::BuiltIn), 0)
         }
-        "SMTP_CHECK" => (CheckAgent::BuiltIn("smtpAgent"), 1),
+        "SMTP_CHECK" => (CheckKind::BuiltIn("smtpAgent"), 1),
         _ => {
             options = translate_url(scopes);
-            (CheckAgent::BuiltIn("http"), 1)
+            (CheckKind::BuiltIn("http"), 1)
         }
     };
-    if matches!(agent, CheckAgent::BuiltIn(name) if name != "none") {
+    if matches!(agent, CheckKind::BuiltIn(name) if name != "none") {
         checker.get("connect_ip", |word| (word == real.word(1)).then_some(()));
         let own = number(1, 65535)(real.word(2)).unwrap_or(port.into());
         let checked = checker.get("connect_port", number(1, 65535)).unwrap_or(own);
@@ -165,7 +167,7 @@ pub(crate) fn find_retries(scopes: &[&Statement]) -> Option<u32> {
     inherit(scopes, "retry", number(0, 99))
 }
 
-/// Returns true for a `UDP_CHECK` that sends no payload or requires no reply. The `connect` agent
+/// Returns true for a `UDP_CHECK` that sends no payload or requires no reply. The `connect` check
 /// needs both a request and a reply.
 fn is_one_way(checker: &Statement) -> bool {
     let payload = checker.list("payload").last().copied().and_then(parse_hex);
@@ -228,21 +230,21 @@ fn translate_exchange(checker: &Statement) -> Vec<String> {
     send.into_iter().chain(expect).collect()
 }
 
-fn translate_program(checker: &Statement) -> CheckAgent {
+fn translate_program(checker: &Statement) -> CheckKind {
     let Some(command) = checker.find("misc_path") else {
-        return CheckAgent::Missing;
+        return CheckKind::Missing;
     };
     let Some(path) = parse_path(command.word(1)).filter(|_| command.words.len() == 2) else {
         command.todo("Left out: a Check is an absolute path, without arguments of its own.");
-        return CheckAgent::Missing;
+        return CheckKind::Missing;
     };
     command.todo(
         "Changed: a Check gets ADDRESS PORT SOCKTYPE as arguments, and must exit with 0 or 1. It \
          runs as nobody, unless it has user= and `programs` in atmd.toml lists it.",
     );
     match checker.get("user", parse_name) {
-        Some(user) => CheckAgent::Program(format!("{path} user={user}")),
-        None => CheckAgent::Program(path),
+        Some(user) => CheckKind::Program(format!("{path} user={user}")),
+        None => CheckKind::Program(path),
     }
 }
 

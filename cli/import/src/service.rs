@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::Error;
-use crate::checker::{self, CheckAgent, HealthCheck};
+use crate::checker::{self, CheckKind, HealthCheck};
 use crate::comments::todo_comment;
 use crate::statement::{Statement, format_millis, inherit, number, parse_switch};
 
@@ -198,7 +198,7 @@ impl Farm {
             self.has_checks = true;
             let detection = compare_detection(service, &check);
             (agent, fall) = (
-                self.add_agent(&name, check.agent),
+                self.add_check(&name, check.agent),
                 format!(" fall={}", check.fall),
             );
             options.extend(check.options);
@@ -213,11 +213,11 @@ impl Farm {
         Ok(name)
     }
 
-    fn add_agent(&mut self, service: &str, agent: CheckAgent) -> String {
+    fn add_check(&mut self, service: &str, agent: CheckKind) -> String {
         let line = match agent {
-            CheckAgent::BuiltIn(name) => return name.to_owned(),
-            CheckAgent::Program(program) => format!("  Check {program}"),
-            CheckAgent::Missing => {
+            CheckKind::BuiltIn(name) => return name.to_owned(),
+            CheckKind::Program(program) => format!("  Check {program}"),
+            CheckKind::Missing => {
                 todo_comment("Name a program that takes ADDRESS PORT SOCKTYPE and runs your check.")
                     + "  Check <program>"
             }
@@ -282,7 +282,7 @@ fn choose_check(service: &Statement, port: u16, udp: bool) -> Option<HealthCheck
     }
     if chosen.is_none() {
         service.enter("delay_loop|delay_before_retry|inhibit_on_failure", 2);
-        service.note("Nothing checks these servers. Replace `none` with an agent.");
+        service.note("Nothing checks these servers. Replace `none` with a health check.");
     }
     chosen
 }

@@ -1,4 +1,4 @@
-//! The command line of the agent programs: `<program> <server-ip> <port> <socktype>`.
+//! The command line of the check programs: `<program> <server-ip> <port> <socktype>`.
 //!
 //! The exit status is 0 if the service is healthy, 1 if the check failed, and 2 for a usage error.
 
@@ -14,7 +14,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-use crate::agent::{BuiltInAgent, Target, Transport};
+use crate::built_in::{BuiltInCheck, Target, Transport};
 use crate::login::{BadLogin, Login};
 use crate::options::{BadOption, Options, Statuses, Tls};
 use crate::protocol::{checked_name, checked_path};
@@ -26,7 +26,7 @@ const EXIT_CODES: &str =
 /// Check whether a service works.
 #[derive(Debug, Parser)]
 #[command(after_help = EXIT_CODES)]
-struct AgentArgs {
+struct CheckArgs {
     /// The server
     #[arg(value_name = "SERVER-IP")]
     address: IpAddr,
@@ -84,27 +84,27 @@ struct AgentArgs {
     query: String,
 }
 
-/// Returns true if `agent` supports the named option.
-fn supports_option(agent: BuiltInAgent, option: &str) -> bool {
+/// Returns true if `built_in` supports the named option.
+fn supports_option(built_in: BuiltInCheck, option: &str) -> bool {
     match option {
-        "path" | "expect" | "expect_body" => agent == BuiltInAgent::Http,
-        "query" => agent == BuiltInAgent::Dns,
-        "login" => agent != BuiltInAgent::Dns,
-        "starttls" => agent.has_starttls(),
+        "path" | "expect" | "expect_body" => built_in == BuiltInCheck::Http,
+        "query" => built_in == BuiltInCheck::Dns,
+        "login" => built_in != BuiltInCheck::Dns,
+        "starttls" => built_in.has_starttls(),
         _ => true,
     }
 }
 
-/// Runs the agent named by the program name or, failing that, by the first argument. `argv` is the
+/// Runs the check named by the program name or, failing that, by the first argument. `argv` is the
 /// whole command line, including the program name.
 #[must_use]
 pub fn run(argv: Vec<OsString>) -> ExitCode {
     for (at, word) in argv.iter().enumerate().take(2) {
-        if let Some(agent) = BuiltInAgent::by_program(word) {
-            return run_agent(agent, &argv[at..]);
+        if let Some(built_in) = BuiltInCheck::by_program(word) {
+            return run_built_in(built_in, &argv[at..]);
         }
     }
-    let names = BuiltInAgent::PROGRAMS.map(|(name, _)| name).join(" ");
+    let names = BuiltInCheck::PROGRAMS.map(|(name, _)| name).join(" ");
     let usage = format!(
         "Usage: atm-agent <AGENT> [OPTIONS] <SERVER-IP> <PORT> <SOCKTYPE>\n\nAgents: {names}\n"
     );
@@ -112,25 +112,25 @@ pub fn run(argv: Vec<OsString>) -> ExitCode {
         let _ignored = io::stdout().write_all(usage.as_bytes());
         return ExitCode::SUCCESS;
     }
-    print_error(format_args!("error: name an agent first\n\n{usage}"));
+    print_error(format_args!("error: name a check first\n\n{usage}"));
     ExitCode::from(2)
 }
 
 /// Parses the command line, runs the check, and prints the reason if it fails.
-fn run_agent(agent: BuiltInAgent, argv: &[OsString]) -> ExitCode {
-    let name = agent.program().unwrap_or("agent");
-    let args = match parse(agent, name, argv) {
+fn run_built_in(built_in: BuiltInCheck, argv: &[OsString]) -> ExitCode {
+    let name = built_in.program().unwrap_or("agent");
+    let args = match parse(built_in, name, argv) {
         Ok(args) => args,
         Err(error) => return print_usage_error(name, &error),
     };
     let target = args.target();
-    let options = args.options(agent);
+    let options = args.options(built_in);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     let failure = match runtime {
         Ok(runtime) => {
-            let transaction = check_within(agent, &target, &options, args.timeout);
+            let transaction = check_within(built_in, &target, &options, args.timeout);
             match runtime.block_on(transaction) {
                 Ok(()) => return ExitCode::SUCCESS,
                 Err(failure) => failure.to_string(),
@@ -152,7 +152,7 @@ fn print_usage_error(name: &'static str, error: &clap::Error) -> ExitCode {
     if message.contains("Usage: ") {
         print_error(format_args!("{message}"));
     } else {
-        let usage = AgentArgs::command()
+        let usage = CheckArgs::command()
             .name(name)
             .bin_name(name)
             .render_usage();
@@ -168,16 +168,16 @@ fn print_error(text: fmt::Arguments<'_>) {
 }
 
 fn parse(
-    agent: BuiltInAgent,
+    built_in: BuiltInCheck,
     name: &'static str,
     argv: &[OsString],
-) -> Result<AgentArgs, clap::Error> {
-    let ids: Vec<String> = AgentArgs::command()
+) -> Result<CheckArgs, clap::Error> {
+    let ids: Vec<String> = CheckArgs::command()
         .get_arguments()
         .map(|argument| argument.get_id().to_string())
         .collect();
-    let foreign = || ids.iter().filter(|id| !supports_option(agent, id));
-    let mut command = AgentArgs::command().name(name).bin_name(name);
+    let foreign = || ids.iter().filter(|id| !supports_option(built_in, id));
+    let mut command = CheckArgs::command().name(name).bin_name(name);
     for id in foreign() {
         command = command.mut_arg(id, |argument| argument.hide(true));
     }
@@ -187,10 +187,10 @@ fn parse(
         let message = format!("{name} has no option --{}", id.replace('_', "-"));
         return Err(command.error(ErrorKind::UnknownArgument, message));
     }
-    AgentArgs::from_arg_matches(&matches)
+    CheckArgs::from_arg_matches(&matches)
 }
 
-impl AgentArgs {
+impl CheckArgs {
     fn target(&self) -> Target {
         Target {
             address: self.address,
@@ -199,12 +199,12 @@ impl AgentArgs {
         }
     }
 
-    fn options(&self, agent: BuiltInAgent) -> Options {
+    fn options(&self, built_in: BuiltInCheck) -> Options {
         let tls = match (self.tls, self.starttls, self.plain) {
             (true, _, _) => Tls::Implicit,
             (_, true, _) => Tls::StartTls,
             (_, _, true) => Tls::None,
-            (false, false, false) => Tls::usual(agent, self.socktype, self.port),
+            (false, false, false) => Tls::usual(built_in, self.socktype, self.port),
         };
         Options {
             tls,
@@ -295,6 +295,6 @@ mod tests {
 
     #[test]
     fn the_command_line_is_well_formed() {
-        AgentArgs::command().debug_assert();
+        CheckArgs::command().debug_assert();
     }
 }

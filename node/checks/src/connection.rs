@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
 use crate::options::Options;
 use crate::tls;

@@ -185,7 +185,7 @@ pub enum Cause {
     /// injected it (CVE-2011-0411).
     #[error("the server sent plaintext before the handshake: {0}")]
     Unencrypted(String),
-    /// The agent could not run the check. The server is not at fault.
+    /// This host could not run the check. The server is not at fault.
     #[error("{0}")]
     Local(String),
 }

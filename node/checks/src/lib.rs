@@ -1,7 +1,8 @@
-//! Application Stability Agents: health checks that run one real transaction against a service.
+//! Health checks that run one real transaction against a service. The original product calls them
+//! Application Stability Agents.
 //!
-//! [`check_within`] runs a built-in [`BuiltInAgent`] against a [`Target`]. [`program::run_with`]
-//! runs an external agent with the original product's calling convention,
+//! [`check_within`] runs a [`BuiltInCheck`] against a [`Target`]. [`program::run_with`] runs a
+//! check program with the original product's calling convention,
 //! `<program> <ip> <port> <socktype>`. [`command_line`] implements the programs `smtpAgent`,
 //! `popAgent` and so on.
 //!
@@ -20,7 +21,7 @@
 //! expired, or that names the VIP rather than the server, would take all servers out of rotation at
 //! once.
 //!
-//! The agents support TLS 1.2 and 1.3 with any key and signature type. A check fails if the server
+//! The checks support TLS 1.2 and 1.3 with any key and signature type. A check fails if the server
 //! offers only what rustls does not implement: older TLS versions, RSA or DHE key exchange, or CBC
 //! ciphers.
 //!
@@ -42,7 +43,7 @@
 // never makes the caller wait.
 #![warn(clippy::print_stderr, clippy::print_stdout)]
 
-mod agent;
+mod built_in;
 pub mod command_line;
 mod connection;
 mod failure;
@@ -56,7 +57,7 @@ mod tls;
 
 use std::time::{Duration, Instant};
 
-pub use agent::{BuiltInAgent, Target, Transport};
+pub use built_in::{BuiltInCheck, Target, Transport};
 pub use connection::{BYTES_MAX, LINE_BYTES_MAX, LINES_MAX};
 pub use failure::{Cause, CheckFailure, Step, is_local_error};
 pub use login::{BadLogin, Login};
@@ -68,7 +69,7 @@ use failure::CurrentStep;
 /// log an error if the client closes before they send it.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the health check `agent` against `target`, for at most `limit`.
+/// Runs the health check `built_in` against `target`, for at most `limit`.
 ///
 /// Dropping the future closes the socket. Do not add an external timeout, which could fail a
 /// healthy server that ignores the quit command.
@@ -77,14 +78,14 @@ const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// Returns the step that failed, with the server's response or [`Cause::TimedOut`].
 pub async fn check_within(
-    agent: BuiltInAgent,
+    built_in: BuiltInCheck,
     target: &Target,
     options: &Options,
     limit: Duration,
 ) -> Result<(), CheckFailure> {
     let begin = Instant::now();
     let progress = CurrentStep::default();
-    let transaction = protocol::run_check(agent, target, options, &progress);
+    let transaction = protocol::run_check(built_in, target, options, &progress);
     match tokio::time::timeout(limit, transaction).await {
         Ok(finished) => {
             let left = limit.saturating_sub(begin.elapsed());
@@ -110,7 +111,7 @@ mod tests {
         let options = Options::default();
         let limits = program::ProgramLimits::within(QUIT_TIMEOUT);
         wanders(check_within(
-            BuiltInAgent::Dns,
+            BuiltInCheck::Dns,
             &target,
             &options,
             QUIT_TIMEOUT,

@@ -4,10 +4,10 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use crate::agent::{BuiltInAgent, Transport};
+use crate::built_in::{BuiltInCheck, Transport};
 use crate::login::Login;
 
-/// Options of a health check. The defaults match the original product's agents, which take no
+/// Options of a health check. The defaults match the original product's checks, which take no
 /// options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -35,7 +35,7 @@ pub struct Options {
     /// response. If it precedes the expected text, the check ends with
     /// [`Cause::Standby`](crate::Cause::Standby).
     pub standby_text: Option<Vec<u8>>,
-    /// The name that the DNS agent looks up.
+    /// The name that the DNS check looks up.
     pub query: String,
     /// The credentials to log in with, if any.
     pub login: Option<Login>,
@@ -69,15 +69,15 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the default options for `agent`. Implicit TLS is enabled if `port` is the protocol's
-    /// well-known TLS port.
+    /// Returns the default options for `built_in`. Implicit TLS is enabled if `port` is the
+    /// protocol's well-known TLS port.
     ///
-    /// The original configuration format has no agent options, so `tcp:993 imapAgent` could never
+    /// The original configuration format has no check options, so `tcp:993 imapAgent` could never
     /// pass without this default.
     #[must_use]
-    pub fn usual(agent: BuiltInAgent, transport: Transport, port: u16) -> Self {
+    pub fn usual(built_in: BuiltInCheck, transport: Transport, port: u16) -> Self {
         Self {
-            tls: Tls::usual(agent, transport, port),
+            tls: Tls::usual(built_in, transport, port),
             ..Self::default()
         }
     }
@@ -100,19 +100,19 @@ impl Tls {
     /// Returns [`Tls::Implicit`] if `port` is the TCP port that IANA assigns to the protocol over
     /// TLS, such as 443 or 993, and [`Tls::None`] otherwise.
     #[must_use]
-    pub fn usual(agent: BuiltInAgent, transport: Transport, port: u16) -> Self {
+    pub fn usual(built_in: BuiltInCheck, transport: Transport, port: u16) -> Self {
         if transport == Transport::Udp {
             return Self::None;
         }
-        match (agent, port) {
-            (BuiltInAgent::Smtp, 465)
-            | (BuiltInAgent::Pop, 995)
-            | (BuiltInAgent::Imap, 993)
-            | (BuiltInAgent::Ftp, 990)
-            | (BuiltInAgent::Nntp, 563)
-            | (BuiltInAgent::Http, 443)
-            | (BuiltInAgent::Ldap, 636)
-            | (BuiltInAgent::Dns, 853) => Self::Implicit,
+        match (built_in, port) {
+            (BuiltInCheck::Smtp, 465)
+            | (BuiltInCheck::Pop, 995)
+            | (BuiltInCheck::Imap, 993)
+            | (BuiltInCheck::Ftp, 990)
+            | (BuiltInCheck::Nntp, 563)
+            | (BuiltInCheck::Http, 443)
+            | (BuiltInCheck::Ldap, 636)
+            | (BuiltInCheck::Dns, 853) => Self::Implicit,
             _ => Self::None,
         }
     }
@@ -247,18 +247,18 @@ mod tests {
     #[test]
     fn ports_of_tls_mean_tls_to_their_own_protocol_only() {
         use Transport::{Tcp, Udp};
-        assert_eq!(Tls::usual(BuiltInAgent::Imap, Tcp, 993), Tls::Implicit);
-        assert_eq!(Tls::usual(BuiltInAgent::Imap, Tcp, 143), Tls::None);
-        assert_eq!(Tls::usual(BuiltInAgent::Imap, Tcp, 465), Tls::None);
-        assert_eq!(Tls::usual(BuiltInAgent::Connect, Tcp, 443), Tls::None);
-        assert_eq!(Tls::usual(BuiltInAgent::Dns, Tcp, 853), Tls::Implicit);
-        assert_eq!(Tls::usual(BuiltInAgent::Dns, Udp, 853), Tls::None);
+        assert_eq!(Tls::usual(BuiltInCheck::Imap, Tcp, 993), Tls::Implicit);
+        assert_eq!(Tls::usual(BuiltInCheck::Imap, Tcp, 143), Tls::None);
+        assert_eq!(Tls::usual(BuiltInCheck::Imap, Tcp, 465), Tls::None);
+        assert_eq!(Tls::usual(BuiltInCheck::Connect, Tcp, 443), Tls::None);
+        assert_eq!(Tls::usual(BuiltInCheck::Dns, Tcp, 853), Tls::Implicit);
+        assert_eq!(Tls::usual(BuiltInCheck::Dns, Udp, 853), Tls::None);
         assert_eq!(
-            Options::usual(BuiltInAgent::Http, Tcp, 443).tls,
+            Options::usual(BuiltInCheck::Http, Tcp, 443).tls,
             Tls::Implicit
         );
         assert_eq!(
-            Options::usual(BuiltInAgent::Http, Tcp, 80),
+            Options::usual(BuiltInCheck::Http, Tcp, 80),
             Options::default()
         );
     }

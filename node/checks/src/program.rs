@@ -1,4 +1,4 @@
-//! Runs an external program as an agent: `<program> <ip> <port> <socktype>`.
+//! Runs an external program as a health check: `<program> <ip> <port> <socktype>`.
 //!
 //! Invariant: the program's whole process group is killed when the call ends, unless the program
 //! has [`Privileges::Full`] and has exited by itself.
@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 pub use rights::Privileges;
 
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::text::quoted;
 
 /// The time to wait for a killed program to exit. A process blocked on a disk or file server may

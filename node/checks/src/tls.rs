@@ -16,7 +16,7 @@ use tokio_rustls::rustls::{
     ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::connection::CheckStream;
 use crate::failure::Cause;
 use crate::options::{BadOption, Options};

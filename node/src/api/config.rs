@@ -60,7 +60,7 @@ pub(super) async fn apply_config(
     node.read(|state| check_level(state, &file.config))?;
     node.read(|state| {
         state.catalog().check_parts(file.resolved())?;
-        state.catalog().check_part_agents(file.resolved())
+        state.catalog().validate_part_checks(file.resolved())
     })
     .map_err(refused)?;
     let mut warnings: Vec<_> = found.iter().map(convert::warning).collect();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use checks::program::{Call, Privileges, ProgramExit, ProgramLimits};
-use checks::{BuiltInAgent, Cause, Options, Tls, Transport};
+use checks::{BuiltInCheck, Cause, Options, Tls, Transport};
 use conf::{Agent, CheckTls, Program, Protocol, is_built_in_program};
 use dataplane::ProbePath;
 use model::health::{Check, CheckSpec, Role};
@@ -101,10 +101,10 @@ pub(super) struct History {
 /// The implementation of a check.
 #[expect(
     clippy::large_enum_variant,
-    reason = "never stored, and usually an agent"
+    reason = "never stored, and usually built in"
 )]
 enum Runner<'t> {
-    Agent(BuiltInAgent, Options),
+    BuiltIn(BuiltInCheck, Options),
     Program(&'t Program),
 }
 
@@ -205,14 +205,14 @@ impl Checks {
         let (port, protocol) = match &spec.check {
             // Pings need no concurrency slot, because they share their sockets.
             Check::Ping => return self.pinger.ping(spec.address, time).await.map(|()| None),
-            Check::Agent { port, protocol, .. } => (*port, *protocol),
+            Check::Service { port, protocol, .. } => (*port, *protocol),
         };
         let address = vip.map_or(spec.address, |(_, at)| at);
-        let at = agent_target(address, port, protocol);
+        let at = check_target(address, port, protocol);
         let standby = spec.standby_text();
         let passed = standby.is_some().then_some(Role::Primary);
         match runner(&spec.check) {
-            Runner::Agent(agent, mut options) => {
+            Runner::BuiltIn(agent, mut options) => {
                 if let Some(path) = login(&spec.check) {
                     // Read the file each time, so that a new password needs no reload.
                     let found = self.programs.read_login(path).await;
@@ -234,7 +234,7 @@ impl Checks {
                 }
                 let reason = match failure.step.name {
                     "connect" => Reason::Connect(failure.to_string()),
-                    _ => Reason::Agent(failure.to_string()),
+                    _ => Reason::Protocol(failure.to_string()),
                 };
                 Err(match failure.is_local_error() {
                     true => CheckError::Local(reason),
@@ -287,8 +287,8 @@ fn not_at_vip(spec: &CheckSpec, vip: IpAddr, why: Reason) -> CheckError {
     CheckError::Failed(Reason::NotAtVip { vip, method, cause })
 }
 
-/// Builds the arguments that agents and scripts receive.
-pub(super) fn agent_target(address: IpAddr, port: u16, protocol: Protocol) -> checks::Target {
+/// Builds the arguments that checks and scripts receive.
+pub(super) fn check_target(address: IpAddr, port: u16, protocol: Protocol) -> checks::Target {
     checks::Target {
         address,
         port,
@@ -307,7 +307,7 @@ fn transport(protocol: Protocol) -> Transport {
 fn login(check: &Check) -> Option<&str> {
     match check {
         Check::Ping => None,
-        Check::Agent { options, .. } => options.login.as_deref(),
+        Check::Service { options, .. } => options.login.as_deref(),
     }
 }
 
@@ -316,10 +316,10 @@ pub(super) fn built_in(
     config: &conf::Config,
     service: &conf::Service,
     port: u16,
-) -> Option<(BuiltInAgent, Options)> {
+) -> Option<(BuiltInCheck, Options)> {
     let mut blocks = config.user_checks.iter();
     let block = blocks.find(|it| matches!(&service.agent, Agent::User(name) if *name == it.name));
-    let check = Check::Agent {
+    let check = Check::Service {
         agent: service.agent.clone(),
         program: block.map(|it| it.check.clone()),
         tls: service.tls,
@@ -329,15 +329,15 @@ pub(super) fn built_in(
         service_port: port,
     };
     match runner(&check) {
-        Runner::Agent(agent, options) if login(&check).is_none() => Some((agent, options)),
-        Runner::Agent(..) | Runner::Program(_) => None,
+        Runner::BuiltIn(agent, options) if login(&check).is_none() => Some((agent, options)),
+        Runner::BuiltIn(..) | Runner::Program(_) => None,
     }
 }
 
-/// Returns the built-in check that the agent's name or program path refers to. If there is none,
+/// Returns the built-in check that the configured name or program path refers to. If there is none,
 /// returns the external program.
 fn runner(check: &Check) -> Runner<'_> {
-    let Check::Agent {
+    let Check::Service {
         agent,
         program,
         tls,
@@ -348,23 +348,23 @@ fn runner(check: &Check) -> Runner<'_> {
     } = check
     else {
         // Callers handle pings themselves. A plain connect is a harmless default.
-        return Runner::Agent(BuiltInAgent::Connect, Options::default());
+        return Runner::BuiltIn(BuiltInCheck::Connect, Options::default());
     };
     let ours = match agent {
-        Agent::Http => Some(BuiltInAgent::Http),
-        Agent::Connect | Agent::None => Some(BuiltInAgent::Connect),
+        Agent::Http => Some(BuiltInCheck::Http),
+        Agent::Connect | Agent::None => Some(BuiltInCheck::Connect),
         Agent::User(name) => match program {
-            None => BuiltInAgent::by_program(name),
+            None => BuiltInCheck::by_program(name),
             Some(Program { path, .. }) => {
-                BuiltInAgent::by_program(path).filter(|_| is_built_in_program(path))
+                BuiltInCheck::by_program(path).filter(|_| is_built_in_program(path))
             }
         },
     };
     let agent = match (ours, program) {
         (Some(agent), _) => agent,
         (None, Some(program)) => return Runner::Program(program),
-        // Unreachable in practice, because validation rejects unknown agent names.
-        (None, None) => return Runner::Agent(BuiltInAgent::Connect, Options::default()),
+        // Unreachable in practice, because validation rejects unknown check names.
+        (None, None) => return Runner::BuiltIn(BuiltInCheck::Connect, Options::default()),
     };
     let mut options = Options::usual(agent, transport(*protocol), *port);
     options.tls = match tls {
@@ -383,11 +383,11 @@ fn runner(check: &Check) -> Runner<'_> {
     }
     let bytes = |text: &Option<String>| text.as_deref().and_then(conf::text_bytes);
     options.send = bytes(&configured.send);
-    options.expect_text = match agent == BuiltInAgent::Connect {
+    options.expect_text = match agent == BuiltInCheck::Connect {
         true => bytes(&configured.expect),
         false => bytes(&configured.expect_body),
     };
-    Runner::Agent(agent, options)
+    Runner::BuiltIn(agent, options)
 }
 
 /// Derives a fixed offset within `interval` from `seed`, to spread many checks evenly over time.
@@ -406,8 +406,13 @@ mod tests {
 
     use super::*;
 
-    fn agent_check(agent: Agent, program: Option<&str>, port: u16, tls: Option<CheckTls>) -> Check {
-        Check::Agent {
+    fn service_check(
+        agent: Agent,
+        program: Option<&str>,
+        port: u16,
+        tls: Option<CheckTls>,
+    ) -> Check {
+        Check::Service {
             agent,
             program: program.map(|path| Program {
                 path: path.to_owned(),
@@ -423,25 +428,25 @@ mod tests {
 
     #[test]
     fn https_is_checked_with_tls_at_another_port_too() {
-        let mut check = agent_check(Agent::Http, None, 443, None);
-        if let Check::Agent { port, .. } = &mut check {
+        let mut check = service_check(Agent::Http, None, 443, None);
+        if let Check::Service { port, .. } = &mut check {
             *port = 8443;
         }
-        let Runner::Agent(_, options) = runner(&check) else {
+        let Runner::BuiltIn(_, options) = runner(&check) else {
             panic!("{check:?} needs no program");
         };
         assert_eq!(options.tls, Tls::Implicit);
     }
 
     #[test]
-    fn agents_get_the_options_of_the_service() {
-        let mut check = agent_check(Agent::Http, None, 443, None);
-        if let Check::Agent { options, .. } = &mut check {
+    fn checks_get_the_options_of_the_service() {
+        let mut check = service_check(Agent::Http, None, 443, None);
+        if let Check::Service { options, .. } = &mut check {
             options.path = Some("/health".to_owned());
             options.server_name = Some("www.my.org".to_owned());
             options.expect = Some("2xx,401".to_owned());
         }
-        let Runner::Agent(_, options) = runner(&check) else {
+        let Runner::BuiltIn(_, options) = runner(&check) else {
             panic!("a program")
         };
         assert_eq!(
@@ -452,15 +457,15 @@ mod tests {
     }
 
     #[test]
-    fn the_expected_text_is_that_of_the_agent() {
+    fn the_expected_text_is_that_of_the_check() {
         for (agent, expected) in [(Agent::Connect, "200"), (Agent::Http, "is up")] {
-            let mut check = agent_check(agent, None, 80, None);
-            if let Check::Agent { options, .. } = &mut check {
+            let mut check = service_check(agent, None, 80, None);
+            if let Check::Service { options, .. } = &mut check {
                 options.send = Some(r"PING\n".to_owned());
                 options.expect = Some("200".to_owned());
                 options.expect_body = Some("\"is up\"".to_owned());
             }
-            let Runner::Agent(_, options) = runner(&check) else {
+            let Runner::BuiltIn(_, options) = runner(&check) else {
                 panic!("a program")
             };
             assert_eq!(options.send, Some(b"PING\n".to_vec()));
@@ -469,8 +474,8 @@ mod tests {
     }
 
     #[test]
-    fn our_agents_are_known_by_name_and_by_path() {
-        use BuiltInAgent::{Connect, Http, Imap, Smtp};
+    fn built_in_checks_are_known_by_name_and_by_path() {
+        use BuiltInCheck::{Connect, Http, Imap, Smtp};
         let user = |name: &str| Agent::User(name.to_owned());
         let (smtp, imap) = (user("smtpAgent"), user("imapAgent"));
         let (path, starttls) = (Some("/usr/bin/smtpAgent"), Some(CheckTls::StartTls));
@@ -483,26 +488,26 @@ mod tests {
             (&imap, None, 993, None, (Imap, Tls::Implicit)),
             (&imap, None, 993, Some(CheckTls::None), (Imap, Tls::None)),
         ] {
-            match runner(&agent_check(agent.clone(), program, port, tls)) {
-                Runner::Agent(agent, options) => assert_eq!((agent, options.tls), expected),
+            match runner(&service_check(agent.clone(), program, port, tls)) {
+                Runner::BuiltIn(agent, options) => assert_eq!((agent, options.tls), expected),
                 Runner::Program(program) => panic!("{program:?}"),
             }
         }
         for path in ["/opt/check-mail", "/opt/mine/smtpAgent", "/usr/bin/mine"] {
-            let foreign = agent_check(user("smtpAgent"), Some(path), 25, None);
+            let foreign = service_check(user("smtpAgent"), Some(path), 25, None);
             assert!(matches!(runner(&foreign), Runner::Program(program) if program.path == path));
         }
     }
 
-    /// The configuration validator has its own list of the built-in agents, which must match.
+    /// The configuration validator has its own list of the built-in checks, which must match.
     #[test]
-    fn the_model_knows_our_agents() {
-        let programs = BuiltInAgent::PROGRAMS;
+    fn the_model_knows_the_built_in_checks() {
+        let programs = BuiltInCheck::PROGRAMS;
         assert_eq!(programs.map(|(name, _)| name), Agent::KNOWN_PROGRAMS);
         let programs = programs.map(|(name, ours)| (Agent::User(name.to_owned()), ours));
         let built_in = [
-            (Agent::Http, BuiltInAgent::Http),
-            (Agent::Connect, BuiltInAgent::Connect),
+            (Agent::Http, BuiltInCheck::Http),
+            (Agent::Connect, BuiltInCheck::Connect),
         ];
         for (configured, ours) in programs.into_iter().chain(built_in) {
             assert_eq!(
@@ -520,16 +525,16 @@ mod tests {
 
     #[test]
     fn a_check_over_udp_is_not_encrypted_whatever_its_port() {
-        let mut check = agent_check(Agent::User("dnsAgent".to_owned()), None, 853, None);
+        let mut check = service_check(Agent::User("dnsAgent".to_owned()), None, 853, None);
         for (over, expected) in [(Protocol::Tcp, Tls::Implicit), (Protocol::Udp, Tls::None)] {
-            if let Check::Agent { protocol, .. } = &mut check {
+            if let Check::Service { protocol, .. } = &mut check {
                 *protocol = over;
             }
             match runner(&check) {
-                Runner::Agent(BuiltInAgent::Dns, options) => {
+                Runner::BuiltIn(BuiltInCheck::Dns, options) => {
                     assert_eq!(options.tls, expected)
                 }
-                Runner::Agent(agent, _) => panic!("{agent:?}"),
+                Runner::BuiltIn(agent, _) => panic!("{agent:?}"),
                 Runner::Program(program) => panic!("{program:?}"),
             }
         }
@@ -576,7 +581,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let vip = Some([10, 1, 0, 100].into());
-        let service = local(agent_check(Agent::Connect, None, port, None), vip);
+        let service = local(service_check(Agent::Connect, None, port, None), vip);
         for (own, why) in [
             (IpAddr::from([10, 1, 0, 1]), "no TUN"),
             (
@@ -604,8 +609,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_login_that_is_missing_says_nothing_about_a_service() {
-        let mut check = agent_check(Agent::Http, None, 80, None);
-        if let Check::Agent { options, .. } = &mut check {
+        let mut check = service_check(Agent::Http, None, 80, None);
+        if let Check::Service { options, .. } = &mut check {
             options.login = Some("/does/not/exist".to_owned());
         }
         let outcome = run_locally(check).await;
@@ -618,7 +623,7 @@ mod tests {
     #[tokio::test]
     async fn a_program_that_is_missing_is_a_failed_check() {
         let missing = Some("/does/not/exist");
-        let check = agent_check(Agent::User("mine".to_owned()), missing, 80, None);
+        let check = service_check(Agent::User("mine".to_owned()), missing, 80, None);
         let outcome = run_locally(check).await;
         assert!(
             matches!(&outcome, Err(CheckError::Failed(why)) if why.to_string().contains("/does/not/exist cannot be started")),

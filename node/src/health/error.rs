@@ -28,7 +28,7 @@ pub(super) enum Reason {
     LoginUnreadable { path: String, error: String },
     /// A step of a built-in protocol check failed.
     #[error("{0}")]
-    Agent(String),
+    Protocol(String),
     /// A built-in check could not open its TCP connection.
     #[error("{0}")]
     Connect(String),

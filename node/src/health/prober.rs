@@ -230,7 +230,7 @@ impl Prober {
             && services.any(|(service, (spec, _))| {
                 matches!(
                     spec.check,
-                    Check::Agent {
+                    Check::Service {
                         protocol: conf::Protocol::Tcp, ref program, .. }
                         if is_built_in(program))
                     && self

@@ -15,7 +15,7 @@ use model::ids::{Epoch, NodeId};
 use tokio::task::{self, JoinSet};
 use tracing::{info, warn};
 
-use super::check::agent_target;
+use super::check::check_target;
 use crate::host::{Programs, Run};
 
 /// The timeout for a script, long enough to restart a service and wait for it to come up.
@@ -141,7 +141,7 @@ impl Scripts {
         }
         let (run, programs) = (run.clone(), programs.clone());
         self.spawn(number, async move {
-            let target = agent_target(run.address, run.port, run.protocol);
+            let target = check_target(run.address, run.port, run.protocol);
             let (program, server, service) = (run.program.path, run.server, run.service);
             let script = Run {
                 path: program.clone(),

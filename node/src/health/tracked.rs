@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use checks::program::{Call, Privileges, ProgramLimits};
-use checks::{BuiltInAgent, Options, Tls};
+use checks::{BuiltInCheck, Options, Tls};
 use conf::{Config, Protocol, Track, TrackedCheck};
 use model::health::judge::Streak;
 use model::state::Ineligibility;
@@ -17,7 +17,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
-use super::check::agent_target;
+use super::check::check_target;
 use crate::cluster::Node;
 use crate::host::{ProcessState, Programs, Run, processes};
 
@@ -185,9 +185,9 @@ fn tracks(config: &Config) -> Vec<(Track, Vec<String>)> {
 /// may be able to run it.
 async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
     let time = track.timeout;
-    let ask = |agent, at: SocketAddr, options: Options| async move {
-        let target = agent_target(at.ip(), at.port(), Protocol::Tcp);
-        let result = checks::check_within(agent, &target, &options, time).await;
+    let ask = |check, at: SocketAddr, options: Options| async move {
+        let target = check_target(at.ip(), at.port(), Protocol::Tcp);
+        let result = checks::check_within(check, &target, &options, time).await;
         result.map_err(|failure| failure.to_string())
     };
     match &track.check {
@@ -234,7 +234,7 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
         TrackedCheck::Port { address, port } => {
             let connect = |at: IpAddr| {
                 let at = SocketAddr::new(at, *port);
-                ask(BuiltInAgent::Connect, at, Options::default())
+                ask(BuiltInCheck::Connect, at, Options::default())
             };
             let begun = Instant::now();
             match connect(address.unwrap_or(Ipv4Addr::LOCALHOST.into())).await {
@@ -254,7 +254,7 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
                 expect: expect.unwrap_or_default(),
                 ..Options::default()
             };
-            ask(BuiltInAgent::Http, url.address, options).await
+            ask(BuiltInCheck::Http, url.address, options).await
         }
     }
 }

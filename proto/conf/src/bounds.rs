@@ -36,7 +36,7 @@ pub const CHECK_TIMEOUT_CLASSIC: Duration = Duration::from_secs(10);
 /// Minimum interval between health checks. A check may start a process on every ATM, so more than
 /// ten per second would be a significant load.
 pub const CHECK_FREQUENCY_MIN: Duration = Duration::from_millis(100);
-/// Minimum timeout of a health check. No agent can start, connect and get a response in less time.
+/// Minimum timeout of a health check. No check can start, connect and get a response in less time.
 pub const CHECK_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 /// Maximum interval and timeout of a health check. Checking less than once a day would be
 /// pointless.

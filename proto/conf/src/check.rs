@@ -187,7 +187,7 @@ enum NameKind {
 impl NameKind {
     const fn word(self) -> &'static str {
         match self {
-            Self::Agent => "agent",
+            Self::Agent => "health check",
             Self::Service => "service",
             Self::Server => "server",
             Self::ServerPool => "server pool",

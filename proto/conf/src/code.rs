@@ -84,11 +84,11 @@ codes! {
     BadOptionValue = "bad-option-value",
     /// An option has no effect in combination with the other settings.
     OptionWithoutEffect = "option-without-effect",
-    /// A UDP service uses a built-in agent that supports only TCP.
+    /// A UDP service uses a built-in check that supports only TCP.
     TcpOnlyAgent = "tcp-only-agent",
-    /// `tls=` selects a mode that the built-in agent's protocol, or UDP, does not support.
+    /// `tls=` selects a mode that the built-in check's protocol, or UDP, does not support.
     TlsNotSpoken = "tls-not-spoken",
-    /// A service names an agent that does not exist.
+    /// A service names a check that does not exist.
     UnknownAgent = "unknown-agent",
     /// A pool offers a service that does not exist.
     UnknownService = "unknown-service",
@@ -98,7 +98,7 @@ codes! {
     UnknownPool = "unknown-pool",
     /// `prefer=` names an ATM that does not exist, or a witness.
     UnknownAtm = "unknown-atm",
-    /// A `UserCheck` block has the name of a built-in agent.
+    /// A `UserCheck` block has the name of a built-in check.
     BuiltInAgent = "built-in-agent",
     /// The file has more services than `NumServices` allows.
     TooManyServices = "too-many-services",
@@ -163,7 +163,7 @@ codes! {
     EmptyPool = "empty-pool",
     /// No virtual host uses the server pool.
     PoolNotUsed = "pool-not-used",
-    /// No service uses the `UserCheck` agent.
+    /// No service uses the `UserCheck` block.
     AgentNotUsed = "agent-not-used",
     NoVirtualHost = "no-virtual-host",
     /// A host name could not be resolved.

@@ -9,13 +9,13 @@ pub(crate) enum With {
     PerPacket,
     NotSticky,
     Udp,
-    /// The agent is `none`.
+    /// The check is `none`.
     NoAgent,
-    /// The agent is `none`, or `connect` without a text.
+    /// The check is `none`, or `connect` without a text.
     SilentAgent,
-    /// The agent is `none` or `dnsAgent`.
+    /// The check is `none` or `dnsAgent`.
     AgentWithoutLogin,
-    /// The agent is `connect`, and its text has no `{password}`.
+    /// The check is `connect`, and its text has no `{password}`.
     ConnectWithoutPassword,
     NotHttp,
     NotConnect,
@@ -37,9 +37,9 @@ pub(crate) const CONFLICTS: &[(&str, With, &str)] = &[
     ("observe=", With::Udp, "only TCP has handshakes; remove the option"),
     ("on-down=reset", With::Udp, "only TCP has resets; remove the option"),
     ("tls=", With::SilentAgent,
-        "this agent sends nothing that could be encrypted; remove the option"),
-    ("server-name=", With::SilentAgent, "this agent sends no server name; remove the option"),
-    ("agent-login=", With::AgentWithoutLogin, "this agent does not log in; remove the option"),
+        "this check sends nothing that could be encrypted; remove the option"),
+    ("server-name=", With::SilentAgent, "this check sends no server name; remove the option"),
+    ("agent-login=", With::AgentWithoutLogin, "this check does not log in; remove the option"),
     ("agent-login=", With::ConnectWithoutPassword,
         "write `{password}` in the text of `send=`, or remove the option"),
     ("agent-path=", With::NotHttp, "only `http` requests a path; remove the option"),
@@ -47,7 +47,7 @@ pub(crate) const CONFLICTS: &[(&str, With, &str)] = &[
         "only `http` and `connect` compare the reply with it; remove the option"),
     ("expect-body=", With::NotHttp, "only `http` receives a body; `connect` takes `expect=`"),
     ("send=", With::NotConnect,
-        "only `connect` sends a text; use that agent, or remove the option"),
+        "only `connect` sends a text; use that check, or remove the option"),
     ("check-port=", With::NoAgent, "nothing is checked; remove the option"),
     ("check=", With::NoAgent, "nothing is checked; remove the option"),
     ("standby=", With::ActiveAll,

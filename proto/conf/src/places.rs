@@ -17,7 +17,7 @@ pub enum ConfigPath {
     UserCheck(usize),
     /// A service's name, by its index in `services`.
     Service(usize),
-    /// A service's agent, by its index in `services`.
+    /// A service's check, by its index in `services`.
     ServiceAgent(usize),
     /// A service's `tls=` option, by its index in `services`.
     ServiceTls(usize),

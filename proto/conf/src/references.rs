@@ -102,7 +102,7 @@ fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'
             Finding::error(
                 Code::UnknownAgent,
                 ConfigPath::ServiceAgent(i),
-                format!("no agent is named `{name}`"),
+                format!("no health check is named `{name}`"),
             )
             .help(format!(
                 "add `UserCheck {name}` with the path of the program, or use http, connect or none"
@@ -116,7 +116,7 @@ fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'
                 Finding::warning(
                     Code::AgentNotUsed,
                     ConfigPath::UserCheck(i),
-                    format!("no service uses the agent `{}`", agent.name),
+                    format!("no service uses the health check `{}`", agent.name),
                 )
                 .help("name it as the third argument of a `Service` line"),
             );
@@ -124,7 +124,7 @@ fn agents(config: &Config, names: &DeclaredNames<'_>, report: &mut FindingSink<'
     }
 }
 
-/// Warns if a service's built-in agent would fail every check, regardless of the server's health.
+/// Warns if a service's built-in check would always fail, regardless of the server's health.
 ///
 /// These are not errors, because TurboLinux files and versions that were already committed must
 /// stay valid.
@@ -134,7 +134,7 @@ fn check_built_in_agent(i: usize, service: &Service, report: &mut FindingSink<'_
     let sends_text = *agent == Agent::Connect && options.send.is_some();
     if service.protocol == Protocol::Udp && agent.is_tcp_only() && !sends_text {
         let message = format!(
-            "the agent `{}` supports only TCP, and `{}` is a service over UDP: every check fails",
+            "the health check `{}` supports only TCP, and `{}` is a service over UDP: every check fails",
             agent.name(),
             service.name
         );
@@ -144,7 +144,7 @@ fn check_built_in_agent(i: usize, service: &Service, report: &mut FindingSink<'_
         );
         return;
     }
-    // Skip the agents `none` and plain `connect`, for which `tls=` has already been reported as
+    // Skip the checks `none` and plain `connect`, for which `tls=` has already been reported as
     // having no effect.
     if *agent == Agent::None || (*agent == Agent::Connect && !options.exchanges_text()) {
         return;
@@ -163,7 +163,7 @@ fn check_built_in_agent(i: usize, service: &Service, report: &mut FindingSink<'_
     };
     if built_in_agent {
         let message = format!(
-            "`tls=` with the agent `{}`: {why}, and every check fails",
+            "`tls=` with the health check `{}`: {why}, and every check fails",
             agent.name()
         );
         report(Finding::warning(Code::TlsNotSpoken, ConfigPath::ServiceTls(i), message).help(help));

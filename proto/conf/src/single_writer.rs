@@ -31,7 +31,7 @@ pub(super) fn check(config: &Config, report: &mut dyn FnMut(Finding<ConfigPath>)
 fn check_flaw(config: &Config, service: &Service) -> Option<(&'static str, &'static str)> {
     if !reads_text(config, &service.agent) {
         return Some((
-            "this agent does not search a reply for a text",
+            "this check does not search a reply for a text",
             "use `connect`, `http`, or a `UserCheck` with your own program",
         ));
     }

@@ -94,7 +94,7 @@ pub enum TrackedCheck {
     Url {
         url: Url,
         /// `expect=`: the accepted status codes, such as `2xx,401`. Same default as the `http`
-        /// agent.
+        /// check.
         expect: Option<String>,
     },
 }

@@ -126,10 +126,10 @@ impl fmt::Display for HostAddr {
     }
 }
 
-/// A `UserCheck` block, which defines a custom health check agent.
+/// A `UserCheck` block, which defines a custom health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserCheck {
-    /// The name by which services refer to the agent.
+    /// The name by which services refer to the check.
     pub name: String,
     /// The program that checks the service.
     pub check: Program,
@@ -179,7 +179,7 @@ impl Protocol {
     }
 }
 
-/// The health check agent of a service.
+/// The health check of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Agent {
     /// Sends an HTTP/1.1 request.
@@ -193,7 +193,7 @@ pub enum Agent {
 }
 
 impl Agent {
-    /// Agents that ship with ATM and need no `UserCheck` block. They keep their TurboLinux names.
+    /// Checks that ship with ATM and need no `UserCheck` block. They keep their TurboLinux names.
     pub const KNOWN_PROGRAMS: [&'static str; 8] = [
         "smtpAgent",
         "popAgent",
@@ -213,7 +213,7 @@ impl Agent {
             .find(|agent| agent.name().eq_ignore_ascii_case(name))
     }
 
-    /// Returns true if the built-in agent of this name supports only TCP. The result does not apply
+    /// Returns true if the built-in check of this name supports only TCP. The result does not apply
     /// if a `UserCheck` overrides the name.
     #[must_use]
     pub fn is_tcp_only(&self) -> bool {
@@ -224,7 +224,7 @@ impl Agent {
         }
     }
 
-    /// Returns true if the built-in agent of this name supports STARTTLS or an equivalent. The
+    /// Returns true if the built-in check of this name supports STARTTLS or an equivalent. The
     /// result does not apply if a `UserCheck` overrides the name.
     #[must_use]
     pub fn has_starttls(&self) -> bool {
@@ -236,7 +236,7 @@ impl Agent {
         }
     }
 
-    /// Returns the agent's name in the configuration file.
+    /// Returns the check's name in the configuration file.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -248,7 +248,7 @@ impl Agent {
     }
 }
 
-/// The directories in which the bundled agents are installed. A program of the same name in any
+/// The directories in which the bundled checks are installed. A program of the same name in any
 /// other directory is treated as custom.
 const PROGRAM_DIRS: [&str; 4] = [
     "/usr/bin/",
@@ -257,7 +257,7 @@ const PROGRAM_DIRS: [&str; 4] = [
     "/usr/local/sbin/",
 ];
 
-/// Returns true if `path` refers to a bundled agent. atmd runs such checks itself, so the file need
+/// Returns true if `path` refers to a bundled check. atmd runs such checks itself, so the file need
 /// not exist.
 #[must_use]
 pub fn is_built_in_program(path: &str) -> bool {
@@ -269,7 +269,7 @@ impl Config {
     /// Returns true if health checks of `service` go to its VIPs, and false if they go to each
     /// server's own address.
     ///
-    /// Without `check=`, built-in agents use the VIPs. Custom programs get the server's own
+    /// Without `check=`, built-in checks use the VIPs. Custom programs get the server's own
     /// address, since they may rely on it to identify the server.
     #[must_use]
     pub fn is_checked_at_vips(&self, service: &Service) -> bool {
@@ -285,7 +285,7 @@ impl Config {
     }
 
     /// Returns the sorted paths of the `UserCheck`, `Notify`, `Claim` and `Track` programs that
-    /// must be installed on every ATM. Bundled agents are excluded.
+    /// must be installed on every ATM. Bundled checks are excluded.
     #[must_use]
     pub fn programs(&self) -> Vec<&str> {
         let all = self.user_checks.iter().flat_map(|check| {
@@ -308,7 +308,7 @@ impl Config {
     }
 }
 
-/// The only bundled agent that also supports UDP.
+/// The only bundled check that also supports UDP.
 const DNS_AGENT: &str = "dnsAgent";
 
 fn is_known_program(name: &str) -> bool {
@@ -539,7 +539,7 @@ pub struct Service {
 }
 
 /// Options that control the request that a health check sends and the response that it accepts.
-/// Validation ensures that the agents can parse them. Texts are kept as written; see
+/// Validation ensures that the checks can parse them. Texts are kept as written; see
 /// [`text_bytes`](crate::text_bytes).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentOptions {

@@ -37,7 +37,7 @@ impl ValueError {
     }
 }
 
-/// Parses the name of a service, server, pool or agent.
+/// Parses the name of a service, server, pool or check.
 pub(super) fn name(word: &str) -> Result<String, ValueError> {
     let error = |message| ValueError::new(Code::BadName, message, NAME_HELP);
     if word.len() > NAME_BYTES_MAX {
@@ -515,7 +515,7 @@ pub(super) fn server_name(word: &str) -> Result<(), ValueError> {
 
 /// Validates a list of HTTP status codes and classes, such as `2xx,401`.
 pub(super) fn statuses(word: &str) -> Result<(), ValueError> {
-    /// The maximum number of status codes and classes that the agents accept.
+    /// The maximum number of status codes and classes that the checks accept.
     const STATUSES_MAX: usize = 16;
     let is_status = |status: &str| match status.as_bytes() {
         [b'1'..=b'5', b'x' | b'X', b'x' | b'X'] => true,

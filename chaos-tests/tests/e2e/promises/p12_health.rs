@@ -180,7 +180,7 @@ fn a_service_that_fails_gets_no_new_connections_and_comes_back() {
     });
     assert_eq!(servers_of_new(&cluster, 6), names(&["serv1", "serv2"]));
 
-    // Each change ran its script once, with the arguments of the agent.
+    // Each change ran its script once, with the arguments of the check.
     let expected: Vec<String> = [
         "down 10.1.0.11",
         "down 10.1.0.12",

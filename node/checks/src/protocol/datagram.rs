@@ -7,13 +7,13 @@ use std::time::Duration;
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::failure::Cause;
 use crate::options::Options;
 
 /// The retransmission interval for requests. DNS resolvers also wait a second or more.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of times a request is sent. The agent then keeps waiting for a reply without
+/// The maximum number of times a request is sent. The check then keeps waiting for a reply without
 /// retransmitting.
 const SENDS_MAX: u32 = 10;
 

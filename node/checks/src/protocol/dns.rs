@@ -3,7 +3,7 @@
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
 
 use super::datagram;
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
 use crate::options::{BadOption, Options};

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use super::datagram;
 use super::search::Search;
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{CheckFailure, CurrentStep, Step};
 use crate::options::Options;

@@ -2,7 +2,7 @@
 //! QUIT.
 
 use super::reply::{Form, exchange};
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{CheckFailure, Step};
 use crate::options::{Options, Tls};

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use super::search::Search;
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{Cause, CheckFailure, Step};
 use crate::options::{BadOption, Options, Tls};

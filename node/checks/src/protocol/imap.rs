@@ -1,6 +1,6 @@
 //! The IMAP check (RFC 9051): greeting, optional STARTTLS, CAPABILITY and LOGOUT.
 
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::connection::{CheckSession, QuitCommand};
 use crate::failure::{CheckFailure, Step};
 use crate::options::{Options, Tls};

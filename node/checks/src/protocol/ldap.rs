@@ -5,7 +5,7 @@
 //! (RFC 4511 §5.1).
 
 use super::CLOSE;
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::connection::{CheckSession, LINES_MAX, QuitCommand};
 use crate::failure::{Cause, CheckFailure, Step};
 use crate::options::{Options, Tls};

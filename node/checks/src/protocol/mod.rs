@@ -20,13 +20,13 @@ use std::time::Duration;
 pub(crate) use dns::checked_name;
 pub(crate) use http::checked_path;
 
-use crate::agent::{BuiltInAgent, Target, Transport};
+use crate::built_in::{BuiltInCheck, Target, Transport};
 use crate::connection::{CONNECT, CheckSession, QuitCommand};
 use crate::failure::{Cause, CheckFailure, CurrentStep, Step};
 use crate::half_open;
 use crate::options::{Options, Tls};
 
-const TRANSPORT: Step = Step::new("transport", "one that the agent speaks");
+const TRANSPORT: Step = Step::new("transport", "one that the check speaks");
 
 /// An empty quit command, for protocols that end a session by closing the connection.
 const CLOSE: QuitCommand = QuitCommand {
@@ -42,22 +42,23 @@ const QUIT: QuitCommand = QuitCommand {
 
 /// Connects to the target and runs the check, up to but not including the quit command.
 pub(crate) async fn run_check<'p>(
-    agent: BuiltInAgent,
+    built_in: BuiltInCheck,
     target: &Target,
     options: &Options,
     progress: &'p CurrentStep,
 ) -> Finished<'p> {
     progress.set(&TRANSPORT);
     if target.transport == Transport::Udp {
-        let outcome = over_udp(agent, target, options, progress).await;
+        let outcome = over_udp(built_in, target, options, progress).await;
         return Finished::alone(outcome.map_err(|failure| withhold(failure, options)));
     }
-    if options.tls == Tls::StartTls && !agent.has_starttls() {
+    if options.tls == Tls::StartTls && !built_in.has_starttls() {
         let why = "this protocol has no request that starts TLS: choose TLS from the first byte (tls=implicit, --tls)";
         return Finished::alone(Err(TRANSPORT.failed(Cause::Local(why.to_owned()))));
     }
     // MariaDB blocks a host after 100 connections without a login, and postfix logs each one.
-    if agent == BuiltInAgent::Connect && options.tls == Tls::None && exchange::is_empty(options) {
+    if built_in == BuiltInCheck::Connect && options.tls == Tls::None && exchange::is_empty(options)
+    {
         progress.set(&CONNECT);
         let outcome = half_open::handshake(target.socket_address(), 0, None).await;
         return Finished::alone(outcome.map_err(|error| CONNECT.failed(Cause::Io(error))));
@@ -66,13 +67,13 @@ pub(crate) async fn run_check<'p>(
         Ok(connection) => connection,
         Err(failure) => return Finished::alone(Err(failure)),
     };
-    let outcome = run_check_over(agent, &mut connection, target, options).await;
+    let outcome = run_check_over(built_in, &mut connection, target, options).await;
     let outcome = outcome.map_err(|failure| withhold(failure, options));
-    let quit = match agent {
-        BuiltInAgent::Http | BuiltInAgent::Connect | BuiltInAgent::Dns => &CLOSE,
-        BuiltInAgent::Smtp | BuiltInAgent::Pop | BuiltInAgent::Ftp | BuiltInAgent::Nntp => &QUIT,
-        BuiltInAgent::Imap => &imap::QUIT_COMMAND,
-        BuiltInAgent::Ldap => &ldap::QUIT_COMMAND,
+    let quit = match built_in {
+        BuiltInCheck::Http | BuiltInCheck::Connect | BuiltInCheck::Dns => &CLOSE,
+        BuiltInCheck::Smtp | BuiltInCheck::Pop | BuiltInCheck::Ftp | BuiltInCheck::Nntp => &QUIT,
+        BuiltInCheck::Imap => &imap::QUIT_COMMAND,
+        BuiltInCheck::Ldap => &ldap::QUIT_COMMAND,
     };
     Finished {
         outcome,
@@ -116,48 +117,48 @@ impl Finished<'_> {
 
 /// Runs the check on an open connection, up to but not including the quit command.
 async fn run_check_over(
-    agent: BuiltInAgent,
+    built_in: BuiltInCheck,
     connection: &mut CheckSession<'_>,
     target: &Target,
     options: &Options,
 ) -> Result<(), CheckFailure> {
-    match agent {
-        BuiltInAgent::Http => http::run_check(connection, target, options).await,
-        BuiltInAgent::Connect => exchange::over_tcp(connection, options).await,
-        BuiltInAgent::Smtp => smtp::run_check(connection, target, options).await,
-        BuiltInAgent::Pop => pop::run_check(connection, target, options).await,
-        BuiltInAgent::Imap => imap::run_check(connection, target, options).await,
-        BuiltInAgent::Ftp => ftp::run_check(connection, target, options).await,
-        BuiltInAgent::Nntp => nntp::run_check(connection, target, options).await,
-        BuiltInAgent::Dns => dns::over_tcp(connection, options).await,
-        BuiltInAgent::Ldap => ldap::run_check(connection, target, options).await,
+    match built_in {
+        BuiltInCheck::Http => http::run_check(connection, target, options).await,
+        BuiltInCheck::Connect => exchange::over_tcp(connection, options).await,
+        BuiltInCheck::Smtp => smtp::run_check(connection, target, options).await,
+        BuiltInCheck::Pop => pop::run_check(connection, target, options).await,
+        BuiltInCheck::Imap => imap::run_check(connection, target, options).await,
+        BuiltInCheck::Ftp => ftp::run_check(connection, target, options).await,
+        BuiltInCheck::Nntp => nntp::run_check(connection, target, options).await,
+        BuiltInCheck::Dns => dns::over_tcp(connection, options).await,
+        BuiltInCheck::Ldap => ldap::run_check(connection, target, options).await,
     }
 }
 
 async fn over_udp(
-    agent: BuiltInAgent,
+    built_in: BuiltInCheck,
     target: &Target,
     options: &Options,
     progress: &CurrentStep,
 ) -> Result<(), CheckFailure> {
     const NO_TLS: &str = "there is no TLS over UDP here: use tcp";
-    let why = match agent {
-        BuiltInAgent::Dns if options.tls == Tls::None => {
+    let why = match built_in {
+        BuiltInCheck::Dns if options.tls == Tls::None => {
             return dns::over_udp(target, options, progress).await;
         }
-        BuiltInAgent::Connect if options.send.is_some() && options.tls == Tls::None => {
+        BuiltInCheck::Connect if options.send.is_some() && options.tls == Tls::None => {
             return exchange::over_udp(target, options, progress).await;
         }
-        BuiltInAgent::Dns => NO_TLS,
-        BuiltInAgent::Connect if options.send.is_some() => NO_TLS,
-        BuiltInAgent::Http
-        | BuiltInAgent::Connect
-        | BuiltInAgent::Smtp
-        | BuiltInAgent::Pop
-        | BuiltInAgent::Imap
-        | BuiltInAgent::Ftp
-        | BuiltInAgent::Nntp
-        | BuiltInAgent::Ldap => "this agent supports only TCP, but the service uses UDP",
+        BuiltInCheck::Dns => NO_TLS,
+        BuiltInCheck::Connect if options.send.is_some() => NO_TLS,
+        BuiltInCheck::Http
+        | BuiltInCheck::Connect
+        | BuiltInCheck::Smtp
+        | BuiltInCheck::Pop
+        | BuiltInCheck::Imap
+        | BuiltInCheck::Ftp
+        | BuiltInCheck::Nntp
+        | BuiltInCheck::Ldap => "this check supports only TCP, but the service uses UDP",
     };
     Err(TRANSPORT.failed(Cause::Local(why.to_owned())))
 }

@@ -1,7 +1,7 @@
 //! The NNTP check (RFC 3977): greeting, optional STARTTLS (RFC 4642), CAPABILITIES and QUIT.
 
 use super::reply::{Form, exchange};
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{CheckFailure, Step};
 use crate::options::{Options, Tls};

@@ -1,6 +1,6 @@
 //! The POP3 check (RFC 1939): greeting, optional STLS (RFC 2595), CAPA (RFC 2449) and QUIT.
 
-use crate::agent::Target;
+use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{CheckFailure, Step};
 use crate::options::{Options, Tls};

@@ -7,9 +7,9 @@ use proptest::prelude::*;
 use tokio::io::AsyncWriteExt as _;
 
 use super::*;
-use BuiltInAgent::{Dns, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
+use BuiltInCheck::{Dns, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
 
-const AGENTS: [BuiltInAgent; 8] = [Http, Smtp, Pop, Imap, Ftp, Nntp, Dns, Ldap];
+const CHECKS: [BuiltInCheck; 8] = [Http, Smtp, Pop, Imap, Ftp, Nntp, Dns, Ldap];
 
 /// Fragments of real responses, so that random input sometimes gets past the greeting.
 const FRAGMENTS: [&[u8]; 26] = [
@@ -53,7 +53,7 @@ fn server_bytes() -> impl Strategy<Value = Vec<u8>> {
 
 /// Runs a check against a server that ignores requests, sends `bytes` in chunks of `piece` bytes,
 /// and closes.
-fn run_against(agent: BuiltInAgent, bytes: &[u8], piece: usize) -> Result<(), CheckFailure> {
+fn run_against(built_in: BuiltInCheck, bytes: &[u8], piece: usize) -> Result<(), CheckFailure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
@@ -69,7 +69,7 @@ fn run_against(agent: BuiltInAgent, bytes: &[u8], piece: usize) -> Result<(), Ch
         let transaction = async {
             let mut connection = CheckSession::over(Box::new(ours), target.address, &progress);
             let options = Options::default();
-            let outcome = run_check_over(agent, &mut connection, &target, &options).await;
+            let outcome = run_check_over(built_in, &mut connection, &target, &options).await;
             let time_limit = Duration::from_secs(10);
             connection.close(&QUIT, outcome.is_ok(), time_limit).await;
             outcome
@@ -93,8 +93,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn no_server_is_too_strange(agent in 0..AGENTS.len(), bytes in server_bytes(), piece in 1_usize..64) {
-        if let Err(failure) = run_against(AGENTS[agent], &bytes, piece) {
+    fn no_server_is_too_strange(built_in in 0..CHECKS.len(), bytes in server_bytes(), piece in 1_usize..64) {
+        if let Err(failure) = run_against(CHECKS[built_in], &bytes, piece) {
             let sentence = failure.to_string();
             prop_assert!(
                 sentence.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()),
@@ -106,11 +106,11 @@ proptest! {
 
     /// The result does not depend on how the response is split into reads.
     #[test]
-    fn pieces_make_no_difference(agent in 0..AGENTS.len(), bytes in server_bytes(), piece in 1_usize..64) {
+    fn pieces_make_no_difference(built_in in 0..CHECKS.len(), bytes in server_bytes(), piece in 1_usize..64) {
         // Skip DNS, whose query ID differs between runs.
-        prop_assume!(AGENTS[agent] != Dns);
-        let whole = run_against(AGENTS[agent], &bytes, usize::MAX);
-        let pieces = run_against(AGENTS[agent], &bytes, piece);
+        prop_assume!(CHECKS[built_in] != Dns);
+        let whole = run_against(CHECKS[built_in], &bytes, usize::MAX);
+        let pieces = run_against(CHECKS[built_in], &bytes, piece);
         prop_assert_eq!(whole.is_ok(), pieces.is_ok());
     }
 }
@@ -118,7 +118,7 @@ proptest! {
 /// The fragments can form a successful session in each line-based protocol.
 #[test]
 fn the_fragments_reach_the_end() {
-    for (agent, server_bytes) in [
+    for (built_in, server_bytes) in [
         (Smtp, "220 x\r\n250-\r\n250 x\r\n"),
         (Pop, "+OK\r\n+OK\r\n.\r\n"),
         (Pop, "+OK\r\n-ERR\r\n+OK\r\n"),
@@ -128,7 +128,7 @@ fn the_fragments_reach_the_end() {
         (Http, "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n"),
     ] {
         for piece in [1, 7, 1000] {
-            run_against(agent, server_bytes.as_bytes(), piece).unwrap();
+            run_against(built_in, server_bytes.as_bytes(), piece).unwrap();
         }
     }
     run_against(Ldap, FRAGMENTS[21], 1).unwrap();
@@ -146,7 +146,7 @@ async fn a_bare_connect_check_is_invisible_to_the_program() {
     };
     for _ in 0..10 {
         let (options, limit) = (Options::default(), Duration::from_secs(10));
-        crate::check_within(BuiltInAgent::Connect, &target, &options, limit)
+        crate::check_within(BuiltInCheck::Connect, &target, &options, limit)
             .await
             .unwrap();
     }

@@ -1,4 +1,4 @@
-//! Tests the agents with real sockets and processes.
+//! Tests the checks with real sockets and processes.
 
 #![cfg(test)]
 

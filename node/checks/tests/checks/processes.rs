@@ -1,4 +1,4 @@
-//! Tests external agents: arguments, environment, output, limits and process cleanup.
+//! Tests check programs: arguments, environment, output, limits and process cleanup.
 
 use std::fs;
 use std::io::Write as _;
@@ -51,7 +51,7 @@ async fn run_script(program: &Path, limits: &ProgramLimits) -> ProgramExit {
     .await
 }
 
-/// Creates an agent from a shell script.
+/// Creates a check from a shell script.
 ///
 /// A separate process writes the file. If the test process wrote it, a child forked by another test
 /// could inherit the open descriptor, and running the script would fail with ETXTBSY (execve(2)).

@@ -1,4 +1,4 @@
-//! Tests the agent programs: exit status, standard error and options.
+//! Tests the check programs: exit status, standard error and options.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::thread;
 
-use checks::BuiltInAgent;
+use checks::BuiltInCheck;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsAcceptor;
@@ -18,17 +18,17 @@ use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
 /// Builds a command that runs `atm-agent` as if through a link called `name`.
-fn agent(name: &str, arguments: &[&str]) -> Command {
+fn built_in(name: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_atm-agent"));
     command.arg0(Path::new("/usr/bin").join(name));
     command.args(arguments).stdin(Stdio::null());
     command
 }
 
-/// Runs an agent, and asserts that its exit status is `code`.
+/// Runs a check, and asserts that its exit status is `code`.
 #[track_caller]
 fn run(name: &str, arguments: &[&str], code: i32) -> Output {
-    let output = agent(name, arguments).output().unwrap();
+    let output = built_in(name, arguments).output().unwrap();
     let found = output.status.code();
     assert_eq!(found, Some(code), "{name} {arguments:?}: {output:?}");
     output
@@ -104,7 +104,7 @@ fn healthy_is_0_and_silence() {
 }
 
 #[test]
-fn under_its_own_name_the_first_argument_names_the_agent() {
+fn under_its_own_name_the_first_argument_names_the_check() {
     let port = serve(b"220\r\n", &[b"250\r\n", b"221\r\n"]).to_string();
     for (name, code, printed) in [
         ("smtpAgent", 0, ""),
@@ -183,7 +183,7 @@ fn options_reach_the_transaction() {
 
 #[test]
 fn wrong_usage_is_2_with_a_usage_line() {
-    for (name, _) in BuiltInAgent::PROGRAMS {
+    for (name, _) in BuiltInCheck::PROGRAMS {
         for arguments in [
             &[][..],
             &["127.0.0.1"],
@@ -215,15 +215,15 @@ fn the_exit_status_is_told_where_nobody_reads_why() {
     for (arguments, code) in [(&failed[..], 1), (&bad_value, 2), (&[], 2)] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        let mut command = agent("smtpAgent", arguments);
+        let mut command = built_in("smtpAgent", arguments);
         let status = command.stderr(writer).status().unwrap();
         assert_eq!(status.code(), Some(code), "{arguments:?}");
     }
 }
 
 #[test]
-fn each_agent_has_the_options_of_its_protocol() {
-    for (name, _) in BuiltInAgent::PROGRAMS {
+fn each_check_has_the_options_of_its_protocol() {
+    for (name, _) in BuiltInCheck::PROGRAMS {
         let help = String::from_utf8(run(name, &["--help"], 0).stdout).unwrap();
         for (option, value, owners) in [
             ("--path", "/", &["httpAgent"][..]),
@@ -232,7 +232,7 @@ fn each_agent_has_the_options_of_its_protocol() {
         ] {
             let owns = owners.contains(&name);
             assert_eq!(help.contains(option), owns, "{name}: {help}");
-            // Port 1 is closed, so an agent that accepts the option exits with 1 rather than 2.
+            // Port 1 is closed, so a check that accepts the option exits with 1 rather than 2.
             let expected = if owns { 1 } else { 2 };
             run(name, &["127.0.0.1", "1", "1", option, value], expected);
         }
@@ -322,7 +322,7 @@ fn a_certificate_has_to_lead_to_a_root_and_bear_the_name() {
     ] {
         let port = port.to_string();
         let arguments = [&["127.0.0.1", &port, "1", "--tls"], options].concat();
-        let output = agent("httpAgent", &arguments)
+        let output = built_in("httpAgent", &arguments)
             .env("SSL_CERT_FILE", roots)
             .env_remove("SSL_CERT_DIR")
             .output()

@@ -44,7 +44,7 @@ impl Checks {
         at: IpAddr,
         since: Instant,
     ) -> Option<IpAddr> {
-        let Check::Agent {
+        let Check::Service {
             port,
             protocol: Protocol::Udp,
             ..

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use checks::{BuiltInAgent, Options};
+use checks::{BuiltInCheck, Options};
 use conf::{Agent, Config, Protocol, Service, Verify};
 use model::ids::VirtualServiceId;
 use model::state::{Ineligibility, ServiceEntry, State};
@@ -18,7 +18,7 @@ pub(super) enum Method {
     /// to listen on this port of the service's range.
     Syn { may_refuse: bool },
     /// The service's own health check, over UDP.
-    Check(BuiltInAgent, Box<Options>),
+    Check(BuiltInCheck, Box<Options>),
     /// A ping, for a floating address without known ports. ARP or neighbour discovery may replace
     /// it, unless the other ATMs reply to pings at their own addresses, the `others`.
     Address { others: Vec<IpAddr> },
@@ -256,7 +256,7 @@ fn plan_service(
                 .flatten();
             (
                 Kind::Udp,
-                built_in.map(|(agent, options)| Method::Check(agent, options.into())),
+                built_in.map(|(check, options)| Method::Check(check, options.into())),
             )
         }
     };

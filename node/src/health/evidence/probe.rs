@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::plan::Method;
 use super::{Endpoint, Kind};
 use crate::forwarding::dataplane::{Dataplane, ServerRoute};
-use crate::health::check::agent_target;
+use crate::health::check::check_target;
 use crate::health::ping::Pinger;
 use crate::host::{self, Host};
 
@@ -79,12 +79,12 @@ impl Sender {
                 };
                 return replies.then_some(()).ok_or_else(|| NO_REPLY.to_owned());
             }
-            Method::Check(agent, options) => {
+            Method::Check(check, options) => {
                 let mut options = checks::Options::clone(options);
                 (options.source_port, options.interface) =
                     (PROBE_PORT, interface.map(str::to_owned));
-                let target = agent_target(address, port, Protocol::Udp);
-                let result = checks::check_within(*agent, &target, &options, TIMEOUT).await;
+                let target = check_target(address, port, Protocol::Udp);
+                let result = checks::check_within(*check, &target, &options, TIMEOUT).await;
                 return result.map_err(|failure| failure.to_string());
             }
         };

@@ -60,10 +60,10 @@ impl<'a> Checker<'a> {
         }
         let Some(name) = name else { return };
         if Agent::built_in(name.text).is_some() {
-            let message = format!("the agent `{}` is built in", name.text);
+            let message = format!("the health check `{}` is built in", name.text);
             self.reader.findings.push(
                 Finding::error(Code::BuiltInAgent, name.span(), message).help(
-                    "give your agent another name, or remove the block to use the built-in one",
+                    "give your check another name, or remove the block to use the built-in one",
                 ),
             );
         } else if self.declare(NameKind::Agent, name) {
@@ -246,7 +246,7 @@ impl<'a> Checker<'a> {
             Agent::User(name) => name == "httpAgent",
             Agent::Connect | Agent::None => false,
         };
-        let of_agent = || format!("with the agent `{}`", agent.name());
+        let of_agent = || format!("with the health check `{}`", agent.name());
         for &(option, with, help) in CONFLICTS {
             let value = match option {
                 "on-down=reset" => options.get("on-down=").filter(|_| on_down == OnDown::Reset),

@@ -20,10 +20,10 @@ pub enum Check {
     /// An ICMP echo request to the server.
     Ping,
     /// A protocol-level check of a service.
-    Agent {
-        /// The agent that runs the check. This is never [`Agent::None`].
+    Service {
+        /// The check that the configuration names. This is never [`Agent::None`].
         agent: Agent,
-        /// The `Check` program of the agent's `UserCheck` block, if there is one.
+        /// The `Check` program of the check's `UserCheck` block, if there is one.
         program: Option<Program>,
         /// The TLS mode. `None` uses the default for the port.
         tls: Option<CheckTls>,
@@ -69,7 +69,7 @@ impl CheckSpec {
     pub fn standby_text(&self) -> Option<Vec<u8>> {
         match &self.check {
             Check::Ping => None,
-            Check::Agent { options, .. } => conf::text_bytes(options.standby.as_deref()?),
+            Check::Service { options, .. } => conf::text_bytes(options.standby.as_deref()?),
         }
     }
 
@@ -193,7 +193,7 @@ impl Catalog {
                 false => Vec::new(),
             };
             let spec = CheckSpec {
-                check: Check::Agent {
+                check: Check::Service {
                     agent: service.agent.clone(),
                     program: program.map(|program| program.check.clone()),
                     tls: service.tls,

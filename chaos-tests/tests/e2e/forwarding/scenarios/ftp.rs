@@ -12,7 +12,7 @@ use chaos_tests::services::content;
 use super::scenario::{Method, Scenario};
 use crate::fixture::TestCluster;
 
-/// The service's ports and agent, as written in the configuration.
+/// The service's ports and check, as written in the configuration.
 pub(super) const SERVICE: &str = "tcp:20,21,30000-30100 ftpAgent sticky";
 
 /// Size of the test file: hundreds of segments.

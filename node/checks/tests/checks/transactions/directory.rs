@@ -1,9 +1,9 @@
-//! Tests the LDAP and DNS agents.
+//! Tests the LDAP and DNS checks.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use checks::{BuiltInAgent, CheckFailure, Options, Tls, Transport, check_within};
+use checks::{BuiltInCheck, CheckFailure, Options, Tls, Transport, check_within};
 use tokio::net::UdpSocket;
 
 use super::server::{
@@ -12,7 +12,7 @@ use super::server::{
 };
 use DnsBehaviour::{Half, LateThenRight, Nothing, OtherQuestion, Rcode};
 
-/// Reads the agent's search request, which is 44 bytes long.
+/// Reads the check's search request, which is 44 bytes long.
 const SEARCH: Act = Act::RecvBytes(44);
 
 /// Encodes an LDAPMessage.
@@ -53,7 +53,7 @@ async fn ldap() {
     let notice = message(0, 0x78, &result(52, "going down"));
     let whole = message(2, 0x65, &result(0, ""));
     play_all(
-        BuiltInAgent::Ldap,
+        BuiltInCheck::Ldap,
         // The unbind request, which the scripted server records as a line.
         "0\u{5}\u{2}\u{1}\u{3}B\0",
         [
@@ -149,7 +149,7 @@ async fn over_udp(
         }
     };
     tokio::select! {
-        outcome = check_within(BuiltInAgent::Dns, &target, &options, limit) => outcome,
+        outcome = check_within(BuiltInCheck::Dns, &target, &options, limit) => outcome,
         () = answering => unreachable!("the server goes on"),
     }
 }
@@ -186,7 +186,7 @@ async fn a_lost_question_is_asked_again() {
         }
     };
     let (outcome, ()) = tokio::join!(
-        check_within(BuiltInAgent::Dns, &target, &options, Duration::MAX),
+        check_within(BuiltInCheck::Dns, &target, &options, Duration::MAX),
         answering
     );
     outcome.unwrap();
@@ -200,13 +200,13 @@ async fn a_closed_udp_port_is_known_at_once() {
     let port = socket.local_addr().unwrap().port();
     drop(socket);
     let target = target((address, port), Transport::Udp);
-    let failure = check_error(BuiltInAgent::Dns, &target, &Options::default()).await;
+    let failure = check_error(BuiltInCheck::Dns, &target, &Options::default()).await;
     assert!(
         failure.ends_with("Connection refused (os error 111)"),
         "{failure}"
     );
     let options = with_tls(Tls::Implicit);
-    let failure = check_error(BuiltInAgent::Dns, &target, &options).await;
+    let failure = check_error(BuiltInCheck::Dns, &target, &options).await;
     assert!(failure.contains("use tcp"), "{failure}");
 }
 
@@ -235,7 +235,7 @@ async fn dns_over_tcp() {
             assert!(stream.read_u8().await.is_err(), "one question");
         };
         let options = Options::default();
-        let transaction = check_within(BuiltInAgent::Dns, &target, &options, limit(failure));
+        let transaction = check_within(BuiltInCheck::Dns, &target, &options, limit(failure));
         let (outcome, ()) = tokio::join!(transaction, answering);
         judge(response, &outcome, failure);
     }
@@ -244,7 +244,7 @@ async fn dns_over_tcp() {
 #[tokio::test]
 async fn dns_over_tcp_with_half_a_length() {
     play_all(
-        BuiltInAgent::Dns,
+        BuiltInCheck::Dns,
         "",
         [
             failing(
@@ -270,7 +270,7 @@ async fn start_tls_is_refused_before_the_search() {
     let refusal = message(1, 0x78, &result(2, "no TLS"));
     let server = Scripted::start(vec![Act::RecvBytes(31), send(&refusal)]).await;
     let options = with_tls(Tls::StartTls);
-    let failure = check_error(BuiltInAgent::Ldap, &server.target, &options).await;
+    let failure = check_error(BuiltInCheck::Ldap, &server.target, &options).await;
     assert_eq!(
         failure,
         r#"StartTLS: expected resultCode 0: the answer was resultCode 2 "no TLS""#

@@ -1,15 +1,15 @@
-//! Tests the FTP, NNTP and `connect` agents.
+//! Tests the FTP, NNTP and `connect` checks.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use checks::{BuiltInAgent, Options, Transport, check_within};
+use checks::{BuiltInCheck, Options, Transport, check_within};
 use tokio::net::TcpSocket;
 
 use super::server::{
     Act, SILENCE, Scripted, check_error, failing, healthy, play_all, target, transcript,
 };
-use BuiltInAgent::{Connect, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
+use BuiltInCheck::{Connect, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
 
 #[tokio::test]
 async fn ftp() {
@@ -122,10 +122,15 @@ async fn nobody_there() {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind((address, 0).into()).unwrap();
     let target = target(socket.local_addr().unwrap(), Transport::Tcp);
-    for agent in [Connect, Smtp, Ldap, Http] {
-        let failure = check_within(agent, &target, &Options::default(), Duration::from_secs(10))
-            .await
-            .unwrap_err();
+    for built_in in [Connect, Smtp, Ldap, Http] {
+        let failure = check_within(
+            built_in,
+            &target,
+            &Options::default(),
+            Duration::from_secs(10),
+        )
+        .await
+        .unwrap_err();
         assert_eq!(
             failure.to_string(),
             "connect: expected a TCP connection: Connection refused (os error 111)"
@@ -145,12 +150,12 @@ async fn ipv6() {
 
 #[tokio::test]
 async fn protocols_of_tcp_say_so() {
-    for agent in [Http, Connect, Smtp, Pop, Imap, Ftp, Nntp, Ldap] {
+    for built_in in [Http, Connect, Smtp, Pop, Imap, Ftp, Nntp, Ldap] {
         let target = target((Ipv6Addr::LOCALHOST, 9), Transport::Udp);
-        let failure = check_error(agent, &target, &Options::default()).await;
+        let failure = check_error(built_in, &target, &Options::default()).await;
         assert_eq!(
             failure,
-            "transport: expected one that the agent speaks: this agent supports only TCP, but the service uses UDP"
+            "transport: expected one that the check speaks: this check supports only TCP, but the service uses UDP"
         );
     }
 }

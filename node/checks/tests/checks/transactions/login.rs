@@ -4,10 +4,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use checks::{BuiltInAgent, Login, Options, check_within};
+use checks::{BuiltInCheck, Login, Options, check_within};
 
 use super::server::{Act, Scripted, recv, send, transcript};
-use BuiltInAgent::{Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
+use BuiltInCheck::{Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
 
 const TIME_LIMIT: Duration = Duration::from_secs(20);
 
@@ -20,7 +20,7 @@ fn login() -> Login {
 }
 
 #[tokio::test]
-async fn agents_log_in_with_the_words_of_their_protocol() {
+async fn checks_log_in_with_the_words_of_their_protocol() {
     // Successful LDAPResults for message 4 (bind) and message 2 (search), as in RFC 4511 section
     // 4.1.9.
     let bound = [
@@ -54,7 +54,7 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
         ];
         lines.into_iter().chain(rest).collect()
     };
-    for (agent, acts, expected) in [
+    for (built_in, acts, expected) in [
         (Smtp, smtp("235 2.7.0 welcome\r\n"), ""),
         (
             Smtp,
@@ -121,10 +121,10 @@ async fn agents_log_in_with_the_words_of_their_protocol() {
             login: Some(login()),
             ..Options::default()
         };
-        let checked = check_within(agent, &scripted.target, &options, TIME_LIMIT).await;
+        let checked = check_within(built_in, &scripted.target, &options, TIME_LIMIT).await;
         let found = checked.err().map(|failure| failure.to_string());
         let why = "its text may contain the password, and is not shown";
         let expected = expected.replace("withheld", why);
-        assert_eq!(found.unwrap_or_default(), expected, "{agent:?}");
+        assert_eq!(found.unwrap_or_default(), expected, "{built_in:?}");
     }
 }

@@ -1,13 +1,13 @@
-//! Tests the SMTP, POP3 and IMAP agents.
+//! Tests the SMTP, POP3 and IMAP checks.
 
 use std::time::Duration;
 
-use checks::{BuiltInAgent, Options, Tls, check_within};
+use checks::{BuiltInCheck, Options, Tls, check_within};
 
 use super::server::{
     Act, Case, SILENCE, Scripted, failing, healthy, play_all, recv, send, transcript,
 };
-use BuiltInAgent::{Imap, Pop, Smtp};
+use BuiltInCheck::{Imap, Pop, Smtp};
 
 #[tokio::test]
 async fn smtp() {

@@ -1,5 +1,5 @@
-//! Runs each agent against scripted servers that respond correctly, incorrectly, partly, endlessly
-//! or not at all. Also checks that the agent ends the session properly.
+//! Runs each check against scripted servers that respond correctly, incorrectly, partly, endlessly
+//! or not at all. Also asserts that the check ends the session properly.
 
 mod directory;
 mod files;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use checks::{BuiltInAgent, CheckFailure, Options, Target, Tls, Transport, check_within};
+use checks::{BuiltInCheck, CheckFailure, Options, Target, Tls, Transport, check_within};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -232,7 +232,7 @@ impl Case {
         Self { last, ..self }
     }
 
-    /// Marks a case in which the server sends more than the agent reads.
+    /// Marks a case in which the server sends more than the check reads.
     pub(crate) fn flooded(self) -> Self {
         let last = Last::Any;
         Self { last, ..self }
@@ -249,14 +249,14 @@ impl Case {
 pub(crate) const SILENCE: &str = "timed out after 1s";
 
 pub(crate) async fn play_all(
-    agent: BuiltInAgent,
+    built_in: BuiltInCheck,
     goodbye: &str,
     cases: impl IntoIterator<Item = Case>,
 ) {
     for case in cases {
         let server = Scripted::start(case.acts.clone()).await;
         let limit = limit(case.failure);
-        let outcome = check_within(agent, &server.target, &case.options, limit).await;
+        let outcome = check_within(built_in, &server.target, &case.options, limit).await;
         judge(case.name, &outcome, case.failure);
         let received = server.received().await;
         let expected = match case.last {
@@ -265,7 +265,7 @@ pub(crate) async fn play_all(
             Last::Any => continue,
         };
         let last = received.last().map_or("", String::as_str);
-        assert_eq!(last, expected, "{agent:?}, {}: {received:?}", case.name);
+        assert_eq!(last, expected, "{built_in:?}, {}: {received:?}", case.name);
     }
 }
 
@@ -304,7 +304,11 @@ pub(crate) fn with_tls(tls: Tls) -> Options {
 }
 
 /// Runs a check that must fail, and returns its error message.
-pub(crate) async fn check_error(agent: BuiltInAgent, target: &Target, options: &Options) -> String {
-    let outcome = check_within(agent, target, options, Duration::MAX).await;
+pub(crate) async fn check_error(
+    built_in: BuiltInCheck,
+    target: &Target,
+    options: &Options,
+) -> String {
+    let outcome = check_within(built_in, target, options, Duration::MAX).await;
     outcome.unwrap_err().to_string()
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use checks::{BuiltInAgent, Login, Options, Tls, Transport, check_within};
+use checks::{BuiltInCheck, Login, Options, Tls, Transport, check_within};
 use tokio::net::UdpSocket;
 
 use super::server::{Act, SILENCE, Scripted, failing, healthy, play_all, recv, send, target};
@@ -39,7 +39,7 @@ async fn connect_sends_and_expects() {
             "without it in the first 1048576 bytes",
         ),
     ];
-    play_all(BuiltInAgent::Connect, "PING", cases.map(|it| it.with(ping))).await;
+    play_all(BuiltInCheck::Connect, "PING", cases.map(|it| it.with(ping))).await;
     let cases = [
         healthy("over TLS", [Act::Tls, recv("PING"), send("+PONG")])
             .with(ping)
@@ -52,7 +52,7 @@ async fn connect_sends_and_expects() {
             .with(|options| options.send = None)
             .last(""),
     ];
-    play_all(BuiltInAgent::Connect, "PING", cases).await;
+    play_all(BuiltInCheck::Connect, "PING", cases).await;
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn a_timeout_shows_the_wrong_reply_unless_it_may_have_the_password() {
             ..Options::default()
         };
         let limit = Duration::from_secs(2);
-        let outcome = check_within(BuiltInAgent::Connect, &server.target, &options, limit).await;
+        let outcome = check_within(BuiltInCheck::Connect, &server.target, &options, limit).await;
         let failure = outcome.unwrap_err().to_string();
         assert!(failure.contains(shown), "{failure}");
         assert_eq!(failure.contains("tulip"), options.login.is_none());
@@ -101,7 +101,7 @@ async fn over_udp_a_lost_request_is_repeated_and_the_reply_is_judged() {
         let mut options = Options::default();
         ping(&mut options);
         let limit = Duration::from_secs(20);
-        let check = check_within(BuiltInAgent::Connect, &target, &options, limit);
+        let check = check_within(BuiltInCheck::Connect, &target, &options, limit);
         let (outcome, ()) = tokio::join!(check, server);
         assert_eq!(outcome.is_ok(), is_healthy, "{outcome:?}");
     }
@@ -148,7 +148,7 @@ async fn http_searches_the_body() {
         ),
     ];
     let expect = |options: &mut Options| options.expect_text = Some(b"is up".to_vec());
-    play_all(BuiltInAgent::Http, "", cases.map(|it| it.with(expect))).await;
+    play_all(BuiltInCheck::Http, "", cases.map(|it| it.with(expect))).await;
 }
 
 #[tokio::test]
@@ -160,7 +160,7 @@ async fn a_standby_is_told_from_a_primary_and_from_a_failure() {
         failing("a standby", replying("replica of +PONG"), STANDBY),
     ];
     let cases = cases.map(|it| it.with(ping).with(standby));
-    play_all(BuiltInAgent::Connect, "PING", cases).await;
+    play_all(BuiltInCheck::Connect, "PING", cases).await;
     let response = |status: &str, body: &str| {
         let length = body.len();
         responding(&format!(
@@ -174,5 +174,5 @@ async fn a_standby_is_told_from_a_primary_and_from_a_failure() {
         failing("in the head", response("503 replica", ""), STANDBY),
         failing("stopped", response("503 No", "stopped"), "503 No"),
     ];
-    play_all(BuiltInAgent::Http, "", cases.map(|it| it.with(standby))).await;
+    play_all(BuiltInCheck::Http, "", cases.map(|it| it.with(standby))).await;
 }

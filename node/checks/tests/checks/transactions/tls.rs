@@ -4,16 +4,16 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use checks::{BuiltInAgent, Options, Tls, Transport, check_within};
+use checks::{BuiltInCheck, Options, Tls, Transport, check_within};
 
 use super::directory::{message, result};
 use super::server::{Act, Scripted, check_error, recv, send, target, transcript, with_tls};
-use BuiltInAgent::{Connect, Dns, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
+use BuiltInCheck::{Connect, Dns, Ftp, Http, Imap, Ldap, Nntp, Pop, Smtp};
 
 /// Returns a server's script in four parts, so that a test can start TLS implicitly or with
 /// STARTTLS.
-fn parts(agent: BuiltInAgent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
-    match agent {
+fn parts(built_in: BuiltInCheck) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
+    match built_in {
         Smtp => (
             transcript("S: 220"),
             transcript("C: EHLO | S: 250 | C: STARTTLS | S: 220 go"),
@@ -65,13 +65,13 @@ fn parts(agent: BuiltInAgent) -> (Vec<Act>, Vec<Act>, Vec<Act>, Vec<Act>) {
 }
 
 async fn check(
-    agent: BuiltInAgent,
+    built_in: BuiltInCheck,
     acts: Vec<Act>,
     options: &Options,
 ) -> Result<Vec<String>, String> {
     let server = Scripted::start(acts).await;
     let limit = Duration::from_secs(10);
-    let outcome = check_within(agent, &server.target, options, limit).await;
+    let outcome = check_within(built_in, &server.target, options, limit).await;
     let received = server.received().await;
     outcome
         .map(|()| received)
@@ -81,11 +81,11 @@ async fn check(
 #[tokio::test]
 async fn from_the_first_byte() {
     let options = with_tls(Tls::Implicit);
-    for agent in [Smtp, Pop, Imap, Ftp, Nntp, Ldap, Http, Connect] {
-        let (greeting, _, transaction, goodbye) = parts(agent);
+    for built_in in [Smtp, Pop, Imap, Ftp, Nntp, Ldap, Http, Connect] {
+        let (greeting, _, transaction, goodbye) = parts(built_in);
         let acts = [vec![Act::Tls], greeting, transaction, goodbye].concat();
-        let received = check(agent, acts, &options).await;
-        assert!(received.is_ok(), "{agent:?}: {received:?}");
+        let received = check(built_in, acts, &options).await;
+        assert!(received.is_ok(), "{built_in:?}: {received:?}");
     }
 }
 
@@ -96,15 +96,15 @@ async fn by_the_protocols_own_request() {
         server_name: Some("mail.example".to_owned()),
         ..Options::default()
     };
-    for agent in [Smtp, Pop, Imap, Ftp, Nntp, Ldap] {
-        let (greeting, request, transaction, goodbye) = parts(agent);
+    for built_in in [Smtp, Pop, Imap, Ftp, Nntp, Ldap] {
+        let (greeting, request, transaction, goodbye) = parts(built_in);
         let acts = [greeting, request, vec![Act::Tls], transaction, goodbye].concat();
-        let received = check(agent, acts, &options).await;
-        assert!(received.is_ok(), "{agent:?}: {received:?}");
+        let received = check(built_in, acts, &options).await;
+        assert!(received.is_ok(), "{built_in:?}: {received:?}");
     }
-    for agent in [Http, Connect, Dns] {
+    for built_in in [Http, Connect, Dns] {
         let server = Scripted::start(Vec::new()).await;
-        let failure = check_error(agent, &server.target, &options).await;
+        let failure = check_error(built_in, &server.target, &options).await;
         assert!(failure.contains("no request that starts TLS"), "{failure}");
         assert!(failure.contains("tls=implicit"), "{failure}");
     }

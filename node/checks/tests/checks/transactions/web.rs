@@ -1,12 +1,12 @@
-//! Tests the HTTP agent.
+//! Tests the HTTP check.
 
 use std::time::Duration;
 
-use checks::{BuiltInAgent, Options, check_within};
+use checks::{BuiltInCheck, Options, check_within};
 
 use super::server::{Act, SILENCE, Scripted, check_error, failing, healthy, play_all, recv, send};
 
-/// Returns the steps that read the agent's request line and headers.
+/// Returns the steps that read the check's request line and headers.
 fn request() -> [Act; 6] {
     [
         "GET / HTTP/1.1",
@@ -93,7 +93,7 @@ async fn http() {
         )
         .flooded(),
     ];
-    play_all(BuiltInAgent::Http, "", cases).await;
+    play_all(BuiltInCheck::Http, "", cases).await;
 }
 
 #[tokio::test]
@@ -114,7 +114,7 @@ async fn path_and_name_stand_in_the_request() {
         server_name: Some("www.example".to_owned()),
         ..Options::default()
     };
-    check_within(BuiltInAgent::Http, &server.target, &options, Duration::MAX)
+    check_within(BuiltInCheck::Http, &server.target, &options, Duration::MAX)
         .await
         .unwrap();
     let received = server.received().await;
@@ -142,7 +142,7 @@ async fn nothing_is_slipped_into_a_request() {
             server_name: name.map(str::to_owned),
             ..Options::default()
         };
-        let failure = check_error(BuiltInAgent::Http, &server.target, &options).await;
+        let failure = check_error(BuiltInCheck::Http, &server.target, &options).await;
         assert!(failure.contains(" is not a "), "{failure}");
         assert_eq!(server.received().await, [""; 0], "{path:?} {name:?}");
     }

@@ -143,7 +143,7 @@ pub(crate) const CASES: &[Case] = cases! {
              OptionWithoutEffect "async",
              PerPacketNotPossible "imap"];
 
-    // Limitations of the built-in agents.
+    // Limitations of the built-in checks.
     "tcp:143 imapAgent"
         => "udp:143 imapAgent" [TcpOnlyAgent "imapAgent"]
         => "udp:53 Connect" [TcpOnlyAgent "Connect"]
@@ -171,7 +171,7 @@ pub(crate) const CASES: &[Case] = cases! {
         => "tcp:80 http tls=starttls" [TlsNotSpoken "starttls"]
         => "tcp:80 httpAgent tls=STARTTLS" [TlsNotSpoken "STARTTLS"];
 
-    // A custom program may support what the built-in agents do not.
+    // A custom program may support what the built-in checks do not.
     "tcp:25 mine" => "udp:25 mine tls=starttls" [];
     "EndUserCheck\n"
         => "EndUserCheck\nUserCheck imapAgent\n  Check /opt/imapAgent\nEndUserCheck\n" [];

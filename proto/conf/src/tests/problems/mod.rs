@@ -195,9 +195,9 @@ fn an_empty_file_is_told_what_it_needs() {
     }
 }
 
-/// TurboLinux files may override a built-in agent in this way, and must stay valid.
+/// TurboLinux files may override a built-in check in this way, and must stay valid.
 #[test]
-fn a_user_check_overrides_a_built_in_agent() {
+fn a_user_check_overrides_a_built_in_check() {
     let source = |check: &str| {
         let udp = BASE.replacen("tcp:143 imapAgent", "udp:143 imapAgent", 1);
         udp.replacen("EndUserCheck\n", &format!("EndUserCheck\n{check}"), 1)

@@ -197,7 +197,7 @@ impl Catalog {
 
     /// Fails if `file` removes the `Server` line of a part's server, and the server would lose its
     /// VIPs as a result. Only operator requests are checked, so that a revert always succeeds.
-    pub fn check_part_agents(&self, file: Resolved<'_>) -> Result<(), Refusal> {
+    pub fn validate_part_checks(&self, file: Resolved<'_>) -> Result<(), Refusal> {
         let Some(current) = &self.current else {
             return Ok(());
         };
@@ -205,7 +205,7 @@ impl Catalog {
             config: &current.file,
             hosts: &current.hosts,
         };
-        rules::check_agents(&self.parts, before, file).map_err(Refusal::PartInUse)
+        rules::validate_checks(&self.parts, before, file).map_err(Refusal::PartInUse)
     }
 
     /// Removes the parts whose blocks were deleted. Such parts are already empty.

@@ -142,7 +142,7 @@ pub(super) fn check_all(parts: &Parts, file: Resolved<'_>) -> Checked {
 
 /// Checks that no `tunnel` or `direct` server loses its `Server` line between `before` and `after`.
 /// Such a server would lose its VIPs, yet still pass the checks at its own address.
-pub(super) fn check_agents(parts: &Parts, before: Resolved<'_>, after: Resolved<'_>) -> Checked {
+pub(super) fn validate_checks(parts: &Parts, before: Resolved<'_>, after: Resolved<'_>) -> Checked {
     let [before, after] = [before, after].map(|file| {
         let lines = file.config.servers.iter();
         BTreeSet::from_iter(lines.filter_map(|line| file.address(&line.host)))

@@ -277,7 +277,7 @@ fn a_request_cannot_drop_the_line_that_gives_a_server_its_vips() {
     for (method, is_refused) in [(Direct, true), (Nat, false)] {
         change(&mut state, put_server("x", "10.1.0.12", method));
         assert_eq!(
-            state.catalog().check_part_agents(without).is_err(),
+            state.catalog().validate_part_checks(without).is_err(),
             is_refused
         );
     }

@@ -1,4 +1,4 @@
-//! The built-in agents, and the service that a check targets.
+//! The built-in checks, and the service that a check targets.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// A built-in health check, named after its protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum BuiltInAgent {
+pub enum BuiltInCheck {
     /// HTTP/1.1: `http` and `httpAgent`.
     Http,
     /// Opens a TCP connection, and optionally sends a request and checks the reply: `connect`.
@@ -28,8 +28,8 @@ pub enum BuiltInAgent {
     Ldap,
 }
 
-impl BuiltInAgent {
-    /// Maps each agent program's name to its agent.
+impl BuiltInCheck {
+    /// Maps each check program's name to its check.
     pub const PROGRAMS: [(&'static str, Self); 8] = [
         ("smtpAgent", Self::Smtp),
         ("popAgent", Self::Pop),
@@ -41,7 +41,7 @@ impl BuiltInAgent {
         ("ldapAgent", Self::Ldap),
     ];
 
-    /// Returns the agent for a program name or path. Only the file name is compared, and case
+    /// Returns the check for a program name or path. Only the file name is compared, and case
     /// matters.
     #[must_use]
     pub fn by_program(program: impl AsRef<Path>) -> Option<Self> {
@@ -49,15 +49,15 @@ impl BuiltInAgent {
         let mut programs = Self::PROGRAMS.into_iter();
         programs
             .find(|(program, _)| OsStr::new(program) == name)
-            .map(|(_, agent)| agent)
+            .map(|(_, built_in)| built_in)
     }
 
-    /// Returns the agent's program name, or `None` for `connect`.
+    /// Returns the check's program name, or `None` for `connect`.
     #[must_use]
     pub fn program(self) -> Option<&'static str> {
         let mut programs = Self::PROGRAMS.into_iter();
         programs
-            .find(|(_, agent)| *agent == self)
+            .find(|(_, built_in)| *built_in == self)
             .map(|(program, _)| program)
     }
 
@@ -70,7 +70,7 @@ impl BuiltInAgent {
         }
     }
 
-    /// Returns true if the agent cannot run over UDP. `connect` supports UDP if `send` is set.
+    /// Returns true if the check cannot run over UDP. `connect` supports UDP if `send` is set.
     #[must_use]
     pub fn is_tcp_only(self) -> bool {
         match self {
@@ -97,7 +97,7 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// Returns the `<socktype>` argument for an agent program: `SOCK_STREAM` or `SOCK_DGRAM`.
+    /// Returns the `<socktype>` argument for a check program: `SOCK_STREAM` or `SOCK_DGRAM`.
     #[must_use]
     pub fn socktype(self) -> u8 {
         match self {
@@ -147,13 +147,13 @@ mod tests {
 
     #[test]
     fn a_program_is_known_by_the_name_of_its_file() {
-        for (program, agent) in BuiltInAgent::PROGRAMS {
-            assert_eq!(BuiltInAgent::by_program(program), Some(agent));
+        for (program, built_in) in BuiltInCheck::PROGRAMS {
+            assert_eq!(BuiltInCheck::by_program(program), Some(built_in));
             assert_eq!(
-                BuiltInAgent::by_program(Path::new("/usr/local/bin").join(program)),
-                Some(agent)
+                BuiltInCheck::by_program(Path::new("/usr/local/bin").join(program)),
+                Some(built_in)
             );
-            assert_eq!(agent.program(), Some(program));
+            assert_eq!(built_in.program(), Some(program));
         }
         for other in [
             "",
@@ -162,9 +162,9 @@ mod tests {
             "/usr/bin/smtpAgent2",
             "/usr/bin/smtpAgent/..",
         ] {
-            assert_eq!(BuiltInAgent::by_program(other), None, "{other:?}");
+            assert_eq!(BuiltInCheck::by_program(other), None, "{other:?}");
         }
-        assert_eq!(BuiltInAgent::Connect.program(), None);
+        assert_eq!(BuiltInCheck::Connect.program(), None);
     }
 
     #[test]
