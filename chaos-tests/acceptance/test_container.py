@@ -240,9 +240,9 @@ class Pair(unittest.TestCase):
                 self.assertEqual(os.listdir(host.dir / "clusterserver"), ["clusterserver.conf"])
                 self.assertEqual(find_owners(self.lab, FLOATING), {self.second.mac})
 
-        with self.subTest("a second cluster, from a host that has lost everything, stands by"):
+        with self.subTest("a second cluster, from a host that has lost everything, waits"):
             host.sh("ATM_INIT=yes docker compose up --detach")
-            host.expect_status("stands by")
+            host.expect_status("migration mode")
             self.assertEqual(find_owners(self.lab, FLOATING), {self.second.mac})
 
 

@@ -570,7 +570,7 @@ class FromKeepalived(unittest.TestCase):
         self.expect_state(master, "master")
         at_once(self.atms, "rm -f state")
         backup.sh(re.search("atmctl join .*", master.sh(init))[0])
-        self.assertIn("stands by", backup.sh(look))
+        self.assertIn("migration mode", backup.sh(look))
         self.expect_answers("atm1")
         at_once(self.atms, "test ! -e state")
 

@@ -55,7 +55,7 @@ fn a_witness_does_not_slow_a_failover() {
 }
 
 #[test]
-fn standby_ends_when_the_last_keepalived_has_stopped() {
+fn migration_mode_ends_when_the_last_keepalived_has_stopped() {
     for shape in ["pair", "tunnel,witness=yes"] {
         let mut program = Command::new(env!("CARGO_BIN_EXE_sim"));
         program.args(["run", "--shape", &format!("{shape},busy=no,keepalived=yes")]);

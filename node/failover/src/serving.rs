@@ -31,10 +31,11 @@ pub struct Serving {
     /// The generation and last epoch of the state from which this value was derived.
     pub generation: u64,
     pub last_epoch: Epoch,
-    /// True while a check of `AtmPool` with `on-fail=drop` is down, or this ATM stands by.
+    /// True while a check of `AtmPool` with `on-fail=drop` is down, or this ATM is in migration
+    /// mode.
     pub drops_all: bool,
     /// True while another program has the addresses (ADR-0047).
-    pub is_standby: bool,
+    pub is_migrating: bool,
     /// The addresses whose own check with `on-fail=drop` is down.
     pub dropped: BTreeSet<IpAddr>,
     /// True while this ATM is the survivor of a pair with node leases. It lacks a lease for a
@@ -66,7 +67,7 @@ pub enum Status {
     NoLease,
     /// Another ATM owns the address, the address is moving, or this ATM's node lease is invalid.
     NotOwner,
-    /// A tracked check with `on-fail=drop` is down, or this ATM stands by.
+    /// A tracked check with `on-fail=drop` is down, or this ATM is in migration mode.
     Dropped,
     /// This ATM forwards the ECMP address, but is leaving or is less fit than another ATM.
     Outranked,
@@ -143,8 +144,8 @@ impl Serving {
         let (state, fitness) = (cx.state(), cx.seen.fitness);
         let drops =
             |name: &String| fitness.check(name).drops_addresses && fitness.check(name).is_down;
-        let (is_standby, mut checks) = (cx.seen.is_standby, fitness.checks.iter());
-        let drops_all = is_standby || checks.any(|(name, it)| it.is_of_pool && drops(name));
+        let (is_migrating, mut checks) = (cx.seen.is_migrating, fitness.checks.iter());
+        let drops_all = is_migrating || checks.any(|(name, it)| it.is_of_pool && drops(name));
         let failed = cx.groups.iter().filter(|it| it.tracks.iter().any(drops));
         let dropped: BTreeSet<IpAddr> = failed.flat_map(|it| &it.addresses).copied().collect();
         let mut attracted = self.choose_attracted(cx);
@@ -197,7 +198,7 @@ impl Serving {
             is_survivor: false,
             is_log_stalled: cx.was_stalled,
             drops_all,
-            is_standby,
+            is_migrating,
             dropped,
             attracted,
             withdraw_at,

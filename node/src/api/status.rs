@@ -7,7 +7,7 @@ use model::state::State;
 use openraft::async_runtime::WatchReceiver;
 use proto::admin::v1;
 
-use super::assessment::{SERVER_TOPIC, STANDBY_TOPIC, Warning, assess, assess_part};
+use super::assessment::{MIGRATION_TOPIC, SERVER_TOPIC, Warning, assess, assess_part};
 use super::cluster_view::ClusterView;
 use super::confirmed_commit::unconfirmed;
 use super::usage::{self, AtmUsage};
@@ -81,7 +81,10 @@ impl Api {
         }));
         notices.extend(warnings.iter().map(|warning| warning.text.clone()));
         warnings.extend(view.warnings());
-        warnings.extend(self.early_standby_warning(&warnings).filter(|_| is_active));
+        warnings.extend(
+            self.early_migration_warning(&warnings)
+                .filter(|_| is_active),
+        );
         let unconfirmed = unconfirmed(&self.node, state);
         notices.extend(unconfirmed.map(|it| unconfirmed_notice(it, is_alone)));
         let find_owner = |address| match state.leases().owner(address) {
@@ -157,16 +160,18 @@ impl Api {
             .then(|| format!("{name} was active and has lost its majority: {effect}"))
     }
 
-    /// Returns a warning if this ATM stands by and none of `warnings` says so. A new active ATM
-    /// publishes its own only after it has probed the addresses.
-    fn early_standby_warning(&self, warnings: &[Warning]) -> Option<Warning> {
+    /// Returns a warning if this ATM is in migration mode and none of `warnings` says so. A new
+    /// active ATM publishes its own only after it has probed the addresses.
+    fn early_migration_warning(&self, warnings: &[Warning]) -> Option<Warning> {
         let name = &self.node.local.name;
-        let is_reported = warnings.iter().any(|it| it.topic == STANDBY_TOPIC);
-        (self.dataplane.is_standby() && !is_reported).then(|| Warning {
+        let is_reported = warnings.iter().any(|it| it.topic == MIGRATION_TOPIC);
+        (self.dataplane.is_migrating() && !is_reported).then(|| Warning {
             host: name.clone(),
-            topic: STANDBY_TOPIC,
+            topic: MIGRATION_TOPIC,
             subject: String::new(),
-            text: format!("the cluster stands by until {name} finds the addresses unused"),
+            text: format!(
+                "the cluster is in migration mode until {name} finds the addresses unused"
+            ),
         })
     }
 

@@ -30,7 +30,7 @@ use crate::ha::moves;
 use crate::host::Keyring;
 use crate::host::{ApiThread, Host, Listener, witness};
 use crate::reconcile::notify::StopPhase;
-use crate::reconcile::{bgp, standby};
+use crate::reconcile::{bgp, migration};
 use crate::settings::Settings;
 
 /// The capacity of the queue of switchover requests.
@@ -131,8 +131,8 @@ impl Prepared {
             Arc::clone(&host),
             is_witness,
         ));
-        if !is_witness && standby::begin(&host, &data, &settings.interfaces, &file).await {
-            dataplane.begin_standby();
+        if !is_witness && migration::begin(&host, &data, &settings.interfaces, &file).await {
+            dataplane.begin_migration();
         }
         // Load the routes first, because restoring a snapshot may compile a table at once.
         dataplane.load_routes(own_address6(&file, name)).await;

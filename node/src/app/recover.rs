@@ -20,7 +20,7 @@ use crate::cluster::peer::identity::{self, DataDirError, Member};
 use crate::cluster::replica::{NoopApplied, StateMachine};
 use crate::cluster_file::Part;
 use crate::host::Host;
-use crate::reconcile::standby;
+use crate::reconcile::migration;
 use crate::settings::Settings;
 use crate::timing::unix_ms;
 
@@ -53,8 +53,8 @@ pub(super) async fn recover(
     let settings = interfaces::complete(settings, &*host, &[&file], &part)?;
     let can_ask = !settings.interfaces.is_empty();
     if can_ask {
-        let vips = standby::vips(&file);
-        match standby::find_owner(&host, &settings.interfaces, &vips, PROBE_TIMEOUT).await {
+        let vips = migration::vips(&file);
+        match migration::find_owner(&host, &settings.interfaces, &vips, PROBE_TIMEOUT).await {
             Ok(None) => {}
             Ok(Some((vip, mac))) => return Err(ExitReason::StillServed(vip, mac.to_string())),
             Err(error) => return Err(ExitReason::NotProbed(error)),

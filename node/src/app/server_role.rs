@@ -82,7 +82,7 @@ impl AgentSupervisor {
 
     /// Starts the agent at ATM startup if `file` lists the host or the server was still draining.
     pub(super) async fn resume(&mut self, file: &ClusterFile) -> Result<(), ExitReason> {
-        if self.is_standby() {
+        if self.is_migrating() {
             return self.restore_host().await;
         }
         match file
@@ -144,7 +144,8 @@ impl AgentSupervisor {
             }
             // Ignore the outdated versions that an ATM applies while it catches up.
             let node = self.atm.as_ref().and_then(AtmView::node);
-            let Some(node) = node.filter(|node| node.has_caught_up() && !self.is_standby()) else {
+            let Some(node) = node.filter(|node| node.has_caught_up() && !self.is_migrating())
+            else {
                 continue;
             };
             let version = Some(node.read(|state| state.config_number()));
@@ -205,8 +206,8 @@ impl AgentSupervisor {
 
     /// Returns true while the role has to wait. It would hide the VIPs from ARP, although another
     /// program on this host may have them.
-    fn is_standby(&self) -> bool {
-        self.dataplane.as_ref().is_some_and(|it| it.is_standby())
+    fn is_migrating(&self) -> bool {
+        self.dataplane.as_ref().is_some_and(|it| it.is_migrating())
     }
 
     fn cached_name(&self) -> Option<String> {

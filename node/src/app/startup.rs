@@ -53,7 +53,7 @@ use crate::host::workers::block_in_place;
 use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::reconcile::notify::{StopPhase, notify};
-use crate::reconcile::{bgp, claim, floating, rivals, standby};
+use crate::reconcile::{bgp, claim, floating, migration, rivals};
 use crate::timing::{Timing, unix_ms};
 
 /// Before bootstrapping a cluster, wait this long for another host to answer for a VIP.
@@ -196,7 +196,7 @@ impl Startup {
             may_take_over: true,
             ..Default::default()
         };
-        local.set_standby(shared.dataplane.is_standby().then_some(unknown));
+        local.set_migration(shared.dataplane.is_migrating().then_some(unknown));
         let sessions = Arc::new(Sessions::new(shared.keyring.clone()));
         let host = Arc::clone(&shared.host);
         let renumbering = Renumbering {
@@ -336,8 +336,8 @@ impl Startup {
             let is_expected = data.founds_alone() || shared.host.runs_keepalived().await;
             // A witness has no interface to probe from.
             let ignores_owners = shared.file.has_witness(&shared.name)
-                || (is_expected && shared.dataplane.is_standby());
-            let mut vips = standby::vips(&shared.file);
+                || (is_expected && shared.dataplane.is_migrating());
+            let mut vips = migration::vips(&shared.file);
             vips.retain(|_| !ignores_owners);
             let host = Founder {
                 host: Arc::clone(&shared.host),
@@ -408,7 +408,7 @@ impl Startup {
         );
         info!(node = id.0, name = self.shared.name, "Raft started");
         let mut serving = Serving::default();
-        serving.is_standby = self.shared.dataplane.is_standby();
+        serving.is_migrating = self.shared.dataplane.is_migrating();
         let node = Node {
             id,
             group,
@@ -531,7 +531,7 @@ impl Startup {
             tasks.spawn(claim::run(node()));
             tasks.spawn(evidence::run(node(), dataplane(), evidence));
         }
-        tasks.spawn(standby::run(node(), dataplane()));
+        tasks.spawn(migration::run(node(), dataplane()));
         tasks.spawn(peer_table::run(node()));
         tasks.spawn(self_check::run(node(), dataplane()));
         let counters = Arc::clone(&api.replicator);
@@ -597,13 +597,14 @@ fn services(
 struct Founder {
     host: Arc<dyn Host>,
     interfaces: Vec<String>,
-    /// The addresses that must be free. Empty if the new cluster is to stand by until they are.
+    /// The addresses that must be free. Empty if the new cluster is to stay in migration mode until
+    /// they are.
     vips: Vec<std::net::IpAddr>,
 }
 
 impl Founding for Founder {
     async fn find_vip_owner(&self) -> Option<String> {
-        let served = standby::find_owner(&self.host, &self.interfaces, &self.vips, PROBE_TIMEOUT);
+        let served = migration::find_owner(&self.host, &self.interfaces, &self.vips, PROBE_TIMEOUT);
         let (vip, mac) = served.await.unwrap_or_else(|error| {
             warn!(%error, "cannot check whether another host answers for the VIPs");
             None

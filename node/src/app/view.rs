@@ -113,7 +113,7 @@ impl AtmView {
                     .address_role(address, leases.own_lease(state))
             })
         });
-        role.filter(|_| !self.is_standby())
+        role.filter(|_| !self.is_migrating())
             .unwrap_or(AddressRole::None)
     }
 
@@ -179,8 +179,8 @@ impl AtmView {
     }
 
     /// Returns true while another program has the addresses (ADR-0047).
-    pub fn is_standby(&self) -> bool {
-        self.node().is_some_and(|node| node.serving().is_standby)
+    pub fn is_migrating(&self) -> bool {
+        self.node().is_some_and(|node| node.serving().is_migrating)
     }
 
     /// Transfers Raft leadership to the ATM named `to` without giving up the lease. Does nothing on

@@ -50,7 +50,7 @@ pub(crate) struct Dataplane {
     node_leases: OnceLock<LeaseKeeper>,
     /// True while another program has the addresses. The engine then has no role for them and
     /// relays nothing, and the firewall has no rules (ADR-0047).
-    is_standby: watch::Sender<bool>,
+    is_migrating: watch::Sender<bool>,
     view_changes: watch::Sender<()>,
 }
 
@@ -135,24 +135,24 @@ impl Dataplane {
             routes: parking_lot::Mutex::default(),
             destinations: watch::Sender::default(),
             node_leases: OnceLock::new(),
-            is_standby: watch::Sender::default(),
+            is_migrating: watch::Sender::default(),
             view_changes: watch::Sender::default(),
         }
     }
 
     /// Leaves the addresses to another program. Call this before the first state arrives.
-    pub(crate) fn begin_standby(&self) {
-        self.is_standby.send_replace(true);
+    pub(crate) fn begin_migration(&self) {
+        self.is_migrating.send_replace(true);
     }
 
-    pub(crate) fn is_standby(&self) -> bool {
-        *self.is_standby.borrow()
+    pub(crate) fn is_migrating(&self) -> bool {
+        *self.is_migrating.borrow()
     }
 
     /// Installs the roles and the firewall rules for the addresses.
-    pub(crate) async fn end_standby(&self) {
+    pub(crate) async fn end_migration(&self) {
         let mut inputs = self.inputs.lock().await;
-        self.is_standby.send_replace(false);
+        self.is_migrating.send_replace(false);
         self.install(&mut inputs).await;
     }
 
@@ -164,10 +164,10 @@ impl Dataplane {
         self.install(&mut inputs).await;
     }
 
-    /// Waits until this ATM does not stand by.
-    pub(crate) async fn wait_for_end_of_standby(&self) {
-        let mut is_standby = self.is_standby.subscribe();
-        let _never_closed = is_standby.wait_for(|it| !it).await;
+    /// Waits until this ATM is not in migration mode.
+    pub(crate) async fn wait_for_end_of_migration(&self) {
+        let mut is_migrating = self.is_migrating.subscribe();
+        let _never_closed = is_migrating.wait_for(|it| !it).await;
     }
 
     /// Reports all future tables to `node_leases`. `state` is the source of the current table.
@@ -422,7 +422,7 @@ impl Dataplane {
             own: table.atms.clone(),
             probes: last.probes,
         };
-        if self.is_standby() {
+        if self.is_migrating() {
             spec = FirewallSpec::default();
             table.roles.addresses.clear();
             table.roles.default = AddressRole::None;
@@ -481,7 +481,7 @@ impl Dataplane {
                     && next_hop.lookup(address) == Some(Hop { iface, address })
             };
             let mut now = OtherAtms::from_state(state, ours, is_here);
-            if self.is_standby() {
+            if self.is_migrating() {
                 (now.active, now.owners) = Default::default();
             }
             if last_sent.get(&iface) != Some(&now) {

@@ -18,7 +18,7 @@ use super::driver::Driver;
 use crate::cluster::raft::matched;
 use crate::cluster::raft::plausible::Known;
 use crate::cluster::sync_latency::SLOW;
-use crate::reconcile::standby;
+use crate::reconcile::migration;
 
 /// The timeout for one commit. The controller decides again afterwards.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -114,10 +114,10 @@ impl Driver {
             }
             Action::ProbeAddresses(only) => {
                 return Ok(Outcome::Answers(
-                    standby::probe(&self.node.host, &self.dataplane, only).await?,
+                    migration::probe(&self.node.host, &self.dataplane, only).await?,
                 ));
             }
-            Action::EndStandby => self.dataplane.end_standby().await,
+            Action::EndMigration => self.dataplane.end_migration().await,
             Action::DiscardFork => {
                 info!("another ATM serves: dropping the changes that were made while alone");
                 node.discard_fork().await;

@@ -181,7 +181,7 @@ impl Driver {
                     members: &members,
                     fitness: &fitness,
                     is_registered,
-                    is_standby: self.dataplane.is_standby(),
+                    is_migrating: self.dataplane.is_migrating(),
                     is_stopping: local.stops.is_own(),
                     is_enabling: local.enabling.try_lock().is_err(),
                     is_disk_stalled,
@@ -226,8 +226,8 @@ impl Driver {
                 fitness
             });
             let is_stopping = local.stops.contains(id) || status.is_some_and(|it| it.is_stopping);
-            let (is_stopping, fitness, standby) = match id == node.id {
-                true => (local.stops.is_own(), Some(own.clone()), local.standby()),
+            let (is_stopping, fitness, migration) = match id == node.id {
+                true => (local.stops.is_own(), Some(own.clone()), local.migration()),
                 false => (
                     is_stopping,
                     fitness,
@@ -241,7 +241,7 @@ impl Driver {
                 is_stopping,
                 matched: matched(&node.raft.metrics().borrow_watched(), id.0),
                 fitness,
-                standby: standby.map(|it| controller::StandbyHost {
+                migration: migration.map(|it| controller::MigrationHost {
                     address: it.address.parse().ok(),
                     runs_keepalived: it.may_take_over,
                     macs: it.macs,

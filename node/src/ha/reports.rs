@@ -83,7 +83,7 @@ impl Reporter {
             Report::Response(outcome) => drop(self.requester.take().map(|it| it.send(outcome))),
             Report::SwitchedOver(Ok(done)) => info!(to = done.to, "switchover complete"),
             Report::SwitchedOver(Err(error)) => warn!(%error, "switchover failed"),
-            Report::StandingBy(why) => node.local.monitor.set(Kind::Standby, why),
+            Report::Migrating(why) => node.local.monitor.set(Kind::Migration, why),
             Report::Forking { is_stalled: true } => {
                 warn!("log stalled: serving without replication")
             }

@@ -164,8 +164,8 @@ fn find_awaiting(state: &State, firewall: &Coverage) -> BTreeSet<IpAddr> {
 }
 
 fn spec(state: &State, inputs: &Inputs, awaiting: &BTreeSet<IpAddr>) -> FloatingSpec {
-    // While the ATM stands by, a fence would cut off the program that has the addresses.
-    let Some(current) = state.current().filter(|_| !inputs.serving.is_standby) else {
+    // While the ATM is in migration mode, a fence would cut off the program that has the addresses.
+    let Some(current) = state.current().filter(|_| !inputs.serving.is_migrating) else {
         return FloatingSpec::default();
     };
     let config = &current.config;

@@ -7,7 +7,7 @@ use super::{Violated, World};
 use crate::checker::{LEASES, LIVENESS};
 use crate::configuration;
 
-/// The time for which keepalived stays in each state. It exceeds every timer of the standby.
+/// The time for which keepalived stays in each state. It exceeds every timer of migration mode.
 const STATE_MS: u64 = 6_000;
 /// The time that all ATMs get to notice the end of keepalived.
 const TAKEOVER_MS: u64 = 1_500;
@@ -44,10 +44,13 @@ impl World<'_> {
             let runs = first < routers;
             self.run_until(self.cluster.now_ms + if runs { STATE_MS } else { TAKEOVER_MS })?;
             let mut atms = self.cluster.atms[..routers].iter();
-            if !atms.all(|it| it.machine.atm().is_some_and(|it| it.is_standby() == runs)) {
+            if !atms.all(|it| it.machine.atm().is_some_and(|it| it.is_migrating() == runs)) {
                 return Err(match runs {
                     true => self.fail(LEASES, "an ATM serves beside keepalived".into()),
-                    false => self.fail(LIVENESS, "an ATM stands by for nobody".into()),
+                    false => self.fail(
+                        LIVENESS,
+                        "an ATM stays in migration mode without a reason".into(),
+                    ),
                 });
             }
         }

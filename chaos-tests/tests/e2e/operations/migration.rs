@@ -107,7 +107,7 @@ fn start_beside_another_program(cluster: &TestCluster, owner: &str) {
         fs::write(file, format!("Notify {}\n{PAIR}", script.display())).unwrap();
         start_atmd(cluster, host);
     }
-    expect_standby(cluster, owner);
+    expect_migration_mode(cluster, owner);
 }
 
 fn has_address(cluster: &TestCluster, host: &str) -> bool {
@@ -118,7 +118,7 @@ fn has_address(cluster: &TestCluster, host: &str) -> bool {
 
 /// Checks that the cluster waits for the ATM `owner`, and leaves both hosts as they were.
 #[track_caller]
-fn expect_standby(cluster: &TestCluster, owner: &str) {
+fn expect_migration_mode(cluster: &TestCluster, owner: &str) {
     let notice = format!("another program on {} has", cluster.name_of(owner));
     cluster.wait_for_verdict(owner, 1, &notice);
     sleep(QUIET);
@@ -154,13 +154,13 @@ fn the_cluster_stands_by_until_another_program_gives_up_its_addresses() {
 
     // Neither a change of the active ATM nor a restart of both ends the wait.
     cluster.switchover("atm2");
-    expect_standby(&cluster, "atm1");
+    expect_migration_mode(&cluster, "atm1");
     for fault in [Fault::TERMINATE, Fault::RESTART] {
         for host in ["atm1", "atm2"] {
             cluster.inject(fault.clone(), host);
         }
     }
-    expect_standby(&cluster, "atm1");
+    expect_migration_mode(&cluster, "atm1");
 
     change("delete");
     expect_takeover(&cluster);
@@ -232,10 +232,10 @@ fn the_cluster_does_not_race_a_failover_of_keepalived() {
     retry("keepalived's MASTER", || {
         ensure(has_address(&cluster, "atm2"), String::new())
     });
-    expect_standby(&cluster, "atm2");
+    expect_migration_mode(&cluster, "atm2");
     let stop = |host| cluster.lab().signal(host, "keepalived", Signal::TERM);
     stop("atm2").unwrap();
-    expect_standby(&cluster, "atm1");
+    expect_migration_mode(&cluster, "atm1");
     stop("atm1").unwrap();
     expect_takeover(&cluster);
 }

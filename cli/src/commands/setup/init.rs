@@ -56,7 +56,7 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
     }
     let mut problems = status.assessment.iter().flat_map(|it| &it.problems);
     let mut text = match problems.find(|it| it.subject == "standby") {
-        Some(standby) => format!("This ATM is running, but {}\n", printable(&standby.text)),
+        Some(migration) => format!("This ATM is running, but {}\n", printable(&migration.text)),
         None => format!(
             "The cluster is running, and {} is active.\n",
             printable(name)

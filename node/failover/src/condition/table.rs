@@ -270,8 +270,8 @@ kinds! {
         .says("{atm} refuses new connections, because they arrive faster than it can record them: \
                look for a flood or a slow disk")
         .help("See [Counters](operations/counters.md).");
-    Standby = rule("standby", Warning)
-        .says("the cluster stands by, and {atm} will take over the addresses: {detail}")
+    Migration = rule("standby", Warning)
+        .says("the cluster is in migration mode, and {atm} will take over the addresses: {detail}")
         .help("Another program, such as keepalived, still has the addresses.");
     MembersChanging = rule("members", Warning)
         .says("{detail}")

@@ -10,10 +10,10 @@
 
 mod context;
 mod leadership;
+mod migration;
 mod moves;
 mod stall;
 mod standalone;
-mod standby;
 mod successor;
 mod supervision;
 #[cfg(test)]
@@ -49,7 +49,7 @@ pub struct Controller {
     leadership: leadership::Leadership,
     stall: stall::Stall,
     standalone: standalone::Standalone,
-    standby: standby::Standby,
+    migration: migration::Migration,
     supervision: supervision::Supervision,
     moves: moves::Moves,
     serving: Arc<Serving>,
@@ -88,7 +88,7 @@ pub struct Observation<'a> {
     /// True once this process is registered in the replicated state.
     pub is_registered: bool,
     /// True while another program has the addresses (ADR-0047).
-    pub is_standby: bool,
+    pub is_migrating: bool,
     pub is_stopping: bool,
     /// True while an operator asks this ATM to enable itself without a quorum. It may then take
     /// over although it is disabled.
@@ -112,13 +112,13 @@ pub struct Member {
     pub matched: Option<u64>,
     /// `None` if the member has not replied to the latest query.
     pub fitness: Option<Fitness>,
-    /// `None` unless the member has replied that it stands by.
-    pub standby: Option<StandbyHost>,
+    /// `None` unless the member has replied that it is in migration mode.
+    pub migration: Option<MigrationHost>,
 }
 
-/// The host of an ATM that stands by (ADR-0047).
+/// The host of an ATM that is in migration mode (ADR-0047).
 #[derive(Clone, Debug, Default)]
-pub struct StandbyHost {
+pub struct MigrationHost {
     /// An address of the cluster that another program has there.
     pub address: Option<IpAddr>,
     pub runs_keepalived: bool,
@@ -176,7 +176,7 @@ pub enum Task {
     /// Moves the address group with this index.
     Move(usize),
     /// Waits for another program to give up the addresses.
-    Standby,
+    Migration,
 }
 
 /// Work for the caller, which reports completion with [`Event::Done`]. Raft calls need a timeout.
@@ -215,7 +215,7 @@ pub enum Action {
     /// Ask by ARP or NDP for this address, or for all. Returns [`Outcome::Answers`].
     ProbeAddresses(Option<IpAddr>),
     /// Install the roles and the firewall rules for the addresses.
-    EndStandby,
+    EndMigration,
 }
 
 /// The result of an [`Action`] that has succeeded.
@@ -270,8 +270,8 @@ pub enum Report {
     },
     /// A description of an address group's move.
     Moved(String),
-    /// The reason why the active ATM stands by has changed.
-    StandingBy(Option<String>),
+    /// The reason why the active ATM is in migration mode has changed.
+    Migrating(Option<String>),
 }
 
 /// The result of [`Controller::step`].
@@ -297,7 +297,7 @@ impl Controller {
             leadership: leadership::Leadership::new(&settings),
             standalone: standalone::Standalone::new(&settings, now),
             stall: Default::default(),
-            standby: Default::default(),
+            migration: Default::default(),
             supervision: Default::default(),
             moves: Default::default(),
             serving: Arc::default(),
@@ -334,7 +334,7 @@ impl Controller {
                     self.supervision.complete(&mut cx, &result)
                 }
                 Event::Done(Task::Move(at), result) => self.moves.complete(&mut cx, at, &result),
-                Event::Done(Task::Standby, result) => self.standby.complete(&cx, result),
+                Event::Done(Task::Migration, result) => self.migration.complete(&cx, result),
                 Event::Switchover(request) => self.leadership.successors.request(request),
                 Event::Beacon(beacon) => self.standalone.beacon_received(&mut cx, beacon),
                 Event::VipClaimed => self.standalone.rules.vip_claimed(),
@@ -355,7 +355,7 @@ impl Controller {
             self.supervision.step(&mut cx);
         }
         self.moves.step(&mut cx);
-        self.standby.step(&mut cx);
+        self.migration.step(&mut cx);
         let lease = cx.leases.refresh(now).filter(|lease| now < lease.until);
         for lease in lease.into_iter().chain(cx.leases.leader_lease()) {
             cx.wake_at(lease.until);

@@ -43,7 +43,7 @@ struct Rig {
     /// The number of entries that wait for their commit.
     waiting: u64,
     is_log_full: bool,
-    is_standby: bool,
+    is_migrating: bool,
     now: Instant,
 }
 
@@ -78,7 +78,7 @@ impl Rig {
             fork: None,
             waiting: 0,
             is_log_full: false,
-            is_standby: false,
+            is_migrating: false,
             now,
         }
     }
@@ -101,7 +101,7 @@ impl Rig {
             is_voter: !"lL".contains(atm),
             is_stopping: false,
             matched: Some(0),
-            standby: self.is_standby.then(|| StandbyHost {
+            migration: self.is_migrating.then(|| MigrationHost {
                 runs_keepalived: atm == 'k',
                 macs: vec![name(id)],
                 address: None,
@@ -141,7 +141,7 @@ impl Rig {
             is_registered: true,
             is_stopping: false,
             is_enabling: false,
-            is_standby: self.is_standby,
+            is_migrating: self.is_migrating,
             is_disk_stalled: false,
             is_log_full: self.is_log_full,
             link: Some(self.link),
@@ -443,7 +443,7 @@ fn a_needed_switchover_gives_slow_disks_more_time() {
 }
 
 #[test]
-fn standby_outlasts_keepalived_and_a_foreign_host_but_not_a_cached_reply() {
+fn migration_mode_outlasts_keepalived_and_a_foreign_host_but_not_a_cached_reply() {
     // The host with this MAC address answers for the first second.
     for (atms, mac, seconds) in [
         ("+++", name(2), Some(0)),
@@ -452,16 +452,16 @@ fn standby_outlasts_keepalived_and_a_foreign_host_but_not_a_cached_reply() {
     ] {
         let mut rig = Rig::new();
         rig.run("+++", None).unwrap();
-        rig.is_standby = true;
+        rig.is_migrating = true;
         let mut events = Vec::new();
         let ended = (0..1000).find(|tick| {
             let actions = rig.step(atms, events.split_off(0)).actions;
             if matches!(actions[..], [(_, Action::ProbeAddresses(_))]) {
                 let answers =
                     Vec::from_iter((*tick < 100).then(|| ([10, 0, 0, 100].into(), mac.clone())));
-                events.push(Event::Done(Task::Standby, Ok(Outcome::Answers(answers))));
+                events.push(Event::Done(Task::Migration, Ok(Outcome::Answers(answers))));
             }
-            actions == [(Task::Standby, Action::EndStandby)]
+            actions == [(Task::Migration, Action::EndMigration)]
         });
         assert_eq!(ended.map(|tick| tick / 100), seconds, "{atms} {mac}");
     }

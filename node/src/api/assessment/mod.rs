@@ -43,7 +43,7 @@ pub(super) struct Warning {
 pub(super) const SERVER_TOPIC: &str = "server-agent";
 
 /// The topic of the active ATM's notice that another program still has the addresses (ADR-0047).
-pub(super) const STANDBY_TOPIC: &str = ConditionKind::Standby.name();
+pub(super) const MIGRATION_TOPIC: &str = ConditionKind::Migration.name();
 
 /// The minimum number of voters needed to keep a quorum after one fails.
 const VOTERS_MIN: usize = 3;
@@ -61,15 +61,15 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
     problems.check_atms(status);
     problems.check_weights(status);
     problems.check_tie_breaker(status);
-    // The addresses of a cluster that stands by are expected to be elsewhere.
-    let is_standby = warnings.iter().any(|it| it.topic == STANDBY_TOPIC);
+    // The addresses of a cluster that is in migration mode are expected to be elsewhere.
+    let is_migrating = warnings.iter().any(|it| it.topic == MIGRATION_TOPIC);
     if status.active.is_some() {
         problems.check_redundancy(status);
         problems.check_node_leases(status);
         problems.check_services(status, NO_PART);
         problems.check_servers(status, NO_PART);
         problems.check_server_hosts(status);
-        if !is_standby {
+        if !is_migrating {
             problems.check_addresses(status);
             problems.check_evidence(status, NO_PART);
             problems.check_paths_of_parts(status);
@@ -85,7 +85,7 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
         // Skip the server checks, because this ATM's replica may be arbitrarily stale.
         problems.add(Kind::NoActiveAtm, "", "", "no ATM is active".to_owned());
     }
-    for conflict in status.conflicts.iter().filter(|_| !is_standby) {
+    for conflict in status.conflicts.iter().filter(|_| !is_migrating) {
         let text = format!("{} is claimed by another host", conflict.vip);
         problems.add(Kind::VipConflict, "", &conflict.vip, text);
     }

@@ -81,8 +81,8 @@ pub(crate) struct LocalNode {
     pub(crate) promoted: Mutex<BTreeSet<Option<String>>>,
     /// The BGP session, or `None` if no address needs one.
     bgp: Mutex<Option<v1::BgpSession>>,
-    /// The state of this host while this ATM stands by (ADR-0047).
-    standby: Mutex<Option<v1::Standby>>,
+    /// The state of this host while this ATM is in migration mode (ADR-0047).
+    migration: Mutex<Option<v1::Standby>>,
     participation: OnceLock<Participation>,
 }
 
@@ -176,19 +176,20 @@ impl LocalNode {
             conflicts: Mutex::default(),
             promoted: Mutex::default(),
             bgp: Mutex::default(),
-            standby: Mutex::default(),
+            migration: Mutex::default(),
             participation: OnceLock::new(),
         }
     }
 
-    pub(crate) fn standby(&self) -> Option<v1::Standby> {
-        self.standby.lock().clone()
+    pub(crate) fn migration(&self) -> Option<v1::Standby> {
+        self.migration.lock().clone()
     }
 
-    /// Publishes the state of this host while this ATM stands by, or `None` at the end of that.
-    pub(crate) fn set_standby(&self, standby: Option<v1::Standby>) {
-        let before = std::mem::replace(&mut *self.standby.lock(), standby.clone());
-        if before != standby {
+    /// Publishes the state of this host while this ATM is in migration mode, or `None` at the end
+    /// of that.
+    pub(crate) fn set_migration(&self, migration: Option<v1::Standby>) {
+        let before = std::mem::replace(&mut *self.migration.lock(), migration.clone());
+        if before != migration {
             self.monitor.announce_change();
         }
     }
@@ -501,7 +502,7 @@ impl LocalNode {
                 .filter(|_| is_authorized)
                 .collect(),
             bgp: self.bgp().filter(|_| is_authorized),
-            standby: self.standby.lock().clone(),
+            standby: self.migration.lock().clone(),
             name: self.name.clone(),
             digest: Bytes::copy_from_slice(&self.digest),
             incarnation: self.incarnation.clone(),

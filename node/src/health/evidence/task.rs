@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Probes and records outages until the task is aborted.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, evidence: Evidence) {
-    dataplane.wait_for_end_of_standby().await;
+    dataplane.wait_for_end_of_migration().await;
     let sender = Sender {
         dataplane,
         pinger: Pinger::new(node.host.pings()),

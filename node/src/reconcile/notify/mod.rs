@@ -101,8 +101,9 @@ pub(crate) async fn notify(
 ) {
     let mut state_watches = node.state_machine.watch();
     let (mut serving, mut kernel) = (node.serving.subscribe(), node.floating.subscribe());
-    // While this ATM stands by, the program that has the addresses runs the same scripts.
-    while serving.borrow_and_update().is_standby {
+    // While this ATM is in migration mode, the program that has the addresses runs the same
+    // scripts.
+    while serving.borrow_and_update().is_migrating {
         if *phase.borrow_and_update() != StopPhase::Running {
             return;
         }

@@ -448,14 +448,17 @@ fn a_failing_check_and_wrong_clocks_do_not_keep_hosts_out() {
             "AddAtm 10.1.0.3 witness\nTrack process missing",
         )
         .replace("Server serv1 10.1.0.11 direct", servers);
-    // `init` works only on an ATM. It stands by if another host has the VIP.
+    // `init` works only on an ATM. It enters migration mode if another host has the VIP.
     for host in ["serv1", "atm3", "atm4"] {
         let init = format!("echo '{configuration}' | atmctl init --config -");
         hosts.refuses(host, &init, "as it was");
     }
     hosts.run("serv2", "ip address add 10.1.0.100/24 dev eth0");
     let output = hosts.init("atm1", &configuration);
-    assert!(output.contains("the cluster stands by"), "{output}");
+    assert!(
+        output.contains("the cluster is in migration mode"),
+        "{output}"
+    );
     hosts.run("serv2", "ip address del 10.1.0.100/24 dev eth0");
     let library = program("libfaulty_clock.so").unwrap();
     for (host, role, days) in [

@@ -111,7 +111,7 @@ impl World {
             is_registered: process.is_registered,
             is_stopping: process.is_stopping,
             is_enabling: false,
-            is_standby: false,
+            is_migrating: false,
             is_disk_stalled: true_now < host.disk_hangs_until,
             is_log_full: false,
             link: (!host.is_witness).then_some(Link {
@@ -252,7 +252,9 @@ impl World {
                 Some(fork.apply(Command::Control(control), &process.state))
             }),
             Action::DiscardFork => self.change_fork(me, then, |it, _| it.fork.take().and(None)),
-            Action::ProbeAddresses(_) | Action::EndStandby => unreachable!("no ATM stands by"),
+            Action::ProbeAddresses(_) | Action::EndMigration => {
+                unreachable!("no ATM is in migration mode")
+            }
             Action::Merge(epoch, None) => self.merge(me, epoch, then),
             Action::Merge(epoch, Some(first)) => {
                 let then = and_then(then, move |world, then| world.merge(me, epoch, then));

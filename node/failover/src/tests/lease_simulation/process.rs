@@ -153,7 +153,7 @@ impl Process {
             is_voter: false,
             is_stopping: false,
             matched: None,
-            standby: None,
+            migration: None,
             fitness: (node_id(process) == me).then(Fitness::default),
         };
         Self {

@@ -1,8 +1,8 @@
 //! Keeps a starting ATM from serving while another program, such as keepalived, has the cluster's
 //! addresses (ADR-0047). This module observes, and the controller decides when that ends.
 //!
-//! Invariant: a process stands by only from its start. Once it has stopped doing so, it never
-//! stands by again, so no other host can take the addresses from a cluster that serves.
+//! Invariant: a process enters migration mode only at its start. Once it has left that mode, it
+//! never returns to it, so no other host can take the addresses from a cluster that serves.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use crate::forwarding::dataplane::Dataplane;
 use crate::host::workers::block_in_place;
 use crate::host::{self, Host};
 
-/// The file in the data directory that exists while this ATM stands by. It outlasts a restart.
+/// The file in the data directory that exists while this ATM is in migration mode. It outlasts a
+/// restart.
 const MARKER: &str = "standby";
 
 /// The interval for reading this host's addresses. It adds to the gap of the takeover.
@@ -37,8 +38,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(120);
 /// The maximum number of addresses that are probed. Each probe needs a socket and a broadcast.
 const PROBED_MAX: usize = 32;
 
-/// Decides at startup whether this ATM stands by, and records that in `data`. An address with a
-/// `Claim` line cannot be probed, and counts as taken while keepalived runs.
+/// Decides at startup whether this ATM is in migration mode, and records that in `data`. An address
+/// with a `Claim` line cannot be probed, and counts as taken while keepalived runs.
 ///
 /// A member looks for another owner only if keepalived runs on its host. A stray host with one of
 /// the addresses must not keep a cluster from serving all others after a power cut.
@@ -66,7 +67,7 @@ pub(crate) async fn begin(
         || (has_claims && host.runs_keepalived().await)
         || matches!(owner.await, Ok(Some(_)));
     if is_taken && let Err(error) = atomic_file::write(&marker, 0o644, b"") {
-        warn!(%error, "cannot record whether this ATM stands by");
+        warn!(%error, "cannot record whether this ATM is in migration mode");
     }
     is_taken
 }
@@ -134,16 +135,16 @@ pub(crate) async fn probe(
         .collect())
 }
 
-/// Publishes the state of this host for as long as this ATM stands by.
+/// Publishes the state of this host for as long as this ATM is in migration mode.
 pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
     let (host, marker) = (&*node.host, node.data_dir.join(MARKER));
-    if node.local.standby().is_none() {
+    if node.local.migration().is_none() {
         return;
     }
-    info!("standing by, because the addresses are in use");
+    info!("in migration mode, because the addresses are in use");
     let macs = Vec::from_iter(node.engine.interfaces().iter().map(|it| it.mac.to_string()));
     let (mut may_take_over, mut search_at) = (true, Instant::now());
-    while dataplane.is_standby() {
+    while dataplane.is_migrating() {
         if Instant::now() >= search_at {
             (may_take_over, search_at) = (
                 host.runs_keepalived().await,
@@ -154,17 +155,17 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>) {
         let address = block_in_place(|| find_on_host(host, &vips))
             .map(|it| it.to_string())
             .unwrap_or_default();
-        node.local.set_standby(Some(v1::Standby {
+        node.local.set_migration(Some(v1::Standby {
             address,
             may_take_over,
             macs: macs.clone(),
         }));
         sleep(POLL_INTERVAL).await;
     }
-    node.local.set_standby(None);
-    info!("no longer standing by");
+    node.local.set_migration(None);
+    info!("migration mode has ended");
     let removed = host::blocking(host, move || fs::remove_file(marker)).await;
     if let Err(error) = removed.flatten() {
-        warn!(%error, "cannot record whether this ATM stands by");
+        warn!(%error, "cannot record whether this ATM is in migration mode");
     }
 }

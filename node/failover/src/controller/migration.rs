@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use model::Instant;
 
-use super::{Action, Context, Member, Outcome, Report, StandbyHost, Task};
+use super::{Action, Context, Member, MigrationHost, Outcome, Report, Task};
 
 /// The pause after a host has answered a probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -17,7 +17,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const VRRP_TAKEOVER_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-pub(super) struct Standby {
+pub(super) struct Migration {
     is_busy: bool,
     probe_at: Instant,
     /// The address for which a foreign host has last answered, and the time of that answer.
@@ -29,9 +29,9 @@ pub(super) struct Standby {
     reported: Option<String>,
 }
 
-impl Standby {
+impl Migration {
     pub(super) fn step(&mut self, cx: &mut Context<'_>) {
-        let is_active = cx.seen.is_standby && cx.leader_epoch().is_some();
+        let is_active = cx.seen.is_migrating && cx.leader_epoch().is_some();
         let (on_atm, is_free) = (find_on_atms(cx), std::mem::take(&mut self.is_free));
         if on_atm.is_some() {
             (self.answered, self.objection, self.probe_at) = (None, None, cx.now);
@@ -42,9 +42,9 @@ impl Standby {
             .filter(|_| is_active);
         if why != self.reported {
             self.reported.clone_from(&why);
-            cx.report(Report::StandingBy(why));
+            cx.report(Report::Migrating(why));
         }
-        if self.is_busy || !cx.seen.is_standby {
+        if self.is_busy || !cx.seen.is_migrating {
             return;
         }
         let has_expired = self
@@ -53,7 +53,7 @@ impl Standby {
             .is_some();
         let action =
             if (may_probe && is_free) || cx.seen.members.iter().any(|it| is_serving(cx, it)) {
-                Action::EndStandby
+                Action::EndMigration
             } else if may_probe && (has_expired || cx.now >= self.probe_at) {
                 self.probe_at = cx.now + PROBE_INTERVAL;
                 // While one address is answered for, the others need no broadcasts.
@@ -62,7 +62,7 @@ impl Standby {
                 return;
             };
         self.is_busy = true;
-        cx.run(Task::Standby, action);
+        cx.run(Task::Migration, action);
     }
 
     pub(super) fn complete(&mut self, cx: &Context<'_>, result: Result<Outcome, String>) {
@@ -84,11 +84,11 @@ impl Standby {
     }
 }
 
-fn hosts<'a>(cx: &Context<'a>) -> impl Iterator<Item = (&'a String, &'a StandbyHost)> {
+fn hosts<'a>(cx: &Context<'a>) -> impl Iterator<Item = (&'a String, &'a MigrationHost)> {
     cx.seen
         .members
         .iter()
-        .filter_map(|it| Some((&it.name, it.standby.as_ref()?)))
+        .filter_map(|it| Some((&it.name, it.migration.as_ref()?)))
 }
 
 /// Returns a description if another program on an ATM's host has an address, or may take one.
@@ -101,12 +101,13 @@ fn find_on_atms(cx: &Context<'_>) -> Option<String> {
     })
 }
 
-/// Returns true for another ATM that may own addresses, and has said that it does not stand by.
+/// Returns true for another ATM that may own addresses, and has said that it is not in migration
+/// mode.
 fn is_serving(cx: &Context<'_>, member: &Member) -> bool {
     let (state, id) = (cx.state(), member.id);
     id != cx.settings.me
         && member.fitness.is_some()
-        && member.standby.is_none()
+        && member.migration.is_none()
         && (state.leader_epoch().is_some_and(|it| it.node == id)
             || state.leases().lease_of(id).is_some())
 }
