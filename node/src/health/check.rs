@@ -542,19 +542,21 @@ mod tests {
 
     #[tokio::test]
     async fn slow_checks_do_not_delay_fast_ones() {
-        let room = CheckSlots::new(1);
+        let slots = CheckSlots::new(1);
         let time = Duration::from_millis(1);
         let (mut dead, mut living) = (false, false);
-        room.within(time, &mut dead, tokio::time::sleep(2 * time))
+        slots
+            .within(time, &mut dead, tokio::time::sleep(2 * time))
             .await;
-        room.within(Duration::from_secs(60), &mut living, async {})
+        slots
+            .within(Duration::from_secs(60), &mut living, async {})
             .await;
         assert_eq!((dead, living), (true, false));
-        let blocked = room.within(time, &mut dead, std::future::pending::<()>());
+        let blocked = slots.within(time, &mut dead, std::future::pending::<()>());
         tokio::select! {
             biased;
             () = blocked => {}
-            () = room.within(time, &mut living, async {}) => {}
+            () = slots.within(time, &mut living, async {}) => {}
         }
     }
 

@@ -10,7 +10,7 @@ mod idle;
 mod ipvs;
 mod load;
 mod page;
-mod room;
+mod scale;
 mod scaling;
 pub(crate) mod sockets;
 
@@ -116,7 +116,7 @@ impl Part {
             Self::Packets => measure_packets(samples),
             Self::Scaling => scaling::measure(samples),
             Self::Million => conntrack::measure_million(samples),
-            Self::Room => room::measure(samples),
+            Self::Room => scale::measure(samples),
         }
     }
 

@@ -3,7 +3,7 @@
 mod hashing;
 mod health;
 mod node_leases;
-mod room;
+mod scale;
 mod state_properties;
 mod stored_bytes;
 mod writers;

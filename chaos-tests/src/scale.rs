@@ -45,7 +45,7 @@ const CHECK_PORTS: u16 = 6;
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The cluster, and a connection to the ATM that was active when the cluster started.
-pub struct Room {
+pub struct Scale {
     _checked: Vec<HttpServer>,
     client: AdminServiceClient<Channel>,
     runtime: Runtime,
@@ -54,7 +54,7 @@ pub struct Room {
     vips: u16,
 }
 
-impl Room {
+impl Scale {
     /// Starts three ATMs with a part that has the server pool but no VIPs yet.
     pub fn start() -> Result<Self, ClusterError> {
         let text = only_lines(&patient_configuration(3, HOSTS.len())?)? + PART;
@@ -95,7 +95,7 @@ impl Room {
             .block_on(endpoint.connect())
             .map_err(failed("connect"))?;
         let client = AdminServiceClient::new(channel);
-        let room = Self {
+        let scale = Self {
             _checked: checked,
             client,
             runtime,
@@ -103,11 +103,11 @@ impl Room {
             active,
             vips: 0,
         };
-        room.change(v1::ChangePartRequest {
+        scale.change(v1::ChangePartRequest {
             put_pools: vec![pool((0..NODES).map(|node| server(node, false)))],
             ..Default::default()
         })?;
-        Ok(room)
+        Ok(scale)
     }
 
     /// Returns the VIP with this number. `number` must be below 4,000.
@@ -259,7 +259,7 @@ fn virtual_host(number: u16) -> v1::PartVirtualHost {
     };
     v1::PartVirtualHost {
         name: format!("service{number}"),
-        addresses: vec![Room::vip(number).to_string()],
+        addresses: vec![Scale::vip(number).to_string()],
         owner: String::new(),
         services: vec![service],
     }

@@ -4,7 +4,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::OPEN_MAX;
-use chaos_tests::room::{NODES, Room};
+use chaos_tests::scale::{NODES, Scale};
 
 use crate::report::Samples;
 
@@ -20,53 +20,53 @@ const CHANGES: u16 = 40;
 type Add<'a> = &'a mut dyn FnMut(&str, f64);
 
 pub(super) fn measure(samples: &mut Samples) {
-    let mut room = Room::start().unwrap();
-    room.cluster.waive(checkers::Checker::SingleOwner);
-    let epoch = room.status().unwrap().epoch;
+    let mut scale = Scale::start().unwrap();
+    scale.cluster.waive(checkers::Checker::SingleOwner);
+    let epoch = scale.status().unwrap().epoch;
     for vips in SIZES {
         let name = format!("{vips} VIPs");
         let add: Add<'_> = &mut |figure, sample| samples.add(figure, &name, sample);
-        room.grow_to(vips).unwrap();
-        room.wait_for_nodes(NODES).unwrap();
+        scale.grow_to(vips).unwrap();
+        scale.wait_for_nodes(NODES).unwrap();
         // If the last VIP works, the servers have received all VIPs.
-        drop(room.cluster.lines_to(Room::vip(vips - 1), 10).unwrap());
+        drop(scale.cluster.lines_to(Scale::vip(vips - 1), 10).unwrap());
         sleep(TIME / 2);
-        measure_changes(&room, add);
-        measure_rate(&room, add);
-        let drained = time(|| room.drain(2, true).unwrap());
-        room.drain(2, false).unwrap();
+        measure_changes(&scale, add);
+        measure_rate(&scale, add);
+        let drained = time(|| scale.drain(2, true).unwrap());
+        scale.drain(2, false).unwrap();
         add("Time to drain a node, ms", drained);
         add(
             "Time of a status, ms",
-            time(|| drop(room.status().unwrap())),
+            time(|| drop(scale.status().unwrap())),
         );
-        let memory = room.cluster.memory(&room.active, "VmRSS").unwrap();
+        let memory = scale.cluster.memory(&scale.active, "VmRSS").unwrap();
         add("Memory of the active atmd, MB", memory as f64 / 1e6);
-        measure_failure(&room, add);
+        measure_failure(&scale, add);
     }
     assert_eq!(
-        room.status().unwrap().epoch,
+        scale.status().unwrap().epoch,
         epoch,
         "the changes caused a failover"
     );
 }
 
 /// Adds and deletes a VIP ten times a second, while another VIP has open connections.
-fn measure_changes(room: &Room, add: Add<'_>) {
-    let client = room.cluster.lines_to(Room::vip(0), 10).unwrap();
-    let hosts = [room.active.as_str(), "serv1"];
-    let read_cpu = || hosts.map(|host| room.cpu_time(host).unwrap().as_secs_f64() * 1e3);
+fn measure_changes(scale: &Scale, add: Add<'_>) {
+    let client = scale.cluster.lines_to(Scale::vip(0), 10).unwrap();
+    let hosts = [scale.active.as_str(), "serv1"];
+    let read_cpu = || hosts.map(|host| scale.cpu_time(host).unwrap().as_secs_f64() * 1e3);
     let read_frames = || {
-        let counts = room
+        let counts = scale
             .cluster
-            .counters(&room.active, ["offloaded", "transmit"]);
+            .counters(&scale.active, ["offloaded", "transmit"]);
         counts.unwrap().map(|it| it as f64)
     };
 
-    let (accepted, cpu, begun) = (room.accepted().unwrap(), read_cpu(), Instant::now());
+    let (accepted, cpu, begun) = (scale.accepted().unwrap(), read_cpu(), Instant::now());
     sleep(TIME);
     let idle = rates(cpu, read_cpu(), begun.elapsed());
-    let checks = (room.accepted().unwrap() - accepted) as f64 / begun.elapsed().as_secs_f64();
+    let checks = (scale.accepted().unwrap() - accepted) as f64 / begun.elapsed().as_secs_f64();
     add("Service checks a second of each ATM", checks / 3.0);
     add(
         "Without changes: CPU time of the active atmd, ms a second",
@@ -76,7 +76,7 @@ fn measure_changes(room: &Room, add: Add<'_>) {
     let (frames, cpu, begun) = (read_frames(), read_cpu(), Instant::now());
     let mut times = Vec::new();
     for step in 0..CHANGES {
-        times.push(time(|| _ = room.add_or_delete(step).unwrap()));
+        times.push(time(|| _ = scale.add_or_delete(step).unwrap()));
         sleep((PACE * u32::from(step + 1)).saturating_sub(begun.elapsed()));
     }
     let (busy, elapsed) = (rates(cpu, read_cpu(), begun.elapsed()), begun.elapsed());
@@ -101,10 +101,10 @@ fn measure_changes(room: &Room, add: Add<'_>) {
     assert!(client.finish(OPEN_MAX).is_unbroken());
 }
 
-fn measure_rate(room: &Room, add: Add<'_>) {
+fn measure_rate(scale: &Scale, add: Add<'_>) {
     let (begun, mut steps) = (Instant::now(), 0);
     while begun.elapsed() < TIME / 2 || steps % 2 == 1 {
-        room.add_or_delete(steps).unwrap();
+        scale.add_or_delete(steps).unwrap();
         steps += 1;
     }
     add(
@@ -113,10 +113,10 @@ fn measure_rate(room: &Room, add: Add<'_>) {
     );
 }
 
-fn measure_failure(room: &Room, add: Add<'_>) {
-    let before = room.wait_for_nodes(NODES).unwrap().revision;
-    room.set_last_node(false).unwrap();
-    let taken = time(|| drop(room.wait_for_nodes(NODES - 1).unwrap()));
+fn measure_failure(scale: &Scale, add: Add<'_>) {
+    let before = scale.wait_for_nodes(NODES).unwrap().revision;
+    scale.set_last_node(false).unwrap();
+    let taken = time(|| drop(scale.wait_for_nodes(NODES - 1).unwrap()));
     add(
         "A node fails: time until no service uses it, with the default checks, ms",
         taken,
@@ -124,10 +124,10 @@ fn measure_failure(room: &Room, add: Add<'_>) {
     sleep(TIME / 2);
     add(
         "A node fails: verdicts",
-        (room.status().unwrap().revision - before) as f64,
+        (scale.status().unwrap().revision - before) as f64,
     );
-    room.set_last_node(true).unwrap();
-    room.wait_for_nodes(NODES).unwrap();
+    scale.set_last_node(true).unwrap();
+    scale.wait_for_nodes(NODES).unwrap();
 }
 
 /// Returns the duration of `work` in milliseconds.

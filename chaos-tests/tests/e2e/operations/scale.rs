@@ -6,7 +6,7 @@ use std::time::Duration;
 use chaos_tests::cluster::{OPEN_MAX, SETTLE_MAX};
 use chaos_tests::lab::heavy_load_lock;
 use chaos_tests::nemesis::Fault;
-use chaos_tests::room::{NODES, OWN_CHECK_EVERY, Room};
+use chaos_tests::scale::{NODES, OWN_CHECK_EVERY, Scale};
 
 use crate::common::{ensure, require_lab, retry};
 
@@ -19,17 +19,17 @@ const BURST_PAUSE_MAX: Duration = Duration::from_secs(1);
 fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
     require_lab!();
     let _lock = heavy_load_lock();
-    let mut room = Room::start().unwrap();
-    room.grow_to(VIPS).unwrap();
-    room.wait_for_nodes(NODES).unwrap();
-    let cluster = &room.cluster;
+    let mut scale = Scale::start().unwrap();
+    scale.grow_to(VIPS).unwrap();
+    scale.wait_for_nodes(NODES).unwrap();
+    let cluster = &scale.cluster;
     // These connections must survive, because their nodes are just addresses on a host that stays
     // up.
-    let clients = [0, VIPS - 1].map(|vip| cluster.lines_to(Room::vip(vip), 10).unwrap());
-    cluster.wait_for_records(&room.active, 20).unwrap();
+    let clients = [0, VIPS - 1].map(|vip| cluster.lines_to(Scale::vip(vip), 10).unwrap());
+    cluster.wait_for_records(&scale.active, 20).unwrap();
 
     let names = ["offloaded", "transmit", "gratuitous-arp"];
-    let read = || cluster.counters(&room.active, names).unwrap();
+    let read = || cluster.counters(&scale.active, names).unwrap();
     // The announcements of the first 2,000 VIPs take seconds, and must not be counted.
     let before = retry("the end of the announcements", || {
         let [.., earlier] = read();
@@ -38,11 +38,11 @@ fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
         ensure(now[2] == earlier, format!("{now:?}")).map(|()| now)
     });
     for step in 0..20 {
-        room.add_or_delete(step).unwrap();
+        scale.add_or_delete(step).unwrap();
     }
-    room.drain(2, true).unwrap();
-    room.wait_for_nodes(NODES - 1).unwrap();
-    room.drain(2, false).unwrap();
+    scale.drain(2, true).unwrap();
+    scale.wait_for_nodes(NODES - 1).unwrap();
+    scale.drain(2, false).unwrap();
     let after = read();
     let [offloaded, sent, announced] = [0, 1, 2].map(|at| after[at] - before[at]);
     let has_fast_path = before[0] > 0;
@@ -54,22 +54,22 @@ fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
     // 4,000.
     assert!(announced < 16_000, "{announced} announcements");
 
-    let added = room.add_or_delete(0).unwrap();
+    let added = scale.add_or_delete(0).unwrap();
     drop(cluster.lines_to(added, 10).unwrap());
 
-    let before = room.wait_for_nodes(NODES).unwrap();
+    let before = scale.wait_for_nodes(NODES).unwrap();
     let checks = usize::from(1 + VIPS / OWN_CHECK_EVERY);
     let mut nodes = before
         .servers
         .iter()
         .filter(|it| it.name.starts_with("k8s/"));
     assert!(nodes.all(|node| node.services.len() == checks));
-    room.set_last_node(false).unwrap();
-    let after = room.wait_for_nodes(NODES - 1).unwrap();
+    scale.set_last_node(false).unwrap();
+    let after = scale.wait_for_nodes(NODES - 1).unwrap();
     // Expect one verdict for the ping and one per health check. A busy machine may cause a few
     // more.
     assert!(after.revision - before.revision < 100, "{after:?}");
-    room.set_last_node(true).unwrap();
+    scale.set_last_node(true).unwrap();
 
     let injected = cluster.fail_over(Fault::KILL).unwrap();
     cluster.heal(&injected).unwrap();
