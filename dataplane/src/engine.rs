@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use dataplane_bpf::{FloatingTraffic, Kernel};
 use dataplane_core::{
-    AwaitingFirewall, Conflict, Counters, DatagramKey, Event, Forwarder, ForwardingTable, Frame,
-    Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms, Outlier, Rank,
-    Replacement, Rival, ServerSockets,
+    AwaitingFirewall, Conflict, Counters, DatagramKey, Event, ForeignCluster, Forwarder,
+    ForwardingTable, Frame, Hop, IfaceId, Interface, LinkReplies, Load, Loss, MacAddr, OtherAtms,
+    Outlier, Rank, Replacement, ServerSockets,
 };
 pub(crate) use hashing::Reports;
 use model::Instant;
@@ -109,7 +109,7 @@ pub struct EngineSnapshot {
     /// Other hosts that claim a VIP, oldest first. The list is bounded.
     pub conflicts: Vec<Conflict>,
     /// The VIPs that another cluster also claims.
-    pub rivals: Vec<Rival>,
+    pub foreign_clusters: Vec<ForeignCluster>,
     /// The servers with which clients fail to complete handshakes.
     pub outliers: Vec<Outlier>,
     /// The latest handshakes and probes of each service that has had any.
@@ -688,7 +688,7 @@ impl Engine {
                 hashing: self.forwarder.hashing(self.clock.now()),
                 loads: self.forwarder.loads(),
                 conflicts: self.forwarder.conflicts().to_vec(),
-                rivals: self.forwarder.rivals(),
+                foreign_clusters: self.forwarder.foreign_clusters(),
                 outliers: self.forwarder.outliers(self.clock.now()),
                 activity: self.forwarder.activity(),
             });

@@ -38,7 +38,7 @@ mod wire_tests;
 
 pub use activity::{Activity, PROBE_PORT, ProbeArrival};
 pub use announce::conflicts::Conflict;
-pub use announce::rivals::Rival;
+pub use announce::foreign_clusters::ForeignCluster;
 pub use announce::tie_breaker::LinkReplies;
 pub use conntrack::{Listing, Load, Progress};
 pub use counters::services::{ConnectionCounts, ServiceCount};

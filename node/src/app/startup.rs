@@ -53,7 +53,7 @@ use crate::host::workers::block_in_place;
 use crate::host::{Host, Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::reconcile::notify::{StopPhase, notify};
-use crate::reconcile::{bgp, claim, floating, migration, rivals};
+use crate::reconcile::{bgp, claim, floating, foreign_clusters, migration};
 use crate::timing::{Timing, unix_ms};
 
 /// Before bootstrapping a cluster, wait this long for another host to answer for a VIP.
@@ -111,7 +111,7 @@ pub(super) async fn run_atm(
     data.set_member(member.clone())?;
     data.note_start()?;
     atm.local.monitor.observe(Kind::DataDamaged, []);
-    let rank = rivals::rank(&member.group(), placement == Placement::Unconfirmed);
+    let rank = foreign_clusters::rank(&member.group(), placement == Placement::Unconfirmed);
     // Ignore errors, because another task reports a stopped engine.
     let _gone = atm.shared.dataplane.engine().set_rank(rank).await;
     let (node, pause) = atm.start_raft(&member, &founders).await?;

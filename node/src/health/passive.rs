@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::evidence::Evidence;
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
-use crate::reconcile::{conflicts, rivals};
+use crate::reconcile::{conflicts, foreign_clusters};
 use crate::timing::{TICK, next_poll};
 
 /// The interval at which the notices are updated.
@@ -33,7 +33,7 @@ pub(crate) async fn run(node: Arc<Node>, evidence: Evidence) {
             }
         }
         conflicts::publish(&node, &conflicts, &snapshot.conflicts);
-        rivals::publish(&node, &snapshot.rivals);
+        foreign_clusters::publish(&node, &snapshot.foreign_clusters);
         let findings = node.read(|state| describe(state, &snapshot.outliers));
         node.local.monitor.observe(Kind::HandshakesFail, findings);
         evidence.set_activity(snapshot.activity, node.clock.now());

@@ -5,6 +5,6 @@ pub(crate) mod bgp;
 pub(crate) mod claim;
 pub(crate) mod conflicts;
 pub(crate) mod floating;
+pub(crate) mod foreign_clusters;
 pub(crate) mod migration;
 pub(crate) mod notify;
-pub(crate) mod rivals;

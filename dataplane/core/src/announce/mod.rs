@@ -5,7 +5,7 @@
 //! floating address, the replies are left to the kernel.
 
 pub(crate) mod conflicts;
-pub(crate) mod rivals;
+pub(crate) mod foreign_clusters;
 mod speaker;
 pub(crate) mod tie_breaker;
 
@@ -28,7 +28,7 @@ use crate::table::services::ServiceTable;
 use crate::{
     Claimant, Conflict, Counters, DropReason, Event, IfaceId, Lease, MacAddr, Sink, Verdict,
 };
-use rivals::{Rival, Rivals, Sender};
+use foreign_clusters::{ForeignCluster, ForeignClusters, Sender};
 use speaker::Speaker;
 use tie_breaker::TieBreaker;
 
@@ -37,7 +37,7 @@ use tie_breaker::TieBreaker;
 pub(crate) struct Announcer {
     speaker: Speaker,
     conflicts: ConflictTable,
-    rivals: Rivals,
+    foreign_clusters: ForeignClusters,
     pub(crate) tie_breaker: TieBreaker,
 }
 
@@ -76,21 +76,24 @@ impl Announcer {
     /// Starts the burst of announcements that follows a failover.
     pub(crate) fn begin(&mut self, now: Instant) {
         self.speaker.begin(now);
-        self.rivals.begin(now);
+        self.foreign_clusters.begin(now);
     }
 
     pub(crate) const fn set_rank(&mut self, rank: Rank) {
-        self.rivals.set_rank(rank);
+        self.foreign_clusters.set_rank(rank);
         self.tie_breaker.set_rank(rank);
     }
 
     pub(crate) fn set_withheld(&mut self, all: bool, addresses: BTreeSet<IpAddr>, now: Instant) {
-        (self.rivals.is_withheld, self.rivals.withheld) = (all, addresses);
+        (
+            self.foreign_clusters.is_withheld,
+            self.foreign_clusters.withheld,
+        ) = (all, addresses);
         self.speaker.vips_changed(now);
     }
 
-    pub(crate) fn rivals(&self) -> Vec<Rival> {
-        self.rivals.all()
+    pub(crate) fn foreign_clusters(&self) -> Vec<ForeignCluster> {
+        self.foreign_clusters.all()
     }
 
     /// Restarts the burst of announcements, unless this ATM has never been active.
@@ -145,17 +148,21 @@ impl Announcer {
     /// Returns the time of the next conflict expiry or announcement. Announcements that fall after
     /// the end of `lease` are ignored.
     pub(crate) fn poll_timeout(&self, lease: Option<Lease>) -> Option<Instant> {
-        let due = self.speaker.due().into_iter().chain(self.rivals.due());
+        let due = self
+            .speaker
+            .due()
+            .into_iter()
+            .chain(self.foreign_clusters.due());
         due.filter(|&due| lease.is_some_and(|lease| due < lease.until))
             .chain(self.conflicts.poll_timeout())
-            .chain(self.rivals.poll_timeout())
+            .chain(self.foreign_clusters.poll_timeout())
             .min()
     }
 
     /// Removes expired conflicts, and reclaims VIPs that were yielded to a cluster that is gone.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.conflicts.expire(now);
-        if self.rivals.expire(now) {
+        if self.foreign_clusters.expire(now) {
             self.speaker.vips_changed(now);
         }
     }
@@ -171,14 +178,21 @@ impl Announcer {
     ) {
         match gate.permit(now, out) {
             Ok(mut permit) => {
-                self.speaker
-                    .announce(ifaces, table, &self.rivals, now, &mut permit, counters);
-                self.rivals.send_beacons(ifaces, table, now, &mut permit);
+                self.speaker.announce(
+                    ifaces,
+                    table,
+                    &self.foreign_clusters,
+                    now,
+                    &mut permit,
+                    counters,
+                );
+                self.foreign_clusters
+                    .send_beacons(ifaces, table, now, &mut permit);
             }
             Err(_) => {
                 if let Some(lease) = gate.lease() {
                     self.speaker.postpone(lease.until);
-                    self.rivals.postpone(lease.until);
+                    self.foreign_clusters.postpone(lease.until);
                 }
             }
         }
@@ -268,7 +282,7 @@ impl Announcer {
         if is_stale(waited) {
             return Err(DropReason::Stale);
         }
-        if !cx.table.may_claim(target.into()) || self.rivals.is_yielded(target.into()) {
+        if !cx.table.may_claim(target.into()) || self.foreign_clusters.is_yielded(target.into()) {
             return Err(DropReason::NotActive);
         }
         cx.ifaces.get(iface).budget.spend(now);
@@ -293,7 +307,7 @@ impl Announcer {
         };
         for vip in beacon.vips() {
             if cx.table.is_vip_on(iface, vip)
-                && self.rivals.record_beacon(vip, sender, now)
+                && self.foreign_clusters.record_beacon(vip, sender, now)
                 && let Ok(mut permit) = cx.gate.permit(now, out)
             {
                 for form in speaker::FORMS {
@@ -390,7 +404,7 @@ impl Announcer {
             return Err(DropReason::Stale);
         }
         let vip = neighbour.target.into();
-        if !cx.table.may_claim(vip) || self.rivals.is_yielded(vip) {
+        if !cx.table.may_claim(vip) || self.foreign_clusters.is_yielded(vip) {
             return Err(DropReason::NotActive);
         }
         let requester = if neighbour.source.is_unspecified() {
@@ -429,7 +443,7 @@ impl Announcer {
         now: Instant,
     ) -> Result<Verdict, DropReason> {
         self.watch_claim(cx, vip, by, now);
-        self.rivals.record_claim(vip, by.mac, now);
+        self.foreign_clusters.record_claim(vip, by.mac, now);
         let claimant = cx.ifaces.get(by.iface).atms.owner(by.mac);
         self.tie_breaker
             .record_claim((vip, cx.table.vips.len()), (by.mac, claimant), now);
@@ -437,7 +451,7 @@ impl Announcer {
         if !cx.holds(vip, now) {
             return Ok(Verdict::Host);
         }
-        if !self.rivals.is_yielded(vip) {
+        if !self.foreign_clusters.is_yielded(vip) {
             self.speaker.defend(vip, link.destination.is_group(), now);
         }
         Err(DropReason::ForeignClaim)

@@ -12,7 +12,7 @@ use dataplane_wire::nd;
 use model::Instant;
 use model::planted::{self, Bug};
 
-use super::rivals::Rivals;
+use super::foreign_clusters::ForeignClusters;
 use crate::counters::{Counters, Event};
 use crate::gate::TxPermit;
 use crate::neighbour::budget::PATIENCE;
@@ -164,7 +164,7 @@ impl Speaker {
         &mut self,
         ifaces: &Ifaces,
         table: &ServiceTable,
-        rivals: &Rivals,
+        foreign_clusters: &ForeignClusters,
         now: Instant,
         permit: &mut TxPermit<'_, S>,
         counters: &mut Counters,
@@ -174,7 +174,7 @@ impl Speaker {
             later.filter(|_| table.vips.len() <= PACED_MAX)
         };
         let mut send = |vip, step: usize| {
-            if !rivals.is_yielded(vip) {
+            if !foreign_clusters.is_yielded(vip) {
                 let claim = (vip, FORMS[step % FORMS.len()]);
                 announce_vip(ifaces, table, claim, now, permit, counters);
             }

@@ -20,8 +20,8 @@ use crate::gate::{LeaseChange, Resolving};
 use crate::offload::invalidation::invalidate_changed;
 use crate::pipeline::Pipeline;
 use crate::{
-    Conflict, DropReason, FlowLabels, ForwardingTable, Hop, IfaceId, Lease, LinkReplies, Loss,
-    MacAddr, OtherAtms, Rank, Rival, ServerSockets, Silence, Sink,
+    Conflict, DropReason, FlowLabels, ForeignCluster, ForwardingTable, Hop, IfaceId, Lease,
+    LinkReplies, Loss, MacAddr, OtherAtms, Rank, ServerSockets, Silence, Sink,
 };
 
 impl Forwarder {
@@ -451,8 +451,8 @@ impl Forwarder {
     }
 
     /// Returns the VIPs that are also configured in another cluster.
-    pub fn rivals(&self) -> Vec<Rival> {
-        self.announcer.rivals()
+    pub fn foreign_clusters(&self) -> Vec<ForeignCluster> {
+        self.announcer.foreign_clusters()
     }
 
     /// Broadcasts the beacon of `request`, and asks the tie-breaker at `hop` for its MAC address

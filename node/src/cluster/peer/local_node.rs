@@ -511,9 +511,9 @@ impl LocalNode {
             hears_tie_breaker,
             ..Default::default()
         };
-        let is_rival = !request.group.is_empty()
+        let is_foreign = !request.group.is_empty()
             && part.is_some_and(|part| request.group != part.member.group());
-        self.write_conditions(&request, is_authorized && !is_rival, &mut reply);
+        self.write_conditions(&request, is_authorized && !is_foreign, &mut reply);
         if is_authorized {
             reply.recent_clients.clone_from(&self.recent_clients.lock());
             reply.endpoints.clone_from(&self.endpoints.lock());
@@ -533,12 +533,12 @@ impl LocalNode {
         reply.group = part.member.group();
         let unapplied = *self.unapplied_file.lock();
         reply.unapplied_file = unapplied.map(Bytes::from_owner).unwrap_or_default();
-        if !is_rival {
+        if !is_foreign {
             reply.conflicts = self.conflicts.lock().clone();
         }
         // A yielding cluster does not report its leader. ATMs exit when they find another
         // cluster with a leader, so reporting it would stop the cluster that keeps the VIPs.
-        if !is_rival || self.yielded.lock().is_empty() {
+        if !is_foreign || self.yielded.lock().is_empty() {
             reply.leader = part.live_leader();
         }
         reply.member_status = part.member_status(&request).into();

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use model::ha::ownership::AddressRole;
 
+use super::foreign_clusters::{answers, has_claimed};
 use super::relay::{ACTIVE_ADDRESS, THIRD, THIRD_ADDRESS, claim, learn_mac, others};
-use super::rivals::{answers, has_claimed};
 use super::*;
 use crate::{OtherAtms, Owners, Roles};
 

@@ -171,8 +171,8 @@ function judgeService({ servers_accepting, only_server, fallback }, problem, atm
 }
 
 function judgeVip({ name, services, floating, place, atms }, problem) {
-  const rival = state.status.conflicts.find((conflict) => conflict.vip === name);
-  if (rival) return condition("conflict", "bad", `${rival.atm || rival.mac} claims it too.`);
+  const claim = state.status.conflicts.find((conflict) => conflict.vip === name);
+  if (claim) return condition("conflict", "bad", `${claim.atm || claim.mac} claims it too.`);
   const worst = problemsFirst(services).find(isProblem);
   // A VIP without a server loses its route, and the lack of servers is then the cause.
   if (atms.length === 0 && !(place?.shared && worst?.tone === "bad")) {

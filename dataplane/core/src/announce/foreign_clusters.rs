@@ -28,7 +28,7 @@ const DEFEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The active ATM of another cluster that has one of our VIPs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rival {
+pub struct ForeignCluster {
     pub vip: IpAddr,
     /// The ATM's own address on the VIP's network, as stated in its beacon.
     pub address: IpAddr,
@@ -59,9 +59,9 @@ impl Entry {
     }
 }
 
-/// This cluster's beacons, and the lowest-ranked rival cluster for each VIP.
+/// This cluster's beacons, and the lowest-ranked foreign cluster for each VIP.
 #[derive(Debug, Default)]
-pub(crate) struct Rivals {
+pub(crate) struct ForeignClusters {
     /// The cluster's rank, or `None` until this ATM joins a cluster. Without a rank, the ATM
     /// neither sends nor reads beacons.
     rank: Option<Rank>,
@@ -78,7 +78,7 @@ pub(crate) struct Rivals {
     next_expiry: Option<Instant>,
 }
 
-impl Rivals {
+impl ForeignClusters {
     pub(crate) const fn set_rank(&mut self, rank: Rank) {
         self.rank = Some(rank);
     }
@@ -175,14 +175,14 @@ impl Rivals {
             || entry.is_some_and(|entry| entry.claimed.is_some())
     }
 
-    pub(crate) fn all(&self) -> Vec<Rival> {
-        let rival = |(vip, entry): (&IpAddr, &Entry)| Rival {
+    pub(crate) fn all(&self) -> Vec<ForeignCluster> {
+        let foreign = |(vip, entry): (&IpAddr, &Entry)| ForeignCluster {
             vip: *vip,
             address: entry.sender.address,
             mac: entry.sender.mac,
             is_yielded: entry.claimed.is_some(),
         };
-        self.by_vip.iter().map(rival).collect()
+        self.by_vip.iter().map(foreign).collect()
     }
 
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {

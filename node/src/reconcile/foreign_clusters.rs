@@ -1,16 +1,16 @@
 //! Ranks clusters, and warns if another cluster claims one of our VIPs (ADR-0019).
 //!
-//! The engine detects such clusters, and yields VIPs to them (`dataplane_core::Rival`).
+//! The engine detects such clusters, and yields VIPs to them (`dataplane_core::ForeignCluster`).
 
 use std::collections::BTreeMap;
 
-use dataplane_core::{Rank, Rival};
+use dataplane_core::{ForeignCluster, Rank};
 use sha2::{Digest, Sha256};
 
 use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 
-/// The maximum number of rival clusters reported. Only forged beacons would exceed it.
+/// The maximum number of foreign clusters reported. Only forged beacons would exceed it.
 const NOTICES_MAX: usize = 4;
 
 /// The maximum number of VIPs listed in one notice.
@@ -29,20 +29,24 @@ pub(crate) fn rank(group: &[u8], may_be_clone: bool) -> Rank {
 }
 
 /// Publishes the VIPs that this cluster yields, and the notices about the other clusters.
-pub(crate) fn publish(node: &Node, rivals: &[Rival]) {
-    let yielded = rivals.iter().filter(|it| it.is_yielded);
+pub(crate) fn publish(node: &Node, foreign_clusters: &[ForeignCluster]) {
+    let yielded = foreign_clusters.iter().filter(|it| it.is_yielded);
     *node.local.yielded.lock() = yielded.map(|it| it.vip).collect();
     node.local
         .monitor
-        .observe(Kind::ForeignCluster, notices(rivals));
+        .observe(Kind::ForeignCluster, notices(foreign_clusters));
 }
 
-fn notices(rivals: &[Rival]) -> Vec<Finding> {
+fn notices(foreign_clusters: &[ForeignCluster]) -> Vec<Finding> {
     let mut groups = BTreeMap::<_, Vec<String>>::new();
-    for rival in rivals {
+    for foreign in foreign_clusters {
         // Yielded VIPs sort first, so that the limit never hides them.
-        let key = (!rival.is_yielded, rival.address, rival.mac.to_string());
-        groups.entry(key).or_default().push(rival.vip.to_string());
+        let key = (
+            !foreign.is_yielded,
+            foreign.address,
+            foreign.mac.to_string(),
+        );
+        groups.entry(key).or_default().push(foreign.vip.to_string());
     }
     let groups = groups.into_iter().take(NOTICES_MAX);
     let notices = groups.map(|((is_kept, address, mac), mut vips)| {
@@ -99,14 +103,14 @@ mod tests {
 
     #[test]
     fn forged_beacons_neither_flood_the_notices_nor_hide_a_yield() {
-        let rival = |vip, host, is_yielded| Rival {
+        let foreign = |vip, host, is_yielded| ForeignCluster {
             vip: IpAddr::from([10, 0, 0, vip]),
             address: IpAddr::from([10, 0, 1, host]),
             mac: MacAddr([2, 0, 0, 0, 0, host]),
             is_yielded,
         };
-        let forged = (0..100).map(|host| rival(host, host, false));
-        let real = (100..110).map(|vip| rival(vip, 200, true));
+        let forged = (0..100).map(|host| foreign(host, host, false));
+        let real = (100..110).map(|vip| foreign(vip, 200, true));
         let notices = notices(&forged.chain(real).collect::<Vec<_>>());
         assert_eq!(notices.len(), NOTICES_MAX);
         let yielded = &notices[0].detail;

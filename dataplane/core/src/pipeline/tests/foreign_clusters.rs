@@ -89,9 +89,9 @@ fn the_younger_group_yields_the_shared_vips_while_it_hears_the_older() {
         connect(&mut [&mut old, &mut young], 1);
     }
     for (rig, is_yielded) in [(&old, false), (&young, true)] {
-        let rivals = rig.forwarder.rivals().into_iter();
-        let rivals: Vec<_> = rivals.map(|it| (it.vip, it.is_yielded)).collect();
-        assert_eq!(rivals, shared.map(|vip| (vip, is_yielded)));
+        let foreign_clusters = rig.forwarder.foreign_clusters().into_iter();
+        let foreign_clusters: Vec<_> = foreign_clusters.map(|it| (it.vip, it.is_yielded)).collect();
+        assert_eq!(foreign_clusters, shared.map(|vip| (vip, is_yielded)));
     }
 
     young.forwarder.links_changed(young.now);
@@ -103,7 +103,7 @@ fn the_younger_group_yields_the_shared_vips_while_it_hears_the_older() {
         "clients still have the other MAC address"
     );
     assert!(answers(&mut young, VIP.into()));
-    assert_eq!(young.forwarder.rivals(), []);
+    assert_eq!(young.forwarder.foreign_clusters(), []);
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn an_atm_without_ipv4_names_itself_in_beacons_and_sends_no_arp_request() {
     let mut young = group(2, ATM, &[VIP6.into()]);
     connect(&mut [&mut old, &mut young], 4);
     assert!(!answers(&mut young, VIP6.into()));
-    assert_eq!(young.forwarder.rivals()[0].address, own);
+    assert_eq!(young.forwarder.foreign_clusters()[0].address, own);
 }
 
 #[test]
