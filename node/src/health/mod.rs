@@ -9,9 +9,9 @@ mod bypassed_rules;
 mod check;
 mod connections;
 mod disk;
-mod dissent;
 mod error;
 pub(crate) mod evidence;
+mod local_failures;
 pub(crate) mod passive;
 mod ping;
 mod prober;
@@ -232,7 +232,7 @@ pub(crate) async fn run(
         evidence: evidence.clone(),
     };
     let mut tick = poll_interval(&*node.clock, REPORT_INTERVAL);
-    let mut compare = poll_interval(&*node.clock, dissent::COMPARE_INTERVAL);
+    let mut compare = poll_interval(&*node.clock, local_failures::COMPARE_INTERVAL);
     loop {
         let (generation, events) = {
             let state_watch = state_watches.borrow_and_update();
@@ -261,7 +261,7 @@ pub(crate) async fn run(
                 task.scripts_are_due = true;
             }
             _ = compare.tick(), if task.differs => {
-                task.differs = dissent::compare(&node, &task.prober, &task.fresh_for);
+                task.differs = local_failures::compare(&node, &task.prober, &task.fresh_for);
             }
             result = task.prober.next() => {
                 task.view.note_check(&result);
@@ -395,7 +395,7 @@ impl HealthTask {
         let finding = Finding::default().with_grace(grace.saturating_sub(REPORT_INTERVAL));
         let monitor = &self.node.local.monitor;
         monitor.observe(Kind::NoServers, is_isolated.then_some(finding));
-        self.differs = dissent::compare(&self.node, &self.prober, &self.fresh_for);
+        self.differs = local_failures::compare(&self.node, &self.prober, &self.fresh_for);
         let mut reasons = BTreeMap::<&Reason, Vec<&CheckTarget>>::new();
         for (target, reason) in self.prober.unable() {
             reasons.entry(reason).or_default().push(target);
@@ -406,7 +406,7 @@ impl HealthTask {
         monitor.set(Kind::NoProbePath, probe_path_error);
         let (unable, refused) = self.node.read(|state| {
             let finding = |(reason, targets): (&Reason, Vec<&CheckTarget>)| {
-                let what = dissent::describe(state, targets.first()?);
+                let what = local_failures::describe(state, targets.first()?);
                 Some(match targets.len() - 1 {
                     0 => Finding::new(what, reason),
                     more => Finding::new(format!("{what} and {more} more"), reason),

@@ -124,7 +124,7 @@ impl Prober {
                 task.abort();
             }
             // Keep the previous result if the check still tests the same thing. Without this ATM's
-            // vote, a dissenting ATM could decide the verdict.
+            // vote, an ATM with a local check failure could decide the verdict.
             if !specs.get(target).is_some_and(|new| new.asks_the_same(spec)) {
                 found.remove(target);
                 unable.remove(target);
