@@ -155,7 +155,7 @@ impl Kernel {
 
     /// Returns whether a frame would bypass the engine if it arrived on interface index 1
     /// (BPF_PROG_TEST_RUN).
-    pub fn rehearse_bypass(&self, frame: &[u8]) -> io::Result<bool> {
+    pub fn test_run_bypass(&self, frame: &[u8]) -> io::Result<bool> {
         let mut programs = self.programs.lock();
         let program = programs.get("atm_rehearse_bypass", SchedClassifier::load)?;
         let mut options = TestRunOptions::new();

@@ -344,7 +344,7 @@ impl Kernel {
     /// Dry-runs the fast path on a frame as if it had arrived on interface index 1
     /// (BPF_PROG_TEST_RUN). Returns the frames that the tc and XDP programs would send, in that
     /// order.
-    pub fn rehearse(&self, frame: &[u8]) -> io::Result<[Option<Vec<u8>>; 2]> {
+    pub fn test_run(&self, frame: &[u8]) -> io::Result<[Option<Vec<u8>>; 2]> {
         const TC_ACT_REDIRECT: u32 = 7;
         const XDP_TX: u32 = 3;
         let mut programs = self.programs.lock();

@@ -3,8 +3,8 @@
 //! Invariant: an address is fenced before it is added, and stays fenced until it has been removed.
 
 mod fence;
-mod rehearsal;
 mod spec;
+mod takeover_check;
 #[cfg(test)]
 mod tests;
 
@@ -27,8 +27,8 @@ use crate::clock::boottime;
 use crate::network::floating::{FoundRoute, FoundRule, Placed, add_route, add_rule};
 use crate::network::{Address, Link, Network};
 use fence::{Fence, Sources};
-use rehearsal::Rehearsal;
 pub use spec::{FloatingAddress, FloatingReport, FloatingSpec};
+use takeover_check::TakeoverCheck;
 
 /// The lifetime of an address in seconds. A shorter one would need more renewals, and each renewal
 /// notifies every program that monitors the host's addresses.
@@ -61,7 +61,7 @@ pub struct FloatingKeeper {
     rules: Vec<Rule>,
     /// Set while the kernel is known to have none of our routes and rules.
     has_no_routing: bool,
-    rehearsal: Rehearsal,
+    takeover_check: TakeoverCheck,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -87,7 +87,7 @@ impl FloatingKeeper {
             routes: Vec::new(),
             rules: Vec::new(),
             has_no_routing: false,
-            rehearsal: Rehearsal::default(),
+            takeover_check: TakeoverCheck::default(),
         }
     }
 
@@ -154,7 +154,9 @@ impl FloatingKeeper {
             failures.append(&mut refused);
         }
         let obstacles = match has_links && failures.is_empty() {
-            true => self.rehearsal.run(&network, standby, &spec.standby_routes),
+            true => self
+                .takeover_check
+                .run(&network, standby, &spec.standby_routes),
             false => Vec::new(),
         };
         if self.added.keys().all(|added| held.contains(added)) {

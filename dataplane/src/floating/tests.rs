@@ -283,7 +283,7 @@ fn the_address_of_another_atm_is_fenced_under_a_valid_lease() {
 }
 
 #[test]
-fn a_rehearsal_finds_what_a_takeover_would_fail_at_and_leaves_nothing_behind() {
+fn a_takeover_check_finds_what_a_takeover_would_fail_at_and_leaves_nothing_behind() {
     on_a_host(|| {
         let active = held(
             "Address 192.0.2.9/24\n Route default via 192.0.2.1 src 192.0.2.9\n\
@@ -294,7 +294,7 @@ fn a_rehearsal_finds_what_a_takeover_would_fail_at_and_leaves_nothing_behind() {
         for address in &mut standby.addresses {
             address.is_held = false;
         }
-        let rehearse = |change: &str| {
+        let check_takeover = |change: &str| {
             shell(change);
             let show = || shell("ip -o address; ip -4 route show table all");
             let (before, (mut keeper, _)) = (show(), start());
@@ -308,10 +308,11 @@ fn a_rehearsal_finds_what_a_takeover_would_fail_at_and_leaves_nothing_behind() {
             );
             (keeper, obstacles)
         };
-        let (_, obstacles) = rehearse("ip route add 10.7.0.1 dev e0");
+        let (_, obstacles) = check_takeover("ip route add 10.7.0.1 dev e0");
         assert_eq!(obstacles, [""; 0]);
-        let (mut keeper, obstacles) =
-            rehearse("ip route del 10.7.0.1; echo 1 > /proc/sys/net/ipv6/conf/e0/disable_ipv6");
+        let (mut keeper, obstacles) = check_takeover(
+            "ip route del 10.7.0.1; echo 1 > /proc/sys/net/ipv6/conf/e0/disable_ipv6",
+        );
         assert_eq!(obstacles.len(), 3, "{obstacles:?}");
         assert_eq!(obstacles, keeper.put(&active).unwrap().failures);
     });

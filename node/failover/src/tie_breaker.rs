@@ -8,8 +8,8 @@
 //! no other ATM reported serving. Neither a reply nor an acknowledgement extends an expired lease.
 
 mod hearing;
-mod rehearsal;
 mod requests;
+mod takeover_check;
 #[cfg(test)]
 mod tests;
 
@@ -22,8 +22,8 @@ use model::ha::beacon::{Beacon, PROBES, Request, Role};
 use model::ids::{Epoch, NodeId};
 use model::planted::Bug;
 use model::{Instant, planted};
-use rehearsal::Rehearsal;
 use requests::Requests;
+use takeover_check::TakeoverCheck;
 
 use crate::lease::{LeaseRules, lease_wait};
 
@@ -139,7 +139,7 @@ pub struct TieBreakerRules {
     seen: Observation,
     requests: Requests,
     takeover: Takeover,
-    rehearsal: Rehearsal,
+    takeover_check: TakeoverCheck,
     /// The earliest time from which the lease wait may be measured.
     listening_since: Instant,
     /// The last time at which a request of the lease wait was found unanswered.
@@ -193,7 +193,7 @@ impl TieBreakerRules {
             seen: Observation::default(),
             requests: Requests::default(),
             takeover: Takeover::None,
-            rehearsal: Rehearsal::new(now),
+            takeover_check: TakeoverCheck::new(now),
             listening_since: now + START_GRACE + lease,
             missed_at: Instant::BOOT,
             replies: (Instant::BOOT, 0),
@@ -219,8 +219,8 @@ impl TieBreakerRules {
     }
 
     /// Returns true if the tie-breaker does not keep up with the requests of a takeover.
-    pub const fn has_failed_rehearsal(&self) -> bool {
-        self.rehearsal.has_failed()
+    pub const fn has_failed_takeover_check(&self) -> bool {
+        self.takeover_check.has_failed()
     }
 
     /// Returns the standby whose latest beacon is still valid and says that it could take over.
@@ -358,7 +358,7 @@ impl TieBreakerRules {
         self.resolve_contest(lease, now);
         let is_backup = self.may_serve() && lease.held(now).is_none();
         let is_idle = seen.tie_breaker.is_some() && !self.is_listening(lease, now);
-        self.rehearsal
+        self.takeover_check
             .step(is_backup && is_idle, self.answers(), now);
         let request = self.next_request(lease, now);
         let first = self.renewing_since.or(request.map(|_| now));
@@ -518,7 +518,7 @@ impl TieBreakerRules {
             *clear = 0;
         }
         let (role, epoch) = self.role(lease, now);
-        self.rehearsal.record_request(self.requests.is_open());
+        self.takeover_check.record_request(self.requests.is_open());
         self.requests.sent(role, is_in_touch, self.lease / 2, now);
         let is_contested = lease
             .renewals()
@@ -596,7 +596,7 @@ impl TieBreakerRules {
         // A tie-breaker that has left requests unanswered may limit their rate.
         let may_hurry = self.missed_at <= self.quiet_since(lease, now);
         let renews = lease.standalone_lease().is_some();
-        let is_needed = renews || self.is_listening(lease, now) || self.rehearsal.is_running();
+        let is_needed = renews || self.is_listening(lease, now) || self.takeover_check.is_running();
         let interval = if self.is_probing() && self.requests.is_open() {
             self.probe_backoff()
         } else if self.is_probing() && !self.is_vip_taken && may_hurry {
@@ -610,8 +610,8 @@ impl TieBreakerRules {
             || self.recent_renewal(now).is_some()
         {
             self.interval()
-        } else if self.rehearsal.is_running() {
-            rehearsal::INTERVAL.clamp(self.interval(), self.slow_interval())
+        } else if self.takeover_check.is_running() {
+            takeover_check::INTERVAL.clamp(self.interval(), self.slow_interval())
         } else if is_needed {
             self.slow_interval()
         } else {

@@ -320,7 +320,7 @@ impl Driver {
         };
         monitor.set(Kind::BeaconsLost, survey.is_deaf.then_some(why));
         monitor.set_if(Kind::TieBreakerLocal, survey.had_own_frame == Some(true));
-        monitor.set_if(Kind::TieBreakerLimited, rules.has_failed_rehearsal());
+        monitor.set_if(Kind::TieBreakerLimited, rules.has_failed_takeover_check());
         // Ignore VIP claims older than one lease period, because they come from the previously
         // active ATM.
         let is_current = |at: Instant| now < at + self.node.timing.lease;

@@ -121,7 +121,7 @@ impl Claimer {
                 self.check_until_elsewhere().await;
                 warn!(address = %self.address, "the provider routes the address to another host");
             },
-            None => self.rehearse().await,
+            None => self.check_takeover().await,
         }
     }
 
@@ -189,7 +189,7 @@ impl Claimer {
     }
 
     /// Checks that this backup's program works, which finds an expired token before a failover.
-    async fn rehearse(&self) {
+    async fn check_takeover(&self) {
         let (mut was_doubted, mut retry) = (false, ALERT);
         loop {
             let pause = match self.check().await {

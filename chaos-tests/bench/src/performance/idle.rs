@@ -14,7 +14,7 @@ use super::cpu::{CpuTimes, list, processes};
 use crate::report::Samples;
 use crate::rig::{DIRECT, Rig, Setup, WRR};
 
-/// The time of a measurement. It covers a round of the slowest periodic task, a rehearsal.
+/// The time of a measurement. It covers a round of the slowest periodic task, a takeover check.
 const TIME: Duration = Duration::from_secs(20);
 
 const PAIR: &str = "AtmPool pair\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\nEndAtmPool\n\

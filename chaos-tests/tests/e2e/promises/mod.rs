@@ -31,5 +31,5 @@ mod p12_votes;
 mod p13_advice;
 mod p13_evidence;
 mod p13_ok_means_ok;
-mod p13_rehearsals;
+mod p13_takeover_checks;
 mod p15_everyday_traffic;

@@ -301,13 +301,13 @@ fn lost_replies_only_delay_a_takeover() {
 }
 
 #[test]
-fn a_rehearsal_fails_at_the_rate_limits_that_stop_a_takeover() {
+fn a_takeover_check_fails_at_the_rate_limits_that_stop_a_takeover() {
     let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
     // These are the limits of the test above.
     for (interval_ms, has_failed) in [(0, false), (100, false), (200, true), (0, false)] {
         pair.atms[B].rate_limit.interval = Duration::from_millis(interval_ms);
         pair.keeps(30_000, [Some(1), None]);
-        let found = [A, B].map(|at| pair.atms[at].rules.has_failed_rehearsal());
+        let found = [A, B].map(|at| pair.atms[at].rules.has_failed_takeover_check());
         assert_eq!(found, [false, has_failed], "at {interval_ms} ms");
     }
 }
@@ -325,13 +325,13 @@ fn probes_leave_room_for_the_request_under_a_rate_limit() {
 }
 
 #[test]
-fn a_rehearsal_finds_a_token_bucket_that_drops_every_other_request() {
+fn a_takeover_check_finds_a_token_bucket_that_drops_every_other_request() {
     for (rate, has_failed) in [(3, true), (4, true), (5, true), (10, false), (15, false)] {
         let mut pair = Pair::rate_limited(rate, 1);
         pair.run(15_000);
         for _ in 0..30 {
             pair.keeps(1000, [Some(1), None]);
-            let found = pair.atms[B].rules.has_failed_rehearsal();
+            let found = pair.atms[B].rules.has_failed_takeover_check();
             assert_eq!(found, has_failed, "at {rate} a second");
         }
         let mut spans = pair.atms[B].frames.windows(11);
@@ -340,12 +340,12 @@ fn a_rehearsal_finds_a_token_bucket_that_drops_every_other_request() {
 }
 
 #[test]
-fn one_lost_request_a_second_fails_no_rehearsal() {
+fn one_lost_request_a_second_fails_no_takeover_check() {
     let mut pair = Pair::rate_limited(1000, 1);
     for tenth in 0..600 {
         pair.atms[B].reaches_tie_breaker = tenth % 10 > 0;
         pair.run(100);
-        assert!(!pair.atms[B].rules.has_failed_rehearsal());
+        assert!(!pair.atms[B].rules.has_failed_takeover_check());
     }
 }
 

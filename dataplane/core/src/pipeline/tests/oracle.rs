@@ -51,7 +51,7 @@ impl KernelOracle {
         // Skip tagged frames, because the kernel would strip the VLAN tag before running the
         // filter.
         let is_tagged = matches!(frame.get(12..14), Some([0x81, 0] | [0x88, 0xa8]));
-        let kernel = borrow(&mut self.kernel).filter(|_| can_rehearse(frame) && !is_tagged);
+        let kernel = borrow(&mut self.kernel).filter(|_| can_test_run(frame) && !is_tagged);
         let Some(kernel) = kernel else {
             return false;
         };
@@ -64,7 +64,7 @@ impl KernelOracle {
         }
         kernel.set_deadline(deadline(forwarder, now));
         kernel.set_interface(0, 1);
-        kernel.rehearse_bypass(frame).unwrap()
+        kernel.test_run_bypass(frame).unwrap()
     }
 
     /// Returns the frames that tc and XDP would send for this frame.
@@ -97,7 +97,7 @@ impl KernelOracle {
         let has_hashing = update_hashing(kernel, forwarder, now);
         kernel.set_clients(&forwarder.take_clients());
         self.reports.clear();
-        if (self.rules.is_empty() && !has_hashing) || !can_rehearse(frame) {
+        if (self.rules.is_empty() && !has_hashing) || !can_test_run(frame) {
             return Vec::new();
         }
         kernel.set_generation(forwarder.fast_path().generation());
@@ -112,7 +112,7 @@ impl KernelOracle {
         for (IfaceId(other), _) in forwarder.pipeline.routing.ifaces.iter() {
             kernel.set_interface(other, if other == iface { 1 } else { 2 });
         }
-        let sent = kernel.rehearse(frame).unwrap();
+        let sent = kernel.test_run(frame).unwrap();
         assert_eq!(kernel.lost(), 0);
         kernel.read_reports(|report| self.reports.push(*report));
         sent.into_iter().flatten().collect()
@@ -150,7 +150,7 @@ fn borrow(place: &mut Option<Kernel>) -> Option<&Kernel> {
 }
 
 /// `BPF_PROG_TEST_RUN` needs a whole IP header, and a frame that fits into a page.
-fn can_rehearse(frame: &[u8]) -> bool {
+fn can_test_run(frame: &[u8]) -> bool {
     let shortest = if frame.get(12) == Some(&0x86) { 54 } else { 34 };
     (shortest..3000).contains(&frame.len())
 }

@@ -388,7 +388,7 @@ fn an_old_flow_entry_does_not_hide_the_next_handshake() {
     let kernel = rig.oracle.kernel();
     for (flags, offset, reports) in [(ACK, 1, 0), (RST, 1, 2), (SYN, 99, 2), (ACK, 100, 2)] {
         let frame = segment(7, flags, offset).frame(ROUTER, ATM);
-        kernel.rehearse(&frame).unwrap();
+        kernel.test_run(&frame).unwrap();
         assert_eq!(kernel.read_reports(|_| ()), reports, "{flags}");
     }
 }
@@ -446,7 +446,7 @@ fn with_a_full_ring_connections_still_open_and_are_adopted_later() {
     let kernel = rig.oracle.kernel();
     let is_sent = |port, flags| {
         kernel
-            .rehearse(&segment(port, flags, 0).frame(ROUTER, ATM))
+            .test_run(&segment(port, flags, 0).frame(ROUTER, ATM))
             .unwrap()
             .iter()
             .all(Option::is_some)
@@ -490,7 +490,7 @@ fn no_report_comes_after_a_withdrawal() {
     let (sent, read, late) = std::thread::scope(|scope| {
         let sender = scope.spawn(|| {
             let rounds = (0..1_000_000).take_while(|_| !is_done.load(Ordering::Relaxed));
-            let sent = rounds.flat_map(|_| kernel.rehearse(&frame).unwrap());
+            let sent = rounds.flat_map(|_| kernel.test_run(&frame).unwrap());
             sent.flatten().count()
         });
         let (mut read, mut late) = (0, 0);

@@ -13,27 +13,27 @@ use crate::clock::boottime;
 use crate::network::Network;
 use crate::network::floating::{FoundRoute, Placed, add_route};
 
-/// The routing table of the rehearsal. It is empty in between.
+/// The routing table of the takeover check. It is empty in between.
 const TABLE: u32 = 7415;
 
 /// The stand-in for an IPv6 address, from the discard-only prefix of RFC 6666.
 const STAND_IN: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1);
 
-/// The pause between two rehearsals, and the pause after one that has failed.
+/// The pause between two takeover checks, and the pause after one that has failed.
 const INTERVAL: Duration = Duration::from_secs(20);
 const RETRY: Duration = Duration::from_secs(2);
 
-/// The addresses and routes that this host lacks, and the result of their latest rehearsal.
+/// The addresses and routes that this host lacks, and the result of their latest takeover check.
 #[derive(Debug, Default)]
-pub(super) struct Rehearsal {
+pub(super) struct TakeoverCheck {
     addresses: Vec<Placed>,
     routes: Vec<Route>,
     obstacles: Vec<String>,
     due: Instant,
 }
 
-impl Rehearsal {
-    /// Rehearses if that is due, and returns an error message for each obstacle.
+impl TakeoverCheck {
+    /// Runs the takeover check if it is due, and returns an error message for each obstacle.
     pub(super) fn run(
         &mut self,
         network: &Network,

@@ -1,26 +1,26 @@
-//! Schedules the rehearsals in which a backup asks the tie-breaker at the rate of a takeover
+//! Schedules the takeover checks in which a backup asks the tie-breaker at the rate of a takeover
 //! (ADR-0046). A switch that limits ARP may pass the idle requests, and yet stop a takeover.
 //!
-//! Invariant: a rehearsal changes only the times of the requests. Their role stays `Standby`, so no
-//! reply begins a lease.
+//! Invariant: a takeover check changes only the times of the requests. Their role stays `Standby`,
+//! so no reply begins a lease.
 
 use std::time::Duration;
 
 use model::Instant;
 
-/// The length of a rehearsal. It must outlast the burst that a rate limit allows.
+/// The length of a takeover check. It must outlast the burst that a rate limit allows.
 const LENGTH: Duration = Duration::from_secs(3);
 
 /// The interval between requests. A takeover sends about as many frames in its busiest second, and
 /// a higher rate would exceed the ARP budget of ADR-0020.
 pub(super) const INTERVAL: Duration = Duration::from_millis(125);
 
-/// A rehearsal fails once it has lost this many requests, and at least one in [`LOSS_ONE_IN`]. A
-/// token bucket seldom drops three in a row, but each loss restarts a lease wait.
+/// A takeover check fails once it has lost this many requests, and at least one in [`LOSS_ONE_IN`].
+/// A token bucket seldom drops three in a row, but each loss restarts a lease wait.
 const LOST_MAX: u32 = 4;
 const LOSS_ONE_IN: u32 = 6;
 
-/// The pause before the next rehearsal.
+/// The pause before the next takeover check.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// Replaces [`PAUSE`] after a failure that is not yet reported.
@@ -30,10 +30,10 @@ const RETRY: Duration = Duration::from_secs(1);
 const FAILURES_MIN: u8 = 2;
 
 #[derive(Clone, Debug)]
-pub(super) struct Rehearsal {
-    /// The end of the running rehearsal, or else the beginning of the next.
+pub(super) struct TakeoverCheck {
+    /// The end of the running takeover check, or else the beginning of the next.
     due: Instant,
-    /// The requests of the running rehearsal, or `None` between two.
+    /// The requests of the running takeover check, or `None` between two.
     running: Option<Counts>,
     failures: u8,
 }
@@ -44,7 +44,7 @@ struct Counts {
     lost: u32,
 }
 
-impl Rehearsal {
+impl TakeoverCheck {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             due: now + PAUSE,
@@ -53,8 +53,8 @@ impl Rehearsal {
         }
     }
 
-    /// Begins or ends a rehearsal. It fails if the tie-breaker no longer `answers`, or if too many
-    /// requests are lost.
+    /// Begins or ends a takeover check. It fails if the tie-breaker no longer `answers`, or if too
+    /// many requests are lost.
     pub(super) fn step(&mut self, is_backup: bool, answers: bool, now: Instant) {
         let is_lossy = |it: Counts| it.lost >= LOST_MAX.max(it.sent / LOSS_ONE_IN);
         match self.running {
