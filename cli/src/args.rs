@@ -926,7 +926,7 @@ mod tests {
         found
     }
 
-    /// `promises::p13_advice` runs the commands that the status advises.
+    /// `promises::p13_remedies` runs the commands that the status advises.
     #[test]
     fn messages_name_only_commands_and_options_that_exist() {
         use clap::error::ErrorKind::{InvalidSubcommand, UnknownArgument};

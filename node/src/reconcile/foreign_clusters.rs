@@ -34,10 +34,10 @@ pub(crate) fn publish(node: &Node, foreign_clusters: &[ForeignCluster]) {
     *node.local.yielded.lock() = yielded.map(|it| it.vip).collect();
     node.local
         .monitor
-        .observe(Kind::ForeignCluster, notices(foreign_clusters));
+        .observe(Kind::ForeignCluster, findings(foreign_clusters));
 }
 
-fn notices(foreign_clusters: &[ForeignCluster]) -> Vec<Finding> {
+fn findings(foreign_clusters: &[ForeignCluster]) -> Vec<Finding> {
     let mut groups = BTreeMap::<_, Vec<String>>::new();
     for foreign in foreign_clusters {
         // Yielded VIPs sort first, so that the limit never hides them.
@@ -49,7 +49,7 @@ fn notices(foreign_clusters: &[ForeignCluster]) -> Vec<Finding> {
         groups.entry(key).or_default().push(foreign.vip.to_string());
     }
     let groups = groups.into_iter().take(NOTICES_MAX);
-    let notices = groups.map(|((is_kept, address, mac), mut vips)| {
+    let findings = groups.map(|((is_kept, address, mac), mut vips)| {
         if vips.len() > LISTED_MAX {
             let more = format!("{} more", vips.len() - LISTED_MAX);
             vips.truncate(LISTED_MAX);
@@ -77,7 +77,7 @@ fn notices(foreign_clusters: &[ForeignCluster]) -> Vec<Finding> {
             text,
         )
     });
-    notices.collect()
+    findings.collect()
 }
 
 #[cfg(test)]
@@ -111,9 +111,9 @@ mod tests {
         };
         let forged = (0..100).map(|host| foreign(host, host, false));
         let real = (100..110).map(|vip| foreign(vip, 200, true));
-        let notices = notices(&forged.chain(real).collect::<Vec<_>>());
-        assert_eq!(notices.len(), NOTICES_MAX);
-        let yielded = &notices[0].detail;
+        let findings = findings(&forged.chain(real).collect::<Vec<_>>());
+        assert_eq!(findings.len(), NOTICES_MAX);
+        let yielded = &findings[0].detail;
         assert!(
             yielded.contains("10.0.0.103, 6 more to an older"),
             "{yielded}"

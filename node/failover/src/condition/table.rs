@@ -374,7 +374,8 @@ kinds! {
         .help("This is harmless if all clients are behind the routers.");
     UnknownAdvice = rule("unknown-advice", Advice)
         .says("{detail}")
-        .help("An ATM with another version of `atmd` has advice that this version does not know.");
+        .help("An ATM with another version of `atmd` reports a condition that this version \
+               does not know. Its effect is `advice`.");
 }
 
 /// Begins a rule by which one sample raises the condition, and one clears it.

@@ -16,7 +16,7 @@ fn find(status: &Status, words: &str) -> Option<String> {
 }
 
 #[track_caller]
-fn wait_for_advice(cluster: &TestCluster, host: &str, words: &str) -> String {
+fn wait_for_condition(cluster: &TestCluster, host: &str, words: &str) -> String {
     let status = cluster.wait_for_status(words, &[host], |it| find(it, words).is_some());
     find(&status, words).unwrap()
 }
@@ -39,8 +39,8 @@ fn about_the_configuration() {
     let (cluster, text) = start_pair();
     let file = cluster.file("atm1", "clusterserver.conf");
     fs::write(&file, format!("{text}Nonsense\n")).unwrap();
-    let advice = wait_for_advice(&cluster, "atm1", "has errors");
-    let checked = cluster.follow_advice("atm1", &advice, &[1]);
+    let condition = wait_for_condition(&cluster, "atm1", "has errors");
+    let checked = cluster.follow_remedy("atm1", &condition, &[1]);
     assert!(format!("{checked:?}").contains("Nonsense"), "{checked:?}");
 
     fs::write(
@@ -48,13 +48,13 @@ fn about_the_configuration() {
         text.replace("ConnectionTimeout ", "ConnectionTimeout 1"),
     )
     .unwrap();
-    let advice = wait_for_advice(&cluster, "atm1", "was edited");
-    cluster.follow_advice("atm1", &advice, &[0, 0]);
+    let condition = wait_for_condition(&cluster, "atm1", "was edited");
+    cluster.follow_remedy("atm1", &condition, &[0, 0]);
     wait_for_end(&cluster, "atm1", "was edited");
 
     assert_success(cluster.apply("atm1", &text, &["--confirm-within", "10m"]));
-    let advice = wait_for_advice(&cluster, "atm1", "unless you run");
-    cluster.follow_advice("atm1", &advice, &[0]);
+    let condition = wait_for_condition(&cluster, "atm1", "unless you run");
+    cluster.follow_remedy("atm1", &condition, &[0]);
     wait_for_end(&cluster, "atm1", "unless you run");
 }
 
@@ -65,14 +65,14 @@ fn about_the_other_atm() {
     let (cluster, _) = start_pair();
     let (active, backup) = cluster.active_and_backup();
     let ongoing = cluster.begin(Fault::BLOCK_PEER_PORT, &backup);
-    let advice = wait_for_advice(&cluster, &backup, "only hears its ARP frames");
-    cluster.follow_advice(&active, &advice, &[0]);
+    let condition = wait_for_condition(&cluster, &backup, "only hears its ARP frames");
+    cluster.follow_remedy(&active, &condition, &[0]);
     ongoing.end();
     wait_for_end(&cluster, &active, "serves alone");
 
     cluster.inject(Fault::KILL, &backup);
-    let advice = wait_for_advice(&cluster, &active, "if it is gone for good");
-    cluster.follow_advice(&active, &advice, &[0]);
+    let condition = wait_for_condition(&cluster, &active, "if it is gone for good");
+    cluster.follow_remedy(&active, &condition, &[0]);
     wait_for_end(&cluster, &active, "serves alone");
 }
 
@@ -84,7 +84,7 @@ fn the_last_beacon_of_a_crashed_atm_does_not_count_as_service() {
     let (active, backup) = cluster.active_and_backup();
     // Without its tie-breaker, the backup does not take over before that beacon has expired.
     cluster.inject(Fault::CUT, "gateway");
-    wait_for_advice(&cluster, &backup, "cannot serve alone");
+    wait_for_condition(&cluster, &backup, "cannot serve alone");
     cluster.inject(Fault::KILL, &active);
     cluster.wait_for_status("the beacon's expiry", &[&backup], |status| {
         assert_eq!(find(status, "only hears its ARP frames"), None);
@@ -100,8 +100,8 @@ fn about_a_lost_data_directory() {
     cluster.inject(Fault::KILL, &lost);
     fs::remove_dir_all(cluster.file(&lost, "data")).unwrap();
     cluster.inject(Fault::RESTART, &lost);
-    let advice = wait_for_advice(&cluster, &active, "another data directory");
-    cluster.follow_advice(&active, &advice, &[0]);
+    let condition = wait_for_condition(&cluster, &active, "another data directory");
+    cluster.follow_remedy(&active, &condition, &[0]);
     cluster.wait_for_status("the ATM's return", &[&active], |status| {
         status.all_caught_up() && status.membership_change.is_empty()
     });
