@@ -64,7 +64,7 @@ groups:
         for: 70s
         labels: {severity: critical}
         annotations:
-          summary: New connections are refused with the verdict {{ $labels.verdict }}.
+          summary: New connections are refused with the drop reason {{ $labels.verdict }}.
           runbook: Find the service with `atmctl counters`. Then raise the limit.
 
       # The last expression keeps the problems of an ATM that has become unreachable.

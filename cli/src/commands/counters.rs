@@ -188,7 +188,7 @@ fn by_service(counters: &v1::GetCountersResponse) -> Table<5> {
         Column::Left("SERVICE"),
         Column::Left("VIP"),
         Column::Left("SERVER"),
-        Column::Left("VERDICT"),
+        Column::Left("OUTCOME"),
         Column::Right("VALUE"),
     ]);
     for row in &counters.by_service {

@@ -340,7 +340,7 @@ impl FramePrinter {
     fn finish(&mut self, atm: &Replay, sent: u64) -> Result<(), CliError> {
         if self.format == Format::Table {
             let frames: u64 = self.totals.values().sum();
-            let mut text = "\nFRAMES  VERDICT".to_owned();
+            let mut text = "\nFRAMES  OUTCOME".to_owned();
             for (name, count) in &self.totals {
                 text.push_str(&format!("\n{count:>6}  {name}"));
             }
@@ -391,7 +391,7 @@ fn header_row(has_interfaces: bool) -> String {
         "TIME",
         &interface_columns,
         "SUMMARY",
-        "VERDICT",
+        "OUTCOME",
         "SERVER",
         "REASON",
     )

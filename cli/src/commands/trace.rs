@@ -103,7 +103,7 @@ impl TracePrinter {
         };
         if !self.header_printed {
             self.header_printed = true;
-            let titles = ["TIME", "SUMMARY", "VERDICT", "SERVICE", "SERVER", "REASON"];
+            let titles = ["TIME", "SUMMARY", "OUTCOME", "SERVICE", "SERVER", "REASON"];
             if !output::print_line(&row("ATM", titles))? {
                 return Ok(false);
             }

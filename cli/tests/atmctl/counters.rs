@@ -66,7 +66,7 @@ transmit            18446744073709551615
 INTERFACE  RECEIVED  SENT  MISSED
 eth1             15    12       1
 
-SERVICE  VIP            SERVER  VERDICT        VALUE
+SERVICE  VIP            SERVER  OUTCOME        VALUE
 web      10.0.0.100:80  serv1   transmit          12
 web      10.0.0.100:80  -       no-connection      3
 -        -              serv1   no-neighbour       1
@@ -97,7 +97,7 @@ fn filters_are_passed_on_and_leave_out_the_sums() {
     assert_eq!(
         outcome.stdout,
         "\
-SERVICE  VIP            SERVER  VERDICT   VALUE
+SERVICE  VIP            SERVER  OUTCOME   VALUE
 web      10.0.0.100:80  serv1   transmit     12
 "
     );

@@ -393,12 +393,12 @@ fn the_table_says_what_each_frame_was_and_ends_with_sums() {
     ];
     let outcome = run_files(CONF, &pcap(&at_once(frames)), &[]).done();
     let expected = " \
-FRAME          TIME  SUMMARY                                                   VERDICT               SERVER        REASON
+FRAME          TIME  SUMMARY                                                   OUTCOME               SERVER        REASON
      1      0.000000  192.0.2.7:40000 > 10.0.0.100:25 tcp [SYN] len 0           transmit              serv1         first packet, connection recorded
      2      0.001000  192.0.2.7:40001 > 10.0.0.100:25 tcp [ACK] len 3           no-connection         -             not a first packet, and its connection is not known
      3      0.002000  192.0.2.7 > 10.0.0.11 icmp echo-request                   host                  -             not for a VIP at this ATM's MAC address, so it is left to the host's kernel
 
-FRAMES  VERDICT
+FRAMES  OUTCOME
      1  host
      1  no-connection
      1  transmit

@@ -66,7 +66,7 @@ fn one_line_for_each_decision() {
     assert_eq!(
         outcome.stdout,
         "\
-TIME             SUMMARY                                                   VERDICT               SERVICE       SERVER        REASON
+TIME             SUMMARY                                                   OUTCOME               SERVICE       SERVER        REASON
 22:13:20.123456  192.0.2.7:40000 > 10.0.0.100:80 tcp [SYN] len 0           transmit              web           serv1         sent to the server of its connection
 -                12 frames skipped: they arrived too fast
 22:13:20.124456  arp who-has 10.0.0.100 tell 10.0.0.1                      replied               -             -             a request to the VIP itself, which got its reply

@@ -95,7 +95,7 @@ kinds! {
         .help("Nothing needs to be done.");
     TrackedPending = rule("tracked-pending", NotReady)
         .says("the tracked check `{subject}` has not passed yet")
-        .help("The check has no verdict yet.");
+        .help("The check has no result yet.");
     BgpDown = rule("bgp-down", Fault)
         .says("{detail}")
         .help("The [BGP session](operations/bgp.md) is down, lacks the IP version of an address, \

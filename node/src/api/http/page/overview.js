@@ -57,7 +57,7 @@ function renderPlots(isBalancing) {
       { name: "new per second", tone: "teal", read: (sample) => sample.opened_per_second },
     ].filter(Boolean)),
     plot("bytes", "Bytes per second", byteSeries(), formatBytes),
-    isBalancing && plot("verdicts", "Verdicts per second", verdictSeries()));
+    isBalancing && plot("verdicts", "Frames per second", verdictSeries()));
 }
 
 /** Lists the floating addresses, each with its owner and the state of its ports. */
