@@ -73,7 +73,7 @@ def read_blocks(page, heading):
 class Lab:
     """`conf` is the text of a clusterserver.conf; `options` go to `lab up`.
 
-    `dir / HOST` holds the files of a host: atmd.toml, clusterserver.conf, its key and atmd.log.
+    `dir / HOST` holds the files of a host: atmd.toml, clusterserver.conf, cluster.key and atmd.log.
     """
 
     def __init__(self, conf=None, *options):

@@ -138,7 +138,7 @@ class Console(unittest.TestCase):
         _, command = read_blocks(PAGE, "Open it")
         command = command.replace("10.1.0.2", self.lab.address(self.backup))
         command = command.replace("alice.key", f"{self.lab.scratch}/{role}.key")
-        # An ATM that has just started accepts no key until it has caught up.
+        # An ATM that has just started accepts no certificate until it has caught up.
         printed = wait_for("a link", lambda: self.lab.run("client", *command.split()).stdout)
         return re.search(r"https://\S+", printed)[0]
 

@@ -154,7 +154,7 @@ class Scene(unittest.TestCase):
             run("cp", "-p", authority, self.lab.dir / atm)
         for server in ("serv1", "serv2"):
             self.issue_key(server, "server", server, 365)
-        # Until its restart, an ATM warns that it accepts hosts without keys.
+        # Until its restart, an ATM warns that it accepts hosts without certificates.
         for host in ("serv1", "serv2", *self.lab.atms):
             self.lab.fault("restart", host)
             self.lab.atmctl("atm1", "wait", "ok" if host == self.lab.atms[-1] else "whole")
@@ -239,7 +239,7 @@ class Faults(Scene):
 
     def test_keys_are_about_to_expire(self):
         self.make_keys()
-        # With the authority on any ATM, the hosts would renew their keys.
+        # With the authority on any ATM, the hosts would renew their certificates.
         for atm, name in (("atm1", "10.1.0.1"), ("atm2", "10.1.0.2")):
             self.issue_key(atm, "peer", name, 365)
         self.issue_key("atm3", "peer", "10.1.0.3", 365, days_ago=340)

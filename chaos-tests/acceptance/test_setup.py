@@ -1,4 +1,4 @@
-"""From bare Debian 12 hosts to a cluster with keys, by the documents alone.
+"""From bare Debian 12 hosts to a cluster with certificates, by the documents alone.
 
 Run with `make acceptance ONLY=setup`.
 
@@ -181,7 +181,8 @@ class Setup(unittest.TestCase):
         for host, join in zip(hosts, [0, 1, 2, 2]):
             command = f"{joins[join]} >output 2>&1"
             host.sh(f"({command}; echo $? >code) </dev/null >/dev/null 2>&1 &")
-            wait_for(f"the key of {host.name}", host.path("/etc/clusterserver/cluster.key").exists)
+            wait_for(f"the certificate of {host.name}",
+                     host.path("/etc/clusterserver/cluster.key").exists)
             wait_for("the start", lambda: host.sh("systemctl is-active atmd"))
             for remedy in re.findall("warning: .* run `(.*)`", host.sh("cat output")):
                 warnings.append(host.name)

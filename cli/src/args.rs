@@ -98,7 +98,7 @@ pub(crate) enum CliCommand {
     Init(InitArgs),
     /// Add this host to a cluster, as an ATM, a witness or a server
     Join(JoinArgs),
-    /// Take this host out of its cluster, and delete its key and its data
+    /// Take this host out of its cluster, and delete its certificate and its data
     Leave {
         /// Do not ask the cluster: for its last ATM, or if it cannot be reached
         #[arg(long)]
@@ -181,7 +181,7 @@ pub(crate) enum CliCommand {
     Events(EventsArgs),
     /// Show what an active ATM would do with each frame of a capture
     Explain(ExplainArgs),
-    /// Manage keys and certificates for the cluster, its servers and its users
+    /// Manage certificates for the cluster, its servers and its users
     #[command(subcommand)]
     Pki(PkiCommand),
     /// Print the version of atmctl
@@ -539,7 +539,7 @@ pub(crate) enum PkiCommand {
         #[arg(default_value = "cluster.key", value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
-    /// Issue a key and certificate for a server, a part or a user
+    /// Issue a certificate for a server, a part or a user
     Issue {
         /// The owner's name; for a server or a part, the name in its Server or Part line
         name: String,
@@ -556,12 +556,12 @@ pub(crate) enum PkiCommand {
         #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
         out: Option<PathBuf>,
     },
-    /// Replace a key with a new one for the same name and role
+    /// Replace a certificate with a new one for the same name and role
     Renew {
         /// The key file; it may have expired
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
-        /// Validity of the new key in days
+        /// Validity of the new certificate in days
         #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
         days: u32,
         /// The cluster's certificate authority
@@ -570,11 +570,12 @@ pub(crate) enum PkiCommand {
     },
     /// Replace the certificate authority of the running cluster; run it on an ATM
     Rotate {
-        /// Do not wait for hosts that are absent now; those that run atmd need a key by hand
+        /// Do not wait for hosts that are absent now; those that run atmd need a certificate by
+        /// hand
         #[arg(long)]
         skip_absent: bool,
     },
-    /// Permanently revoke a key
+    /// Permanently revoke a certificate
     Revoke {
         /// A copy of the key file, or its serial number as printed by `show`
         #[arg(value_name = "FILE|SERIAL", value_hint = ValueHint::FilePath)]

@@ -252,7 +252,7 @@ async fn connect(
                         let ended = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
                         if ended.contains(&error.kind()) {
                             return io::Error::other(
-                                "the ATM closed the TLS handshake: it has no keys yet or denies this address; see its log",
+                                "the ATM closed the TLS handshake: it has no certificates yet or denies this address; see its log",
                             );
                         }
                         error

@@ -12,7 +12,8 @@ import urllib.error
 import urllib.request
 
 parser = argparse.ArgumentParser(description=__doc__)
-parser.add_argument("--key", required=True, help="a key of `atmctl pki issue --role part`")
+parser.add_argument("--key", required=True,
+                    help="a certificate from `atmctl pki issue --role part`")
 parser.add_argument("--atm", required=True, action="append", help="ADDRESS:910; may be repeated")
 parser.add_argument("--vip", required=True)
 parser.add_argument("--port", required=True, type=int)

@@ -59,8 +59,8 @@ pub struct Settings {
     pub console_key: Option<PathBuf>,
     /// The path of the Unix socket for local administrators.
     pub admin_socket: PathBuf,
-    /// The path of this host's key file. If the file does not exist and this host never had keys,
-    /// peers are identified by IP address.
+    /// The path of this host's key file. If the file does not exist and this host never had
+    /// certificates, peers are identified by IP address.
     pub key: PathBuf,
     /// The directory that stores this host's certificates and revocation list. See
     /// [`Self::key_state_dir`] for the default.

@@ -5,7 +5,8 @@ image: ""
 imagePullSecrets: []
 # The ATMs, each as HOST or HOST:PORT. Required.
 endpoints: []
-# The part's key, for `--set-file key=k8s.key`. Or name a Secret that has it in the field `key`.
+# The part's certificate, for `--set-file key=k8s.key`. Or name a Secret that has it in the field
+# `key`.
 key: ""
 existingSecret: ""
 

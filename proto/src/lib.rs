@@ -51,7 +51,7 @@ pub mod admin {
     }
 }
 
-/// The protocol with which hosts get and renew their keys.
+/// The protocol with which hosts get and renew their certificates.
 pub mod join {
     pub mod v1 {
         tonic::include_proto!("atm.join.v1");

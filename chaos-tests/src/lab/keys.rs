@@ -1,4 +1,4 @@
-//! Keys for the hosts of a lab.
+//! Certificates for the hosts of a lab.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use super::error::LabError;
 use super::handle::Lab;
 use super::plan::KEY_FILE;
 
-/// The keys' validity period, longer than any lab's lifetime.
+/// The certificates' validity period, longer than any lab's lifetime.
 const VALID: Duration = Duration::from_hours(365 * 24);
 
 const HIDDEN_KEY_FILE: &str = "cluster.key.hidden";
@@ -21,8 +21,8 @@ impl Lab {
         self.give_keys(&Authority::create().map_err(failed(Path::new(KEY_FILE)))?)
     }
 
-    /// Installs `authority` on each ATM, and a key that it has issued on each server. Existing keys
-    /// are replaced.
+    /// Installs `authority` on each ATM, and a certificate that it has issued on each server.
+    /// Existing certificates are replaced.
     pub fn give_keys(&self, authority: &Authority) -> Result<(), LabError> {
         let hosts = self.record().hosts;
         hosts
@@ -31,7 +31,7 @@ impl Lab {
     }
 
     /// Like [`Self::give_keys`], but for one host. The caller sets the validity period of a
-    /// server's key.
+    /// server's certificate.
     pub fn give_key(
         &self,
         host: &str,
@@ -63,7 +63,7 @@ impl Lab {
         self.rename_key(host, HIDDEN_KEY_FILE, KEY_FILE)
     }
 
-    /// Returns true if the lab's hosts were given keys.
+    /// Returns true if the lab's hosts were given certificates.
     pub fn has_keys(&self) -> bool {
         let hosts = self.hosts();
         hosts.iter().any(|host| host.dir().join(KEY_FILE).exists())
@@ -77,7 +77,7 @@ impl Lab {
         fs::rename(&from, to).map_err(LabError::io(format!("move {}", from.display())))
     }
 
-    /// Issues a key for a user.
+    /// Issues a certificate for a user.
     pub fn key_of(
         &self,
         authority: &Authority,

@@ -49,7 +49,7 @@ pub struct Bounds {
     pub switch: bool,
     /// Whether the lab has the host `rogue`.
     pub rogue: bool,
-    /// Whether the hosts have keys.
+    /// Whether the hosts have certificates.
     pub keys: bool,
     /// Whether each host has a network of its own, behind a router with ECMP.
     pub routed: bool,

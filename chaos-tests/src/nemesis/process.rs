@@ -90,7 +90,8 @@ impl Draw for ProcessFault {
     fn draw(rng: &mut Pcg64, bounds: &Bounds) -> Drawn<Self> {
         let target = bounds.some_atm(rng);
         if bounds.keys && rng.random_ratio(20, 100) {
-            // Sometimes target all ATMs, because only then could they form a quorum without keys.
+            // Sometimes target all ATMs, because only then could they form a quorum without
+            // certificates.
             let all = rng.random_ratio(30, 100);
             let target = if all { Target::AllAtms } else { target };
             return (target, Self::LostKeys, rng.random_range(1_500..=5_000));

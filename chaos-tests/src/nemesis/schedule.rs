@@ -117,7 +117,7 @@ impl Schedule {
         )
     }
 
-    /// Returns whether any fault needs a cluster with keys.
+    /// Returns whether any fault needs a cluster with certificates.
     pub fn needs_keys(&self) -> bool {
         let mut faults = self.faults().into_iter();
         faults.any(|(_, fault, ..)| fault.kind == Fault::Process(ProcessFault::LostKeys))

@@ -116,8 +116,8 @@ fn play(
     }
     missing.extend(logged(&cluster, "panicked at", "panicked")?);
     if schedule.needs_keys() {
-        let notice = "without keys, hosts are identified by IP address only";
-        missing.extend(logged(&cluster, notice, "ran without keys")?);
+        let notice = "without certificates, hosts are identified by IP address only";
+        missing.extend(logged(&cluster, notice, "ran without certificates")?);
     }
     Ok(missing)
 }

@@ -90,8 +90,8 @@ impl Faults {
             switch: seed.is_multiple_of(3) && !routed,
             rogue: !routed,
             routed,
-            // Half of the odd seeds and half of the even seeds run with keys, so that faults can
-            // remove key files.
+            // Half of the odd seeds and half of the even seeds run with certificates, so that
+            // faults can remove key files.
             keys: seed % 4 < 2,
         };
         let length_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);

@@ -37,7 +37,7 @@ pub(crate) struct Atm {
 
 impl Atm {
     /// Fails if the key file is unusable. The file is reread for each connection, so renewing the
-    /// key does not require a restart.
+    /// certificate does not require a restart.
     pub(crate) fn new(endpoints: Vec<String>, key: PathBuf) -> Result<Self, String> {
         read_key(&key)?;
         Ok(Self {

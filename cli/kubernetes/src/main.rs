@@ -39,7 +39,7 @@ struct Args {
     )]
     #[arg(value_delimiter = ',', value_parser = atm::parse_endpoint)]
     endpoints: Vec<String>,
-    /// The key of the part, from `atmctl pki issue --role part NAME`
+    /// The part's certificate, from `atmctl pki issue --role part NAME`
     #[arg(long, env = "ATM_KEY", value_name = "FILE")]
     key: PathBuf,
     /// Serve the Services with this loadBalancerClass
@@ -64,7 +64,8 @@ struct Args {
     /// The most ports that the Services of one namespace may have [default: no limit]
     #[arg(long, env = "ATM_PORTS_PER_NAMESPACE", value_name = "NUMBER")]
     ports_per_namespace: Option<usize>,
-    /// Accept TCP connections at this port once an ATM has accepted the key, for a readiness probe
+    /// Accept TCP connections at this port once an ATM has accepted the certificate, for a
+    /// readiness probe
     #[arg(long, env = "ATM_READY_PORT", value_name = "PORT")]
     ready_port: Option<u16>,
 }
@@ -109,7 +110,8 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Keeps a rollout with a wrong key or wrong endpoints from replacing controllers that work.
+/// Keeps a rollout with a wrong certificate or wrong endpoints from replacing controllers that
+/// work.
 async fn report_readiness(mut atm: Atm, port: Option<u16>) -> Result<(), String> {
     let Some(port) = port else { return Ok(()) };
     while atm.read(false).await.is_err() {

@@ -26,7 +26,7 @@ pub(crate) enum PartCommand {
     List,
     /// Show the virtual hosts and servers of a part
     Show {
-        /// The part's name [default: that of your key]
+        /// The part's name [default: that of your certificate]
         name: Option<String>,
     },
     /// Delete a virtual host of a part; its program may create it again

@@ -54,7 +54,10 @@ pub(super) async fn run(global: &Global, command: &PkiCommand) -> Result<(), Cli
             let out = &out.clone().unwrap_or_else(|| format!("{name}.key").into());
             let issued = issuer.issue_to(out, &who, valid);
             issued.map_err(|error| failed(out, &error))?;
-            output::log(format_args!("{} is the key of {who}", out.display()));
+            output::log(format_args!(
+                "{} is the certificate of {who}",
+                out.display()
+            ));
             Ok(())
         }
         PkiCommand::Renew {
@@ -66,7 +69,7 @@ pub(super) async fn run(global: &Global, command: &PkiCommand) -> Result<(), Cli
             let old = issuer.renew(file, Duration::from_hours(24) * *days);
             let old = old.map_err(|error| failed(file, &error))?.serial;
             output::log(format_args!(
-                "the old key works until it expires, or until `atmctl pki revoke {old}`"
+                "the old certificate works until it expires, or until `atmctl pki revoke {old}`"
             ));
             show(global, std::slice::from_ref(file))
         }
@@ -103,7 +106,7 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
         let request = owned.next().ok_or_else(authority)?;
         if owned.any(|other| other.serial != request.serial) {
             return Err(CliError::Usage(format!(
-                "{} holds several keys: revoke each serial number that `atmctl pki show` prints",
+                "{} holds several certificates: revoke each serial number that `atmctl pki show` prints",
                 key.display()
             )));
         }
@@ -129,10 +132,10 @@ async fn revoke(global: &Global, key: &Path, comment: String) -> Result<(), CliE
     match global.output {
         Format::Json => output::print_json(&revoked),
         Format::Table if reply.changed => output::print(&format!(
-            "the key {} of {} is revoked\n",
+            "the certificate {} of {} is revoked\n",
             request.serial, request.subject
         )),
-        Format::Table => output::print("unchanged: the key was already revoked\n"),
+        Format::Table => output::print("unchanged: the certificate was already revoked\n"),
     }
 }
 

@@ -36,8 +36,8 @@ pub(super) async fn run(global: &Global, skip_absent: bool) -> Result<(), CliErr
     if !absent.is_empty() && !skip_absent {
         list("These hosts are absent:", &absent);
         let why = "they would be locked out: start them, or remove them from the configuration; \
-                   use --skip-absent for servers without atmd, and for hosts that will get a key \
-                   by hand";
+                   use --skip-absent for servers without atmd, and for hosts that will get a \
+                   certificate by hand";
         return Err(CliError::Refused(why.to_owned()));
     }
     request.without = absent.into_iter().map(|it| it.name).collect();
@@ -144,7 +144,8 @@ fn report(global: &Global, skipped: &[String]) -> Result<(), CliError> {
         return output::print_json(&serde_json::json!({ "skipped": skipped }));
     }
     let mut text = "The cluster has a new certificate authority. Back up cluster.key again.\n\
-                    Join tokens and the keys of users and parts no longer work: create new ones.\n"
+                    Join tokens and the certificates of users and parts no longer work: \
+                    create new ones.\n"
         .to_owned();
     if !skipped.is_empty() {
         let names = skipped.join(", ");

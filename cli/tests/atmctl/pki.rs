@@ -49,7 +49,7 @@ fn keys_are_made_shown_and_revoked() {
         ..Script::default()
     });
     let revoked = atmctl_against(&double, &["pki", "revoke", &alice]).done();
-    let expected = format!("the key {serial} of alice (operator) is revoked\n");
+    let expected = format!("the certificate {serial} of alice (operator) is revoked\n");
     assert_eq!(revoked.stdout, expected);
     atmctl_against(&double, &["pki", "revoke", &serial]).done();
     let calls = double.calls().into_iter().map(|call| {

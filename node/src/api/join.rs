@@ -1,4 +1,4 @@
-//! The Join service, which issues and renews host keys (ADR-0038).
+//! The Join service, which issues and renews host certificates (ADR-0038).
 //!
 //! Invariant: a call's token secret or certificate is checked before the call reaches the leader or
 //! the log, and before the CA signs anything.

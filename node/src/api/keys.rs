@@ -53,7 +53,7 @@ pub(super) async fn revoke_key(
         ..request
     };
     // Use this ATM's own identity for these calls, because the caller may have just revoked their
-    // own key.
+    // own certificate.
     let others = access::on_behalf_of(&node.local.name, None, await_others(node, &request));
     tokio::join!(save_revocations(node), others);
     Ok(v1::RevokeKeyResponse { changed, index })
@@ -89,8 +89,8 @@ async fn await_others(node: &Node, request: &v1::RevokeKeyRequest) {
     join_all(calls).await;
 }
 
-/// Checks on the leader that the current caller's key is not revoked. A new or deposed leader may
-/// not have applied every acknowledged revocation, so this first waits for a quorum.
+/// Checks on the leader that the current caller's certificate is not revoked. A new or deposed
+/// leader may not have applied every acknowledged revocation, so this first waits for a quorum.
 pub(super) async fn confirm_caller(node: &Node) -> Result<(), Status> {
     let caller = access::original_caller();
     let Some(caller @ Caller::Certified(.., issued)) = &caller else {
@@ -169,7 +169,7 @@ async fn restore_revocations(node: &Node) -> Option<String> {
         }
         let (name, why) = (&node.local.name, status.message());
         notice = Some(format!(
-            "{name} cannot revoke the key {serial} again: {why}"
+            "{name} cannot revoke the certificate {serial} again: {why}"
         ));
     }
     notice

@@ -187,15 +187,16 @@ impl Leader {
     }
 }
 
-/// Builds a request that is marked as relayed and carries the original caller's name and key.
+/// Builds a request that is marked as relayed and carries the original caller's name and
+/// certificate.
 pub(super) fn relayed_request<M>(message: M, deadline: Duration) -> Request<M> {
     let mut request = Request::new(message);
     let who = access::who().and_then(|who| MetadataValue::try_from(who).ok());
     let who = who.unwrap_or(MetadataValue::from_static("somebody"));
     request.metadata_mut().insert(RELAYED, who);
     if let Some(key) = access::original_caller().and_then(|it| relayed_key::encode(&it)) {
-        // If the key cannot be encoded, send an empty value, which the receiver rejects. Omitting
-        // the header would make the receiver trust the call.
+        // If the certificate cannot be encoded, send an empty value, which the receiver rejects.
+        // Omitting the header would make the receiver trust the call.
         let key = MetadataValue::try_from(key).unwrap_or(MetadataValue::from_static(""));
         request.metadata_mut().insert(RELAYED_KEY, key);
     }

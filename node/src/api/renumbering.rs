@@ -94,7 +94,8 @@ impl AdminService {
                 return Err(Status::failed_precondition(
                     "this ATM now uses the new addresses, but has found no majority there, so the \
                      file is not applied yet: start the other ATMs, keep the `AddAtm` lines in \
-                     their order and, in a cluster without keys, run this command on each ATM",
+                     their order and, in a cluster without certificates, run this command on each \
+                     ATM",
                 ));
             }
             sleep(POLL_INTERVAL).await;

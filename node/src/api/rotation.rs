@@ -47,7 +47,7 @@ pub(super) async fn rotate(
 ) -> Result<RotateAuthorityResponse, Status> {
     let node = &api.node;
     if !matches!(access::original_caller(), Some(Caller::User(_))) {
-        let why = "run this on an ATM's own host: a rotation locks out every user's key";
+        let why = "run this on an ATM's own host: a rotation locks out every user's certificate";
         return Err(Status::failed_precondition(why));
     }
     tokens::issuing_keys(node)?;

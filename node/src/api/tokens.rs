@@ -26,13 +26,13 @@ const REPEAT_MS: u64 = 3600 * 1000;
 
 const LATE: &str = "no quorum committed it in time; it may still take effect: see `atmctl events`";
 
-/// Returns this ATM's keys if they include the CA.
+/// Returns this ATM's certificates if they include the CA.
 pub(super) fn issuing_keys(node: &Node) -> Result<Arc<Keys>, Status> {
     let name = &node.local.name;
     let why = match node.channels.keyring().now() {
         Some(keys) if keys.authority().is_some() => return Ok(keys),
         Some(_) => format!("{name} does not have the certificate authority: ask another ATM"),
-        None => format!("{name} has no keys: create them with `atmctl pki init`"),
+        None => format!("{name} has no certificates: create them with `atmctl pki init`"),
     };
     Err(Status::failed_precondition(why))
 }
@@ -122,8 +122,8 @@ pub(super) async fn revoke_token(
     revoked.ok_or_else(|| Status::not_found(why))
 }
 
-/// Decides whether to issue a key to a host, and adds a new host to the configuration. The call is
-/// idempotent, because a retry finds the host already listed.
+/// Decides whether to issue a certificate to a host, and adds a new host to the configuration. The
+/// call is idempotent, because a retry finds the host already listed.
 pub(super) async fn admit_host(
     api: &Api,
     request: v1::AdmitHostRequest,
@@ -150,8 +150,8 @@ pub(super) async fn admit_host(
     let serial = JoinSerial::new(id, from).to_string();
     if node.read(|state| state.revoked().contains_key(&serial)) {
         return Err(Status::unauthenticated(format!(
-            "the key that {from} got with the token {id} is revoked: get a new token with `atmctl \
-             token create` on an ATM"
+            "the certificate that {from} got with the token {id} is revoked: get a new token with \
+             `atmctl token create` on an ATM"
         )));
     }
     let _turn = api.admission_turn.lock().await;
@@ -195,7 +195,7 @@ pub(super) async fn admit_host(
     if !request.dry_run {
         let key = match token.role {
             HostRole::Atm => "the CA's key".to_owned(),
-            HostRole::Witness | HostRole::Server => format!("the key {serial}"),
+            HostRole::Witness | HostRole::Server => format!("the certificate {serial}"),
         };
         // Truncate the host name, which at up to 253 bytes may not fit into an event.
         let name: String = place.name.chars().take(64).collect();
@@ -219,7 +219,7 @@ pub(super) async fn admit_host(
 }
 
 /// Records a token's use in the event log and in the audit log, which is retained longer. `text`
-/// includes the key's serial number, which is needed to revoke the key if it is stolen.
+/// includes the certificate's serial number, which is needed to revoke it if it is stolen.
 async fn record_use(node: &Node, text: String) -> Result<(), Status> {
     let (at_ms, kind) = (node.unix_ms(), EventKind::TokenUsed);
     let is_same = |old: &ClusterEvent| {
@@ -253,7 +253,7 @@ fn check_claim(applicant: &Applicant<'_>, place: &Place, is_held: bool) -> Resul
     let why = if applicant.address != *address {
         format!(
             "{name} must call from {address}, not from {}: name an ATM by an address that it \
-             reaches from there without NAT, or copy a key from `atmctl pki issue`",
+             reaches from there without NAT, or copy a certificate from `atmctl pki issue`",
             applicant.address
         )
     } else if is_held {

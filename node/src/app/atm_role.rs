@@ -191,7 +191,8 @@ pub(super) fn keyring(settings: &Settings, role: Role, name: &str) -> Result<Key
     Ok(Keyring::open(path, &state_dir, role, name.to_owned())?)
 }
 
-/// Loads the keys of ATM `name`. Fails if they would isolate it from the other ATMs in `file`.
+/// Loads the certificates of ATM `name`. Fails if they would isolate it from the other ATMs in
+/// `file`.
 pub(super) async fn atm_keyring(
     settings: &Settings,
     name: &str,

@@ -168,15 +168,15 @@ async fn check_server(
     let version = file.resolved();
     let part = ServerSpec::from_config(&version, name).ok_or(ExitReason::NoPart)?;
     if let Some(who) = keyring.now().and_then(|keys| keys.own.identity.clone()) {
-        // The ATMs accept a key whose name matches any `Server` line with this host's address.
+        // The ATMs accept a certificate whose name matches any `Server` line with this host's
+        // address.
         let certified = Names {
             given: Some(who.name().to_owned()),
             ..Names::default()
         };
         let line = certified.server(&version);
         if line.and_then(|line| version.address(&line.host)) != Some(part.address) {
-            let why =
-                "the key belongs to another server: its name must match this host's Server line";
+            let why = "the certificate belongs to another server: its name must match this host's Server line";
             let path = settings.key.clone();
             return Err(KeyringError::Invalid(path, KeyError::Kind(why)).into());
         }

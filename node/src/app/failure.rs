@@ -203,7 +203,7 @@ impl ExitReason {
             | Self::Key(KeyringError::Invalid(..) | KeyringError::State { .. })
             | Self::Snapshot(_) => 78,
             // These errors may be temporary: the key file may not be mounted yet, and the other
-            // ATMs may accept the keys later.
+            // ATMs may accept the certificates later.
             Self::Key(KeyringError::Missing { .. } | KeyringError::OtherAuthority { .. }) => 69,
             Self::Bootstrap(BootstrapError::DataDir(_)) | Self::NotCleaned(_) => 69,
             Self::Bootstrap(_) => 78,

@@ -16,7 +16,8 @@ const FOR_DAEMON: [CapabilitySet; 4] = [
     CapabilitySet::NET_RAW,
     // Loads the BPF program that enforces the lease (ADR-0006).
     CapabilitySet::BPF,
-    // Allows ports below 1024: the console's, and the source ports in a cluster without keys.
+    // Allows ports below 1024: the console's, and the source ports in a cluster without
+    // certificates.
     CapabilitySet::NET_BIND_SERVICE,
 ];
 

@@ -74,7 +74,7 @@ impl<S> RpcConnection<S> {
     fn check_end(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         self.end.take_if(|end| end.as_mut().poll(cx).is_ready());
         let open = self.end.as_ref().map(drop);
-        open.ok_or_else(|| io::Error::other("the other end has no valid key"))
+        open.ok_or_else(|| io::Error::other("the other end has no valid certificate"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Opens connections to other hosts of the cluster, using TLS if this host has keys.
+//! Opens connections to other hosts of the cluster, using TLS if this host has certificates.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use super::coalesce::Coalescing;
 use crate::host::{Caller, Keyring, RpcConnection};
 
-/// The source ports that identify the daemon of a host without a key. Binding them needs
+/// The source ports that identify the daemon of a host without a certificate. Binding them needs
 /// CAP_NET_BIND_SERVICE. As in rcmd(3), lower ports are excluded, because an FTP server connects
 /// from port 20 to any address that its client names.
 pub(super) const PRIVILEGED_PORTS: RangeInclusive<u16> = 512..=1023;
@@ -85,7 +85,7 @@ async fn open(
             };
             Ok(Box::new(RpcConnection::new(stream, other, ()).until(end)))
         }
-        // While TLS is being rolled out, the peer may not have keys yet. Retry without TLS.
+        // While TLS is being rolled out, the peer may not have certificates yet. Retry without TLS.
         Err(error) if has_ended(&error) && !keyring.requires_tls() => {
             Ok(Box::new(limit(connect_privileged(from, to).await?)?))
         }

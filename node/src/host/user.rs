@@ -23,7 +23,8 @@ const USUAL: &str = "atmd";
 /// The lock files of the two roles. A data directory that has been used has at least one of them.
 const LOCKS: [&str; 2] = ["lock", "server-role.lock"];
 
-/// The key state directory contains at least one of these files if the host has ever had keys.
+/// The key state directory contains at least one of these files if the host has ever had
+/// certificates.
 const KEY_STATE: [&str; 3] = ["peer.crt", "server.crt", "peer-revoked.json"];
 
 /// A failure to run as an unprivileged user.
@@ -73,8 +74,8 @@ pub(crate) fn drop_root(settings: &Settings) -> Result<(), UserError> {
     let user = configured_user(settings)?;
     if let Some(user) = &user {
         give_directory(&settings.data_dir, user)?;
-        // Ignore errors: only a host with keys needs this directory, and such a host reports failed
-        // writes later.
+        // Ignore errors: only a host with certificates needs this directory, and such a host
+        // reports failed writes later.
         let _reported_later = give_directory(&settings.key_state_dir(), user);
     } else if !geteuid().is_root() || helper::systemd_invocation().is_none() {
         return Ok(());

@@ -17,7 +17,7 @@ const NOTICES_MAX: usize = 4;
 const LISTED_MAX: usize = 4;
 
 /// Returns a cluster's rank: its founding time, followed by a hash of its ID. The ID itself must
-/// not be broadcast, because it lets a host without a key query a member's status.
+/// not be broadcast, because it lets a host without a certificate query a member's status.
 ///
 /// If `may_be_clone` is true, this ATM ranks after every cluster, including its own.
 pub(crate) fn rank(group: &[u8], may_be_clone: bool) -> Rank {

@@ -205,8 +205,8 @@ impl Authority {
         Ok(params.signed_by(&key, &self.issuer)?.pem() + &self.certificates)
     }
 
-    /// Replaces the key in a file with a new one for the same owner. Returns the old certificate,
-    /// which stays valid until it expires or is revoked.
+    /// Replaces the certificate in a file with a new one for the same owner. Returns the old
+    /// certificate, which stays valid until it expires or is revoked.
     ///
     /// # Errors
     /// Fails without changing the file unless a trusted CA issued the old certificate. Without this
@@ -215,7 +215,7 @@ impl Authority {
         let text = file::read_any(path)?;
         if file::split_keys(&text).len() > 1 {
             return Err(KeyError::Kind(
-                "it holds several keys: renew each one in a file of its own",
+                "it holds several certificates: renew each one in a file of its own",
             ));
         }
         let certificate = CertificateDer::from_pem_slice(text.as_bytes())?;

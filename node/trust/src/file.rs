@@ -24,7 +24,7 @@ const BYTES_MAX: u64 = 256 * 1024;
 /// cover only the last third of its lifetime.
 const WARNING: Duration = Duration::from_hours(30 * 24);
 
-/// An error from loading, creating or using keys.
+/// An error from loading, creating or using certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The file could not be read or written.
@@ -48,7 +48,7 @@ pub enum KeyError {
     /// Generating a key or signing a certificate failed.
     #[error("{0}")]
     Issue(#[from] rcgen::Error),
-    /// The TLS library rejected the keys.
+    /// The TLS library rejected the certificates.
     #[error("{0}")]
     Tls(#[from] rustls::Error),
     /// The certificate would fail verification on other hosts.
@@ -98,7 +98,7 @@ fn failed_on(path: &Path) -> impl Fn(io::Error) -> KeyError {
     }
 }
 
-/// Splits concatenated key files. Returns the owner and the PEM text of each issued key.
+/// Splits concatenated key files. Returns the owner and the PEM text of each issued certificate.
 pub(crate) fn split_keys(text: &str) -> Vec<(Identity, &str)> {
     let certificates = text.match_indices("-----BEGIN CERTIFICATE-----");
     let owned = certificates.filter_map(|(at, _)| {
@@ -173,7 +173,7 @@ impl Issued {
     }
 
     /// Returns the reason that the certificate is invalid at `now`, or `None` if it is valid. The
-    /// text completes a sentence that starts with "the key".
+    /// text completes a sentence that starts with "the certificate".
     pub fn invalid_at(&self, now: SystemTime) -> Option<String> {
         let [from, until] = [self.not_before, self.not_after].map(format_rfc3339_seconds);
         if now < self.not_before {

@@ -282,7 +282,7 @@ fn explain(error: io::Error) -> io::Error {
             Error::InvalidCertificate(BadSignature | UnknownIssuer)
             | Error::AlertReceived(DecryptError | UnknownCA),
         ) => io::Error::other(
-            "the two ends have keys of different authorities: compare them with `atmctl pki show`",
+            "the two ends have certificates of different authorities: compare them with `atmctl pki show`",
         ),
         Some(_) | None => error,
     }

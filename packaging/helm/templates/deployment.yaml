@@ -12,7 +12,7 @@ spec:
   template:
     metadata:
       labels: *labels
-      # A new key starts a rollout, which shows whether the ATMs accept it.
+      # A new certificate starts a rollout, which shows whether the ATMs accept it.
       annotations:
         atm.internal/key-checksum: {{ sha256sum .Values.key | quote }}
     spec:

@@ -1,6 +1,6 @@
 {{- if not .Values.existingSecret }}
 {{- if not (contains "PRIVATE KEY" .Values.key) }}
-{{- fail "give the part's key with --set-file key=FILE, and not with --set" }}
+{{- fail "give the part's certificate with --set-file key=FILE, and not with --set" }}
 {{- end }}
 apiVersion: v1
 kind: Secret

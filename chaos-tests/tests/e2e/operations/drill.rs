@@ -8,7 +8,7 @@ use trust::Role;
 use crate::common::wait_for_output;
 use crate::fixture::{Spec, TestCluster};
 
-/// Starts a cluster whose atm1 is active, and has the keys `admin.key` and `operator.key`.
+/// Starts a cluster whose atm1 is active, and has the key files `admin.key` and `operator.key`.
 fn start(atms: usize, more: &str) -> Option<TestCluster> {
     let spec = Spec::healthy(atms, 2).map(|text| format!("{text}{more}"));
     let users = &[(Role::Admin, "admin"), (Role::Operator, "operator")];
@@ -18,7 +18,7 @@ fn start(atms: usize, more: &str) -> Option<TestCluster> {
     Some(cluster)
 }
 
-/// Returns the command line of a drill with the key `NAME.key`.
+/// Returns the command line of a drill with the key file `NAME.key`.
 fn command(cluster: &TestCluster, key: &str) -> String {
     let key = cluster.file("atm1", &format!("{key}.key"));
     format!(

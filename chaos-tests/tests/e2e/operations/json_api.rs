@@ -145,7 +145,8 @@ fn a_stream_outlasts_the_connection_limit_and_ends_with_its_client_or_its_key() 
         r#"-N -m 300 --json '{"follow": true}'"#,
     );
     cluster.run_script("atm1", &format!("{follow} >stream 2>&1 &"));
-    // Each key may run two traces at once, so a third starts only if an earlier one was released.
+    // Each certificate may run two traces at once, so a third starts only if an earlier one was
+    // released.
     let trace = curl("eve", "Trace", r#"-N -m 1 --json '{"vip": "10.1.0.100"}'"#);
     for _ in 0..3 {
         cluster.expect(&trace, r#"{"event":{"started""#);

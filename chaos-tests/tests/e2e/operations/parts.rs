@@ -24,7 +24,8 @@ EndPart
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 128));
 const EXAMPLE: &str = include_str!("../../../../docs/examples/discover.py");
 
-/// Starts a cluster with two parts. atm1 has the key of the part `web`, and the example program.
+/// Starts a cluster with two parts. atm1 has the certificate of the part `web`, and the example
+/// program.
 fn start(atms: usize) -> Option<TestCluster> {
     let spec = Spec::healthy(atms, 2).map(|text| format!("{text}{PARTS}"));
     let cluster = spec.keys(&[(Role::Part, "web")]).try_start()?;
@@ -46,7 +47,8 @@ fn put_shop(cluster: &TestCluster, atm: u8, allow: &str) {
     cluster.expect(&curl(atm, "ChangePart", &shop(allow)), r#""unchanged""#);
 }
 
-/// Returns a command that calls a method with the key of `web`, at the ATM with this number.
+/// Returns a command that calls a method with the certificate of `web`, at the ATM with this
+/// number.
 fn curl(atm: u8, method: &str, request: &Value) -> String {
     let url = format!("https://10.1.0.{atm}:910/api/v1/{method}");
     format!("curl -sS -m 30 --cert web.key --cacert web.key {url} --json '{request}'")

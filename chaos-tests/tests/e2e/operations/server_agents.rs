@@ -141,7 +141,7 @@ fn an_atm_gains_and_loses_the_server_role_without_an_edit_of_its_file() {
         cluster.wait_for(name, &[host], SETTLE_MAX, serves).unwrap();
     };
     serve_as("first");
-    // With keys, the agent needs another certificate for a new name.
+    // With TLS, the agent needs another certificate for a new name.
     serve_as("second");
     cluster.end(host);
     assert!(!has_vip(&cluster, host, &vip));

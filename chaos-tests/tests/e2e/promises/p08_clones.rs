@@ -19,7 +19,7 @@ fn named(atms: usize) -> String {
     text.replace("AddAtm 10.1.0.", "AddAtm atm")
 }
 
-/// Starts a cluster with keys, so that a caller's address does not authenticate it.
+/// Starts a cluster with certificates, so that a caller's address does not authenticate it.
 fn start(atms: usize) -> TestCluster {
     let keys = |lab: &Lab| lab.give_keys(&Authority::create().unwrap());
     let cluster = Spec::file(named(atms))

@@ -103,10 +103,10 @@ fn report(global: &Global, name: &str, role: &str, added_version: u64) -> Result
     output::print(&format!("This host has joined as the {role} {name}.\n"))
 }
 
-/// Completes the join of a host that has its key, and returns its name. The token is not used, so
-/// it may have expired.
+/// Completes the join of a host that has its certificate, and returns its name. The token is not
+/// used, so it may have expired.
 async fn resume(local: &Global, host: &mut Host) -> Result<String, CliError> {
-    progress("This host already has its key");
+    progress("This host already has its certificate");
     if !daemon::is_running() {
         host.start()?;
     }
@@ -175,7 +175,7 @@ async fn join(
     host.write_configuration(&admitted.source)?;
     host.write_key(&admitted.key)?;
     progress(format_args!(
-        "Saved the key in {}",
+        "Saved the certificate in {}",
         host.paths.key.display()
     ));
     let config = conf::check("", &admitted.source).config;
@@ -314,7 +314,7 @@ impl Cluster {
         let stream = self.connect(atm).await.map_err(unreachable)?;
         let stream = self.token.connect(stream).await.map_err(|error| {
             if error.kind() != io::ErrorKind::InvalidData {
-                let why = "it has no keys, or `access` in its atmd.toml denies this host";
+                let why = "it has no certificates, or `access` in its atmd.toml denies this host";
                 return CallError::Unreachable(why.to_owned());
             }
             CallError::Final(CliError::Setup(format!(

@@ -29,7 +29,7 @@ pub(crate) async fn run(global: &Global, force: bool) -> Result<(), CliError> {
     if was_member && !force {
         leave_group(&local, &host).await.map_err(|error| {
             CliError::Setup(format!(
-                "{error}; this host is still set up, and --force deletes its key and data anyway"
+                "{error}; this host is still set up, and --force deletes its certificate and data anyway"
             ))
         })?;
     }

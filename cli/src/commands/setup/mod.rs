@@ -92,7 +92,7 @@ pub(crate) enum TokenCommand {
     },
     /// List the valid tokens, without their secrets
     List,
-    /// Revoke a token; the hosts that have joined with it keep their keys
+    /// Revoke a token; the hosts that have joined with it keep their certificates
     Revoke {
         /// The token's ID, or the whole token
         id: String,

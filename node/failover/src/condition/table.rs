@@ -296,12 +296,12 @@ kinds! {
     ServerRoleFailed = rule("server", Warning)
         .says("{atm} cannot change its server role: {detail}")
         .help("A version has added, renamed or removed the ATM's `Server` line. Fix the cause, \
-               such as a missing [server key](operations/keys.md). The ATM retries.");
+               such as a missing [server certificate](operations/keys.md). The ATM retries.");
     Keys = rule("keys", Warning)
         .says("{detail}")
-        .help("The ATM's key expires, is revoked or cannot be loaded, its [key \
+        .help("The ATM's certificate expires, is revoked or cannot be loaded, its [key \
                state](operations/keys.md#the-key-state) cannot be saved, or a rotation is \
-               unfinished. See [Keys](operations/keys.md).");
+               unfinished. See [Certificates](operations/keys.md).");
     RotationLate = rule("rotation", Warning)
         .says("{subject} has not taken the last step of `atmctl pki rotate`: see its log")
         .help("That host may still trust the old certificate authority.");
@@ -310,9 +310,9 @@ kinds! {
         .help("This cluster refuses a revocation from an earlier one. If its list is full, create \
                a new authority and delete the key state.");
     LowPortsOpen = rule("ports", Warning)
-        .says("every user on {atm} can act as an ATM: create keys, or set \
+        .says("every user on {atm} can act as an ATM: create certificates, or set \
                net.ipv4.ip_unprivileged_port_start to 1024; then restart its atmd")
-        .help("Without [keys](operations/keys.md), a privileged source port identifies the \
+        .help("Without [certificates](operations/keys.md), a privileged source port identifies the \
                daemon.");
     UnknownWarning = rule("unknown-warning", Warning)
         .says("{detail}")
@@ -345,10 +345,11 @@ kinds! {
                are not found.");
     NoKeys = rule("no-keys", Advice)
         .says("{detail}")
-        .help("Hosts are identified only by their addresses. [Create keys](operations/keys.md).");
+        .help("Hosts are identified only by their addresses. \
+               [Create certificates](operations/keys.md).");
     TrustedHosts = rule("trust", Advice)
-        .says("{atm} lets {detail} do everything without a key")
-        .help("Remove `trust` from `atmd.toml` once those hosts have keys.");
+        .says("{atm} lets {detail} do everything without a certificate")
+        .help("Remove `trust` from `atmd.toml` once those hosts have certificates.");
     CallerRefused = rule("refused", Advice)
         .fall(Fall::After(Duration::from_mins(10)))
         .says("refused: {detail}")

@@ -1,5 +1,5 @@
-//! Tells the program of a part which of its services work. Its key cannot read the status, so this
-//! has only the problems that concern those services.
+//! Tells the program of a part which of its services work. Its certificate cannot read the status,
+//! so this has only the problems that concern those services.
 
 use std::collections::BTreeMap;
 

@@ -385,13 +385,13 @@ fn a_warning_of_any_topic_counts() {
         host: "atm2".into(),
         topic: "keys",
         subject: String::new(),
-        text: "the key of atm2 expires".into(),
+        text: "the certificate of atm2 expires".into(),
     };
     let found = assess(&sound(), &[warning]);
     assert_eq!(found.level(), Level::Warning);
     assert_eq!(
         found.line(),
-        "WARNING: the key of atm2 expires; atm1 is active (3 ATMs, 2 servers)"
+        "WARNING: the certificate of atm2 expires; atm1 is active (3 ATMs, 2 servers)"
     );
 }
 

@@ -89,7 +89,7 @@ impl Credential {
             },
             Self::Certificate(caller, tls) if sessions.is_current(tls) => Ok(caller.clone()),
             Self::Certificate(..) => Err(Status::unauthenticated(
-                "this ATM has new keys: connect again",
+                "this ATM has new certificates: connect again",
             )),
         }
     }
@@ -161,8 +161,8 @@ impl Web {
         }
         let Some(caller) = &client.certified else {
             return Err(Status::unauthenticated(
-                "present a key (curl --cert FILE), or send `Authorization: Bearer TOKEN` with a \
-                 token from `atmctl console --token`",
+                "present a certificate (curl --cert FILE), or send `Authorization: Bearer TOKEN` \
+                 with a token from `atmctl console --token`",
             ));
         };
         if !self.is_own_host(request, &client.tls) {

@@ -45,7 +45,7 @@ impl Web {
         let method = find_method(name, &request)?;
         // Deny these calls to a session token, because they grant access that outlives the session.
         if credential.is_token() && ["OpenConsole", "CreateToken"].contains(&name) {
-            let why = "a token cannot create another one: use a key, or atmctl on an ATM";
+            let why = "a token cannot create another one: use a certificate, or atmctl on an ATM";
             return Err(Status::permission_denied(why).into());
         }
         let path = format!("/{SERVICE_NAME}/{name}");

@@ -86,8 +86,8 @@ pub(super) async fn change_part(
     })
 }
 
-/// Returns the name of the part that a request targets. A key issued for a part can access only
-/// that part.
+/// Returns the name of the part that a request targets. A certificate issued for a part can access
+/// only that part.
 fn choose_part(given: String, caller: Option<&Caller>) -> Result<String, Status> {
     if let Some(Caller::Certified(who, ..)) = caller
         && who.role == Role::Part
@@ -95,7 +95,7 @@ fn choose_part(given: String, caller: Option<&Caller>) -> Result<String, Status>
         if given.is_empty() || given == who.name() {
             return Ok(who.name().to_owned());
         }
-        let why = format!("the key of {who} is valid for no other part");
+        let why = format!("the certificate of {who} is valid for no other part");
         return Err(Status::permission_denied(why));
     }
     if given.is_empty() || given.len() > conf::NAME_BYTES_MAX {

@@ -424,8 +424,8 @@ impl LocalNode {
     }
 
     /// Fetches the current membership from ATMs that this member does not know. All its peers may
-    /// have been replaced while it was down. In a cluster without keys, it would then refuse the
-    /// new members.
+    /// have been replaced while it was down. In a cluster without certificates, it would then
+    /// refuse the new members.
     async fn ask_unknown_atms(&self, member: &Member, peers: &Peers, unknown: &[PeerAddr]) {
         let request = self.hello_request(HelloPurpose::Query);
         let asked = unknown

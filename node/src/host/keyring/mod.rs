@@ -1,8 +1,8 @@
-//! Holds this process's TLS keys and the revoked certificates. Reloads the keys when the key file
-//! changes, or when a self-issued certificate is halfway through its lifetime.
+//! Holds this process's TLS certificates and the list of revoked ones. Reloads the keys when the
+//! key file changes, or when a self-issued certificate is halfway through its lifetime.
 //!
-//! Invariant: a host that has had keys never starts without them, and never forgets a revocation,
-//! unless an operator deletes its key state (ADR-0021).
+//! Invariant: a host that has had certificates never starts without them, and never forgets a
+//! revocation, unless an operator deletes its key state (ADR-0021).
 
 mod rotation;
 mod state;
@@ -43,11 +43,11 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// as many again for earlier clusters.
 const REMEMBERED_MAX: usize = 2 * REVOKED_MAX;
 
-/// The notice that an ATM shows if its cluster runs without keys.
-pub(crate) const NO_KEYS: &str =
-    "without keys, hosts are identified by IP address only: create keys with `atmctl pki init`";
+/// The notice that an ATM shows if its cluster runs without certificates.
+pub(crate) const NO_KEYS: &str = "without certificates, hosts are identified by IP address only: create them with `atmctl pki init`";
 
-/// The current TLS keys of this process. Clones share the same keys. The default has no keys.
+/// The current TLS certificates of this process. Clones share the same certificates. The default
+/// has no certificates.
 #[derive(Clone, Default)]
 pub struct Keyring(Arc<KeyringInner>);
 
@@ -58,7 +58,7 @@ struct KeyringInner {
     requires_tls: bool,
     loaded: Mutex<LoadedKeys>,
     renewed: Notify,
-    /// The result of the latest attempt to reload the keys and save the key state.
+    /// The result of the latest attempt to reload the certificates and save the key state.
     error: Mutex<Option<String>>,
     /// A revocation token for each certificate seen, by serial number. Only the CA can issue
     /// certificates, so an attacker cannot grow this map.
@@ -77,7 +77,7 @@ struct KeyringInner {
 #[derive(Clone, Default)]
 struct LoadedKeys {
     keys: Option<Arc<Keys>>,
-    /// The inode and ctime of the file that the keys were read from.
+    /// The inode and ctime of the file that the certificates were read from.
     file: Option<(u64, i64, i64)>,
 }
 
@@ -93,13 +93,13 @@ pub(crate) enum KeyringError {
     #[error("{}", .1.in_file(.0))]
     Invalid(PathBuf, KeyError),
     #[error(
-        "{} is missing, but this host has had keys: restore it; to run without keys, delete {}",
+        "{} is missing, but this host has had certificates: restore it; to run without them, delete {}",
         key.display(),
         certificates.display()
     )]
     Missing { key: PathBuf, certificates: PathBuf },
     #[error(
-        "the keys in {} would cut this ATM off: {why}; restore the previous file; to replace the authority at once, delete {}",
+        "the certificates in {} would cut this ATM off: {why}; restore the previous file; to replace the authority at once, delete {}",
         key.display(),
         certificates.display()
     )]
@@ -140,7 +140,8 @@ impl Keyring {
     ///
     /// # Errors
     ///
-    /// Fails if a file is invalid, or if the key file is missing although this host has had keys.
+    /// Fails if a file is invalid, or if the key file is missing although this host has had
+    /// certificates.
     pub(crate) fn open(
         path: PathBuf,
         state_dir: &Path,
@@ -166,7 +167,7 @@ impl Keyring {
             });
         }
         ring.requires_tls = loaded.keys.is_some();
-        // These keys were read from the disk, so a restart would find them again.
+        // These certificates were read from the disk, so a restart would find them again.
         ring.saved_stage = loaded.keys.as_ref().map_or(0, |it| it.stage().0).into();
         ring.loaded = Mutex::new(loaded);
         ring.saved = Arc::new(tokio::sync::Mutex::new(Saved {
@@ -176,8 +177,8 @@ impl Keyring {
         Ok(Self(Arc::new(ring)))
     }
 
-    /// Checks an ATM's keys at startup. If they are incompatible with the keys of its last run, one
-    /// of the other `atms` must accept them.
+    /// Checks an ATM's certificates at startup. If they are incompatible with the certificates of
+    /// its last run, one of the other `atms` must accept them.
     pub(crate) async fn check_authority(&self, atms: &[SocketAddr]) -> Result<(), KeyringError> {
         let last = self.0.saved.lock().await.certificates.clone();
         let (Some(keys), Some(last)) = (self.now(), last) else {
@@ -194,7 +195,7 @@ impl Keyring {
         })
     }
 
-    /// Returns the current keys, or `None` if this process has none.
+    /// Returns the current certificates, or `None` if this process has none.
     pub(crate) fn now(&self) -> Option<Arc<Keys>> {
         self.0.loaded.lock().keys.clone()
     }
@@ -215,13 +216,13 @@ impl Keyring {
         self.0.error.lock().clone()
     }
 
-    /// Returns a future that completes when the keys are next replaced.
+    /// Returns a future that completes when the certificates are next replaced.
     pub(crate) fn renewed(&self) -> impl Future<Output = ()> {
         self.0.renewed.notified()
     }
 
-    /// Returns true if peers must use TLS. TLS is required only if this process had keys at
-    /// startup, so that a running cluster can roll out its first keys one host at a time.
+    /// Returns true if peers must use TLS. TLS is required only if this process had certificates at
+    /// startup, so that a running cluster can roll out its first certificates one host at a time.
     pub(crate) fn requires_tls(&self) -> bool {
         self.0.requires_tls
     }
@@ -304,8 +305,8 @@ impl Keyring {
     }
 
     /// Polls the key file, keeps the key state up to date and closes revoked connections. Never
-    /// returns. New keys are first tried on the Peer ports that `atms` returns. Calls `report`
-    /// whenever the warnings for operators change.
+    /// returns. New certificates are first tried on the Peer ports that `atms` returns. Calls
+    /// `report` whenever the warnings for operators change.
     pub(crate) async fn keep(
         &self,
         host: &dyn Host,
@@ -349,8 +350,9 @@ impl Keyring {
         }
     }
 
-    /// Reloads the keys if the file has changed or the certificate is due for renewal. Keeps the
-    /// old keys if the new ones are invalid, or would cut this host off from `atms`.
+    /// Reloads the certificates if the file has changed or the certificate is due for renewal.
+    /// Keeps the old certificates if the new ones are invalid, or would cut this host off from
+    /// `atms`.
     async fn reload(&self, host: &dyn Host, atms: &[SocketAddr]) -> Result<(), String> {
         let ring = &self.0;
         let LoadedKeys { keys: in_use, file } = ring.loaded.lock().clone();
@@ -365,11 +367,11 @@ impl Keyring {
         let (name, path) = (&ring.name, ring.path.display());
         let loaded = loaded.map_err(|error| {
             let why = error.in_file(&ring.path);
-            format!("{name} cannot load its new keys: {why}")
+            format!("{name} cannot load its new certificates: {why}")
         })?;
         let Some(new) = &loaded.keys else {
             return Err(format!(
-                "{name} cannot restart without its keys: restore {path}"
+                "{name} cannot restart without its certificates: restore {path}"
             ));
         };
         let is_compatible = in_use.is_none_or(|keys| new.is_compatible_with(keys.certificates()));
@@ -378,12 +380,13 @@ impl Keyring {
         } else {
             try_keys(new, in_use, is_compatible, atms).await
         };
-        tried.map_err(|why| format!("{name} does not use the new keys in {path}: {why}"))?;
+        tried
+            .map_err(|why| format!("{name} does not use the new certificates in {path}: {why}"))?;
         let mut current = ring.loaded.lock();
         current.file = loaded.file;
         ring.switch(&mut current, Arc::clone(new));
         drop(current);
-        info!(file = %path, "this process has new keys");
+        info!(file = %path, "this process has new certificates");
         Ok(())
     }
 
@@ -393,11 +396,13 @@ impl Keyring {
             return (self.0.role == Role::Peer).then(|| NO_KEYS.to_owned());
         };
         if self.is_revoked(&keys.own.serial) {
-            return Some(format!("the key of {name} is revoked: issue a new one"));
+            return Some(format!(
+                "the certificate of {name} is revoked: issue a new one"
+            ));
         }
         if !self.0.requires_tls {
             return Some(format!(
-                "{name} still accepts hosts without keys: restart its atmd"
+                "{name} still accepts hosts without certificates: restart its atmd"
             ));
         }
         if keys.authority().is_some() && self.0.role == Role::Peer && keys.stage().is_rotating() {
@@ -406,7 +411,7 @@ impl Keyring {
             ));
         }
         let warning = keys.own.warning_at(SystemTime::now())?;
-        Some(format!("the key of {name} {warning}"))
+        Some(format!("the certificate of {name} {warning}"))
     }
 }
 
@@ -448,14 +453,14 @@ impl KeyringInner {
         let identity = keys.own.identity.as_ref();
         let Some(who) = identity.filter(|who| who.role == self.role) else {
             return Err(KeyError::Kind(if self.role == Role::Peer {
-                "not an ATM key: copy cluster.key from another ATM, or use `atmctl pki issue --role peer`"
+                "not an ATM certificate: copy cluster.key from another ATM, or use `atmctl pki issue --role peer`"
             } else {
-                "not a server key: create one with `atmctl pki issue --role server`"
+                "not a server certificate: create one with `atmctl pki issue --role server`"
             }));
         };
         if self.role == Role::Peer && !who.is_named(&self.name) {
             return Err(KeyError::Kind(
-                "the key belongs to another ATM: its name must match this host's AddAtm line",
+                "the certificate belongs to another ATM: its name must match this host's AddAtm line",
             ));
         }
         let keys = last.and_then(|last| keys.extended(last)).unwrap_or(keys);

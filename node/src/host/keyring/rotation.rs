@@ -10,7 +10,7 @@ use super::Keyring;
 use crate::host::helper;
 
 impl Keyring {
-    /// Returns the stage of the keys in use, once it is certain to outlast a restart.
+    /// Returns the stage of the certificates in use, once it is certain to outlast a restart.
     pub(crate) fn saved_stage(&self) -> Stage {
         Stage(self.0.saved_stage.load(Ordering::Relaxed))
     }
@@ -28,12 +28,12 @@ impl Keyring {
     }
 
     /// Returns a token that is cancelled when this host stops trusting one of its current CAs. Call
-    /// this before [`now`](Self::now), so that the token covers the keys in use.
+    /// this before [`now`](Self::now), so that the token covers the certificates in use.
     pub(crate) fn distrust(&self) -> CancellationToken {
         self.0.distrust.lock().clone()
     }
 
-    /// Reads the CA from the key file, which may be a step ahead of the keys in use.
+    /// Reads the CA from the key file, which may be a step ahead of the certificates in use.
     pub(crate) async fn read_authority(&self) -> Result<Authority, String> {
         let path = self.0.path.clone();
         let read = move || {

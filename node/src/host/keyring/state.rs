@@ -39,7 +39,7 @@ impl KeyState {
         }
     }
 
-    /// Returns the certificates that this host last used, or `None` if it never had keys.
+    /// Returns the certificates that this host last used, or `None` if it never had any.
     pub(super) fn read_certificates(&self) -> Result<Option<String>, KeyringError> {
         let bytes = read(&self.certificates)?;
         Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))

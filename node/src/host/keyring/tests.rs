@@ -1,4 +1,5 @@
-//! Tests of the rules for starting with keys and for replacing them, against real TLS listeners.
+//! Tests of the rules for starting with certificates and for replacing them, against real TLS
+//! listeners.
 
 use std::fs;
 
@@ -88,7 +89,7 @@ async fn a_host_that_has_had_keys_starts_without_them_only_on_request() {
         fs::remove_file(files.path("cluster.key")).unwrap();
         assert!(running.reload(&Linux, &[]).await.is_err() && running.now().is_some());
         let Err(KeyringError::Missing { certificates, .. }) = files.open(role) else {
-            panic!("a {role} starts without its keys");
+            panic!("a {role} starts without its certificates");
         };
         fs::remove_file(certificates).unwrap();
         running.save().await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests new keys against the ATMs before this host uses them (ADR-0021).
+//! Tests new certificates against the ATMs before this host uses them (ADR-0021).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,17 +19,17 @@ enum Handshake {
     Completed,
     /// One end does not trust the other's certificate.
     Failed,
-    /// The ATM is unreachable or has no keys.
+    /// The ATM is unreachable or has no certificates.
     NoReply,
 }
 
-/// Checks that replacing the keys `in_use` with `new` does not cut this host off from `atms`.
-/// `in_use` is `None` at startup and for a host's first keys. `is_compatible` says whether the
-/// previous keys and the new ones accept each other.
+/// Checks that replacing the certificates `in_use` with `new` does not cut this host off from
+/// `atms`. `in_use` is `None` at startup and for a host's first certificates. `is_compatible` says
+/// whether the previous certificates and the new ones accept each other.
 ///
 /// # Errors
 ///
-/// Returns the reason to keep the previous keys.
+/// Returns the reason to keep the previous certificates.
 pub(super) async fn try_keys(
     new: &Keys,
     in_use: Option<&Keys>,
@@ -41,8 +41,9 @@ pub(super) async fn try_keys(
         let is_lost = match in_use {
             _ if with_new == Handshake::Completed => false,
             Some(in_use) => handshake(in_use, atm).await == Handshake::Completed,
-            // A running host without keys can reach every ATM, so a failed handshake would cut it
-            // off from one. At startup (`is_compatible` is false), there is no connection to lose.
+            // A running host without certificates can reach every ATM, so a failed handshake would
+            // cut it off from one. At startup (`is_compatible` is false), there is no connection to
+            // lose.
             None => with_new == Handshake::Failed && is_compatible,
         };
         (atm, with_new, is_lost)

@@ -250,7 +250,7 @@ impl AgentTask {
             tokio::select! {
                 () = &mut keys => {}
                 () = &mut renewal => {}
-                // A rotation of the CA waits for the report that the new keys are saved.
+                // A rotation of the CA waits for the report that the new certificates are saved.
                 () = keyring.renewed() => {
                     let _reported = keyring.save().await;
                     self.report().await;

@@ -57,7 +57,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Time allowed for an agent to send its first report, which identifies it.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A host's name, and either its stage and key error, or the reason why they are unknown.
+/// A host's name, and either its stage and any error with its certificates, or the reason why they
+/// are unknown.
 pub(crate) type HostProgress = (String, Result<(Stage, String), String>);
 
 /// The gRPC service. It rejects all agents as unavailable until the ATM has joined the cluster.
@@ -272,7 +273,7 @@ impl AgentSession {
         }
         self.set_address(None);
         let why = format!(
-            "server {name} shows the key of {}: run `atmctl pki issue --role server {name}`",
+            "server {name} shows the certificate of {}: run `atmctl pki issue --role server {name}`",
             self.names.given.as_deref().unwrap_or_default()
         );
         self.servers.monitor.record_refusal(address, &why);
@@ -562,7 +563,10 @@ impl Servers {
             server.report = Some(to_status(report, now));
             let notice = notice(&server.name, report, &self.group, &in_force, now).or_else(|| {
                 let warning = report.key.as_ref()?.warning_at(SystemTime::now())?;
-                Some(format!("the key of server {} {warning}", server.name))
+                Some(format!(
+                    "the certificate of server {} {warning}",
+                    server.name
+                ))
             });
             if let Some(text) = notice {
                 // Several `Server` lines for one host share a notice.
@@ -575,7 +579,7 @@ impl Servers {
     }
 
     /// Tells the agents of a step in the rotation of the CA. Returns the progress of each server
-    /// that may have a key.
+    /// that may have a certificate.
     pub(crate) fn announce_stage(&self, stage: Stage) -> Vec<HostProgress> {
         (self.stage).send_if_modified(|last| std::mem::replace(last, stage) != stage);
         let (state, _) = self.machine.state();

@@ -64,7 +64,7 @@ impl AgentReport {
         (version > 0 || !error.is_empty()).then(|| error.clone())
     }
 
-    /// Returns the agent's stage in the rotation of the CA, or `None` if it has no key.
+    /// Returns the agent's stage in the rotation of the CA, or `None` if it has no certificate.
     pub(super) fn stage(&self) -> Option<trust::Stage> {
         self.key
             .as_ref()
@@ -123,8 +123,8 @@ pub(super) fn to_status(latest: &AgentReport, now: Instant) -> admin::ServerRepo
 }
 
 /// Returns a notice if the server has not applied the current configuration version, or has a
-/// problem with its keys. Stale reports are ignored, because the agent may have been stopped on
-/// purpose.
+/// problem with its certificates. Stale reports are ignored, because the agent may have been
+/// stopped on purpose.
 pub(super) fn notice(
     name: &str,
     latest: &AgentReport,

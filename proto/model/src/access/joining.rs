@@ -123,7 +123,7 @@ pub struct Applicant<'a> {
 pub struct Place {
     /// The name in the `AddAtm` or `Server` line.
     pub name: String,
-    /// The configured address. The host gets its key only if it connects from this address.
+    /// The configured address. The host gets its certificate only if it connects from this address.
     pub address: IpAddr,
     /// The text of the configuration with the host added, if it is not listed yet.
     pub added: Option<String>,
@@ -207,8 +207,8 @@ impl Applicant<'_> {
         if name.is_empty() || !name.bytes().all(is_fit) {
             return Err(format!("{name:?} cannot be a host's name: see --name"));
         }
-        // Reject another host's name, because keys are matched to hosts by name. A server's key
-        // matches both the name and the host on a `Server` line.
+        // Reject another host's name, because certificates are matched to hosts by name. A server's
+        // certificate matches both the name and the host on a `Server` line.
         let names = Names::from_host(Some(&name), "", Vec::new());
         let config = version.config;
         let atms = config

@@ -1,4 +1,4 @@
-//! Access control: blocked clients, revoked keys, and the tokens with which hosts join.
+//! Access control: blocked clients, revoked certificates, and the tokens with which hosts join.
 
 pub mod blocks;
 pub mod joining;

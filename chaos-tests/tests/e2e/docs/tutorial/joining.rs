@@ -155,7 +155,7 @@ fn a_join_that_must_fail_changes_nothing() {
     hosts.refuses("atm1", &join(1, &server), "already set up");
     hosts.refuses("serv1", "atmctl init --config /dev/null", "invalid");
 
-    // A host that merely claims a server's address is not issued that server's key.
+    // A host that merely claims a server's address is not issued that server's certificate.
     let claim = "ip address add 10.1.0.11/32 dev lo\n\
         nft 'add table ip t; add chain ip t c { type nat hook postrouting priority 0; }; \
         add rule ip t c snat to 10.1.0.31'";
@@ -202,9 +202,10 @@ fn a_join_that_must_fail_changes_nothing() {
     hosts.wait("atm1", "atmctl atm forget 10.1.0.3");
     hosts.run("atm3", &join(1, &atm));
 
-    // Find the key's serial number in the event log, and revoke it. The host then cannot obtain a
-    // new key with the same token.
-    let serial = "atmctl events | sed -n 's/.*token-used.* serv1 .*for the key //p' | tail -1";
+    // Find the certificate's serial number in the event log, and revoke it. The host then cannot
+    // obtain a new certificate with the same token.
+    let serial =
+        "atmctl events | sed -n 's/.*token-used.* serv1 .*for the certificate //p' | tail -1";
     let serial = hosts.run("atm1", serial);
     let shown = hosts.run("serv1", "atmctl pki show /etc/clusterserver/cluster.key");
     assert!(shown.contains(&format!(" {} ", serial.trim())), "{serial}");
@@ -300,7 +301,7 @@ fn hosts_join_at_once_and_without_the_first_and_never_found_a_group() {
 fn a_join_that_is_killed_can_be_repeated() {
     let Some(hosts) = Hosts::start() else { return };
     let command = join(1, &hosts.token("atm1", "atm"));
-    // Kill `join` a little later on each attempt, until one attempt has written the key.
+    // Kill `join` a little later on each attempt, until one attempt has written the certificate.
     let killed = format!(
         "for time in $(seq 0.01 0.01 9); do\n  timeout --foreground -s KILL $time {command} \
          || :\n  [ ! -e /etc/clusterserver/cluster.key ] || break\ndone"
@@ -479,7 +480,7 @@ fn a_failing_check_and_wrong_clocks_do_not_keep_hosts_out() {
         );
         assert!(hosts.run(host, &skewed).contains("clock differs"));
     }
-    // An ATM or a witness that is also a server has keys for both roles.
+    // An ATM or a witness that is also a server has certificates for both roles.
     for host in ["atm2", "atm3"] {
         hosts.wait(host, "journalctl -u atmd | grep 'agent connected to ATM'");
     }

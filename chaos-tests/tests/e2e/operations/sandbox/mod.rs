@@ -173,7 +173,7 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
     line("left on");
     let urgent = Vec::from_iter(output.lines().filter(|it| it.starts_with("urgent: ")));
     let has = |text| urgent.iter().any(|it| it.contains(text));
-    assert!(has("without keys") && !has(" INFO "), "{context}");
+    assert!(has("without certificates") && !has(" INFO "), "{context}");
     let epoch = line("promoted in epoch").rsplit(' ').next().unwrap();
     assert!(epoch.parse::<u64>().is_ok_and(|it| it > 0), "{context}");
     assert!(output.contains("inet 10.1.0.100/32"), "{context}");

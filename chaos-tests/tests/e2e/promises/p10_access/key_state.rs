@@ -1,4 +1,4 @@
-//! Revocations and keys survive restarts, lost files, wrong files and a rebuilt cluster.
+//! Revocations and certificates survive restarts, lost files, wrong files and a rebuilt cluster.
 
 use std::fs;
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn a_key_stays_revoked_without_a_leader_and_in_a_new_group() {
     let wait_for_refusal = |atm: &str, words: &str| {
         retry(words, || {
             let (code, printed) = with_key(&cluster, atm, &revoked, &["events"]);
-            assert_ne!(code, Some(0), "{atm} accepts the revoked key");
+            assert_ne!(code, Some(0), "{atm} accepts the revoked certificate");
             ensure(printed.contains(words), printed)
         });
     };
@@ -49,7 +49,10 @@ fn a_key_stays_revoked_without_a_leader_and_in_a_new_group() {
     lab.kill(&backup, ATMD).unwrap();
     lab.kill(&active, ATMD).unwrap();
 
-    for (atm, words) in [(&backup, "is revoked"), (&absent, "cannot check keys")] {
+    for (atm, words) in [
+        (&backup, "is revoked"),
+        (&absent, "cannot check certificates"),
+    ] {
         lab.restart(atm, ATMD).unwrap();
         wait_for_refusal(atm, words);
         lab.kill(atm, ATMD).unwrap();
@@ -66,7 +69,7 @@ fn a_key_stays_revoked_without_a_leader_and_in_a_new_group() {
     let events = || cluster.events(&absent);
     wait_for_output("earlier group", events);
     wait_for_refusal(&absent, "is revoked");
-    retry("a valid key to work", || {
+    retry("a valid certificate to work", || {
         let (code, printed) =
             with_key(&cluster, &absent, &valid, &["client", "block", "192.0.2.1"]);
         ensure(code == Some(0), printed)
@@ -79,12 +82,12 @@ fn hosts_that_lose_their_key_files_do_not_run_without_them() {
         return;
     };
     let lab = cluster.lab();
-    // The cluster can be ready before the server has read its key.
+    // The cluster can be ready before the server has read its certificate.
     cluster.wait_for_log("serv1", "server agent connected to ATM");
     lab.hide_key("serv1").unwrap();
-    cluster.wait_for_notice(&cluster.atms(), "cannot restart without its keys");
+    cluster.wait_for_notice(&cluster.atms(), "cannot restart without its certificates");
     lab.restart("serv1", ATMD).unwrap();
-    wait_for_exit(&cluster, "serv1", "this host has had keys");
+    wait_for_exit(&cluster, "serv1", "this host has had certificates");
     lab.restore_key("serv1").unwrap();
     lab.restart("serv1", ATMD).unwrap();
 
@@ -92,7 +95,7 @@ fn hosts_that_lose_their_key_files_do_not_run_without_them() {
     let ongoing = cluster.begin(lost, Target::AllAtms);
     let atms = ongoing.hosts.clone();
     for atm in &atms {
-        wait_for_exit(&cluster, atm, "this host has had keys");
+        wait_for_exit(&cluster, atm, "this host has had certificates");
     }
     ongoing.end();
     cluster.wait_until_whole();
@@ -109,7 +112,7 @@ fn an_atm_does_not_use_a_key_of_another_authority() {
     let give = |authority| lab.give_key(&wrong, authority, valid).unwrap();
     let foreign = Authority::create().unwrap();
     give(&foreign);
-    cluster.wait_for_notice(&cluster.atms(), "does not use the new keys");
+    cluster.wait_for_notice(&cluster.atms(), "does not use the new certificates");
     // The restart makes the backups reconnect to each other, which the failover depends on.
     lab.restart(&other, ATMD).unwrap();
     cluster.wait_until_whole();

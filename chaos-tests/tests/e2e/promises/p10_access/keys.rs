@@ -108,7 +108,7 @@ fn every_call_is_made_with_every_kind_of_key() {
     }
     // Rejected connections occupy the few slots for unauthenticated clients until they time out.
     let valid = key(&authority, Role::Viewer, "vic", YEAR);
-    retry("a place for a valid key", || {
+    retry("a place for a valid certificate", || {
         let ask = async |channel| call(&channel, &calls[0].0, false).await;
         let response = with_channel(&cluster, backup, Some(&valid), ask);
         let is_connected = response != AccessOutcome::NoConnection;
@@ -292,21 +292,21 @@ fn a_cluster_outlives_the_key_of_its_server() {
     };
     let lines = cluster.lines(10);
     let give = |hosts: &[String], authority: &Authority, valid| {
-        let count = |host| cluster.log(host).matches("has new keys").count();
+        let count = |host| cluster.log(host).matches("has new certificates").count();
         let before: Vec<usize> = hosts.iter().map(|host| count(host)).collect();
         for host in hosts {
             cluster.lab().give_key(host, authority, valid).unwrap();
         }
         for (host, before) in hosts.iter().zip(before) {
             let read = || (count(host) > before).then_some(()).ok_or(host.clone());
-            retry("new keys", read);
+            retry("new certificates", read);
         }
     };
     let (atms, servers) = (cluster.atms(), ["serv1".to_owned()]);
     let is_served = || cluster.lines(1).finish(SETTLE_MAX).is_unbroken();
 
     give(&servers, &old, Duration::from_secs(3600));
-    cluster.wait_for_notice(&atms, "the key of server serv1 expires");
+    cluster.wait_for_notice(&atms, "the certificate of server serv1 expires");
     give(&servers, &old, Duration::ZERO);
     cluster.wait_for_notice(&atms, "expired at");
     let missed_at = SystemTime::now() + AWAY_MAX + Duration::from_secs(2);
@@ -323,7 +323,7 @@ fn a_cluster_outlives_the_key_of_its_server() {
     let misnamed = cluster.lab().key_of(&old, Role::Server, "serv9").unwrap();
     let dir = cluster.host("serv1").dir();
     std::fs::rename(misnamed, dir.join("cluster.key")).unwrap();
-    cluster.wait_for_notice(&atms, "shows the key of serv9");
+    cluster.wait_for_notice(&atms, "shows the certificate of serv9");
     cluster.assert_survived(lines);
 }
 

@@ -173,7 +173,7 @@ fn atmd_toml_allows_and_denies_hosts() {
     });
 }
 
-/// Runs `atmctl` on the client with the given key. Returns the exit code and stderr.
+/// Runs `atmctl` on the client with the given certificate. Returns the exit code and stderr.
 fn with_key(cluster: &TestCluster, atm: &str, key: &Path, args: &[&str]) -> (Option<i32>, String) {
     let atmctl = program("atmctl").unwrap();
     let address = cluster.host(atm).address().to_string();
@@ -202,7 +202,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         .filter(|host| host.is_atm() || host.is_server());
     let daemons: Vec<String> = daemons.map(|host| host.name().to_owned()).collect();
     for host in &daemons {
-        cluster.wait_for_log(host, "new keys");
+        cluster.wait_for_log(host, "new certificates");
     }
     for host in &daemons {
         cluster.inject(Fault::RESTART, host);
@@ -210,12 +210,12 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
         cluster.wait_for_flow(&lines);
     }
 
-    // With keys, no source address grants access, not even the address of another ATM.
+    // With certificates, no source address grants access, not even the address of another ATM.
     let (active, _) = cluster.active();
     let atm = cluster.host(&active);
     let other = cluster.host(&cluster.others(&active)[0]);
     assert_attack_denied(&other, &atm, "");
-    cluster.wait_for_status("reports with keys", &[&active], |status| {
+    cluster.wait_for_status("reports with certificates", &[&active], |status| {
         status
             .servers
             .iter()
@@ -285,7 +285,7 @@ fn a_running_cluster_gets_its_first_keys_and_then_demands_them() {
     });
     assert_eq!(watching.status.code(), Some(69), "{watching:?}");
     for atm in cluster.atms() {
-        retry("the key is of no use", || {
+        retry("the certificate is of no use", || {
             match with_key(&cluster, &atm, &viewer, &["status"]) {
                 (Some(1), printed) if printed.contains("is revoked") => Ok(()),
                 (_, printed) => Err(printed),

@@ -113,7 +113,7 @@ fn an_unprivileged_daemon_serves_and_runs_only_listed_programs_as_root() {
         .lab()
         .give_keys(&Authority::create().unwrap())
         .unwrap();
-    expect(&cluster, &log, "this process has new keys");
+    expect(&cluster, &log, "this process has new certificates");
     assert_unbroken(lines);
 
     cluster.end("atm1");

@@ -14,7 +14,7 @@ use crate::fixture::{Spec, TestCluster};
 
 const READ: &str = "/atm.admin.v1.AdminService/GetDigest";
 
-/// Starts three ATMs and a server. The third ATM has an issued key, as a witness does.
+/// Starts three ATMs and a server. The third ATM has an issued certificate, as a witness does.
 fn start() -> Option<(TestCluster, Authority)> {
     start_with(Spec::new(3, 1).patient())
 }

@@ -55,8 +55,8 @@ impl CallLimits {
         }
     }
 
-    /// Raises the cost of expensive calls, so that one key can run 2 traces, 3 table listings or 15
-    /// event listings at a time.
+    /// Raises the cost of expensive calls, so that one certificate can run 2 traces, 3 table
+    /// listings or 15 event listings at a time.
     pub(super) fn with_surcharge(self, path: &str) -> Self {
         let more = match path.rsplit('/').next() {
             Some("Trace") => 6 << 20,

@@ -94,11 +94,11 @@ const CALLS: [(&str, Role, &[&str]); 10] = [
     ),
 ];
 
-/// The Admin service methods that may be called with a part's key. Their handlers restrict the
-/// caller to that part.
+/// The Admin service methods that may be called with a part's certificate. Their handlers restrict
+/// the caller to that part.
 const PART_CALLS: [&str; 3] = ["ChangePart", "GetPart", "OpenConsole"];
 
-/// Returns true if `/SERVICE/METHOD` may be called with a part's key.
+/// Returns true if `/SERVICE/METHOD` may be called with a part's certificate.
 pub(super) fn is_open_to_parts(path: &str) -> bool {
     let method = path.strip_prefix("/atm.admin.v1.AdminService/");
     method.is_some_and(|method| PART_CALLS.contains(&method))

@@ -1,9 +1,9 @@
 //! Access control for gRPC. Every service on every port is wrapped in [`Checked`], which enforces
 //! the table in `calls.rs`.
 //!
-//! In a cluster with keys, a certificate identifies the caller. Without keys, only the source
-//! address is known: configured ATMs get the peer role, configured servers get the server role, and
-//! other hosts are refused unless `atmd.toml` trusts them. A privileged source port distinguishes a
+//! In a cluster with certificates, they identify the callers. Without keys, only the source address
+//! is known: configured ATMs get the peer role, configured servers get the server role, and other
+//! hosts are refused unless `atmd.toml` trusts them. A privileged source port distinguishes a
 //! host's daemon from its other users (ADR-0028). Local users may always use the ATM's Unix socket.
 
 mod budget;
@@ -69,8 +69,8 @@ fn may_audit_refusal() -> bool {
 }
 
 fn audit_refusal(path: &str, caller: &Caller, status: &Status) {
-    // Hosts without a key could flood the audit log, so their refusals appear only in the operator
-    // notices.
+    // Hosts without a certificate could flood the audit log, so their refusals appear only in the
+    // operator notices.
     if matches!(caller, Caller::Certified(..))
         && needed(path) >= Some(Role::Operator)
         && may_audit_refusal()
@@ -123,7 +123,7 @@ pub(crate) struct Access {
     pub(crate) state_machine: StateMachine,
     /// The local node, which may know of members that the replicated state does not list yet.
     pub(crate) local: Arc<LocalNode>,
-    /// The cluster keys, which determine whether untrusted hosts need a certificate.
+    /// This ATM's certificates. If it has any, untrusted hosts need one too.
     pub(crate) keyring: Keyring,
     /// Receives refusals, so that operators can see them.
     pub(crate) monitor: Arc<SharedMonitor>,
@@ -161,7 +161,8 @@ impl Access {
         let mut limits = CallLimits::for_call(path, needed);
         let payer = match (&relayed_for, &visit.caller) {
             (Some(person), _) => person.clone(),
-            // All callers that use the same key share one budget, regardless of their addresses.
+            // All callers that use the same certificate share one budget, regardless of their
+            // addresses.
             (None, Caller::Certified(who, ..)) => {
                 limits = limits.with_surcharge(path);
                 who.to_string()
@@ -230,7 +231,7 @@ impl Access {
                 if who.role != Role::Peer
                     && let Some(why) = issued.invalid_at(SystemTime::now())
                 {
-                    let why = self.refuse(*address, format!("the key of {caller} {why}"));
+                    let why = self.refuse(*address, format!("the certificate of {caller} {why}"));
                     // Let the Plan service refuse this call itself, so that it can still record
                     // that the server agent is running.
                     if who.role == Role::Server && needed == Role::Server {
@@ -241,14 +242,14 @@ impl Access {
                 let is_allowed = if is_for_people && !is_relayed {
                     who.role >= needed || (who.role == Role::Part && is_open_to_parts(path))
                 } else if is_for_people {
-                    // Check membership too, because the key of a removed ATM never expires.
+                    // Check membership too, because the certificate of a removed ATM never expires.
                     let mut members = self.state_machine.members().into_values();
                     who.role == Role::Peer && members.any(|atm| who.is_named(&atm.name))
                 } else {
                     who.role == needed
                 };
-                // The key may have been revoked while this ATM was down. An ATM that serves alone
-                // is exempt, because it cannot catch up and must stay operable.
+                // The certificate may have been revoked while this ATM was down. An ATM that serves
+                // alone is exempt, because it cannot catch up and must stay operable.
                 let is_stale = || !self.state_machine.has_caught_up(&self.local);
                 if is_allowed && who.role >= Role::Part && is_stale() {
                     return Err(self.not_caught_up());
@@ -272,7 +273,7 @@ impl Access {
                 let why = if self.is_allowed(*address, needed, is_relayed) {
                     format!(
                         "a program at {address} called from a port above 1023, so it may be any \
-                         user's: if it is atmd, give it CAP_NET_BIND_SERVICE or a key"
+                         user's: if it is atmd, give it CAP_NET_BIND_SERVICE or a certificate"
                     )
                 } else {
                     self.refusal_reason(*address, needed)
@@ -303,7 +304,7 @@ impl Access {
 
     fn not_caught_up(&self) -> Status {
         let why = format!(
-            "{} cannot check keys until it has caught up with a majority of the ATMs: try another ATM, or run atmctl on its host",
+            "{} cannot check certificates until it has caught up with a majority of the ATMs: try another ATM, or run atmctl on its host",
             self.name
         );
         let details = ErrorDetails::with_retry_info(Some(Duration::from_secs(1)));
@@ -354,7 +355,7 @@ impl Access {
                 "{address} is not an ATM in this configuration: add its `AddAtm` line and run `atmctl config apply`"
             ),
             Role::Server if self.keyring.requires_tls() => format!(
-                "{address} shows no certificate: give its atmd a key of `atmctl pki issue --role server`, or {trust}"
+                "{address} shows no certificate: give its atmd a certificate from `atmctl pki issue --role server`, or {trust}"
             ),
             Role::Server => format!(
                 "{address} is not a server in this configuration: add its `Server` line, or {trust}"
@@ -472,7 +473,7 @@ where
 struct Origin {
     /// The caller's description for the event log.
     name: String,
-    /// The caller, or `None` for a relayed call whose original caller has no key.
+    /// The caller, or `None` for a relayed call whose original caller has no certificate.
     caller: Option<Caller>,
 }
 
@@ -486,8 +487,8 @@ pub(crate) fn who() -> Option<String> {
     ORIGIN.try_with(|origin| origin.name.clone()).ok()
 }
 
-/// Returns the original caller of the current call. A caller with a key is always known, even if
-/// the call was relayed.
+/// Returns the original caller of the current call. A caller with a certificate is always known,
+/// even if the call was relayed.
 pub(crate) fn original_caller() -> Option<Caller> {
     ORIGIN.try_with(|origin| origin.caller.clone()).ok()?
 }
@@ -502,9 +503,9 @@ pub(crate) async fn on_behalf_of<T>(
     ORIGIN.scope(Origin { name, caller }, call).await
 }
 
-/// Returns the reason for refusing a caller whose key is revoked.
+/// Returns the reason for refusing a caller whose certificate is revoked.
 pub(crate) fn revoked(caller: &Caller) -> String {
-    format!("the key of {caller} is revoked: ask for a new one")
+    format!("the certificate of {caller} is revoked: ask for a new one")
 }
 
 /// Extracts the original caller from the relay header, truncated and without control characters.

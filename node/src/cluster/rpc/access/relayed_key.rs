@@ -7,11 +7,11 @@ use trust::{Identity, Issued};
 
 use crate::host::Caller;
 
-/// The header of a relayed call whose original caller has a key. Its value is
+/// The header of a relayed call whose original caller has a certificate. Its value is
 /// `ROLE NAME ADDRESS SERIAL NOT-BEFORE NOT-AFTER`, with the times in Unix seconds.
 pub(crate) const RELAYED_KEY: &str = "atm-relayed-key";
 
-/// Returns the header's value, or `None` if the caller has no key.
+/// Returns the header's value, or `None` if the caller has no certificate.
 pub(crate) fn encode(caller: &Caller) -> Option<String> {
     let Caller::Certified(who, address, issued) = caller else {
         return None;

@@ -1,7 +1,7 @@
 //! Console sessions: single-use login tickets, and the tokens of browsers and scripts.
 //!
 //! A session stores its caller rather than a role. Every call is authorized again, so a session
-//! stops working when the key that opened it becomes invalid.
+//! stops working when the certificate that opened it becomes invalid.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -38,14 +38,14 @@ pub(crate) struct Sessions {
     open: Mutex<Vec<Session>>,
 }
 
-/// The console's TLS server, and the keys whose CAs it trusts for client certificates.
+/// The console's TLS server, and the certificates whose CAs it trusts for clients.
 pub(crate) struct Tls {
     pub(crate) https: Https,
     pub(crate) keys: Option<Arc<Keys>>,
 }
 
 impl Tls {
-    /// Returns true if this server was built for exactly these keys.
+    /// Returns true if this server was built for exactly these certificates.
     pub(crate) fn trusts(&self, keys: Option<&Arc<Keys>>) -> bool {
         self.keys.as_ref().map(Arc::as_ptr) == keys.map(Arc::as_ptr)
     }
@@ -55,8 +55,8 @@ struct Session {
     caller: Caller,
     /// The SHA-256 of the secret. Comparing digests leaks nothing about the secret through timing.
     digest: [u8; 32],
-    /// The ATM's keys when the session began. Replacing them ends the session, because the new
-    /// certificate authority may not recognize the caller.
+    /// The ATM's certificates when the session began. Replacing them ends the session, because the
+    /// new certificate authority may not recognize the caller.
     keys: Option<Arc<Keys>>,
     is_ticket: bool,
     until: Instant,
@@ -81,7 +81,7 @@ impl Sessions {
         tls.clone()
     }
 
-    /// Returns true unless this ATM's keys have been replaced since `tls` was built.
+    /// Returns true unless this ATM's certificates have been replaced since `tls` was built.
     pub(crate) fn is_current(&self, tls: &Tls) -> bool {
         tls.trusts(self.keyring.now().as_ref())
     }
