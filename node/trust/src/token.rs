@@ -12,21 +12,15 @@ use ring::hmac;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::client::danger::{
-    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
-};
-use tokio_rustls::rustls::crypto::{self, CryptoProvider};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-};
+use tokio_rustls::rustls::{ClientConfig, crypto};
 
 use crate::file::{self, Issued};
 use crate::identity::Role;
 use crate::keys::ALPN;
-use crate::verifier::Verifier;
+use crate::verifier::PinnedVerifier;
 
 /// The server name with which a client announces that it has no certificate yet. The domain is
 /// reserved (RFC 2606, section 2).
@@ -190,7 +184,7 @@ impl fmt::Display for JoinSerial {
     }
 }
 
-fn pin(certificate: &[u8]) -> String {
+pub(crate) fn pin(certificate: &[u8]) -> String {
     shorten(digest(&SHA256, certificate).as_ref())
 }
 
@@ -200,54 +194,6 @@ fn shorten(hash: &[u8]) -> String {
         let _ = write!(text, "{byte:02x}");
         text
     })
-}
-
-/// Finds the pinned CA in the chain that the peer sends, and verifies the peer with that CA alone.
-#[derive(Debug)]
-struct PinnedVerifier {
-    pin: String,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for PinnedVerifier {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let authority = chain.iter().find(|shown| pin(shown) == self.pin);
-        let mut roots = RootCertStore::empty();
-        roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone())?;
-        Verifier::new(roots)?.verify_server_cert(certificate, &[], name, ocsp, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        crypto::verify_tls12_signature(message, certificate, signed, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        crypto::verify_tls13_signature(message, certificate, signed, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        algorithms.supported_schemes()
-    }
 }
 
 #[cfg(test)]
