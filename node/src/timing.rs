@@ -119,6 +119,17 @@ impl Timing {
     }
 }
 
+/// Waits for the effect of an operator's command, which no single channel announces. Returns false
+/// if `is_done` is still false after `limit`.
+pub(crate) async fn poll_until(limit: Duration, is_done: impl Fn() -> bool) -> bool {
+    let done = async {
+        while !is_done() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(limit, done).await.is_ok()
+}
+
 /// Returns the wall-clock time in milliseconds since the Unix epoch, for event timestamps.
 pub(crate) fn unix_ms(clock: &dyn Clock) -> u64 {
     millis(clock.since_1970())

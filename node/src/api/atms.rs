@@ -1,7 +1,6 @@
 //! Handles requests about ATMs: switchover, enable, disable and forget.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use model::command::Control;
 use model::health::EventKind;
@@ -20,9 +19,7 @@ use crate::cluster::Node;
 use crate::cluster::raft::{force_sole_member, membership};
 use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
 use crate::ha::moves;
-
-/// The interval at which a request checks whether this ATM has taken over.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+use crate::timing::poll_until;
 
 pub(super) async fn switchover(
     node: &Node,
@@ -205,17 +202,15 @@ async fn force_out(node: &Node, (member, name): (u64, &str), force: bool) -> Res
         )));
     }
     warn!(atm = name, "removing the other ATM without a quorum");
-    let remove = async {
-        let forced = force_sole_member(&node.raft, &node.store, member).await;
-        forced.map_err(errors::try_again)?;
-        while node.serves_alone() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
-    };
-    let removed = tokio::time::timeout(CHANGE_TIMEOUT, remove).await;
-    let late = "the removal is still under way; see `atmctl status`";
-    removed.map_err(|_| Status::deadline_exceeded(late))?
+    let forced = force_sole_member(&node.raft, &node.store, member);
+    let late = || Status::deadline_exceeded("the removal is still under way; see `atmctl status`");
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    let forced = tokio::time::timeout_at(deadline, forced)
+        .await
+        .map_err(|_| late())?;
+    forced.map_err(errors::try_again)?;
+    let is_merged = poll_until(deadline - Instant::now(), || !node.serves_alone()).await;
+    is_merged.then_some(()).ok_or_else(late)
 }
 
 /// Lets this ATM take over by the tie-breaker, if `request` enables it and no quorum could commit
@@ -240,14 +235,9 @@ pub(super) async fn take_over_to_enable(
         let checked = node.read(|state| state.check_revision(request.expected_revision));
         checked.map_err(refused)?;
     }
-    let take_over = async {
-        let _enabling = node.local.enabling.lock().await;
-        while !node.serves_alone() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    };
-    let taken = tokio::time::timeout(CHANGE_TIMEOUT, take_over).await;
-    taken.map_err(|_| {
+    let _enabling = node.local.enabling.lock().await;
+    let is_taken = poll_until(CHANGE_TIMEOUT, || node.serves_alone()).await;
+    is_taken.then_some(()).ok_or_else(|| {
         Status::failed_precondition(format!(
             "{name} stays disabled: it cannot take over alone (see `atmctl status`), and {why}"
         ))

@@ -16,13 +16,12 @@ use super::fan_out::{Answer, Link};
 use super::relay::{Client, READ_TIMEOUT};
 use super::usage::{AtmUsage, Usage};
 use super::{Api, convert, errors};
-use crate::cluster::Node;
 use crate::cluster::raft::plausible;
+use crate::timing::poll_until;
 
 /// The time to wait for this ATM to reach `min_revision`. A follower learns of a commit from the
 /// next heartbeat.
 const REVISION_WAIT: Duration = Duration::from_millis(600);
-const REVISION_POLL: Duration = Duration::from_millis(10);
 
 /// Returns all counters. The request's filter applies only to the per-service and per-server
 /// counters.
@@ -31,7 +30,10 @@ pub(super) async fn of_this_atm(
     request: &v1::GetCountersRequest,
 ) -> Result<v1::GetCountersResponse, Status> {
     let (node, dataplane) = (&api.node, &api.dataplane);
-    await_revision(node, request.min_revision).await?;
+    let is_current = || node.read(|state| state.events().last()) >= request.min_revision;
+    if !poll_until(REVISION_WAIT, is_current).await {
+        return Err(errors::try_again("it has not applied the latest change"));
+    }
     let (state, _) = node.state_machine.state();
     convert::known_service(&state, &request.service)?;
     let server = convert::server_name(&state, &request.server);
@@ -112,17 +114,6 @@ fn by_name(api: &Api, snapshot: &EngineSnapshot, own: &AtmUsage) -> BTreeMap<Str
     add("engine-pending", snapshot.pending as u64);
     add(super::usage::UNREPLICATED, own.unreplicated);
     counters
-}
-
-async fn await_revision(node: &Node, revision: u64) -> Result<(), Status> {
-    let deadline = tokio::time::Instant::now() + REVISION_WAIT;
-    while node.read(|state| state.events().last()) < revision {
-        if tokio::time::Instant::now() >= deadline {
-            return Err(errors::try_again("it has not applied the latest change"));
-        }
-        tokio::time::sleep(REVISION_POLL).await;
-    }
-    Ok(())
 }
 
 /// Adds up the counters of all forwarding ATMs.

@@ -5,20 +5,17 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use conf::Document;
 use proto::admin::v1;
-use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::AdminService;
 use super::relay::CHANGE_TIMEOUT;
+use super::{AdminService, Api};
 use crate::cluster::peer::local_node::LocalNode;
 use crate::cluster_file::ClusterFile;
 use crate::host::Host;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use crate::timing::poll_until;
 
 /// The parts of an ATM that exist while it still waits for its address.
 pub(crate) struct Renumbering {
@@ -85,21 +82,14 @@ impl AdminService {
     }
 
     async fn await_majority(&self) -> Result<(), Status> {
-        let deadline = Instant::now() + CHANGE_TIMEOUT;
-        while !self
-            .api()
-            .is_ok_and(|api| api.node.local.is_registered() && !api.node.serves_alone())
-        {
-            if Instant::now() >= deadline {
-                return Err(Status::failed_precondition(
-                    "this ATM now uses the new addresses, but has found no majority there, so the \
-                     file is not applied yet: start the other ATMs, keep the `AddAtm` lines in \
-                     their order and, in a cluster without certificates, run this command on each \
-                     ATM",
-                ));
-            }
-            sleep(POLL_INTERVAL).await;
+        let has_majority = |api: &Api| api.node.local.is_registered() && !api.node.serves_alone();
+        if poll_until(CHANGE_TIMEOUT, || self.api().is_ok_and(has_majority)).await {
+            return Ok(());
         }
-        Ok(())
+        Err(Status::failed_precondition(
+            "this ATM now uses the new addresses, but has found no majority there, so the file is \
+             not applied yet: start the other ATMs, keep the `AddAtm` lines in their order and, in \
+             a cluster without certificates, run this command on each ATM",
+        ))
     }
 }

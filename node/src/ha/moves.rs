@@ -6,14 +6,11 @@ use model::ha::assignment::Owner;
 use model::state::State;
 use model::state::address_groups::AddressGroup;
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::cluster::Node;
 use crate::reconcile::bgp;
-
-/// The interval at which the state is polled while waiting for a move.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+use crate::timing::poll_until;
 
 /// The longest wait for a planned move. It covers an election and the lease wait after it.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -67,10 +64,5 @@ pub(crate) async fn await_default_group(node: &Node, name: &str) {
 }
 
 async fn await_state(node: &Node, is_done: impl Fn(&State) -> bool) -> bool {
-    let done = async {
-        while !node.read(&is_done) {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    timeout(MOVE_TIMEOUT, done).await.is_ok()
+    poll_until(MOVE_TIMEOUT, || node.read(&is_done)).await
 }
