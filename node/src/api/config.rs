@@ -255,10 +255,7 @@ fn check_ipv4(node: &Node, file: &ClusterFile) -> Result<(), Status> {
     };
     let mut lacking: Vec<String> = file.atms().into_iter().map(|(name, _)| name).collect();
     lacking.retain(|name| {
-        let own: Vec<IpAddr> = node.read(|state| {
-            let members = state.members().values().filter(|atm| atm.name == *name);
-            members.flat_map(|atm| atm.addresses()).collect()
-        });
+        let own = node.read(|state| state.addresses_of(name));
         !file.has_witness(name) && !own.is_empty() && own.iter().all(IpAddr::is_ipv6)
     });
     if lacking.is_empty() {

@@ -36,10 +36,7 @@ pub(crate) async fn find(node: &Node, dataplane: &Dataplane) -> Option<Finding> 
         return None;
     }
     for (other, configured) in atms.into_iter().filter(|(name, _)| name != own) {
-        let addresses: Vec<IpAddr> = node.read(|state| {
-            let members = state.members().values().filter(|it| it.name == other);
-            members.flat_map(|it| it.addresses()).collect()
-        });
+        let addresses = node.read(|state| state.addresses_of(&other));
         let mut shares_link = addresses.is_empty();
         for address in addresses.into_iter().chain([configured]) {
             let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());

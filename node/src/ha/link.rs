@@ -263,9 +263,11 @@ impl Driver {
                     Some(current) => current.address(&atm.host),
                     None => self.file.address(&atm.host),
                 };
-                let members = state.members().values().filter(|it| it.name == name);
-                let reported = members.flat_map(|it| it.addresses());
-                reported.chain(configured).collect()
+                state
+                    .addresses_of(&name)
+                    .into_iter()
+                    .chain(configured)
+                    .collect()
             });
             addresses.collect()
         });

@@ -342,6 +342,12 @@ impl State {
         members.flat_map(MemberEntry::addresses).collect()
     }
 
+    /// Returns the addresses of the interfaces of the ATM `name`, or none if it has never run.
+    pub fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
+        let members = self.members().values().filter(|it| it.name == name);
+        members.flat_map(MemberEntry::addresses).collect()
+    }
+
     /// Like [`Current::reached_by`], but also knows an ATM by the addresses of its interfaces.
     pub fn reached_by(
         &self,
