@@ -17,6 +17,11 @@ nodeCheckPort: 10256
 reserve: {}
 # The most ports that the Services of one namespace may have. 0 sets no limit.
 portsPerNamespace: 0
+# Installs an admission policy that refuses new spec.externalIPs in all Services (CVE-2020-8554).
+restrictExternalIPs: true
+# The exceptions, such as [192.0.2.1, "2001:db8::/64"]. They need Kubernetes 1.31. The addresses in
+# `endpoints` stay refused. List no network that contains nodes, VIPs or other addresses of ATMs.
+allowedExternalIPs: []
 
 # All replicas work at once, without an election, so the loss of a node delays nothing.
 replicas: 2
