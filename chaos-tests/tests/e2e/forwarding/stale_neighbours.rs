@@ -7,7 +7,7 @@ use chaos_tests::lab::{format_mac, read_configuration};
 use chaos_tests::observer::{Kind, Observer, RawPort, gratuitous_arp};
 use serde_json::Value;
 
-use crate::common::{assert_success, assert_unbroken, ensure, retry, wait};
+use crate::common::{assert_unbroken, ensure, retry, wait};
 use crate::fixture::{Spec, TestCluster, start};
 use crate::forwarding::replies::nat_spec;
 use crate::forwarding::scenarios::{Family, Path};
@@ -23,13 +23,17 @@ fn pin_neighbour(cluster: &TestCluster, host: &str, address: IpAddr, at: &str) {
 /// connections. Returns the new active ATM.
 fn switchover_and_talk(cluster: &TestCluster, before: &str) -> String {
     let lines = cluster.flowing_lines(20);
-    assert_success(cluster.atmctl(before, &["switchover"]));
-    let after = cluster.wait_for_successor(before);
+    // Another ATM may have become active since the caller asked.
+    cluster.switchover(before);
+    cluster.wait_for_flow(&lines);
+    let after = cluster.others(before).remove(0);
+    let relayed = |atm: &str| cluster.counter(atm, "relayed");
+    let (by_old, by_new) = (relayed(before), relayed(&after));
+    cluster.switchover(&after);
     cluster.wait_for_flow(&lines);
     let new = cluster.flowing_lines(20);
-    let relays = || cluster.counter(before, "relayed") > 100;
-    wait("100 relayed packets", relays);
-    assert_eq!(cluster.counter(&after, "relayed"), 0);
+    wait("100 relayed packets", || relayed(before) > by_old + 100);
+    assert_eq!(relayed(&after), by_new);
     assert_unbroken(lines);
     assert_unbroken(new);
     after
