@@ -367,7 +367,7 @@ impl Evidence {
                     .and_then(|it| plan.floating.get_key_value(&it));
                 if let Some((address, planned)) = planned {
                     for endpoint in planned.endpoints(*address) {
-                        let mut found = view.judge(endpoint, planned.verify);
+                        let mut found = view.judge(endpoint, planned.verify, &[]);
                         if planned.lacks_ports && found.state() == evidence::State::Probe {
                             found.set_state(evidence::State::NoProbe);
                         }
@@ -509,8 +509,9 @@ impl<'a> View<'a> {
             .collect()
     }
 
-    fn judge(&self, endpoint: Endpoint, verify: Verify) -> v1::Evidence {
-        let mut found = verdict::judge(&self.observations(endpoint), self.fresh_for, self.now);
+    fn judge(&self, endpoint: Endpoint, verify: Verify, translating: &[String]) -> v1::Evidence {
+        let seen = self.observations(endpoint);
+        let mut found = verdict::judge(&seen, translating, self.fresh_for, self.now);
         if verify == Verify::None && found.state() != evidence::State::Handshake {
             found = v1::Evidence::default();
             found.set_state(evidence::State::Accepted);
@@ -520,7 +521,7 @@ impl<'a> View<'a> {
     }
 
     fn judge_plainly(&self, endpoint: Endpoint) -> v1::Evidence {
-        self.judge(endpoint, Verify::All)
+        self.judge(endpoint, Verify::All, &[])
     }
 
     /// See [`verdict::down_since`].
@@ -531,13 +532,8 @@ impl<'a> View<'a> {
     /// Returns the evidence of the service's worst port.
     fn judge_service(&self, planned: &PlannedService) -> v1::Evidence {
         use evidence::State::{Accepted, Down, Handshake, Probe};
-        let all = planned.endpoints().map(|at| {
-            let found = self.judge(at, planned.verify);
-            let is_probe = found.state() == Probe;
-            let failing = is_probe.then(|| self.judge_without(at, &planned.translating_atms));
-            failing.flatten().unwrap_or(found)
-        });
-        let worst = all.min_by_key(|it| {
+        let judge = |at| self.judge(at, planned.verify, &planned.translating_atms);
+        let worst = planned.endpoints().map(judge).min_by_key(|it| {
             let state = it.state();
             (
                 state != Down,
@@ -546,16 +542,6 @@ impl<'a> View<'a> {
             )
         });
         worst.unwrap_or_default()
-    }
-
-    /// Returns the verdict without the passed probes of `atms`, if the others fail. kube-proxy
-    /// treats a probe from its own host as internal, so it may pass where no client does.
-    fn judge_without(&self, endpoint: Endpoint, atms: &[String]) -> Option<v1::Evidence> {
-        let mut seen = self.observations(endpoint);
-        seen.retain(|(atm, it)| it.passed.is_none() || !atms.iter().any(|own| own == atm));
-        let mut found = verdict::judge(&seen, self.fresh_for, self.now);
-        found.port = endpoint.port.into();
-        (!found.failure.is_empty()).then_some(found)
     }
 
     /// Returns the `atms` at whose own address the port of a floating `endpoint` is closed. That

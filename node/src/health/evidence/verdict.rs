@@ -43,7 +43,20 @@ pub(super) fn down_since(
 
 /// Judges an endpoint from each ATM's name and observation. The latest news decides: a failure
 /// counts only if no probe has passed since it began, so one ATM's own fault is no verdict.
-pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Instant) -> Evidence {
+///
+/// A probe from a `translating` ATM outweighs only the failures of such ATMs. kube-proxy treats a
+/// probe from its own host as internal, so it may pass where no client does.
+pub(super) fn judge(
+    seen: &[(&str, &Observation)],
+    translating: &[String],
+    fresh_for: Duration,
+    now: Instant,
+) -> Evidence {
+    let translates = |atm: &str| translating.iter().any(|it| it == atm);
+    let comparable = |failing: &str| {
+        let all = seen.iter().copied();
+        Vec::from_iter(all.filter(|(atm, _)| translates(failing) || !translates(atm)))
+    };
     let latest = |time: fn(&Observation) -> Option<Instant>| {
         seen.iter()
             .filter_map(|(atm, it)| Some((time(it)?, *atm)))
@@ -61,7 +74,12 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
     let failures = seen
         .iter()
         .filter_map(|(atm, it)| Some((it.failure.as_ref()?, *atm)));
-    let failures = failures.filter(|(it, _)| success.is_none_or(|(at, _)| at < it.since));
+    let failures = failures.filter(|(failure, atm)| {
+        let others = comparable(atm).into_iter();
+        let passes = others.filter_map(|(atm, it)| Some((it.passed?, atm)));
+        let mut successes = passes.chain(handshake).filter(is_fresh);
+        successes.all(|(at, _)| at < failure.since)
+    });
     // An ATM has already weighed its own handshakes. A later one elsewhere follows a failover.
     let clients = latest(|it| it.clients_failing).filter(|(since, failing)| {
         seen.iter()
@@ -75,7 +93,8 @@ pub(super) fn judge(seen: &[(&str, &Observation)], fresh_for: Duration, now: Ins
             let arrival = arrivals
                 .filter(|(it, _)| it.at >= failure.since)
                 .max_by_key(|(it, _)| it.at);
-            let state = down_since(seen, fresh_for, now).map_or(State::ProbeFails, |_| State::Down);
+            let down = down_since(&comparable(atm), fresh_for, now);
+            let state = down.map_or(State::ProbeFails, |_| State::Down);
             let mut verdict = evidence(state, (failure.since, atm));
             verdict.failure.clone_from(&failure.why);
             if let Some((arrival, forwarder)) = arrival {
@@ -126,11 +145,11 @@ mod tests {
 
     /// Judges at second 100. Each word is one ATM's observation: a letter and its time. `p` is a
     /// passed probe, `f` a failing one, `h` a handshake, `c` failing clients, `s` stalled ones,
-    /// `u` unanswered SYNs and `a` an arrival.
+    /// `u` unanswered SYNs and `a` an arrival. An ATM with a capital letter translates the VIP.
     fn verdict(words: &str) -> Evidence {
         let observations = Vec::from_iter(words.split_whitespace().map(|word| {
             let (time, mut seen) = (at(word[1..].parse().unwrap()), Observation::default());
-            match &word[..1] {
+            match word[..1].to_lowercase().as_str() {
                 "p" => seen.passed = Some(time),
                 "h" => seen.handshake = Some(time),
                 "u" => seen.unanswered = Some(time),
@@ -153,7 +172,11 @@ mod tests {
             (word, seen)
         }));
         let seen = Vec::from_iter(observations.iter().map(|(atm, it)| (*atm, it)));
-        judge(&seen, Duration::from_secs(15), at(100))
+        let capitals = words
+            .split_whitespace()
+            .filter(|it| it.starts_with(char::is_uppercase));
+        let translating = Vec::from_iter(capitals.map(str::to_owned));
+        judge(&seen, &translating, Duration::from_secs(15), at(100))
     }
 
     #[test]
@@ -178,6 +201,13 @@ mod tests {
             ("p85 h89 f90", State::Down, "f90"),
             ("p50 f55 h60", State::ProbeFails, "f55"),
             ("p96 u97", State::Probe, "p96"),
+            ("P96", State::Probe, "P96"),
+            ("P96 f10", State::ProbeFails, "f10"),
+            ("P96 p88 f92", State::Down, "f92"),
+            ("P96 p95 f10", State::Probe, "P96"),
+            ("P96 H95 f10", State::Handshake, "H95"),
+            ("P96 F10", State::Probe, "P96"),
+            ("P88 F92", State::Down, "F92"),
         ] {
             let found = verdict(words);
             assert_eq!((found.state(), found.atm.as_str()), (state, atm), "{words}");
@@ -203,7 +233,7 @@ mod tests {
             };
             let seen = [("atm1", &own), ("atm2", &other)];
             assert_eq!(
-                judge(&seen, Duration::from_secs(15), at(100)).state(),
+                judge(&seen, &[], Duration::from_secs(15), at(100)).state(),
                 state
             );
         }
@@ -212,6 +242,7 @@ mod tests {
     #[test]
     fn only_an_arrival_during_the_failure_shows_where_the_probe_ends() {
         assert_eq!(verdict("f95 a94").forwarder, "");
+        assert_eq!(verdict("f95 P99 A98").forwarder, "A98");
         let found = verdict("f95 a98");
         assert_eq!(
             (found.forwarder.as_str(), found.server.as_str()),
