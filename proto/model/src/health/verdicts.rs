@@ -245,7 +245,8 @@ impl<'a> Availability<'a> {
             return None;
         }
         let (mode, override_weight) = self.admin_state(server, service.name);
-        // A program has no other way to move the sticky clients of its server.
+        // A program has no other way to move the sticky clients of its server. `is_given_up` uses
+        // the result to apply log entries, so a change of this rule needs a new format level.
         if service.pooled.is_some() && weight == 0 && override_weight.is_none() {
             return None;
         }

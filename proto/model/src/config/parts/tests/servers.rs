@@ -76,13 +76,16 @@ fn connections_go_to_the_best_of_the_preferred_servers() {
 }
 
 #[test]
-fn a_drained_server_does_not_keep_its_sticky_clients() {
-    let mut state = with_servers("");
-    let mut drained = put_server("b", "10.1.0.12", Tunnel);
-    let pool = Arc::make_mut(drained.put_servers.get_mut("nodes").unwrap());
-    pool.get_mut("b").unwrap().is_drained = true;
-    change(&mut state, drained);
-    assert_eq!(rotation(&state)[0], "a,c");
+fn a_server_that_is_drained_or_has_weight_0_does_not_keep_its_sticky_clients() {
+    for (is_drained, weight) in [(true, 1), (false, 0)] {
+        let mut state = with_servers("");
+        let mut put = put_server("b", "10.1.0.12", Tunnel);
+        let pool = Arc::make_mut(put.put_servers.get_mut("nodes").unwrap());
+        let server = pool.get_mut("b").unwrap();
+        (server.is_drained, server.weight) = (is_drained, weight);
+        change(&mut state, put);
+        assert_eq!(rotation(&state)[0], "a,c");
+    }
 }
 
 #[test]
