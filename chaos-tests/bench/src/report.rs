@@ -1,11 +1,13 @@
-//! Formats results as Markdown.
+//! Formats results as Markdown and as CSV.
 
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, io};
 
 use serde::Serialize;
 
-/// The length of the longest bar, in characters.
-const BAR: u8 = 24;
+/// The CSV columns of a [`Summary`].
+pub(crate) const SUMMARY_COLUMNS: &str = "figure,row,samples,median,least,most,ratio,run";
 
 /// A millisecond, in nanoseconds.
 pub(crate) const MS: u64 = 1_000_000;
@@ -14,11 +16,24 @@ pub(crate) const MS: u64 = 1_000_000;
 pub(crate) const BLUE: &str = "#0072B2";
 pub(crate) const ORANGE: &str = "#D55E00";
 
-/// Fills in a page template. `packages` names the Debian packages whose versions the page lists.
-pub(crate) fn page(template: &str, packages: &[&str], tables: &str) -> String {
-    template
-        .replace("{machine}", &machine(packages))
-        .replace("{tables}", tables.trim_end())
+/// Returns the path of the data file `name`, which belongs to `page`.
+pub(crate) fn data_path(page: &Path, name: &str) -> PathBuf {
+    page.with_file_name("results").join(name)
+}
+
+/// Writes the data file `name`, which belongs to `page`.
+pub(crate) fn write_data(page: &Path, name: &str, text: &str) -> io::Result<()> {
+    fs::create_dir_all(page.with_file_name("results"))?;
+    fs::write(data_path(page, name), text)
+}
+
+/// Formats a line of CSV. No cell may contain a quotation mark or a line break.
+pub(crate) fn csv_line<'a>(cells: impl IntoIterator<Item = &'a String>) -> String {
+    let quote = |cell: &String| match cell.contains(',') {
+        true => format!("\"{cell}\""),
+        false => cell.clone(),
+    };
+    Vec::from_iter(cells.into_iter().map(quote)).join(",") + "\n"
 }
 
 /// Describes the kernel, the CPUs and the versions of these Debian packages.
@@ -77,38 +92,106 @@ impl Samples {
         rows.insert(last.map_or(rows.len(), |last| last + 1), row);
     }
 
-    pub(crate) fn tables(&self) -> String {
+    /// Summarises each row. `run` says when and where the samples were measured.
+    pub(crate) fn summarize(&self, run: &str) -> Vec<Summary> {
         let figures = self.0.chunk_by(|one, other| one.figure == other.figure);
-        figures.map(format_figure).collect()
+        figures
+            .flat_map(|rows| summarize_figure(rows, run))
+            .collect()
     }
 }
 
-fn format_figure(rows: &[Row]) -> String {
+/// The result of one row. Its numbers are kept as they are printed.
+#[derive(Clone)]
+pub(crate) struct Summary {
+    pub(crate) figure: String,
+    pub(crate) name: String,
+    count: String,
+    pub(crate) median: String,
+    pub(crate) least: String,
+    pub(crate) most: String,
+    /// The median divided by that of the figure's first row, or empty if that is 0.
+    ratio: String,
+    pub(crate) run: String,
+}
+
+impl Summary {
+    pub(crate) fn to_csv(&self) -> String {
+        csv_line([
+            &self.figure,
+            &self.name,
+            &self.count,
+            &self.median,
+            &self.least,
+            &self.most,
+            &self.ratio,
+            &self.run,
+        ])
+    }
+
+    /// Returns `None` if `line` has too few cells.
+    pub(crate) fn from_csv(line: &str) -> Option<Self> {
+        let mut is_quoted = false;
+        let mut cells = line.split(|it: char| {
+            is_quoted ^= it == '"';
+            it == ',' && !is_quoted
+        });
+        let mut next = || Some(cells.next()?.trim_matches('"').to_owned());
+        Some(Self {
+            figure: next()?,
+            name: next()?,
+            count: next()?,
+            median: next()?,
+            least: next()?,
+            most: next()?,
+            ratio: next()?,
+            run: next()?,
+        })
+    }
+}
+
+fn summarize_figure(rows: &[Row], run: &str) -> Vec<Summary> {
     let median = |row: &Row| row.samples[row.samples.len() / 2];
-    let (count, first) = (rows[0].samples.len(), median(&rows[0]));
+    let first = median(&rows[0]);
     let greatest = rows.iter().map(median).fold(0.0, f64::max);
     let digits = if (0.01..100.0).contains(&greatest) {
         2
     } else {
         0
     };
-    let cells = |row: &Row| {
-        let (least, middle, most) = (
-            row.samples[0],
-            median(row),
-            row.samples[row.samples.len() - 1],
-        );
-        let is_filled = |at: &u8| f64::from(*at) * greatest < middle * f64::from(BAR);
-        let ratio = (first > 0.0).then(|| format!("{:.2}", middle / first));
+    let round = |value: f64| format!("{value:.digits$}");
+    let summarize = |row: &Row| {
+        let ratio = (first > 0.0).then(|| format!("{:.2}", median(row) / first));
+        Summary {
+            figure: row.figure.clone(),
+            name: row.name.clone(),
+            count: row.samples.len().to_string(),
+            median: round(median(row)),
+            least: round(row.samples[0]),
+            most: round(row.samples[row.samples.len() - 1]),
+            ratio: ratio.unwrap_or_default(),
+            run: run.to_owned(),
+        }
+    };
+    rows.iter().map(summarize).collect()
+}
+
+/// Formats one table for each figure.
+pub(crate) fn tables(rows: &[Summary]) -> String {
+    let cells = |row: &Summary| {
+        let spread = format!("{} to {}", row.least, row.most);
         vec![
             row.name.clone(),
-            format!("{middle:.digits$}"),
-            format!("{least:.digits$} to {most:.digits$}"),
-            ratio.unwrap_or_default(),
-            "█".repeat((0..BAR).filter(is_filled).count()),
+            row.median.clone(),
+            spread,
+            row.ratio.clone(),
         ]
     };
-    let columns = format!("| median of {count} | spread | ratio |");
-    let cells: Vec<_> = rows.iter().map(cells).collect();
-    table(&format!("### {}", rows[0].figure), &columns, &cells)
+    let format_figure = |rows: &[Summary]| {
+        let columns = format!("| median of {} | spread | ratio", rows[0].count);
+        let cells: Vec<_> = rows.iter().map(cells).collect();
+        table(&format!("### {}", rows[0].figure), &columns, &cells)
+    };
+    let figures = rows.chunk_by(|one, other| one.figure == other.figure);
+    figures.map(format_figure).collect()
 }

@@ -15,12 +15,16 @@ use chaos_tests::lines::{Client, Options};
 use chaos_tests::nemesis::{Fault, Nemesis, Target};
 
 use crate::Result;
-use crate::report::{self, Samples};
+use crate::report::{self, SUMMARY_COLUMNS, Samples, Summary};
 use Change::{AddServer, Crash, DrainServer, Rehash, Return};
 use balancers::{Balancers, Kind};
 
 /// The heading of the results in FAILOVER.md.
 const HEADING: &str = "## Behind ECMP\n";
+
+/// The sentence above the table of the routes.
+const ROUTES: &str =
+    "The time of a route includes that of injecting the fault and asking the router.";
 
 /// The number of connections of each kind, busy and idle.
 const CONNECTIONS: usize = 100;
@@ -74,7 +78,7 @@ pub(crate) struct Args {
     /// How often to measure each figure
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
-    /// Replace the section "Behind ECMP" of this page
+    /// Replace the section "Behind ECMP" of this page, and write results/ecmp.csv beside it
     #[arg(long, value_name = "FILE")]
     write: Option<PathBuf>,
     /// Print every sample as JSON instead of the tables
@@ -98,13 +102,19 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             measure_routes(daemon, &mut routes)?;
         }
     }
-    let tables = lost.tables() + &routes.tables();
+    let run = format!("Measured on {}.", report::machine(&["bird2", "frr"]));
+    let results = [lost.summarize(&run), routes.summarize(&run)];
+    let rows = results.concat();
     match args.json {
         true => println!("{}", serde_json::to_string(&[lost, routes])?),
-        false => print!("{tables}"),
+        false => print!("{}", report::tables(&rows)),
     }
     if let Some(path) = &args.write {
-        let section = report::page(include_str!("section.md"), &["bird2", "frr"], &tables);
+        let lines: String = rows.iter().map(Summary::to_csv).collect();
+        report::write_data(path, "ecmp.csv", &format!("{SUMMARY_COLUMNS}\n{lines}"))?;
+        let section = include_str!("section.md")
+            .replace("{lost}", format_medians(&run, &results[0]).trim_end())
+            .replace("{routes}", format_medians(ROUTES, &results[1]).trim_end());
         let page = fs::read_to_string(path)?;
         let new = match section_of(&page) {
             "" => format!("{page}\n{section}"),
@@ -113,6 +123,26 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         fs::write(path, new)?;
     }
     Ok(())
+}
+
+/// Formats a caption, and a table with a row for each figure and a column for each contender.
+fn format_medians(caption: &str, rows: &[Summary]) -> String {
+    let (mut columns, mut lines) = (Vec::new(), Vec::new());
+    for figure in rows.chunk_by(|one, other| one.figure == other.figure) {
+        columns = figure.iter().map(|row| row.name.as_str()).collect();
+        let mut line = vec![figure[0].figure.clone()];
+        line.extend(
+            figure
+                .iter()
+                .map(|row| row.median.trim_end_matches(".00").to_owned()),
+        );
+        lines.push(line);
+    }
+    report::table(
+        caption,
+        &format!("median | {}", columns.join(" | ")),
+        &lines,
+    )
 }
 
 /// Returns this module's section of `page`, or an empty string if the section is missing.
@@ -198,6 +228,15 @@ mod tests {
         let page = format!("# Failover\n\n{HEADING}\n### Lost\n\n## Method\n");
         assert_eq!(section_of(&page), format!("{HEADING}\n### Lost\n"));
         assert_eq!(section_of("# Failover\n"), "");
+    }
+
+    #[test]
+    fn the_medians_have_a_column_for_each_contender() {
+        let mut samples = Samples::default();
+        samples.add("Lost", "nftables", 40.0);
+        samples.add("Lost", "atmd", 0.0);
+        let table = "Monday.\n\n| median | nftables | atmd |\n|---|---|---|\n| Lost | 40 | 0 |\n\n";
+        assert_eq!(format_medians("Monday.", &samples.summarize("")), table);
     }
 
     #[test]

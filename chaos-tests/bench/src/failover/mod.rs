@@ -66,7 +66,7 @@ pub(crate) struct Args {
     /// The directory of trials.jsonl; trials that are saved there are not repeated
     #[arg(long, value_name = "DIR", default_value = "target/bench-failover")]
     dir: PathBuf,
-    /// Write failover.svg into this directory, and the tables into its FAILOVER.md
+    /// Write failover.svg and results/failover.csv into this directory, and update its FAILOVER.md
     #[arg(long, value_name = "DIR")]
     write: Option<PathBuf>,
 }
@@ -120,8 +120,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             }
         }
     }
-    let tables = skipped + &tables::format_all(&trials);
-    print!("\n{tables}");
+    print!("\n{skipped}{}", tables::format_all(&trials));
     if let Some(dir) = &args.write {
         let machine = report::machine(&["keepalived", "conntrackd"]);
         let path = dir.join("FAILOVER.md");
@@ -129,6 +128,12 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         let lacks = || format!("{} lacks the lines {RESULTS:?}", path.display());
         let (head, rest) = page.split_once(RESULTS.0).ok_or_else(lacks)?;
         let (_, tail) = rest.split_once(RESULTS.1).ok_or_else(lacks)?;
+        report::write_data(
+            &path,
+            "failover.csv",
+            &tables::format_data(&trials, &machine),
+        )?;
+        let tables = skipped + &tables::format_overview(&trials);
         let results = format!(
             "Measured on {machine}.\n\n![Outage and split brain, one dot per trial](failover.svg)\n\n{tables}"
         );

@@ -1,14 +1,65 @@
-//! Summarises trials: one table for each fault, and one for ATM's goals.
+//! Summarises trials: in full for the terminal and the data file, and briefly for the page.
 
 use checkers::Distribution;
 
 use super::contender::{CONTENDERS, Contender};
 use super::{FAULTS, Trial, select};
-use crate::report::{MS, table};
+use crate::report::{MS, csv_line, table};
 
 const COLUMNS: &str = "router | trials | outage | after healing | split brain: trials | ms at most \
     | alive, client sends | alive, server sends | stall";
 
+/// The columns of the data file: the fault, those of [`COLUMNS`], the steps and the machine.
+const CSV_COLUMNS: &str = "fault,router,trials,outage ms: min / median / p99,\
+    after healing ms: min / median / p99,split brain: trials,split brain: ms at most,\
+    alive: client sends,alive: server sends,stall ms,median ms after the fault,machine";
+
+/// Returns the text of the data file.
+pub(super) fn format_data(trials: &[Trial], machine: &str) -> String {
+    let mut data = format!("{CSV_COLUMNS}\n");
+    for (fault, _) in &FAULTS {
+        for contender in &CONTENDERS {
+            let trials = select(trials, contender.name, fault);
+            if let Some(mut row) = format_row(contender, &trials) {
+                row.insert(0, (*fault).to_owned());
+                row.extend([
+                    format_steps(&trials).unwrap_or_default(),
+                    machine.to_owned(),
+                ]);
+                data += &csv_line(&row);
+            }
+        }
+    }
+    data
+}
+
+/// Returns the tables of the page: the median outage under each fault, and ATM's goals.
+pub(super) fn format_overview(trials: &[Trial]) -> String {
+    let row = |contender: &Contender| {
+        let mut row = vec![contender.to_string()];
+        for (fault, _) in &FAULTS {
+            let cell = format_median(&select(trials, contender.name, fault));
+            row.push(cell.unwrap_or("-".to_owned()));
+        }
+        row
+    };
+    let columns = format!("router | {}", FAULTS.map(|it| it.0).join(" | "));
+    let rows: Vec<_> = CONTENDERS.iter().map(row).collect();
+    table("### Median outage, ms", &columns, &rows) + &format_goals(trials)
+}
+
+/// Formats the median outage, and marks it if a trial had a split brain.
+fn format_median(trials: &[&Trial]) -> Option<String> {
+    let outages = Distribution::from_samples(trials.iter().map(|it| it.report.outage_ns))?;
+    let is_split = trials.iter().any(|it| it.report.split_brain_ns.is_some());
+    Some(format_ms(outages.median_ns) + if is_split { " **S**" } else { "" })
+}
+
+fn format_goals(trials: &[Trial]) -> String {
+    table("### ATM's goals", "goal | measured |", &check_goals(trials))
+}
+
+/// Returns one table for each fault, and one for ATM's goals.
 pub(super) fn format_all(trials: &[Trial]) -> String {
     let mut text = String::new();
     for (fault, title) in &FAULTS {
@@ -16,7 +67,8 @@ pub(super) fn format_all(trials: &[Trial]) -> String {
         for contender in &CONTENDERS {
             let trials = select(trials, contender.name, fault);
             rows.extend(format_row(contender, &trials));
-            steps.extend(format_steps(contender, &trials));
+            let sentence = |it| format!("{contender}, median ms after the fault: {it}.\n\n");
+            steps.extend(format_steps(&trials).map(sentence));
         }
         if !rows.is_empty() {
             text += &(table(&format!("### {title}"), COLUMNS, &rows) + &steps);
@@ -24,7 +76,7 @@ pub(super) fn format_all(trials: &[Trial]) -> String {
     }
     let repeats: usize = trials.iter().map(|trial| trial.repeats).sum();
     text += &format!("{repeats} attempts were invalid and were repeated.\n\n");
-    text + &table("### ATM's goals", "goal | measured |", &check_goals(trials))
+    text + &format_goals(trials)
 }
 
 /// Returns `None` if there are no trials.
@@ -79,7 +131,7 @@ fn format_row(contender: &Contender, trials: &[&Trial]) -> Option<Vec<String>> {
     ])
 }
 
-fn format_steps(contender: &Contender, trials: &[&Trial]) -> Option<String> {
+fn format_steps(trials: &[&Trial]) -> Option<String> {
     let mut steps = Vec::new();
     for (step, name) in [
         "elected",
@@ -95,10 +147,7 @@ fn format_steps(contender: &Contender, trials: &[&Trial]) -> Option<String> {
             Distribution::from_samples(trials.iter().filter_map(|it| Some(it.steps_ns?[step])))?;
         steps.push(format!("{name} {}", format_ms(times.median_ns)));
     }
-    Some(format!(
-        "{contender}, median ms after the fault: {}.\n\n",
-        steps.join(", ")
-    ))
+    Some(steps.join(", "))
 }
 
 /// Returns a row for each goal that can be evaluated from `trials`.

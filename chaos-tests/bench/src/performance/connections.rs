@@ -20,6 +20,7 @@ pub(super) const ATMS_CPU: &str = "At 1,000 a second: CPU time of three atmd for
 pub(super) const MACHINE_CPU: &str =
     "At 1,000 a second: CPU time of the machine for a connection, µs";
 pub(super) const RECORDS: &str = "At 1,000 a second: sync records for 100 connections";
+pub(super) const RECORDED_RATE: &str = "New connections a second, % of HAProxy's";
 pub(super) const SYN_CPU: &str = "CPU time of the machine for a SYN, µs";
 pub(super) const HOST_RATE: &str = "New connections a second through HAProxy";
 
@@ -88,7 +89,7 @@ pub(super) fn measure_recorded(samples: &mut Samples) {
         fill_table(&rig);
         let [haproxy, own] = compare([(&rig, HAPROXY), (&rig, route)], 2);
         let percent = 100.0 * own.per_second / haproxy.per_second;
-        add("New connections a second, % of HAProxy's", percent);
+        add(RECORDED_RATE, percent);
         let cpu = run_during(&rig, route, CLIENTS, Duration::ZERO, |visits| {
             sleep(WARM_UP);
             let before = visits.count();

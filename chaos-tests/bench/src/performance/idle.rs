@@ -14,6 +14,9 @@ use super::cpu::{CpuTimes, list, processes};
 use crate::report::Samples;
 use crate::rig::{DIRECT, Rig, Setup, WRR};
 
+pub(super) const PAIR_CPU: &str = "CPU time of each machine, µs a second";
+pub(super) const PAIR_MEMORY: &str = "Memory with BPF maps, MB";
+
 /// The time of a measurement. It covers a round of the slowest periodic task, a takeover check.
 const TIME: Duration = Duration::from_secs(20);
 
@@ -54,10 +57,10 @@ pub(super) fn measure_pair(samples: &mut Samples) {
     for (((name, hosts), before), after) in pairs.iter().zip(before).zip(after) {
         let mut add = |figure, sample| samples.add(figure, name, sample);
         let cpu: f64 = threads(hosts).map(|it| cpu.of_thread(&it)).sum();
-        add("CPU time of each machine, µs a second", rate(cpu));
+        add(PAIR_CPU, rate(cpu));
         add("Wakeups a second", rate(after.0 - before.0));
         add("Packets sent a second", rate(after.1 - before.1));
-        add("Memory with BPF maps, MB", memory(hosts) / 2e6);
+        add(PAIR_MEMORY, memory(hosts) / 2e6);
     }
 }
 

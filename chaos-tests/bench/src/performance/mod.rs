@@ -27,13 +27,15 @@ use page::Page;
 use serde::Serialize;
 
 use crate::Result;
-use crate::report::Samples;
+use crate::report::{self, Samples};
 use crate::rig::{
     BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, ROUTING, Rig, Route, Setup, TUNNEL, run_script,
 };
 
 /// A debug build only shows that the benchmark works. It cannot keep up with every load.
 const IS_DEBUG: bool = cfg!(debug_assertions);
+
+const DATA_FILE: &str = "performance.csv";
 
 const UPLOAD: &str = "Upload, Gbit/s";
 
@@ -48,7 +50,7 @@ pub(crate) struct Args {
     /// How often to measure each figure; each round measures all of them
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
-    /// Replace the measured sections of this page, and write performance.svg beside it
+    /// Write this page, and beside it performance.svg and results/performance.csv
     #[arg(long, value_name = "FILE")]
     write: Option<PathBuf>,
     /// Print every sample as JSON instead of the tables
@@ -58,7 +60,7 @@ pub(crate) struct Args {
     in_guest: bool,
 }
 
-/// The parts in the order of the page, where their descriptions are the headings.
+/// The parts in the order of the data file. Their descriptions are the headings on the page.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 enum Part {
@@ -165,7 +167,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         }
         return Ok(());
     }
-    let mut page = match args.write.as_ref().filter(|path| path.exists()) {
+    let data = args
+        .write
+        .as_ref()
+        .map(|page| report::data_path(page, DATA_FILE));
+    let mut page = match data.filter(|path| path.exists()) {
         Some(path) => Page::parse(&fs::read_to_string(path)?),
         None => Page::default(),
     };
@@ -184,13 +190,14 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         *samples = more;
         // Write the results now, so that they are not lost if the run is interrupted.
         if let Some(path) = &args.write {
+            report::write_data(path, DATA_FILE, &page.data())?;
             fs::write(path, page.text())?;
             fs::write(path.with_file_name("performance.svg"), chart::draw(&page))?;
         }
     }
     match args.json {
         true => println!("{}", serde_json::to_string(&all)?),
-        false => print!("{}", printed.sections()),
+        false => print!("{}", printed.sections(|_| true)),
     }
     match failed.is_empty() {
         true => Ok(()),

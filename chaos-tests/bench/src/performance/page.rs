@@ -1,7 +1,7 @@
-//! The page of results, with one section for each part.
+//! The page of results, and the data file from which it is made.
 //!
-//! The page is also the store of earlier runs: a run replaces only the sections that it has
-//! measured, and the summary and the chart read their figures from the sections.
+//! The data file is also the store of earlier runs: a run replaces only the parts that it has
+//! measured.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -10,18 +10,22 @@ use clap::ValueEnum;
 
 use super::connections::{
     ATMS_CPU, BY_WRR, CONNECT, HOST_RATE, MACHINE_CPU, ON_ACTIVE, ON_BACKUP, ON_OWN_HOST, RATE,
-    RECORDS, SYN_CPU,
+    RECORDED_RATE, RECORDS, SYN_CPU,
 };
+use super::idle::{PAIR_CPU, PAIR_MEMORY};
 use super::ipvs::SYN_RATE;
 use super::{IS_DEBUG, Part, UPLOAD};
-use crate::report::{Samples, machine};
+use crate::report::{SUMMARY_COLUMNS, Samples, Summary, machine, tables};
 use crate::rig::{BRIDGE, DIRECT, HAPROXY, IPVS, NAT, NFTABLES, TUNNEL};
 
 const LINE_MAX: usize = 100;
 
-/// The text of each section, after its heading.
+/// The figures that the page shows as tables. The data file has all figures.
+const SHOWN: [&str; 4] = [RATE, RECORDED_RATE, PAIR_CPU, PAIR_MEMORY];
+
+/// The results of each part.
 #[derive(Default)]
-pub(super) struct Page(BTreeMap<Part, String>);
+pub(super) struct Page(BTreeMap<Part, Vec<Summary>>);
 
 pub(super) struct Row<'a> {
     pub(super) name: &'a str,
@@ -31,44 +35,56 @@ pub(super) struct Row<'a> {
 }
 
 impl Page {
-    /// Reads the sections of a page, except those of parts that no longer exist.
-    pub(super) fn parse(text: &str) -> Self {
-        let sections = text.split("\n## ").filter_map(|section| {
-            let (heading, body) = section.split_once('\n')?;
-            let (name, _) = heading.strip_prefix('`')?.split_once('`')?;
-            Some((Part::from_str(name, false).ok()?, body.trim().to_owned()))
+    /// Reads a data file. Skips its header, and the rows of parts that no longer exist.
+    pub(super) fn parse(data: &str) -> Self {
+        let rows = data.lines().filter_map(|line| {
+            let (name, row) = line.split_once(',')?;
+            Some((Part::from_str(name, false).ok()?, Summary::from_csv(row)?))
         });
-        Self(sections.collect())
+        let mut page = Self::default();
+        for (part, row) in rows {
+            page.0.entry(part).or_default().push(row);
+        }
+        page
     }
 
-    /// Replaces the whole section of `part`. `run` says when and where it was measured.
+    /// Replaces all results of `part`. `run` says when and where it was measured.
     pub(super) fn replace(&mut self, part: Part, run: &str, samples: &Samples) {
-        let tables = samples.tables();
-        let section = format!("{}\n\n{}", wrap(run, ""), tables.trim_end());
-        self.0.insert(part, section);
+        self.0.insert(part, samples.summarize(run));
+    }
+
+    /// Returns the text of the data file.
+    pub(super) fn data(&self) -> String {
+        let mut data = format!("part,{SUMMARY_COLUMNS}\n");
+        for (part, rows) in &self.0 {
+            data.extend(rows.iter().map(|row| format!("{part},{}", row.to_csv())));
+        }
+        data
     }
 
     pub(super) fn text(&self) -> String {
+        let sections = self.sections(|figure| SHOWN.contains(&figure));
         include_str!("page.md")
             .replace("{summary}", &self.summary())
-            .replace("{sections}", self.sections().trim_end())
+            .replace("{sections}", sections.trim_end())
     }
 
-    pub(super) fn sections(&self) -> String {
-        let section = |(part, body): (&Part, &String)| {
-            let value = part.to_possible_value().unwrap();
-            format!("## `{part}`: {}\n\n{body}\n\n", value.get_help().unwrap())
+    /// Returns a section for each part that has a figure for which `is_shown` holds.
+    pub(super) fn sections(&self, is_shown: fn(&str) -> bool) -> String {
+        let section = |(part, rows): (&Part, &Vec<Summary>)| {
+            let rows = Vec::from_iter(rows.iter().filter(|row| is_shown(&row.figure)).cloned());
+            let (value, run) = (part.to_possible_value()?, wrap(&rows.first()?.run, ""));
+            let (title, tables) = (value.get_help()?, tables(&rows));
+            Some(format!("## `{part}`: {title}\n\n{run}\n\n{tables}"))
         };
-        self.0.iter().map(section).collect()
+        self.0.iter().filter_map(section).collect()
     }
 
-    /// Returns the rows of a table, or none if the page lacks it.
+    /// Returns the rows of a figure, or none if it was not measured.
     pub(super) fn rows(&self, part: Part, figure: &str) -> Vec<Row<'_>> {
-        let tables = self.0.get(&part).into_iter();
-        let mut tables = tables.flat_map(|section| section.split("\n### "));
-        let table = tables.find(|table| table.lines().next() == Some(figure));
-        let lines = table.into_iter().flat_map(str::lines);
-        lines.filter_map(parse_row).collect()
+        let rows = self.0.get(&part).into_iter().flatten();
+        let rows = rows.filter(|row| row.figure == figure);
+        rows.filter_map(parse_row).collect()
     }
 
     fn median(&self, (part, figure): (Part, &str), name: &str) -> f64 {
@@ -150,15 +166,12 @@ pub(super) fn describe_run() -> String {
     )
 }
 
-fn parse_row(line: &str) -> Option<Row<'_>> {
-    let mut cells = line.split('|').skip(1).map(str::trim);
-    let (name, median) = (cells.next()?, cells.next()?.parse().ok()?);
-    let (least, most) = cells.next()?.split_once(" to ")?;
+fn parse_row(row: &Summary) -> Option<Row<'_>> {
     Some(Row {
-        name,
-        median,
-        least: least.parse().ok()?,
-        most: most.parse().ok()?,
+        name: &row.name,
+        median: row.median.parse().ok()?,
+        least: row.least.parse().ok()?,
+        most: row.most.parse().ok()?,
     })
 }
 
@@ -188,28 +201,28 @@ mod tests {
     }
 
     #[test]
-    fn a_run_replaces_only_the_sections_that_it_has_measured() {
+    fn a_run_replaces_only_the_parts_that_it_has_measured() {
         let mut page = Page::default();
         let rates = [("HAProxy", 900.0), ("HAProxy", 1000.0), ("direct", 1500.0)];
         page.replace(Part::Connections, "Monday.", &samples(RATE, &rates));
         page.replace(Part::Bulk, "Monday.", &samples("Dropped", &[("a", 1.0)]));
-        let mut page = Page::parse(&(page.text() + "\n## `gone`: A former part\n\nSunday.\n"));
+        let mut page = Page::parse(&(page.data() + "gone,Former,a,1,1,1,1,1.00,Sunday.\n"));
         let uploads = [("no router", 20.0), ("tunnel, offload auto", 15.0)];
         page.replace(Part::Bulk, "Tuesday.", &samples(UPLOAD, &uploads));
 
-        let text = page.text();
+        let (text, data) = (page.text(), page.data());
         assert!(text.contains(&format!("Monday.\n\n### {RATE}\n")), "{text}");
+        assert!(!text.contains("Tuesday"), "{text}");
+        let upload = format!("bulk,\"{UPLOAD}\",no router,1,20.00,20.00,20.00,1.00,Tuesday.\n");
+        assert!(data.contains(&upload), "{data}");
         assert!(
-            text.contains(&format!("Tuesday.\n\n### {UPLOAD}\n")),
-            "{text}"
-        );
-        assert!(
-            !text.contains("Dropped") && !text.contains("Sunday"),
-            "{text}"
+            !data.contains("Dropped") && !data.contains("Sunday"),
+            "{data}"
         );
         assert!(text.contains("opens 1.50 times"), "{text}");
         assert!(text.contains("? by `nat`"), "{text}");
         assert!(text.contains("0.75 by `tunnel`"), "{text}");
-        assert_eq!(Page::parse(&text).text(), text);
+        assert_eq!(Page::parse(&data).data(), data);
+        assert_eq!(Page::parse(&data).text(), text);
     }
 }
