@@ -154,7 +154,7 @@ fn a_vip_is_announced_by_bgp() {
 fn the_configuration_in_the_readme_has_no_problem() {
     let blocks = blocks(&pages::read("README.md")).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, blocks[0].text.clone() + &blocks[1].text).unwrap();
+    std::fs::write(&file, &blocks[0].text).unwrap();
     let checked = Command::new(program("atmctl").unwrap())
         .args(["--output", "json", "config", "check"])
         .arg(file.path())
