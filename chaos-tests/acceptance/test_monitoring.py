@@ -390,7 +390,7 @@ class Output(Scene):
         for name in ["atm_address_served", "atm_bgp_session_up", "atm_service_orphans"]:
             wait_for(name, lambda: any(self.read(atm, name) for atm in self.lab.atms))
         exported = {re.sub(r'="[^"]*"', "", name) for name in series | self.check_series()}
-        page = (ROOT / "docs" / PAGE).read_text()
+        page = (ROOT / "docs/operations/counters.md").read_text()
         self.assertEqual(set(re.findall(r"^\| `(atm_.*?)`", page, re.M)), exported)
 
     def test_the_page_opens_the_port_to_other_hosts(self):
