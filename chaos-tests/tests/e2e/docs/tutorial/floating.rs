@@ -139,7 +139,7 @@ slow_tests! {
 #[ignore = "slow: make test-full"]
 fn two_addresses_are_on_two_machines() {
     for ipv6 in [false, true] {
-        Shape { atms: 2, ipv6 }.play("two-holders", "python3");
+        Shape { atms: 2, ipv6 }.play("two-owners", "python3");
     }
 }
 
@@ -169,7 +169,7 @@ fn a_gateway_with_conntrackd_keeps_its_connections_through_switchovers_and_crash
 
 #[test]
 fn the_pages_have_valid_configurations_in_every_shape() {
-    for page in ["haproxy", "dnsmasq", "redis", "gateway", "two-holders"] {
+    for page in ["haproxy", "dnsmasq", "redis", "gateway", "two-owners"] {
         for (atms, ipv6) in [(2, false), (2, true), (3, false), (3, true)] {
             let blocks = Shape { atms, ipv6 }.read(page);
             let text = machines::find_configuration(&blocks);
