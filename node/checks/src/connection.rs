@@ -40,6 +40,8 @@ pub(crate) struct CheckSession<'p> {
     received: usize,
     lines: usize,
     own_address: IpAddr,
+    pub(crate) target: &'p Target,
+    pub(crate) options: &'p Options,
     progress: &'p CurrentStep,
     quit_sent: bool,
 }
@@ -47,8 +49,8 @@ pub(crate) struct CheckSession<'p> {
 impl<'p> CheckSession<'p> {
     /// Connects to the target, and performs the TLS handshake if TLS is implicit.
     pub(crate) async fn open(
-        target: &Target,
-        options: &Options,
+        target: &'p Target,
+        options: &'p Options,
         progress: &'p CurrentStep,
     ) -> Result<Self, CheckFailure> {
         progress.set(&CONNECT);
@@ -57,9 +59,9 @@ impl<'p> CheckSession<'p> {
             .await
             .map_err(failed)?;
         let own_address = stream.local_addr().map_err(failed)?.ip();
-        let mut connection = Self::over(Box::new(stream), own_address, progress);
+        let mut connection = Self::over(Box::new(stream), own_address, (target, options), progress);
         if options.tls == crate::Tls::Implicit {
-            connection.encrypt(target, options).await?;
+            connection.encrypt().await?;
         }
         Ok(connection)
     }
@@ -68,6 +70,7 @@ impl<'p> CheckSession<'p> {
     pub(crate) fn over(
         stream: Box<dyn CheckStream>,
         own_address: IpAddr,
+        (target, options): (&'p Target, &'p Options),
         progress: &'p CurrentStep,
     ) -> Self {
         Self {
@@ -76,6 +79,8 @@ impl<'p> CheckSession<'p> {
             received: 0,
             lines: 0,
             own_address,
+            target,
+            options,
             progress,
             quit_sent: false,
         }
@@ -92,18 +97,14 @@ impl<'p> CheckSession<'p> {
 
     /// Upgrades the connection to TLS. Fails if unread plaintext is buffered, because an attacker
     /// could have injected it.
-    pub(crate) async fn encrypt(
-        &mut self,
-        target: &Target,
-        options: &Options,
-    ) -> Result<(), CheckFailure> {
+    pub(crate) async fn encrypt(&mut self) -> Result<(), CheckFailure> {
         self.progress.set(&HANDSHAKE);
         if !self.unread.is_empty() {
             let quoted_unread = crate::text::quoted(&self.unread);
             return Err(HANDSHAKE.failed(Cause::Unencrypted(quoted_unread)));
         }
         let stream = self.stream.take().ok_or_else(|| closed_error(&HANDSHAKE))?;
-        let encrypted = tls::client(stream, target, options).await;
+        let encrypted = tls::client(stream, self.target, self.options).await;
         self.stream = Some(encrypted.map_err(|cause| HANDSHAKE.failed(cause))?);
         Ok(())
     }

@@ -29,10 +29,8 @@ pub(crate) fn checked_name(name: &str) -> Result<Name<'_>, BadOption> {
     Name::new(relative).map_err(|_| bad())
 }
 
-pub(super) async fn over_tcp(
-    connection: &mut CheckSession<'_>,
-    options: &Options,
-) -> Result<(), CheckFailure> {
+pub(super) async fn over_tcp(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
+    let options = connection.options;
     let query = Query::new(&options.query)?;
     let length = u16::try_from(query.bytes.len()).expect("a question is no longer than its name");
     let command = [&length.to_be_bytes(), &*query.bytes].concat();

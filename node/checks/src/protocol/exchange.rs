@@ -16,10 +16,8 @@ pub(super) const fn is_empty(options: &Options) -> bool {
     options.send.is_none() && options.expect_text.is_none()
 }
 
-pub(super) async fn over_tcp(
-    connection: &mut CheckSession<'_>,
-    options: &Options,
-) -> Result<(), CheckFailure> {
+pub(super) async fn over_tcp(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
+    let options = connection.options;
     if is_empty(options) {
         return Ok(());
     }

@@ -2,10 +2,9 @@
 //! QUIT.
 
 use super::reply::{Form, exchange};
-use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{CheckFailure, Step};
-use crate::options::{Options, Tls};
+use crate::options::Tls;
 
 const FORM: Form = Form::FreeBetween;
 
@@ -19,15 +18,12 @@ const NOOP: Step = Step::new("NOOP", "200 or 530");
 /// Reply codes of servers that do not support FEAT, or that require a login for it.
 const FEAT_UNAVAILABLE: [u16; 3] = [500, 502, 530];
 
-pub(super) async fn run_check(
-    connection: &mut CheckSession<'_>,
-    target: &Target,
-    options: &Options,
-) -> Result<(), CheckFailure> {
+pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
+    let options = connection.options;
     exchange(connection, &GREETING, b"", FORM, &[220]).await?;
     if options.tls == Tls::StartTls {
         exchange(connection, &AUTH, b"AUTH TLS\r\n", FORM, &[234]).await?;
-        connection.encrypt(target, options).await?;
+        connection.encrypt().await?;
     }
     if let Some(login) = &options.login {
         let [name, password] = login.name_and_password();

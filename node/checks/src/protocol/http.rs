@@ -23,11 +23,8 @@ pub(crate) fn checked_path(path: &str) -> Result<&str, BadOption> {
     }
 }
 
-pub(super) async fn run_check(
-    connection: &mut CheckSession<'_>,
-    target: &Target,
-    options: &Options,
-) -> Result<(), CheckFailure> {
+pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
+    let (target, options) = (connection.target, connection.options);
     let get = Step {
         name: "GET",
         expected: Cow::Owned(format!("a status of {}", options.expect)),

@@ -1,9 +1,8 @@
 //! The IMAP check (RFC 9051): greeting, optional STARTTLS, CAPABILITY and LOGOUT.
 
-use crate::built_in::Target;
 use crate::connection::{CheckSession, QuitCommand};
 use crate::failure::{CheckFailure, Step};
-use crate::options::{Options, Tls};
+use crate::options::Tls;
 
 pub(super) const QUIT_COMMAND: QuitCommand = QuitCommand {
     command: b"a9 LOGOUT\r\n",
@@ -30,18 +29,15 @@ enum ResponseLine {
     Done(bool),
 }
 
-pub(super) async fn run_check(
-    connection: &mut CheckSession<'_>,
-    target: &Target,
-    options: &Options,
-) -> Result<(), CheckFailure> {
+pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
+    let options = connection.options;
     let greeting = connection.line(&GREETING).await?;
     if parse(&greeting, b"") != ResponseLine::Greeting {
         return Err(GREETING.answered(&greeting));
     }
     if options.tls == Tls::StartTls {
         command(connection, &STARTTLS, "a1").await?;
-        connection.encrypt(target, options).await?;
+        connection.encrypt().await?;
     }
     let response = command(connection, &CAPABILITY, "a2").await?;
     if !response.listed {

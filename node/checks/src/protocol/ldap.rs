@@ -5,10 +5,9 @@
 //! (RFC 4511 §5.1).
 
 use super::CLOSE;
-use crate::built_in::Target;
 use crate::connection::{CheckSession, LINES_MAX, QuitCommand};
 use crate::failure::{Cause, CheckFailure, Step};
-use crate::options::{Options, Tls};
+use crate::options::Tls;
 use crate::text::quoted;
 
 /// The LDAP unbind request, to which the server does not respond (RFC 4511 §4.3).
@@ -47,11 +46,8 @@ const SEARCH_REFERENCE: u8 = 0x73;
 const EXTENDED_REQUEST: u8 = 0x77;
 const EXTENDED_RESPONSE: u8 = 0x78;
 
-pub(super) async fn run_check(
-    connection: &mut CheckSession<'_>,
-    target: &Target,
-    options: &Options,
-) -> Result<(), CheckFailure> {
+pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
+    let options = connection.options;
     if options.tls == Tls::StartTls {
         let oid = tlv(0x80, &[START_TLS_OID]);
         let request = request(1, EXTENDED_REQUEST, &[&oid]);
@@ -59,7 +55,7 @@ pub(super) async fn run_check(
         if outcome.code != SUCCESS {
             return Err(outcome.failed(&START_TLS));
         }
-        connection.encrypt(target, options).await?;
+        connection.encrypt().await?;
     }
     if let Some(login) = &options.login {
         // Send an LDAPv3 simple bind (RFC 4511 section 4.2).

@@ -43,8 +43,8 @@ const QUIT: QuitCommand = QuitCommand {
 /// Connects to the target and runs the check, up to but not including the quit command.
 pub(crate) async fn run_check<'p>(
     built_in: BuiltInCheck,
-    target: &Target,
-    options: &Options,
+    target: &'p Target,
+    options: &'p Options,
     progress: &'p CurrentStep,
 ) -> Finished<'p> {
     progress.set(&TRANSPORT);
@@ -67,7 +67,7 @@ pub(crate) async fn run_check<'p>(
         Ok(connection) => connection,
         Err(failure) => return Finished::alone(Err(failure)),
     };
-    let outcome = run_check_over(built_in, &mut connection, target, options).await;
+    let outcome = run_check_over(built_in, &mut connection).await;
     let outcome = outcome.map_err(|failure| withhold(failure, options));
     let quit = match built_in {
         BuiltInCheck::Http | BuiltInCheck::Connect | BuiltInCheck::Dns => &CLOSE,
@@ -119,19 +119,17 @@ impl Finished<'_> {
 async fn run_check_over(
     built_in: BuiltInCheck,
     connection: &mut CheckSession<'_>,
-    target: &Target,
-    options: &Options,
 ) -> Result<(), CheckFailure> {
     match built_in {
-        BuiltInCheck::Http => http::run_check(connection, target, options).await,
-        BuiltInCheck::Connect => exchange::over_tcp(connection, options).await,
-        BuiltInCheck::Smtp => smtp::run_check(connection, target, options).await,
-        BuiltInCheck::Pop => pop::run_check(connection, target, options).await,
-        BuiltInCheck::Imap => imap::run_check(connection, target, options).await,
-        BuiltInCheck::Ftp => ftp::run_check(connection, target, options).await,
-        BuiltInCheck::Nntp => nntp::run_check(connection, target, options).await,
-        BuiltInCheck::Dns => dns::over_tcp(connection, options).await,
-        BuiltInCheck::Ldap => ldap::run_check(connection, target, options).await,
+        BuiltInCheck::Http => http::run_check(connection).await,
+        BuiltInCheck::Connect => exchange::over_tcp(connection).await,
+        BuiltInCheck::Smtp => smtp::run_check(connection).await,
+        BuiltInCheck::Pop => pop::run_check(connection).await,
+        BuiltInCheck::Imap => imap::run_check(connection).await,
+        BuiltInCheck::Ftp => ftp::run_check(connection).await,
+        BuiltInCheck::Nntp => nntp::run_check(connection).await,
+        BuiltInCheck::Dns => dns::over_tcp(connection).await,
+        BuiltInCheck::Ldap => ldap::run_check(connection).await,
     }
 }
 

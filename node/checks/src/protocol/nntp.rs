@@ -1,10 +1,9 @@
 //! The NNTP check (RFC 3977): greeting, optional STARTTLS (RFC 4642), CAPABILITIES and QUIT.
 
 use super::reply::{Form, exchange};
-use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{CheckFailure, Step};
-use crate::options::{Options, Tls};
+use crate::options::Tls;
 
 const FORM: Form = Form::OneLine;
 
@@ -18,15 +17,12 @@ const QUIT: Step = Step::new("QUIT", "205");
 /// Older servers (RFC 977) reply to CAPABILITIES with this code.
 const UNKNOWN_COMMAND: u16 = 500;
 
-pub(super) async fn run_check(
-    connection: &mut CheckSession<'_>,
-    target: &Target,
-    options: &Options,
-) -> Result<(), CheckFailure> {
+pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
+    let options = connection.options;
     exchange(connection, &GREETING, b"", FORM, &[200, 201]).await?;
     if options.tls == Tls::StartTls {
         exchange(connection, &STARTTLS, b"STARTTLS\r\n", FORM, &[382]).await?;
-        connection.encrypt(target, options).await?;
+        connection.encrypt().await?;
     }
     if let Some(login) = &options.login {
         let [name, password] = login.name_and_password();

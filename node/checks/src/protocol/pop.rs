@@ -1,9 +1,8 @@
 //! The POP3 check (RFC 1939): greeting, optional STLS (RFC 2595), CAPA (RFC 2449) and QUIT.
 
-use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{CheckFailure, Step};
-use crate::options::{Options, Tls};
+use crate::options::Tls;
 
 const GREETING: Step = Step::new("greeting", "+OK");
 const STLS: Step = Step::new("STLS", "+OK");
@@ -12,16 +11,13 @@ const USER: Step = Step::new("USER", "+OK");
 const PASS: Step = Step::new("PASS", "+OK");
 const QUIT: Step = Step::new("QUIT", "+OK");
 
-pub(super) async fn run_check(
-    connection: &mut CheckSession<'_>,
-    target: &Target,
-    options: &Options,
-) -> Result<(), CheckFailure> {
+pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
+    let options = connection.options;
     expect_ok(connection, &GREETING).await?;
     if options.tls == Tls::StartTls {
         connection.send(&STLS, b"STLS\r\n").await?;
         expect_ok(connection, &STLS).await?;
-        connection.encrypt(target, options).await?;
+        connection.encrypt().await?;
     }
     if let Some(login) = &options.login {
         let [name, password] = login.name_and_password();

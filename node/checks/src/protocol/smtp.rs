@@ -3,10 +3,9 @@
 use std::net::IpAddr;
 
 use super::reply::{Form, exchange};
-use crate::built_in::Target;
 use crate::connection::CheckSession;
 use crate::failure::{CheckFailure, Step};
-use crate::options::{Options, Tls};
+use crate::options::Tls;
 
 const FORM: Form = Form::EachLineMarked;
 
@@ -16,16 +15,13 @@ const HELO: Step = Step::new("HELO", "250");
 const AUTH: Step = Step::new("AUTH", "235");
 const STARTTLS: Step = Step::new("STARTTLS", "220");
 
-pub(super) async fn run_check(
-    connection: &mut CheckSession<'_>,
-    target: &Target,
-    options: &Options,
-) -> Result<(), CheckFailure> {
+pub(super) async fn run_check(connection: &mut CheckSession<'_>) -> Result<(), CheckFailure> {
+    let options = connection.options;
     exchange(connection, &GREETING, b"", FORM, &[220]).await?;
     hello(connection).await?;
     if options.tls == Tls::StartTls {
         exchange(connection, &STARTTLS, b"STARTTLS\r\n", FORM, &[220]).await?;
-        connection.encrypt(target, options).await?;
+        connection.encrypt().await?;
         // STARTTLS resets the session, so send EHLO again (RFC 3207 §4.2).
         hello(connection).await?;
     }

@@ -67,9 +67,10 @@ fn run_against(built_in: BuiltInCheck, bytes: &[u8], piece: usize) -> Result<(),
         let (ours, mut theirs) = tokio::io::duplex(16 * 1024);
         let progress = CurrentStep::default();
         let transaction = async {
-            let mut connection = CheckSession::over(Box::new(ours), target.address, &progress);
-            let options = Options::default();
-            let outcome = run_check_over(built_in, &mut connection, &target, &options).await;
+            let settings = (&target, &Options::default());
+            let mut connection =
+                CheckSession::over(Box::new(ours), target.address, settings, &progress);
+            let outcome = run_check_over(built_in, &mut connection).await;
             let time_limit = Duration::from_secs(10);
             connection.close(&QUIT, outcome.is_ok(), time_limit).await;
             outcome
