@@ -1,6 +1,6 @@
 //! The failover decisions: which ATM holds a lease, and which serves each address.
 //!
-//! Start at [`controller`]; docs/OWNERSHIP.md gives the rules. This crate is pure: it uses no
+//! Start at [`controller`]; docs/design/failover.md gives the rules. This crate is pure: it uses no
 //! clock, socket, task, file or source of randomness. Callers pass the time as an argument.
 
 // Printing can block if the reader has stalled.

@@ -216,7 +216,7 @@ slow_tests! {
 
 /// Makes postfix relay one user's mail by SMTP to mail.my.org, as if the mailbox were remote.
 /// Postfix listens on all addresses but does not treat the VIP as its own
-/// (docs/operations/host-changes.md).
+/// (docs/operations/hosts.md#changes-to-the-host).
 const SET_UP_SH: &str = r#"
 set -eu
 user=$1@mail.my.org

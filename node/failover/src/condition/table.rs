@@ -77,7 +77,7 @@ kinds! {
     FloatingRefused = rule("floating-refused", Fault)
         .fall(HOLD_DOWN)
         .says("{detail}")
-        .help("The kernel refuses a [floating address](operations/floating-addresses.md), a route \
+        .help("The kernel refuses a [floating address](operations/networks.md#floating-addresses), a route \
                or a rule, or takes seconds to change one.");
     TrackedDown = rule("tracked-down", Fault)
         .says("the tracked check `{subject}` fails: {detail}")
@@ -98,7 +98,7 @@ kinds! {
         .help("The check has no result yet.");
     BgpDown = rule("bgp-down", Fault)
         .says("{detail}")
-        .help("The [BGP session](operations/bgp.md) is down, lacks the IP version of an address, \
+        .help("The [BGP session](operations/networks.md#bgp) is down, lacks the IP version of an address, \
                or lacks a default route that another ATM has.");
     UnknownFault = rule("unknown-fault", Fault)
         .says("{detail}")
@@ -133,7 +133,7 @@ kinds! {
     DiskFailed = rule("disk-fault", Degraded)
         .says("{atm} cannot vote: {detail}")
         .help("A write has failed, or has hung for 3 s. The ATM [keeps \
-               forwarding](operations/failures.md#disks).");
+               forwarding](operations/failover.md#disks).");
     DiskSlow = rule("disk", Degraded)
         .suppressed_by(&[Kind::DiskFailed])
         .says("the disk of {atm} is slow: its syncs take over {detail} ms")
@@ -149,7 +149,7 @@ kinds! {
     LogStalled = rule("stall", Warning)
         .says("the log of {atm} is stalled, so its crash would lose the new connections, and \
                another ATM may not take over: check the disks")
-        .help("See [Disks](operations/failures.md#disks).");
+        .help("See [Disks](operations/failover.md#disks).");
     SlowElection = rule("election", Warning)
         .says("another ATM would not take over from {atm} in time, because its election needs the \
                disk of {detail}")
@@ -175,11 +175,11 @@ kinds! {
         .says("{detail}, so {atm} does not take over without a majority: add a witness, or let \
                ARP broadcasts pass between the ATMs")
         .help("A tie-breaker could not prevent a split brain. See \
-               [Witness](operations/two-atms.md#witness).");
+               [Witness](operations/failover.md#witness).");
     TieBreakerLimited = rule("tie-breaker-rate", Warning)
         .says("{atm} could not take over alone, because the tie-breaker misses its requests at \
                the rate of a takeover: let the switch and that host pass 15 ARP packets a second")
-        .help("See [Two ATMs](operations/two-atms.md).");
+        .help("See [Two ATMs](operations/failover.md#two-atms).");
     TakeoverBlocked = rule("takeover", Warning)
         .says("{atm} does not take over, because the host at {detail} answers for {subject}: take \
                the address away from that host")
@@ -187,11 +187,11 @@ kinds! {
     FloatingObstacle = rule("floating-rehearsal", Warning)
         .says("{atm} could not take over, because {detail}")
         .help("The kernel would refuse a route of a [floating \
-               address](operations/floating-addresses.md).");
+               address](operations/networks.md#floating-addresses).");
     FenceMissing = rule("fence", Warning)
         .says("if atmd on {atm} hangs or is killed, its floating addresses answer for up to 3 s \
                longer: {detail}")
-        .help("The host has BPF, but the [fence](operations/floating-addresses.md) is not \
+        .help("The host has BPF, but the [fence](operations/networks.md#floating-addresses) is not \
                installed. The message says why.");
     FirewallLate = rule("firewall", Warning)
         .says("the firewall or the routes of {atm} are out of date: see whether nft hangs")
@@ -203,11 +203,11 @@ kinds! {
     ArpOffLink = rule("arp-off-link", Warning)
         .says("{subject} is announced by ARP, but is on no network of {atm}, and neither is the \
                ATM {detail}: add announce=bgp to its VirtualHost")
-        .help("No router learns where the VIP is. See [BGP](operations/bgp.md).");
+        .help("No router learns where the VIP is. See [BGP](operations/networks.md#bgp).");
     UplinkLost = rule("uplink", Warning)
         .says("{atm} has lost its IPv{detail} default route from the routers, like all ATMs: \
                check its BGP sessions with them or, if that is intended, restart atmd")
-        .help("See [BGP](operations/bgp.md).");
+        .help("See [BGP](operations/networks.md#bgp).");
     WrongRouteToClients = rule("client-next-hop", Warning)
         .rise(2)
         .suppressed_by(&[Kind::NoCarrier, Kind::AddressLost, Kind::LinkSilent])
@@ -235,7 +235,7 @@ kinds! {
     ProgramRefused = rule("programs", Warning)
         .says("{atm} will not use {subject}")
         .help("`atmd.toml` does not allow that program or login file. See [Programs of your \
-               own](operations/programs.md).");
+               own](operations/health.md#programs-of-your-own).");
     NotifyFailed = rule("notify", Warning)
         .says("the Notify program {subject} fails on {atm}: see the log there")
         .help("The log has the program's output.");
@@ -275,16 +275,16 @@ kinds! {
         .help("Another program, such as keepalived, still has the addresses.");
     MembersChanging = rule("members", Warning)
         .says("{detail}")
-        .help("A [membership change](operations/members.md) is under way. If it lasts, start the \
+        .help("A [membership change](operations/changes.md#adding-and-removing-atms) is under way. If it lasts, start the \
                ATMs that are down.");
     ForeignCluster = rule("rivals", Warning)
         .says("{detail}")
         .help("Another cluster has the same VIP. See [When something \
-               fails](operations/failures.md).");
+               fails](operations/failover.md#when-something-fails).");
     ForeignMember = rule("other-groups", Warning)
         .says("{subject} is a member of another group: decide which group stays, then stop the \
                ATMs of the other, move their data directories away and start them again")
-        .help("See [When something fails](operations/failures.md).");
+        .help("See [When something fails](operations/failover.md#when-something-fails).");
     FilesDiffer = rule("files-differ", Warning)
         .says("{subject} has a different clusterserver.conf; make them equal")
         .help("See [First start](operations/atmd.md#first-start).");
@@ -292,16 +292,16 @@ kinds! {
         .says("{detail}")
         .help("The ATM's `clusterserver.conf` has errors or cannot be read, so its `atmd` would \
                not start again. [Restore \
-               it](operations/versions.md#reloading-the-configuration-file).");
+               it](operations/changes.md#reloading-the-configuration-file).");
     ServerRoleFailed = rule("server", Warning)
         .says("{atm} cannot change its server role: {detail}")
         .help("A version has added, renamed or removed the ATM's `Server` line. Fix the cause, \
-               such as a missing [server certificate](operations/keys.md). The ATM retries.");
+               such as a missing [server certificate](operations/security.md#certificates). The ATM retries.");
     Keys = rule("keys", Warning)
         .says("{detail}")
         .help("The ATM's certificate expires, is revoked or cannot be loaded, its [key \
-               state](operations/keys.md#the-key-state) cannot be saved, or a rotation is \
-               unfinished. See [Certificates](operations/keys.md).");
+               state](operations/security.md#the-key-state) cannot be saved, or a rotation is \
+               unfinished. See [Certificates](operations/security.md#certificates).");
     RotationLate = rule("rotation", Warning)
         .says("{subject} has not taken the last step of `atmctl pki rotate`: see its log")
         .help("That host may still trust the old certificate authority.");
@@ -312,7 +312,7 @@ kinds! {
     LowPortsOpen = rule("ports", Warning)
         .says("every user on {atm} can act as an ATM: create certificates, or set \
                net.ipv4.ip_unprivileged_port_start to 1024; then restart its atmd")
-        .help("Without [certificates](operations/keys.md), a privileged source port identifies the \
+        .help("Without [certificates](operations/security.md#certificates), a privileged source port identifies the \
                daemon.");
     UnknownWarning = rule("unknown-warning", Warning)
         .says("{detail}")
@@ -322,7 +322,7 @@ kinds! {
     FileEdited = rule("file-edited", Advice)
         .says("{detail}")
         .help("The ATM's `clusterserver.conf` was edited. [Apply or restore \
-               it](operations/versions.md#reloading-the-configuration-file).");
+               it](operations/changes.md#reloading-the-configuration-file).");
     RestartNeeded = rule("restart", Advice)
         .says("{atm} still has the heartbeats of its start: restart its atmd")
         .help("Restart the ATMs one at a time.");
@@ -336,7 +336,7 @@ kinds! {
     TieBreakerLocal = rule("tie-breaker-local", Advice)
         .says("the switch of {atm} answers for the tie-breaker, so both ATMs serve if their \
                switches are cut off from each other: a witness prevents that")
-        .help("OVN and EVPN do this. See [Two ATMs](operations/two-atms.md#distributed-gateways).");
+        .help("OVN and EVPN do this. See [Two ATMs](operations/failover.md#distributed-gateways).");
     RulesBypassed = rule("rules-bypassed", Advice)
         .says("the firewall of {atm} does not see the packets of balanced ports, so its rule \
                `{detail}` in the table {subject} has no effect on them: replace it with allow= on \
@@ -346,14 +346,14 @@ kinds! {
     NoKeys = rule("no-keys", Advice)
         .says("{detail}")
         .help("Hosts are identified only by their addresses. \
-               [Create certificates](operations/keys.md).");
+               [Create certificates](operations/security.md#certificates).");
     TrustedHosts = rule("trust", Advice)
         .says("{atm} lets {detail} do everything without a certificate")
         .help("Remove `trust` from `atmd.toml` once those hosts have certificates.");
     CallerRefused = rule("refused", Advice)
         .fall(Fall::After(Duration::from_mins(10)))
         .says("refused: {detail}")
-        .help("[Access control](operations/access.md) has denied a request. Any host can cause \
+        .help("[Access control](operations/security.md#access-control) has denied a request. Any host can cause \
                that, so it is no warning.");
     ConsoleStateUnsaved = rule("console-state", Advice)
         .says("{atm} {detail}")
@@ -361,11 +361,11 @@ kinds! {
                restart.");
     NoOffload = rule("offload", Advice)
         .says("{atm} {detail}")
-        .help("Clients are served, but without [the fast path](operations/fast-path.md).");
+        .help("Clients are served, but without [the fast path](operations/networks.md#the-fast-path).");
     NoFence = rule("no-fence", Advice)
         .says("if atmd on {atm} hangs or is killed, its floating addresses answer for up to 3 s \
                longer: {detail}")
-        .help("The host has no BPF, and so no [fence](operations/floating-addresses.md).");
+        .help("The host has no BPF, and so no [fence](operations/networks.md#floating-addresses).");
     NoProbePath = rule("probe-path", Advice)
         .says("{atm} checks services at the servers' own addresses, not at virtual ones: {detail}")
         .help("See [Health](operations/health.md).");

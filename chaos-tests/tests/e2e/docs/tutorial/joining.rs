@@ -1,4 +1,4 @@
-//! Checks what docs/operations/join.md and ADR-0038 promise when `init` and `join` go wrong.
+//! Checks what docs/operations/changes.md#joining and ADR-0038 promise when `init` and `join` go wrong.
 
 use std::os::unix::fs::PermissionsExt;
 use std::thread;
