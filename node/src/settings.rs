@@ -16,7 +16,7 @@ use crate::rules::{Rule, Rules};
 /// The path used unless `--config` is given. This file need not exist.
 pub const DEFAULT_PATH: &str = "/etc/clusterserver/atmd.toml";
 
-/// The validated contents of atmd.toml. docs/operations/atmd.md#settings lists the keys and defaults.
+/// The validated contents of atmd.toml. See docs/operations/atmd.md#settings.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {

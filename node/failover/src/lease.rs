@@ -2,7 +2,7 @@
 //! long a new leader must wait for older leases to expire.
 //!
 //! Each process has one [`LeaseRules`], to which the Raft transport reports appends and votes. The
-//! safety argument is in docs/adr/0001-lease.md. The `lease_simulation` test checks it under 5 %
+//! safety argument is in docs/design/failover.md. The `lease_simulation` test checks it under 5 %
 //! clock drift, pauses, leadership transfers and restarts.
 //!
 //! Invariant: a lease of term T is extended only by heartbeat rounds of term T that a quorum
@@ -61,7 +61,7 @@ pub struct LeaseRules {
     /// Arrival time of the latest append from any leader.
     last_append: Option<Instant>,
     /// The latest known time at which this or another process may have helped extend a lease: the
-    /// latest of (a) to (d) in ADR-0001. The age sent with a vote is measured from this instant.
+    /// latest of (a) to (d) in docs/design/failover.md. A vote's age counts from this instant.
     last_supported: Instant,
     /// The highest term in which this process has voted or got new voters. Leases of lower terms
     /// are never extended again.

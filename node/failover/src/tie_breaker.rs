@@ -1,5 +1,5 @@
 //! Decides when an ATM without a quorum may serve under a tie-breaker lease. The numbered rules and
-//! the safety argument are in docs/adr/0031-two-machines.md.
+//! the safety argument are in docs/design/pairs.md.
 //!
 //! The caller reports the frames that the dataplane received, calls [`TieBreakerRules::step`], and
 //! acts on the result. It holds the lock on the [`LeaseRules`] throughout.

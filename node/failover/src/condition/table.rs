@@ -77,8 +77,9 @@ kinds! {
     FloatingRefused = rule("floating-refused", Fault)
         .fall(HOLD_DOWN)
         .says("{detail}")
-        .help("The kernel refuses a [floating address](operations/networks.md#floating-addresses), a route \
-               or a rule, or takes seconds to change one.");
+        .help("The kernel refuses a [floating \
+               address](operations/networks.md#floating-addresses), a route or a rule, or takes \
+               seconds to change one.");
     TrackedDown = rule("tracked-down", Fault)
         .says("the tracked check `{subject}` fails: {detail}")
         .help("A [tracked check](CONFIGURATION.md#tracked-checks) of `AtmPool` is down, and has \
@@ -98,8 +99,8 @@ kinds! {
         .help("The check has no result yet.");
     BgpDown = rule("bgp-down", Fault)
         .says("{detail}")
-        .help("The [BGP session](operations/networks.md#bgp) is down, lacks the IP version of an address, \
-               or lacks a default route that another ATM has.");
+        .help("The [BGP session](operations/networks.md#bgp) is down, lacks the IP version of an \
+               address, or lacks a default route that another ATM has.");
     UnknownFault = rule("unknown-fault", Fault)
         .says("{detail}")
         .help("An ATM with another version of `atmd` has a fault that this version does not know.");
@@ -275,8 +276,8 @@ kinds! {
         .help("Another program, such as keepalived, still has the addresses.");
     MembersChanging = rule("members", Warning)
         .says("{detail}")
-        .help("A [membership change](operations/changes.md#adding-and-removing-atms) is under way. If it lasts, start the \
-               ATMs that are down.");
+        .help("A [membership change](operations/changes.md#adding-and-removing-atms) is under \
+               way. If it lasts, start the ATMs that are down.");
     ForeignCluster = rule("rivals", Warning)
         .says("{detail}")
         .help("Another cluster has the same VIP. See [When something \
@@ -296,7 +297,8 @@ kinds! {
     ServerRoleFailed = rule("server", Warning)
         .says("{atm} cannot change its server role: {detail}")
         .help("A version has added, renamed or removed the ATM's `Server` line. Fix the cause, \
-               such as a missing [server certificate](operations/security.md#certificates). The ATM retries.");
+               such as a missing [server certificate](operations/security.md#certificates). The \
+               ATM retries.");
     Keys = rule("keys", Warning)
         .says("{detail}")
         .help("The ATM's certificate expires, is revoked or cannot be loaded, its [key \
@@ -312,8 +314,8 @@ kinds! {
     LowPortsOpen = rule("ports", Warning)
         .says("every user on {atm} can act as an ATM: create certificates, or set \
                net.ipv4.ip_unprivileged_port_start to 1024; then restart its atmd")
-        .help("Without [certificates](operations/security.md#certificates), a privileged source port identifies the \
-               daemon.");
+        .help("Without [certificates](operations/security.md#certificates), a privileged source \
+               port identifies the daemon.");
     UnknownWarning = rule("unknown-warning", Warning)
         .says("{detail}")
         .help("An ATM with another version of `atmd` has a warning that this version does not \
@@ -353,15 +355,16 @@ kinds! {
     CallerRefused = rule("refused", Advice)
         .fall(Fall::After(Duration::from_mins(10)))
         .says("refused: {detail}")
-        .help("[Access control](operations/security.md#access-control) has denied a request. Any host can cause \
-               that, so it is no warning.");
+        .help("[Access control](operations/security.md#access-control) has denied a request. Any \
+               host can cause that, so it is no warning.");
     ConsoleStateUnsaved = rule("console-state", Advice)
         .says("{atm} {detail}")
         .help("The console's certificate cannot be saved, so browsers will warn again after a \
                restart.");
     NoOffload = rule("offload", Advice)
         .says("{atm} {detail}")
-        .help("Clients are served, but without [the fast path](operations/networks.md#the-fast-path).");
+        .help("Clients are served, but without [the fast \
+               path](operations/networks.md#the-fast-path).");
     NoFence = rule("no-fence", Advice)
         .says("if atmd on {atm} hangs or is killed, its floating addresses answer for up to 3 s \
                longer: {detail}")

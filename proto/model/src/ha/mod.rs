@@ -1,5 +1,5 @@
 //! The replicated tables that say which ATM serves each address. The crate `failover` decides how
-//! they change, and docs/design/failover.md gives the rules.
+//! they change, and docs/design/addresses.md gives the rules.
 
 pub mod assignment;
 pub mod beacon;

@@ -1,4 +1,4 @@
-//! Checks what docs/operations/changes.md#joining and ADR-0038 promise when `init` and `join` go wrong.
+//! Checks `init` and `join` when they go wrong (ADR-0038, docs/operations/changes.md#joining).
 
 use std::os::unix::fs::PermissionsExt;
 use std::thread;
