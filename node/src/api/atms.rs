@@ -13,7 +13,7 @@ use tonic::Status;
 use tracing::warn;
 
 use super::commit::{author, check_revision, commit_change, refused, require_group};
-use super::relay::{self, CHANGE_TIMEOUT, Client, Leadership, no_majority};
+use super::relay::{self, CHANGE_TIMEOUT, Leadership, no_majority, remote};
 use super::{convert, errors};
 use crate::cluster::Node;
 use crate::cluster::raft::{force_sole_member, membership};
@@ -82,8 +82,8 @@ pub(super) async fn switchover(
             to: to.clone(),
             ..Default::default()
         };
-        let call = |mut client: Client, request| async move { client.switchover(request).await };
-        if let Ok(done) = leader.relay(again, CHANGE_TIMEOUT, call).await {
+        let call = leader.relay(again, CHANGE_TIMEOUT, remote!(switchover));
+        if let Ok(done) = call.await {
             return Ok(v1::SwitchoverResponse {
                 from: node.local.name.clone(),
                 elapsed_ms: convert::millis(begun.elapsed()),

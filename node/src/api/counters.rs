@@ -13,7 +13,7 @@ use proto::admin::v1;
 use tonic::Status;
 
 use super::fan_out::{Answer, Link};
-use super::relay::{Client, READ_TIMEOUT};
+use super::relay::{READ_TIMEOUT, remote};
 use super::usage::{AtmUsage, Usage};
 use super::{Api, convert, errors};
 use crate::cluster::raft::plausible;
@@ -122,8 +122,8 @@ pub(super) async fn of_all_atms(
     request: &v1::GetCountersRequest,
 ) -> Result<v1::GetCountersResponse, Status> {
     let (fan_out, own) = (&api.forwarders.fan_out, of_this_atm(api, request));
-    let call = |mut client: Client, request| async move { client.get_counters(request).await };
-    let answers = fan_out.ask_forwarders(request.clone(), (Link::Kept, READ_TIMEOUT), call, own);
+    let limits = (Link::Kept, READ_TIMEOUT);
+    let answers = fan_out.ask_forwarders(request.clone(), limits, remote!(get_counters), own);
     let answers = answers.await?;
     Ok(v1::GetCountersResponse {
         atm: api.node.local.name.clone(),

@@ -18,7 +18,7 @@ use proto::admin::v1::server_fact::Effect;
 use tonic::Status;
 
 use super::fan_out::{Answer, Link};
-use super::relay::Client;
+use super::relay::remote;
 use super::{Api, convert, errors};
 use crate::forwarding::dataplane::ServerRoute;
 
@@ -59,9 +59,9 @@ pub(super) async fn explain_server(
         local: true,
         ..request.clone()
     };
-    let call = |mut client: Client, request| async move { client.explain_server(request).await };
     let fan_out = &api.forwarders.fan_out;
-    let others = fan_out.ask(atms, question, (Link::Kept, FACTS_TIMEOUT), call);
+    let limits = (Link::Kept, FACTS_TIMEOUT);
+    let others = fan_out.ask(atms, question, limits, remote!(explain_server));
     let (others, ()) = tokio::join!(others, tokio::time::sleep(SAMPLE_INTERVAL));
     let now = engine.snapshot().await.map_err(gone)?;
 

@@ -12,7 +12,7 @@ use tonic::{Code, Request, Status};
 
 use super::commit::{author, await_linearizable, check_comment, commit_change};
 use super::errors;
-use super::relay::{self, Client, READ_TIMEOUT};
+use super::relay::{self, READ_TIMEOUT, remote};
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
 use crate::cluster::rpc::{access, channels};
@@ -159,9 +159,8 @@ async fn restore_revocations(node: &Node) -> Option<String> {
             until_unix_ms: revocation.until_ms,
             comment: "revoked in an earlier group".to_owned(),
         });
-        let there = |mut client: Client, request| async move { client.revoke_key(request).await };
         let here = |message| revoke_key(node, message);
-        let Err(status) = relay::at_leader(node, request, there, here).await else {
+        let Err(status) = relay::at_leader(node, request, remote!(revoke_key), here).await else {
             continue;
         };
         if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {

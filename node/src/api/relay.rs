@@ -29,6 +29,16 @@ pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A client of another ATM's Admin service.
 pub(super) type Client = AdminServiceClient<Channel>;
 
+/// Builds the closure that sends a request to this method of a [`Client`].
+macro_rules! remote {
+    ($method:ident) => {
+        |mut client: $crate::api::relay::Client, request| async move {
+            client.$method(request).await
+        }
+    };
+}
+pub(super) use remote;
+
 /// Returns true if another ATM relayed this request, so that it must be handled locally.
 pub(super) fn is_relayed<T>(request: &Request<T>) -> bool {
     request.metadata().contains_key(RELAYED)

@@ -6,7 +6,7 @@ use proto::admin::v1;
 use tonic::Status;
 
 use super::fan_out::{FanOut, Link};
-use super::relay::Client;
+use super::relay::remote;
 use super::{Api, counters, errors};
 use crate::cluster::Node;
 use crate::telemetry;
@@ -36,12 +36,9 @@ pub(super) async fn reports_of_others(node: &Node, fan_out: &FanOut) -> Vec<v1::
     let members = node.state_machine.members().into_values();
     let mut atms: Vec<String> = members.map(|atm| atm.name).collect();
     atms.retain(|name| *name != node.local.name);
-    let call = |mut client: Client, request| async move { client.get_report(request).await };
     let limits = (Link::Own, RESPONSE_TIMEOUT);
-    let answers = fan_out
-        .ask(atms, v1::GetReportRequest {}, limits, call)
-        .await;
-    let reports = answers.into_iter().map(|(name, answer)| {
+    let answers = fan_out.ask(atms, v1::GetReportRequest {}, limits, remote!(get_report));
+    let reports = answers.await.into_iter().map(|(name, answer)| {
         let report = answer.and_then(|mut it| it.atms.pop().ok_or("an empty answer".to_owned()));
         let report = report.unwrap_or_else(|error| v1::AtmReport {
             error,

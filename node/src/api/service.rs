@@ -11,7 +11,7 @@ use trust::Keys;
 
 use super::audit::Audit;
 use super::lists::Pages;
-use super::relay::{self, Client, Leadership, READ_TIMEOUT};
+use super::relay::{self, Leadership, READ_TIMEOUT, remote};
 use super::renumbering::Renumbering;
 use super::trace::Decisions;
 use super::{
@@ -76,11 +76,8 @@ impl admin_service_server::AdminService for AdminService {
         let api = self.api()?;
         let obstacle = match relay::leadership(&api.node) {
             Leadership::Other(leader) if !relay::is_relayed(&request) => {
-                let call = leader.relay(
-                    request.get_ref().clone(),
-                    READ_TIMEOUT,
-                    |mut client, request| async move { client.get_status(request).await },
-                );
+                let message = request.get_ref().clone();
+                let call = leader.relay(message, READ_TIMEOUT, remote!(get_status));
                 match call.await {
                     Ok(reply) => return Ok(reply),
                     Err(status) => Some(format!(
@@ -125,10 +122,8 @@ impl admin_service_server::AdminService for AdminService {
             let own = explain::explain_server(api, request.into_inner()).await;
             return own.map(Response::new);
         }
-        let there =
-            |mut client: Client, request| async move { client.explain_server(request).await };
         let here = |message| explain::explain_server(api, message);
-        relay::at_leader(&api.node, request, there, here).await
+        relay::at_leader(&api.node, request, remote!(explain_server), here).await
     }
 
     async fn switchover(
@@ -136,10 +131,9 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::SwitchoverRequest>,
     ) -> Result<Response<v1::SwitchoverResponse>, Status> {
         let api = self.api()?;
-        let there = |mut client: Client, request| async move { client.switchover(request).await };
         let audit = Audit::begin("Switchover", &request);
         let here = |message| atms::switchover(&api.node, &api.switchovers, message);
-        audit.end(relay::at_leader(&api.node, request, there, here).await)
+        audit.end(relay::at_leader(&api.node, request, remote!(switchover), here).await)
     }
 
     async fn start_drill(
@@ -147,10 +141,9 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::StartDrillRequest>,
     ) -> Result<Response<v1::StartDrillResponse>, Status> {
         let api = self.api()?;
-        let there = |mut client: Client, request| async move { client.start_drill(request).await };
         let audit = Audit::begin("StartDrill", &request);
         let here = |message| drill::start(api, message);
-        audit.end(relay::at_leader(&api.node, request, there, here).await)
+        audit.end(relay::at_leader(&api.node, request, remote!(start_drill), here).await)
     }
 
     async fn get_config(
@@ -162,19 +155,17 @@ impl admin_service_server::AdminService for AdminService {
             return config::show_config(&api.node, request.get_ref(), !request.get_ref().local)
                 .map(Response::new);
         }
-        let there = |mut client: Client, request| async move { client.get_config(request).await };
-        relay::at_leader(&api.node, request, there, |message| async move {
+        let here = |message| async move {
             let is_confirmed = commit::await_linearizable(&api.node).await?;
             config::show_config(&api.node, &message, is_confirmed)
-        })
-        .await
+        };
+        relay::at_leader(&api.node, request, remote!(get_config), here).await
     }
 
     async fn apply_config(
         &self,
         mut request: Request<v1::ApplyConfigRequest>,
     ) -> Result<Response<v1::ApplyConfigResponse>, Status> {
-        let there = |mut client: Client, request| async move { client.apply_config(request).await };
         // Keep the configuration text out of the audit log. The version history already stores it.
         let shown = v1::ApplyConfigRequest {
             source: format!("{} bytes", request.get_ref().source.len()),
@@ -190,7 +181,7 @@ impl admin_service_server::AdminService for AdminService {
             Err(status) => return audit.end(Err(status)),
         };
         let here = |message| config::apply_config(&api.node, &api.dataplane, message);
-        audit.end(relay::at_leader(&api.node, request, there, here).await)
+        audit.end(relay::at_leader(&api.node, request, remote!(apply_config), here).await)
     }
 
     async fn reload_config(
@@ -206,11 +197,9 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::ConfirmConfigRequest>,
     ) -> Result<Response<v1::ConfirmConfigResponse>, Status> {
         let api = self.api()?;
-        let there =
-            |mut client: Client, request| async move { client.confirm_config(request).await };
         let audit = Audit::begin("ConfirmConfig", &request);
         let here = |message| confirmed_commit::confirm_config(&api.node, message);
-        audit.end(relay::at_leader(&api.node, request, there, here).await)
+        audit.end(relay::at_leader(&api.node, request, remote!(confirm_config), here).await)
     }
 
     async fn get_part(
@@ -218,9 +207,8 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::GetPartRequest>,
     ) -> Result<Response<v1::GetPartResponse>, Status> {
         let api = self.api()?;
-        let there = |mut client: Client, request| async move { client.get_part(request).await };
         let here = |message| parts::get_part(api, message);
-        relay::at_leader(&api.node, request, there, here).await
+        relay::at_leader(&api.node, request, remote!(get_part), here).await
     }
 
     async fn change_part(
@@ -228,10 +216,9 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::ChangePartRequest>,
     ) -> Result<Response<v1::ChangePartResponse>, Status> {
         let node = &self.api()?.node;
-        let there = |mut client: Client, request| async move { client.change_part(request).await };
         let audit = Audit::begin_as("ChangePart", &request, &parts::summarize(request.get_ref()));
         let here = |message| parts::change_part(node, message);
-        audit.end(relay::at_leader(node, request, there, here).await)
+        audit.end(relay::at_leader(node, request, remote!(change_part), here).await)
     }
 
     async fn get_traffic(
@@ -273,10 +260,9 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::ForgetAtmRequest>,
     ) -> Result<Response<v1::ForgetAtmResponse>, Status> {
         let api = self.api()?;
-        let there = |mut client: Client, request| async move { client.forget_atm(request).await };
         let audit = Audit::begin("ForgetAtm", &request);
         let here = |message| atms::forget_atm(&api.node, message);
-        audit.end(relay::at_leader(&api.node, request, there, here).await)
+        audit.end(relay::at_leader(&api.node, request, remote!(forget_atm), here).await)
     }
 
     async fn revoke_key(
@@ -284,10 +270,9 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::RevokeKeyRequest>,
     ) -> Result<Response<v1::RevokeKeyResponse>, Status> {
         let api = self.api()?;
-        let there = |mut client: Client, request| async move { client.revoke_key(request).await };
         let audit = Audit::begin("RevokeKey", &request);
         let here = |message| keys::revoke_key(&api.node, message);
-        audit.end(relay::at_leader(&api.node, request, there, here).await)
+        audit.end(relay::at_leader(&api.node, request, remote!(revoke_key), here).await)
     }
 
     async fn rotate_authority(
@@ -307,10 +292,10 @@ impl admin_service_server::AdminService for AdminService {
         // request and use the token to obtain the CA.
         let keys = (!relay::is_relayed(&request)).then(|| tokens::issuing_keys(node));
         let keys = keys.transpose()?;
-        let there = |mut client: Client, request| async move { client.create_token(request).await };
         let audit = Audit::begin("CreateToken", &request);
         let here = |message| tokens::create_token(node, message);
-        let mut created = audit.end(relay::at_leader(node, request, there, here).await)?;
+        let created = relay::at_leader(node, request, remote!(create_token), here).await;
+        let mut created = audit.end(created)?;
         if let Some(authority) = keys.as_deref().and_then(Keys::authority) {
             tokens::add_secret(node, authority, created.get_mut());
         }
@@ -322,8 +307,8 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::ListTokensRequest>,
     ) -> Result<Response<v1::ListTokensResponse>, Status> {
         let node = &self.api()?.node;
-        let there = |mut client: Client, request| async move { client.list_tokens(request).await };
-        relay::at_leader(node, request, there, |_| tokens::list_tokens(node)).await
+        let here = |_| tokens::list_tokens(node);
+        relay::at_leader(node, request, remote!(list_tokens), here).await
     }
 
     async fn revoke_token(
@@ -333,10 +318,9 @@ impl admin_service_server::AdminService for AdminService {
         let node = &self.api()?.node;
         // Validate before auditing, so that a whole token sent as the ID is never logged.
         tokens::check_id(&request.get_ref().id)?;
-        let there = |mut client: Client, request| async move { client.revoke_token(request).await };
         let audit = Audit::begin("RevokeToken", &request);
         let here = |message| tokens::revoke_token(node, message);
-        audit.end(relay::at_leader(node, request, there, here).await)
+        audit.end(relay::at_leader(node, request, remote!(revoke_token), here).await)
     }
 
     async fn admit_host(
@@ -344,10 +328,9 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::AdmitHostRequest>,
     ) -> Result<Response<v1::AdmitHostResponse>, Status> {
         let api = self.api()?;
-        let there = |mut client: Client, request| async move { client.admit_host(request).await };
         let audit = (!request.get_ref().dry_run).then(|| Audit::begin("AdmitHost", &request));
         let here = |message| tokens::admit_host(api, message);
-        let admitted = relay::at_leader(&api.node, request, there, here).await;
+        let admitted = relay::at_leader(&api.node, request, remote!(admit_host), here).await;
         if let Some(audit) = audit {
             // Keep the configuration text out of the audit log.
             let name = admitted.as_ref().map(|it| it.get_ref().name.clone().into());
@@ -361,13 +344,11 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::SetAtmStateRequest>,
     ) -> Result<Response<v1::SetAtmStateResponse>, Status> {
         let api = self.api()?;
-        let there =
-            |mut client: Client, request| async move { client.set_atm_state(request).await };
         let audit = Audit::begin("SetAtmState", &request);
         let here = |message| atms::set_atm_state(&api.node, &api.switchovers, message);
         audit.end(
             match atms::take_over_to_enable(&api.node, request.get_ref()).await {
-                Ok(()) => relay::at_leader(&api.node, request, there, here).await,
+                Ok(()) => relay::at_leader(&api.node, request, remote!(set_atm_state), here).await,
                 Err(status) => Err(status),
             },
         )
@@ -378,11 +359,9 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::SetServerStateRequest>,
     ) -> Result<Response<v1::SetServerStateResponse>, Status> {
         let api = self.api()?;
-        let there =
-            |mut client: Client, request| async move { client.set_server_state(request).await };
         let audit = Audit::begin("SetServerState", &request);
         let here = |message| admin_state::set_server_state(api, message);
-        audit.end(relay::at_leader(&api.node, request, there, here).await)
+        audit.end(relay::at_leader(&api.node, request, remote!(set_server_state), here).await)
     }
 
     async fn block_clients(
@@ -390,11 +369,9 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::BlockClientsRequest>,
     ) -> Result<Response<v1::BlockClientsResponse>, Status> {
         let api = self.api()?;
-        let there =
-            |mut client: Client, request| async move { client.block_clients(request).await };
         let audit = Audit::begin("BlockClients", &request);
         let here = |message| clients::block_clients(&api.node, message);
-        audit.end(relay::at_leader(&api.node, request, there, here).await)
+        audit.end(relay::at_leader(&api.node, request, remote!(block_clients), here).await)
     }
 
     async fn forget_clients(
@@ -402,11 +379,9 @@ impl admin_service_server::AdminService for AdminService {
         request: Request<v1::ForgetClientsRequest>,
     ) -> Result<Response<v1::ForgetClientsResponse>, Status> {
         let api = self.api()?;
-        let there =
-            |mut client: Client, request| async move { client.forget_clients(request).await };
         let audit = Audit::begin("ForgetClients", &request);
         let here = |message| clients::forget_clients(&api.node, message);
-        audit.end(relay::at_leader(&api.node, request, there, here).await)
+        audit.end(relay::at_leader(&api.node, request, remote!(forget_clients), here).await)
     }
 
     async fn list_events(

@@ -11,7 +11,7 @@ use proto::admin::v1;
 use tokio::time::Instant;
 
 use super::convert;
-use super::relay::{self, Client, Leader, Leadership, READ_TIMEOUT};
+use super::relay::{self, Leader, Leadership, READ_TIMEOUT, remote};
 use super::usage::{Forwarders, Path, Usage};
 use crate::cluster::Node;
 use crate::cluster_file::peer_addrs;
@@ -99,7 +99,7 @@ async fn copy(
     let request = v1::GetTrafficRequest {
         after_unix_ms: last.min(node.unix_ms()),
     };
-    let call = |mut client: Client, request| async move { client.get_traffic(request).await };
+    let call = remote!(get_traffic);
     let news = leader.clone().relay(request, READ_TIMEOUT, call);
     let news = news.await.ok()?;
     *known = Some(leader);

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::convert::{self, Loads, Names};
 use super::fan_out::{self, Answer, FanOut, Link};
-use super::relay::Client;
+use super::relay::remote;
 use crate::cluster::Node;
 
 /// The timeout for fetching an ATM's counters. A status request may wait for two rounds, and must
@@ -389,13 +389,12 @@ impl Forwarders {
             min_revision,
             ..Default::default()
         };
-        let call = |mut client: Client, request| async move { client.get_counters(request).await };
         let limits = (Link::Kept, COUNTERS_TIMEOUT);
-        let answers = self.fan_out.ask(atms, request, limits, call).await;
-        let answers = answers
-            .into_iter()
-            .map(|(atm, it)| (atm, it.map(|it| Arc::new(AtmUsage::reported(&it)))))
-            .collect::<Vec<_>>();
+        let fan_out = &self.fan_out;
+        let answers = fan_out.ask(atms, request, limits, remote!(get_counters));
+        let read = |response: v1::GetCountersResponse| Arc::new(AtmUsage::reported(&response));
+        let answers = answers.await.into_iter();
+        let answers = Vec::from_iter(answers.map(|(atm, it)| (atm, it.map(read))));
         *latest = Some((began, answers.clone()));
         answers
     }
