@@ -51,11 +51,8 @@ pub(super) async fn set_server_state(
     };
     let keys = keys_of(&state, &request.server)?;
     for key in keys.iter().filter(|_| !request.force) {
-        keep_last_server(
-            &state,
-            &key.server,
-            &change_of(key).at_revision(request.expected_revision),
-        )?;
+        let change = change_of(key).at_revision(request.expected_revision);
+        keep_last_server(&state, &key.server, &change)?;
     }
     if keys.len() > 1 || !request.followed_by.is_empty() {
         let before = state.clone();

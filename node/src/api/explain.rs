@@ -101,13 +101,9 @@ pub(super) async fn explain_server(
         facts: whole.clone(),
         conclusions: Vec::new(),
     };
+    let (earlier, later) = (before.verdicts.by_service(), now.verdicts.by_service());
     for service in names {
-        let frames = describe_frames(
-            &state,
-            (*id, service),
-            &before.verdicts.by_service(),
-            &now.verdicts.by_service(),
-        );
+        let frames = describe_frames(&state, (*id, service), &earlier, &later);
         let offer = server.services.iter().find(|offer| offer.name == service);
         let has_check = |it: &conf::Service| it.name == service && it.agent != Agent::None;
         let is_checked = config.is_some_and(|all| all.services.iter().any(has_check));

@@ -109,7 +109,7 @@ impl FanOut {
         for atm in atms {
             let request = relay::relayed_request(message.clone(), deadline);
             let sent = self.client(&atm, link).map(|client| call(client, request));
-            calls.push(answer(atm, sent, deadline));
+            calls.push(async move { (atm, answer(sent, deadline).await) });
         }
         join_all(calls).await
     }
@@ -138,19 +138,15 @@ impl FanOut {
 }
 
 async fn answer<R>(
-    atm: String,
     sent: Result<impl Future<Output = Result<Response<R>, Status>>, String>,
     deadline: Duration,
-) -> Answer<R> {
-    let call = match sent {
-        Ok(call) => call,
-        Err(why) => return (atm, Err(why)),
-    };
-    let response = match tokio::time::timeout(deadline, call).await {
-        Ok(response) => response.map_err(|status| reason(&status)),
+) -> Result<R, String> {
+    let call = sent?;
+    match tokio::time::timeout(deadline, call).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(reason(&status)),
         Err(_) => Err(LATE.to_owned()),
-    };
-    (atm, response.map(Response::into_inner))
+    }
 }
 
 /// The error message for an ATM that missed the deadline.

@@ -81,12 +81,9 @@ pub(super) async fn record_checks(node: Arc<Node>) {
     let mut changes = node.local.monitor.changes();
     let record = async |atm: &str, checks: &[TrackedCheck], session: Option<&BgpSession>| {
         let missing = node.read(|state| {
-            let of_session = session.and_then(|it| session_event(state.events(), atm, it));
-            Vec::from_iter(
-                check_events(state.events(), atm, checks)
-                    .into_iter()
-                    .chain(of_session),
-            )
+            let mut missing = check_events(state.events(), atm, checks);
+            missing.extend(session.and_then(|it| session_event(state.events(), atm, it)));
+            missing
         });
         for (kind, text) in missing {
             node.commit_event(kind, text).await;

@@ -146,18 +146,12 @@ fn measure(state: &State, before: &Usage, now: &Usage, time: Duration) -> v1::Ge
                 }
             };
         for (path, new) in &part.traffic {
-            add(
-                paths.entry(*path).or_default(),
-                earlier.traffic.get(path),
-                new,
-            );
+            let total = paths.entry(*path).or_default();
+            add(total, earlier.traffic.get(path), new);
         }
         for (address, new) in &part.floating {
-            add(
-                floating.entry(address).or_default(),
-                earlier.floating.get(address),
-                new,
-            );
+            let total = floating.entry(address).or_default();
+            add(total, earlier.floating.get(address), new);
         }
     }
     paths.retain(|_, it| it.frames_per_second > 0.0);

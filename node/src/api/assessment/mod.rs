@@ -189,11 +189,8 @@ impl Problems {
                 add(Kind::AtmBehind, "", text);
             }
             for other in &atm.cannot_reach {
-                add(
-                    Kind::AtmCutOff,
-                    other,
-                    format!("{name} cannot reach {other}"),
-                );
+                let text = format!("{name} cannot reach {other}");
+                add(Kind::AtmCutOff, other, text);
             }
         }
         if !status.membership_change.is_empty() {
@@ -336,16 +333,11 @@ impl Problems {
                         EvidenceState::Handshake | EvidenceState::Probe | EvidenceState::Accepted
                     )
                 });
-                self.add(
-                    if is_proven {
-                        Kind::ServerDown
-                    } else {
-                        Kind::NoServer
-                    },
-                    "",
-                    &subject,
-                    text,
-                );
+                let kind = match is_proven {
+                    true => Kind::ServerDown,
+                    false => Kind::NoServer,
+                };
+                self.add(kind, "", &subject, text);
             } else if service.single_writer && service.servers_up > 1 {
                 // A single primary is not a problem here, because a standby can be promoted.
                 continue;

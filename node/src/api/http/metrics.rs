@@ -66,10 +66,9 @@ impl Web {
             if status.active.is_some() || api.node.is_forwarding() {
                 scrape.connections(&status, &counters.by_path);
             }
-            status
-                .last_failover
-                .iter()
-                .for_each(|timeline| scrape.failover(timeline));
+            if let Some(timeline) = &status.last_failover {
+                scrape.failover(timeline);
+            }
             own = status.assessment.filter(|_| status.active.is_some());
         }
         // A backup cannot assess the cluster, so it exports the leader's assessment.
@@ -205,18 +204,12 @@ impl Scrape {
             }
         }
         for server in &status.servers {
-            if let Some(until) = server
-                .address
-                .parse()
-                .ok()
-                .and_then(|at| api.servers.key_expiry(at))
+            if let Ok(address) = server.address.parse()
+                && let Some(until) = api.servers.key_expiry(address)
             {
                 let left = until.duration_since(SystemTime::now()).unwrap_or_default();
-                self.add_time(
-                    "atm_server_certificate_remaining_seconds",
-                    &[("server", &server.name)],
-                    left,
-                );
+                let labels: Labels<'_> = &[("server", &server.name)];
+                self.add_time("atm_server_certificate_remaining_seconds", labels, left);
             }
             for service in &server.services {
                 let labels: Labels<'_> = &[("server", &server.name), ("service", &service.name)];
@@ -368,11 +361,8 @@ impl Scrape {
             .iter()
             .map(|(name, value)| (*name, (*value).to_owned()))
             .unzip();
-        self.0
-            .entry(name)
-            .or_insert((names, Vec::new()))
-            .1
-            .push((values, value));
+        let (_, series) = self.0.entry(name).or_insert((names, Vec::new()));
+        series.push((values, value));
     }
 
     fn encode(self) -> prometheus::Result<String> {
