@@ -45,17 +45,10 @@ pub(super) fn compare(
 
     // The checks pass despite a silent VIP, because they fall back to the servers' own addresses.
     let (silent, longest) = (prober.checks.silent_vips(), grace(fresh_for.values().max()));
-    let peers = node
-        .local
-        .peer_table
-        .statuses()
-        .into_iter()
-        .map(|it| wire::read(&it));
-    let serving = Vec::from_iter(
-        peers
-            .filter(|it| it.fault().is_none())
-            .map(|it| it.fitness()),
-    );
+    let statuses = node.local.peer_table.statuses();
+    let peers = statuses.iter().map(|it| wire::read(it));
+    let serving = peers.filter(|it| it.fault().is_none());
+    let serving = Vec::from_iter(serving.map(|it| it.fitness()));
     let own = silent
         .iter()
         .find(|vip| serving.iter().any(|it| !it.impaired.contains(vip)));

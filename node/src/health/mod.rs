@@ -416,14 +416,12 @@ impl HealthTask {
             // needed for months.
             let current = state.current().into_iter();
             let refused = current.flat_map(|current| self.node.programs.refusals(&current.config));
+            let refused = refused.map(|it| Finding::new(it, ""));
             let unable = reasons.into_iter().filter_map(finding);
             (Vec::from_iter(unable), Vec::from_iter(refused))
         });
         monitor.observe(Kind::CannotCheck, unable);
-        monitor.observe(
-            Kind::ProgramRefused,
-            refused.iter().map(|it| Finding::new(it, "")),
-        );
+        monitor.observe(Kind::ProgramRefused, refused);
     }
 
     fn describe_ownership(&self) -> String {
@@ -489,15 +487,12 @@ impl HealthTask {
             verdicts
         });
         if !verdicts.is_empty() {
-            let epoch = period.epoch;
-            self.propose(
-                ProposalKey::Verdicts,
-                Control::Verdicts {
-                    epoch,
-                    verdicts,
-                    at_ms,
-                },
-            );
+            let change = Control::Verdicts {
+                epoch: period.epoch,
+                verdicts,
+                at_ms,
+            };
+            self.propose(ProposalKey::Verdicts, change);
         }
     }
 

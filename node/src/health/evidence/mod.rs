@@ -32,7 +32,7 @@ use proto::admin::v1::{self, evidence};
 use proto::peer::v1::EndpointObservation;
 use tokio::sync::Notify;
 
-use crate::cluster::Node;
+use crate::cluster::{Node, monitor};
 use plan::{Plan, PlannedService};
 pub(crate) use ports::sample_at_start;
 use schedule::Schedule;
@@ -212,14 +212,10 @@ impl Evidence {
         let failing = peers.values().flatten();
         let failing = failing.filter(|(at, it)| at.kind == Kind::Floating && it.failure.is_some());
         let mut doubted = BTreeSet::from_iter(failing.map(|(at, _)| at.address));
-        for conditions in statuses
-            .iter()
-            .map(|it| crate::cluster::monitor::wire::read(it))
-        {
-            let claims = conditions
-                .all()
-                .iter()
-                .filter(|it| it.kind == failover::condition::Kind::ClaimFailed);
+        for status in &statuses {
+            let conditions = monitor::wire::read(status);
+            let all = conditions.all().iter();
+            let claims = all.filter(|it| it.kind == monitor::Kind::ClaimFailed);
             doubted.extend(claims.flat_map(|it| &it.addresses));
         }
         if *node.doubted_addresses.borrow() != doubted {
@@ -360,13 +356,10 @@ impl Evidence {
                 service.evidence = of_services.remove(&(service.vip.clone(), service.name.clone()));
             }
             for floating in &mut host.floating {
-                let planned = floating
-                    .address
-                    .parse()
-                    .ok()
-                    .and_then(|it| plan.floating.get_key_value(&it));
-                if let Some((address, planned)) = planned {
-                    for endpoint in planned.endpoints(*address) {
+                if let Ok(address) = floating.address.parse::<IpAddr>()
+                    && let Some(planned) = plan.floating.get(&address)
+                {
+                    for endpoint in planned.endpoints(address) {
                         let mut found = view.judge(endpoint, planned.verify, &[]);
                         if planned.lacks_ports && found.state() == evidence::State::Probe {
                             found.set_state(evidence::State::NoProbe);

@@ -184,12 +184,8 @@ impl Plan {
             let others = others.map(|(_, own)| *own);
             for at in planned.endpoints(*address) {
                 if at.port == 0 {
-                    all.insert(
-                        at,
-                        Method::Address {
-                            others: others.clone().collect(),
-                        },
-                    );
+                    let others = others.clone().collect();
+                    all.insert(at, Method::Address { others });
                 } else {
                     let endpoints = others.clone().map(|own| at.on_atm(own)).chain([at]);
                     all.extend(endpoints.map(|it| (it, syn.clone())));
@@ -251,13 +247,9 @@ fn plan_service(
             (Kind::Tcp, Some(Method::Syn { may_refuse }))
         }
         Protocol::Udp => {
-            let built_in = is_checked
-                .then(|| check::built_in(config, service, port))
-                .flatten();
-            (
-                Kind::Udp,
-                built_in.map(|(check, options)| Method::Check(check, options.into())),
-            )
+            let built_in = check::built_in(config, service, port).filter(|_| is_checked);
+            let method = built_in.map(|(check, options)| Method::Check(check, options.into()));
+            (Kind::Udp, method)
         }
     };
     (Endpoint::new(entry.vip, kind, port), method)

@@ -89,13 +89,8 @@ impl Sender {
             }
         };
         let from = if kind == Kind::Tcp { PROBE_PORT } else { 0 };
-        match timeout(
-            TIMEOUT,
-            self.host
-                .handshake(SocketAddr::new(address, port), from, interface),
-        )
-        .await
-        {
+        let to = SocketAddr::new(address, port);
+        match timeout(TIMEOUT, self.host.handshake(to, from, interface)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused && may_refuse => {
                 Ok(())

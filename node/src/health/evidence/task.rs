@@ -85,17 +85,14 @@ fn owner(node: &Node, state: &State, Endpoint { address, kind, .. }: Endpoint) -
     if kind == Kind::Atm {
         return ProbedOwner::Other(Epoch(0));
     }
-    let (name, epoch) = match state.leases().owner(address) {
-        Owner::Nobody => return ProbedOwner::NoOther,
+    let holder = match state.leases().owner(address) {
+        Owner::Nobody => None,
         Owner::All { .. } => return ProbedOwner::All,
-        Owner::Leader => state.leader_epoch().map(|it| (&it.name, it.epoch)).unzip(),
-        Owner::Node(_) => state
-            .owner_of(address)
-            .map(|it| (&it.name, it.epoch))
-            .unzip(),
+        Owner::Leader => state.leader_epoch().map(|it| (&it.name, it.epoch)),
+        Owner::Node(_) => state.owner_of(address).map(|it| (&it.name, it.epoch)),
     };
-    let other = epoch.filter(|_| name != Some(&node.local.name));
-    other.map_or(ProbedOwner::NoOther, ProbedOwner::Other)
+    let other = holder.filter(|(name, _)| **name != node.local.name);
+    other.map_or(ProbedOwner::NoOther, |(_, epoch)| ProbedOwner::Other(epoch))
 }
 
 async fn send_probes(
@@ -117,12 +114,8 @@ async fn send_probes(
         {
             let sender = sender.clone();
             probes.spawn(async move {
-                (
-                    attempt,
-                    sender
-                        .probe(attempt.endpoint, &method, attempt.egress)
-                        .await,
-                )
+                let probe = sender.probe(attempt.endpoint, &method, attempt.egress);
+                (attempt, probe.await)
             });
         }
         tokio::select! {
@@ -142,11 +135,8 @@ async fn send_probes(
 
 async fn record_outages(node: &Node, evidence: &Evidence) {
     let (mut changes, mut servings) = (node.state_machine.watch(), node.serving.subscribe());
-    let (mut outages, mut tick) = (
-        Outages::default(),
-        poll_interval(&*node.clock, outages::INTERVAL),
-    );
-    let mut failures = outages::Failures::default();
+    let mut tick = poll_interval(&*node.clock, outages::INTERVAL);
+    let (mut outages, mut failures) = (Outages::default(), outages::Failures::default());
     loop {
         let may_differ = tokio::select! {
             Ok(()) = changes.changed() => false,
