@@ -1,6 +1,5 @@
 //! Starts an ATM: finds its cluster, starts Raft, and spawns and stops the subsystems.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,14 +29,14 @@ use crate::app::failure::ExitReason;
 use crate::app::housekeeping::run_housekeeping;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::monitor::Kind;
-use crate::cluster::peer::bootstrap::{self, BootstrapError, Founding, GroupEntry};
+use crate::cluster::peer::bootstrap::{self, BootstrapError, Founders, Founding};
 use crate::cluster::peer::clones::{Addresses, Placement};
 use crate::cluster::peer::identity::{self, DataDir, Member};
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::peers::Peers;
 use crate::cluster::peer::service::{Consensus, PeerService};
 use crate::cluster::raft::{
-    Atm, HeartbeatPause, LeaderMonitor, PeerNetwork, Raft, SUSPICIONS_MAX, seeded,
+    HeartbeatPause, LeaderMonitor, PeerNetwork, Raft, SUSPICIONS_MAX, seeded,
 };
 use crate::cluster::rpc::access::{Access, Budgets, Checked, Sessions};
 use crate::cluster::rpc::channels::{self, Channels, MESSAGE_MAX, NODE_MESSAGE_MAX};
@@ -70,9 +69,6 @@ type Switchovers = (
     mpsc::Sender<SwitchoverRequest>,
     mpsc::Receiver<SwitchoverRequest>,
 );
-
-/// The founding members of a new cluster, keyed by node ID. Empty if the cluster already exists.
-type Founders = BTreeMap<u64, Atm>;
 
 /// Finds the cluster, starts Raft and all subsystems, and runs until `stop` or a fatal error.
 pub(super) async fn run_atm(
@@ -327,7 +323,7 @@ impl Startup {
         let (local, peers, shared) = (&self.local, &self.peers, &self.shared);
         let found = if let Some(member) = data.member().cloned() {
             let checked = local.check_return(&member, peers, &shared.store).await;
-            checked.map(|()| GroupEntry::Member(member))
+            checked.map(|()| (member, Founders::new()))
         } else {
             if !shared.settings.bootstrap && !data.founds_alone() {
                 data.note_group()?;
@@ -346,10 +342,7 @@ impl Startup {
             };
             local.find_group(&self.atms, peers, data, host).await
         };
-        match found.map_err(|error| give_up(data, error))? {
-            GroupEntry::Member(member) => Ok((member, Founders::new())),
-            GroupEntry::Founder(member, founders) => Ok((member, founders)),
-        }
+        found.map_err(|error| give_up(data, error))
     }
 
     async fn start_raft(

@@ -118,14 +118,8 @@ pub(crate) fn new_group_id(unix_ms: u64, random: u64) -> Vec<u8> {
     [unix_ms.to_be_bytes(), random.to_be_bytes()].concat()
 }
 
-/// The way this ATM enters a cluster: by joining an existing one or by founding one.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum GroupEntry {
-    /// This ATM is a member of an existing cluster.
-    Member(Member),
-    /// This ATM founds a new cluster with the given members.
-    Founder(Member, BTreeMap<u64, Atm>),
-}
+/// The founding members of a new cluster, keyed by node ID. Empty if the cluster already exists.
+pub(crate) type Founders = BTreeMap<u64, Atm>;
 
 impl LocalNode {
     /// Asks the peers once whether this member may rejoin after a restart. Unreachable peers do not
@@ -198,7 +192,7 @@ impl LocalNode {
         peers: &Peers,
         data: &mut DataDir,
         host: impl Founding,
-    ) -> Result<GroupEntry, BootstrapError> {
+    ) -> Result<(Member, Founders), BootstrapError> {
         let majority = atms.len() / 2 + 1;
         let (mut logged_at, mut logged) = (None::<tokio::time::Instant>, String::new());
         let mut complete = None::<tokio::time::Instant>;
@@ -223,7 +217,7 @@ impl LocalNode {
                     }
                     if reply.caller_node != 0 {
                         let member = Member::new(reply.caller_node, &reply.group, level);
-                        return Ok(GroupEntry::Member(member));
+                        return Ok((member, Founders::new()));
                     }
                     self.peer_hint.learn(reply.applied_index, &reply.members);
                     let is_unlisted = |it: &String| atms.iter().all(|atm| atm.address != *it);
@@ -340,15 +334,15 @@ impl LocalNode {
         atms: &[PeerAddr],
         founders: &BTreeMap<String, String>,
         group: &[u8],
-    ) -> GroupEntry {
+    ) -> (Member, Founders) {
         let members = (1..).zip(atms).filter_map(|(id, peer_addr)| {
             let incarnation = founders.get(&peer_addr.name)?.clone();
             Some((id, Atm::new(peer_addr, incarnation)))
         });
-        let members: BTreeMap<u64, Atm> = members.collect();
+        let members: Founders = members.collect();
         let me = members.iter().find(|(_, atm)| atm.name == self.name);
         let me = me.map_or(0, |(id, _)| *id);
-        GroupEntry::Founder(Member::new(me, group, Level::FIRST), members)
+        (Member::new(me, group, Level::FIRST), members)
     }
 
     /// Registers this start with the cluster, then monitors the membership. Returns only when this

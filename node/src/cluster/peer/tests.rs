@@ -27,7 +27,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::peer::bootstrap::{Founding, GroupEntry};
+use crate::cluster::peer::bootstrap::Founding;
 use crate::cluster::peer::identity::DataDir;
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::peers::Peers;
@@ -97,7 +97,8 @@ async fn no_atm_stands_in_for_a_slow_founder() {
         local.find_group(&atms, &peers, &mut data, FreeVips).await
     };
     let first = find_group(&running[0].1).await;
-    assert!(matches!(first, Ok(GroupEntry::Founder(..))), "{first:?}");
+    let (_, founders) = first.unwrap();
+    assert!(!founders.is_empty());
     let second = tokio::time::timeout(Duration::from_secs(3), find_group(&running[1].1)).await;
     assert!(second.is_err(), "{second:?}");
 }
