@@ -1,6 +1,7 @@
 //! Starts an ATM: finds its cluster, starts Raft, and spawns and stops the subsystems.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use crate::app::failure::ExitReason;
 use crate::app::housekeeping::run_housekeeping;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::monitor::Kind;
-use crate::cluster::peer::bootstrap::{self, BootstrapError, Founders, Founding};
+use crate::cluster::peer::bootstrap::{self, BootstrapError, Founders, new_group_id};
 use crate::cluster::peer::clones::{Addresses, Placement};
 use crate::cluster::peer::identity::{self, DataDir, Member};
 use crate::cluster::peer::local_node::{LocalNode, Start};
@@ -49,7 +50,7 @@ use crate::health::evidence::{self, Evidence};
 use crate::health::tracked::Tracker;
 use crate::health::{self, HealthView, REPORTS_MAX, self_check};
 use crate::host::workers::block_in_place;
-use crate::host::{Host, Listener, NO_KEYS, Programs};
+use crate::host::{Listener, NO_KEYS, Programs};
 use crate::real_server::plans::{PlanService, Servers};
 use crate::reconcile::notify::{StopPhase, notify};
 use crate::reconcile::{bgp, claim, floating, foreign_clusters, migration};
@@ -333,16 +334,29 @@ impl Startup {
             // A witness has no interface to probe from.
             let ignores_owners = shared.file.has_witness(&shared.name)
                 || (is_expected && shared.dataplane.is_migrating());
+            // No address has to be free if the new cluster stays in migration mode until they are.
             let mut vips = migration::vips(&shared.file);
             vips.retain(|_| !ignores_owners);
-            let host = Founder {
-                host: Arc::clone(&shared.host),
-                interfaces: shared.settings.interfaces.clone(),
-                vips,
-            };
-            local.find_group(&self.atms, peers, data, host).await
+            let owner = || self.find_vip_owner(&vips);
+            let group_id = || new_group_id(unix_ms(&*shared.host.clock()), shared.host.random());
+            let found = local.find_group(&self.atms, peers, data, owner, group_id);
+            found.await
         };
         found.map_err(|error| give_up(data, error))
+    }
+
+    /// Returns a message for the operator if another host answers for one of `vips`.
+    async fn find_vip_owner(&self, vips: &[IpAddr]) -> Option<String> {
+        let (host, interfaces) = (&self.shared.host, &self.shared.settings.interfaces);
+        let served = migration::find_owner(host, interfaces, vips, PROBE_TIMEOUT);
+        let (vip, mac) = served.await.unwrap_or_else(|error| {
+            warn!(%error, "cannot check whether another host answers for the VIPs");
+            None
+        })?;
+        Some(format!(
+            "the host at {mac} answers for {vip}: if it is an ATM, apply this file there, and this \
+             one joins; if it is not, take {vip} away from it, or start beside it with `atmctl init`"
+        ))
     }
 
     async fn start_raft(
@@ -584,33 +598,6 @@ fn services(
         .add_service(Checked::new(AdminServiceServer::new(admin.clone()), access))
         .add_service(Checked::new(reflection, access))
         .add_service(Checked::new(older_reflection, access))
-}
-
-/// Gives the bootstrap code access to the host.
-struct Founder {
-    host: Arc<dyn Host>,
-    interfaces: Vec<String>,
-    /// The addresses that must be free. Empty if the new cluster is to stay in migration mode until
-    /// they are.
-    vips: Vec<std::net::IpAddr>,
-}
-
-impl Founding for Founder {
-    async fn find_vip_owner(&self) -> Option<String> {
-        let served = migration::find_owner(&self.host, &self.interfaces, &self.vips, PROBE_TIMEOUT);
-        let (vip, mac) = served.await.unwrap_or_else(|error| {
-            warn!(%error, "cannot check whether another host answers for the VIPs");
-            None
-        })?;
-        Some(format!(
-            "the host at {mac} answers for {vip}: if it is an ATM, apply this file there, and this \
-             one joins; if it is not, take {vip} away from it, or start beside it with `atmctl init`"
-        ))
-    }
-
-    fn new_group_id(&self) -> Vec<u8> {
-        bootstrap::new_group_id(unix_ms(&*self.host.clock()), self.host.random())
-    }
 }
 
 /// Converts a bootstrap error to an exit reason. If the data directory can no longer be used, also

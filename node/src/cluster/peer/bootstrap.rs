@@ -91,16 +91,6 @@ pub(crate) enum BootstrapError {
     DataDir(#[from] DataDirError),
 }
 
-/// The host facilities that are needed to found a cluster.
-pub(crate) trait Founding {
-    /// Checks whether another host already answers for a VIP. If so, returns a message that names
-    /// the host and the remedy.
-    async fn find_vip_owner(&self) -> Option<String>;
-
-    /// Returns the result of [`new_group_id`] for the current time.
-    fn new_group_id(&self) -> Vec<u8>;
-}
-
 /// Returns a notice for each configured ATM that is a member of another cluster.
 fn find_other_groups(member: &Member, replies: HelloResults) -> Vec<Finding> {
     let others = replies.into_iter().filter(|(_, reply)| {
@@ -185,13 +175,15 @@ impl LocalNode {
     }
 
     /// Waits until an existing cluster admits this ATM, or founds a new cluster. `atms` lists all
-    /// ATMs in the order of the configuration file.
-    pub(crate) async fn find_group(
+    /// ATMs in the order of the configuration file. `find_vip_owner` checks whether another host
+    /// already answers for a VIP, and if so returns a message that names the host and the remedy.
+    pub(crate) async fn find_group<F: Future<Output = Option<String>>>(
         &self,
         atms: &[PeerAddr],
         peers: &Peers,
         data: &mut DataDir,
-        host: impl Founding,
+        find_vip_owner: impl Fn() -> F,
+        create_group_id: impl Fn() -> Vec<u8>,
     ) -> Result<(Member, Founders), BootstrapError> {
         let majority = atms.len() / 2 + 1;
         let (mut logged_at, mut logged) = (None::<tokio::time::Instant>, String::new());
@@ -278,14 +270,14 @@ impl LocalNode {
                 complete = None;
                 self.set_founding(false);
             } else if self.is_founding() {
-                return Ok(self.found(atms, &founders, &host.new_group_id()));
+                return Ok(self.found(atms, &founders, &create_group_id()));
             } else {
                 let since = complete.get_or_insert_with(tokio::time::Instant::now);
                 let before_me = atms.iter().take_while(|atm| atm.name != self.name);
                 let before_me = before_me.filter(|atm| founders.contains_key(&atm.name));
                 let rank = u32::try_from(before_me.count()).unwrap_or(u32::MAX);
                 if since.elapsed() >= STAND_IN * rank {
-                    match host.find_vip_owner().await {
+                    match find_vip_owner().await {
                         // Declare the intention, and ask again. Of two ATMs that do so at the same
                         // time, at least one sees the other's, however slow either is.
                         None => {

@@ -27,7 +27,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::cluster::lease::LeaseKeeper;
-use crate::cluster::peer::bootstrap::Founding;
 use crate::cluster::peer::identity::DataDir;
 use crate::cluster::peer::local_node::{LocalNode, Start};
 use crate::cluster::peer::peers::Peers;
@@ -69,16 +68,6 @@ async fn invalid_messages_are_refused_and_change_nothing() {
 /// Neither ATM starts Raft here, as if that took longer than the second waits for the first.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_atm_stands_in_for_a_slow_founder() {
-    struct FreeVips;
-    impl Founding for FreeVips {
-        async fn find_vip_owner(&self) -> Option<String> {
-            None
-        }
-
-        fn new_group_id(&self) -> Vec<u8> {
-            GROUP.to_vec()
-        }
-    }
     let (mut atms, mut running) = (Vec::new(), Vec::new());
     for name in ["a", "b"].map(str::to_owned) {
         let (local, listener) = (
@@ -94,7 +83,10 @@ async fn no_atm_stands_in_for_a_slow_founder() {
         let mut data = DataDir::open(directory.path(), &local.name, || 0).unwrap();
         let peers = Peers::new(Channels::new(Arc::new(Linux), Keyring::default()));
         peers.set(atms.iter().filter(|it| it.name != local.name).cloned());
-        local.find_group(&atms, &peers, &mut data, FreeVips).await
+        let (no_owner, group_id) = (|| std::future::ready(None), || GROUP.to_vec());
+        local
+            .find_group(&atms, &peers, &mut data, no_owner, group_id)
+            .await
     };
     let first = find_group(&running[0].1).await;
     let (_, founders) = first.unwrap();
