@@ -407,13 +407,6 @@ impl Startup {
         let raft = Raft::new(id.0, config, network, store.clone(), state_machine.clone());
         let raft = seeded(host.random(), raft).await;
         let raft = raft.map_err(|error| ExitReason::ConsensusEnded(error.to_string()))?;
-        self.local.attach_raft(
-            (member.clone(), founders.clone()),
-            raft.clone(),
-            state_machine.clone(),
-            lease.clone(),
-        );
-        info!(node = id.0, name = self.shared.name, "Raft started");
         let mut serving = Serving::default();
         serving.is_migrating = self.shared.dataplane.is_migrating();
         let node = Node {
@@ -441,6 +434,9 @@ impl Startup {
             clock: host.clock(),
             programs: Programs::on_host(Arc::clone(host), &self.shared.settings),
         };
+        let local = &self.local;
+        local.attach_raft(&node, member.clone(), founders.clone());
+        info!(node = id.0, name = self.shared.name, "Raft started");
         Ok((Arc::new(node), pause))
     }
 
@@ -558,21 +554,11 @@ async fn stay_member(
     atms: usize,
     unknown: &[PeerAddr],
 ) -> BootstrapError {
-    let Node {
-        local, peers, raft, ..
-    } = node;
-    let founding = async {
-        if !founders.is_empty() {
-            bootstrap::found(local, peers, raft, atms, (member.group(), founders)).await?;
-        }
-        Ok::<_, BootstrapError>(())
-    };
-    let attending =
-        local.monitor_membership(member, peers, unknown, (raft, &node.lease, &node.store));
+    let is_founder = !founders.is_empty();
     tokio::select! {
         biased;
-        Err(error) = founding => error,
-        error = attending => error,
+        Err(error) = bootstrap::found(node, atms, founders), if is_founder => error,
+        error = node.local.monitor_membership(member, node, unknown) => error,
     }
 }
 

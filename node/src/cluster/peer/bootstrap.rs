@@ -13,18 +13,17 @@ use std::time::Duration;
 use failover::members::PeerAddr;
 use futures_util::future::join_all;
 use model::level::{Level, UnknownLevel};
-use prost::bytes::Bytes;
 use proto::peer::v1;
 use proto::peer::v1::hello_response::MemberStatus;
 use tonic::Status;
 use tracing::info;
 
-use crate::cluster::lease::LeaseKeeper;
+use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster::peer::identity::{DataDir, DataDirError, Member};
 use crate::cluster::peer::local_node::{HelloPurpose, LocalNode};
 use crate::cluster::peer::peers::{HelloResults, PeerClient, Peers};
-use crate::cluster::raft::{Atm, LogStore, Raft};
+use crate::cluster::raft::{Atm, LogStore};
 use crate::timing::{TICK, next_poll};
 
 /// The delay between two rounds of Hello requests.
@@ -342,10 +341,10 @@ impl LocalNode {
     pub(crate) async fn monitor_membership(
         &self,
         member: &Member,
-        peers: &Peers,
+        node: &Node,
         unknown: &[PeerAddr],
-        (raft, lease, store): (&Raft, &LeaseKeeper, &LogStore),
     ) -> BootstrapError {
+        let (peers, raft, lease, store) = (&node.peers, &node.raft, &node.lease, &node.store);
         let mut is_registered = false;
         let mut last_contact = tokio::time::Instant::now();
         let mut last_append = None;
@@ -445,17 +444,15 @@ fn is_unknown(member: &Member, replies: &HelloResults) -> bool {
 /// Initializes Raft once a majority of all ATMs has joined the new cluster. At most one cluster can
 /// reach that majority. Fails if no majority joins in time.
 pub(crate) async fn found(
-    local_node: &LocalNode,
-    peers: &Peers,
-    raft: &Raft,
+    node: &Node,
     atms: usize,
-    (group, members): (Bytes, BTreeMap<u64, Atm>),
+    members: Founders,
 ) -> Result<(), BootstrapError> {
     let begun = tokio::time::Instant::now();
     loop {
-        let replies = peers.hello(local_node, HelloPurpose::Query).await;
-        let ready = answers(&replies).filter(|it| it.group == group).count();
-        if (ready + 1) * 2 > atms {
+        let replies = node.peers.hello(&node.local, HelloPurpose::Query).await;
+        let ready = answers(&replies).filter(|it| it.group == node.group);
+        if (ready.count() + 1) * 2 > atms {
             break;
         }
         if begun.elapsed() > GIVE_UP {
@@ -463,7 +460,7 @@ pub(crate) async fn found(
         }
         tokio::time::sleep(ROUND / 4).await;
     }
-    match raft.initialize(members).await {
+    match node.raft.initialize(members).await {
         Ok(()) => info!("group founded"),
         Err(error) => info!(%error, "the group is already initialized"),
     }

@@ -17,7 +17,6 @@ use proto::peer::v1;
 use tonic::Status;
 
 use super::clones::NewAddresses;
-use crate::cluster::TieBreakerStatus;
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::monitor::{self, Kind, SharedMonitor};
 use crate::cluster::peer::bootstrap::SILENCE;
@@ -28,6 +27,7 @@ use crate::cluster::planned_stop::PlannedStops;
 use crate::cluster::raft::{Atm, Raft, matched, membership};
 use crate::cluster::replica::StateMachine;
 use crate::cluster::rpc::access::{PeerHint, Unauthorized};
+use crate::cluster::{Node, TieBreakerStatus};
 
 const SOFTWARE: &str = env!("CARGO_PKG_VERSION");
 
@@ -195,19 +195,13 @@ impl LocalNode {
     }
 
     /// Attaches the running Raft instance, so that Hello responses include the cluster's status.
-    pub(crate) fn attach_raft(
-        &self,
-        (member, founders): (Member, BTreeMap<u64, Atm>),
-        raft: Raft,
-        state_machine: StateMachine,
-        lease: LeaseKeeper,
-    ) {
+    pub(crate) fn attach_raft(&self, node: &Node, member: Member, founders: BTreeMap<u64, Atm>) {
         let _ = self.participation.set(Participation {
             member,
             founders,
-            raft,
-            state_machine,
-            lease,
+            raft: node.raft.clone(),
+            state_machine: node.state_machine.clone(),
+            lease: node.lease.clone(),
         });
     }
 
