@@ -270,12 +270,7 @@ impl Startup {
             }
         });
         for listener in listeners {
-            let router = services(
-                &access,
-                &self.peer_service,
-                &self.admin_service,
-                &self.plan_service,
-            );
+            let router = self.router(&access);
             let router = router.add_service(Checked::new(health_service.clone(), &access));
             self.tasks.spawn(async move {
                 if let Err(error) = listener.serve(router).await {
@@ -283,6 +278,26 @@ impl Startup {
                 }
             });
         }
+    }
+
+    /// Builds the gRPC router. Every listener offers the same services under the same access rules.
+    fn router(&self, access: &Arc<Access>) -> Router {
+        let admin = &self.admin_service;
+        let peer = PeerServiceServer::new(self.peer_service.clone())
+            .max_decoding_message_size(MESSAGE_MAX)
+            .max_encoding_message_size(MESSAGE_MAX);
+        let plans = PlanServiceServer::new(self.plan_service.clone())
+            .max_decoding_message_size(NODE_MESSAGE_MAX)
+            .max_encoding_message_size(NODE_MESSAGE_MAX);
+        let join = JoinServiceServer::new(JoinService::new(admin.clone(), Arc::clone(access)));
+        let (reflection, older_reflection) = api::reflection();
+        channels::server()
+            .add_service(Checked::new(peer, access))
+            .add_service(Checked::new(plans, access))
+            .add_service(Checked::new(join, access))
+            .add_service(Checked::new(AdminServiceServer::new(admin.clone()), access))
+            .add_service(Checked::new(reflection, access))
+            .add_service(Checked::new(older_reflection, access))
     }
 
     /// Watches clusterserver.conf on the API thread, because parsing a large file is slow.
@@ -560,30 +575,6 @@ async fn stay_member(
         Err(error) = bootstrap::found(node, atms, founders), if is_founder => error,
         error = node.local.monitor_membership(member, node, unknown) => error,
     }
-}
-
-/// Builds the gRPC router. Every listener offers the same services under the same access rules.
-fn services(
-    access: &Arc<Access>,
-    peer: &PeerService,
-    admin: &AdminService,
-    plans: &PlanService,
-) -> Router {
-    let peer = PeerServiceServer::new(peer.clone())
-        .max_decoding_message_size(MESSAGE_MAX)
-        .max_encoding_message_size(MESSAGE_MAX);
-    let plans = PlanServiceServer::new(plans.clone())
-        .max_decoding_message_size(NODE_MESSAGE_MAX)
-        .max_encoding_message_size(NODE_MESSAGE_MAX);
-    let join = JoinServiceServer::new(JoinService::new(admin.clone(), Arc::clone(access)));
-    let (reflection, older_reflection) = api::reflection();
-    channels::server()
-        .add_service(Checked::new(peer, access))
-        .add_service(Checked::new(plans, access))
-        .add_service(Checked::new(join, access))
-        .add_service(Checked::new(AdminServiceServer::new(admin.clone()), access))
-        .add_service(Checked::new(reflection, access))
-        .add_service(Checked::new(older_reflection, access))
 }
 
 /// Converts a bootstrap error to an exit reason. If the data directory can no longer be used, also
