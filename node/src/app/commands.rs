@@ -11,7 +11,7 @@ use tonic::transport::Endpoint;
 use trust::{KeyError, Role};
 
 use super::failure::ExitReason;
-use super::{App, Failure, HostRoles, atm_role, interfaces};
+use super::{App, Failure, atm_role, find_roles, interfaces};
 use crate::cluster::peer::identity::{self, DataDir};
 use crate::cluster::peer::service::missing_programs;
 use crate::cluster::rpc::channels::admin_client;
@@ -33,7 +33,7 @@ impl App {
     pub async fn check(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
         user::configured_user(settings)?;
         let file = ClusterFile::load(&settings.cluster_config).await?;
-        let part = HostRoles::find(settings, host, Ok(file.clone()))?.part;
+        let (_, part) = find_roles(settings, host, Ok(file.clone()))?;
         let settings = &interfaces::complete(settings, host, &[&file], &part)?;
         let mut roles = Vec::new();
         if let Some(name) = &part.atm {
@@ -64,8 +64,8 @@ impl App {
     pub async fn found(settings: &Settings, host: &dyn Host) -> Result<Vec<String>, Failure> {
         let refuse = |why: &str| Err(ExitReason::NotFounded(why.to_owned()).into());
         let file = ClusterFile::load(&settings.cluster_config).await?;
-        let atm = HostRoles::find(settings, host, Ok(file.clone()))?.part.atm;
-        let Some(name) = atm.filter(|name| !file.has_witness(name)) else {
+        let (_, part) = find_roles(settings, host, Ok(file.clone()))?;
+        let Some(name) = part.atm.filter(|name| !file.has_witness(name)) else {
             return refuse("this host is a server or a witness; begin on an ATM");
         };
         let mut data = DataDir::open(&settings.data_dir, &name, || host.random())?;
@@ -98,8 +98,8 @@ impl App {
         }
         let Some(mut client) = client else {
             let file = ClusterFile::load(&settings.cluster_config).await?;
-            let roles = HostRoles::find(settings, host, Ok(file))?;
-            if roles.part.atm.is_some() || identity::is_member(&settings.data_dir) {
+            let (_, part) = find_roles(settings, host, Ok(file))?;
+            if part.atm.is_some() || identity::is_member(&settings.data_dir) {
                 let why = match is_running(settings) {
                     true => "atmd runs only as a server; restart it instead".to_owned(),
                     false => format!("no atmd listens on {socket}; start it instead"),

@@ -91,7 +91,7 @@ impl App {
             .clone()
             .or_else(|| name_of_moved_member(&given, &*host));
         let file = configuration(&settings, &*host).await;
-        let HostRoles { file, part } = HostRoles::find(&settings, &*host, file)?;
+        let (file, part) = find_roles(&settings, &*host, file)?;
         let last = atm_role::last_in_force(&settings.data_dir).filter(|_| part.atm.is_some());
         let files: Vec<&ClusterFile> = last.iter().chain(&file).collect();
         let settings = interfaces::complete(&settings, &*host, &files, &part)?;
@@ -221,50 +221,43 @@ impl App {
     }
 }
 
-/// The roles in which this host starts.
-struct HostRoles {
-    /// The configuration. Only a server with a cached plan may have none.
-    file: Option<ClusterFile>,
-    part: Part,
-}
-
-impl HostRoles {
-    fn find(
-        settings: &Settings,
-        host: &dyn Host,
-        file: Result<ClusterFile, ClusterFileError>,
-    ) -> Result<Self, ExitReason> {
-        let own = own_names(host, settings.name.as_deref());
-        let has_address = own.addresses.iter().any(|at| !is_link_local(*at));
-        let part = file
-            .as_ref()
-            .map_or(Part::default(), |file| file.part(&own));
-        let is_named = part.atm.is_some() || part.server.is_some();
-        let follows = !is_named && ServerAgent::cached_plan(settings, host).is_some();
-        let file = match file {
-            Err(error) if follows => {
-                warn!("the file cannot be used, and this server needs none: {error}");
-                None
-            }
-            file => Some(file?),
-        };
-        if !is_named && !follows && settings.name.is_some() {
-            return Err(ExitReason::NoPart);
+/// Returns the configuration and the roles in which this host starts. Only a server with a cached
+/// plan may have no configuration.
+fn find_roles(
+    settings: &Settings,
+    host: &dyn Host,
+    file: Result<ClusterFile, ClusterFileError>,
+) -> Result<(Option<ClusterFile>, Part), ExitReason> {
+    let own = own_names(host, settings.name.as_deref());
+    let has_address = own.addresses.iter().any(|at| !is_link_local(*at));
+    let part = file
+        .as_ref()
+        .map_or(Part::default(), |file| file.part(&own));
+    let is_named = part.atm.is_some() || part.server.is_some();
+    let follows = !is_named && ServerAgent::cached_plan(settings, host).is_some();
+    let file = match file {
+        Err(error) if follows => {
+            warn!("the file cannot be used, and this server needs none: {error}");
+            None
         }
-        // Fail if the ATM's address is missing. Otherwise a host with both roles would start
-        // without its ATM role.
-        if part.atm.is_none()
-            && let Some(address) = identity::member_address(&settings.data_dir)
-            && !own.addresses.contains(&address)
-        {
-            return Err(ExitReason::NoAtmAddress(address));
-        }
-        // At boot, the configured address may be missing even if others are already assigned.
-        if !(is_named || (follows && has_address)) {
-            return Err(ExitReason::NoAddress);
-        }
-        Ok(Self { file, part })
+        file => Some(file?),
+    };
+    if !is_named && !follows && settings.name.is_some() {
+        return Err(ExitReason::NoPart);
     }
+    // Fail if the ATM's address is missing. Otherwise a host with both roles would start
+    // without its ATM role.
+    if part.atm.is_none()
+        && let Some(address) = identity::member_address(&settings.data_dir)
+        && !own.addresses.contains(&address)
+    {
+        return Err(ExitReason::NoAtmAddress(address));
+    }
+    // At boot, the configured address may be missing even if others are already assigned.
+    if !(is_named || (follows && has_address)) {
+        return Err(ExitReason::NoAddress);
+    }
+    Ok((file, part))
 }
 
 /// Loads the configuration file. Falls back to the last applied version if the file is unusable.
