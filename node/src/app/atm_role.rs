@@ -242,11 +242,13 @@ pub(crate) struct AtmRole {
     tasks: JoinSet<Result<(), ExitReason>>,
     stop: CancellationToken,
     switchovers: mpsc::Sender<SwitchoverRequest>,
-    reloads: mpsc::Sender<()>,
+    /// Triggers a reload of the configuration file. Requests made while one is already queued can
+    /// be dropped.
+    pub(super) reloads: mpsc::Sender<()>,
     stop_phase: watch::Sender<StopPhase>,
     api_thread: ApiThread,
     dataplane: Arc<Dataplane>,
-    view: AtmView,
+    pub(super) view: AtmView,
 }
 
 impl AtmRole {
@@ -287,16 +289,6 @@ impl AtmRole {
         }
     }
 
-    /// Returns a channel that triggers a reload of the configuration file. Requests made while one
-    /// is already queued can be dropped.
-    pub(crate) fn reloads(&self) -> mpsc::Sender<()> {
-        self.reloads.clone()
-    }
-
-    pub(crate) fn view(&self) -> AtmView {
-        self.view.clone()
-    }
-
     /// Waits until a task fails, and returns the reason.
     pub(crate) async fn failure(&mut self) -> ExitReason {
         loop {
@@ -319,17 +311,13 @@ impl AtmRole {
         }
         self.stop_phase.send_replace(StopPhase::SwitchingOver);
         let (respond_to, wait) = oneshot::channel();
+        let request = SwitchoverRequest {
+            to: None,
+            why: "its atmd is shutting down".to_owned(),
+            respond_to,
+        };
         // Skip the switchover if Raft has not started, because no task would respond.
-        if node.is_some()
-            && self
-                .switchovers
-                .try_send(SwitchoverRequest {
-                    to: None,
-                    why: "its atmd is shutting down".to_owned(),
-                    respond_to,
-                })
-                .is_ok()
-        {
+        if node.is_some() && self.switchovers.try_send(request).is_ok() {
             match tokio::time::timeout(SHUTDOWN_TIMEOUT, wait).await {
                 Ok(Ok(Ok(done))) => {
                     info!(to = done.to, epoch = done.epoch.0, "switchover complete")

@@ -110,10 +110,11 @@ async fn save_version(node: &Node, directory: PathBuf) -> bool {
 
 /// Saves the cluster's format level, so that an older atmd that cannot read it refuses to start.
 fn save_level(data: &mut DataDir, level: Level) {
-    let Some(member) = data.member().filter(|it| it.format_level != level).cloned() else {
+    let Some(mut member) = data.member().filter(|it| it.format_level != level).cloned() else {
         return;
     };
-    match block_in_place(|| data.set_member(member.at_level(level))) {
+    member.format_level = level;
+    match block_in_place(|| data.set_member(member)) {
         Ok(()) => info!(%level, "format level of the group"),
         Err(error) => warn!(%error, "cannot save the group's format level"),
     }

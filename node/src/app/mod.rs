@@ -160,7 +160,7 @@ impl App {
 
     /// Spawns a task that reloads clusterserver.conf on each SIGHUP.
     pub fn reload_at(&self, mut hangup: Signal) {
-        let reloads = self.atm.as_ref().map(AtmRole::reloads);
+        let reloads = self.atm.as_ref().map(|atm| atm.reloads.clone());
         tokio::spawn(async move {
             while hangup.recv().await.is_some() {
                 match &reloads {
@@ -176,7 +176,7 @@ impl App {
 
     /// Returns a handle for inspecting the ATM role, or `None` if this host is not an ATM.
     pub fn atm(&self) -> Option<AtmView> {
-        self.atm.as_ref().map(AtmRole::view)
+        self.atm.as_ref().map(|atm| atm.view.clone())
     }
 
     /// Runs until `stop` completes or a role fails, then shuts down gracefully.

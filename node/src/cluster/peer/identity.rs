@@ -88,13 +88,6 @@ impl Member {
         }
     }
 
-    pub(crate) fn at_level(self, format_level: Level) -> Self {
-        Self {
-            format_level,
-            ..self
-        }
-    }
-
     pub(crate) fn group(&self) -> Bytes {
         let pairs = self.group.as_bytes().chunks(2);
         let byte = |pair: &[u8]| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
