@@ -119,11 +119,11 @@ impl LocalNode {
         peers: &Peers,
         store: &LogStore,
     ) -> Result<(), BootstrapError> {
-        let purpose = HelloPurpose::Rejoin(store.last_index());
         let request = v1::HelloRequest {
             group: member.group(),
             node: member.node,
-            ..self.hello_request(purpose)
+            last_log_index: Some(store.last_index()),
+            ..self.hello_request(HelloPurpose::Query)
         };
         let replies = peers.ask(&request).await;
         let is_unknown = is_unknown(member, &replies);

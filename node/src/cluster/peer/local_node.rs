@@ -102,8 +102,6 @@ pub(crate) enum HelloPurpose {
     Query,
     /// Asks to join the cluster. An existing member uses this to register its restart.
     Join,
-    /// Asks whether a member whose log ends at this index may rejoin.
-    Rejoin(u64),
 }
 
 pub(crate) fn address_to(address: &IpAddr) -> Bytes {
@@ -263,10 +261,7 @@ impl LocalNode {
             software: SOFTWARE.into(),
             format_level: Level::newest().0.into(),
             join: purpose == HelloPurpose::Join,
-            last_log_index: match purpose {
-                HelloPurpose::Rejoin(index) => Some(index),
-                HelloPurpose::Query | HelloPurpose::Join => None,
-            },
+            last_log_index: None,
             group: member.map(Member::group).unwrap_or_default(),
             node: member.map_or(0, |member| member.node),
             start_count: self.start.number,
