@@ -88,8 +88,10 @@ pub(crate) struct Consensus {
 }
 
 impl Consensus {
-    /// Rejects a removed member, which may not know of its removal and would disrupt the cluster.
-    fn is_member(&self, node: u64) -> Result<(), Status> {
+    /// Like [`Self::check_sender`], but also rejects a removed member, which may not know of its
+    /// removal and would disrupt the cluster.
+    fn check_member(&self, from: &Caller, node: u64) -> Result<(), Status> {
+        self.check_sender(from, node)?;
         if self.state_machine.has_left(node) {
             return Err(Status::failed_precondition(format!(
                 "node {node} has left the group"
@@ -112,8 +114,7 @@ impl Consensus {
 
     /// Checks that the caller is another member with node ID `sender`, and returns the local node.
     fn node_for(&self, from: &Caller, sender: u64) -> Result<Arc<Node>, Status> {
-        self.check_sender(from, sender)?;
-        self.is_member(sender)?;
+        self.check_member(from, sender)?;
         if sender == self.me {
             return Err(refuse(from, &Implausible::Impostor));
         }
@@ -241,8 +242,7 @@ impl peer_service_server::PeerService for PeerService {
             if let Some(vote) = message.vote
                 && sender.replace(vote.node) != Some(vote.node)
             {
-                group.check_sender(&from, vote.node)?;
-                group.is_member(vote.node)?;
+                group.check_member(&from, vote.node)?;
             }
             let age = Duration::from_nanos(message.age_ns);
             let request = codec::append_from(message).map_err(Implausible::from);
@@ -324,8 +324,7 @@ impl peer_service_server::PeerService for PeerService {
         let is_pre_vote = request.pre_vote;
         let request = codec::vote_request_from(request).map_err(|why| malformed(&from, why))?;
         let wanted = request.vote;
-        consensus.check_sender(&from, wanted.leader_id().voted_for)?;
-        consensus.is_member(wanted.leader_id().voted_for)?;
+        consensus.check_member(&from, wanted.leader_id().voted_for)?;
         consensus.check(&from, |known| plausible::vote(known, &request))?;
         let response = if is_pre_vote {
             consensus.raft.pre_vote(request).await
@@ -353,8 +352,7 @@ impl peer_service_server::PeerService for PeerService {
         };
         let consensus = self.consensus(&first.group, first.target)?;
         let vote = codec::vote_from(first.vote).map_err(|why| malformed(&from, why))?;
-        consensus.check_sender(&from, vote.leader_id().voted_for)?;
-        consensus.is_member(vote.leader_id().voted_for)?;
+        consensus.check_member(&from, vote.leader_id().voted_for)?;
         let meta = first.meta.take().ok_or(MalformedMessage::Missing("meta"));
         let meta = meta.and_then(codec::meta_from);
         let meta = meta.map_err(|why| malformed(&from, why))?;
@@ -436,8 +434,7 @@ impl peer_service_server::PeerService for PeerService {
         let from = caller(&request)?;
         let request = request.into_inner();
         let consensus = self.consensus(&request.group, request.target)?;
-        consensus.check_sender(&from, request.from)?;
-        consensus.is_member(request.from)?;
+        consensus.check_member(&from, request.from)?;
         let suspicion = Suspicion {
             from: NodeId(request.from),
             term: request.term,
