@@ -78,7 +78,7 @@ pub(crate) async fn run(node: Arc<Node>, events: SyncEvents, counters: Arc<Repli
         replicator.replicate(events, hash_commits, marks, strays),
         replicator.commit_hash_table(to_commit),
         replicator.mark(to_mark),
-        datagrams::ask(&replicator.node, &replicator.node.engine, questions),
+        datagrams::ask(&replicator.node, questions),
     )
     .await;
 }

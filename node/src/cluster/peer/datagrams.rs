@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use dataplane::Handle;
 use dataplane_core::DatagramKey;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -24,7 +23,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Relays the engine's queries to the other forwarding ATMs, and passes their answers back. Runs
 /// until the engine stops.
-pub(crate) async fn ask(node: &Node, engine: &Handle, mut questions: mpsc::Receiver<DatagramKey>) {
+pub(crate) async fn ask(node: &Node, mut questions: mpsc::Receiver<DatagramKey>) {
     let mut keys = Vec::new();
     while questions.recv_many(&mut keys, DATAGRAMS_MAX).await > 0 {
         let datagrams: Vec<_> = keys.iter().map(to_message).collect();
@@ -52,7 +51,7 @@ pub(crate) async fn ask(node: &Node, engine: &Handle, mut questions: mpsc::Recei
             });
             let found: Vec<_> = found.take(DATAGRAMS_MAX).collect();
             missing = missing.saturating_sub(found.len());
-            if !found.is_empty() && engine.send_unmatched(found).await.is_err() {
+            if !found.is_empty() && node.engine.send_unmatched(found).await.is_err() {
                 return;
             }
         }

@@ -21,20 +21,15 @@ const ASK_INTERVAL: Duration = Duration::from_millis(20);
 /// `running` may itself have been waiting for one of them to finish a demotion.
 pub(super) async fn await_demotions(node: &Node, scope: &ScopeName, running: &[String]) {
     let peers = node.peers.now();
-    let has_switched_over = |peer: &PeerClient| running.contains(&peer.name);
     let mut waits = Vec::new();
     for peer in peers.iter() {
-        waits.push(await_demotion(node, scope, peer, has_switched_over(peer)));
+        waits.push(await_demotion(node, scope, peer, running));
     }
     join_all(waits).await;
 }
 
-async fn await_demotion(
-    node: &Node,
-    scope: &ScopeName,
-    peer: &PeerClient,
-    has_switched_over: bool,
-) {
+async fn await_demotion(node: &Node, scope: &ScopeName, peer: &PeerClient, running: &[String]) {
+    let has_switched_over = running.contains(&peer.name);
     let mut wait = DemotionWait::new(has_switched_over, node.clock.now());
     let mut is_logged = false;
     let is_promoted = |reply: &v1::HelloResponse| match scope {
