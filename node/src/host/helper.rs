@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{env, process, thread};
 
@@ -79,23 +79,18 @@ type Reply<T> = Result<T, (Option<i32>, String)>;
 /// A message and the descriptor that came with it.
 type Received<T> = (T, Option<OwnedFd>);
 
-/// The daemon's end of the connection to its helper.
-pub(super) struct Helper(io::Stdin);
-
-/// Returns the connection to the helper, or `None` if this process has no helper.
-pub(super) fn connection() -> Option<&'static Helper> {
-    static HELPER: LazyLock<Option<Helper>> =
-        LazyLock::new(|| env::var_os(VARIABLE).map(|_| Helper(io::stdin())));
-    HELPER.as_ref()
+/// Returns true if this process has a helper, to which its standard input is connected.
+pub(super) fn exists() -> bool {
+    env::var_os(VARIABLE).is_some()
 }
 
 /// Opens atmd.toml, clusterserver.conf, a key or a certificate, even if only root may read it.
 pub(super) fn open_file(path: &Path) -> io::Result<File> {
-    match (File::open(path), connection()) {
-        (Err(error), Some(helper)) if error.kind() == io::ErrorKind::PermissionDenied => helper
-            .open(&Request::OpenFile(path.to_owned()))
-            .map(File::from),
-        (opened, _) => opened,
+    match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && exists() => {
+            ask_for_descriptor(&Request::OpenFile(path.to_owned())).map(File::from)
+        }
+        opened => opened,
     }
 }
 
@@ -132,18 +127,18 @@ impl Settings {
 
 /// Binds the admin socket. `path` must be the `admin_socket` setting.
 pub(super) async fn open_socket(path: &Path) -> io::Result<Socket> {
-    let Some(helper) = connection() else {
+    if !exists() {
         return Socket::open(path).await;
-    };
-    let listener = helper.open(&Request::OpenSocket)?;
+    }
+    let listener = ask_for_descriptor(&Request::OpenSocket)?;
     Ok(Socket(UnixListener::from_std(listener.into())?))
 }
 
 /// Replaces the CA in the key file. `path` must be the `key` setting.
 pub(super) async fn replace_authority(path: &Path, new: Authority) -> io::Result<()> {
-    match connection() {
-        Some(helper) => (helper.ask(Request::ReplaceAuthority(new.to_pem()), TIMEOUT)).await,
-        None => write_authority(path.to_owned(), new.to_pem()).await,
+    match exists() {
+        true => ask(Request::ReplaceAuthority(new.to_pem()), TIMEOUT).await,
+        false => write_authority(path.to_owned(), new.to_pem()).await,
     }
 }
 
@@ -155,60 +150,53 @@ async fn write_authority(path: PathBuf, text: String) -> io::Result<()> {
 
 /// Waits until the helper has exited. Never returns in a process without a helper.
 pub(crate) async fn ended() -> io::Error {
-    let Some(helper) = connection() else {
+    if !exists() {
         return std::future::pending().await;
-    };
+    }
     let (sender, ended) = oneshot::channel();
     // The helper sends nothing more on this socket, so the call returns only when it is closed.
-    let watch = move || drop(sender.send(receive::<()>(&helper.0).err()));
+    let watch = move || drop(sender.send(receive::<()>(io::stdin()).err()));
     match thread::Builder::new().name("helper".into()).spawn(watch) {
         Ok(_detached) => ended.await.ok().flatten().unwrap_or_else(closed),
         Err(error) => error,
     }
 }
 
-impl Helper {
-    pub(super) async fn run(&'static self, run: Run) -> ProgramExit {
-        let time = run.limits.time.saturating_add(TIMEOUT);
-        let ended = self.ask(Request::Run(run), time).await;
-        ended.unwrap_or_else(ProgramExit::NotStarted)
-    }
+pub(super) async fn run(run: Run) -> ProgramExit {
+    let time = run.limits.time.saturating_add(TIMEOUT);
+    let ended = ask(Request::Run(run), time).await;
+    ended.unwrap_or_else(ProgramExit::NotStarted)
+}
 
-    pub(super) async fn read_login(&'static self, path: &str) -> io::Result<Login> {
-        self.ask(Request::ReadLogin(path.to_owned()), TIMEOUT).await
-    }
+pub(super) async fn read_login(path: &str) -> io::Result<Login> {
+    ask(Request::ReadLogin(path.to_owned()), TIMEOUT).await
+}
 
-    pub(super) async fn find_process(&'static self, name: &str) -> io::Result<ProcessState> {
-        self.ask(Request::FindProcess(name.to_owned()), TIMEOUT)
-            .await
-    }
+pub(super) async fn find_process(name: &str) -> io::Result<ProcessState> {
+    ask(Request::FindProcess(name.to_owned()), TIMEOUT).await
+}
 
-    async fn ask<T: DeserializeOwned>(
-        &'static self,
-        request: Request,
-        time: Duration,
-    ) -> io::Result<T> {
-        let socket = watched(spawn_blocking(move || self.submit(&request)).await??)?;
-        let reply = socket.async_io(Interest::READABLE, || receive(&socket));
-        let (reply, _) = tokio::time::timeout(time, reply).await??;
-        from_reply(reply)
-    }
+async fn ask<T: DeserializeOwned>(request: Request, time: Duration) -> io::Result<T> {
+    let socket = watched(spawn_blocking(move || submit(&request)).await??)?;
+    let reply = socket.async_io(Interest::READABLE, || receive(&socket));
+    let (reply, _) = tokio::time::timeout(time, reply).await??;
+    from_reply(reply)
+}
 
-    /// Asks for a descriptor, and blocks until it arrives.
-    fn open(&self, request: &Request) -> io::Result<OwnedFd> {
-        let socket = self.submit(request)?;
-        set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT))?;
-        let (reply, opened) = receive(&socket)?;
-        from_reply::<()>(reply)?;
-        opened.ok_or_else(|| io::Error::other("no descriptor came from the helper"))
-    }
+/// Asks for a descriptor, and blocks until it arrives.
+fn ask_for_descriptor(request: &Request) -> io::Result<OwnedFd> {
+    let socket = submit(request)?;
+    set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT))?;
+    let (reply, opened) = receive(&socket)?;
+    from_reply::<()>(reply)?;
+    opened.ok_or_else(|| io::Error::other("no descriptor came from the helper"))
+}
 
-    /// Sends a request, and returns the socket on which its reply will arrive.
-    fn submit(&self, request: &Request) -> io::Result<OwnedFd> {
-        let (ours, theirs) = pair()?;
-        send(&self.0, request, Some(theirs.as_fd()))?;
-        Ok(ours)
-    }
+/// Sends a request, and returns the socket on which its reply will arrive.
+fn submit(request: &Request) -> io::Result<OwnedFd> {
+    let (ours, theirs) = pair()?;
+    send(io::stdin(), request, Some(theirs.as_fd()))?;
+    Ok(ours)
 }
 
 /// Starts the helper with this process's arguments, and returns the daemon's end of the connection

@@ -56,14 +56,14 @@ impl Programs {
             host,
             programs: settings.programs.as_slice().into(),
             logins: settings.logins.as_slice().into(),
-            can_change_user: geteuid().is_root() || helper::connection().is_some(),
+            can_change_user: geteuid().is_root() || helper::exists(),
         }
     }
 
     /// Runs a program if atmd.toml allows it. Dropping the future kills the program.
     pub(crate) async fn run(&self, run: Run) -> ProgramExit {
-        if let Some(helper) = helper::connection() {
-            return helper.run(run).await;
+        if helper::exists() {
+            return helper::run(run).await;
         }
         match self.rights_for(&run) {
             Ok(rights) => self.host.run_program(Run { rights, ..run }).await,
@@ -73,8 +73,8 @@ impl Programs {
 
     /// Reads a file with a user name and password, if atmd.toml allows it.
     pub(crate) async fn read_login(&self, path: &str) -> io::Result<Login> {
-        if let Some(helper) = helper::connection() {
-            return helper.read_login(path).await;
+        if helper::exists() {
+            return helper::read_login(path).await;
         }
         self.check_login(path).map_err(refused)?;
         let path = PathBuf::from(path);
@@ -84,8 +84,8 @@ impl Programs {
 
     /// Looks for a process of this host by its name.
     pub(crate) async fn find_process(name: &str) -> io::Result<ProcessState> {
-        if let Some(helper) = helper::connection() {
-            return helper.find_process(name).await;
+        if helper::exists() {
+            return helper::find_process(name).await;
         }
         let name = name.to_owned();
         tokio::task::spawn_blocking(move || processes::find(&name)).await?

@@ -68,7 +68,7 @@ impl UserError {
 /// Starts the helper, and executes this program again as the configured user. Returns at once if
 /// this process is not root. If it is meant to stay root, it needs a helper only under systemd.
 pub(crate) fn drop_root(settings: &Settings) -> Result<(), UserError> {
-    if helper::connection().is_some() {
+    if helper::exists() {
         return Ok(());
     }
     let user = configured_user(settings)?;
