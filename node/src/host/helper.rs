@@ -36,8 +36,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 use trust::Authority;
 
-use super::socket::Socket;
-use super::{ProcessState, Programs, Run};
+use super::{ProcessState, Programs, Run, socket};
 use crate::settings::{DEFAULT_PATH, Settings, SettingsError};
 use crate::telemetry::print_line;
 
@@ -126,12 +125,12 @@ impl Settings {
 }
 
 /// Binds the admin socket. `path` must be the `admin_socket` setting.
-pub(super) async fn open_socket(path: &Path) -> io::Result<Socket> {
+pub(super) async fn open_socket(path: &Path) -> io::Result<UnixListener> {
     if !exists() {
-        return Socket::open(path).await;
+        return socket::bind(path).await;
     }
     let listener = ask_for_descriptor(&Request::OpenSocket)?;
-    Ok(Socket(UnixListener::from_std(listener.into())?))
+    UnixListener::from_std(listener.into())
 }
 
 /// Replaces the CA in the key file. `path` must be the `key` setting.
@@ -340,10 +339,8 @@ async fn respond(
             }
         }
         Request::OpenSocket => {
-            let bound = Socket::open(&settings.admin_socket).await;
-            bound
-                .and_then(|bound| bound.0.into_std())
-                .map(OwnedFd::from)
+            let bound = socket::bind(&settings.admin_socket).await;
+            bound.and_then(UnixListener::into_std).map(OwnedFd::from)
         }
     };
     match opened {

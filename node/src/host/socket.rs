@@ -27,31 +27,26 @@ const SLOTS_MAX: usize = 256;
 /// The delay after a failed accept.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The bound admin socket.
-pub(super) struct Socket(pub(super) UnixListener);
-
-impl Socket {
-    /// Binds the socket, replacing a stale one. Fails if another process is still listening on it.
-    pub(super) async fn open(path: &Path) -> io::Result<Self> {
-        let is_left_over = path
-            .symlink_metadata()
-            .is_ok_and(|there| there.file_type().is_socket());
-        if is_left_over {
-            if UnixStream::connect(path).await.is_ok() {
-                return Err(io::ErrorKind::AddrInUse.into());
-            }
-            std::fs::remove_file(path)?;
-        } else if let Some(directory) = path.parent() {
-            std::fs::create_dir_all(directory)?;
+/// Binds the socket, replacing a stale one. Fails if another process is still listening on it.
+pub(super) async fn bind(path: &Path) -> io::Result<UnixListener> {
+    let is_left_over = path
+        .symlink_metadata()
+        .is_ok_and(|there| there.file_type().is_socket());
+    if is_left_over {
+        if UnixStream::connect(path).await.is_ok() {
+            return Err(io::ErrorKind::AddrInUse.into());
         }
-        // The umask lets only the owner connect until the permissions are set below.
-        let listener = UnixListener::bind(path)?;
-        if let Ok(Some(group)) = Group::from_name(GROUP) {
-            chown(path, None, Some(group.gid.as_raw()))?;
-        }
-        std::fs::set_permissions(path, PermissionsExt::from_mode(0o660))?;
-        Ok(Self(listener))
+        std::fs::remove_file(path)?;
+    } else if let Some(directory) = path.parent() {
+        std::fs::create_dir_all(directory)?;
     }
+    // The umask lets only the owner connect until the permissions are set below.
+    let listener = UnixListener::bind(path)?;
+    if let Ok(Some(group)) = Group::from_name(GROUP) {
+        chown(path, None, Some(group.gid.as_raw()))?;
+    }
+    std::fs::set_permissions(path, PermissionsExt::from_mode(0o660))?;
+    Ok(listener)
 }
 
 /// Returns the name of the user at the other end of a connection.
@@ -61,13 +56,13 @@ fn user(stream: &UnixStream) -> io::Result<String> {
     Ok(user.map_or_else(|| format!("uid {uid}"), |user| user.name))
 }
 
-impl Listener for Socket {
+impl Listener for UnixListener {
     fn serve(
         self: Box<Self>,
         services: Router,
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
         let slots = Arc::new(Semaphore::new(SLOTS_MAX));
-        let incoming = stream::unfold((self.0, slots), |(listener, slots)| async move {
+        let incoming = stream::unfold((*self, slots), |(listener, slots)| async move {
             let slot = Arc::clone(&slots).acquire_owned().await.ok()?;
             let (stream, user) = loop {
                 let accepted = listener.accept().await;
@@ -92,10 +87,10 @@ mod tests {
     async fn only_a_socket_that_nobody_serves_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/admin.sock");
-        let first = Socket::open(&path).await.unwrap();
+        let first = bind(&path).await.unwrap();
         let mode = path.metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o660);
-        let second = Socket::open(&path).await.map(drop).unwrap_err();
+        let second = bind(&path).await.map(drop).unwrap_err();
         assert_eq!(second.kind(), io::ErrorKind::AddrInUse);
         drop(first);
         // A child that another test has forked keeps the socket open until it calls exec.
@@ -106,10 +101,10 @@ mod tests {
         };
         let closed = tokio::time::timeout(Duration::from_secs(30), closed).await;
         closed.expect("the first socket is closed");
-        Socket::open(&path).await.unwrap();
+        bind(&path).await.unwrap();
         std::fs::remove_file(&path).unwrap();
         std::fs::write(&path, "somebody's file").unwrap();
-        assert!(Socket::open(&path).await.is_err());
+        assert!(bind(&path).await.is_err());
         assert_eq!(std::fs::read(&path).unwrap(), b"somebody's file");
     }
 }
