@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use dataplane::network::{HairpinRoutes, source_towards};
 use dataplane::{FirewallSpec, SolicitedNodes, firewall_table, nat_table};
 use futures_util::future::{BoxFuture, join_all};
 use model::server::ServicePorts;
+use nix::net::if_::if_nametoindex;
 use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
@@ -44,7 +44,9 @@ struct Copies {
 
 impl Copies {
     fn put(&mut self, spec: FirewallSpec, interfaces: &[String]) {
-        let indexes = interfaces.iter().map(|it| interface_index(it).unwrap_or(0));
+        let indexes = interfaces
+            .iter()
+            .map(|it| if_nametoindex(it.as_str()).unwrap_or(0));
         let wanted = (spec, indexes.collect());
         if self.made_for == wanted && !self.tables.as_mut().is_some_and(OwnedTables::are_gone) {
             return;
@@ -125,7 +127,7 @@ impl FirewallIface {
         self.join_groups(&spec.vips);
         // The kernel silently drops an interface's rules when the interface is deleted. Including
         // the index in the script forces a rewrite when it is recreated.
-        let index = interface_index(&self.interface).unwrap_or(0);
+        let index = if_nametoindex(self.interface.as_str()).unwrap_or(0);
         let [rules, nat_rules] = [FirewallSpec::ruleset, FirewallSpec::nat_ruleset]
             .map(|rules| format!("# {index}\n{}", rules(spec, &self.interface)));
         let _logged = tokio::join!(self.table.put(rules), self.nat_table.put(nat_rules));
@@ -199,9 +201,4 @@ impl HostFirewall for KernelFirewall {
             }
         })
     }
-}
-
-fn interface_index(interface: &str) -> io::Result<u32> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    Ok(rustix::net::netdevice::name_to_index(&socket, interface)?)
 }

@@ -6,6 +6,7 @@
 
 use std::io;
 
+use nix::errno::Errno;
 use rustix::process::Pid;
 
 /// Sets a thread's policy to SCHED_RR at `priority`. Threads and programs that it starts get normal
@@ -19,9 +20,6 @@ pub(super) fn use_round_robin(thread: Pid, priority: u8) -> io::Result<()> {
     let result = unsafe {
         libc::sched_setscheduler(thread.as_raw_nonzero().get(), policy, &raw const param)
     };
-    if result == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    Errno::result(result)?;
+    Ok(())
 }

@@ -4,6 +4,7 @@ use std::array;
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use nix::errno::Errno;
 use nix::sys::socket::{
     ControlMessageOwned, MsgFlags, MultiHeaders, RecvMsg, SockaddrStorage, recvmmsg,
 };
@@ -106,11 +107,8 @@ pub(super) fn receive_drops(socket: BorrowedFd<'_>) -> io::Result<u32> {
             &raw mut length,
         )
     };
-    if result < 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(info[SK_MEMINFO_DROPS])
-    }
+    Errno::result(result)?;
+    Ok(info[SK_MEMINFO_DROPS])
 }
 
 /// From include/uapi/asm-generic/socket.h. The libc crate does not define it.
