@@ -2,7 +2,6 @@
 //! (ADR-0028).
 
 use std::convert::Infallible;
-use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::os::unix::process::CommandExt as _;
@@ -145,22 +144,15 @@ fn give_directory(path: &Path, user: &User) -> Result<(), UserError> {
         return Ok(());
     }
     let entries = fs::read_dir(&directory).map_err(failed)?;
-    let names = entries.map(|entry| Ok(entry?.file_name()));
-    let names = names
-        .collect::<io::Result<Vec<OsString>>>()
-        .map_err(failed)?;
+    let entries = entries.collect::<io::Result<Vec<_>>>().map_err(failed)?;
+    // Require a regular file: /var and /run have a directory or link named `lock`.
+    let has_file = |name: &&str| {
+        let found = directory.join(name).symlink_metadata();
+        found.is_ok_and(|it| it.is_file())
+    };
     // A mistaken `data_dir = "/var/lib"` must not change that directory's owner.
-    let is_ours = names.iter().all(|name| name == "lost+found")
-        || names
-            .iter()
-            .filter(|name| LOCKS.iter().chain(&KEY_STATE).any(|ours| name == ours))
-            // Require a regular file: /var and /run have a directory or link named `lock`.
-            .any(|name| {
-                directory
-                    .join(name)
-                    .symlink_metadata()
-                    .is_ok_and(|it| it.is_file())
-            });
+    let is_ours = entries.iter().all(|it| it.file_name() == "lost+found")
+        || LOCKS.iter().chain(&KEY_STATE).any(has_file);
     let mut links = path.ancestors().flat_map(Path::symlink_metadata);
     let is_redirected = links.any(|link| link.is_symlink() && link.uid() != 0);
     if !is_ours || is_redirected || !is_roots_alone(&found) {
