@@ -213,12 +213,8 @@ impl Drop for OwnedTables {
 
 /// Returns the rules of all programs, without the elements of sets. This blocks while `nft` runs.
 pub(super) fn list_rules() -> Result<String, FilterError> {
-    Ok(nft(
-        &["--terse", "--stateless", "list", "ruleset"],
-        "",
-        Stdio::piped(),
-    )?
-    .1)
+    let arguments = ["--terse", "--stateless", "list", "ruleset"];
+    nft(&arguments, "", Stdio::piped()).map(|(_, rules)| rules)
 }
 
 /// Returns a function that tells whether nftables has changed since its last call, or the conntrack
@@ -414,11 +410,8 @@ fn nft(arguments: &[&str], input: &str, stdout: Stdio) -> Result<(u32, String), 
     let process = child.id();
     // `nft` may exit with an error before reading all its input. In that case, report its error
     // message rather than the broken pipe.
-    let mut stdin = child.stdin.take();
-    let written = stdin
-        .as_mut()
-        .map_or(Ok(()), |stdin| stdin.write_all(input.as_bytes()));
-    drop(stdin);
+    let stdin = child.stdin.take();
+    let written = stdin.map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()));
     let output = child.wait_with_output()?;
     if output.status.success() {
         written?;
