@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use dataplane::network::Network;
+use dataplane::network::{Network, default_routers};
 use dataplane::{
     Clock, EngineConfig, IfaceConfig, LeaseCell, MacAddr, ProbePath, StartError, SyncEvents,
     SystemClock,
 };
 use futures_util::future::BoxFuture;
+use model::Prefix;
 use model::state::IfaceEntry;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream};
@@ -28,8 +29,8 @@ use super::journal::{Journal, SEGMENT_BYTES};
 use super::listener::PeerListener;
 use super::routing::RouteMonitor;
 use super::{
-    ConnectOptions, Host, HostFirewall, HostFloating, Listener, LogContents, LogDisk, ProcessState,
-    Programs, Routes, connector, helper, tcp_sockets,
+    ConnectOptions, EthernetLink, Host, HostFirewall, HostFloating, Listener, LogContents, LogDisk,
+    ProcessState, Programs, Routes, connector, helper, tcp_sockets,
 };
 use crate::rules::Rules;
 
@@ -52,8 +53,34 @@ impl Host for Linux {
         Network::read().map_or_else(|_unanswered| Vec::new(), |network| network.own())
     }
 
-    fn ethernet_links(&self) -> Vec<super::EthernetLink> {
-        super::ethernet_links()
+    /// Returns the Ethernet interfaces that are up, or none if the kernel does not answer.
+    fn ethernet_links(&self) -> Vec<EthernetLink> {
+        let Ok(network) = Network::read() else {
+            return Vec::new();
+        };
+        let gateways = [false, true].map(|v6| default_routers(v6).unwrap_or_default());
+        // A link-local gateway does not identify an interface, because every interface is on the
+        // link-local network.
+        let is_link_local =
+            |at: &IpAddr| matches!(at, IpAddr::V6(v6) if v6.is_unicast_link_local());
+        let links = network.links.iter();
+        let links = links
+            .filter(|link| link.up && link.mac.is_some())
+            .map(|link| {
+                let own = network.addresses_of(link.index);
+                let own = own.filter(|own| !is_link_local(&own.address));
+                let networks: Vec<_> = own
+                    .map(|own| Prefix::new(own.address, own.prefix_len))
+                    .collect();
+                let mut gateways = gateways.iter().flatten();
+                EthernetLink {
+                    name: link.name.clone(),
+                    has_default_gateway: gateways
+                        .any(|at| networks.iter().any(|it| it.contains(*at))),
+                    networks,
+                }
+            });
+        links.collect()
     }
 
     fn is_ethernet(&self, link: &str) -> bool {

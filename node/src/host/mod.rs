@@ -44,7 +44,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use checks::program::{self, ProgramExit};
-use dataplane::network::{Network, default_routers};
+use dataplane::network::Network;
 use dataplane::{
     Clock, EngineConfig, FirewallSpec, FloatingReport, FloatingSpec, Handle, LeaseCell, MacAddr,
     ProbePath, StartError, SyncEvents,
@@ -432,32 +432,4 @@ pub struct EthernetLink {
     pub networks: Vec<Prefix>,
     /// True if a default gateway is in one of `networks`.
     pub has_default_gateway: bool,
-}
-
-/// Returns the Ethernet interfaces that are up, or none if the kernel does not answer.
-fn ethernet_links() -> Vec<EthernetLink> {
-    let Ok(network) = Network::read() else {
-        return Vec::new();
-    };
-    let gateways = [false, true].map(|v6| default_routers(v6).unwrap_or_default());
-    // A link-local gateway does not identify an interface, because every interface is on the
-    // link-local network.
-    let is_link_local = |at: &IpAddr| matches!(at, IpAddr::V6(v6) if v6.is_unicast_link_local());
-    let links = network.links.iter();
-    let links = links
-        .filter(|link| link.up && link.mac.is_some())
-        .map(|link| {
-            let own = network.addresses_of(link.index);
-            let own = own.filter(|own| !is_link_local(&own.address));
-            let networks: Vec<_> = own
-                .map(|own| Prefix::new(own.address, own.prefix_len))
-                .collect();
-            let mut gateways = gateways.iter().flatten();
-            EthernetLink {
-                name: link.name.clone(),
-                has_default_gateway: gateways.any(|at| networks.iter().any(|it| it.contains(*at))),
-                networks,
-            }
-        });
-    links.collect()
 }
