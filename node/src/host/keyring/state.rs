@@ -56,15 +56,25 @@ impl KeyState {
     }
 
     pub(super) fn write_certificates(&self, text: &str) -> io::Result<()> {
-        replace(&self.certificates, text.as_bytes())
+        self.replace(&self.certificates, text.as_bytes())
     }
 
     pub(super) fn write_revoked(&self, revoked: &Revocations) -> io::Result<()> {
-        replace(&self.revoked, &serde_json::to_vec_pretty(revoked)?)
+        self.replace(&self.revoked, &serde_json::to_vec_pretty(revoked)?)
     }
 
     pub(super) fn directory(&self) -> &Path {
-        directory_of(&self.certificates)
+        self.certificates.parent().unwrap_or(&self.certificates)
+    }
+
+    /// Replaces a file, so that a power cut leaves either the old or the new content.
+    fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let directory = self.directory();
+        if !directory.exists() {
+            fs::create_dir_all(directory)?;
+            File::open(directory.join(".."))?.sync_all()?;
+        }
+        atomic_file::write(path, 0o644, bytes)
     }
 }
 
@@ -78,18 +88,4 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, KeyringError> {
             error,
         }),
     }
-}
-
-/// Replaces a file, so that a power cut leaves either the old or the new content.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let directory = directory_of(path);
-    if !directory.exists() {
-        fs::create_dir_all(directory)?;
-        File::open(directory.join(".."))?.sync_all()?;
-    }
-    atomic_file::write(path, 0o644, bytes)
-}
-
-fn directory_of(file: &Path) -> &Path {
-    file.parent().unwrap_or(file)
 }
