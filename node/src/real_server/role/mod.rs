@@ -57,6 +57,7 @@ use journal::{Journal, JournalFile, LoadedJournal};
 use model::server::nft::{ARP_TABLE, TABLE};
 use packet::Filter;
 use tunnel::TunnelEndpoint;
+use undo::undo_journal;
 
 /// The desired state of a server host.
 #[derive(Clone, Debug)]
@@ -464,21 +465,4 @@ async fn undo_previous_run(
             )])
         }
     }
-}
-
-async fn undo_journal(
-    journal_file: &JournalFile,
-    journal: &Journal,
-    tables: &Tables,
-) -> Result<Vec<String>, ServerRoleError> {
-    let undone = undo::undo(journal, tables).await;
-    if !undone.failures.is_empty() {
-        let path = journal_file.path().to_path_buf();
-        return Err(ServerRoleError::Incomplete {
-            path,
-            failures: undone.failures,
-        });
-    }
-    journal_file.remove().await?;
-    Ok(undone.done)
 }

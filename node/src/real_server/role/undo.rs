@@ -5,21 +5,25 @@ use model::server::nft::{ARP_TABLE, TABLE};
 
 use super::error::refused;
 use super::host::network;
-use super::journal::Journal;
+use super::journal::{Journal, JournalFile};
 use super::{LOOPBACK, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, Tables, sysctl};
 use crate::host::filter::NftTable;
 
 /// The result of an undo: one message per change that was undone, and one per failure.
 #[derive(Debug, Default)]
-pub(super) struct Undone {
-    pub(super) done: Vec<String>,
-    pub(super) failures: Vec<String>,
+struct Undone {
+    done: Vec<String>,
+    failures: Vec<String>,
 }
 
 /// Removes the addresses, the tunnel and the nftables tables, and then restores the sysctls. This
 /// order ensures that the host never answers ARP for a VIP. Missing items are ignored, and a
-/// failure does not stop the remaining steps.
-pub(super) async fn undo(journal: &Journal, tables: &Tables) -> Undone {
+/// failure does not stop the remaining steps. The file is deleted only if all of them succeed.
+pub(super) async fn undo_journal(
+    journal_file: &JournalFile,
+    journal: &Journal,
+    tables: &Tables,
+) -> Result<Vec<String>, ServerRoleError> {
     let mut undone = Undone::default();
     undone.links(journal).await;
     if journal.hairpin_routes {
@@ -56,7 +60,13 @@ pub(super) async fn undo(journal: &Journal, tables: &Tables) -> Undone {
             )
         });
     }
-    undone
+    let Undone { done, failures } = undone;
+    if !failures.is_empty() {
+        let path = journal_file.path().to_path_buf();
+        return Err(ServerRoleError::Incomplete { path, failures });
+    }
+    journal_file.remove().await?;
+    Ok(done)
 }
 
 impl Undone {
