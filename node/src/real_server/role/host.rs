@@ -13,9 +13,7 @@ use model::server::{Mss, can_be_vip};
 use tokio::sync::OnceCell;
 
 use super::error::refused;
-use super::{
-    LOOPBACK, Method, Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX, sysctl,
-};
+use super::{LOOPBACK, Plan, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, VIPS_MAX, sysctl};
 use crate::host::filter::{NftTable, is_supported};
 
 /// A snapshot of this host's links and addresses.
@@ -54,12 +52,10 @@ impl HostNetwork {
         let failed = || refused(format!("put the VIP {vip} on lo"));
         network::add_vip(self.loopback.index, vip).map_err(failed())?;
         for _ in 0..1000 {
-            match vip {
-                IpAddr::V6(_) if !network::is_local(vip) => {
-                    tokio::time::sleep(Duration::from_millis(2)).await;
-                }
-                IpAddr::V4(_) | IpAddr::V6(_) => return Ok(()),
+            if vip.is_ipv4() || network::is_local(vip) {
+                return Ok(());
             }
+            tokio::time::sleep(Duration::from_millis(2)).await;
         }
         Err(failed()(io::ErrorKind::TimedOut.into()))
     }
@@ -72,8 +68,9 @@ impl HostNetwork {
             return Some(planned);
         }
         let mut here = self.network.addresses_of(self.interface.index);
-        let found = here.find(|found| {
-            found.address.is_ipv4() == planned.is_ipv4() && !is_link_local(found.address)
+        let found = here.find(|found| match found.address {
+            IpAddr::V4(_) => planned.is_ipv4(),
+            IpAddr::V6(address) => planned.is_ipv6() && !address.is_unicast_link_local(),
         });
         found.map(|found| found.address)
     }
@@ -90,8 +87,14 @@ impl HostNetwork {
                 .or_default()
                 .push(found.link);
         }
-        if let Some(vip) = vips.iter().find(|vip| vip.is_ipv6() && can_be_vip(**vip)) {
-            self.check_ipv6(*vip)?;
+        // Reject an IPv6 VIP if IPv6 is disabled. The kernel would return an obscure errno, or
+        // accept the address and never reply.
+        let links = [&self.loopback, &self.interface];
+        if let Some(&vip) = vips.iter().find(|vip| vip.is_ipv6() && can_be_vip(**vip))
+            && let Some(link) = links.iter().find(|link| !sysctl::has_ipv6(&link.name))
+        {
+            let interface = link.name.clone();
+            return Err(ServerRoleError::NoIpv6 { vip, interface });
         }
         let mut missing = Vec::new();
         for &vip in vips {
@@ -111,21 +114,6 @@ impl HostNetwork {
             }
         }
         Ok(missing)
-    }
-
-    /// Rejects an IPv6 VIP if IPv6 is disabled. The kernel would return an obscure errno, or accept
-    /// the address and never reply.
-    fn check_ipv6(&self, vip: IpAddr) -> Result<(), ServerRoleError> {
-        let without = [&self.loopback, &self.interface]
-            .into_iter()
-            .find(|link| !sysctl::has_ipv6(&link.name));
-        match without {
-            Some(link) => Err(ServerRoleError::NoIpv6 {
-                vip,
-                interface: link.name.clone(),
-            }),
-            None => Ok(()),
-        }
     }
 
     /// Rejects translated VIPs if kube-proxy runs in IPVS mode. That mode makes them local
@@ -189,14 +177,7 @@ impl HostNetwork {
     }
 
     /// Fails if a tunnel device or the nftables table already exists.
-    pub(super) async fn check_unoccupied(
-        &self,
-        method: Method,
-        table: &NftTable,
-    ) -> Result<(), ServerRoleError> {
-        if method != Method::Tunnel {
-            return Ok(());
-        }
+    pub(super) async fn check_unoccupied(&self, table: &NftTable) -> Result<(), ServerRoleError> {
         for name in [TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4] {
             if self.network.link(name).is_some() {
                 return Err(ServerRoleError::Occupied {
@@ -230,18 +211,12 @@ pub(super) fn set_up(link: &str) -> Result<(), ServerRoleError> {
     network::set_up(link).map_err(refused(format!("set the link {link} up")))
 }
 
-fn is_link_local(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(_) => false,
-        IpAddr::V6(address) => address.is_unicast_link_local(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use dataplane::network::Address;
     use rtnetlink::packet_route::address::AddressHeaderFlags;
 
+    use super::super::Method;
     use super::*;
 
     fn host(mtu: u32) -> HostNetwork {

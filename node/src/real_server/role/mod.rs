@@ -152,7 +152,9 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
         info!(done, "undid a change left by a previous run");
     }
     let host = HostNetwork::read(&plan.interface).await?;
-    host.check_unoccupied(plan.method, &tables.tunnel).await?;
+    if plan.method == Method::Tunnel {
+        host.check_unoccupied(&tables.tunnel).await?;
+    }
     let journal = planned(&plan, &host, &journal_file)?;
     journal_file.store(&journal).await?;
     let tunnel = match change(&plan, &host, &journal, &tables).await {
