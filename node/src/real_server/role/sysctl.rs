@@ -108,10 +108,18 @@ pub(super) fn plan(plan: &Plan, added: &[IpAddr]) -> Result<Vec<Setting>, Server
 
 /// Returns the value of `key` for every interface, `all` and `default`.
 fn read_all(key: SysctlKey) -> Result<Vec<(String, i32)>, ServerRoleError> {
+    let directory = Path::new("/proc/sys/net/ipv4/conf");
+    let failed = |source| ServerRoleError::Sysctl {
+        path: directory.to_path_buf(),
+        source,
+    };
     let mut values = Vec::new();
-    for name in interfaces()? {
-        // The interface may have been removed after the directory was read.
-        if let Some(value) = unless_missing(read(&name, key))? {
+    for entry in directory.read_dir().map_err(failed)? {
+        // Skip interface names that are not UTF-8, because the journal cannot store them.
+        if let Ok(name) = entry.map_err(failed)?.file_name().into_string()
+            // The interface may have been removed after the directory was read.
+            && let Some(value) = unless_missing(read(&name, key))?
+        {
             values.push((name, value));
         }
     }
@@ -252,20 +260,6 @@ fn path(interface: &str, key: SysctlKey) -> PathBuf {
     Path::new("/proc/sys/net/ipv4/conf")
         .join(interface)
         .join(key.file_name())
-}
-
-fn interfaces() -> Result<Vec<String>, ServerRoleError> {
-    let directory = Path::new("/proc/sys/net/ipv4/conf");
-    let failed = |source| ServerRoleError::Sysctl {
-        path: directory.to_path_buf(),
-        source,
-    };
-    let mut names = Vec::new();
-    for entry in directory.read_dir().map_err(failed)? {
-        // Skip interface names that are not UTF-8, because the journal cannot store them.
-        names.extend(entry.map_err(failed)?.file_name().into_string().ok());
-    }
-    Ok(names)
 }
 
 fn read(interface: &str, key: SysctlKey) -> Result<i32, ServerRoleError> {
