@@ -14,6 +14,7 @@ use std::time::Duration;
 use dataplane::Tun;
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
+use rustix::io::Errno;
 use rustix::net::sockopt::{
     set_ipv6_recvtclass, set_socket_recv_buffer_size, set_socket_recv_buffer_size_force,
 };
@@ -86,14 +87,14 @@ impl Decapsulator {
         });
         let filter = watch::Sender::new(Arc::new(filter));
         let worker = Worker {
-            shared: Arc::clone(&shared),
             tun,
             filter: filter.subscribe(),
             refused_before: false,
         };
+        let for_thread = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
             .name("decapsulation".to_owned())
-            .spawn(move || worker.run());
+            .spawn(move || worker.run(&for_thread));
         Ok(Self {
             filter,
             shared,
@@ -145,43 +146,41 @@ impl RawSocket {
             // A raw IPv6 socket strips the outer header, so request its ECN bits as ancillary data.
             set_ipv6_recvtclass(&socket, true)?;
         }
-        enlarge_receive_buffer(&socket)?;
+        // Without CAP_NET_ADMIN in the initial user namespace, the size is capped at
+        // `net.core.rmem_max`.
+        match set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES) {
+            Err(Errno::PERM) => set_socket_recv_buffer_size(&socket, RECEIVE_BUFFER_BYTES)?,
+            other => other?,
+        }
         Ok(Self { socket, version })
     }
 }
 
 /// The state of the decapsulation thread.
 struct Worker {
-    shared: Arc<Shared>,
     tun: Tun,
     filter: watch::Receiver<Arc<Filter>>,
     refused_before: bool,
 }
 
 impl Worker {
-    fn run(mut self) {
+    fn run(mut self, shared: &Shared) {
         let mut batch = Batch::new();
-        let shared = Arc::clone(&self.shared);
-        while !self.stopped() {
+        while !shared.stopped() {
             let mut idle = true;
             // Alternate between the sockets so that neither is starved.
             for raw in &shared.sockets {
-                idle &= !self.serve(raw, &mut batch, &shared.counters);
+                idle &= !self.serve(raw, &mut batch, shared);
             }
             if idle {
-                self.wait();
+                shared.wait();
             }
         }
         debug!("decapsulation ended");
     }
 
     /// Decapsulates one batch. Returns whether any packets were received.
-    fn serve(
-        &mut self,
-        raw: &RawSocket,
-        batch: &mut Batch,
-        counters: &Mutex<TunnelCounters>,
-    ) -> bool {
+    fn serve(&mut self, raw: &RawSocket, batch: &mut Batch, shared: &Shared) -> bool {
         let datagrams = match batch.receive(raw.socket.as_fd()) {
             Ok(datagrams) => datagrams,
             Err(error) => {
@@ -195,7 +194,7 @@ impl Worker {
         };
         // Fetch the filter last, because it may have changed just before these packets arrived.
         let filter = Arc::clone(&self.filter.borrow());
-        let mut counters = counters.lock();
+        let mut counters = shared.counters.lock();
         for received in datagrams {
             match filter.check(received.outer, raw.version, &received.bytes[HEADROOM..]) {
                 Ok(inner) => self.deliver(received.bytes, inner, &mut counters),
@@ -220,21 +219,22 @@ impl Worker {
             }
             Err(error) => {
                 counters.tunnel_refused += 1;
-                if !self.refused_before {
-                    self.refused_before = true;
+                if !std::mem::replace(&mut self.refused_before, true) {
                     warn!(%error, device = TUNNEL_DEVICE, "the tunnel device refuses packets");
                 }
             }
         }
     }
+}
 
+impl Shared {
     /// Blocks until a packet arrives or the eventfd is signalled.
     fn wait(&self) {
-        let [first, second] = &self.shared.sockets;
+        let [first, second] = &self.sockets;
         let mut waiting = [
             PollFd::new(&first.socket, PollFlags::IN),
             PollFd::new(&second.socket, PollFlags::IN),
-            PollFd::new(&self.shared.stop, PollFlags::IN),
+            PollFd::new(&self.stop, PollFlags::IN),
         ];
         // If the poll fails or is interrupted, the main loop simply runs again.
         if poll(&mut waiting, None).is_err() {
@@ -243,7 +243,7 @@ impl Worker {
     }
 
     fn stopped(&self) -> bool {
-        rustix::io::read(&self.shared.stop, &mut [0_u8; 8]).is_ok()
+        rustix::io::read(&self.stop, &mut [0_u8; 8]).is_ok()
     }
 }
 
@@ -258,15 +258,4 @@ fn virtio_header(inner: Inner) -> [u8; VIRTIO_HEADER_LEN] {
         header[8..10].copy_from_slice(&partial.offset.to_ne_bytes());
     }
     header
-}
-
-/// Sets the receive buffer to [`RECEIVE_BUFFER_BYTES`]. Without CAP_NET_ADMIN in the initial user
-/// namespace, the size is capped at `net.core.rmem_max`.
-fn enlarge_receive_buffer(socket: &OwnedFd) -> io::Result<()> {
-    match set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER_BYTES) {
-        Err(rustix::io::Errno::PERM) => {
-            Ok(set_socket_recv_buffer_size(socket, RECEIVE_BUFFER_BYTES)?)
-        }
-        other => Ok(other?),
-    }
 }
