@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::future::{Ready, ready};
+use std::future::ready;
 use std::net::IpAddr;
 use std::task::{Context, Poll};
 
@@ -13,11 +13,12 @@ use proto::admin::v1::assessment::Level;
 use proto::admin::v1::problem::Kind;
 use proto::server::v1;
 use tokio::sync::watch;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http;
-use tonic::server::{Grpc, NamedService, UnaryService};
+use tonic::server::{Grpc, NamedService};
+use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
+use tower::service_fn;
 
 use crate::real_server::wire;
 
@@ -54,6 +55,16 @@ impl AgentView {
     pub(crate) fn summary(&self) -> String {
         let status = self.0.borrow().status();
         status.assessment.unwrap_or_default().summary
+    }
+
+    /// Returns the status, unless `select` names another server.
+    fn status(&self, select: &str) -> Result<admin::GetStatusResponse, Status> {
+        let status = self.0.borrow().status();
+        let is_own = |it: &admin::ServerStatus| it.name == select || it.address == select;
+        match select.is_empty() || status.servers.iter().any(is_own) {
+            true => Ok(status),
+            false => Err(self.refusal()),
+        }
     }
 
     fn refusal(&self) -> Status {
@@ -229,26 +240,10 @@ impl tower::Service<http::Request<Body>> for AgentView {
                 return Ok(view.refusal().into_http());
             }
             let codec = ProstCodec::<admin::GetStatusResponse, admin::GetStatusRequest>::default();
-            Ok(Grpc::new(codec).unary(GetStatus(view), request).await)
+            let get_status = service_fn(move |call: Request<admin::GetStatusRequest>| {
+                ready(view.status(&call.get_ref().select).map(Response::new))
+            });
+            Ok(Grpc::new(codec).unary(get_status, request).await)
         })
-    }
-}
-
-struct GetStatus(AgentView);
-
-impl UnaryService<admin::GetStatusRequest> for GetStatus {
-    type Response = admin::GetStatusResponse;
-    type Future = Ready<Result<tonic::Response<Self::Response>, Status>>;
-
-    fn call(&mut self, request: tonic::Request<admin::GetStatusRequest>) -> Self::Future {
-        let status = self.0.0.borrow().status();
-        let select = &request.get_ref().select;
-        let is_own = |it: &admin::ServerStatus| it.name == *select || it.address == *select;
-        ready(
-            match select.is_empty() || status.servers.iter().any(is_own) {
-                true => Ok(status.into()),
-                false => Err(self.0.refusal()),
-            },
-        )
     }
 }
