@@ -347,12 +347,13 @@ impl AgentSession {
 
     fn record_report(&self) {
         let Some(address) = self.address else { return };
-        let (servers, report) = (&self.servers, &self.last);
-        servers.presence().reported(address, report.needs_daemon());
-        if report.is_leaving() {
+        let (servers, report) = (&self.servers, &self.last.report);
+        // If the agent decapsulates in user space, the tunnel fails without it.
+        servers.presence().reported(address, report.decapsulates);
+        if report.leaving {
             servers.reports().remove(&address);
         } else {
-            servers.reports().insert(address, report.clone());
+            servers.reports().insert(address, self.last.clone());
         }
     }
 }
@@ -587,7 +588,7 @@ impl Servers {
         let progress = servers.filter_map(|server| {
             let is_connected = self.presence().is_connected(server.address);
             let progress = match self.reports().get(&server.address) {
-                Some(report) if is_connected => Ok((report.stage()?, report.key_error())),
+                Some(it) if is_connected => Ok((it.stage()?, it.report.key_error.clone())),
                 Some(_) | None => Err("no agent of this server is connected".to_owned()),
             };
             Some((server.name.clone(), progress))

@@ -43,7 +43,7 @@ pub(super) struct InForce {
 #[derive(Clone, Debug)]
 pub(super) struct AgentReport {
     at: Instant,
-    report: v1::FollowRequest,
+    pub(super) report: v1::FollowRequest,
     /// The certificate that the agent presented.
     pub(super) key: Option<trust::Issued>,
 }
@@ -69,20 +69,6 @@ impl AgentReport {
         self.key
             .as_ref()
             .map(|_| trust::Stage(self.report.key_stage))
-    }
-
-    pub(super) fn key_error(&self) -> String {
-        self.report.key_error.clone()
-    }
-
-    /// Returns whether the agent is shutting down gracefully.
-    pub(super) fn is_leaving(&self) -> bool {
-        self.report.leaving
-    }
-
-    /// Returns whether the agent decapsulates in user space, so that the tunnel fails without it.
-    pub(super) fn needs_daemon(&self) -> bool {
-        self.report.decapsulates
     }
 }
 
