@@ -288,9 +288,12 @@ fn held_back(state: &State, members: &[(u64, Atm)]) -> Option<String> {
                 None => Some(format!("{} (never started)", atm.name)),
             });
     let outdated = outdated.collect::<Vec<_>>().join(", ");
-    Some(format!(
-        "the group stays at format level {}, without the features of level {newest}, until these ATMs run a newer \
-         atmd: {outdated}",
-        state.level()
-    ))
+    // The level also waits for ATMs that have not joined, which have a warning of their own.
+    (!outdated.is_empty()).then(|| {
+        format!(
+            "the group stays at format level {}, without the features of level {newest}, until \
+             these ATMs run a newer atmd: {outdated}",
+            state.level()
+        )
+    })
 }

@@ -114,6 +114,7 @@ fn a_join_that_must_fail_changes_nothing() {
     let Some(hosts) = Hosts::start() else { return };
     let status = hosts.run("atm1", "atmctl status");
     assert!(status.contains("has not joined yet"), "{status}");
+    assert!(!status.contains("newer atmd"), "{status}");
     let [atm, server, witness, revoked, expired] =
         ["atm", "server", "witness", "atm", "atm --ttl 1s"].map(|role| hosts.token("atm1", role));
     hosts.run("atm1", &format!("atmctl token revoke {revoked}"));
