@@ -238,8 +238,8 @@ fn publish(node: &Node, report: &FloatingReport) {
     monitor.set(Kind::NoFence, unfenced.filter(|_| !has_bpf));
 }
 
-/// Reports the `failure` of a pass. `failed` remembers what this ATM served at the last one, because
-/// a pass with fewer addresses of the same version does not show that it has ended.
+/// Reports the `failure` of a pass. `failed` remembers what this ATM served at the last one,
+/// because a pass with fewer addresses of the same version does not show that it has ended.
 fn report_failure(
     monitor: &SharedMonitor,
     failure: Option<&String>,
