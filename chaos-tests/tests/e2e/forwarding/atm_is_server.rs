@@ -260,10 +260,12 @@ fn a_killed_atm_keeps_the_connections_of_its_own_server() {
     resets_would_have_been_seen(&cluster);
 }
 
-/// Normalizes an nftables ruleset: sorts the tables and masks the counter values.
+/// Normalizes an nftables ruleset: sorts the tables and masks the counter values. It leaves out the
+/// owned copies, which no flush removes, and which the daemon replaces in a separate transaction.
 fn without_counts(ruleset: &str) -> String {
     let mut tables: Vec<String> = ruleset
         .split("\ntable ")
+        .filter(|table| !table.contains("flags owner"))
         .map(|table| {
             let words: Vec<&str> = table.split_whitespace().collect();
             words.join(" ")
