@@ -13,7 +13,7 @@ from kubernetes_lab import CLIENT, CONTROLLER, PAGE, PATIENCE, Cluster, ControlP
 from lab import ROOT, CommandFailed, Lab, read_blocks, run
 from machines import Machine, at_once, fetch
 
-IMAGE = "registry.example.org/atm-kubernetes:0.1.0"
+IMAGE = "registry.example.org/atm-kubernetes:0.2.0"
 BUSYBOX = "lab.invalid/busybox:1"
 
 # It prints the address that each connection comes from.
