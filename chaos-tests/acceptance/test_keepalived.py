@@ -4,7 +4,7 @@ Each scenario runs under keepalived, which is the oracle, and then imported unde
 step, both must have the same owners and the same script calls. A scenario may declare a difference
 only together with the comment by which the imported file announces it.
 
-ONLY=weight selects the scenarios that have this word in their name.
+SCENARIO=weight selects the scenarios that have this word in their name.
 """
 
 import contextlib
@@ -377,8 +377,8 @@ class AgainstKeepalived(unittest.TestCase):
     maxDiff = None
 
     def test_owners_and_script_calls_are_the_same(self):
-        names = [name for name in SCENARIOS if os.environ.get("ONLY", "") in name]
-        self.assertTrue(names, "ONLY selects no scenario")
+        names = [name for name in SCENARIOS if os.environ.get("SCENARIO", "") in name]
+        self.assertTrue(names, "SCENARIO selects no scenario")
         with ThreadPoolExecutor(SIDE_BY_SIDE) as pool:
             # The longest scenarios go first, so that none runs by itself at the end.
             names.sort(key=lambda name: -SCENARIOS[name].steps.count(","))
