@@ -47,7 +47,6 @@ impl DiskCheck {
             false => (latency.has_backlog() || pending >= SLOW).then(Finding::suspected),
         };
         monitor.observe(Kind::DiskSlow, slow);
-        monitor.set(Kind::SlowElection, find_slow_election(node));
     }
 
     /// Probes the disk at intervals. Never returns.
@@ -83,18 +82,4 @@ fn may_any_disk_be_slow(node: &Node) -> bool {
     let peers = node.local.peer_table.statuses();
     let mut peers = peers.iter().map(|it| read_fitness(it));
     peers.any(|it| !it.is_free_of(Kind::DiskSlow)) || node.store.latency().has_backlog()
-}
-
-/// On the active ATM, returns the names of the ATMs with bad disks if the election of its successor
-/// would need one of them. A vote must be stored, and only a tie-breaker can replace it (ADR-0051).
-fn find_slow_election(node: &Node) -> Option<String> {
-    let statuses = node.local.peer_table.statuses();
-    let (bad, good): (Vec<_>, Vec<_>) = statuses
-        .iter()
-        .partition(|it| read_fitness(it).faults.keys().any(|it| it.is_of_disk()));
-    let is_needed = !bad.is_empty()
-        && node.has_leader_lease()
-        && good.len() <= node.state_machine.members().len() / 2
-        && !statuses.iter().any(|it| it.hears_tie_breaker);
-    is_needed.then(|| Vec::from_iter(bad.iter().map(|it| it.name.as_str())).join(" and "))
 }

@@ -151,10 +151,6 @@ kinds! {
         .says("the log of {atm} is stalled, so its crash would lose the new connections, and \
                another ATM may not take over: check the disks")
         .help("See [Disks](operations/failover.md#disks).");
-    SlowElection = rule("election", Warning)
-        .says("another ATM would not take over from {atm} in time, because its election needs the \
-               disk of {detail}")
-        .help("A vote must be stored. Repair the disks.");
     DataDamaged = rule("damage", Warning)
         .says("the data directory of {atm} was damaged ({detail}); it has no vote until a \
                majority of the ATMs admits it again: check its disk")

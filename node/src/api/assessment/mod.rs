@@ -65,6 +65,7 @@ pub(super) fn assess(status: &GetStatusResponse, warnings: &[Warning]) -> Assess
     let is_migrating = warnings.iter().any(|it| it.topic == MIGRATION_TOPIC);
     if status.active.is_some() {
         problems.check_redundancy(status);
+        problems.check_election(status, warnings);
         problems.check_node_leases(status);
         problems.check_services(status, NO_PART);
         problems.check_servers(status, NO_PART);
@@ -287,6 +288,37 @@ impl Problems {
         {
             let text = "no ATM can serve clients".to_owned();
             self.add(Kind::NoFitAtm, "", "", text);
+        }
+    }
+
+    /// Checks that a takeover needs no bad disk and no lossy link. A vote must be stored and sent.
+    /// A tie-breaker replaces the votes, but must be reached as well (ADR-0051).
+    fn check_election(&mut self, status: &GetStatusResponse, warnings: &[Warning]) {
+        let has = |atm: &AtmStatus, is_wanted: fn(ConditionKind) -> bool| {
+            let own = warnings.iter().filter(|it| it.host == atm.name);
+            own.filter_map(|it| ConditionKind::from_name(it.topic))
+                .any(is_wanted)
+        };
+        let active = status.active.as_deref().unwrap_or_default();
+        let (mut good, mut bad) = (0, Vec::new());
+        for atm in voters(status).filter(|it| it.reachable && it.name != active) {
+            let is_backup = atm.role() == Role::Backup && atm.disabled_by.is_empty();
+            if has(atm, |it| it == ConditionKind::Loss) {
+                bad.push(format!("the link of {}", atm.name));
+            } else if is_backup && status.tie_breaker.is_some() && !atm.tie_breaker_silent {
+                return;
+            } else if has(atm, ConditionKind::is_of_disk) {
+                bad.push(format!("the disk of {}", atm.name));
+            } else {
+                good += 1;
+            }
+        }
+        if !bad.is_empty() && good <= voters(status).count() / 2 {
+            let text = format!(
+                "another ATM may not take over from {active} in time, because that needs {}",
+                bad.join(" and ")
+            );
+            self.add(Kind::Notice, active, "election", text);
         }
     }
 

@@ -235,6 +235,43 @@ fn a_cluster_that_cannot_lose_an_atm_is_never_ok() {
     });
 }
 
+#[test]
+fn a_takeover_that_needs_a_bad_disk_or_link_is_reported() {
+    use ConditionKind::{DiskFailed, DiskSlow, Loss};
+    type Shape = fn(&mut GetStatusResponse);
+    let three: Shape = |_| {};
+    let five: Shape = |status| {
+        for name in ["atm4", "atm5"].map(str::to_owned) {
+            let backup = status.atms[1].clone();
+            status.atms.push(AtmStatus { name, ..backup });
+        }
+    };
+    let both = "the disk of atm2 and the link of atm3";
+    for (shape, conditions, needed) in [
+        (three, &[("atm1", DiskSlow), ("atm1", Loss)][..], None),
+        (three, &[("atm2", DiskSlow)], Some("the disk of atm2")),
+        (three, &[("atm3", Loss)], Some("the link of atm3")),
+        (five, &[("atm2", DiskFailed)], None),
+        (five, &[("atm2", DiskFailed), ("atm3", Loss)], Some(both)),
+        // A tie-breaker replaces the vote on a disk, but needs the link as well.
+        (make_pair, &[("atm2", DiskSlow)], None),
+        (make_pair, &[("atm2", Loss)], Some("the link of atm2")),
+    ] {
+        let mut status = sound();
+        shape(&mut status);
+        let warnings = conditions.iter().map(|(host, kind)| Warning {
+            host: (*host).to_owned(),
+            topic: kind.name(),
+            subject: String::new(),
+            text: "a condition".to_owned(),
+        });
+        let problems = assess(&status, &Vec::from_iter(warnings)).problems;
+        let prefix = "another ATM may not take over from atm1 in time, because that needs ";
+        let found = problems.iter().find_map(|it| it.text.strip_prefix(prefix));
+        assert_eq!(found, needed, "{conditions:?}");
+    }
+}
+
 /// Changes the status to that of a two-ATM cluster in which both can reach a tie-breaker.
 fn make_pair(status: &mut GetStatusResponse) {
     status.atms.truncate(2);
