@@ -587,6 +587,15 @@ fn each_state_waits_for_its_problems_and_no_longer_than_asked() {
 }
 
 #[test]
+fn a_cluster_without_services_is_not_said_to_have_servers() {
+    let mut status = example();
+    status.assessment = Some(assessment(Level::Ok, Kind::Unspecified));
+    status.virtual_hosts.clear();
+    let shown = atmctl_against(&double(status), &["status"]).done().stdout;
+    assert!(shown.contains("OK: every address has an owner"), "{shown}");
+}
+
+#[test]
 fn a_pair_shows_its_tie_breaker_and_that_it_serves_alone() {
     let double = double(v1::GetStatusResponse {
         alone: true,

@@ -119,7 +119,7 @@ impl Driver {
             }
             Action::EndMigration => self.dataplane.end_migration().await,
             Action::DiscardFork => {
-                info!("another ATM serves: dropping the changes that were made while alone");
+                info!("this ATM does not serve alone: dropping its unreplicated changes");
                 node.discard_fork().await;
             }
         }

@@ -38,6 +38,9 @@ struct Entry {
 pub(super) fn render(status: &v1::GetStatusResponse, all: bool, color: bool) -> String {
     let assessment = check::assessment(status);
     let verdict = match assessment.level() {
+        Level::Ok if status.virtual_hosts.iter().all(|it| it.services.is_empty()) => {
+            "every address has an owner, and any one ATM may fail"
+        }
         Level::Ok => "every service has a server, and any one ATM may fail",
         Level::Warning
             if assessment

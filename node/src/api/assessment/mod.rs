@@ -252,8 +252,8 @@ impl Problems {
                 Some(_) => "bring the other ATMs back".to_owned(),
             };
             let text = format!(
-                "{active} serves alone, and accepts no change of the configuration: {remedy}; until \
-                 then, its crash would lose the new connections"
+                "{active} serves alone, and accepts no change of the configuration: {remedy}; \
+                 until then, a crash of {active} would lose the new connections"
             );
             self.add(Kind::Alone, active, "", text);
         } else if let [first, second] = &status.atms[..]
@@ -269,9 +269,12 @@ impl Problems {
             };
             self.add(Kind::OneVoter, name, "", text);
         } else if !has_arbiter || candidates.count() < 2 {
-            let text = "the loss of one ATM can be an outage: the cluster needs three ATMs, or two \
-                        and a witness or a `TieBreaker`";
-            self.add(Kind::TooFewAtms, "", "", text.to_owned());
+            let remedy = match status.membership_change.is_empty() {
+                true => ": the cluster needs three ATMs, or two and a witness or a `TieBreaker`",
+                false => " until the membership change is complete",
+            };
+            let text = format!("the loss of one ATM can be an outage{remedy}");
+            self.add(Kind::TooFewAtms, "", "", text);
         } else if !voters(status).any(can_take_over) {
             let disabled = voters(status).filter(|atm| !atm.disabled_by.is_empty());
             let disabled: Vec<&str> = disabled.map(|atm| atm.name.as_str()).collect();

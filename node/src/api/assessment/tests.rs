@@ -229,10 +229,11 @@ fn a_cluster_that_cannot_lose_an_atm_is_never_ok() {
         status.atms[2].set_role(Role::Witness);
     });
     let kinds = [Kind::MembershipChange, Kind::TooFewAtms];
-    expect(Level::Warning, &kinds, |status| {
+    let summary = expect(Level::Warning, &kinds, |status| {
         status.atms[2].set_role(Role::Joining);
         status.membership_change = "atm3 is catching up".into();
     });
+    assert!(!summary.contains("the cluster needs"), "{summary}");
 }
 
 #[test]
