@@ -284,6 +284,8 @@ impl Leadership {
         let is_reelected = cx.seen.leading > latest.map(|it| it.term);
         let later = latest.filter(|it| it.epoch > epoch);
         if later.is_some() || is_reelected || cx.now >= deadline {
+            // The ATM may have begun an epoch in its own fork, because it hears no successor.
+            let later = later.filter(|it| it.node != cx.settings.me);
             let later = later.map(|it| (it.epoch, it.name.clone()));
             self.failover
                 .complete(ActionResult::Successor(later), cx.now);

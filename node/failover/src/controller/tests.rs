@@ -248,6 +248,29 @@ fn an_atm_that_is_elected_again_during_a_switchover_serves_again() {
     assert_eq!(rig.run("+d+", Some(transferred)), Ok(1));
 }
 
+/// Over a lossy link, the old ATM of a pair may begin to take over alone before it hears the new.
+#[test]
+fn an_epoch_of_its_own_fork_is_not_the_success_of_a_switchover() {
+    let mut rig = Rig::new();
+    assert_eq!(rig.run("+++", None), Ok(1));
+    let (to, why) = (None, String::new());
+    let request = Event::Switchover(SwitchoverRequest { to, why });
+    assert_eq!(rig.run("+++", Some(request)), Ok(2));
+    let mut fork = rig.state.clone();
+    fork.apply(Command::Control(Control::BeginEpoch {
+        node: NodeId(1),
+        name: name(1),
+        term: 1,
+        lease: LEASE,
+        above: Epoch(1),
+    }));
+    rig.fork = Some(fork);
+    let transferred = Event::Done(Task::Leadership, Ok(Outcome::Done));
+    let reports = rig.step("+++", vec![transferred]).reports;
+    let is_lost = |it: &Report| matches!(it, Report::Response(Err(SwitchoverError::Lost(_))));
+    assert!(reports.iter().any(is_lost));
+}
+
 /// A pair has no node leases just after one ATM has served alone.
 #[test]
 fn preemption_waits_for_the_node_leases_that_keep_other_addresses_in_place() {
