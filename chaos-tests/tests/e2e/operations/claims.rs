@@ -11,12 +11,13 @@ use crate::fixture::{Spec, TestCluster};
 const POOL: &str = "AtmPool ATMs\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\n AddAtm 10.1.0.3 witness\n\
                     EndAtmPool\nVirtualHost 10.1.0.100/24\nEndVirtualHost\n";
 
-/// The files `down`, `refuse` and `read-only-N` make calls fail. N is the ATM's number.
+/// The files `down`, `refuse`, `expired-N` and `read-only-N` make calls fail. N is the ATM's
+/// number.
 const PROGRAM: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"
 me=$(ip -o address | sed -n 's|.* 10.1.0.\([12]\)/.*|\1|p')
 echo "$me $1" >>requests
-test -e down && exit 1
+test -e down || test -e "expired-$me" && exit 1
 test "$1" = check && { test "$(cat route)" = "$me" && exit 0 || exit 7; }
 test -e "read-only-$me" || rm refuse 2>/dev/null && exit 1
 echo "$me" >route
@@ -63,6 +64,23 @@ fn the_route_follows_the_owner_despite_refused_and_late_calls() {
         1,
         "{takes}"
     );
+}
+
+#[test]
+fn a_switchover_to_an_atm_whose_program_fails_is_refused() {
+    require_lab!();
+    let cluster = start();
+    let (first, _) = cluster.active();
+    wait_for_route(&cluster, &first);
+    cluster.wait_until_ok(&first);
+    // The former owner checks its program at once, and a backup only after minutes.
+    cluster.set(&format!("expired-{}", &first[3..]), true);
+    let second = if first == "atm1" { "atm2" } else { "atm1" };
+    cluster.switchover(second);
+    cluster.wait_for_verdict(second, 1, "the Claim program for 10.1.0.100 fails");
+    let refused = cluster.atmctl(second, &["switchover", "--to", &cluster.name_of(&first)]);
+    assert!(refused.stderr.contains("the Claim program"), "{refused:?}");
+    assert_eq!(cluster.active().0, second);
 }
 
 #[test]

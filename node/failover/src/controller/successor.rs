@@ -336,8 +336,9 @@ fn choose_requested<'a>(
         .ok_or(SwitchoverError::Unreachable(name))
 }
 
-/// Fails if the successor would immediately switch back because of `Track`, `Preempt` or its BGP
-/// session. A disabled, failed or stopping ATM may switch over to any successor.
+/// Fails if the successor would immediately switch back because of `Track`, `Preempt`, its BGP
+/// session, or an address that it cannot serve. A disabled, failed or stopping ATM may switch over
+/// to any successor.
 fn refuse_return(cx: &Context<'_>, to: Option<Candidate<'_>>) -> Result<(), SwitchoverError> {
     let (own, fitness, preempts) = (
         &cx.settings.name,
@@ -346,12 +347,15 @@ fn refuse_return(cx: &Context<'_>, to: Option<Candidate<'_>>) -> Result<(), Swit
     );
     let has_checks = fitness.checks.values().any(|it| it.is_of_pool)
         || cx.state().current().is_some_and(|it| it.config.uses_bgp());
+    let others = cx.seen.members.iter().filter(|it| it.id != cx.settings.me);
+    let mut faults = others.flat_map(|it| &it.fitness).flat_map(|it| &it.faults);
+    let is_impaired = faults.any(|(kind, _)| kind.has_addresses());
     let must_go = cx.seen.is_stopping
         || cx.state().ineligibility(own).is_some()
         || fitness.failures().next().is_some();
     let weight_down = |it: Candidate<'_>| it.weight_down(&AddressGroup::default());
     let why = match to {
-        _ if must_go || !(preempts || has_checks) => return Ok(()),
+        _ if must_go || !(preempts || has_checks || is_impaired) => return Ok(()),
         None => "no other ATM can serve clients".to_owned(),
         Some(Candidate { name, .. })
             if preempts && preferred(&cx.pool.atms, name).contains(own) =>

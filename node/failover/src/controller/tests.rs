@@ -214,11 +214,16 @@ impl Rig {
 #[test]
 fn a_requested_switchover_goes_to_the_fittest_atm_or_changes_nothing() {
     use SwitchoverError::*;
+    let refused = |why: &str| Err(WouldReturn(why.to_owned(), name(1)));
     for (atms, to, expected) in [
         ("+++", None, Ok(2)),
         ("+f+", None, Ok(3)),
         ("+df", None, Ok(3)),
         ("+f+", Some(2), Ok(2)),
+        ("+p+", None, Ok(3)),
+        ("+p+", Some(3), Ok(3)),
+        ("+p+", Some(2), refused("10.0.0.2 cannot serve clients: ")),
+        ("+pl", None, refused("10.0.0.2 cannot serve clients: ")),
         ("+dl", None, Err(NoSuccessor)),
         ("+d+", Some(2), Err(Unreachable(name(2)))),
         ("+++", Some(1), Err(AlreadyActive(name(1)))),
