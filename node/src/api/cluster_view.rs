@@ -66,8 +66,8 @@ impl<'n> ClusterView<'n> {
         self.peers.iter().filter_map(|(_, it)| it.as_ref().ok())
     }
 
-    /// Lists the members, followed by the ATMs waiting to join. `announced` contains the VIPs that
-    /// this ATM announces.
+    /// Lists the members, followed by the configured ATMs that wait to join. `announced` contains
+    /// the VIPs that this ATM announces.
     pub(super) fn atms(
         &self,
         announced: &[(IpAddr, IfaceId)],
@@ -78,12 +78,11 @@ impl<'n> ClusterView<'n> {
             ..self.member(*id, atm, announced)
         });
         let mut atms: Vec<_> = members.collect();
+        // An ATM that was removed asks to be admitted again until it is stopped.
+        let configured = peer_addrs(&self.state, self.node.peer_port);
         for (name, incarnation) in self.node.local.waiting() {
-            if self
-                .members
-                .iter()
-                .all(|it| it.1.incarnation != incarnation)
-            {
+            let is_member = |(_, atm): &(u64, Atm)| atm.incarnation == incarnation;
+            if configured.iter().any(|it| it.name == name) && !self.members.iter().any(is_member) {
                 let peer = self.peers.iter().find(|(peer, _)| peer.name == name);
                 atms.push(v1::AtmStatus {
                     address: peer.map_or_else(String::new, |(peer, _)| peer.address.clone()),

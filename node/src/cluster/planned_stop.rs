@@ -144,8 +144,8 @@ fn has_no_spare_voter(node: &Node) -> bool {
     voters_in_log(node).iter().any(|set| set.len() <= 2)
 }
 
-/// Notifies the other members of the stop. Returns whether one of them has released this ATM, or
-/// `None` if none of them will keep running.
+/// Notifies the other members of the stop. Returns whether this ATM has been released or removed,
+/// or `None` if none of them will keep running.
 async fn ask(node: &Node) -> Option<bool> {
     for _ in 0..ATTEMPTS_MAX {
         let replies = node.query_peers().await;
@@ -154,7 +154,8 @@ async fn ask(node: &Node) -> Option<bool> {
             .filter(|reply| reply.group == node.group && !reply.is_stopping)
             .collect();
         if !staying.is_empty() {
-            return Some(staying.iter().any(|reply| reply.caller_may_stop));
+            let is_removed = staying.iter().all(|reply| reply.caller_node == 0);
+            return Some(is_removed || staying.iter().any(|reply| reply.caller_may_stop));
         }
     }
     None

@@ -240,6 +240,17 @@ fn removed_atms_serve_until_replaced_and_never_bootstrap_a_second_cluster() {
     cluster.assert_survived(lines);
 }
 
+/// With a certificate, the removed ATM may still call the others, and asks to be admitted again.
+#[test]
+fn a_removed_atm_is_not_listed_and_warns_of_no_lost_quorum() {
+    let cluster = start!(Spec::new(3, 3).keys(&[(trust::Role::Viewer, "anna")]));
+    become_these(&cluster, &["1", "2"]);
+    let log = cluster.wait_for_log("atm3", "has no ATM 10.1.0.3");
+    let names = cluster.active().1.atms.into_iter().map(|atm| atm.name);
+    assert_eq!(Vec::from_iter(names), ["10.1.0.1", "10.1.0.2"]);
+    assert!(!log.contains("could not give up the vote"), "{log}");
+}
+
 #[test]
 fn a_disabled_atm_switches_over_and_stays_a_backup_until_it_is_enabled() {
     let cluster = start!(Spec::new(3, 3).patient());
