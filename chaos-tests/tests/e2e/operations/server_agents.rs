@@ -330,6 +330,24 @@ fn a_removed_server_releases_its_vips_and_can_be_added_again() {
     assert!(!has_vip(&cluster, "serv3", &first));
 }
 
+/// The versions of the new cluster count from 1 again, so they are lower than the cached one.
+#[test]
+fn a_server_follows_a_cluster_that_was_recreated_from_the_same_file() {
+    let text = without_hashing();
+    let cluster = start!(Spec::file(&text));
+    cluster.put_in_force(&with_second(&text));
+    until_vip(&cluster, "serv1", SECOND, true);
+    for atm in cluster.atms() {
+        cluster.inject(Fault::KILL, &atm);
+        fs::remove_dir_all(cluster.file(&atm, "data")).unwrap();
+    }
+    for atm in cluster.atms() {
+        cluster.inject(Fault::RESTART, &atm);
+    }
+    until_vip(&cluster, "serv1", SECOND, false);
+    until_version(&cluster, "serv1", 1);
+}
+
 #[test]
 fn a_killed_server_is_cleaned_and_starts_with_the_last_version_where_no_atm_answers() {
     let text = configuration();

@@ -84,7 +84,8 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
         match cluster.added_version {
             0 => error,
             version => CliError::Setup(format!(
-                "{error}; version {version} of the configuration still lists it"
+                "{error}; version {version} of the configuration still lists it: join again, or \
+                 remove its line with `atmctl config edit`"
             )),
         }
     })?;
