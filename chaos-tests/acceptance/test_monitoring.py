@@ -295,7 +295,8 @@ class Limits(Scene):
 
     def test_a_full_table(self):
         self.lab.apply(CONF.replace("250000", "100"))
-        for _ in range(100):
+        # The last sixteenth of the table is reserved for the other services.
+        for _ in range(100 - 100 // 16):
             self.lab.connect()
 
         def send_syn():
@@ -303,8 +304,9 @@ class Limits(Scene):
             connection.setblocking(False)
             connection.connect_ex((VIP, 7))
 
-        self.expect(self.warning("notice", self.lab.active(), "limits"),
-                    "AtmClientsRefused verdict=table-full", meanwhile=send_syn)
+        warnings = [self.warning("notice", self.lab.active(), subject)
+                    for subject in ("limits", "table-full")]
+        self.expect(*warnings, "AtmClientsRefused verdict=table-full", meanwhile=send_syn)
 
     def test_sticky_clients(self):
         self.lab.apply(CONF.replace("250000", "100"))
