@@ -61,10 +61,10 @@ slow_tests! {
     a_dead_tie_breaker_is_no_outage: row(Fault::CUT, Unaffected).on(GATEWAY_NAME).play(pair());
 
     a_pair_does_not_wait_for_the_slow_disk_of_its_backup:
-        row(Fault::slow_disk(1500), Stays).on(BACKUP).shows(|it| it.alone)
+        row(Fault::slow_disk(1500), Stays).on(BACKUP).busy().shows(|it| it.alone)
             .play(pair().faulty_disks());
     an_active_atm_with_a_slow_disk_serves_alone_in_the_same_epoch:
-        row(Fault::slow_disk(800), Stays).warns("is slow").shows(|it| it.alone)
+        row(Fault::slow_disk(800), Stays).busy().warns("is slow").shows(|it| it.alone)
             .play(pair().faulty_disks());
     // Each sync takes longer than the election timeout.
     backups_with_slow_disks_elect_a_successor:
@@ -137,6 +137,7 @@ struct Row {
     warning: Option<&'static str>,
     logged: &'static str,
     shows: fn(&Status) -> bool,
+    is_busy: bool,
 }
 
 fn row(fault: Fault, effect: Effect) -> Row {
@@ -157,6 +158,7 @@ impl Row {
             warning: None,
             logged: "",
             shows: |_| true,
+            is_busy: false,
         }
     }
 
@@ -169,6 +171,12 @@ impl Row {
     /// Adds a fault that begins first and ends last.
     fn during(mut self, fault: Fault, target: Target) -> Self {
         self.earlier = Some((fault, target));
+        self
+    }
+
+    /// Keeps opening connections during the fault. A log without new entries does not stall.
+    fn busy(mut self) -> Self {
+        self.is_busy = true;
         self
     }
 
@@ -206,6 +214,7 @@ impl Row {
             .earlier
             .map(|(fault, target)| cluster.begin(fault, target));
         let repair = self.cause.begin(cluster, victim);
+        let churn = self.is_busy.then(|| cluster.churn(5, 1));
 
         let owner = if stays {
             cluster.wait_for_check(&active, "not OK", |code, _| code != 0);
@@ -229,6 +238,7 @@ impl Row {
         assert_served_by(cluster, &owner);
         assert!(!stays || cluster.status(&active).epoch == epoch);
 
+        drop(churn);
         repair();
         earlier.into_iter().for_each(Ongoing::end);
         wait_until_sound(cluster);
