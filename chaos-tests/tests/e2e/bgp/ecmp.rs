@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use chaos_tests::cluster::SETTLE_MAX;
+use chaos_tests::lab::LINES_PORT;
 use chaos_tests::lab::RoutingDaemon::Bird;
 use chaos_tests::lab::{twin, with_all_active};
 use chaos_tests::nemesis::Fault;
@@ -269,6 +270,8 @@ fn a_banned_client_raises_no_alarm() {
     let Some(cluster) = start(Setup::Tunnel, Scheduler::Auto) else {
         return;
     };
+    // No probe can verify the UDP service.
+    cluster.put_in_force(&with_host_option(&cluster.text, "verify=possible"));
     cluster.wait_until_ok("atm1");
     let vip = IpAddr::from(cluster.vip());
     let [client, atm1, atm2] = ["client", "atm1", "atm2"].map(|it| address(&cluster, it, vip));
@@ -280,7 +283,7 @@ fn a_banned_client_raises_no_alarm() {
         ),
     );
     cluster.filter(&SERVERS, "input", &format!("ip saddr {client} drop"));
-    let to = SocketAddr::new(vip, ECHO_PORT);
+    let to = SocketAddr::new(vip, LINES_PORT);
     let connect = |host, time| cluster.inside(host, || TcpStream::connect_timeout(&to, time));
     for _ in 0..40 {
         connect("client", Duration::from_millis(300)).unwrap_err();
