@@ -132,7 +132,8 @@ class Setup(unittest.TestCase):
             """Writes addresses in place of names, as the page allows, so /etc/hosts stays."""
             blocks = read_tagged_blocks("how-to/floating-haproxy.md")
             (text,) = (text for tags, text in blocks if tags.get("file") == path)
-            return re.sub(r"(?<=AddAtm )\w+|\w+(?=:80)", lambda name: addresses[name[0]], text)
+            name = r"(?<=AddAtm )\w+|\w+(?<!tcp)(?=:80)"
+            return re.sub(name, lambda found: addresses[found[0]], text)
 
         at_once(hosts, "apt-get install --no-install-recommends haproxy")
         for host in hosts:
