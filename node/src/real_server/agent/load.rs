@@ -14,6 +14,9 @@ use crate::host::tcp_sockets;
 /// time. Above this limit, no connection count is reported.
 const SOCKETS_MAX: usize = 400_000;
 
+/// The number of closed connections that are scanned. A host with more has open ones as well.
+const CLOSED_MAX: usize = 1000;
+
 /// Counting connections uses at most `1 / COUNTING_SHARE` of one CPU.
 const COUNTING_SHARE: u32 = 50;
 
@@ -80,14 +83,15 @@ impl ConnectionCounter {
 
     fn scan_now(&mut self, vips: &BTreeSet<IpAddr>, nat: Option<IpAddr>) -> Option<v1::Sockets> {
         self.count = None;
-        let (listeners, open) = (
-            tcp_sockets::listeners(&crate::Linux).ok()?,
-            tcp_sockets::open(SOCKETS_MAX).ok()?,
-        );
+        let listeners = tcp_sockets::listeners(&crate::Linux).ok()?;
+        let open = tcp_sockets::open(SOCKETS_MAX).ok()?.into_iter();
+        // A scan may never meet a short connection, but its TIME-WAIT shows the endpoint too.
+        let closed = tcp_sockets::closed(CLOSED_MAX).unwrap_or_default();
+        let closed = closed.into_iter().map(|it| (it, false));
         self.endpoints
             .retain(|_, inode| listeners.iter().any(|it| it.inode == *inode));
         let (mut count, mut found) = (0, BTreeSet::new());
-        for socket in open {
+        for (socket, is_open) in open.map(|it| (it, true)).chain(closed) {
             let local = SocketAddr::new(socket.address.ip().to_canonical(), socket.address.port());
             let is_vip = vips.contains(&local.ip());
             count += u64::from(is_vip && socket.is_established());
@@ -98,7 +102,7 @@ impl ConnectionCounter {
                 && let Some(listener) = at_port.find(|it| it.accepts(local.ip()))
             {
                 self.endpoints.insert(local, listener.inode);
-                found.insert(ServerSockets::fingerprint(local, socket.peer));
+                found.extend(is_open.then(|| ServerSockets::fingerprint(local, socket.peer)));
             }
         }
         self.count = (!vips.is_empty()).then_some(count);
@@ -154,5 +158,18 @@ mod tests {
         expect(1, Some(vec![ServerSockets::fingerprint(local, peer)]));
         drop(server);
         expect(0, Some(vec![]));
+    }
+
+    #[test]
+    fn a_connection_that_no_scan_has_met_shows_its_endpoint() {
+        let listener = TcpListener::bind("127.77.66.56:0").unwrap();
+        let (local, mut counter) = (listener.local_addr().unwrap(), ConnectionCounter::default());
+        let client = TcpStream::connect(local).unwrap();
+        drop(listener.accept().unwrap());
+        drop(client);
+        let list = (0..100).find_map(|_| counter.scan_now(&[local.ip()].into(), None));
+        let list = list.unwrap();
+        assert_eq!(list.endpoints, [local.to_string()]);
+        assert_eq!(list.fingerprints, Vec::<u32>::new());
     }
 }
