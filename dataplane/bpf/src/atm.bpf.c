@@ -8,7 +8,8 @@
 // packets for the cluster go to user space unchanged.
 //
 // Packets are accessed only through helpers, and little is kept on the stack. Without CAP_PERFMON,
-// the verifier refuses pointer comparisons and adds a barrier after each store to the stack.
+// the verifier refuses pointer comparisons and offsets that differ between two branches, and adds a
+// barrier after each store to the stack.
 
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
@@ -26,6 +27,13 @@
 #define HELPER(type, name, ...) static type (*const name)(__VA_ARGS__) = (void *)BPF_FUNC_##name
 #define copy __builtin_memcpy
 #define swap16 __builtin_bswap16
+// `condition ? first : second` for two fields. It reads both, because the compiler would otherwise
+// choose between their offsets.
+#define CHOOSE(condition, first, second) ({ \
+	const typeof(first) one = *(const volatile typeof(first) *)&(first); \
+	const typeof(second) other = *(const volatile typeof(second) *)&(second); \
+	(condition) ? one : other; \
+})
 
 HELPER(void *, map_lookup_elem, void *, const void *);
 HELPER(__u64, ktime_get_boot_ns, void);
@@ -769,7 +777,7 @@ INLINE struct handshake *find_handshake(__u32 address, __u32 client, __u32 *inde
 INLINE void sample_request(struct work *work, const struct tcphdr *tcp, bool is_ipv6)
 {
 	const __u32 *source6 = (const void *)&work->in.v6.ip.saddr;
-	const __u32 client = is_ipv6 ? source6[3] : work->in.v4.ip.saddr;
+	const __u32 client = CHOOSE(is_ipv6, source6[3], work->in.v4.ip.saddr);
 	struct handshake *entry = find_handshake(work->address[3], client, &work->index);
 	if (!entry || (entry->state != UNUSED && (entry->state != REQUESTED || entry->client[3] != client)))
 		return;
@@ -802,7 +810,7 @@ INLINE void count_floating(struct __sk_buff *skb, struct work *work)
 		return;
 	count_frame(skb, &traffic->in);
 	const bool is_ipv6 = work->in.type == swap16(ETH_P_IPV6);
-	const __u8 protocol = is_ipv6 ? work->in.v6.ip.nexthdr : work->in.v4.ip.protocol;
+	const __u8 protocol = CHOOSE(is_ipv6, work->in.v6.ip.nexthdr, work->in.v4.ip.protocol);
 	const __u32 transport = ETH_HLEN + (is_ipv6 ? 40 : work->in.v4.ip.ihl * 4);
 	const struct tcphdr *tcp = &work->out.v6.transport.tcp;
 	if (protocol != IPPROTO_TCP || skb_load_bytes(skb, transport, (void *)tcp, sizeof(*tcp)))

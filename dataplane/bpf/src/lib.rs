@@ -472,7 +472,42 @@ fn boottime_ahead(offsets: &str) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+    use std::thread;
+
+    use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
     use super::*;
+
+    /// Without CAP_PERFMON the verifier also guards against Spectre, and refuses more. A kernel
+    /// booted with `mitigations=off` does not, so `make test-guest` checks the fast path as well.
+    #[test]
+    fn every_program_loads_with_the_capabilities_of_the_daemon() {
+        // Capabilities belong to a thread.
+        let tried = thread::spawn(|| {
+            let mut held = capabilities(None).unwrap();
+            held.effective &= CapabilitySet::BPF | CapabilitySet::NET_ADMIN;
+            set_capabilities(None, held).unwrap();
+            match Kernel::load(0, 0) {
+                Ok(kernel) if !is_linux_before(6, 1) => load_all(&mut kernel.programs.lock()),
+                other => drop(writeln!(io::stderr(), "skipped: no fast path: {other:?}")),
+            }
+        });
+        tried.join().unwrap();
+    }
+
+    fn load_all(programs: &mut Programs) {
+        for (name, program) in programs.object.programs_mut() {
+            let loaded = if let Program::SocketFilter(filter) = program {
+                filter.load()
+            } else if let Program::Xdp(xdp) = program {
+                xdp.load()
+            } else {
+                program.try_into().and_then(SchedClassifier::load)
+            };
+            loaded.unwrap_or_else(|error| panic!("{name}: {}", flatten_error(error)));
+        }
+    }
 
     #[test]
     fn the_offset_of_a_time_namespace_is_read() {
