@@ -188,7 +188,8 @@ GUEST_TESTS ?= dataplane:: foreign_traffic:: interface_kinds:: operations::resta
 test-guest: build ## the tests that depend on the kernel, under Debian's own in qemu
 	@$(INSTALL) lab mail guest nfs-kernel-server
 	e2e=$$(cargo test $(CRATES) --test e2e --no-run --message-format json | \
-	  jq -er 'select(.target.name == "e2e").executable') && $$e2e --list $(GUEST_TESTS) | grep ': test$$' && \
+	  jq -ers '.[] | select(.target.name == "e2e").executable') && \
+	  $$e2e --list $(GUEST_TESTS) | grep ': test$$' && \
 	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; cd chaos-tests; \
 	    $$e2e --test-threads 1 --include-ignored --skip ::child_ $(GUEST_TESTS)"
 
