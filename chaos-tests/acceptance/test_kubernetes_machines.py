@@ -235,7 +235,8 @@ class Kubeadm(Traffic, Case):
     def test_the_ipvs_mode_is_refused(self):
         self.lab.ip("atm2", "link add kube-ipvs0 type bridge")
         try:
-            wanted = local("shop")
+            # The node still serves the address that the previous test has just removed.
+            wanted = local("shop", loadBalancerIP=ADDRESSES[7])
             self.api.apply(wanted, *slices(wanted, [2]))
             self.wait_for_event("shop", "Failing", "IPVS mode is not supported")
         finally:
