@@ -27,6 +27,7 @@ use tokio::sync::SetOnce;
 use tracing::{info, warn};
 
 use super::changes::{Changes, subscribe};
+use super::conntrack;
 
 /// The delay before retrying a failed write.
 const RETRY: Duration = Duration::from_secs(1);
@@ -221,15 +222,13 @@ pub(super) fn list_rules() -> Result<String, FilterError> {
 /// table is full. It always returns true if the changes cannot be followed.
 pub(super) fn watch() -> impl FnMut() -> bool + Send {
     let changes = Changes::new(Some(NETFILTER), GROUP).ok();
-    let read = |name: &str| {
-        let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
-        text.ok()?.trim().parse::<u64>().ok()
-    };
     move || {
         // Entries expire all the time, so the count of a full table stays a little below its limit.
         let is_full = |(count, max)| max > 0 && count >= max - max / 20;
         changes.as_ref().and_then(Changes::take) != Some(0)
-            || read("count").zip(read("max")).is_some_and(is_full)
+            || conntrack::sysctl("count")
+                .zip(conntrack::sysctl("max"))
+                .is_some_and(is_full)
     }
 }
 

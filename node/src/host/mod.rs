@@ -10,6 +10,7 @@ pub(crate) mod client_watch;
 mod coalesce;
 mod connection;
 mod connector;
+pub(crate) mod conntrack;
 #[cfg(test)]
 pub(crate) mod damage;
 pub(crate) mod filter;
@@ -23,6 +24,7 @@ mod linux;
 pub(crate) mod listener;
 pub(crate) mod lock;
 mod log_disk;
+mod netlink;
 mod pause;
 pub(crate) mod processes;
 mod programs;

@@ -9,12 +9,9 @@ use netlink_packet_sock_diag::inet::{
     ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags,
 };
 use netlink_packet_sock_diag::{AF_INET, AF_INET6, IPPROTO_TCP, SockDiagMessage};
-use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
-use rustix::net::{
-    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with,
-};
+use rustix::net::netlink::SOCK_DIAG;
 
-use super::Host;
+use super::{Host, netlink};
 
 /// Sets of the states in net/tcp_states.h. The second has all that follow a handshake:
 /// ESTABLISHED, FIN_WAIT1, FIN_WAIT2, TIME_WAIT, CLOSE_WAIT, LAST_ACK and CLOSING.
@@ -31,9 +28,6 @@ pub(crate) const SOCKETS_MAX: usize = 4096;
 /// The offset of `idiag_retrans` in a reply. The crate drops it if the probe timer runs, as it does
 /// when a local filter refuses the data.
 const RETRANSMISSIONS_AT: usize = 19;
-
-/// The largest datagram that the kernel sends in a dump.
-const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
 
 /// One TCP socket of this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,42 +114,20 @@ pub(super) fn list(states: u32, most: usize) -> io::Result<Vec<TcpSocket>> {
 }
 
 fn dump(family: u8, states: u32, most: usize) -> io::Result<Vec<TcpSocket>> {
-    let (kind, flags) = (SocketType::RAW, SocketFlags::CLOEXEC);
-    let socket = socket_with(
-        AddressFamily::NETLINK,
-        kind,
-        flags,
-        Some(netlink::SOCK_DIAG),
-    )?;
-    let mut request = NetlinkMessage::from(SockDiagMessage::InetRequest(InetRequest {
+    let request = SockDiagMessage::InetRequest(InetRequest {
         family,
         protocol: IPPROTO_TCP,
         extensions: ExtensionFlags::MEMINFO,
         states: StateFlags::from_bits_retain(states),
         socket_id: SocketId::new_v6(),
-    }));
-    request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-    request.finalize();
-    let (mut found, mut buffer) = (Vec::new(), vec![0; DATAGRAM_BYTES_MAX]);
-    request.serialize(&mut buffer);
-    send(&socket, &buffer[..request.buffer_len()], SendFlags::empty())?;
-    while found.len() < most {
-        let (length, _) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
-        let mut rest = &buffer[..length];
-        while !rest.is_empty() {
-            let reply = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;
-            if let NetlinkPayload::Done(_) = reply.payload {
-                return Ok(found);
-            }
-            let NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(it)) = reply.payload
-            else {
-                return Err(io::Error::other("the kernel does not list its TCP sockets"));
-            };
-            found.push(convert(&it, rest[RETRANSMISSIONS_AT]));
-            rest = rest.get(reply.header.length as usize..).unwrap_or_default();
-        }
-    }
-    Ok(found)
+    });
+    let all = netlink::dump(SOCK_DIAG, request, most, |reply, bytes| {
+        let SockDiagMessage::InetResponse(it) = reply else {
+            return Err(io::Error::other("the kernel does not list its TCP sockets"));
+        };
+        Ok(convert(&it, bytes[RETRANSMISSIONS_AT]))
+    })?;
+    all.into_iter().collect()
 }
 
 fn convert(InetResponse { header, nlas }: &InetResponse, retransmissions: u8) -> TcpSocket {

@@ -16,9 +16,8 @@ use chaos_tests::services::{HttpServer, content, digest, get, put};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::TcpMaxSeg;
 
-use super::container::Container;
 use crate::common::{lacks_decapsulation, lacks_ipv6, require_lab, slow_tests};
-use crate::fixture::Spec;
+use crate::fixture::{Container, Spec};
 
 /// One server per forwarding method, each with a port that no other server offers. The first server
 /// runs on an ATM.

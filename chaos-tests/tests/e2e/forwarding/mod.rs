@@ -1,7 +1,6 @@
 //! Every forwarding method and network layout, with real clients and servers.
 
 mod atm_is_server;
-mod container;
 mod daemons;
 mod failover;
 mod floating;

@@ -1,19 +1,48 @@
 //! A drain covers all that a host serves, and ends when its last connection has.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use chaos_tests::cluster::OPEN_MAX;
+use chaos_tests::lab::in_namespace;
+use rustix::net::sockopt::set_socket_linger;
 
-use crate::fixture::{Spec, start};
+use crate::fixture::{Container, Spec, TestCluster, start};
+
+const PORT: u16 = 7777;
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_drain_does_not_wait_for_connections_that_the_server_has_closed() {
-    const PORT: u16 = 7777;
     let cluster = start!(Spec::file(FARM.replace("tcp:80", "tcp:7777")));
     let listener = cluster
         .inside("serv1", || TcpListener::bind(("0.0.0.0", PORT)))
         .unwrap();
+    drains_after_an_unseen_close(&cluster, &listener, |_, client| {
+        let rule = format!("tcp sport {} drop", client.port());
+        cluster.filter(&["client"], "output", &rule);
+    });
+}
+
+/// A container's connections have no socket on its host. The same holds for a pod's.
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_drain_does_not_wait_for_connections_that_a_container_has_reset() {
+    let cluster = start!(Spec::file(FARM.replace("tcp:80", "tcp:7777")));
+    let host = cluster.host("serv1");
+    let container = Container::start(&host);
+    let listen = || TcpListener::bind(("0.0.0.0", PORT)).unwrap();
+    let listener = in_namespace(container.publish(&host, PORT), listen).unwrap();
+    drains_after_an_unseen_close(&cluster, &listener, |accepted, _| {
+        set_socket_linger(accepted, Some(std::time::Duration::ZERO)).unwrap();
+    });
+}
+
+/// Opens two connections, and closes one after `hide` has made sure that no ATM will see that.
+fn drains_after_an_unseen_close(
+    cluster: &TestCluster,
+    listener: &TcpListener,
+    hide: impl FnOnce(&TcpStream, SocketAddr),
+) {
     let connect = || {
         let client = crate::common::retry("a connection", || {
             cluster
@@ -22,19 +51,15 @@ fn a_drain_does_not_wait_for_connections_that_the_server_has_closed() {
         });
         (client, listener.accept().unwrap())
     };
-    let (kept, vanished) = (connect(), connect());
+    let (kept, (_silent, (accepted, client))) = (connect(), connect());
     cluster.until("the server's count", |it| {
         it.servers[0]
             .report
             .as_ref()
             .is_some_and(|it| it.connections == Some(2))
     });
-    cluster.filter(
-        &["client"],
-        "output",
-        &format!("tcp sport {} drop", vanished.1.1.port()),
-    );
-    drop(vanished);
+    hide(&accepted, client);
+    drop(accepted);
     cluster.until("one connection", |it| {
         it.servers[0].services[0].connections == 1
     });

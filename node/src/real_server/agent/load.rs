@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use dataplane_core::ServerSockets;
 use proto::server::v1;
 
-use crate::host::tcp_sockets;
+use crate::host::{conntrack, tcp_sockets};
 
 /// The maximum number of sockets scanned, which takes about half a second of CPU
 /// time. Above this limit, no connection count is reported.
@@ -43,9 +43,10 @@ pub(super) struct ConnectionCounter {
     next_list: Option<Instant>,
     /// The established connections to the VIPs, if there are VIPs and the last scan succeeded.
     pub(super) count: Option<u64>,
-    /// The endpoints at which a connection has been seen, each with the inode of its listener. The
-    /// connections of other endpoints may go to a container, where no scan finds them.
-    endpoints: BTreeMap<SocketAddr, u32>,
+    /// The endpoints at which a connection has been seen, each with the inode of its listener, or
+    /// with `None` if the host translates it. The connections of other endpoints may be forwarded
+    /// by a BPF program, and no scan finds those.
+    endpoints: BTreeMap<SocketAddr, Option<u32>>,
     /// The fingerprints of the last scan. The kernel may skip a socket while others come and go, so
     /// a list has those of two scans.
     previous: BTreeSet<u32>,
@@ -88,21 +89,36 @@ impl ConnectionCounter {
         // A scan may never meet a short connection, but its TIME-WAIT shows the endpoint too.
         let closed = tcp_sockets::closed(CLOSED_MAX).unwrap_or_default();
         let closed = closed.into_iter().map(|it| (it, false));
-        self.endpoints
-            .retain(|_, inode| listeners.iter().any(|it| it.inode == *inode));
+        let translated = conntrack::translated(SOCKETS_MAX);
+        let is_served = |address| vips.contains(&address) || nat == Some(address);
+        self.endpoints.retain(|local, inode| match inode {
+            Some(inode) => listeners.iter().any(|it| it.inode == *inode),
+            None => translated.is_ok() && is_served(local.ip()),
+        });
         let (mut count, mut found) = (0, BTreeSet::new());
         for (socket, is_open) in open.map(|it| (it, true)).chain(closed) {
             let local = SocketAddr::new(socket.address.ip().to_canonical(), socket.address.port());
-            let is_vip = vips.contains(&local.ip());
-            count += u64::from(is_vip && socket.is_established());
+            count += u64::from(vips.contains(&local.ip()) && socket.is_established());
             let mut at_port = listeners
                 .iter()
                 .filter(|it| it.address.port() == local.port());
-            if (is_vip || nat == Some(local.ip()))
+            if is_served(local.ip())
                 && let Some(listener) = at_port.find(|it| it.accepts(local.ip()))
             {
-                self.endpoints.insert(local, listener.inode);
+                self.endpoints.entry(local).or_insert(Some(listener.inode));
                 found.extend(is_open.then(|| ServerSockets::fingerprint(local, socket.peer)));
+            }
+        }
+        for connection in translated.iter().flatten() {
+            let (local, peer) = (connection.address, connection.peer);
+            if is_served(local.ip()) {
+                count += u64::from(vips.contains(&local.ip()) && connection.is_established());
+                self.endpoints.insert(local, None);
+                found.extend(
+                    connection
+                        .is_open()
+                        .then(|| ServerSockets::fingerprint(local, peer)),
+                );
             }
         }
         self.count = (!vips.is_empty()).then_some(count);
