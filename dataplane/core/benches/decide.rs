@@ -370,6 +370,7 @@ fn table(scenario: &Scenario, connections_max: usize) -> ForwardingTable {
         servers: servers.collect(),
         connections_max,
         connection_timeout: Duration::from_secs(3600),
+        replicates_phases: true,
         send_arp_delay: Duration::from_secs(20),
         ..ForwardingTable::default()
     }
