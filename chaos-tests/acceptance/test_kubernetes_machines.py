@@ -184,8 +184,10 @@ class Kubeadm(Traffic, Case):
         node, connection = f"node{second[-1]}", self.lab.connect(address)
         self.assertEqual(ask(connection)[0], second)
         self.addCleanup(self.lab.atmctl, "atm1", "server", "enable", node)
-        with self.assertRaisesRegex(CommandFailed, f"k8s/nodes/{node} has 1 connection"):
-            self.lab.atmctl("atm1", "server", "drain", node, "--all", "--wait", "--for=5s")
+        # The node's list of connections applies after 20 s of silence. It must keep this one, and
+        # end those that closed just before the crash in an earlier test.
+        with self.assertRaisesRegex(CommandFailed, f"timed out .*/{node} has 1 connection, "):
+            self.lab.atmctl("atm1", "server", "drain", node, "--all", "--wait", "--for=45s")
         third = wait_for_another(first, second)
         self.assertEqual(ask(connection)[0], second)
         self.api.kubectl("uncordon", f"node{first[-1]}")
