@@ -186,8 +186,10 @@ class Kubeadm(Traffic, Case):
         self.addCleanup(self.lab.atmctl, "atm1", "server", "enable", node)
         # The node's list of connections applies after 20 s of silence. It must keep this one, and
         # end those that closed just before the crash in an earlier test.
-        with self.assertRaisesRegex(CommandFailed, f"timed out .*/{node} has 1 connection, "):
+        with self.assertRaises(CommandFailed) as drain:
             self.lab.atmctl("atm1", "server", "drain", node, "--all", "--wait", "--for=45s")
+        left = self.lab.atmctl("atm1", "connections", "--server", node)
+        self.assertRegex(str(drain.exception), f"timed out .*/{node} has 1 connection, ", left)
         third = wait_for_another(first, second)
         self.assertEqual(ask(connection)[0], second)
         self.api.kubectl("uncordon", f"node{first[-1]}")
