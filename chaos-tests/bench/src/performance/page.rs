@@ -116,11 +116,12 @@ impl Page {
                 rate(BY_WRR.name),
             ),
             format!(
-                "At 1,000 short connections a second by `direct`, it delays a first packet by \
-                 {:.0} µs, writes {:.0} records for 100 connections, and each costs the three \
-                 `atmd` {:.0} µs of CPU time and the whole machine {:.0} µs more than without a \
-                 router.",
-                added(short(CONNECT), DIRECT.name),
+                "At 1,000 short connections a second by `direct`, a client connects in {:.0} µs, \
+                 against {:.0} µs without a router. ATM writes {:.0} records for 100 connections. \
+                 Each connection costs the three `atmd` {:.0} µs of CPU time, and the whole \
+                 machine {:.0} µs more than without a router.",
+                self.median(short(CONNECT), DIRECT.name),
+                self.median(short(CONNECT), BRIDGE.name),
                 self.median(short(RECORDS), DIRECT.name),
                 self.median(short(ATMS_CPU), DIRECT.name),
                 added(short(MACHINE_CPU), DIRECT.name),
