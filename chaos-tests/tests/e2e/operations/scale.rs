@@ -7,6 +7,7 @@ use chaos_tests::cluster::{OPEN_MAX, SETTLE_MAX};
 use chaos_tests::lab::heavy_load_lock;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::scale::{NODES, OWN_CHECK_EVERY, Scale};
+use proto::admin::v1::ListConnectionsResponse;
 
 use crate::common::{ensure, require_lab, retry};
 
@@ -26,7 +27,12 @@ fn two_thousand_vips_change_and_fail_over_beside_open_connections() {
     // These connections must survive, because their nodes are just addresses on a host that stays
     // up.
     let clients = [0, VIPS - 1].map(|vip| cluster.lines_to(Scale::vip(vip), 10).unwrap());
-    cluster.wait_for_records(&scale.active, 20).unwrap();
+    // Connections to two VIPs may share a client port, so count the rows, not the clients.
+    retry("20 records", || {
+        let listed = cluster.atmctl(&scale.active, &["connections", "--local"]);
+        let list: ListConnectionsResponse = listed.unwrap().json().unwrap();
+        ensure(list.connections.len() == 20, format!("{list:?}"))
+    });
 
     let names = ["offloaded", "transmit", "gratuitous-arp"];
     let read = || cluster.counters(&scale.active, names).unwrap();
