@@ -97,11 +97,6 @@ pub(crate) fn open(most: usize) -> io::Result<Vec<TcpSocket>> {
     Ok(all)
 }
 
-/// Returns about `most` of the connections that this host has closed in the last minute.
-pub(crate) fn closed(most: usize) -> io::Result<Vec<TcpSocket>> {
-    list(TIME_WAIT, most)
-}
-
 pub(crate) fn listeners(host: &dyn Host) -> io::Result<Vec<TcpSocket>> {
     host.tcp_sockets(LISTENING)
 }

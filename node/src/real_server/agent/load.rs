@@ -1,21 +1,20 @@
 //! Measures this host's load: the load average and its TCP connections.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use dataplane_core::ServerSockets;
+use model::server::{Method, ServerSpec};
 use proto::server::v1;
 
-use crate::host::{conntrack, tcp_sockets};
+use crate::host::conntrack::{self, Translated};
+use crate::host::tcp_sockets::{self, TcpSocket};
 
 /// The maximum number of sockets scanned, which takes about half a second of CPU
 /// time. Above this limit, no connection count is reported.
 const SOCKETS_MAX: usize = 400_000;
-
-/// The number of closed connections that are scanned. A host with more has open ones as well.
-const CLOSED_MAX: usize = 1000;
 
 /// Counting connections uses at most `1 / COUNTING_SHARE` of one CPU.
 const COUNTING_SHARE: u32 = 50;
@@ -43,37 +42,30 @@ pub(super) struct ConnectionCounter {
     next_list: Option<Instant>,
     /// The established connections to the VIPs, if there are VIPs and the last scan succeeded.
     pub(super) count: Option<u64>,
-    /// The endpoints at which a connection has been seen, each with the inode of its listener, or
-    /// with `None` if the host translates it. The connections of other endpoints may be forwarded
-    /// by a BPF program, and no scan finds those.
-    endpoints: BTreeMap<SocketAddr, Option<u32>>,
+    /// The endpoints at which this host has translated a connection. A rule has no listener, and
+    /// the conntrack entries that show it expire.
+    translated: BTreeSet<SocketAddr>,
     /// The fingerprints of the last scan. The kernel may skip a socket while others come and go, so
     /// a list has those of two scans.
     previous: BTreeSet<u32>,
 }
 
 impl ConnectionCounter {
-    /// Updates the count if a scan is due. Returns the connections to `vips` and to the address of
-    /// a NAT server, if a list is due as well.
-    pub(super) async fn scan(
-        &mut self,
-        vips: &[IpAddr],
-        nat: Option<IpAddr>,
-    ) -> Option<v1::Sockets> {
-        if vips.is_empty() && nat.is_none() {
+    /// Updates the count if a scan is due. Returns the connections to the VIPs of `part` and to the
+    /// address of a NAT server, if a list is due as well.
+    pub(super) async fn scan(&mut self, part: Option<&ServerSpec>) -> Option<v1::Sockets> {
+        let Some(part) = part.filter(|it| !it.vips.is_empty() || it.method == Method::Nat) else {
             *self = Self::default();
             return None;
-        }
+        };
         if self.next.is_some_and(|next| Instant::now() < next) {
             return None;
         }
-        let (mut counter, vips) = (
-            std::mem::take(self),
-            BTreeSet::from_iter(vips.iter().copied()),
-        );
+        let (mut counter, part) = (std::mem::take(self), part.clone());
         let scanned = tokio::task::spawn_blocking(move || {
             let begun = Instant::now();
-            let list = counter.scan_now(&vips, nat);
+            let translated = conntrack::translated(SOCKETS_MAX).ok();
+            let list = counter.scan_now(&part, translated.as_deref());
             counter.next = Some(begun + begun.elapsed() * COUNTING_SHARE);
             (counter, list)
         });
@@ -82,38 +74,34 @@ impl ConnectionCounter {
         list
     }
 
-    fn scan_now(&mut self, vips: &BTreeSet<IpAddr>, nat: Option<IpAddr>) -> Option<v1::Sockets> {
+    /// `translated` is `None` if conntrack cannot be read.
+    fn scan_now(
+        &mut self,
+        part: &ServerSpec,
+        translated: Option<&[Translated]>,
+    ) -> Option<v1::Sockets> {
         self.count = None;
         let listeners = tcp_sockets::listeners(&crate::Linux).ok()?;
-        let open = tcp_sockets::open(SOCKETS_MAX).ok()?.into_iter();
-        // A scan may never meet a short connection, but its TIME-WAIT shows the endpoint too.
-        let closed = tcp_sockets::closed(CLOSED_MAX).unwrap_or_default();
-        let closed = closed.into_iter().map(|it| (it, false));
-        let translated = conntrack::translated(SOCKETS_MAX);
-        let is_served = |address| vips.contains(&address) || nat == Some(address);
-        self.endpoints.retain(|local, inode| match inode {
-            Some(inode) => listeners.iter().any(|it| it.inode == *inode),
-            None => translated.is_ok() && is_served(local.ip()),
-        });
-        let (mut count, mut found) = (0, BTreeSet::new());
-        for (socket, is_open) in open.map(|it| (it, true)).chain(closed) {
+        let vips = BTreeSet::from_iter(part.vips.iter().copied());
+        let is_served = |address| vips.contains(&address) || nat_address(part) == Some(address);
+        let (mut count, mut found, mut in_use) = (0, BTreeSet::new(), BTreeSet::new());
+        for socket in tcp_sockets::open(SOCKETS_MAX).ok()? {
             let local = SocketAddr::new(socket.address.ip().to_canonical(), socket.address.port());
             count += u64::from(vips.contains(&local.ip()) && socket.is_established());
-            let mut at_port = listeners
-                .iter()
-                .filter(|it| it.address.port() == local.port());
-            if is_served(local.ip())
-                && let Some(listener) = at_port.find(|it| it.accepts(local.ip()))
-            {
-                self.endpoints.entry(local).or_insert(Some(listener.inode));
-                found.extend(is_open.then(|| ServerSockets::fingerprint(local, socket.peer)));
+            let accepts =
+                |it: &TcpSocket| it.address.port() == local.port() && it.accepts(local.ip());
+            if is_served(local.ip()) && listeners.iter().any(accepts) {
+                in_use.insert(local);
+                found.insert(ServerSockets::fingerprint(local, socket.peer));
             }
         }
-        for connection in translated.iter().flatten() {
+        self.translated
+            .retain(|local| translated.is_some() && is_served(local.ip()));
+        for connection in translated.unwrap_or_default() {
             let (local, peer) = (connection.address, connection.peer);
             if is_served(local.ip()) {
                 count += u64::from(vips.contains(&local.ip()) && connection.is_established());
-                self.endpoints.insert(local, None);
+                self.translated.insert(local);
                 found.extend(
                     connection
                         .is_open()
@@ -124,23 +112,52 @@ impl ConnectionCounter {
         self.count = (!vips.is_empty()).then_some(count);
         let fingerprints = Vec::from_iter(found.union(&self.previous).copied());
         self.previous = found;
+        // Docker listens at a published port too, but only conntrack shows its connections.
+        let listening = listening(part, &listeners).filter(|_| translated.is_some());
+        let mut endpoints = BTreeSet::new();
+        for local in in_use.union(&self.translated).copied().chain(listening) {
+            endpoints.insert(local);
+            if endpoints.len() == ENDPOINTS_MAX {
+                break;
+            }
+        }
         let is_due = self.next_list.is_none_or(|next| next <= Instant::now());
-        if !is_due || self.endpoints.is_empty() || fingerprints.len() > LISTED_MAX {
+        if !is_due || endpoints.is_empty() || fingerprints.len() > LISTED_MAX {
             return None;
         }
         self.next_list =
             Some(Instant::now() + LISTING_PAUSE_EACH * u32::try_from(fingerprints.len()).ok()?);
-        let endpoints = self.endpoints.keys().take(ENDPOINTS_MAX);
         Some(v1::Sockets {
-            endpoints: endpoints.map(ToString::to_string).collect(),
+            endpoints: endpoints.iter().map(ToString::to_string).collect(),
             fingerprints,
         })
     }
 }
 
+fn nat_address(part: &ServerSpec) -> Option<IpAddr> {
+    (part.method == Method::Nat).then_some(part.address)
+}
+
+/// Returns the endpoints of `part` that lead to a listener. The connections of other endpoints may
+/// be forwarded by a BPF program, and no scan finds those.
+fn listening(part: &ServerSpec, listeners: &[TcpSocket]) -> impl Iterator<Item = SocketAddr> {
+    listeners.iter().flat_map(move |listener| {
+        let port = listener.address.port();
+        // The agent does not know the ports of `nat` services.
+        let is_service = part.ports.tcp.contains(port);
+        let vips = part.vips.iter().copied().take_while(move |_| is_service);
+        vips.filter(|vip| part.dnat_vips.binary_search(vip).is_err())
+            .chain(nat_address(part))
+            .filter(|address| listener.accepts(*address))
+            .map(move |address| SocketAddr::new(address, port))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
+
+    use model::server::ServicePorts;
 
     use super::*;
 
@@ -152,40 +169,73 @@ mod tests {
         }
     }
 
+    /// Returns a `direct` server with the one service `local`.
+    fn server_of(local: SocketAddr) -> ServerSpec {
+        let mut part = ServerSpec {
+            name: "serv1".to_owned(),
+            address: [127, 77, 66, 1].into(),
+            vips: vec![local.ip()],
+            dnat_vips: Vec::new(),
+            ports: ServicePorts::default(),
+            method: Method::Direct,
+            nat_gateway: None,
+        };
+        part.ports.tcp = [local.port()..=local.port()].into_iter().collect();
+        part
+    }
+
+    /// Returns the endpoints that a new agent lists. The kernel may skip a socket in one scan.
+    fn endpoints(part: &ServerSpec, translated: Option<&[Translated]>) -> Vec<String> {
+        let list = (0..20).find_map(|_| ConnectionCounter::default().scan_now(part, translated));
+        list.unwrap_or_default().endpoints
+    }
+
     #[test]
     fn a_connection_is_listed_until_its_program_closes_it() {
         let listener = TcpListener::bind("127.77.66.55:0").unwrap();
         let (local, mut counter) = (listener.local_addr().unwrap(), ConnectionCounter::default());
         // The kernel may skip or repeat a socket while others come and go.
-        let mut expect = |count, fingerprints: Option<Vec<u32>>| {
+        let mut expect = |count, fingerprints: Vec<u32>| {
             assert!(
                 (0..100).any(|_| {
                     counter.next_list = None;
-                    let list = counter.scan_now(&[local.ip()].into(), None);
-                    counter.count == Some(count) && list.map(|it| it.fingerprints) == fingerprints
+                    let list = counter.scan_now(&server_of(local), Some(&[]));
+                    counter.count == Some(count)
+                        && list.is_some_and(|it| it.fingerprints == fingerprints)
                 }),
                 "{count}, {fingerprints:?}"
             );
         };
-        // Docker listens on a published port too, but its connections are elsewhere.
-        expect(0, None);
+        expect(0, vec![]);
         let _client = TcpStream::connect(local).unwrap();
         let (server, peer) = listener.accept().unwrap();
-        expect(1, Some(vec![ServerSockets::fingerprint(local, peer)]));
+        expect(1, vec![ServerSockets::fingerprint(local, peer)]);
         drop(server);
-        expect(0, Some(vec![]));
+        expect(0, vec![]);
     }
 
     #[test]
-    fn a_connection_that_no_scan_has_met_shows_its_endpoint() {
+    fn a_listener_is_listed_before_any_connection_unless_it_may_be_bypassed() {
         let listener = TcpListener::bind("127.77.66.56:0").unwrap();
-        let (local, mut counter) = (listener.local_addr().unwrap(), ConnectionCounter::default());
-        let client = TcpStream::connect(local).unwrap();
-        drop(listener.accept().unwrap());
-        drop(client);
-        let list = (0..100).find_map(|_| counter.scan_now(&[local.ip()].into(), None));
-        let list = list.unwrap();
-        assert_eq!(list.endpoints, [local.to_string()]);
-        assert_eq!(list.fingerprints, Vec::<u32>::new());
+        let local = listener.local_addr().unwrap();
+        let mut part = server_of(local);
+        assert_eq!(endpoints(&part, Some(&[])), [local.to_string()]);
+        assert_eq!(endpoints(&part, None), [""; 0]);
+        part.dnat_vips.push(local.ip());
+        assert_eq!(endpoints(&part, Some(&[])), [""; 0]);
+        (part.method, part.address, part.vips) = (Method::Nat, local.ip(), Vec::new());
+        assert!(endpoints(&part, Some(&[])).contains(&local.to_string()));
+    }
+
+    #[test]
+    fn among_too_many_endpoints_those_in_use_are_listed() {
+        let listener = TcpListener::bind("0.0.0.0:0").unwrap();
+        let local = SocketAddr::from(([127, 78, 9, 255], listener.local_addr().unwrap().port()));
+        let mut part = server_of(local);
+        let vip = |n: u16| IpAddr::from([127, 78, n.to_be_bytes()[0], n.to_be_bytes()[1]]);
+        part.vips = (0..10 * 256).map(vip).collect();
+        let _client = TcpStream::connect(local).unwrap();
+        assert_eq!(endpoints(&part, Some(&[])).len(), ENDPOINTS_MAX);
+        assert!((0..100).any(|_| endpoints(&part, Some(&[])).contains(&local.to_string())));
     }
 }

@@ -533,13 +533,7 @@ impl AgentTask {
             .part
             .as_ref()
             .filter(|_| self.role.is_some());
-        let nat = part
-            .filter(|it| it.method == Method::Nat)
-            .map(|it| it.address);
-        let sockets = self
-            .counter
-            .scan(part.map_or(&[], |it| &it.vips), nat)
-            .await;
+        let sockets = self.counter.scan(part).await;
         let counters = self.role.as_ref().map(|role| role.counters());
         let counters = counters.into_iter().flat_map(|counters| counters.named());
         let (group, version) = self.in_force.clone().unwrap_or_default();
