@@ -161,7 +161,7 @@ pub struct TieBreakerRules {
     peer_heard: Instant,
     /// The send time of the latest renewal that got a reply.
     last_renewed: Instant,
-    /// The lease length in the latest beacon.
+    /// The lease length in the latest beacon, or a longer one in a fork that was discarded since.
     peer_lease: Duration,
     /// True if a host has answered for a VIP since the last request.
     is_vip_taken: bool,
@@ -488,7 +488,13 @@ impl TieBreakerRules {
         // served.
         let other = self.other_heard(lease).max(lease.successor_heard());
         let is_replaced = other.is_some_and(|at| at > lease.held_until());
-        (seen.is_forked && is_replaced && !may_take_over).then_some(Task::Discard)
+        if !seen.is_forked || !is_replaced || may_take_over {
+            return None;
+        }
+        // The fork may show a longer lease than the applied entries do. If the lease wait shrank
+        // again without it, this ATM would prepare and discard takeovers in a loop.
+        self.peer_lease = self.peer_lease.max(seen.longest_lease);
+        Some(Task::Discard)
     }
 
     fn next_request(&mut self, lease: &LeaseRules, now: Instant) -> Option<Request> {

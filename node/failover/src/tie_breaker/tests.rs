@@ -271,6 +271,23 @@ fn the_backup_takes_over_one_lease_wait_after_a_crash() {
 }
 
 #[test]
+fn a_longer_lease_in_the_fork_delays_a_takeover_once() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.pause(A);
+    for _ in 0..1000 {
+        // A fork also has the entries that are not applied yet, as after a restart.
+        let seen = &mut pair.atms[B].seen;
+        seen.longest_lease = if seen.is_forked { DEFAULT_LEASE } else { LEASE };
+        pair.tick();
+        if pair.epochs()[B].is_some() {
+            assert!(pair.atms[A].lease.held_until() + (DEFAULT_LEASE - LEASE) <= pair.now);
+        }
+    }
+    // The first attempt was in epoch 3.
+    assert_eq!(pair.epochs(), [None, Some(5)]);
+}
+
+#[test]
 fn requests_are_frequent_only_after_a_lost_reply_or_while_the_other_atm_is_heard() {
     let mut pair = Pair::active_with(&[A, B], DEFAULT_LEASE);
     pair.pause(A);

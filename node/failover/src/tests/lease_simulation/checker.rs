@@ -46,6 +46,8 @@ pub(crate) enum Violation {
     Interrupted(NodeId),
     #[error("the cluster has not recovered after the faults")]
     NotRecovered,
+    #[error("events follow each other without end, and no time passes")]
+    Livelock,
     #[error("P15: {0}")]
     Harm(&'static str),
     #[error("the witness is active")]

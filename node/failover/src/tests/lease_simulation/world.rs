@@ -19,6 +19,8 @@ const HEALED_WITHIN: TrueTime = 8_000 * MS;
 /// A lease counts as proof of recovery only this long after the last fault, when old messages have
 /// drained.
 const HEALED_AFTER: TrueTime = 200 * MS;
+/// More events than this at one time are a livelock.
+const SIMULTANEOUS_MAX: u32 = 10_000;
 
 /// The initial cluster of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,8 +162,13 @@ impl World {
 
     /// Runs the fault phase, and continues until the cluster has recovered.
     pub(crate) fn run(mut self) -> Result<Stats, Violation> {
+        let mut simultaneous = 0;
         while self.now < self.heal_at + HEALED_WITHIN {
             let ((at, number), (target, work)) = self.queue.pop_first().unwrap();
+            simultaneous = if at == self.now { simultaneous + 1 } else { 0 };
+            if simultaneous > SIMULTANEOUS_MAX {
+                return Err(Violation::Livelock);
+            }
             self.now = at;
             let Some(Target { process, starts }) = target else {
                 work(&mut self);
