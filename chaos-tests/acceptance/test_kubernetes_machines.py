@@ -188,13 +188,35 @@ class Kubeadm(Traffic, Case):
         # end those that closed just before the crash in an earlier test.
         with self.assertRaises(CommandFailed) as drain:
             self.lab.atmctl("atm1", "server", "drain", node, "--all", "--wait", "--for=45s")
-        left = self.lab.atmctl("atm1", "connections", "--server", node)
+        left = self.lab.atmctl("atm1", "connections", "--server", f"k8s/nodes/{node}")
         self.assertRegex(str(drain.exception), f"timed out .*/{node} has 1 connection, ", left)
         third = wait_for_another(first, second)
         self.assertEqual(ask(connection)[0], second)
         self.api.kubectl("uncordon", f"node{first[-1]}")
         self.patch_node(f"node{third[-1]}", metadata={"labels": {EXCLUDE: "true"}})
         self.wait_for_pods(address, {first})
+
+    def test_a_syn_that_no_pod_answered_before_a_crash_holds_up_no_drain(self):
+        """The successor takes its record for an open connection, and conntrack never had it."""
+        shop = self.create(local("shop"), [1, 2, 3])
+        unused = service("unused")
+        unused["metadata"]["labels"] = {"service.kubernetes.io/service-proxy-name": "none"}
+        self.api.apply(unused, *slices(unused, [1, 2, 3]))
+        address = self.wait_for_address("unused")
+        lost = self.lab.active()
+        node = f"node{int(lost[-1]) % 3 + 1}"
+        server = f"k8s/tunnel-nodes/{node}"
+
+        def has_connection():
+            for _ in range(12):
+                self.assertRaises(OSError, self.lab.connect, address, timeout=0.02)
+            return self.lab.atmctl(lost, "connections", "--server", server).count(address)
+
+        wait("a half-open connection", has_connection)
+        with self.cut(lost):
+            self.wait_for_pods(shop, ALL - {f"pod{lost[-1]}"})
+        self.addCleanup(self.lab.atmctl, "atm1", "server", "enable", node)
+        self.lab.atmctl("atm1", "server", "drain", node, "--all", "--wait", "--for=90s")
 
     def test_the_conditions_say_why_an_address_does_not_answer(self):
         wanted = local("shop")

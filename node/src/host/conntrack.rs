@@ -30,7 +30,7 @@ pub(crate) struct Translated {
     pub(crate) address: SocketAddr,
     pub(crate) peer: SocketAddr,
     /// The kernel omits the state of a connection in a flowtable, which is established.
-    state: u8,
+    pub(crate) state: u8,
 }
 
 impl Translated {

@@ -24,7 +24,7 @@ const SCAN_PAUSE_EACH: Duration = Duration::from_micros(30);
 /// The TCP connections that a server's kernel has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerSockets {
-    /// The local addresses and ports for which the list is complete.
+    /// The local addresses and ports for which the list is complete. Port 0 stands for all ports.
     pub endpoints: BTreeSet<SocketAddr>,
     /// The [`fingerprint`](Self::fingerprint) of each connection, sorted.
     pub fingerprints: Vec<u32>,
@@ -80,7 +80,8 @@ impl SocketLists {
             Some(key) => ((key.server, key.server_port), (key.peer, key.peer_port)),
             None => ((service.vip, flow.vip_port()), (flow.client(), flow.port())),
         };
-        let is_covered = since + LIST_AGE_MAX <= *at && list.endpoints.contains(&local.into());
+        let is_listed = |port| list.endpoints.contains(&(local.0, port).into());
+        let is_covered = since + LIST_AGE_MAX <= *at && (is_listed(local.1) || is_listed(0));
         let fingerprint = ServerSockets::fingerprint(local.into(), peer.into());
         (is_covered || planted::is(Bug::PartialListBelieved))
             .then(|| list.fingerprints.binary_search(&fingerprint).is_err())

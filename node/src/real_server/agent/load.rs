@@ -115,7 +115,8 @@ impl ConnectionCounter {
         // Docker listens at a published port too, but only conntrack shows its connections.
         let listening = listening(part, &listeners).filter(|_| translated.is_some());
         let mut endpoints = BTreeSet::new();
-        for local in in_use.union(&self.translated).copied().chain(listening) {
+        let all = in_use.into_iter().chain(self.translating(part));
+        for local in all.chain(listening) {
             endpoints.insert(local);
             if endpoints.len() == ENDPOINTS_MAX {
                 break;
@@ -131,6 +132,16 @@ impl ConnectionCounter {
             endpoints: endpoints.iter().map(ToString::to_string).collect(),
             fingerprints,
         })
+    }
+
+    /// Returns the endpoints whose connections are in conntrack. One program translates all the
+    /// `dnat_vips`, so a connection to any of them shows that it uses conntrack and not BPF.
+    fn translating(&self, part: &ServerSpec) -> impl Iterator<Item = SocketAddr> {
+        let is_dnat = |local: &SocketAddr| part.dnat_vips.binary_search(&local.ip()).is_ok();
+        let uses_conntrack = self.translated.iter().any(is_dnat);
+        let whole = part.dnat_vips.iter().filter(move |_| uses_conntrack);
+        let single = self.translated.iter().filter(move |it| !is_dnat(it));
+        single.copied().chain(whole.map(|vip| (*vip, 0).into()))
     }
 }
 
@@ -225,6 +236,21 @@ mod tests {
         assert_eq!(endpoints(&part, Some(&[])), [""; 0]);
         (part.method, part.address, part.vips) = (Method::Nat, local.ip(), Vec::new());
         assert!(endpoints(&part, Some(&[])).contains(&local.to_string()));
+    }
+
+    #[test]
+    fn one_translated_connection_covers_all_vips_that_another_program_translates() {
+        let mut part = server_of("127.77.66.57:80".parse().unwrap());
+        part.vips.push([127, 77, 66, 58].into());
+        let seen = [Translated {
+            address: (part.vips[0], 80).into(),
+            peer: "192.0.2.1:40000".parse().unwrap(),
+            state: 3,
+        }];
+        assert!(endpoints(&part, Some(&seen)).contains(&"127.77.66.57:80".to_owned()));
+        part.dnat_vips = part.vips.clone();
+        let whole = ["127.77.66.57:0", "127.77.66.58:0"];
+        assert_eq!(endpoints(&part, Some(&seen)), whole);
     }
 
     #[test]

@@ -360,6 +360,25 @@ fn a_silent_connection_stops_counting_when_its_server_no_longer_has_it() {
     assert_eq!(live(&pair), 2);
 }
 
+#[test]
+fn a_servers_list_may_cover_all_ports_of_an_address() {
+    let mut pair = Pair::new();
+    pair.open(1);
+    let mut report = |address: IpAddr| {
+        pair.sleep(MINUTE);
+        let list = crate::ServerSockets {
+            endpoints: [(address, 0).into()].into(),
+            fingerprints: Vec::new(),
+        };
+        pair.active
+            .forwarder
+            .set_server_sockets(SERVERS[0].into(), list.into(), pair.active.now);
+        pair.sleep(MINUTE);
+        pair.active.forwarder.loads()[&(VirtualServiceId(1), ServerId(0))].live
+    };
+    assert_eq!([report(CLIENT.into()), report(VIP.into())], [1, 0]);
+}
+
 #[cfg(feature = "planted")]
 #[test]
 fn each_planted_bug_fails_its_test() {
