@@ -25,7 +25,7 @@ const UNAVAILABLE: u8 = 69;
 enum Command {
     /// Measure forwarding beside nftables, HAProxy and IPVS (45 minutes)
     Performance(performance::Args),
-    /// Measure failover beside keepalived and conntrackd (two hours)
+    /// Measure failover beside keepalived and conntrackd (70 minutes)
     Failover(failover::Args),
     /// Measure lost connections behind ECMP beside nftables, and the life of routes (8 minutes)
     Ecmp(ecmp::Args),

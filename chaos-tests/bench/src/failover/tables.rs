@@ -178,20 +178,21 @@ fn check_goals(trials: &[Trial]) -> Vec<Vec<String>> {
             alive == open,
         );
     }
-    let crash_ms = |contender| {
+    let crash_ns = |contender| {
         let outages = select(trials, contender, "crash")
             .into_iter()
             .map(|it| it.report.outage_ns);
-        Some(Distribution::from_samples(outages)?.median_ns / MS)
+        Some(Distribution::from_samples(outages)?.median_ns)
     };
-    if let (Some(ours), Some(theirs)) = (crash_ms("atmd-100ms"), crash_ms("keepalived-100ms")) {
+    if let (Some(ours), Some(theirs)) = (crash_ns("atmd-100ms"), crash_ns("keepalived-100ms")) {
+        let most = format_ms(theirs);
         let goal =
-            format!("100 ms x 2: median outage after a crash at most keepalived's {theirs} ms");
-        add(&goal, format!("{ours} ms"), ours <= theirs);
+            format!("100 ms x 2: median outage after a crash at most keepalived's {most} ms");
+        add(&goal, format_ms(ours) + " ms", ours <= theirs);
     }
-    if let Some(ours) = crash_ms("atmd-20ms") {
+    if let Some(ours) = crash_ns("atmd-20ms") {
         let goal = "20 ms x 4, real-time: median outage after a crash at most 100 ms";
-        add(goal, format!("{ours} ms"), ours <= 100);
+        add(goal, format_ms(ours) + " ms", ours <= 100 * MS);
     }
     rows
 }
