@@ -59,6 +59,17 @@ pub(super) fn route(message: &RouteMessage, table: u32, ifaces: &[u32]) -> Optio
     })
 }
 
+/// Returns all usable routers of a route that are on the links in `ifaces`.
+pub(super) fn routers(message: &RouteMessage, ifaces: &[u32]) -> Vec<Hop> {
+    let dead = message.header.flags.contains(RouteFlags::Dead);
+    let actions = RouteAttributes::from_message(message).actions(dead, ifaces);
+    let routers = actions.into_iter().filter_map(|action| match action {
+        RouteAction::Via(router) => Some(router),
+        RouteAction::OnLink(_) | RouteAction::Nowhere | RouteAction::Throw => None,
+    });
+    routers.collect()
+}
+
 /// Returns the metric and the routers if this is a default route of the main table.
 pub(super) fn default_route(message: &RouteMessage) -> Option<(u32, Vec<IpAddr>)> {
     let fields = RouteAttributes::from_message(message);
@@ -131,20 +142,23 @@ impl<'a> RouteAttributes<'a> {
     /// Returns the route's action. Returns `None` if the route is dead or uses a link that is not
     /// in `ifaces`, so that the next matching route applies.
     fn action(&self, dead: bool, ifaces: &[u32]) -> Option<RouteAction> {
+        // All connections to a server share one next hop, so take the first usable one.
+        let actions = self.actions(dead, ifaces).into_iter();
+        actions.min_by_key(|action| *action == RouteAction::Nowhere)
+    }
+
+    /// Returns the action of each next hop that is alive and uses a link in `ifaces`.
+    fn actions(&self, dead: bool, ifaces: &[u32]) -> Vec<RouteAction> {
         if self.hops.is_empty() {
-            return self.one(dead, self.out_link?, ifaces);
+            return Vec::from_iter(self.out_link.and_then(|link| self.one(dead, link, ifaces)));
         }
-        let mut actions = self.hops.iter().filter_map(|hop| {
+        let actions = self.hops.iter().filter_map(|hop| {
             let mut fields = RouteAttributes::default();
             fields.take(&hop.attributes);
             let dead = hop.flags.contains(RouteNextHopFlags::Dead);
             fields.one(dead, hop.interface_index, ifaces)
         });
-        // All connections to a server share one next hop, so take the first usable one.
-        let first = actions.next()?;
-        let usable =
-            actions.find(|action| first == RouteAction::Nowhere && *action != RouteAction::Nowhere);
-        Some(usable.unwrap_or(first))
+        actions.collect()
     }
 
     fn one(&self, dead: bool, out_link: u32, ifaces: &[u32]) -> Option<RouteAction> {

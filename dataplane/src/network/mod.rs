@@ -231,6 +231,11 @@ fn read_table(
             return Ok(());
         };
         let route = message::route(&message, table, ifaces);
+        if let Some(route) = route.filter(|it| it.prefix_len == 0) {
+            for router in message::routers(&message, ifaces) {
+                routes.add_default_router(&route, router);
+            }
+        }
         match route.filter(|route| only_to.is_none_or(|it| route.is_needed_for(it))) {
             None => Ok(()),
             Some(route) => routes.add(route).map_err(|TableFull| {

@@ -12,6 +12,9 @@ use model::Prefix;
 /// read. Of a larger table, only the routes to the servers and the ATMs are kept.
 pub(super) const ROUTES_MAX: usize = 65_536;
 
+/// The maximum number of default routers that a table keeps. Each costs an ARP request in 30 s.
+const DEFAULT_ROUTERS_MAX: usize = 16;
+
 /// The action for packets that match a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RouteAction {
@@ -51,6 +54,8 @@ impl Route {
 pub struct RouteTable {
     by_length: BTreeMap<Reverse<u8>, BTreeMap<IpAddr, (u32, RouteAction)>>,
     len: usize,
+    /// The routers of all default routes, ordered by metric, each with its route's prefix.
+    default_routers: Vec<(u32, IpAddr, Hop)>,
     /// The policy rules that precede the main table, in order.
     pub(super) rules: Vec<Rule>,
 }
@@ -120,18 +125,49 @@ impl RouteTable {
         Ok(())
     }
 
-    /// Returns the routers that the routes use as next hops.
+    /// Records one router of a default route, whether or not that route wins.
+    pub(super) fn add_default_router(&mut self, route: &Route, router: Hop) {
+        let all = &mut self.default_routers;
+        let at = all.partition_point(|(metric, ..)| *metric <= route.metric);
+        all.insert(at, (route.metric, route.prefix, router));
+        all.truncate(DEFAULT_ROUTERS_MAX);
+    }
+
+    /// Pairs the router of each winning default route with the other default routers of its table
+    /// on its interface, the best first.
+    pub fn spare_routers(&self) -> Vec<(Hop, IpAddr)> {
+        let own = self
+            .default_routers
+            .iter()
+            .filter_map(|(_, prefix, spare)| {
+                let (_, RouteAction::Via(router)) = self.by_length.get(&Reverse(0))?.get(prefix)?
+                else {
+                    return None;
+                };
+                (router.iface == spare.iface && router != spare).then_some((*router, spare.address))
+            });
+        own.chain(self.other_tables().flat_map(Self::spare_routers))
+            .collect()
+    }
+
+    fn other_tables(&self) -> impl Iterator<Item = &Self> {
+        self.rules.iter().filter_map(|it| match &it.step {
+            Step::Lookup(table, _) => table.as_deref(),
+            Step::Reject | Step::Goto(_) => None,
+        })
+    }
+
+    /// Returns the routers that the routes use as next hops, and their spares.
     pub fn routers(&self) -> BTreeSet<Hop> {
         let routes = self.by_length.values().flat_map(BTreeMap::values);
         let routers = routes.filter_map(|(_, action)| match action {
             RouteAction::Via(router) => Some(*router),
             RouteAction::OnLink(_) | RouteAction::Nowhere | RouteAction::Throw => None,
         });
-        let others = self.rules.iter().filter_map(|it| match &it.step {
-            Step::Lookup(table, _) => table.as_deref(),
-            Step::Reject | Step::Goto(_) => None,
-        });
-        routers.chain(others.flat_map(Self::routers)).collect()
+        let spares = self.spare_routers().into_iter();
+        let spares = spares.map(|(router, address)| Hop { address, ..router });
+        let others = self.other_tables().flat_map(Self::routers);
+        routers.chain(spares).chain(others).collect()
     }
 
     /// Returns the networks that are reached without a router, each with its interface.

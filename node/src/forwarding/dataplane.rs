@@ -341,6 +341,7 @@ impl Dataplane {
         if inputs.view.as_ref().map(|old| &old.routes) != Some(&view.routes) {
             let routes = Arc::clone(&view.routes);
             let next_hop = NextHop::by_source(move |from, to| routes.next_hop_from(from, to));
+            let next_hop = next_hop.with_spares(view.routes.spare_routers());
             inputs.next_hop = next_hop.with_on_link(view.routes.on_link());
         }
         (inputs.view, inputs.is_view_new) = (Some(view), true);

@@ -14,6 +14,7 @@ mod nat_ports;
 mod path_mtu;
 mod pnet;
 pub(crate) mod replies;
+mod routers;
 pub(crate) mod scenarios;
 mod stale_neighbours;
 mod two_networks;

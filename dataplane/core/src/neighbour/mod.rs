@@ -106,6 +106,8 @@ struct NeighbourEntry {
     due: Instant,
     /// The frames that wait for the MAC address (RFC 1122 §2.3.2.2, RFC 4861 §7.2.2).
     queue: Vec<Vec<u8>>,
+    /// For a default router, the indexes of the entries that stand in while it is absent.
+    spares: Vec<usize>,
 }
 
 impl NeighbourEntry {
@@ -119,6 +121,7 @@ impl NeighbourEntry {
             confirmed: Instant::BOOT,
             due: now,
             queue: Vec::new(),
+            spares: Vec::new(),
         }
     }
 
@@ -134,6 +137,7 @@ impl NeighbourEntry {
             }
             return;
         }
+        changes.has_moved |= self.mac.is_none() && !self.spares.is_empty();
         self.mac = Some(mac);
         self.claimed = None;
         self.unanswered = 0;
@@ -190,6 +194,17 @@ impl Neighbours {
             entry.discard_queue(&mut self.changes);
         }
         self.next = self.earliest();
+    }
+
+    /// Takes pairs of a default router and a spare for it, the best spare first (RFC 1122 §3.3.1.5,
+    /// RFC 4861 §6.3.6). Call this after each [`install`](Self::install).
+    pub(crate) fn set_spares(&mut self, pairs: impl Iterator<Item = (IpAddr, IpAddr)>) {
+        self.all.iter_mut().for_each(|entry| entry.spares.clear());
+        for (router, spare) in pairs {
+            if let Some((router, spare)) = self.position(router).zip(self.position(spare)) {
+                self.all[router].spares.push(spare);
+            }
+        }
     }
 
     /// Returns the MAC address of a next hop towards a client, or starts resolving it and returns
@@ -272,9 +287,14 @@ impl Neighbours {
         self.by_address.get(&address).copied()
     }
 
-    /// Returns the MAC address of the entry at index `position`, if it is resolved.
+    /// Returns the MAC address of the entry at index `position`, if it is resolved. For an absent
+    /// default router, returns that of a spare.
     pub(crate) fn mac(&self, position: usize) -> Option<MacAddr> {
-        self.all.get(position)?.mac
+        let entry = self.all.get(position)?;
+        entry.mac.or_else(|| {
+            let mut spares = entry.spares.iter().filter(|_| entry.is_absent());
+            spares.find_map(|at| self.all[*at].mac)
+        })
     }
 
     /// Returns whether the next hop at `address` has left [`TRIES_MAX`] requests unanswered. Only
@@ -336,7 +356,7 @@ impl Neighbours {
     /// Refreshes an entry if `mac` is its known address, and otherwise does nothing.
     pub(crate) fn confirm(&mut self, address: IpAddr, mac: MacAddr, now: Instant) {
         let known = match self.position(address) {
-            Some(position) => self.mac(position),
+            Some(position) => self.all[position].mac,
             None => self.clients.get(&address).and_then(|(entry, _)| entry.mac),
         };
         if known == Some(mac) {

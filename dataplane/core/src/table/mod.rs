@@ -210,6 +210,7 @@ type Lookup = dyn Fn(Option<IpAddr>, IpAddr) -> Option<Hop> + Send + Sync;
 pub struct NextHop {
     rule: Arc<Lookup>,
     routers: Arc<[Hop]>,
+    spares: Arc<[(Hop, IpAddr)]>,
     on_link: Option<Arc<[(Prefix, IfaceId)]>>,
 }
 
@@ -229,6 +230,7 @@ impl NextHop {
         Self {
             rule: Arc::new(rule),
             routers: Arc::default(),
+            spares: Arc::default(),
             on_link: None,
         }
     }
@@ -241,6 +243,20 @@ impl NextHop {
             routers: routers.into_iter().collect(),
             ..self
         }
+    }
+
+    /// Pairs each default router with the routers on its interface that get its packets while it
+    /// does not reply, the best first. They must all be among the [routers](Self::with_routers).
+    #[must_use]
+    pub fn with_spares(self, spares: impl IntoIterator<Item = (Hop, IpAddr)>) -> Self {
+        Self {
+            spares: spares.into_iter().collect(),
+            ..self
+        }
+    }
+
+    pub(crate) fn spares(&self) -> &[(Hop, IpAddr)] {
+        &self.spares
     }
 
     /// Lists all networks that the function reaches without a router. An ATM with several

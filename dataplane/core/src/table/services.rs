@@ -157,6 +157,10 @@ impl ServiceTable {
             let next_hops = next_hops.chain(table.next_hop.routers().iter().copied());
             let here = next_hops.filter(|next_hop| next_hop.iface == iface);
             nic.neighbours.install(here.map(|hop| hop.address), now);
+            let spares = table.next_hop.spares().iter();
+            let here = spares.filter(|(router, _)| router.iface == iface);
+            nic.neighbours
+                .set_spares(here.map(|(router, spare)| (router.address, *spare)));
         }
         let services = compile_services(&table, previous, now);
         let mut by_port = ConfigMap::default();

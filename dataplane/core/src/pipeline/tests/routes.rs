@@ -195,6 +195,22 @@ fn neither_a_forged_packet_nor_a_forged_announcement_draws_the_replies() {
 }
 
 #[test]
+fn replies_go_to_a_spare_router_only_while_the_default_router_is_absent() {
+    let (mut rig, mut table) = (rig(true), routed(true));
+    let [client, router, spare] = [CLIENT, NEXT_HOP, [10, 1, 0, 252].into()].map(IpAddr::V4);
+    let next_hop = table.next_hop.with_routers([router, spare].map(Hop::from));
+    table.next_hop = next_hop.with_spares([(router.into(), spare)]);
+    rig.install(table);
+    rig.connect(client, router);
+    rig.sleep_beside(spare, NEW, 1_000);
+    rig.assert_reply_goes_to(client, OLD);
+    rig.sleep_beside(spare, NEW, 35_000);
+    rig.assert_reply_goes_to(client, NEW);
+    rig.sleep_beside(router, OLD, 2_000);
+    rig.assert_reply_goes_to(client, OLD);
+}
+
+#[test]
 fn a_changed_route_moves_the_replies() {
     let (mut rig, other) = (rig(true), IpAddr::from([10, 1, 0, 252]));
     rig.connect(CLIENT.into(), NEXT_HOP.into());
