@@ -5,21 +5,30 @@
 //! get the same routes, but keep their source addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
 use std::net::IpAddr;
 use std::{fs, io};
 
 use model::server::ROUTING_MARK;
-use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use rtnetlink::packet_route::link::{
     InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage,
 };
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::{HairpinRoutes, dump};
+use super::{HairpinRoutes, apply, dump};
 use crate::local::probe_path::PROBE_PORTS;
 
 /// The maximum number of guest links. On a server each costs a policy rule, and the kernel walks
 /// the rules for every route lookup. A Kubernetes node has at most 110 pods by default.
 const LINKS_MAX: usize = 256;
+
+/// The sysctl for early demultiplexing. It covers IPv6 too.
+const EARLY_DEMUX: &str = "/proc/sys/net/ipv4/ip_early_demux";
+/// A route in this unused routing table records that we have cleared [`EARLY_DEMUX`]. Like the
+/// sysctl, it survives a crash of the daemon but not a reboot.
+const EARLY_DEMUX_TABLE: u32 = 7416;
 
 /// The links that lead to guests, and the VIPs that the guests can reach.
 #[derive(Debug, Default)]
@@ -63,16 +72,32 @@ impl Guests {
             }
             Ok(())
         })?;
-        if !routed.is_empty() {
-            // Early demultiplexing attaches a packet to the socket of a server on this host, and
-            // the kernel then refuses to forward it to the engine. The key covers IPv6 too.
-            let _read_only = fs::write("/proc/sys/net/ipv4/ip_early_demux", "0");
-        }
         Ok(Self {
             links,
             routed,
             vips,
         })
+    }
+
+    /// Turns early demultiplexing off while this ATM routes other Ethernets, and restores it
+    /// afterwards. It attaches a packet to the socket of a server on this host, and the kernel then
+    /// refuses to forward it to the engine.
+    pub(super) fn update_early_demux(&self) {
+        let mut mark = RouteMessage::default();
+        mark.header.address_family = AddressFamily::Inet;
+        (mark.header.kind, mark.header.protocol) = (RouteType::Throw, RouteProtocol::Static);
+        mark.attributes = vec![RouteAttribute::Table(EARLY_DEMUX_TABLE)];
+        let unmark = || apply(RouteNetlinkMessage::DelRoute(mark.clone()), 0);
+        // Errors are ignored, because /proc/sys is read-only in a container.
+        if self.routed.is_empty() {
+            let _unmarked = unmark().and_then(|()| fs::write(EARLY_DEMUX, "1"));
+        } else if fs::read_to_string(EARLY_DEMUX).is_ok_and(|it| it.trim() != "0")
+            && let Ok(mut file) = fs::File::options().write(true).open(EARLY_DEMUX)
+        {
+            let new = RouteNetlinkMessage::NewRoute(mark.clone());
+            let _failed =
+                apply(new, NLM_F_CREATE | NLM_F_REPLACE).and_then(|()| file.write_all(b"0"));
+        }
     }
 
     fn is_empty(&self) -> bool {

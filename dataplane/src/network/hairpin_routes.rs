@@ -176,6 +176,7 @@ impl HairpinRoutes {
         let _lock = UPDATE_LOCK.lock();
         let mut changed = update_table(self.table(), wanted, written)?;
         if self == Self::Engine {
+            guests.update_early_demux();
             changed |= update_table(TO_ENGINE, &mixed_routes[0], written)?;
             changed |= update_table(TO_NETWORK, &mixed_routes[1], written)?;
         }

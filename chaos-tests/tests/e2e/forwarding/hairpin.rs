@@ -12,11 +12,12 @@ use chaos_tests::cluster::{LINES_INTERVAL, OPEN_MAX, SETTLE_MAX, on_every_addres
 use chaos_tests::demo::{MailServers, builder, mail_lacks};
 use chaos_tests::lab::{Host, LINES_PORT, connector, in_namespace, skipped, twin};
 use chaos_tests::lines::{Client, Options};
+use chaos_tests::nemesis::Fault;
 use chaos_tests::services::{HttpServer, content, digest, get, put};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::TcpMaxSeg;
 
-use crate::common::{lacks_decapsulation, lacks_ipv6, require_lab, slow_tests};
+use crate::common::{lacks_decapsulation, lacks_ipv6, require_lab, slow_tests, wait_for_output};
 use crate::fixture::{Container, Spec};
 
 /// One server per forwarding method, each with a port that no other server offers. The first server
@@ -273,4 +274,23 @@ fn mail_servers_send_mail_to_their_own_virtual_host() {
         };
         assert_eq!(output.lines().filter(sent).count(), 6, "{server}: {output}");
     }
+}
+
+#[test]
+fn early_demultiplexing_is_restored_also_after_a_crash() {
+    require_lab!();
+    let cluster = Spec::healthy(1, 1).start();
+    let value = || cluster.shell("atm1", "cat /proc/sys/net/ipv4/ip_early_demux");
+    let route = "sysctl -w net.ipv4.ip_forward=1";
+    cluster.shell("atm1", "ip link add inside link eth0 type macvlan");
+    cluster.shell("atm1", route);
+    wait_for_output("0", value);
+    cluster.shell("atm1", "sysctl -w net.ipv4.ip_forward=0");
+    wait_for_output("1", value);
+
+    cluster.shell("atm1", route);
+    wait_for_output("0", value);
+    cluster.inject(Fault::KILL, "atm1");
+    cluster.run_atmd("atm1", &[], &["--clean-up"]);
+    assert_eq!(value().trim(), "1");
 }
