@@ -3,14 +3,18 @@
 mod reply;
 mod reset;
 
+use std::collections::VecDeque;
 use std::ops::Deref;
 use std::time::Duration;
 
 use conf::Protocol;
+use dataplane_wire::icmp::Icmp;
 use dataplane_wire::ip::Ip;
 use dataplane_wire::ipv6;
 use model::Instant;
 
+use crate::fragments::DatagramKey;
+use crate::fragments::part::FragmentInfo;
 use crate::frame::FrameInfo;
 use crate::gate::TxPermit;
 use crate::limiter::SenderLimiter;
@@ -26,6 +30,9 @@ const BURST: u32 = 100;
 /// Each sender gets at most 1,000 rejections a second, which is enough for a proxy or a NAT router.
 const REFUSAL_INTERVAL: Duration = Duration::from_millis(1);
 const REFUSAL_BURST: u32 = 1000;
+/// The number of fragmented echo requests that may be interleaved. A datagram's fragments nearly
+/// always arrive together.
+const ECHOES_MAX: usize = 16;
 
 /// Replies to the sender of a packet, within rate limits.
 #[derive(Debug)]
@@ -34,6 +41,9 @@ pub(crate) struct IcmpResponder {
     refusal_limit: SenderLimiter,
     /// The IP identification used for the most recent ICMP message or TCP reset.
     identification: u32,
+    /// The latest fragmented echo requests, newest first, each with the offset in bytes of its next
+    /// fragment.
+    echoes: VecDeque<(DatagramKey, usize)>,
 }
 
 impl IcmpResponder {
@@ -42,6 +52,7 @@ impl IcmpResponder {
             icmp_limit: SenderLimiter::new(INTERVAL, BURST),
             refusal_limit: SenderLimiter::new(REFUSAL_INTERVAL, REFUSAL_BURST),
             identification: 0,
+            echoes: VecDeque::new(),
         }
     }
 
@@ -57,6 +68,39 @@ impl IcmpResponder {
         let hop = routing.reply_hop((packet.destination(), packet.source()), frame, now);
         let hop = hop.ok_or(DropReason::NoNeighbour)?;
         reply::echo(packet, hop, &mut self.identification, permit);
+        Ok(Verdict::Replied)
+    }
+
+    /// Replies to one fragment of an echo request with the same fragment of the reply, so nothing
+    /// is reassembled. The fragments must arrive in order. That keeps two clusters from sending a
+    /// forged one back and forth.
+    #[cold]
+    pub(crate) fn echo_fragment<S: Sink>(
+        &mut self,
+        routing: &mut Routing,
+        packet: &mut Ip<&mut [u8]>,
+        (key, part): (DatagramKey, FragmentInfo),
+        frame: FrameInfo,
+        now: Instant,
+        permit: &mut TxPermit<'_, S>,
+    ) -> Result<Verdict, DropReason> {
+        let offset = usize::from(part.offset) * 8;
+        let known = self.echoes.iter().position(|it| *it == (key, offset));
+        let is_expected = match offset {
+            0 => matches!(Icmp::parse(packet), Ok(Icmp::EchoRequest)),
+            _ => known.and_then(|at| self.echoes.remove(at)).is_some(),
+        };
+        // The reply has no extension headers, so none may be among the fragmented data.
+        if !is_expected || packet.payload().len() != part.len {
+            return Err(DropReason::Fragment);
+        }
+        if part.more {
+            self.echoes.truncate(ECHOES_MAX - 1);
+            self.echoes.push_front((key, offset + part.len));
+        }
+        let hop = routing.reply_hop((packet.destination(), packet.source()), frame, now);
+        let hop = hop.ok_or(DropReason::NoNeighbour)?;
+        reply::echo_fragment(packet, (key, part), hop, permit);
         Ok(Verdict::Replied)
     }
 

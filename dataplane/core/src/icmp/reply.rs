@@ -1,13 +1,15 @@
 //! Builds ICMP echo replies and errors, and the Ethernet and IP headers of any reply.
 
 use std::net::IpAddr;
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, Range};
 
 use dataplane_wire::ethernet::{self, Ethernet};
 use dataplane_wire::ip::Ip;
 use dataplane_wire::{checksum, icmp, ipv4, ipv6, tcp};
 
 use crate::Sink;
+use crate::fragments::DatagramKey;
+use crate::fragments::part::FragmentInfo;
 use crate::gate::TxPermit;
 use crate::neighbour::ifaces::L2Hop;
 
@@ -20,16 +22,52 @@ const ERROR_TOS: u8 = 0xc0;
 /// The longest headers of a reply, which are those of a TCP reset over IPv6.
 const HEAD_LEN_MAX: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + tcp::MIN_HEADER_LEN;
 
-/// Turns an echo request into its reply (RFC 792, RFC 4443 §4.2).
-///
-/// The checksum is updated incrementally, so a corrupted request yields a corrupted reply. Swapping
-/// the addresses does not affect it.
+/// Replies to an echo request (RFC 792, RFC 4443 §4.2).
 pub(crate) fn echo<B: DerefMut<Target = [u8]>, S: Sink>(
     packet: &mut Ip<B>,
     hop: L2Hop,
     identification: &mut u32,
     permit: &mut TxPermit<'_, S>,
 ) {
+    set_echo_reply(packet);
+    let head = ReplyHead::back(packet, echo_header(packet), hop, identification);
+    permit.transmit(hop.iface, head.bytes(), packet.payload());
+}
+
+/// Replies to one fragment of an echo request. The reply keeps the request's identification.
+pub(crate) fn echo_fragment<B: DerefMut<Target = [u8]>, S: Sink>(
+    packet: &mut Ip<B>,
+    (key, part): (DatagramKey, FragmentInfo),
+    hop: L2Hop,
+    permit: &mut TxPermit<'_, S>,
+) {
+    /// The identification, the flags and the fragment offset in an IPv4 header (RFC 791 §3.1).
+    const FRAGMENT_FIELDS: Range<usize> = 4..8;
+    if part.offset == 0 {
+        set_echo_reply(packet);
+    }
+    let mut fields = echo_header(packet);
+    if key.source.is_ipv6() {
+        fields.protocol = ipv6::FRAGMENT;
+        fields.payload_len += ipv6::FRAGMENT_LEN;
+    }
+    let mut head = ReplyHead::back(packet, fields, hop, &mut 0);
+    if key.source.is_ipv6() {
+        let (offset, id) = (part.offset * 8, key.identification);
+        head.push(&ipv6::fragment_header(ipv6::ICMPV6, offset, part.more, id));
+    } else {
+        let header = &mut head.bytes[ethernet::HEADER_LEN..head.len];
+        header[FRAGMENT_FIELDS].copy_from_slice(&packet.header()[FRAGMENT_FIELDS]);
+        ipv4::seal(header);
+    }
+    permit.transmit(hop.iface, head.bytes(), packet.payload());
+}
+
+/// Turns the ICMP header of an echo request into that of its reply.
+///
+/// The checksum is updated incrementally, so a corrupted request yields a corrupted reply. Swapping
+/// the addresses does not affect it.
+fn set_echo_reply<B: DerefMut<Target = [u8]>>(packet: &mut Ip<B>) {
     let reply = icmp::echo_reply(packet);
     if let Some(header) = packet
         .payload_mut()
@@ -42,15 +80,16 @@ pub(crate) fn echo<B: DerefMut<Target = [u8]>, S: Sink>(
         header[0] = reply;
         header[2..4].copy_from_slice(&sum.to_be_bytes());
     }
-    let fields = ReplyHeader {
+}
+
+fn echo_header<B: Deref<Target = [u8]>>(packet: &Ip<B>) -> ReplyHeader {
+    ReplyHeader {
         source: packet.destination(),
         protocol: icmp::protocol(packet),
         payload_len: packet.payload().len(),
         tos: packet.tos(),
         dont_fragment: false,
-    };
-    let head = ReplyHead::back(packet, fields, hop, identification);
-    permit.transmit(hop.iface, head.bytes(), packet.payload());
+    }
 }
 
 /// The ICMP errors that the ATM originates.

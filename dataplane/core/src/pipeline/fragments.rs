@@ -41,12 +41,17 @@ impl Pipeline {
         permit: &mut TxPermit<'_, S>,
     ) -> Result<Verdict, DropReason> {
         match part.place().map_err(|_suspect| DropReason::Fragment)? {
-            // ICMP is not reassembled here, and its later fragments cannot be matched to a
-            // connection.
-            FragmentKind::Whole | FragmentKind::First
-                if packet.protocol() == icmp::protocol(packet) =>
-            {
-                Err(DropReason::Fragment)
+            // An ICMP error is never so large that it needs fragments (RFC 1812 §4.3.2.3).
+            _ if packet.protocol() == icmp::protocol(packet) => {
+                if self
+                    .routing
+                    .is_foreign_gateway(packet.destination(), frame.iface)
+                {
+                    return Err(DropReason::UnsupportedIcmp);
+                }
+                let routing = &mut self.routing;
+                self.icmp
+                    .echo_fragment(routing, packet, (key, part), frame, now, permit)
             }
             FragmentKind::Whole | FragmentKind::First => {
                 let segment = Segment::parse(packet)?;

@@ -1,5 +1,6 @@
 //! Tests of ICMP messages sent to a VIP.
 
+use super::fragments::in_three;
 use super::*;
 use crate::Malformed;
 
@@ -34,6 +35,25 @@ fn an_echo_reply_repeats_the_request() {
     let reply = Packet::icmp(VIP, CLIENT, 0, 0, [1, 2, 3, 4], b"an odd number")
         .with(|p| (p.tos, p.id, p.fragment, p.ttl) = (0x28, id, 0, 64));
     assert_eq!(sent, [reply.frame(ATM, ROUTER)]);
+}
+
+#[test]
+fn a_fragmented_echo_request_gets_a_fragmented_reply() {
+    let (mut rig, data) = (Rig::active(), [7; 2000]);
+    let ask = in_three(&Packet::icmp(CLIENT, VIP, 8, 0, [1, 2, 3, 4], &data).with(|p| p.id = 9));
+    let reply = Packet::icmp(VIP, CLIENT, 0, 0, [1, 2, 3, 4], &data);
+    for (ask, reply) in ask.iter().zip(in_three(&reply)) {
+        assert_eq!(rig.packet(ask), Verdict::Replied);
+        let reply = reply.with(|p| (p.id, p.ttl) = (9, 64));
+        assert_eq!(rig.sent(), [reply.frame(ATM, ROUTER)]);
+    }
+    // Two clusters would otherwise send a forged fragment back and forth.
+    assert_eq!(rig.packet(&ask[0]), Verdict::Replied);
+    assert_eq!(rig.packet(&ask[1]), Verdict::Replied);
+    assert_eq!(rig.packet(&ask[1]), drop(DropReason::Fragment));
+    for other in in_three(&Packet::icmp(CLIENT, VIP, 0, 0, [0; 4], &data).with(|p| p.id = 10)) {
+        assert_eq!(rig.packet(&other), drop(DropReason::Fragment));
+    }
 }
 
 #[test]

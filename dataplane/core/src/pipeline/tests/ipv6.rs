@@ -186,6 +186,25 @@ fn echo_and_errors() {
 }
 
 #[test]
+fn a_fragmented_echo_request_gets_a_fragmented_reply() {
+    let cut = |whole: Packet6| {
+        let piece = |(chunk, at): (&[u8], u16)| {
+            let header = dataplane_wire::ipv6::fragment_header(58, at * 800, at < 2, 77_777);
+            let piece = whole.clone();
+            piece.with(|p| (p.next, p.payload, p.hops) = (44, [&header, chunk].concat(), 64))
+        };
+        Vec::from_iter(whole.payload.chunks(800).zip(0..).map(piece))
+    };
+    let (mut rig, data) = (Rig::active6(), [7; 2000]);
+    let ask = cut(Packet6::icmp(CLIENT6, VIP6, 128, 0, [1, 2, 3, 4], &data));
+    let reply = cut(Packet6::icmp(VIP6, CLIENT6, 129, 0, [1, 2, 3, 4], &data));
+    for (ask, reply) in ask.iter().zip(reply) {
+        assert_eq!(rig.packet6(ask), Verdict::Replied);
+        assert_eq!(rig.sent(), [reply.frame(ATM, ROUTER)]);
+    }
+}
+
+#[test]
 fn extension_headers_do_not_hide_the_ports_and_source_routes_are_refused() {
     let mut rig = Rig::active6();
     let options = |next, kind: [u8; 2]| {

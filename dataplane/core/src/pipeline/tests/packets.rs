@@ -67,11 +67,11 @@ fn invalid_packets_are_dropped_silently() {
     expect(&broadcast, drop(LinkBroadcast), 0);
     expect_drop(&udp().with(|p| p.protocol = 132), UnsupportedProtocol, 0);
     // The cases are an unaligned first fragment, a fragment that overlaps the TCP flags, and a
-    // fragmented ping.
-    let ping = Packet::icmp(CLIENT, VIP, 8, 0, [0; 4], &[0; 16]);
+    // fragmented ICMP message that is no echo request.
+    let icmp = Packet::icmp(CLIENT, VIP, 3, 0, [0; 4], &[0; 16]);
     expect_drop(&syn().with(|p| p.fragment = 0x2000), Fragment, 0);
     expect_drop(&syn().with(|p| p.fragment = 1), Fragment, 0);
-    expect_drop(&ping.with(|p| p.fragment = 0x2000), Fragment, 0);
+    expect_drop(&icmp.with(|p| p.fragment = 0x2000), Fragment, 0);
     let martians = [[127, 0, 0, 1], [224, 0, 0, 1], [255; 4], [0, 1, 2, 3]];
     for source in martians.into_iter().chain([VIP.octets()]) {
         expect_drop(&syn().with(|p| p.source = source.into()), Martian, 0);
