@@ -15,7 +15,7 @@ use model::planted::{self, Bug};
 use super::foreign_clusters::ForeignClusters;
 use crate::counters::{Counters, Event};
 use crate::gate::TxPermit;
-use crate::neighbour::budget::PATIENCE;
+use crate::neighbour::budget::{self, PATIENCE};
 use crate::neighbour::ifaces::{Ifaces, L2Peer};
 use crate::table::services::ServiceTable;
 use crate::{MacAddr, Sink};
@@ -202,14 +202,17 @@ impl Speaker {
             if self.due.is_none_or(|due| due > now) {
                 return;
             }
-            if let Some(later) = delay(table.vips.len(), self.deadline) {
+            let batch = match self.step > 0 && table.vips.len() <= PACED_MAX {
+                true => budget::BURST as usize,
+                false => BATCH,
+            };
+            let vips = table.vips.iter().skip(self.done).take(batch);
+            if let Some(later) = delay(vips.len(), self.deadline) {
                 self.due = Some(later);
                 return;
             }
-            for &vip in table.vips.iter().skip(self.done).take(BATCH) {
-                send(vip, self.step);
-            }
-            self.done += BATCH;
+            vips.for_each(|vip| send(*vip, self.step));
+            self.done += batch;
             if self.done < table.vips.len() {
                 return;
             }

@@ -11,7 +11,7 @@ use model::Instant;
 /// The time in which one frame is paid off. Nine frames a second and a burst of three leave some
 /// room for the kernel's own ARP.
 const COST: Duration = Duration::from_millis(110);
-const BURST: u32 = 3;
+pub(crate) const BURST: u32 = 3;
 
 /// The longest wait for room. It keeps a steady stream of urgent frames from blocking the others.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);

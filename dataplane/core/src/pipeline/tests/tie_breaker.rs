@@ -248,6 +248,24 @@ fn routed_vips_take_no_place_in_a_probe() {
 }
 
 #[test]
+fn the_announcements_of_eight_addresses_stay_within_the_arp_budget() {
+    let vips = Vec::from_iter((100..108).map(|last| Ipv4Addr::new(10, 1, 0, last)));
+    let (mut rig, mut times) = (probing(&vips), Vec::new());
+    rig.lease(1, at(60_000));
+    for ms in 0..15_000 {
+        let senders = rig.sent().into_iter();
+        let senders = senders.map(|frame| arp_of(&frame).get_sender_proto_addr());
+        times.extend(senders.filter(|it| vips.contains(it)).map(|_| ms));
+        rig.now = rig.now + Duration::from_millis(1);
+        rig.tick();
+    }
+    assert_eq!(times[vips.len() - 1], 0, "the first is urgent");
+    assert!(times.len() >= 5 * vips.len(), "{times:?}");
+    let is_spread = |frames: &[i32]| frames[12] - frames[0] >= 1000;
+    assert!(times.windows(13).all(is_spread), "{times:?}");
+}
+
+#[test]
 fn the_takeover_of_three_addresses_stays_within_the_arp_budget() {
     let vips = [VIP, SECOND_VIP, Ipv4Addr::new(10, 1, 0, 102)];
     let mut rig = probing(&vips);
