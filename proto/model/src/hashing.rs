@@ -106,7 +106,8 @@ pub struct Hashing {
     /// which a switchover does not record.
     pub are_unsynced_finished: bool,
     /// The hashed servers whose connections need a record although the sets agree on them, sorted.
-    /// An ATM may then avoid them, for a slow start or a passive check (ADR-0037).
+    /// An ATM may then avoid them, for a slow start or a passive check (ADR-0037). All are watched
+    /// when a port moves to another service.
     pub watched: Vec<ServerId>,
     /// True if a service with the `auto` scheduler may have opened unrecorded connections. The flag
     /// is cleared when an epoch begins without unsynced connections.
@@ -204,6 +205,36 @@ impl HashingTable {
     pub(crate) fn advance_versions(&mut self, is_affected: impl Fn(VirtualServiceId) -> bool) {
         for (_, hashing) in self.services.iter_mut().filter(|it| is_affected(*it.0)) {
             hashing.version = advance(&mut self.last_version);
+        }
+    }
+
+    /// Watches all slots of each service from which another one takes a port in the change from
+    /// `before` to `after`. An ATM would hash an unrecorded connection there by the wrong service.
+    pub(crate) fn watch_moved_ports(
+        &mut self,
+        before: &BTreeMap<VirtualServiceId, ServiceEntry>,
+        after: &BTreeMap<VirtualServiceId, ServiceEntry>,
+    ) {
+        let takes_from = |former: &ServiceEntry, (id, new): (&VirtualServiceId, &ServiceEntry)| {
+            if !new.configured || (new.vip, new.protocol) != (former.vip, former.protocol) {
+                return false;
+            }
+            let taken = new.ports.common(&former.former_ports);
+            let old = before.get(id).filter(|it| it.configured);
+            !old.map_or(taken.clone(), |it| taken.without(&it.ports))
+                .is_empty()
+        };
+        // A removed service has an empty `next` set, so all its slots are watched already.
+        let formers = after
+            .iter()
+            .filter(|(_, it)| it.configured && !it.former_ports.is_empty());
+        for (id, former) in formers {
+            if after.iter().any(|new| takes_from(former, new))
+                && let Some(hashing) = self.services.get_mut(id)
+            {
+                hashing.watched = hashing.current.iter().map(|it| it.server).collect();
+                hashing.version = advance(&mut self.last_version);
+            }
         }
     }
 

@@ -272,7 +272,7 @@ fn scan(
         let entry = &connections[id];
         entry.is_unrecorded()
             && entry.flow.service() == service
-            && hashing.next(entry.flow) != Some(entry.binding.server)
+            && !hashing.lasts(entry.flow, entry.binding.server)
     });
     let passed = depending.unwrap_or(len);
     let is_complete = depending.is_none() && len < *budget;

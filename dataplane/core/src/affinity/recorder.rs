@@ -208,7 +208,7 @@ impl Recorder {
                     }
                 }
                 Ok(hashing) if hashing.is_held() && entry.is_unrecorded() => {
-                    let needs_record = hashing.next(flow) != Some(binding.server)
+                    let needs_record = !hashing.lasts(flow, binding.server)
                         && !planted::is(Bug::HashCommitBeforeRecords);
                     pass.has_unrecorded |= needs_record;
                     if needs_record

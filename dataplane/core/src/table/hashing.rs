@@ -374,7 +374,8 @@ impl ServiceHashing {
             .filter(|hashed_server| self.lasts(flow, *hashed_server))
     }
 
-    fn lasts(&self, flow: Flow, hashed_server: ServerId) -> bool {
+    /// Returns whether a connection may stay on `hashed_server` without a record.
+    pub(crate) fn lasts(&self, flow: Flow, hashed_server: ServerId) -> bool {
         self.next(flow) == Some(hashed_server) && !self.agreed.watched.contains(&hashed_server)
     }
 

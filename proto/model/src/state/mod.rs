@@ -519,6 +519,9 @@ impl State {
         sticky.retain(|service, server| {
             keeps_number(&catalog.services, &services, service) && kept.contains(&server)
         });
+        if self.roster.level >= Level::SECOND {
+            self.hashing.watch_moved_ports(&catalog.services, &services);
+        }
         catalog.servers = servers;
         catalog.services = Arc::new(services);
         catalog.offers = offers;

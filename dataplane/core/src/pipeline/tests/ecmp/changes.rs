@@ -1,5 +1,7 @@
 //! Tests of changes to the servers of an ECMP address.
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 /// Returns the ports that hash to the first server, and to the third one after the change.
@@ -47,6 +49,55 @@ fn without_a_crash_the_hash_table_is_committed_at_once() {
     assert_eq!(cluster.after_commit(2, &segment(ports[0], ACK)), 0);
     assert_eq!(cluster.at_once(2, &segment(ports[1], SYN)), 2);
     assert_eq!(cluster.at_once(2, &datagram(ports[1])), 2);
+}
+
+#[test]
+fn a_connection_keeps_its_server_when_its_port_moves_to_another_service() {
+    let apply = |cluster: &mut Cluster, text: String| {
+        cluster.control(Control::apply_text(&text, BTreeMap::new(), None, "atm").unwrap());
+        cluster.wait(SECOND);
+    };
+    let (text, web) = (
+        configuration("maglev", [1, 1, 0]),
+        format!("web tcp:{QUORUM}"),
+    );
+    for is_ecmp in [true, false] {
+        let mut cluster = [Cluster::unshared, Cluster::new][usize::from(is_ecmp)]("maglev");
+        apply(&mut cluster, text.replace(&web, &format!("{web},80")));
+        let servers = [1, 2, 3, 4].map(|port| (port, cluster.connect(0, port)));
+        let split = format!("web tcp:80 connect\nService mail tcp:{QUORUM}");
+        let split = text.replace(&format!("{web} connect"), &format!("{split} none"));
+        apply(&mut cluster, split.replace("c web/0", "c mail/1 web/0"));
+        if !is_ecmp {
+            cluster.close(0);
+            cluster.give(VIP, 1, false);
+            cluster.run();
+        }
+        for (port, server) in servers {
+            assert_eq!(cluster.server_for(1, &segment(port, ACK)), server);
+        }
+        assert_eq!(cluster.server_for(1, &segment(5, SYN)), 2);
+    }
+}
+
+#[test]
+fn a_sticky_client_keeps_its_server_while_another_port_leaves_the_service() {
+    let text = configuration("auto", [1, 1, 1]);
+    let web = format!("web tcp:{QUORUM} connect");
+    let both = text.replace(&web, &format!("web tcp:{QUORUM},80 connect sticky"));
+    let split = text.replace(&web, &format!("mail tcp:80 none\nService {web} sticky"));
+    let mut cluster = Cluster::unshared("auto");
+    let (mut servers, mut ports) = (BTreeSet::new(), 1..);
+    for text in [both, split.replace("c web/1", "c mail/1 web/1")] {
+        cluster.control(Control::apply_text(&text, BTreeMap::new(), None, "atm").unwrap());
+        cluster.run();
+        for port in ports.by_ref().take(20) {
+            servers.insert(cluster.server_for(0, &segment(port, SYN)));
+            cluster.wait(SECOND / 5);
+        }
+    }
+    assert_eq!(servers.len(), 1, "{servers:?}");
+    assert!(cluster.is_table_committed());
 }
 
 #[test]

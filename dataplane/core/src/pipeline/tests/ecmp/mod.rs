@@ -123,7 +123,7 @@ impl Cluster {
             starts: self.log.len() as u64,
             start: start.clone(),
             name: format!("10.1.0.1{atm}"),
-            reads: self.state.level(),
+            reads: model::level::Level::newest(),
             ..MemberEntry::default()
         };
         self.control(Control::Register { node, member });
