@@ -184,6 +184,21 @@ impl Health {
         }
     }
 
+    /// Resets the weights of the servers that their parts have drained, because a weight would
+    /// bring them back into rotation.
+    pub(crate) fn drop_drained_weights(&mut self, catalog: &Catalog) {
+        self.overrides.retain(|key, present| {
+            if present.weight > Some(0) && catalog.is_drained_by_part(&key.server) {
+                present.weight = None;
+                let target = (key.server.as_str(), key.service.as_str());
+                let text = "its part has drained it, which resets its weight".to_owned();
+                self.events
+                    .add(0, EventKind::AdminStateCleared, target, text);
+            }
+            present.mode.is_some() || present.weight.is_some()
+        });
+    }
+
     /// Replaces the admin states of the named servers, skipping any that are not configured.
     pub(crate) fn replace_overrides(
         &mut self,

@@ -43,7 +43,8 @@ use crate::ha::roster::Roster;
 pub use crate::ha::roster::{IfaceEntry, Ineligibility, MemberEntry};
 use crate::hashing::{Hashing, HashingTable, Usage};
 use crate::health::{
-    Availability, CheckPlan, CheckTarget, Events, Health, Override, OverrideKey, ScriptRun,
+    AdminState, Availability, CheckPlan, CheckTarget, Events, Health, Override, OverrideKey,
+    ScriptRun,
 };
 use crate::ids::{ConfigNumber, Epoch, NodeId, ServerId, VirtualServiceId};
 use crate::lease::LeaderEpoch;
@@ -178,6 +179,16 @@ impl State {
                 leases.current_ownership(epoch)?;
                 self.health
                     .set_role(catalog, (server, service), role, at_ms)
+            }
+            Control::SetAdminState {
+                key,
+                action: AdminState::Weight(Some(1..)),
+                ..
+            } if roster.level >= Level::SECOND && catalog.is_drained_by_part(&key.server) => {
+                Err(Refusal::BadPart(format!(
+                    "{} is drained by its part; set the weight once that drain has ended",
+                    key.server
+                )))
             }
             Control::SetAdminState {
                 key,
@@ -548,6 +559,9 @@ impl State {
 
     /// Updates the writers and the hash tables, which are derived from the other tables.
     pub(crate) fn reconcile(&mut self) {
+        if self.roster.level >= Level::SECOND {
+            self.health.drop_drained_weights(&self.catalog);
+        }
         self.health.choose_writers(&self.catalog);
         // Before the first epoch, no connection can depend on the hash tables.
         let is_unused = self.leader_epoch().is_none();

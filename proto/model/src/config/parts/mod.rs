@@ -234,6 +234,16 @@ impl Catalog {
         Ok(())
     }
 
+    /// Returns true if `server` names a server that its part has drained.
+    pub(crate) fn is_drained_by_part(&self, server: &str) -> bool {
+        let mut names = server.split('/');
+        let mut find = || {
+            let part = self.parts.by_name.get(names.next()?)?;
+            part.pools.get(names.next()?)?.get(names.next()?)
+        };
+        find().is_some_and(|it| it.is_drained)
+    }
+
     /// Returns the part's current version, and the updated parts if `change` has any effect.
     pub(crate) fn parts_after(&self, change: &PartChange) -> Result<(u64, Option<Parts>), Refusal> {
         let name = &change.part;

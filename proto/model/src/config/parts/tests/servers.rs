@@ -4,6 +4,7 @@ use super::*;
 use crate::config::names::Names;
 use crate::health::{AdminState, CheckTarget, HOST, OverrideKey};
 use crate::ids::ServerId;
+use crate::level::Level;
 use crate::server::{Draining, ServerSpec};
 
 const CHECK: &str = "web/nodes:http:10256/healthz";
@@ -86,6 +87,30 @@ fn a_server_that_is_drained_or_has_weight_0_does_not_keep_its_sticky_clients() {
         change(&mut state, put);
         assert_eq!(rotation(&state)[0], "a,c");
     }
+}
+
+#[test]
+fn an_operators_weight_does_not_undo_the_drain_by_a_part() {
+    let mut state = with_servers("");
+    state.roster.level = Level::SECOND;
+    let set_weight = |state: &mut State| {
+        let (server, service) = ("web/nodes/b".to_owned(), HOST.to_owned());
+        let control = Control::SetAdminState {
+            key: OverrideKey { server, service },
+            action: AdminState::Weight(Some(5)),
+            by: String::new(),
+            at_ms: 0,
+        };
+        apply(state, control)
+    };
+    assert_eq!(set_weight(&mut state), Response::Changed(true));
+    let mut put = put_server("b", "10.1.0.12", Tunnel);
+    let pool = Arc::make_mut(put.put_servers.get_mut("nodes").unwrap());
+    pool.get_mut("b").unwrap().is_drained = true;
+    change(&mut state, put);
+    assert_eq!(rotation(&state)[0], "a,c");
+    assert!(matches!(set_weight(&mut state), Refused(_)));
+    assert_eq!(rotation(&state)[0], "a,c");
 }
 
 #[test]
