@@ -646,6 +646,9 @@ pub(crate) struct ServerSetup {
     /// The server's name or address [default: the name of this host]
     #[arg(long, value_name = "SERVER")]
     pub(crate) name: Option<String>,
+    /// The same host's `direct` line in the other IP version
+    #[arg(long, value_name = "SERVER")]
+    pub(crate) second_name: Option<String>,
     /// The interface that faces the ATMs and the clients
     #[arg(long, value_name = "NAME", default_value = "eth0")]
     pub(crate) interface: String,

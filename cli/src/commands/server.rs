@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use model::server::{Method, Names, Resolved, ServerSpec, SetupScript, senders};
+use model::server::{Method, Names, Resolved, ServerSpec, SetupScript, same_version, senders};
 use proto::admin::v1;
 use proto::admin::v1::server_fact::Effect;
 use serde_json::json;
@@ -85,7 +85,7 @@ fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), CliError> {
         config,
         hosts: &hosts,
     };
-    let part = part(&file, arguments.name.as_deref())?;
+    let part = host_spec(&file, arguments)?;
     if let Some((atm, _)) = file
         .atms()
         .into_iter()
@@ -120,6 +120,24 @@ fn setup(global: &Global, arguments: &ServerSetup) -> Result<(), CliError> {
         Format::Table => output::print(&commands),
         Format::Json => output::print_json(&json!({ "server": part.name, "commands": commands })),
     }
+}
+
+/// Returns the role of the host, with both of its lines if it is dual-stack.
+fn host_spec(file: &Resolved<'_>, arguments: &ServerSetup) -> Result<ServerSpec, CliError> {
+    let first = part(file, arguments.name.as_deref())?;
+    let Some(name) = &arguments.second_name else {
+        return Ok(first);
+    };
+    let second = part(file, Some(name))?;
+    if second.method != Method::Direct || same_version(first.address, second.address) {
+        return Err(CliError::Usage(format!(
+            "--second-name {name}: name a `direct` server in the other IP version than {}",
+            first.name
+        )));
+    }
+    let names = names(Some(&first.name));
+    let both = ServerSpec::for_host(file, &names, &[second.address], &BTreeMap::new());
+    Ok(both.unwrap_or(first))
 }
 
 fn part(file: &Resolved<'_>, given: Option<&str>) -> Result<ServerSpec, CliError> {

@@ -155,3 +155,28 @@ fn errors_suggest_a_remedy() {
             .contains("is also the ATM 10.1.0.11")
     );
 }
+
+#[test]
+fn one_script_covers_both_lines_of_a_dual_stack_host() {
+    let six = "ServerPool Six\nAddServer six http\nEndServerPool\n\
+               VirtualHost 2001:db8::150\nAddServerPool Six\nEndVirtualHost\n";
+    let text = CONF.replace("EndServers", "Server six 2001:db8::12 direct\nEndServers") + six;
+    let files = Files::new();
+    let (conf, hosts) = (files.write("conf", &text), files.write("hosts", HOSTS));
+    let setup = |second: &str| {
+        let line = format!(
+            "server setup --print --conf {conf} --hosts {hosts} --name web2 --second-name {second}"
+        );
+        atmctl(&Vec::from_iter(line.split(' ')))
+    };
+    let script = setup("six").stdout;
+    for vip in ["10.1.0.150/32", "2001:db8::150/128"] {
+        assert!(
+            script.contains(&format!("ip addr replace {vip}")),
+            "{script}"
+        );
+    }
+    let refused = setup("web1");
+    assert!(refused.stderr.contains("in the other IP version"));
+    assert_eq!(refused.stdout, "");
+}

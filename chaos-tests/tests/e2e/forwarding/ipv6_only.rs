@@ -87,6 +87,14 @@ fn a_direct_server_with_a_line_for_each_ip_version_serves_both() {
 }
 
 #[test]
+fn a_second_line_with_a_tunnel_is_reported() {
+    require_lab!(lacks_ipv6(), lacks_decapsulation());
+    let spec = Spec::file(DUAL_STACK).replace("::11 direct", "::11 tunnel");
+    let cluster = spec.start_after(Lab::give_new_keys);
+    cluster.wait_for_notice(&["atm1"], "serv1-v6 is the host of serv1");
+}
+
+#[test]
 fn a_backup_relays_and_a_lost_address_is_a_fault() {
     require_lab!(lacks_ipv6(), lacks_decapsulation());
     let scenario = Scenario {

@@ -555,7 +555,7 @@ impl Servers {
     pub(crate) fn add_reports(&self, servers: &mut [admin::ServerStatus]) -> Vec<(String, String)> {
         let (now, in_force) = (self.clock.now(), self.version.borrow().clone());
         let reports = self.reports();
-        let mut notices = BTreeMap::new();
+        let mut notices = self.find_second_tunnels(servers, &in_force.by_tunnel);
         for server in servers {
             let address = server.address.parse().ok();
             let Some((address, report)) = address.and_then(|at| reports.get_key_value(&at)) else {
@@ -577,6 +577,30 @@ impl Servers {
             }
         }
         notices.into_values().collect()
+    }
+
+    /// Returns a warning for each `tunnel` line that is the second one of a dual-stack host. Its
+    /// agent sets up a tunnel only for the first line.
+    fn find_second_tunnels(
+        &self,
+        servers: &[admin::ServerStatus],
+        by_tunnel: &BTreeMap<ServerId, IpAddr>,
+    ) -> BTreeMap<IpAddr, (String, String)> {
+        let name = |address: &IpAddr| {
+            let found = servers.iter().find(|it| it.address.parse() == Ok(*address));
+            Some(&found?.name)
+        };
+        let all = self.second_addresses.lock();
+        let warnings = all.iter().filter_map(|(first, second)| {
+            let address = second.filter(|at| by_tunnel.values().any(|it| it == at))?;
+            let (first, second) = (name(first)?, name(&address)?);
+            let text = format!(
+                "server {second} is the host of {first} in the other IP version, and its tunnel is \
+                 not set up: use {first} with `tunnel` in its place, which carries both versions"
+            );
+            Some((address, (second.clone(), text)))
+        });
+        warnings.collect()
     }
 
     /// Tells the agents of a step in the rotation of the CA. Returns the progress of each server
