@@ -1,17 +1,21 @@
 //! `atmctl switchover`: switches over to another ATM.
 
+use std::time::Duration;
+
 use proto::admin::v1;
+use tokio::time::Instant;
 
 use crate::args::{Format, Global};
 use crate::client;
 use crate::error::CliError;
 use crate::output;
 
+/// The default time to wait for a provider. One run of a `Claim` program may take half of it.
+const CLAIM_TIMEOUT: Duration = Duration::from_mins(1);
+
 pub(super) async fn run(global: &Global, request: &v1::SwitchoverRequest) -> Result<(), CliError> {
-    let reply = client::change(global, async |mut admin| {
-        Ok(admin.switchover(request.clone()).await?.into_inner())
-    });
-    let done = reply.await?;
+    let mut done = call(global, request).await?;
+    wait_for_provider(global, &mut done).await?;
     match global.output {
         Format::Json => output::print_json(&done),
         Format::Table => {
@@ -25,4 +29,40 @@ pub(super) async fn run(global: &Global, request: &v1::SwitchoverRequest) -> Res
             ))
         }
     }
+}
+
+async fn call(
+    global: &Global,
+    request: &v1::SwitchoverRequest,
+) -> Result<v1::SwitchoverResponse, CliError> {
+    let reply = client::change(global, async |mut admin| {
+        Ok(admin.switchover(request.clone()).await?.into_inner())
+    });
+    reply.await
+}
+
+/// Waits until all addresses with a `Claim` line lead to the new ATM, and adds that time to `done`.
+async fn wait_for_provider(
+    global: &Global,
+    done: &mut v1::SwitchoverResponse,
+) -> Result<(), CliError> {
+    let (time, begun) = (global.timeout_or(CLAIM_TIMEOUT), Instant::now());
+    // With the epoch, this request cannot start another switchover.
+    let again = v1::SwitchoverRequest {
+        to: done.to.clone(),
+        epoch: done.epoch,
+        ..Default::default()
+    };
+    while !done.unrouted.is_empty() {
+        let (to, addresses) = (&done.to, done.unrouted.join(", "));
+        let why = format!("{to} is active, but the provider has yet to route {addresses} to it");
+        if begun.elapsed() >= time {
+            return Err(CliError::NotYet { time, why });
+        }
+        output::log(format_args!("{}; waiting", output::printable(&why)));
+        let asked = Instant::now();
+        done.unrouted = call(global, &again).await?.unrouted;
+        done.elapsed_ms += u64::try_from(asked.elapsed().as_millis()).unwrap_or_default();
+    }
+    Ok(())
 }

@@ -12,6 +12,7 @@ fn example() -> Double {
             to: "atm2".into(),
             epoch: 8,
             elapsed_ms: 123,
+            unrouted: Vec::new(),
         },
         ..Script::default()
     })
@@ -42,7 +43,8 @@ fn prints_the_json() {
         ],
     )
     .done();
-    let expected = json!({"from": "atm1", "to": "atm2", "epoch": 8, "elapsed_ms": 123});
+    let expected =
+        json!({"from": "atm1", "to": "atm2", "epoch": 8, "elapsed_ms": 123, "unrouted": []});
     assert_eq!(outcome.json(), expected);
     assert_eq!(
         double.calls(),

@@ -1,6 +1,8 @@
 //! Handles requests about ATMs: switchover, enable, disable and forget.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
 
 use model::command::Control;
 use model::health::EventKind;
@@ -21,6 +23,10 @@ use crate::ha::driver::{SwitchoverError, SwitchoverRequest};
 use crate::ha::moves;
 use crate::timing::poll_until;
 
+/// The time for which one call waits for a provider. It must stay below [`CHANGE_TIMEOUT`], after
+/// which an ATM that relays the call gives up.
+const CLAIM_WAIT: Duration = Duration::from_secs(5);
+
 pub(super) async fn switchover(
     node: &Node,
     switchovers: &mpsc::Sender<SwitchoverRequest>,
@@ -39,11 +45,19 @@ pub(super) async fn switchover(
         let is_over = (1..epoch).contains(&request.epoch);
         if name == request.to || (is_over && request.to.is_empty()) {
             // The switchover has already happened. This may be a retry after a lost response.
+            let unrouted = || {
+                let mut claimed = claimed_addresses(node);
+                claimed.retain(|it| node.unrouted_addresses.borrow().contains(it));
+                claimed
+            };
+            let is_routed = || node.unrouted_addresses.borrow().is_empty() || unrouted().is_empty();
+            poll_until(CLAIM_WAIT, is_routed).await;
             return Ok(v1::SwitchoverResponse {
                 from: name.clone(),
                 to: name,
                 epoch,
                 elapsed_ms: 0,
+                unrouted: unrouted().iter().map(IpAddr::to_string).collect(),
             });
         }
         if is_over || request.epoch > epoch {
@@ -98,6 +112,26 @@ pub(super) async fn switchover(
         to: done.to,
         epoch: done.epoch.0,
         elapsed_ms: convert::millis(done.elapsed),
+        unrouted: claimed_addresses(node)
+            .iter()
+            .map(IpAddr::to_string)
+            .collect(),
+    })
+}
+
+/// Returns the addresses that follow the active ATM and have a `Claim` line.
+fn claimed_addresses(node: &Node) -> Vec<IpAddr> {
+    node.read(|state| {
+        let floating = model::floating::addresses(state).into_iter();
+        let claimed = floating
+            .filter(|it| it.claim.is_some())
+            .map(|it| it.address);
+        let claimed = BTreeSet::from_iter(claimed);
+        let groups = state.address_groups().into_iter();
+        let addresses = groups
+            .filter(|it| it.is_default())
+            .flat_map(|it| it.addresses);
+        addresses.filter(|it| claimed.contains(it)).collect()
     })
 }
 

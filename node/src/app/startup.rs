@@ -442,6 +442,7 @@ impl Startup {
             serving: watch::Sender::new(Arc::new(serving)),
             bgp_stopping: Default::default(),
             doubted_addresses: Default::default(),
+            unrouted_addresses: Default::default(),
             routes_sent: Default::default(),
             why_elected: Mutex::default(),
             timing,

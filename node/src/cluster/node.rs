@@ -57,6 +57,8 @@ pub(crate) struct Node {
     pub(crate) bgp_stopping: watch::Sender<bool>,
     /// The floating addresses at which another ATM's probes fail, or whose claim is in doubt there.
     pub(crate) doubted_addresses: watch::Sender<std::collections::BTreeSet<IpAddr>>,
+    /// The addresses with a `Claim` line that the provider has yet to route to this ATM.
+    pub(crate) unrouted_addresses: watch::Sender<std::collections::BTreeSet<IpAddr>>,
     /// The latest epoch in which this ATM sent its BGP routes, and the time they were first sent.
     pub(crate) routes_sent: watch::Sender<Option<(Epoch, model::Instant)>>,
     /// The reason why this ATM started an election, or empty. It is reported as the cause of the

@@ -67,6 +67,9 @@ pub(crate) async fn run(node: Arc<Node>) {
             for kind in KINDS.into_iter().filter(|it| !stays(*it)) {
                 node.local.monitor.set_address(kind, address, None);
             }
+            if !claims.contains_key(&address) {
+                set_routed(&node, address, true);
+            }
         }
         for (&address, claim) in &claims {
             running.entry(address).or_insert_with(|| {
@@ -76,6 +79,9 @@ pub(crate) async fn run(node: Arc<Node>) {
                     claim: claim.clone(),
                     token: serving.status(address).token(),
                 };
+                if claimer.token.is_none() {
+                    set_routed(&node, address, false);
+                }
                 let duty = (claim.clone(), claimer.token);
                 (duty, AbortOnDropHandle::new(tokio::spawn(claimer.run())))
             });
@@ -85,6 +91,14 @@ pub(crate) async fn run(node: Arc<Node>) {
             Ok(()) = servings.changed() => {}
         }
     }
+}
+
+fn set_routed(node: &Node, address: IpAddr, is_routed: bool) {
+    node.unrouted_addresses
+        .send_if_modified(|all| match is_routed {
+            true => all.remove(&address),
+            false => all.insert(address),
+        });
 }
 
 /// The provider's answer to `check`.
@@ -118,7 +132,9 @@ impl Claimer {
                 };
                 run_pass(self.take_until_routed(), ALERT, is_late).await;
                 KINDS.into_iter().for_each(|kind| self.set(kind, None));
+                set_routed(&self.node, self.address, true);
                 self.check_until_elsewhere().await;
+                set_routed(&self.node, self.address, false);
                 warn!(address = %self.address, "the provider routes the address to another host");
             },
             None => self.check_takeover().await,

@@ -5,14 +5,14 @@ use std::os::unix::fs::PermissionsExt;
 
 use chaos_tests::nemesis::Fault;
 
-use crate::common::{require_lab, wait};
+use crate::common::{require_lab, wait, wait_for_output};
 use crate::fixture::{Spec, TestCluster};
 
 const POOL: &str = "AtmPool ATMs\n AddAtm 10.1.0.1\n AddAtm 10.1.0.2\n AddAtm 10.1.0.3 witness\n\
                     EndAtmPool\nVirtualHost 10.1.0.100/24\nEndVirtualHost\n";
 
 /// The files `down`, `refuse`, `expired-N` and `read-only-N` make calls fail. N is the ATM's
-/// number.
+/// number. The file `slow` delays `take`.
 const PROGRAM: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"
 me=$(ip -o address | sed -n 's|.* 10.1.0.\([12]\)/.*|\1|p')
@@ -20,6 +20,7 @@ echo "$me $1" >>requests
 test -e down || test -e "expired-$me" && exit 1
 test "$1" = check && { test "$(cat route)" = "$me" && exit 0 || exit 7; }
 test -e "read-only-$me" || rm refuse 2>/dev/null && exit 1
+test -e slow && sleep "$(cat slow)"
 echo "$me" >route
 "#;
 
@@ -28,9 +29,17 @@ fn start() -> TestCluster {
     let path = cluster.path("claim");
     fs::write(&path, PROGRAM).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
-    let line = format!(" verify=none\n Claim {}\nEndVirtualHost", path.display());
-    cluster.put_in_force(&POOL.replace("\nEndVirtualHost", &line));
+    cluster.put_in_force(&with_claim(&cluster, ""));
     cluster
+}
+
+fn with_claim(cluster: &TestCluster, options: &str) -> String {
+    let path = cluster.path("claim");
+    let line = format!(
+        " verify=none{options}\n Claim {}\nEndVirtualHost",
+        path.display()
+    );
+    POOL.replace("\nEndVirtualHost", &line)
 }
 
 fn read(cluster: &TestCluster, name: &str) -> String {
@@ -100,4 +109,34 @@ fn an_outage_of_the_api_moves_nothing_and_a_bad_token_does() {
     cluster.set(&format!("read-only-{}", &owner[3..]), true);
     fs::write(cluster.path("route"), "nobody").unwrap();
     wait_for_route(&cluster, other);
+}
+
+#[test]
+fn a_switchover_and_its_outage_last_until_the_provider_has_moved_the_address() {
+    require_lab!();
+    let cluster = start();
+    let (first, _) = cluster.active();
+    let second = if first == "atm1" { "atm2" } else { "atm1" };
+    wait_for_route(&cluster, &first);
+    cluster.wait_until_ok(&first);
+    // This is longer than one call of the API waits.
+    fs::write(cluster.path("slow"), "7").unwrap();
+    cluster.switchover(second);
+    assert_eq!(read(&cluster, "route").trim(), &second[3..]);
+    wait_for_output("because the provider", || cluster.events(second));
+}
+
+#[test]
+fn the_wait_for_the_provider_is_an_outage_also_if_a_backup_owns_the_address() {
+    require_lab!();
+    let cluster = start();
+    let (active, _) = cluster.active();
+    let backup = if active == "atm1" { "atm2" } else { "atm1" };
+    wait_for_route(&cluster, &active);
+    cluster.wait_until_ok(&active);
+    fs::write(cluster.path("slow"), "4").unwrap();
+    let prefer = format!(" prefer=10.1.0.{}", &backup[3..]);
+    cluster.put_in_force(&with_claim(&cluster, &prefer));
+    wait_for_route(&cluster, backup);
+    wait_for_output("because the provider", || cluster.events(&active));
 }

@@ -22,7 +22,7 @@ use tracing::warn;
 
 use super::plan::Plan;
 use super::{Endpoint, Evidence, Observations};
-use crate::cluster::Node;
+use crate::cluster::{Node, monitor};
 
 /// The interval between two updates while nothing changes.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
@@ -43,6 +43,9 @@ pub(super) enum Cause {
     NoServer,
     #[error("the probes from other ATMs failed")]
     ProbesFailed,
+    /// This replaces an earlier cause, because it is also true while the address has no owner.
+    #[error("the provider did not route it to an ATM that held it")]
+    NotRouted,
 }
 
 /// The ATM that serves an address.
@@ -102,6 +105,10 @@ impl Outages {
                 Some(((ends.node)(lease), Cause::NoOwner))
             }
         };
+        let outage = outage.map(|(since, cause)| match failure {
+            Some((_, Cause::NotRouted)) => (since, Cause::NotRouted),
+            Some(_) | None => (since, cause),
+        });
         let Some(owner) = owner.filter(|_| failure.is_none()) else {
             self.addresses
                 .extend(outage.map(|(since, cause)| (address, Seen::Out(since, cause))));
@@ -124,6 +131,8 @@ pub(super) struct Failures {
 /// log with them.
 pub(super) fn find_failures(node: &Node, evidence: &Evidence, own: &Observations) -> Failures {
     let (is_active, now) = (node.has_leader_lease(), node.clock.now());
+    let unrouted = find_unrouted_elsewhere(node).into_iter();
+    let unrouted = unrouted.map(|address| (address, (now, Cause::NotRouted)));
     let shared = evidence.shared.lock();
     let view = shared.view((&node.local.name, own), now);
     let probes_fail = |endpoint: Endpoint| {
@@ -150,8 +159,30 @@ pub(super) fn find_failures(node: &Node, evidence: &Evidence, own: &Observations
         plan: Arc::clone(&shared.plan),
         addresses: failures
             .filter_map(|(address, failure)| Some((address, failure?)))
+            .chain(unrouted)
             .collect(),
     }
+}
+
+/// Returns the addresses with their own placement whose owner, another ATM, is still claiming them.
+fn find_unrouted_elsewhere(node: &Node) -> Vec<IpAddr> {
+    let mut found = Vec::new();
+    for status in node.local.peer_table.statuses().iter() {
+        let conditions = monitor::wire::read(status);
+        let all = conditions.all().iter();
+        let claims = all.filter(|it| it.kind == monitor::Kind::ClaimFailed);
+        let is_owner = |address: &&IpAddr| {
+            node.read(|state| match state.leases().owner(**address) {
+                Owner::Node(epoch) => {
+                    let lease = state.leases().node_lease(epoch);
+                    lease.is_some_and(|it| it.name == status.name)
+                }
+                Owner::Nobody | Owner::Leader | Owner::All { .. } => false,
+            })
+        };
+        found.extend(claims.flat_map(|it| &it.addresses).filter(is_owner));
+    }
+    found
 }
 
 /// Updates all addresses, and records the outages that have ended if this ATM is active.
@@ -167,6 +198,7 @@ pub(super) fn update(node: &Node, evidence: &Evidence, outages: &mut Outages, fa
     // Heartbeats of a new leader say nothing about the old one's addresses.
     let heard = (now < leader + BEACON_VALIDITY.max(2 * lease))
         .then(|| node.raft.metrics().borrow_watched().current_leader);
+    let unrouted = node.unrouted_addresses.borrow().clone();
     let mut ended = BTreeMap::<(Duration, Cause), Vec<IpAddr>>::new();
     node.read(|state| {
         let ends = Ends {
@@ -186,7 +218,9 @@ pub(super) fn update(node: &Node, evidence: &Evidence, outages: &mut Outages, fa
             let owner = find_owner(node, state, (&serving, has_lease), address).filter(|it| {
                 !matches!(it, SeenOwner::Leader(_)) || state.leader_epoch().is_some_and(is_heard)
             });
-            let failure = failures.addresses.get(&address).copied();
+            let is_unrouted = owner == Some(SeenOwner::Own) && unrouted.contains(&address);
+            let failure = is_unrouted.then_some((now, Cause::NotRouted));
+            let failure = failure.or(failures.addresses.get(&address).copied());
             if let Some(outage) = outages.observe(address, (owner, failure), &ends, now) {
                 ended.entry(outage).or_default().push(address);
             }

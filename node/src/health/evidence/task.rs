@@ -135,12 +135,14 @@ async fn send_probes(
 
 async fn record_outages(node: &Node, evidence: &Evidence) {
     let (mut changes, mut servings) = (node.state_machine.watch(), node.serving.subscribe());
+    let mut unrouted = node.unrouted_addresses.subscribe();
     let mut tick = poll_interval(&*node.clock, outages::INTERVAL);
     let (mut outages, mut failures) = (Outages::default(), outages::Failures::default());
     loop {
         let may_differ = tokio::select! {
             Ok(()) = changes.changed() => false,
             Ok(()) = servings.changed() => false,
+            Ok(()) = unrouted.changed() => false,
             _ = tick.tick() => true,
             () = evidence.changed.notified() => true,
         };
