@@ -26,7 +26,7 @@ use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
-use rustix::process::{Pid, getppid};
+use rustix::process::{Pid, geteuid, getppid};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, Interest};
@@ -201,7 +201,7 @@ fn submit(request: &Request) -> io::Result<OwnedFd> {
 /// Starts the helper with this process's arguments, and returns the daemon's end of the connection
 /// once the helper is ready.
 pub(super) fn start() -> io::Result<OwnedFd> {
-    if let Some(invocation) = systemd_invocation() {
+    if let Some(invocation) = systemd_invocation().filter(|_| geteuid().is_root()) {
         match start_in_own_unit(&invocation) {
             Ok(connection) => return Ok(connection),
             Err(error) => print_line(format_args!(

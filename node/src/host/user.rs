@@ -64,8 +64,8 @@ impl UserError {
     }
 }
 
-/// Starts the helper, and executes this program again as the configured user. Returns at once if
-/// this process is not root. If it is meant to stay root, it needs a helper only under systemd.
+/// Starts the helper, and executes this program again, as the configured user if there is one. A
+/// daemon that keeps its user needs the helper too, because that ends its programs after a crash.
 pub(crate) fn drop_root(settings: &Settings) -> Result<(), UserError> {
     if helper::exists() {
         return Ok(());
@@ -76,8 +76,6 @@ pub(crate) fn drop_root(settings: &Settings) -> Result<(), UserError> {
         // Ignore errors: only a host with certificates needs this directory, and such a host
         // reports failed writes later.
         let _reported_later = give_directory(&settings.key_state_dir(), user);
-    } else if !geteuid().is_root() || helper::systemd_invocation().is_none() {
-        return Ok(());
     }
     let connection = helper::start().map_err(UserError::Helper)?;
     let mut arguments = env::args_os();

@@ -2,8 +2,7 @@
 //! that way (ADR-0053).
 //!
 //! Invariant: `take` starts only while this ATM owns the address, and is killed when it no longer
-//! does. Its call may still take effect later, and the program survives a crash of the daemon. The
-//! next owner's checks find both.
+//! does. Its call may still take effect later, which the next owner's checks find.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -20,7 +20,7 @@ echo "$me $1" >>requests
 test -e down || test -e "expired-$me" && exit 1
 test "$1" = check && { test "$(cat route)" = "$me" && exit 0 || exit 7; }
 test -e "read-only-$me" || rm refuse 2>/dev/null && exit 1
-test -e slow && sleep "$(cat slow)"
+test -e slow && { echo $$ >pid; sleep "$(cat slow)"; }
 echo "$me" >route
 "#;
 
@@ -139,4 +139,20 @@ fn the_wait_for_the_provider_is_an_outage_also_if_a_backup_owns_the_address() {
     cluster.put_in_force(&with_claim(&cluster, &prefer));
     wait_for_route(&cluster, backup);
     wait_for_output("because the provider", || cluster.events(&active));
+}
+
+#[test]
+fn a_take_does_not_outlive_a_killed_daemon() {
+    require_lab!();
+    let cluster = start();
+    let (owner, _) = cluster.active();
+    wait_for_route(&cluster, &owner);
+    fs::write(cluster.path("slow"), "600").unwrap();
+    fs::write(cluster.path("route"), "nobody").unwrap();
+    wait("the take", || read(&cluster, "pid").ends_with('\n'));
+    let command = format!("/proc/{}/cmdline", read(&cluster, "pid").trim());
+    let runs = || fs::read(&command).is_ok_and(|it| !it.is_empty());
+    assert!(runs());
+    cluster.inject(Fault::KILL, &owner);
+    wait("the end of the take", || !runs());
 }
