@@ -12,6 +12,8 @@ existingSecret: ""
 
 class: atm.internal/load-balancer
 defaultClass: false
+# Takes over the part from another cluster, which must be gone.
+adopt: false
 nodeCheckPort: 10256
 # Maps each namespace to its reserved ranges, such as {mail: [10.1.0.135]}.
 reserve: {}

@@ -48,6 +48,9 @@ struct Args {
     /// Also serve the Services without a loadBalancerClass
     #[arg(long, env = "ATM_DEFAULT_CLASS")]
     default_class: bool,
+    /// Take over the part from another cluster, which must be gone
+    #[arg(long, env = "ATM_ADOPT")]
+    adopt: bool,
     /// The port at which kube-proxy answers /healthz on each node
     #[arg(
         long,
@@ -94,6 +97,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
     let settings = Settings {
         class: args.class,
         default_class: args.default_class,
+        adopts: args.adopt,
         node_check_port: args.node_check_port,
         reservations: args.reserve,
         ports_per_namespace: args.ports_per_namespace,

@@ -47,6 +47,9 @@ spec:
             - "--endpoints={{ required "name the ATMs with --set 'endpoints={A,B,C}'" $atms }}"
             - "--class={{ .Values.class }}"
             - --node-check-port={{ int .Values.nodeCheckPort }}
+            {{- if .Values.adopt }}
+            - --adopt
+            {{- end }}
             {{- if .Values.defaultClass }}
             - --default-class
             {{- end }}

@@ -43,6 +43,8 @@ pub(crate) struct Settings {
     pub(crate) class: String,
     /// Whether to also serve Services without a class.
     pub(crate) default_class: bool,
+    /// Whether to take over a part that serves another cluster.
+    pub(crate) adopts: bool,
     pub(crate) node_check_port: u16,
     pub(crate) reservations: Vec<Reservation>,
     /// The most ports that the Services of one namespace may have.

@@ -35,6 +35,21 @@ impl Nodes {
             addresses: nodes.iter().flat_map(|it| addresses(it)).collect(),
         }
     }
+
+    /// Returns true if the part has servers, and none of them is one of these nodes.
+    fn are_absent_from(&self, part: &Part) -> bool {
+        let mut known = part.servers(NODES).flat_map(|it| &it.addresses).peekable();
+        known.peek().is_some()
+            && !known.any(|it| it.parse().is_ok_and(|it| self.addresses.contains(&it)))
+    }
+
+    /// Returns true if the part serves another cluster than `owner`, whose nodes these are. A
+    /// cluster that was rebuilt on the same machines, or has a new identity, keeps its part.
+    pub(super) fn is_part_foreign(&self, part: &Part, owner: &str) -> bool {
+        !part.hosts.is_empty()
+            && part.hosts.values().all(|it| split_owner(it).0 != owner)
+            && self.are_absent_from(part)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -47,9 +62,11 @@ pub(crate) struct Plan {
 
 /// Plans the pools for the cluster `owner`. `has_services` is true if it needs the part.
 pub(crate) fn plan(nodes: &[Arc<Node>], part: &Part, owner: &str, has_services: bool) -> Plan {
-    let mut plan = Plan::default();
-    // Leave the part alone if it serves another cluster and this cluster does not need it yet.
-    if !has_services && part.hosts.values().any(|it| split_owner(it).0 != owner) {
+    let (mut plan, own) = (Plan::default(), Nodes::new(nodes));
+    // Two clusters without Services must not keep replacing each other's nodes either.
+    let may_be_foreign =
+        || own.are_absent_from(part) || part.hosts.values().any(|it| split_owner(it).0 != owner);
+    if own.is_part_foreign(part, owner) || (!has_services && may_be_foreign()) {
         return plan;
     }
     let mut servers = BTreeMap::new();

@@ -55,6 +55,9 @@ pub(crate) fn plan(key: &Key, service: Option<&Service>, context: &Context<'_>) 
     else {
         return release(key, service, context);
     };
+    if !context.settings.adopts && context.nodes.is_part_foreign(context.part, context.owner) {
+        return refuse_foreign_part(service, context);
+    }
     let mut problems = Vec::new();
     let mut services = ports::translate(service, spec, context, &mut problems);
     ports::keep_within_limits(key, &mut services, context, &mut problems);
@@ -76,6 +79,19 @@ pub(crate) fn plan(key: &Key, service: Option<&Service>, context: &Context<'_>) 
         services,
     };
     serve(service, spec, host, problems, context)
+}
+
+fn refuse_foreign_part(service: &Service, context: &Context<'_>) -> Step {
+    let message = format!(
+        "the part {} serves another Kubernetes cluster: give this cluster a part of its own or, \
+         if the other is gone, set `adopt`",
+        context.part.name
+    );
+    let problem = Note::warning("PartInUse", message);
+    let mut conditions = Conditions::new(service, context.now.clone());
+    conditions.set_problems(vec![problem.clone()]);
+    conditions.set_obstacle(problem);
+    report(service, &[], conditions, context)
 }
 
 /// Returns the step to take after the ATMs have refused a Service's change. The present ports still

@@ -35,6 +35,7 @@ impl World {
             settings: Settings {
                 class: CLASS.to_owned(),
                 default_class: false,
+                adopts: false,
                 node_check_port: 10256,
                 reservations: Vec::new(),
                 ports_per_namespace: None,

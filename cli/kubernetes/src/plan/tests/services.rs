@@ -150,12 +150,38 @@ fn an_empty_list_or_another_cluster_deletes_nothing() {
     world.add_node("node9", &["10.1.0.19"]);
     assert_eq!(world.run_round(&mut Vec::new()), 0);
 
-    // In a rebuilt cluster, a Service with the same name gets its old address back.
+    let before = (world.part.hosts.clone(), world.part.pools.clone());
     world.create("mail", json!({}));
     world.create("shop", json!({}));
+    assert_eq!(world.settle(), ["mail PartInUse", "shop PartInUse"]);
+    assert_eq!(
+        (&world.part.hosts, &world.part.pools),
+        (&before.0, &before.1)
+    );
+
+    // In a rebuilt cluster, a Service with the same name gets its old address back.
+    world.settings.adopts = true;
+    world.run_round(&mut Vec::new());
+    world.settings.adopts = false;
     world.settle();
     assert_eq!(world.addresses("shop"), ["10.1.0.100"]);
     assert_eq!(world.pool()[0], ["node9"]);
+}
+
+#[test]
+fn a_cluster_with_a_new_identity_keeps_its_part() {
+    let mut world = with_shop();
+    world.create("kubernetes", json!({"type": "ClusterIP"}));
+    assert_eq!(world.settle(), NONE);
+    assert_eq!(world.addresses("shop"), ["10.1.0.100"]);
+}
+
+#[test]
+fn a_second_cluster_without_services_leaves_the_nodes_alone() {
+    let mut world = World::new();
+    world.nodes.clear();
+    world.add_node("node9", &["10.1.0.19"]);
+    assert_eq!(world.run_round(&mut Vec::new()), 0);
 }
 
 #[test]
