@@ -4,6 +4,7 @@ mod alone;
 mod claims;
 mod commands;
 mod cost;
+mod departures;
 mod drains;
 mod drill;
 mod failover_time;
