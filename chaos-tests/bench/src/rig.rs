@@ -25,6 +25,8 @@ pub(crate) struct Route {
     /// The host that receives the client's frames, or `None` for the active ATM.
     pub(crate) next_hop: Option<&'static str>,
     pub(crate) server: &'static str,
+    /// Set if short connections come from [`reused_client`].
+    pub(crate) reuses_ports: bool,
 }
 
 impl Route {
@@ -44,6 +46,7 @@ const fn route(
     Route {
         name,
         address,
+        reuses_ports: false,
         next_hop,
         server,
     }
@@ -367,6 +370,13 @@ pub(crate) fn new_client() -> SocketAddrV4 {
     let address = Ipv4Addr::new(10, 64, 0, 1).to_bits() + number % 65_521;
     let port = u16::try_from(1024 + number % 64_000).unwrap();
     SocketAddrV4::new(address.into(), port)
+}
+
+/// Returns the next of 4,096 ports at one address, as a busy proxy would use them.
+pub(crate) fn reused_client() -> SocketAddrV4 {
+    static USED: AtomicU32 = AtomicU32::new(0);
+    let port = u16::try_from(1024 + USED.fetch_add(1, Relaxed) % 4096).unwrap();
+    SocketAddrV4::new(Ipv4Addr::new(10, 64, 255, 254), port)
 }
 
 /// Starts HAProxy on every address of `host`.

@@ -1,4 +1,4 @@
-//! Clients that open short connections, each from a previously unused address and port.
+//! Clients that open short connections.
 
 use std::io::{self, Read};
 use std::net::{SocketAddrV4, TcpStream};
@@ -8,12 +8,13 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use chaos_tests::cluster::{OPEN_MAX, eventually};
+use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_with};
 
 use super::IS_DEBUG;
 use super::cpu::busy_percent;
 use super::sockets::GREET;
-use crate::rig::{DIRECT, Rig, Route, new_client};
+use crate::rig::{DIRECT, Rig, Route, new_client, reused_client};
 
 pub(crate) const CLIENTS: usize = 32;
 
@@ -117,7 +118,11 @@ pub(crate) fn run_during<T: Send>(
 pub(crate) fn visit(route: Route) -> io::Result<Duration> {
     let flags = SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::INET, SocketType::STREAM, flags, None)?;
-    bind(&socket, &new_client())?;
+    match route.reuses_ports {
+        // A port may still be in use by a slow connection.
+        true => while bind(&socket, &reused_client()) == Err(Errno::ADDRINUSE) {},
+        false => bind(&socket, &new_client())?,
+    }
     let mut stream = TcpStream::from(socket);
     // The timeout for writing also limits `connect` (socket(7)).
     stream.set_write_timeout(Some(OPEN_MAX))?;

@@ -15,6 +15,7 @@ use crate::rig::{
 };
 
 pub(super) const RATE: &str = "New connections a second";
+pub(super) const REUSED_RATE: &str = "New connections a second from 4,096 reused ports";
 pub(super) const CONNECT: &str = "At 1,000 a second: time to connect, median, µs";
 pub(super) const ATMS_CPU: &str = "At 1,000 a second: CPU time of three atmd for a connection, µs";
 pub(super) const MACHINE_CPU: &str =
@@ -60,6 +61,19 @@ pub(super) fn measure(samples: &mut Samples) {
             route.name,
             rate.busy_percent,
         );
+    }
+    let routes = [HAPROXY, DIRECT, TUNNEL, NAT].map(|route| {
+        let reuses_ports = true;
+        (
+            &rig,
+            Route {
+                reuses_ports,
+                ..route
+            },
+        )
+    });
+    for ((_, route), rate) in routes.iter().zip(compare(routes, 3)) {
+        samples.add(REUSED_RATE, route.name, rate.per_second);
     }
     for route in [BRIDGE, DIRECT, TUNNEL, NAT] {
         measure_cost(&rig, route, samples);

@@ -10,7 +10,7 @@ use clap::ValueEnum;
 
 use super::connections::{
     ATMS_CPU, BY_WRR, CONNECT, HOST_RATE, MACHINE_CPU, ON_ACTIVE, ON_BACKUP, ON_OWN_HOST, RATE,
-    RECORDED_RATE, RECORDS, SYN_CPU,
+    RECORDED_RATE, RECORDS, REUSED_RATE, SYN_CPU,
 };
 use super::idle::{PAIR_CPU, PAIR_MEMORY};
 use super::ipvs::SYN_RATE;
@@ -21,7 +21,7 @@ use crate::rig::{BRIDGE, DIRECT, HAPROXY, IPVS, NAT, NFTABLES, TUNNEL};
 const LINE_MAX: usize = 100;
 
 /// The figures that the page shows as tables. The data file has all figures.
-const SHOWN: [&str; 4] = [RATE, RECORDED_RATE, PAIR_CPU, PAIR_MEMORY];
+const SHOWN: [&str; 5] = [RATE, REUSED_RATE, RECORDED_RATE, PAIR_CPU, PAIR_MEMORY];
 
 /// The results of each part.
 #[derive(Default)]
