@@ -35,7 +35,11 @@ impl Pipeline {
         now: Instant,
         out: &mut S,
     ) -> Option<Result<Verdict, DropReason>> {
-        if packet.protocol() == icmp::protocol(packet) && !packet.is_fragment() {
+        if packet.protocol() == icmp::protocol(packet) {
+            // An ICMP error never needs fragments (RFC 1812 §4.3.2.3), but an echo request may.
+            if packet.is_fragment() {
+                return None;
+            }
             let Ok(Icmp::Error(quote)) = Icmp::parse(packet) else {
                 return None;
             };

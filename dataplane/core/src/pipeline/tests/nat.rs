@@ -347,6 +347,17 @@ fn the_gateway_and_the_nat_source_are_announced() {
 }
 
 #[test]
+fn a_server_can_ping_its_gateway_and_a_vip_with_fragments() {
+    let mut rig = rig();
+    for address in [GATEWAY, VIP] {
+        let ping = Packet::icmp(SERVER, address, 8, 0, [1, 2, 3, 4], &[7; 2000]);
+        for fragment in fragments::in_three(&ping) {
+            assert_eq!(rig.raw(&fragment.frame(SERVER_MAC, ATM)), Verdict::Replied);
+        }
+    }
+}
+
+#[test]
 fn two_recorded_connections_that_a_server_cannot_tell_apart_are_counted() {
     let mut rig = rig();
     let binding = Binding {
