@@ -414,6 +414,14 @@ mod tests {
     }
 
     #[test]
+    fn a_pipe_is_refused() {
+        let (reader, _) = io::pipe().unwrap();
+        let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&reader));
+        let error = Settings::load(Path::new(&path)).unwrap_err();
+        assert!(error.to_string().contains("not a pipe"), "{error}");
+    }
+
+    #[test]
     fn mistakes_are_named() {
         for (text, named) in [
             ("interfaces = [\"eth0\"]\ncolour = 1", "colour"),

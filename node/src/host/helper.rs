@@ -11,6 +11,7 @@ use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read as _};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -106,8 +107,15 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be read or parsed, or if a value is invalid.
+    /// Fails if the file is a pipe or cannot be read or parsed, or if a value is invalid.
     pub fn load(path: &Path) -> Result<Self, SettingsError> {
+        // The helper and the daemon both read the file, and would take a drained pipe for defaults.
+        if path.metadata().is_ok_and(|it| it.file_type().is_fifo()) {
+            return Err(SettingsError::Value {
+                path: path.to_owned(),
+                what: "atmd reads its settings more than once: name a file, not a pipe".to_owned(),
+            });
+        }
         let text = match open_file(path).and_then(io::read_to_string) {
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound && path == Path::new(DEFAULT_PATH) =>
