@@ -60,7 +60,8 @@ enum SeenOwner {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
-    Served(SeenOwner),
+    /// The address is served, and no outage that is still to be counted precedes this time.
+    Served(SeenOwner, Instant),
     /// The address has been served, and is not since this time.
     Out(Instant, Cause),
 }
@@ -98,10 +99,13 @@ impl Outages {
             // The other ATM may have served alone while this one was cut off.
             Some(Seen::Out(since, Cause::NoOwner)) => Some((since.max(ends.alone), Cause::NoOwner)),
             Some(Seen::Out(since, cause)) => Some((since, cause)),
-            Some(Seen::Served(last)) if Some(last) == owner => failure,
-            Some(Seen::Served(SeenOwner::Own)) => Some((ends.own, Cause::NoOwner)),
-            Some(Seen::Served(SeenOwner::Leader(_))) => Some((ends.leader, Cause::NoOwner)),
-            Some(Seen::Served(SeenOwner::Node(lease))) => {
+            // Probes may still report the failures of an outage that has just been counted.
+            Some(Seen::Served(last, counted)) if Some(last) == owner => {
+                failure.map(|(since, cause)| (since.max(counted), cause))
+            }
+            Some(Seen::Served(SeenOwner::Own, _)) => Some((ends.own, Cause::NoOwner)),
+            Some(Seen::Served(SeenOwner::Leader(_), _)) => Some((ends.leader, Cause::NoOwner)),
+            Some(Seen::Served(SeenOwner::Node(lease), _)) => {
                 Some(((ends.node)(lease), Cause::NoOwner))
             }
         };
@@ -114,7 +118,11 @@ impl Outages {
                 .extend(outage.map(|(since, cause)| (address, Seen::Out(since, cause))));
             return None;
         };
-        self.addresses.insert(address, Seen::Served(owner));
+        let counted = match before {
+            Some(Seen::Served(_, counted)) if outage.is_none() => counted,
+            Some(_) | None => now,
+        };
+        self.addresses.insert(address, Seen::Served(owner, counted));
         let ended = outage.map(|(since, cause)| (now.saturating_since(since), cause));
         ended.filter(|(length, _)| *length >= LENGTH_MIN)
     }
@@ -350,6 +358,21 @@ mod tests {
             (20, OWN, None, 20),
         ];
         assert_eq!(run(&steps), [(10, Cause::ProbesFailed)]);
+    }
+
+    #[test]
+    fn probes_that_failed_during_an_outage_do_not_count_it_again() {
+        let steps = [
+            (9, OWN, None, 0),
+            (10, None, None, 0),
+            (20, OWN, None, 0),
+            (20, OWN, Some(11), 0),
+            (21, OWN, None, 0),
+        ];
+        assert_eq!(
+            run(&steps),
+            [(10, Cause::NoOwner), (1, Cause::ProbesFailed)]
+        );
     }
 
     #[test]
