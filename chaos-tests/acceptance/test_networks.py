@@ -146,7 +146,8 @@ class HetznerCloud(CloudFaults, Case):
         wrapper = site.dir / "claim"
         hang = f"ip address | grep -q 10.1.0.{backup[-1]}/ && exec sleep 600"
         wrapper.write_text(wrapper.read_text().replace("\n", f"\n{hang}\n", 1))
-        site.atmctl(owner, "switchover")
+        with self.assertRaisesRegex(AssertionError, "(?s)exit 1.*lost that role"):
+            site.atmctl(owner, "switchover")
         site.wait_for_server(owner)
 
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use proto::admin::v1;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::args::{Format, Global};
 use crate::client;
@@ -14,8 +14,9 @@ use crate::output;
 const CLAIM_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(super) async fn run(global: &Global, request: &v1::SwitchoverRequest) -> Result<(), CliError> {
+    let begun = Instant::now();
     let mut done = call(global, request).await?;
-    wait_for_provider(global, &mut done).await?;
+    wait_for_provider(global, begun, &mut done).await?;
     match global.output {
         Format::Json => output::print_json(&done),
         Format::Table => {
@@ -42,11 +43,13 @@ async fn call(
 }
 
 /// Waits until all addresses with a `Claim` line lead to the new ATM, and adds that time to `done`.
+/// The timeout runs from `begun`.
 async fn wait_for_provider(
     global: &Global,
+    begun: Instant,
     done: &mut v1::SwitchoverResponse,
 ) -> Result<(), CliError> {
-    let (time, begun) = (global.timeout_or(CLAIM_TIMEOUT), Instant::now());
+    let time = global.timeout_or(CLAIM_TIMEOUT);
     // With the epoch, this request cannot start another switchover.
     let again = v1::SwitchoverRequest {
         to: done.to.clone(),
@@ -56,12 +59,20 @@ async fn wait_for_provider(
     while !done.unrouted.is_empty() {
         let (to, addresses) = (&done.to, done.unrouted.join(", "));
         let why = format!("{to} is active, but the provider has yet to route {addresses} to it");
-        if begun.elapsed() >= time {
-            return Err(CliError::NotYet { time, why });
-        }
         output::log(format_args!("{}; waiting", output::printable(&why)));
         let asked = Instant::now();
-        done.unrouted = call(global, &again).await?.unrouted;
+        done.unrouted = match timeout_at(begun + time, call(global, &again)).await {
+            Ok(Ok(reply)) => reply.unrouted,
+            // The refusal says that nothing was changed, which holds only for the repeated call.
+            Ok(Err(CliError::Refused(_))) => {
+                return Err(CliError::Setup(format!(
+                    "{to} became active, but lost that role before the provider had routed \
+                     {addresses} to it; `atmctl events` has the reason"
+                )));
+            }
+            Ok(Err(error)) if begun.elapsed() < time => return Err(error),
+            Ok(Err(_)) | Err(_) => return Err(CliError::NotYet { time, why }),
+        };
         done.elapsed_ms += u64::try_from(asked.elapsed().as_millis()).unwrap_or_default();
     }
     Ok(())

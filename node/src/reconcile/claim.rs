@@ -142,8 +142,14 @@ impl Claimer {
 
     async fn take_until_routed(&self) {
         let (begun, mut pause, mut failures) = (Instant::now(), RETRY_MIN, 0);
-        // The backups check their own programs once they learn of this.
-        self.set(Kind::ClaimFailed, Some(Finding::suspected()));
+        // The other ATMs then check their own programs, and count an outage. After a mere change
+        // of the line, the address is probably still routed here.
+        let is_unrouted = self
+            .node
+            .unrouted_addresses
+            .borrow()
+            .contains(&self.address);
+        self.set(Kind::ClaimFailed, is_unrouted.then(Finding::suspected));
         loop {
             // After a pause of the process, this task may run before the one that would end it.
             let taken = match self.node.is_forwarding() {

@@ -142,6 +142,62 @@ fn the_wait_for_the_provider_is_an_outage_also_if_a_backup_owns_the_address() {
 }
 
 #[test]
+fn a_switchover_that_a_failing_take_undoes_is_an_error_and_an_outage() {
+    require_lab!();
+    let cluster = start();
+    let (first, _) = cluster.active();
+    wait_for_route(&cluster, &first);
+    cluster.wait_until_ok(&first);
+    let second = if first == "atm1" { "atm2" } else { "atm1" };
+    cluster.set(&format!("read-only-{}", &second[3..]), true);
+    let undone = cluster.atmctl(&first, &["switchover"]);
+    wait_for_output("because the provider", || cluster.events(&first));
+    assert_eq!(undone.code, Some(1), "{undone:?}");
+    assert!(undone.stderr.contains("lost that role"), "{undone:?}");
+}
+
+#[test]
+fn the_timeout_of_a_switchover_covers_the_wait_for_the_provider() {
+    require_lab!();
+    let cluster = start();
+    let (first, _) = cluster.active();
+    wait_for_route(&cluster, &first);
+    cluster.wait_until_ok(&first);
+    fs::write(cluster.path("slow"), "20").unwrap();
+    // This is shorter than one call of the API waits.
+    let late = cluster.atmctl(&first, &["switchover", "--timeout", "4"]);
+    assert_eq!(late.code, Some(1), "{late:?}");
+    assert!(late.stderr.contains("timed out after 4s"), "{late:?}");
+}
+
+#[test]
+fn a_changed_claim_line_is_no_outage() {
+    require_lab!();
+    let cluster = start();
+    let (active, _) = cluster.active();
+    let backup = if active == "atm1" { "atm2" } else { "atm1" };
+    let text = with_claim(&cluster, &format!(" prefer=10.1.0.{}", &backup[3..]));
+    cluster.put_in_force(&text);
+    wait_for_route(&cluster, backup);
+    cluster.wait_until_ok(&active);
+    let outages = || cluster.events(&active).matches("not served").count();
+    let before = outages();
+
+    fs::write(cluster.path("slow"), "4").unwrap();
+    fs::copy(cluster.path("claim"), cluster.path("claim2")).unwrap();
+    cluster.put_in_force(&text.replace("claim\n", "claim2\n"));
+    wait("the take", || cluster.path("pid").exists());
+    // The next check follows the take at once, and the one after it only after a pause.
+    let checks = || {
+        let request = format!("{} check", &backup[3..]);
+        read(&cluster, "requests").matches(&request).count()
+    };
+    let checked = checks();
+    wait("two more checks", || checks() >= checked + 2);
+    assert_eq!(outages(), before, "{}", cluster.events(&active));
+}
+
+#[test]
 fn a_take_does_not_outlive_a_killed_daemon() {
     require_lab!();
     let cluster = start();

@@ -172,7 +172,7 @@ pub(super) fn find_failures(node: &Node, evidence: &Evidence, own: &Observations
     }
 }
 
-/// Returns the addresses with their own placement whose owner, another ATM, is still claiming them.
+/// Returns the addresses whose owner, another ATM, is still claiming them.
 fn find_unrouted_elsewhere(node: &Node) -> Vec<IpAddr> {
     let mut found = Vec::new();
     for status in node.local.peer_table.statuses().iter() {
@@ -185,7 +185,10 @@ fn find_unrouted_elsewhere(node: &Node) -> Vec<IpAddr> {
                     let lease = state.leases().node_lease(epoch);
                     lease.is_some_and(|it| it.name == status.name)
                 }
-                Owner::Nobody | Owner::Leader | Owner::All { .. } => false,
+                Owner::Leader => state
+                    .leader_epoch()
+                    .is_some_and(|it| it.name == status.name),
+                Owner::Nobody | Owner::All { .. } => false,
             })
         };
         found.extend(claims.flat_map(|it| &it.addresses).filter(is_owner));
