@@ -181,6 +181,8 @@ class Pair(unittest.TestCase):
             filters = lambda: self.lab.run(backup.name, *"tc filter show dev eth0 egress".split())
             # As PID 1, it always has the same process ID: keepalived#1527.
             backup.sh("podman kill atmd; podman start atmd; podman exec atmd atmctl wait active")
+            # The other ATM is active, so that wait may end before this one has attached its fence.
+            wait_for("the fence", lambda: "0x41540002" in filters().stdout)
             backup.sh("podman kill atmd")
             self.assertIn("0x41540002", filters().stdout)
             backup.sh("docker compose run -T --rm atmd --clean-up")
