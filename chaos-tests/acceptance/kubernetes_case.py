@@ -145,10 +145,13 @@ class Case(unittest.TestCase):
 
         wait(f"no reply from {address}", is_silent)
 
-    def wait_until_reconciled(self):
-        """Returns when a controller has looked at all objects that exist now."""
+    def wait_until_reconciled(self, refusal="Unsupported"):
+        """Returns when a controller has looked at all objects that exist now.
+
+        It then refuses a new Service, with an event whose reason must be `refusal`.
+        """
         self.api.call("POST", SERVICES, service("marker", ports=[port(9, "SCTP")]))
-        self.wait_for_event("marker", "Unsupported")
+        self.wait_for_event("marker", refusal)
         self.api.call("DELETE", f"{SERVICES}/marker")
 
     def open_connections(self, address, pods=("pod1", "pod2")):

@@ -281,7 +281,8 @@ class Services(Case):
             wait_for_log("Unauthorized")
             self.lab.install_rbac()
             wait_for_log("watching Services")
-            self.wait_until_reconciled()
+            # The empty API server is another cluster, with another identity and no nodes.
+            self.wait_until_reconciled("PartInUse")
             self.assert_alive(opened)
             self.assertEqual(self.version(), version)
         finally:
