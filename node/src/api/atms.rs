@@ -38,9 +38,7 @@ pub(super) async fn switchover(
         ..request
     };
     let leader_epoch = node.read(|state| state.leader_epoch().cloned());
-    if let Some(leader_epoch) = leader_epoch
-        && node.has_leader_lease()
-    {
+    if let Some(leader_epoch) = leader_epoch.filter(|_| node.has_leader_lease()) {
         let (epoch, name) = (leader_epoch.epoch.0, leader_epoch.name);
         let is_over = (1..epoch).contains(&request.epoch);
         if name == request.to || (is_over && request.to.is_empty()) {
@@ -65,6 +63,12 @@ pub(super) async fn switchover(
                 "the active ATM has changed in the meantime, and is now {name}; nothing was changed"
             )));
         }
+    } else if request.epoch != 0 {
+        // The lease may return at any moment, and the switchover would then run unchecked.
+        return Err(errors::try_again(format!(
+            "{} leads, but has no lease and cannot check the epoch",
+            node.local.name
+        )));
     }
     if node.serves_alone() && !node.is_log_stalled() {
         let why = "this ATM serves alone, so no other can take over; see `atmctl status`";

@@ -1,14 +1,14 @@
 //! Backups replace a dead leader at once, but wait for the heartbeat timeout if it is merely
 //! unresponsive. With HeartBeatDelay 1 s the difference is ten seconds.
 
-use std::thread::sleep;
+use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use chaos_tests::cluster::with_heartbeats;
 use chaos_tests::lab::Impairment;
 use chaos_tests::nemesis::Fault;
 
-use crate::common::{ensure, require_lab, retry};
+use crate::common::{ensure, require_lab, retry, wait};
 use crate::fixture::{Spec, start};
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -59,6 +59,35 @@ fn a_pause_within_the_allowed_silence_is_no_failover() {
         sleep(heartbeat * (lost + 5));
         assert_eq!(cluster.active().1.epoch, before.epoch, "{paused:?}");
     }
+}
+
+#[test]
+fn a_switchover_that_is_repeated_while_the_lease_has_lapsed_moves_nothing() {
+    let heartbeat = Duration::from_millis(200);
+    let cluster = start!(Spec::file(with_heartbeats(3, 1, heartbeat, 25).unwrap()));
+    let (first, before) = cluster.active();
+    let switchover = ["switchover", "--epoch", &before.epoch.to_string()];
+    cluster.retry_atmctl(&first, &switchover);
+    let (active, _) = cluster.active();
+    assert_ne!(active, first);
+
+    let lapses = || cluster.log(&active).matches("lease expired").count();
+    let (earlier, backups) = (lapses(), cluster.others(&active));
+    for host in &backups {
+        cluster.inject(Fault::STOP, host);
+    }
+    wait("the lease lapses", || lapses() > earlier);
+    scope(|scope| {
+        scope.spawn(|| cluster.retry_atmctl(&active, &switchover));
+        // The request arrives meanwhile.
+        sleep(heartbeat * 2);
+        for host in &backups {
+            cluster.lab().resume(host).unwrap();
+        }
+    });
+    // The epoch proves nothing, because the backups may begin an election when they resume.
+    let log = cluster.log(&active);
+    assert!(!log.contains("switchover begins"), "{log}");
 }
 
 /// One backup is isolated, and another still receives heartbeats and never suspects the leader. The
