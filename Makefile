@@ -153,7 +153,7 @@ accept = $(if $(CASE),{ grep -qE '^ *(def|class) \w*$(lastword $(subst ., ,$(CAS
   { echo 'no test matches CASE=$(CASE)'; exit 2; }; } &&) \
   $(INSTALL) lab python3 $(1) $(foreach file,$(2), \
   && /usr/bin/python3 chaos-tests/acceptance/test_$(file).py -v $(if $(CASE),-k $(CASE)))
-accept-import = $(call accept,vrrp,import keepalived)
+accept-import = $(call accept,vrrp iputils-ping,import keepalived)
 accept-clients = $(call accept,python3-grpcio python3-protobuf protobuf-compiler-grpc golang-go \
   golang-github-golang-protobuf-1-5-dev golang-google-grpc-dev protoc-gen-go protoc-gen-go-grpc,clients)
 accept-connections = export ATM_QUIET_SECONDS=$(QUIET); $(call accept,nginx dnsmasq-base \
