@@ -239,6 +239,8 @@ pub(crate) mod tests {
     use std::time::Duration;
 
     use dataplane_bpf::TX_MARK;
+    use dataplane_bpf::testing::{lacks_bpf, lacks_fast_path};
+    use rustix::io::Errno;
     use rustix::thread::{UnshareFlags, unshare_unsafe};
 
     use super::*;
@@ -246,35 +248,29 @@ pub(crate) mod tests {
 
     #[test]
     fn what_is_marked_passes_before_the_deadline_only() {
-        // The thread gets its own network namespace, with a private loopback interface.
-        thread::spawn(|| match namespace().and_then(|()| Kernel::load(0, 0)) {
-            Ok(gate) => check_gate(&gate),
-            Err(reason) => {
-                let _ = writeln!(
-                    io::stderr(),
-                    "skipped: no gate in this kernel or for this user: {reason}"
-                );
-            }
-        })
-        .join()
-        .unwrap();
+        if !lacks_bpf() {
+            in_a_namespace(|| check_gate(&Kernel::load(0, 0).unwrap()));
+        }
     }
 
     #[test]
     fn tc_filters_that_another_program_removes_are_restored() {
         /// Makes uname(2) report Linux 2.6 (personality(2)), so that tcx is not used.
         const UNAME26: libc::c_ulong = 0x2_0000;
-        thread::spawn(|| {
+        if lacks_fast_path() {
+            return;
+        }
+        in_a_namespace(|| {
             // SAFETY: this affects only the calling thread and any threads that it starts.
             unsafe { libc::personality(UNAME26) };
-            let usable = namespace().and_then(|()| attach(&Kernel::load(0, 0)?));
-            match usable {
-                Ok(()) if uses_tc_filters() => check_restoring(),
-                other => drop(writeln!(io::stderr(), "skipped: no tc filters: {other:?}")),
+            // aya does not take the version of Debian's and Ubuntu's kernels from that field.
+            if !uses_tc_filters() {
+                let _ = writeln!(io::stderr(), "skipped: this kernel cannot hide its version");
+                return;
             }
-        })
-        .join()
-        .unwrap();
+            attach(&Kernel::load(0, 0).unwrap()).unwrap();
+            check_restoring();
+        });
     }
 
     fn check_restoring() {
@@ -328,18 +324,26 @@ pub(crate) mod tests {
         });
     }
 
-    pub(crate) fn namespace() -> io::Result<()> {
-        // SAFETY: this changes only the calling thread's network namespace, on which the rest of
-        // the process does not depend.
-        unsafe { unshare_unsafe(UnshareFlags::NEWNET)? };
-        let up = Command::new("ip")
-            .args(["link", "set", "lo", "up"])
-            .status()?;
-        if up.success() {
-            Ok(())
-        } else {
-            Err(io::Error::other("ip cannot bring lo up"))
-        }
+    /// Runs `test` on a thread with a network namespace of its own, in which `lo` is up. Reports
+    /// the test as skipped if the kernel or the user has no such namespaces.
+    pub(crate) fn in_a_namespace(test: impl FnOnce() + Send) {
+        let run = || {
+            // SAFETY: this changes only the calling thread's network namespace, on which the rest
+            // of the process does not depend.
+            let entered = unsafe { unshare_unsafe(UnshareFlags::NEWNET) };
+            // EINVAL means a kernel without CONFIG_NET_NS (unshare(2)).
+            if let Err(lack @ (Errno::PERM | Errno::INVAL)) = entered {
+                let _ = writeln!(io::stderr(), "skipped: no namespaces: {lack}");
+                return;
+            }
+            entered.unwrap();
+            let up = Command::new("ip")
+                .args(["link", "set", "lo", "up"])
+                .status();
+            assert!(up.unwrap().success());
+            test();
+        };
+        thread::scope(|scope| scope.spawn(run).join().unwrap());
     }
 
     /// Attaches the gate to `lo` twice, and to a second interface.
@@ -361,10 +365,7 @@ pub(crate) mod tests {
     }
 
     fn check_gate(gate: &Kernel) {
-        if let Err(reason) = attach(gate) {
-            let _ = writeln!(io::stderr(), "skipped: no gate in this kernel: {reason}");
-            return;
-        }
+        attach(gate).unwrap();
         let receiver = UdpSocket::bind("127.0.0.1:0").unwrap();
         let to = receiver.local_addr().unwrap();
         let passes = |mark: u32| {

@@ -13,6 +13,7 @@ mod fence;
 mod handshakes;
 mod hashing;
 mod shared;
+pub mod testing;
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -472,7 +473,6 @@ fn boottime_ahead(offsets: &str) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
     use std::thread;
 
     use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
@@ -488,9 +488,8 @@ mod tests {
             let mut held = capabilities(None).unwrap();
             held.effective &= CapabilitySet::BPF | CapabilitySet::NET_ADMIN;
             set_capabilities(None, held).unwrap();
-            match Kernel::load(0, 0) {
-                Ok(kernel) if !is_linux_before(6, 1) => load_all(&mut kernel.programs.lock()),
-                other => drop(writeln!(io::stderr(), "skipped: no fast path: {other:?}")),
+            if !testing::lacks_fast_path() {
+                load_all(&mut Kernel::load(0, 0).unwrap().programs.lock());
             }
         });
         tried.join().unwrap();

@@ -1,17 +1,17 @@
 //! Tests on the real kernel, each in a network namespace of its own.
 
-use std::io::Write as _;
 use std::net::UdpSocket;
 use std::num::NonZeroU32;
 use std::os::fd::OwnedFd;
 use std::process::Command;
 
 use conf::Protocol;
+use dataplane_bpf::testing::lacks_bpf;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 
 use super::*;
 use crate::network::source_towards;
-use crate::offload::tests::namespace;
+use crate::offload::tests::in_a_namespace;
 
 const V4: &str = "10.0.0.9";
 const V6: &str = "fd00::9";
@@ -19,11 +19,10 @@ const SERVICE_PORT: u16 = 53;
 
 /// Runs `test` on a host with the link e0, whose neighbours 10.0.0.2 and fd00::2 are resolved.
 fn on_a_host(test: fn()) {
-    let run = move || {
-        if let Err(reason) = namespace().and_then(|()| Kernel::load(0, 0)) {
-            let _ = writeln!(io::stderr(), "skipped: no BPF or no namespace: {reason}");
-            return;
-        }
+    if lacks_bpf() {
+        return;
+    }
+    in_a_namespace(|| {
         shell(
             "ip link add name e0 type veth peer name e1; ip link set e1 up; ip link set e0 up
              ip addr add 10.0.0.1/24 dev e0; ip addr add fd00::1/64 dev e0 nodad
@@ -34,8 +33,7 @@ fn on_a_host(test: fn()) {
             thread::sleep(Duration::from_millis(10));
         }
         test();
-    };
-    thread::spawn(run).join().unwrap();
+    });
 }
 
 fn shell(script: &str) -> String {

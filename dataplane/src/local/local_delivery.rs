@@ -108,14 +108,12 @@ fn open(socket: &Result<OwnedFd, io::Error>) -> io::Result<&OwnedFd> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
     use std::process::Command;
-    use std::thread;
     use std::time::Duration;
 
+    use dataplane_bpf::testing::lacks_bpf;
     use rustix::net::sockopt::{Timeout, set_socket_timeout};
     use rustix::net::{RecvFlags, recv};
-    use rustix::thread::{UnshareFlags, unshare_unsafe};
 
     use super::*;
     use crate::clock::boottime;
@@ -148,22 +146,6 @@ mod tests {
         assert!(status.unwrap().success(), "ip {arguments}");
     }
 
-    fn namespace() -> io::Result<()> {
-        // SAFETY: this changes only the calling thread's network namespace, on which the rest of
-        // the process does not depend.
-        #[expect(
-            unsafe_code,
-            reason = "the tests need a loopback interface of their own"
-        )]
-        unsafe {
-            unshare_unsafe(UnshareFlags::NEWNET)?;
-        }
-        ip("link set lo up");
-        ip("addr add 10.9.0.1/32 dev lo");
-        ip("addr add fd00:9::1/128 dev lo nodad");
-        Ok(())
-    }
-
     /// A raw socket like the one on which the server role receives tunnel packets.
     struct Role(OwnedFd);
 
@@ -189,14 +171,11 @@ mod tests {
     }
 
     fn in_a_namespace(test: fn()) {
-        thread::spawn(move || match namespace() {
-            Ok(()) => test(),
-            Err(reason) => {
-                let _ = writeln!(io::stderr(), "skipped: no namespaces: {reason}");
-            }
-        })
-        .join()
-        .unwrap();
+        crate::offload::tests::in_a_namespace(|| {
+            ip("addr add 10.9.0.1/32 dev lo");
+            ip("addr add fd00:9::1/128 dev lo nodad");
+            test();
+        });
     }
 
     fn send(delivery: &mut LocalDelivery, packet: &[u8]) -> io::Result<()> {
@@ -244,14 +223,11 @@ mod tests {
 
     #[test]
     fn the_egress_gate_covers_local_delivery() {
+        if lacks_bpf() {
+            return;
+        }
         in_a_namespace(|| {
-            let gate = match Kernel::load(0, 0) {
-                Ok(gate) => gate,
-                Err(reason) => {
-                    let _ = writeln!(io::stderr(), "skipped: no gate in this kernel: {reason}");
-                    return;
-                }
-            };
+            let gate = Kernel::load(0, 0).unwrap();
             let mut delivery = LocalDelivery::open(1518, Some(&gate)).unwrap();
             let role = Role::new(AddressFamily::INET);
             gate.set_deadline(boottime().as_nanos() + 60_000_000_000);

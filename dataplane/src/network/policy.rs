@@ -119,7 +119,7 @@ mod tests {
     use std::process::Command;
 
     use crate::network::{Network, routes};
-    use crate::offload::tests::namespace;
+    use crate::offload::tests::in_a_namespace;
 
     const SETUP: &str =
         "ip link add e0 type veth peer name e1; ip link set e0 up; ip link set e1 up
@@ -135,13 +135,7 @@ mod tests {
 
     #[test]
     fn the_next_hop_follows_the_rules_about_addresses() {
-        let test = || {
-            if let Err(reason) = namespace() {
-                return drop(std::io::Write::write_all(
-                    &mut std::io::stderr(),
-                    format!("skipped: {reason}\n").as_bytes(),
-                ));
-            }
+        in_a_namespace(|| {
             assert!(
                 Command::new("sh")
                     .args(["-ec", SETUP])
@@ -167,7 +161,6 @@ mod tests {
                 assert_eq!(hop.map(|it| it.address), router, "{from} to {to:?}");
             }
             assert_eq!(table.routers().len(), 4);
-        };
-        std::thread::spawn(test).join().unwrap();
+        });
     }
 }

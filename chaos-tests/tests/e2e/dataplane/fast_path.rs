@@ -90,10 +90,10 @@ fn each_packet_is_forwarded_once_while_flow_entries_come_and_go() {
 
 #[test]
 fn the_map_follows_the_limit_and_a_lost_entry_counts_as_just_used() {
-    let kernel = match dataplane_bpf::Kernel::load(0, 0) {
-        Ok(kernel) => kernel,
-        Err(error) => return skipped(format_args!("no fast path: {error}")),
-    };
+    if dataplane_bpf::testing::lacks_bpf() {
+        return;
+    }
+    let kernel = dataplane_bpf::Kernel::load(0, 0).unwrap();
     for (now, max) in [(1, 4), (2, 200), (3, 2)] {
         kernel.resize(max, || now).unwrap();
         assert_eq!(kernel.last_use(&[0; 40]), Some(now));
@@ -136,8 +136,7 @@ pub(super) fn start(
     mtu: u16,
 ) -> Option<(BareLab, Router)> {
     let lab = start_lab()?;
-    if let Err(error) = dataplane_bpf::Kernel::load(0, 0) {
-        skipped(format_args!("no fast path: {error}"));
+    if dataplane_bpf::testing::lacks_fast_path() {
         return None;
     }
     if tool_path("ethtool").is_none() {

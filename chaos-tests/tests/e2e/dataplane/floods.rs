@@ -12,9 +12,10 @@ fn a_busy_engine_loses_only_frames_of_the_flooded_port() {
     let router = lab.on("atm1", || {
         Router::start_here(PortKind::Ring, ForwardingMethod::Direct, OffloadMode::Auto)
     });
-    if let Some(lack) = router.handle.offload_lack() {
-        return chaos_tests::lab::skipped(lack);
+    if dataplane_bpf::testing::lacks_fast_path() {
+        return;
     }
+    assert_eq!(router.handle.offload_lack(), None);
     let (mut sender, _) = open_channel(&lab, "client");
     let (flood, mut other) = (vlan::frame(None), vlan::frame(None));
     // The low byte of the destination port.

@@ -1,7 +1,7 @@
 //! Whole clusters on the pnet port. `make test-extra ONLY=pnet` runs the other forwarding tests on
 //! it, too.
 
-use chaos_tests::lab::{PortKind, skipped};
+use chaos_tests::lab::PortKind;
 use chaos_tests::nemesis::Fault;
 
 use crate::fixture::TestCluster;
@@ -31,8 +31,8 @@ fn every_method_forwards_bulk_data_and_survives_a_failover() {
 #[test]
 fn the_fast_path_carries_most_packets() {
     let Some(cluster) = start("auto") else { return };
-    if let Err(error) = dataplane_bpf::Kernel::load(0, 0) {
-        return skipped(format_args!("no fast path: {error}"));
+    if dataplane_bpf::testing::lacks_fast_path() {
+        return;
     }
     bulk_up(&cluster);
     bulk_down(&cluster);

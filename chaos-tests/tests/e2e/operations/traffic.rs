@@ -198,8 +198,8 @@ fn a_pair_shows_the_traffic_and_the_moves_of_its_address() {
         let all: GetCountersResponse = cluster.atmctl_json(&owner, &["counters"]);
         all.floating.get("10.1.0.100").copied()
     };
-    if let Err(error) = dataplane_bpf::Kernel::load(0, 0) {
-        return chaos_tests::lab::skipped(format_args!("no fast path: {error}"));
+    if dataplane_bpf::testing::lacks_fast_path() {
+        return;
     }
     let before = counted().unwrap();
     let listener = cluster.inside(&owner, || TcpListener::bind(("0.0.0.0", PORT)).unwrap());

@@ -110,7 +110,7 @@ pub(super) fn wait_for_kernel(cluster: &TestCluster) {
 #[test]
 #[ignore = "slow: make test-full"]
 fn connections_that_the_kernel_has_opened_survive_a_switchover_and_two_crashes() {
-    if !ready() || dataplane_bpf::Kernel::load(0, 0).is_err() {
+    if !ready() || dataplane_bpf::testing::lacks_fast_path() {
         return;
     }
     let cluster = Spec::healthy(3, 3).start();

@@ -30,7 +30,7 @@ slow_tests! {
 #[test]
 #[ignore = "slow: make test-full"]
 fn a_server_of_a_busy_service_is_taken_out_and_returns() {
-    let has_bpf = dataplane_bpf::Kernel::load(0, 0).is_ok();
+    let has_bpf = !dataplane_bpf::testing::lacks_fast_path();
     if has_bpf && let Some(cluster) = start(&[Method::Tunnel, Method::Direct]) {
         while_busy(&cluster, 80, || {
             wait_for_kernel(&cluster);

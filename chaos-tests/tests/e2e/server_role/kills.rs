@@ -10,7 +10,7 @@ use node::real_server::role::{ServerRoleError, clean_up, start};
 use super::hosts::{Hosts, VIP, VIP6};
 use super::{plan, plan_in};
 use crate::bare_lab::block_on;
-use crate::common::retry;
+use crate::common::{lacks_decapsulation, retry};
 
 #[test]
 fn without_tun_the_start_fails_half_way_and_leaves_nothing() {
@@ -33,12 +33,12 @@ fn without_tun_the_start_fails_half_way_and_leaves_nothing() {
 #[test]
 fn after_a_kill_the_host_is_put_back_by_the_next_start() {
     let Some(lab) = Hosts::start() else { return };
-    let before = lab.snapshot();
-    let mut child = role_in_a_child(&lab, &[]);
-    if child.first_line() != "ready" {
-        skipped("no tunnel here");
+    if lacks_decapsulation() {
         return;
     }
+    let before = lab.snapshot();
+    let mut child = role_in_a_child(&lab, &[]);
+    assert_eq!(child.first_line(), "ready");
     child.kill();
     assert_ne!(lab.snapshot(), before, "the killed role left its changes");
     let done = clean_up_after_kill(&lab);
@@ -61,14 +61,14 @@ fn after_a_kill_the_host_is_put_back_by_the_next_start() {
 fn a_kill_at_any_moment_of_the_start_is_put_back() {
     const MOMENTS: u32 = 16;
     let Some(lab) = Hosts::start() else { return };
+    if lacks_decapsulation() {
+        return;
+    }
     let before = lab.snapshot();
     let mut child = role_in_a_child(&lab, &[]);
     child.wait_for_begin();
     let begun = Instant::now();
-    if child.next_line() != "ready" {
-        skipped("no tunnel here");
-        return;
-    }
+    assert_eq!(child.next_line(), "ready");
     let whole = begun.elapsed();
     child.kill();
     for moment in 0..=MOMENTS {

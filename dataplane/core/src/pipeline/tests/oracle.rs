@@ -5,20 +5,18 @@
 //! byte for byte. If the kernel would filter a frame out, the forwarder must leave it to the host.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 use std::sync::{LazyLock, Mutex};
 
 use dataplane_bpf::Kernel;
+use dataplane_bpf::testing::lacks_fast_path;
 use dataplane_wire::ipv4;
 use model::Instant;
 
 use crate::{ClusterAddresses, FastPath, FlowKey, Forwarder, HashingMaps, IfaceId, Report};
 
 /// A pool of loaded BPF programs, because loading is slow. `None` if BPF is unavailable.
-static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> = LazyLock::new(|| {
-    let first = load().map_err(|why| writeln!(std::io::stderr(), "skipped: the fast path: {why}"));
-    first.ok().map(|kernel| Mutex::new(vec![kernel]))
-});
+static SPARE: LazyLock<Option<Mutex<Vec<Kernel>>>> =
+    LazyLock::new(|| (!lacks_fast_path()).then(|| Mutex::new(vec![load().unwrap()])));
 
 fn load() -> std::io::Result<Kernel> {
     Kernel::load_with_hashing(1024, FastPath::COUNTERS_MAX, &HashingMaps::SIZES)
