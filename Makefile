@@ -85,7 +85,7 @@ test: build ## all but the slow tests; ONLY=p01 runs those with that in their na
 
 # The .proto files must be compatible with the last release. Security advisories are checked if they
 # can be fetched.
-lint: $(BUF) $(DENY) ## static checks of Rust, its documentation, BPF, the API and the dependencies
+lint: lint-scripts $(BUF) $(DENY) ## static checks of Rust, its documentation, BPF, scripts, the API and the dependencies
 	@$(INSTALL) rust linters clang
 	$(BPF_CC) - | cmp - $(BPF).o || { echo "$(BPF).o is not what clang-14 makes of its source: make bpf"; exit 1; }
 	@! test -x $(BUF) || { cd proto && $(BUF) lint && $(BUF) breaking --against released.binpb; }
@@ -95,6 +95,17 @@ lint: $(BUF) $(DENY) ## static checks of Rust, its documentation, BPF, the API a
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+
+lint-scripts: ## only the static checks of Python, shell and JavaScript
+	@$(INSTALL) script-linters
+	.ci/lint-scripts
+
+check-kubernetes: ## format, clippy, the unit tests and the build of atm-kubernetes
+	@$(INSTALL) rust linters
+	$(CONTROLLER_CARGO) fmt --check
+	$(CONTROLLER_CARGO) clippy --locked --all-targets -- -D warnings
+	$(CONTROLLER_CARGO) test --locked
+	$(CONTROLLER_CARGO) build --locked
 
 ##@ Before a release
 
@@ -131,7 +142,7 @@ endef
 each = $(foreach name,$(or $(ONLY),$(2)), \
   $(or $($(1)-$(name)),$(error ONLY must be among: $(2)))$(newline))
 
-extra-scripts = $(INSTALL) rust nextest python git && python3 .ci/test_scripts.py
+extra-scripts = $(INSTALL) rust nextest script-linters && python3 .ci/test_scripts.py
 extra-bench = $(INSTALL) lab bird2 vrrp python && \
   $(subst $(CRATES),--workspace,$(call run_tests,--bin bench,--include-ignored))
 # tshark checks every frame that the tests of the forwarding core emit. A test program writes one
@@ -193,13 +204,9 @@ test-guest: build ## the tests that depend on the kernel, under Debian's own in 
 	  chaos-tests/guest/run "modprobe -a nfsd nfsv4; cd chaos-tests; \
 	    $$e2e --test-threads 1 --include-ignored --skip ::child_ $(GUEST_TESTS)"
 
-test-kubernetes: $(if $(ATM_PROGRAMS),,build) ## atm-kubernetes with a real Kubernetes; takes ONLY
-	@$(INSTALL) rust linters lab machines containerd runc containernetworking-plugins \
+test-kubernetes: check-kubernetes $(if $(ATM_PROGRAMS),,build) ## atm-kubernetes with a real Kubernetes; takes ONLY
+	@$(INSTALL) lab machines containerd runc containernetworking-plugins \
 	  busybox-static podman openssl python3 iptables
-	$(CONTROLLER_CARGO) fmt --check
-	$(CONTROLLER_CARGO) clippy --locked --all-targets -- -D warnings
-	$(CONTROLLER_CARGO) test --locked
-	$(CONTROLLER_CARGO) build --locked
 	@test -x $(KUBERNETES_DIR)/bin/helm || micromamba create -qy -p $(KUBERNETES_DIR) -c conda-forge \
 	  kubernetes=$(KUBERNETES_VERSION) etcd=$(ETCD_VERSION) kubernetes-helm=$(HELM_VERSION) || \
 	  { echo "micromamba is needed, to install Kubernetes, etcd and Helm from conda-forge"; exit 69; }

@@ -32,7 +32,7 @@ class Scratch(unittest.TestCase):
 
     def write(self, name, text):
         path = self.dir / name
-        path.parent.mkdir(exist_ok=True)
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
         path.chmod(0o755)
 
@@ -81,8 +81,23 @@ class RunTests(Scratch):
         self.write("tests/e2e.rs", "")
         self.write("tests/week.rs", "")
 
-    def run_tests(self, *arguments):
-        return self.start("run-tests", "--cargo=--lib", *arguments, CARGO_TARGET_DIR="target")
+    def run_tests(self, *arguments, ci=""):
+        variables = {"CARGO_TARGET_DIR": "target", "CI": ci}
+        return self.start("run-tests", "--cargo=--lib", *arguments, **variables)
+
+    def test_in_ci_a_skip_for_lack_of_bpf_or_namespaces_fails_the_run(self):
+        reasons = {
+            "no_bpf": "no BPF: this kernel has no bpf(2)",
+            "no_lab": "no namespaces: not root",
+            "no_ipip": "this kernel has no ipip devices: make test-guest",
+        }
+        self.write_tests(**{name: f"echo 'skipped: {it}' >&2" for name, it in reasons.items()})
+        for runner in [], ["--cargo-test"]:
+            for name in "no_bpf", "no_lab":
+                output = self.finish(self.run_tests(*runner, name, ci="true"), 1)
+                self.assertIn(f"but tests were skipped: {reasons[name]}", output)
+            self.finish(self.run_tests(*runner, "no_ipip", ci="true"), 0)
+            self.assertIn("3 skipped", self.finish(self.run_tests(*runner), 0))
 
     def test_both_runners_count_passes_failures_and_skips(self):
         lacking = "echo 'skipped: no namespaces' >&2"
@@ -187,6 +202,89 @@ class RunFull(Scratch):
             output = self.finish(self.start("run-full", "edits", "good"), 0)
             self.assertIn("the tree had changed", output)
             self.assertEqual(self.take_started(), ["edits", "good"])
+
+
+class LintScripts(Scratch):
+    """Runs the real linters on a repository that has no history."""
+
+    # Each fault is found by one tool alone: its name, an extension, a shebang and the fault.
+    LINT_FAULTS = [
+        ("ruff", ".py", "#!/usr/bin/env python3", "import os"),
+        ("shellcheck", ".sh", "#!/bin/sh -e", "rm $1"),
+        ("eslint", ".js", "#!/usr/bin/env node", "debugger;"),
+    ]
+    TYPE_FAULTS = [
+        ("mypy", ".py", "#!/usr/bin/python3", "count: int = 'one'"),
+        ("tsc", ".js", "#!/usr/bin/node", "Math.abs('one');"),
+    ]
+
+    def setUp(self):
+        super().setUp()
+        subprocess.run(["git", "init", "--quiet", self.dir], check=True)
+        self.write(".ci/lint/older.txt", "")
+
+    def lint(self, status, **variables):
+        process = subprocess.Popen(
+            [sys.executable, HERE / "lint-scripts"], cwd=self.dir, env=os.environ | variables,
+            text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        )
+        # There is no deadline, because the first run installs the linters.
+        output, _ = process.communicate()
+        self.assertEqual(process.returncode, status, output)
+        return output
+
+    def write_faults(self, directory, faults):
+        """Writes each fault with an extension and without, and returns the names."""
+        files = {}
+        for tool, extension, shebang, fault in faults:
+            files[f"{directory}/{tool}_named{extension}"] = f"{shebang}\n" * (extension == ".sh")
+            files[f"{directory}/{tool}_named{extension}"] += f"{fault}\n"
+            files[f"{directory}/{tool}_bare"] = f"{shebang}\n{fault}\n"
+        for name, text in files.items():
+            self.write(name, text)
+        return list(files)
+
+    def test_each_tool_objects_to_a_new_file_with_or_without_an_extension(self):
+        names = self.write_faults("tools", self.LINT_FAULTS + self.TYPE_FAULTS)
+        subprocess.run(["git", "add", *names[::2]], cwd=self.dir, check=True)
+        output = self.lint(1)
+        self.assertIn("failed: ruff shellcheck eslint mypy tsc\n", output)
+        for name in names:
+            self.assertIn(name, output)
+
+    def test_tests_are_linted_but_their_types_are_not_checked(self):
+        for directory in "cli/tests", "chaos-tests/acceptance":
+            self.write_faults(directory, self.TYPE_FAULTS)
+        self.assertIn("8 scripts passed", self.lint(0))
+        self.write_faults("cli/tests", self.LINT_FAULTS)
+        self.assertIn("failed: ruff shellcheck eslint\n", self.lint(1))
+
+    def test_older_files_are_left_out_even_if_new_ones_import_them(self):
+        older = self.write_faults("tools", self.LINT_FAULTS + self.TYPE_FAULTS)
+        self.write(".ci/lint/older.txt", "\n".join(older))
+        self.write("tools/new.py", "import mypy_named\n\nprint(mypy_named.count)\n")
+        self.write("tools/new.js", 'import "./tsc_named.js";\nconsole.log(process.argv);\n')
+        self.assertIn("2 scripts passed, 10 older ones left out", self.lint(0))
+
+    def test_scripts_of_the_same_name_are_checked_apart(self):
+        self.write("a/run", "#!/usr/bin/python3\ncount: int = 123\n")
+        self.write("b/run", "#!/usr/bin/python3\ncount: int = 456\n")
+        self.lint(0)
+        self.write("b/run", "#!/usr/bin/python3\ncount: int = 4.6\n")
+        self.assertIn("b/run:2: error", self.lint(1))
+
+    def test_the_console_has_the_globals_of_a_browser_only(self):
+        self.write("node/src/api/http/page/new.js", "document.title = String(process.pid);\n")
+        output = self.lint(1)
+        self.assertIn("'process' is not defined", output)
+        self.assertNotIn("'document'", output)
+
+    def test_a_deleted_file_cannot_stay_on_the_list(self):
+        self.write(".ci/lint/older.txt", "gone.py\n")
+        self.assertIn("delete from .ci/lint/older.txt: gone.py", self.lint(1))
+
+    def test_a_failure_of_git_is_not_an_empty_list(self):
+        self.assertIn("ls-files", self.lint(1, GIT_DIR="missing"))
 
 
 class NeedRust(Scratch):

@@ -31,15 +31,18 @@ jobs:
         # Every push and pull request gets the gate. The slow tests run at night, or on request.
         targets: >-
           ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name)
-          && '["lint", "demo test", "test-extra ONLY=scripts"]' || '["test-full"]') }}
+          && '["lint check-kubernetes", "demo test", "test-extra ONLY=scripts"]'
+          || '["test-full"]') }}
     container:
       image: rust:1.95-bookworm
       # The lab creates network namespaces, mounts file systems and loads BPF programs.
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
+      - name: Let root read the clone, which belongs to the runner's user
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Install the linters
-        if: matrix.targets == 'lint'
+        if: startsWith(matrix.targets, 'lint')
         run: |
           rustup component add clippy rustfmt
           apt-get update -qq
