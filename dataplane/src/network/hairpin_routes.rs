@@ -125,9 +125,13 @@ impl HairpinRoutes {
         let links = interfaces.iter().filter_map(|name| network.link(name));
         let links: Vec<Link> = links.cloned().collect();
         let indexes: Vec<u32> = links.iter().map(|link| link.index).collect();
-        // Ignore other links' addresses to speed up source address selection, because a server has
-        // every VIP on `lo`.
-        network.addresses.retain(|it| indexes.contains(&it.link));
+        // Keep only the possible sources. A server has every VIP on `lo`, and none of them is one.
+        let lo = network.link("lo").map(|lo| lo.index);
+        let all_vips = BTreeSet::from_iter(vips.iter().chain(mixed.keys()));
+        network.addresses.retain(|it| {
+            let is_own = !it.address.is_loopback() && !all_vips.contains(&it.address);
+            indexes.contains(&it.link) || (Some(it.link) == lo && is_own)
+        });
         let routes = routes(&indexes, None)
             .or_else(|_too_many| routes(&indexes, Some(&Default::default())))?;
         let route = |towards: Self, vip: &IpAddr| {
@@ -338,26 +342,22 @@ fn update_table(
 
 impl VipRoute {
     /// Builds the route to a VIP through `next_hop` on `link`. The source is one of the link's
-    /// addresses, preferably one in the next hop's network.
+    /// addresses, preferably one in the next hop's network. An unnumbered link borrows one of `lo`.
     fn on(network: &Network, link: &Link, next_hop: IpAddr, vip: IpAddr) -> Option<Self> {
-        let near = network
-            .addresses_of(link.index)
-            .find(|found| found.is_near(next_hop));
-        let near = near.map(|found| found.address);
-        let source = match (vip, near) {
-            (IpAddr::V4(_), Some(near)) => Some(near),
-            (IpAddr::V4(_), None) => {
-                let mut all = network.addresses_of(link.index);
-                all.find_map(|found| found.address.is_ipv4().then_some(found.address))
-            }
-            (IpAddr::V6(_), near) => {
-                let near = near.and_then(|near| match near {
-                    IpAddr::V6(near) => Some(near),
-                    IpAddr::V4(_) => None,
-                });
-                network.addresses6(link, near).address.map(IpAddr::V6)
+        let source_on = |link: &Link| {
+            // An IPv4 route may have an IPv6 next hop (RFC 8950), but not an IPv6 source.
+            let all = network.addresses_of(link.index);
+            let mut all = all.filter(|found| found.address.is_ipv4() == vip.is_ipv4());
+            let near = all.clone().find(|found| found.is_near(next_hop));
+            match near.or_else(|| all.next())?.address {
+                v4 @ IpAddr::V4(_) => Some(v4),
+                IpAddr::V6(v6) => {
+                    let chosen = network.addresses6(link, near.and(Some(v6)));
+                    chosen.address.map(IpAddr::V6)
+                }
             }
         };
+        let source = source_on(link).or_else(|| source_on(network.link("lo")?));
         Some(Self {
             vip,
             link: link.index,

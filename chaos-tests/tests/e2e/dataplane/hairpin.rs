@@ -104,6 +104,38 @@ fn a_server_reaches_its_vip_over_the_network_after_a_link_flap() {
     assert!(routes_via(&lab, "serv1", "lo"));
 }
 
+/// With BGP unnumbered, IPv4 routes lead to a link-local IPv6 router, and the host's own addresses
+/// are usually on `lo`, beside the VIPs.
+#[test]
+fn routes_through_an_ipv6_router_get_a_source_of_their_own_family() {
+    let Some(lab) = start_lab() else { return };
+    let change = |changes: &[&str]| {
+        for change in changes {
+            lab.run("serv1", &format!("ip {change}"));
+        }
+        lab.on("serv1", || install(HairpinRoutes::Network));
+        ["-4", "-6"].map(|family| lab.run("serv1", &format!("ip {family} route show table 7411")))
+    };
+    let [v4, v6] = change(&[
+        "address flush dev eth0 scope global",
+        "address add fe80::11/64 dev eth0 nodad",
+        "address add 192.0.2.11/32 dev eth0",
+        "address add fd00:9::100/128 dev lo nodad",
+        "address add fd00:9::200/128 dev lo nodad",
+        "-4 route add default via inet6 fe80::1 dev eth0",
+        "-6 route add default via fe80::1 dev eth0",
+    ]);
+    let expected = format!("{VIP} via inet6 fe80::1 dev eth0 proto static src 192.0.2.11");
+    assert_eq!(v4.trim(), expected);
+    assert!(v6.contains("via fe80::1 dev eth0 proto static src fd00:9::200"));
+    let [v4, _] = change(&[
+        "address del 192.0.2.11/32 dev eth0",
+        "address add 192.0.2.12/32 dev lo",
+        "-4 route replace default via inet6 fe80::1 dev eth0",
+    ]);
+    assert_eq!(v4.trim(), expected.replace(".2.11", ".2.12"));
+}
+
 fn install(routes: HairpinRoutes) {
     keep(routes, &[VIP.into(), "fd00:9::100".parse().unwrap()]);
 }
