@@ -10,6 +10,7 @@ mod hairpin_routes;
 mod message;
 mod mixed_rules;
 mod policy;
+mod salvage;
 mod table;
 
 use std::collections::BTreeSet;
@@ -213,11 +214,7 @@ impl Network {
 /// Fails with [`io::ErrorKind::QuotaExceeded`] if there are more than 65,536 prefixes.
 pub fn routes(ifaces: &[u32], only_to: Option<&BTreeSet<IpAddr>>) -> io::Result<RouteTable> {
     let mut main = read_table(MAIN_TABLE, ifaces, only_to)?;
-    main.rules = policy::rules(|table| match read_table(table, ifaces, only_to) {
-        // A table exists only once it has had a route.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(RouteTable::default()),
-        read => read,
-    })?;
+    main.rules = policy::rules(|table| read_table(table, ifaces, only_to))?;
     Ok(main)
 }
 
@@ -297,9 +294,17 @@ fn dump<T: Default>(
     request: RouteNetlinkMessage,
     take: impl Fn(&mut T, RouteNetlinkMessage) -> io::Result<()>,
 ) -> io::Result<T> {
+    let is_for_routes = matches!(request, RouteNetlinkMessage::GetRoute(_));
     let mut tries = 0;
     loop {
-        let (found, consistent) = read_dump(&send_request(request.clone(), NLM_F_DUMP)?, &take)?;
+        let read = read_dump(&send_request(request.clone(), NLM_F_DUMP)?, &take);
+        let (found, consistent) = match read {
+            // A routing table exists only once it has had a route.
+            Err(error) if is_for_routes && error.kind() == io::ErrorKind::NotFound => {
+                return Ok(T::default());
+            }
+            read => read?,
+        };
         tries += 1;
         // An inconsistent last attempt is acceptable, because the kernel's change notification will
         // trigger another dump.
@@ -458,7 +463,7 @@ fn read_dump<T: Default>(
             let length = (length.length() as usize).next_multiple_of(4);
             let (message, after) = rest.split_at(length.min(rest.len()));
             rest = after;
-            let message = match NetlinkMessage::<RouteNetlinkMessage>::deserialize(message) {
+            let message = match salvage::deserialize(message) {
                 Ok(message) => message,
                 Err(error) => {
                     // Skip a message that cannot be parsed, so that the remaining messages are
@@ -470,8 +475,12 @@ fn read_dump<T: Default>(
             consistent &= message.header.flags & NLM_F_DUMP_INTR == 0;
             if let NetlinkPayload::InnerMessage(message) = message.payload {
                 take(&mut found, message)?;
-            } else if let NetlinkPayload::Done(_) = message.payload {
-                return Ok((found, consistent));
+            } else if let NetlinkPayload::Done(done) = message.payload {
+                // A dump that fails after its start ends like any other, but with a negative errno.
+                return match done.code {
+                    0.. => Ok((found, consistent)),
+                    code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+                };
             } else if let NetlinkPayload::Error(error) = message.payload {
                 return Err(error.to_io());
             }
@@ -654,6 +663,17 @@ mod tests {
         let routes = routes(&[lo.index], None).unwrap();
         assert_eq!(routes.next_hop("203.0.113.1".parse().unwrap()), None);
         default_routers(false).unwrap();
+    }
+
+    #[test]
+    fn a_failed_dump_is_an_error() {
+        // The kernel finds the prefix length invalid only after it has begun the dump.
+        let mut request = RouteMessage::default();
+        request.header.address_family = AddressFamily::Inet;
+        request.header.destination_prefix_length = 8;
+        let dumped = dump(RouteNetlinkMessage::GetRoute(request), |(), _| Ok(()));
+        let error = dumped.map(|(): ()| ()).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EINVAL));
     }
 
     #[test]

@@ -36,8 +36,19 @@ pub(super) fn rules(read_table: impl Fn(u32) -> io::Result<RouteTable>) -> io::R
                 Ok(())
             },
         );
-        // The kernel may have no IPv6, or no policy routing.
-        for (mut rule, id) in found.unwrap_or_default() {
+        let found = match found {
+            // The kernel may have no IPv6, or no policy routing.
+            Err(error)
+                if matches!(
+                    error.raw_os_error(),
+                    Some(libc::EAFNOSUPPORT | libc::EOPNOTSUPP)
+                ) =>
+            {
+                continue;
+            }
+            found => found?,
+        };
+        for (mut rule, id) in found {
             if (rule.from, rule.to.length(), id) == (None, 0, MAIN_TABLE)
                 && rule.step == Step::Lookup(None, 0)
             {

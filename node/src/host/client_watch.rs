@@ -76,7 +76,10 @@ impl Sample {
             all.filter(|it| addresses.contains(&it.address) && is_remote(it.client))
                 .collect()
         };
-        let completed = tcp_sockets::accepted(host).unwrap_or_default();
+        // Without the completed connections, a few stuck ones would look like an outage.
+        let Ok(completed) = tcp_sockets::accepted(host) else {
+            return Self::default();
+        };
         let mut stuck = tcp_sockets::half_open(host).unwrap_or_default();
         // An incomplete list may lack the connections that show that the address works.
         stuck.retain(|it| {

@@ -35,8 +35,15 @@ pub(super) fn dump<M: NetlinkSerializable + NetlinkDeserializable, T>(
         let mut rest = &buffer[..length];
         while !rest.is_empty() {
             let reply = NetlinkMessage::<M>::deserialize(rest).map_err(io::Error::other)?;
-            if let NetlinkPayload::Done(_) = reply.payload {
-                return Ok(found);
+            if let NetlinkPayload::Done(done) = &reply.payload {
+                // A dump that fails after its start ends like any other, but with a negative errno.
+                return match done.code {
+                    0.. => Ok(found),
+                    code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+                };
+            }
+            if let NetlinkPayload::Error(error) = &reply.payload {
+                return Err(error.to_io());
             }
             let NetlinkPayload::InnerMessage(message) = reply.payload else {
                 return Err(io::Error::other("the kernel has refused a netlink dump"));

@@ -103,8 +103,11 @@ pub(crate) fn listeners(host: &dyn Host) -> io::Result<Vec<TcpSocket>> {
 
 pub(super) fn list(states: u32, most: usize) -> io::Result<Vec<TcpSocket>> {
     let mut all = dump(AF_INET, states, most)?;
-    // The kernel may have no IPv6.
-    all.extend(dump(AF_INET6, states, most).unwrap_or_default());
+    match dump(AF_INET6, states, most) {
+        // The kernel may have no IPv6.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        more => all.extend(more?),
+    }
     Ok(all)
 }
 
@@ -152,6 +155,22 @@ mod tests {
         let find = |all: Vec<TcpSocket>| all.into_iter().find(|it| it.address == address);
         let found = find(list(LISTENING, SOCKETS_MAX).unwrap()).unwrap();
         assert!(found.accepts(address.ip()) && !found.accepts(Ipv4Addr::LOCALHOST.into()));
+    }
+
+    /// A kernel without `tcp_diag` replies to a request for TCP in the same way.
+    #[test]
+    fn a_protocol_that_the_kernel_cannot_list_is_an_error() {
+        /// Reserved for experiments (RFC 3692).
+        const UNKNOWN: u8 = 253;
+        let request = SockDiagMessage::InetRequest(InetRequest {
+            family: AF_INET,
+            protocol: UNKNOWN,
+            extensions: ExtensionFlags::empty(),
+            states: StateFlags::all(),
+            socket_id: SocketId::new_v4(),
+        });
+        let listed = netlink::dump(SOCK_DIAG, request, SOCKETS_MAX, |_, _| ());
+        assert_eq!(listed.unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
     #[test]
