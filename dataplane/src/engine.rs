@@ -6,6 +6,7 @@
 //! been sent or discarded by then.
 
 mod hashing;
+mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,6 +30,7 @@ use model::ha::beacon::Request;
 use model::ids::{Epoch, ServerId, VirtualServiceId};
 use model::planted::{self, Bug};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use stalls::{Drops, Stalls};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
@@ -183,8 +185,11 @@ pub(crate) struct OpenPort {
     pub(crate) frames: usize,
     /// The total number of frames passed to the core.
     pub(crate) received: u64,
-    /// The time of the last probe, and the number of frames that the kernel had dropped by then.
-    pub(crate) probed: (Instant, u64),
+    /// The interface's current MAC address.
+    mac: MacAddr,
+    /// The time of the last probe.
+    probed: Instant,
+    stalls: Stalls,
     /// The loss that was last published in the statistics.
     pub(crate) loss: Loss,
     pub(crate) opener: Opener,
@@ -196,9 +201,9 @@ pub(crate) struct Opener {
     pub(crate) address: Option<Ipv4Addr>,
     pub(crate) kind: PortKind,
     pub(crate) expected: Interface,
-    /// See [`port::open`].
-    has_services: bool,
-    /// Set until a port that was opened without services has been replaced.
+    /// See [`port::is_large`].
+    is_large: bool,
+    /// Set until a small port has been replaced by a large one.
     is_too_small: bool,
     wait: Duration,
     next: Instant,
@@ -317,11 +322,11 @@ impl Engine {
                 self.traces.record(&sample, now, verdict, labels);
             }
         };
-        for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
+        for (iface, port) in IfaceId::all().zip(&mut self.ports) {
             let frames = std::mem::take(&mut port.frames);
             if let Some(receiver) = &mut port.receiver {
                 for index in 0..frames {
-                    if let Some((frame, waited)) = receiver.frame(index) {
+                    if let Some((frame, waited)) = receiver.frame(index, port.mac) {
                         port.received += 1;
                         decide(iface, frame, waited);
                     }
@@ -356,13 +361,11 @@ impl Engine {
             if let Some(error) = self.tx_queue.take_fault(iface) {
                 self.close_port(iface, &error, now);
             }
-            let OpenPort {
-                receiver, opener, ..
-            } = &self.ports[usize::from(iface.0)];
-            let is_small = opener.is_too_small && matches!(receiver, Some(Receiver::Ring(_)));
-            if (receiver.is_none() || is_small) && now >= opener.next {
-                self.open_port(iface, now)?;
-            }
+        }
+        // Open only one port per batch, because that takes milliseconds, and all VLANs of a trunk
+        // return at once.
+        if let Some((_, iface)) = self.next_opening().filter(|(due, _)| *due <= now) {
+            self.open_port(iface, now)?;
         }
         self.update_flow_entries();
         self.update_hashing(now);
@@ -397,24 +400,40 @@ impl Engine {
     }
 
     fn ifaces(&self) -> impl Iterator<Item = IfaceId> + use<> {
-        (0..self.ports.len()).filter_map(|at| u8::try_from(at).ok().map(IfaceId))
+        IfaceId::all().take(self.ports.len())
+    }
+
+    /// Returns the port that is next to be reopened or enlarged, and when that is due.
+    fn next_opening(&self) -> Option<(Instant, IfaceId)> {
+        let waiting = self.ifaces().zip(&self.ports).filter(|(_, port)| {
+            let is_ring = matches!(port.receiver, Some(Receiver::Ring(_)));
+            port.receiver.is_none() || (port.opener.is_too_small && is_ring)
+        });
+        waiting.map(|(iface, port)| (port.opener.next, iface)).min()
     }
 
     /// Detects interfaces that have a carrier but do not reach their network, for example because a
-    /// switch has hung or a port is in the wrong VLAN.
+    /// switch has hung or a port is in the wrong VLAN. Closes a port that has stalled.
     fn probe_links(&mut self, now: Instant) {
-        for (iface, port) in (0..).map(IfaceId).zip(&mut self.ports) {
+        for iface in self.ifaces() {
+            let port = &mut self.ports[usize::from(iface.0)];
             let loss = self.forwarder.loss(iface);
             if std::mem::replace(&mut port.loss, loss) != loss {
                 self.stats.set_loss(iface, loss);
             }
-            let (at, dropped_before) = port.probed;
-            if now < at + PROBE_INTERVAL || !port.has_neighbours() {
+            if now < port.probed + PROBE_INTERVAL || !port.has_neighbours() {
                 continue;
             }
+            port.probed = now;
             let dropped = port.counters(0).missed.kernel_dropped;
-            port.probed = (now, dropped);
-            let has_dropped = dropped != dropped_before;
+            let drops = port.stalls.check(dropped, now);
+            self.stats.set_deaf(iface, port.stalls.is_deaf());
+            if drops == Drops::All {
+                let error = io::Error::other("the kernel drops all of its frames");
+                self.close_port(iface, &error, now);
+                continue;
+            }
+            let has_dropped = drops == Drops::Some;
             // This comes first, because the link's probes may use up the ARP budget.
             if iface == IfaceId::FIRST {
                 self.forwarder.look_for_conflicts(now, &mut self.tx_queue);
@@ -436,6 +455,7 @@ impl Engine {
                 Some(Ok(frames)) => {
                     if frames > 0 {
                         port.opener.wait = REOPEN_MIN;
+                        port.stalls.has_received = true;
                     }
                     port.frames = frames;
                     all += frames;
@@ -457,10 +477,9 @@ impl Engine {
 
     /// Returns the time until the next timer, at most [`WAIT_MAX`].
     pub(crate) fn next_timer(&self) -> Duration {
-        let closed = self.ports.iter().filter(|port| port.receiver.is_none());
-        let opening = closed.map(|port| port.opener.next).min();
+        let opening = self.next_opening().map(|(due, _)| due);
         let probed = self.ports.iter().filter(|port| port.has_neighbours());
-        let probe = probed.map(|port| port.probed.0 + PROBE_INTERVAL).min();
+        let probe = probed.map(|port| port.probed + PROBE_INTERVAL).min();
         let due = [
             self.forwarder.poll_timeout(),
             opening,
@@ -538,8 +557,10 @@ impl Engine {
                         self.tx_queue.open_local_delivery();
                     }
                     let has_services = !table.services.is_empty();
-                    for OpenPort { opener, .. } in self.ports.iter_mut().filter(|_| has_services) {
-                        opener.is_too_small |= !std::mem::replace(&mut opener.has_services, true);
+                    for (iface, OpenPort { opener, .. }) in IfaceId::all().zip(&mut self.ports) {
+                        if port::is_large(iface, has_services) && !opener.is_large {
+                            (opener.is_large, opener.is_too_small) = (true, true);
+                        }
                     }
                     self.withdraw_hashing_maps(now);
                     self.forwarder.install(*table, now);
@@ -630,9 +651,10 @@ impl Engine {
 
     /// Applies an interface's new MAC address and MTU.
     fn adopt(&mut self, iface: IfaceId, mac: MacAddr, mtu: u32) {
-        if usize::from(iface.0) >= self.ports.len() {
+        let Some(port) = self.ports.get_mut(usize::from(iface.0)) else {
             return;
-        }
+        };
+        port.mac = mac;
         let mtu = u16::try_from(mtu).unwrap_or(u16::MAX);
         let frame_len_max = port::ETHERNET_OVERHEAD + usize::from(mtu);
         self.tx_queue.set_link(iface, mac, frame_len_max);
@@ -744,6 +766,19 @@ enum Reopen {
 }
 
 impl OpenPort {
+    pub(crate) fn new(receiver: Receiver, opener: Opener) -> Self {
+        Self {
+            receiver: Some(receiver),
+            frames: 0,
+            received: 0,
+            mac: opener.expected.mac,
+            probed: Instant::BOOT,
+            stalls: Stalls::default(),
+            loss: Loss::Low,
+            opener,
+        }
+    }
+
     fn has_neighbours(&self) -> bool {
         self.receiver.as_ref().is_some_and(Receiver::has_neighbours)
     }
@@ -762,7 +797,7 @@ impl Opener {
     pub(crate) fn new(
         IfaceConfig { interface, address }: IfaceConfig,
         kind: PortKind,
-        has_services: bool,
+        is_large: bool,
         expected: Interface,
     ) -> Self {
         let before = ReceiveCounters::default();
@@ -771,7 +806,7 @@ impl Opener {
             address,
             kind,
             expected,
-            has_services,
+            is_large,
             is_too_small: false,
             wait: REOPEN_MIN,
             next: Instant::BOOT,
@@ -811,7 +846,7 @@ impl Opener {
         if !has_gate && !dataplane_bpf::uses_tc_filters() {
             return Err(Reopen::Later);
         }
-        let opened = port::open(self.kind, &found, self.has_services);
+        let opened = port::open(self.kind, &found, self.is_large);
         let (receiver, sender) = opened.map_err(|_refused| Reopen::Later)?;
         offload.start(iface, &self.name, found.link.index, &receiver, has_gate);
         Ok((found.interface, receiver, sender))

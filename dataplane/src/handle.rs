@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use dataplane_core::{
     AwaitingFirewall, DatagramKey, Forwarder, ForwardingTable, HashSeed, Hop, IfaceId, Interface,
-    Limits, LinkReplies, Loss, OtherAtms, Progress, Rank, Replacement, ServerSockets,
+    Limits, LinkReplies, OtherAtms, Progress, Rank, Replacement, ServerSockets,
 };
 use model::Instant;
 use model::command::Control;
@@ -148,17 +148,22 @@ pub fn start(
 ) -> Result<(Handle, SyncEvents), StartError> {
     let mut found = Vec::new();
     let mut ifaces = Vec::new();
-    for IfaceConfig { interface, address } in &config.ifaces {
+    for (iface, IfaceConfig { interface, address }) in IfaceId::all().zip(&config.ifaces) {
         // The further interfaces may carry only floating addresses.
         let there = port::find(interface, *address, found.is_empty())?;
-        let port = port::open(config.port, &there, config.has_services)
-            .map_err(|source| InterfaceError::io(interface, source))?;
+        let port = port::open(
+            config.port,
+            &there,
+            port::is_large(iface, config.has_services),
+        )
+        .map_err(|source| InterfaceError::io(interface, source))?;
         ifaces.push((there.interface.clone(), port));
         found.push(there);
     }
     let offload = Arc::new(KernelOffload::open(&config));
-    for ((iface, config), (found, (_, port))) in
-        (0..).zip(&config.ifaces).zip(found.iter().zip(&ifaces))
+    for ((iface, config), (found, (_, port))) in (0..=u8::MAX)
+        .zip(&config.ifaces)
+        .zip(found.iter().zip(&ifaces))
     {
         offload.start(
             IfaceId(iface),
@@ -329,17 +334,13 @@ fn assemble(
         forwarder.enable_hashing_maps();
     }
     let mut ports = Vec::new();
-    for (wanted, (interface, (receiver, sender))) in config.ifaces.into_iter().zip(ifaces) {
+    let wanted = IfaceId::all().zip(config.ifaces);
+    for ((iface, wanted), (interface, (receiver, sender))) in wanted.zip(ifaces) {
         let frame_len_max = port::ETHERNET_OVERHEAD + usize::from(interface.mtu);
         tx_queue.add(interface.mac, frame_len_max, sender);
-        ports.push(OpenPort {
-            receiver: Some(receiver),
-            frames: 0,
-            received: 0,
-            probed: (Instant::BOOT, 0),
-            loss: Loss::Low,
-            opener: Opener::new(wanted, config.port, config.has_services, interface),
-        });
+        let is_large = port::is_large(iface, config.has_services);
+        let opener = Opener::new(wanted, config.port, is_large, interface);
+        ports.push(OpenPort::new(receiver, opener));
     }
     if hairpin_tun.is_some() {
         tx_queue.enable_hairpin();

@@ -70,7 +70,7 @@ impl KernelOffload {
             }
         };
         let guarded = loaded.and_then(|kernel| {
-            let mut ifaces = (0..).zip(&config.ifaces);
+            let mut ifaces = (0..=u8::MAX).zip(&config.ifaces);
             ifaces.try_for_each(|(iface, config)| {
                 kernel.attach_gate(Some(iface), &config.interface)
             })?;

@@ -1,6 +1,6 @@
 //! The engine's statistics, which any thread can read without a request to the engine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dataplane_core::{IfaceId, Loss, Silence};
@@ -20,6 +20,8 @@ pub struct Stats {
     silences: Mutex<Vec<Silence>>,
     /// The frame loss of each interface. The engine takes this lock only when the loss changes.
     losses: Mutex<BTreeMap<IfaceId, Loss>>,
+    /// The interfaces whose ports keep stalling. The engine takes this lock like `silences`.
+    deaf: Mutex<BTreeSet<IfaceId>>,
     counts: [AtomicU64; Count::ALL.len()],
 }
 
@@ -114,9 +116,10 @@ impl Stats {
         self.counts[what as usize].load(Ordering::Relaxed)
     }
 
-    /// Returns whether all packet ports are open.
+    /// Returns whether all packet ports are open, and none of them keeps stalling.
     pub fn has_port(&self) -> bool {
         self.count(Count::PortFailures) <= self.count(Count::PortReopened)
+            && self.deaf.lock().is_empty()
     }
 
     /// Returns the interfaces on which another ATM has not replied for two seconds.
@@ -134,6 +137,12 @@ impl Stats {
 
     pub(crate) fn set_loss(&self, iface: IfaceId, loss: Loss) {
         self.losses.lock().insert(iface, loss);
+    }
+
+    pub(crate) fn set_deaf(&self, iface: IfaceId, is_deaf: bool) {
+        let mut deaf = self.deaf.lock();
+        deaf.remove(&iface);
+        deaf.extend(is_deaf.then_some(iface));
     }
 
     pub(crate) fn set_silence(&self, iface: IfaceId, silence: Option<Silence>) {

@@ -281,9 +281,6 @@ pub enum LogFormat {
     Json,
 }
 
-/// The maximum number of interfaces on one ATM.
-pub(crate) const IFACES_MAX: usize = 16;
-
 /// Deserializes a list of strings and parses each as a `T`.
 fn parsed<'de, T, L, D>(from: D) -> Result<L, D::Error>
 where
@@ -372,8 +369,9 @@ impl Settings {
                 return Err(format!("interfaces: {name} is named twice"));
             }
         }
-        if self.interfaces.len() > IFACES_MAX {
-            return Err(format!("interfaces: there can be {IFACES_MAX} at most"));
+        if self.interfaces.len() > conf::INTERFACES_MAX {
+            let most = conf::INTERFACES_MAX;
+            return Err(format!("interfaces: there can be {most} at most"));
         }
         if self.peer_listen.port() == 0 {
             return Err("peer_listen cannot have port 0: other hosts must know the port".into());
@@ -411,6 +409,14 @@ mod tests {
         assert_eq!(settings.port, PortKind::Ring);
         assert_eq!(settings.peer_listen.to_string(), "[::]:7410");
         assert_eq!((settings.realtime, settings.lock_memory), (None, false));
+    }
+
+    #[test]
+    fn a_router_may_have_256_vlans() {
+        let list = |count| Vec::from_iter((0..count).map(|id| format!("vlan{id}")));
+        let load = |count| load(&format!("interfaces = {:?}", list(count)));
+        assert_eq!(load(256).unwrap().interfaces, list(256));
+        assert!(load(257).unwrap_err().contains("256 at most"));
     }
 
     #[test]

@@ -320,6 +320,16 @@ fn write_settings(
             "# Put this into /etc/clusterserver/atmd.toml on each ATM:\n",
         );
     }
+    if interfaces
+        .iter()
+        .any(|list| list.len() > conf::INTERFACES_MAX)
+    {
+        let most = conf::INTERFACES_MAX;
+        let request = format!(
+            "{TODO} atmd takes at most {most} interfaces. Split the instances among several clusters."
+        );
+        lines += &wrap("", &request);
+    }
     if programs.has_scripts {
         let mut advice = "# Only root may be able to change the scripts, and none may rely on \
                           stopping keepalived."

@@ -52,14 +52,14 @@ impl<R: Read> Captures<R> {
         &mut self,
         bytes: &mut Vec<u8>,
     ) -> Result<Option<(IfaceId, Captured)>, (IfaceId, CaptureError)> {
-        for (iface, ahead) in (0..).map(IfaceId).zip(&mut self.0) {
+        for (iface, ahead) in IfaceId::all().zip(&mut self.0) {
             if ahead.frame.is_none() && !ahead.ended {
                 let read = ahead.capture.next(&mut ahead.bytes);
                 ahead.frame = read.map_err(|error| (iface, error))?;
                 ahead.ended = ahead.frame.is_none();
             }
         }
-        let waiting = (0..).map(IfaceId).zip(&mut self.0);
+        let waiting = IfaceId::all().zip(&mut self.0);
         let waiting = waiting.filter_map(|(iface, ahead)| Some((iface, ahead.frame?, ahead)));
         let earliest = waiting.min_by_key(|(_, frame, _)| frame.time);
         Ok(earliest.map(|(iface, frame, ahead)| {

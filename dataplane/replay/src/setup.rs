@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
-use conf::Severity;
+use conf::{INTERFACES_MAX, Severity};
 use dataplane_core::{Hop, IfaceId, Interface, MacAddr, NextHop};
 use model::Prefix;
 use model::command::{Command, Control, Refusal, Response};
@@ -21,9 +21,6 @@ const MTU: u16 = 1500;
 /// The default prefix lengths of an ATM's networks. `NetworkMask` overrides the one for IPv4.
 const PREFIX_LEN: u8 = 24;
 const PREFIX_LEN6: u8 = 64;
-
-/// The maximum number of interfaces per ATM, the same limit as in `atmd.toml`.
-const INTERFACES_MAX: usize = 16;
 
 /// The lease duration recorded when the simulated ATM becomes active. The replay never waits for
 /// the lease to expire.
@@ -245,13 +242,13 @@ fn side(
 /// routing table, so every host is its own next hop.
 pub(crate) fn next_hop(interfaces: &[String], sides: &[ReplayIface], state: &State) -> NextHop {
     let mut places = Vec::new();
-    for (iface, side) in (0..).map(IfaceId).zip(sides) {
+    for (iface, side) in IfaceId::all().zip(sides) {
         places.extend(side.networks.iter().map(|network| (*network, iface)));
     }
     let hosts = state.current().into_iter();
     let hosts = hosts.flat_map(|current| &current.config.virtual_hosts);
     for (vip, device) in hosts.flat_map(|host| &host.devices) {
-        let mut ifaces = (0..).map(IfaceId).zip(interfaces);
+        let mut ifaces = IfaceId::all().zip(interfaces);
         if let Some((iface, _)) = ifaces.find(|(_, name)| *name == device) {
             places.push((Prefix::new(*vip, u8::MAX), iface));
         }

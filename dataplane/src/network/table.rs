@@ -88,7 +88,7 @@ impl RouteTable {
     /// length.
     pub fn connected(ifaces: &[(IpAddr, u8)]) -> Self {
         let mut routes = Self::default();
-        for (iface, (prefix, prefix_len)) in (0..).map(IfaceId).zip(ifaces) {
+        for (iface, (prefix, prefix_len)) in IfaceId::all().zip(ifaces) {
             let _fits = routes.add(Route {
                 prefix: *prefix,
                 prefix_len: *prefix_len,

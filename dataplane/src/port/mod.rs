@@ -8,6 +8,8 @@ mod pnet;
 pub(crate) mod probe_replies;
 mod ring;
 mod socket;
+#[cfg(test)]
+mod tests;
 mod vlan;
 
 use std::fmt;
@@ -17,7 +19,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane_core::{Frame, Interface};
+use dataplane_core::{Frame, IfaceId, Interface, MacAddr};
 
 pub use external::Port;
 pub use interface::{InterfaceError, check_interface};
@@ -27,6 +29,8 @@ pub(crate) use outbox::{Outbox, Push, VNET_HDR_LEN};
 /// The maximum number of frames per batch. 64 frames of 1514 bytes fit into the L2 cache and take
 /// about 200 microseconds to process, so the lease is checked at least that often under full load.
 const BATCH_FRAMES_MAX: usize = 64;
+/// The number of ports with a large ring. They take 64 MiB together, and each further port 1 MiB.
+const LARGE_PORTS_MAX: u8 = 8;
 /// The length of an Ethernet header with one VLAN tag.
 pub(crate) const ETHERNET_OVERHEAD: usize = 14 + 4;
 /// The size of a receive buffer: a 65,535-byte IP packet with its Ethernet header, plus one byte to
@@ -120,17 +124,22 @@ pub(crate) enum Sender {
     External(external::ExternalSender),
 }
 
-/// Opens a port on an interface that [`find`] has returned. Without services, few frames reach
-/// the engine, and the port takes less memory.
+/// Returns whether an interface's port gets a large ring. Without services, few frames reach the
+/// engine. A router with dozens of VLANs would spend most of its memory on large rings.
+pub(crate) const fn is_large(iface: IfaceId, has_services: bool) -> bool {
+    has_services && iface.0 < LARGE_PORTS_MAX
+}
+
+/// Opens a port on an interface that [`find`] has returned. See [`is_large`].
 pub(crate) fn open(
     kind: PortKind,
     found: &ResolvedInterface,
-    has_services: bool,
+    is_large: bool,
 ) -> io::Result<(Receiver, Sender)> {
     let Interface { mtu, .. } = found.interface;
     Ok(match kind {
         PortKind::Ring => {
-            let (receiver, sender) = ring::open(found.link.index, mtu, has_services)?;
+            let (receiver, sender) = ring::open(found.link.index, mtu, is_large)?;
             (Receiver::Ring(receiver), Sender::Ring(sender))
         }
         PortKind::Pnet => {
@@ -167,11 +176,11 @@ impl Receiver {
     }
 
     /// Returns a frame of this batch and how long it was queued. Returns `None` and counts the
-    /// frame if it is truncated or belongs to another VLAN.
-    pub(crate) fn frame(&mut self, index: usize) -> Option<(Frame<'_>, Duration)> {
+    /// frame if it is truncated or belongs to another VLAN. `ours` is the interface's MAC address.
+    pub(crate) fn frame(&mut self, index: usize, ours: MacAddr) -> Option<(Frame<'_>, Duration)> {
         match self {
-            Self::Ring(port) => port.frame(index),
-            Self::Pnet(port) => port.frame(index),
+            Self::Ring(port) => port.frame(index, ours),
+            Self::Pnet(port) => port.frame(index, ours),
             Self::External(port) => port.frame(index),
         }
     }
@@ -234,26 +243,25 @@ impl Sender {
     }
 }
 
+/// Applies the kernel's view of a frame's destination, `sll_pkttype` in packet(7). Returns `None`
+/// for a frame that this host is sending, which the socket gets only before Linux 4.20.
+///
+/// A frame for this host is readdressed to `ours`, the only MAC address that the core knows. A bond
+/// in mode balance-alb also receives at those of its members, and a bridge at those of its ports.
+fn accept(bytes: &mut [u8], packet_type: u8, ours: MacAddr) -> Option<&mut [u8]> {
+    if packet_type == libc::PACKET_HOST
+        && let Some(destination) = bytes.first_chunk_mut()
+        && !MacAddr(*destination).is_group()
+    {
+        *destination = ours.0;
+    }
+    (packet_type != libc::PACKET_OUTGOING).then_some(bytes)
+}
+
 /// Takes a socket's pending error (`SO_ERROR`), if there is one.
 pub(crate) fn pending_error(socket: BorrowedFd<'_>) -> Option<io::Error> {
     match rustix::net::sockopt::socket_error(socket) {
         Ok(Ok(())) => None,
         Ok(Err(errno)) | Err(errno) => Some(errno.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ports_by_name() {
-        for kind in [PortKind::Ring, PortKind::Pnet] {
-            assert_eq!(kind.to_string().parse(), Ok(kind));
-        }
-        assert_eq!(
-            "xdp".parse::<PortKind>().unwrap_err().to_string(),
-            "no port is named \"xdp\": use ring or pnet"
-        );
     }
 }

@@ -29,6 +29,7 @@ pub(crate) struct PnetReceiver {
     /// read-only slices.
     frame: Box<[u8]>,
     len: usize,
+    packet_type: u8,
     taken_at: u64,
     stamp: Option<u64>,
     counters: ReceiveCounters,
@@ -71,6 +72,7 @@ pub(crate) fn open(link: &Link) -> io::Result<(PnetReceiver, PnetSender)> {
         socket: Arc::clone(&socket),
         frame: vec![0; VNET_HDR_LEN + FRAME_LEN_MAX].into_boxed_slice(),
         len: 0,
+        packet_type: libc::PACKET_OTHERHOST,
         taken_at: 0,
         stamp: None,
         counters: ReceiveCounters::default(),
@@ -85,6 +87,14 @@ impl PnetReceiver {
     /// Receives one frame if there is one, without blocking.
     pub(crate) fn fill(&mut self) -> io::Result<usize> {
         self.len = 0;
+        // pnet does not pass on the frame's `sockaddr_ll`.
+        self.packet_type = match socket::peek_packet_type(&self.socket) {
+            Ok(packet_type) => packet_type,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(0),
+            // The read below meets the same error, and removes the frame.
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => libc::PACKET_OTHERHOST,
+            Err(error) => return Err(error),
+        };
         let frame = match self.channel.next() {
             Ok(frame) => frame,
             Err(error)
@@ -120,7 +130,7 @@ impl PnetReceiver {
     }
 
     /// Returns the frame and how long it was queued in the socket.
-    pub(crate) fn frame(&mut self, index: usize) -> Option<(Frame<'_>, Duration)> {
+    pub(crate) fn frame(&mut self, index: usize, ours: MacAddr) -> Option<(Frame<'_>, Duration)> {
         if index > 0 || self.len == 0 {
             return None;
         }
@@ -135,6 +145,7 @@ impl PnetReceiver {
         );
         let (header, bytes) = self.frame.get_mut(..self.len)?.split_first_chunk_mut()?;
         let offload = offload::from_vnet_header(header);
+        let bytes = super::accept(bytes, self.packet_type, ours)?;
         Some((Frame { bytes, offload }, waited))
     }
 

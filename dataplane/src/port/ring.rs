@@ -14,14 +14,14 @@
 
 use std::ffi::c_uint;
 use std::io;
-use std::mem::{size_of, zeroed};
+use std::mem::{offset_of, size_of, zeroed};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use dataplane_core::Frame;
+use dataplane_core::{Frame, MacAddr};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
 use super::outbox::{Outbox, VNET_HDR_LEN};
@@ -31,8 +31,8 @@ use crate::clock;
 /// The ring's size: 4096 slots of 2 KiB, or 11 ms at this port's top rate of 365,000 frames a
 /// second.
 const RING_BYTES: usize = 8 << 20;
-/// The size of a ring and of its slots on an ATM without services. It has as many slots, so that a
-/// flood leaves as many for ARP. Longer frames take the socket's queue.
+/// The size of a small ring and of its slots. It has as many slots, so that a flood leaves as many
+/// for ARP. Longer frames take the socket's queue.
 const SMALL_RING_BYTES: usize = 1 << 20;
 const SMALL_SLOT_BYTES: usize = 256;
 /// The size of a ring block, the unit in which the kernel allocates the ring. It must be a multiple
@@ -43,6 +43,9 @@ const LONG_FRAMES_BYTES: usize = 8 << 20;
 /// The bytes before the frame in a slot: `tpacket2_hdr`, `sockaddr_ll`, the virtio-net header and
 /// padding (packet_mmap.rst).
 const SLOT_HEADERS: usize = 128;
+/// The offset in a slot of the packet type. The `sockaddr_ll` follows the `tpacket2_hdr`.
+const PACKET_TYPE_AT: usize =
+    size_of::<libc::tpacket2_hdr>() + offset_of!(libc::sockaddr_ll, sll_pkttype);
 /// The maximum number of frames per `sendmmsg` call.
 const SEND_FRAMES_MAX: usize = BATCH_FRAMES_MAX;
 
@@ -72,7 +75,7 @@ pub(crate) struct RingSender {
 pub(crate) fn open(
     interface_index: u32,
     mtu: u16,
-    has_services: bool,
+    is_large: bool,
 ) -> io::Result<(RingReceiver, RingSender)> {
     let fd = socket::open(LONG_FRAMES_BYTES)?;
     let version = tpacket_version()?;
@@ -80,7 +83,7 @@ pub(crate) fn open(
     socket::set_option(&fd, libc::PACKET_VNET_HDR, &1_i32)?;
     socket::set_option(&fd, libc::PACKET_COPY_THRESH, &1_i32)?;
     let whole_frame = SLOT_HEADERS + ETHERNET_OVERHEAD + usize::from(mtu);
-    let (len, slot_len) = match has_services {
+    let (len, slot_len) = match is_large {
         true => (RING_BYTES, whole_frame.next_power_of_two().max(2048)),
         false => (SMALL_RING_BYTES, SMALL_SLOT_BYTES),
     };
@@ -129,7 +132,7 @@ impl RingReceiver {
     }
 
     /// Returns a frame of this batch and how long it was queued, or `None` if it is unusable.
-    pub(crate) fn frame(&mut self, index: usize) -> Option<(Frame<'_>, Duration)> {
+    pub(crate) fn frame(&mut self, index: usize, ours: MacAddr) -> Option<(Frame<'_>, Duration)> {
         if index >= self.ready {
             return None;
         }
@@ -139,8 +142,12 @@ impl RingReceiver {
         // batch.
         let stamp = u64::from(header.tp_sec) * 1_000_000_000 + u64::from(header.tp_nsec);
         let waited = Duration::from_nanos(self.taken_at.saturating_sub(stamp));
+        // SAFETY: the byte lies in the headers of a slot that user space owns.
+        let packet_type = unsafe { self.ring.base.as_ptr().add(at + PACKET_TYPE_AT).read() };
         if header.tp_status & libc::TP_STATUS_COPY != 0 {
-            return self.long_frame(header, waited);
+            let Frame { bytes, offload } = self.long_frame(header)?;
+            let bytes = super::accept(bytes, packet_type, ours)?;
+            return Some((Frame { bytes, offload }, waited));
         }
         if !self.is_ours(&header) {
             return None;
@@ -163,7 +170,7 @@ impl RingReceiver {
             std::slice::from_raw_parts_mut(self.ring.base.as_ptr().add(at), self.slot_len)
         };
         let vnet: [u8; VNET_HDR_LEN] = slot.get(start - VNET_HDR_LEN..start)?.try_into().ok()?;
-        let bytes = slot.get_mut(start..start + len)?;
+        let bytes = super::accept(slot.get_mut(start..start + len)?, packet_type, ours)?;
         Some((
             Frame {
                 bytes,
@@ -194,11 +201,7 @@ impl RingReceiver {
 
     /// Reads a frame that exceeds its slot from the socket's queue. The ring and the queue have the
     /// same order, because the kernel appends to both under one lock.
-    fn long_frame(
-        &mut self,
-        header: libc::tpacket2_hdr,
-        waited: Duration,
-    ) -> Option<(Frame<'_>, Duration)> {
+    fn long_frame(&mut self, header: libc::tpacket2_hdr) -> Option<Frame<'_>> {
         let received = rustix::net::recv(
             &*self.socket,
             &mut self.long[..],
@@ -217,13 +220,8 @@ impl RingReceiver {
         }
         let (vnet, frame) = self.long.split_first_chunk_mut::<VNET_HDR_LEN>()?;
         let bytes = frame.get_mut(..whole - VNET_HDR_LEN)?;
-        Some((
-            Frame {
-                bytes,
-                offload: offload::from_vnet_header(vnet),
-            },
-            waited,
-        ))
+        let offload = offload::from_vnet_header(vnet);
+        Some(Frame { bytes, offload })
     }
 
     /// Returns whether the frame belongs to this interface's VLAN, and counts it if not. The kernel

@@ -14,8 +14,8 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 /// The send buffer size, which is enough for four full outboxes.
 const SEND_BUFFER_BYTES: usize = 4 << 20;
 
-/// Opens a packet socket that receives nothing until it is bound, and never receives outgoing
-/// frames. The kernel doubles `receive_buffer_bytes` for its bookkeeping (socket(7)).
+/// Opens a packet socket that receives nothing until it is bound. The kernel doubles
+/// `receive_buffer_bytes` for its bookkeeping (socket(7)).
 pub(super) fn open(receive_buffer_bytes: usize) -> io::Result<OwnedFd> {
     let socket = socket_with(
         AddressFamily::PACKET,
@@ -23,8 +23,11 @@ pub(super) fn open(receive_buffer_bytes: usize) -> io::Result<OwnedFd> {
         SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
         None,
     )?;
-    // Ignore outgoing frames, or two ports on the same interface would forward each other's frames.
-    set_option(&socket, libc::PACKET_IGNORE_OUTGOING, &1_i32)?;
+    // Linux before 4.20 lacks this option. The ports then skip the outgoing frames themselves.
+    match set_option(&socket, libc::PACKET_IGNORE_OUTGOING, &1_i32) {
+        Err(error) if error.raw_os_error() == Some(libc::ENOPROTOOPT) => {}
+        set => set?,
+    }
     // SO_RCVBUFFORCE needs CAP_NET_ADMIN in the initial user namespace. Fall back to SO_RCVBUF,
     // which is capped at `net.core.rmem_max`.
     if rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, receive_buffer_bytes)
@@ -141,6 +144,31 @@ pub(super) fn take_drops(socket: &impl AsFd) -> u64 {
         u64::from(stats.tp_drops)
     } else {
         0
+    }
+}
+
+/// Returns the packet type of the next frame, and leaves that frame in the queue. Does not block.
+pub(super) fn peek_packet_type(socket: &impl AsFd) -> io::Result<u8> {
+    // SAFETY: `sockaddr_ll` is a C struct of integers, so all zeroes is a valid value.
+    let mut address: libc::sockaddr_ll = unsafe { zeroed() };
+    let mut length = length_of::<libc::sockaddr_ll>()?;
+    // The kernel refuses a buffer that cannot hold the virtio-net header.
+    let mut header = [0_u8; super::VNET_HDR_LEN];
+    // SAFETY: the kernel writes at most the given lengths, which are those of the two buffers.
+    let result = unsafe {
+        libc::recvfrom(
+            socket.as_fd().as_raw_fd(),
+            header.as_mut_ptr().cast(),
+            header.len(),
+            libc::MSG_PEEK | libc::MSG_DONTWAIT,
+            (&raw mut address).cast(),
+            &raw mut length,
+        )
+    };
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(address.sll_pkttype)
     }
 }
 

@@ -122,7 +122,7 @@ impl<'n> ClusterView<'n> {
         };
         let known = state.members().get(&NodeId(id));
         let interfaces = known.into_iter().flat_map(|known| &known.ifaces);
-        let interfaces = (0..).map(IfaceId).zip(interfaces).map(|(iface, entry)| {
+        let interfaces = IfaceId::all().zip(interfaces).map(|(iface, entry)| {
             let here = announced.iter().filter(|(_, by)| mine && *by == iface);
             v1::InterfaceStatus {
                 interface: entry.interface.clone(),

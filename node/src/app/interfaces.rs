@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use conf::{Nat, TieBreaker};
+use conf::{INTERFACES_MAX, Nat, TieBreaker};
 
 use super::failure::ExitReason;
 use crate::cluster_file::{ClusterFile, Part};
@@ -39,7 +39,7 @@ pub(super) fn complete(
         }
     }
     if !settings.interfaces.is_empty() {
-        return Ok(settings);
+        return within_limit(settings);
     }
     let mut chosen = files.iter().map(|file| choose(&links, file, part));
     // A server that receives its configuration from the ATMs may have no local file.
@@ -56,7 +56,16 @@ pub(super) fn complete(
         (settings.interfaces).push(only(&links).map_err(ExitReason::NoInterface)?);
     }
     settings.has_chosen_interfaces = true;
-    Ok(settings)
+    within_limit(settings)
+}
+
+fn within_limit(settings: Settings) -> Result<Settings, ExitReason> {
+    match settings.interfaces.len() {
+        0..=INTERFACES_MAX => Ok(settings),
+        needed => Err(ExitReason::NoInterface(format!(
+            "the configuration needs {needed} interfaces, and an ATM has {INTERFACES_MAX} at most"
+        ))),
+    }
 }
 
 /// Returns the interfaces, possibly with duplicates, or the reason why none can be chosen. The

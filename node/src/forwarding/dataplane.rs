@@ -333,7 +333,7 @@ impl Dataplane {
             return;
         }
         let before = inputs.view.as_ref().map_or(&[][..], |view| &view.ifaces);
-        for (at, seen) in (0..).zip(&view.ifaces) {
+        for (at, seen) in (0..=u8::MAX).zip(&view.ifaces) {
             if before.get(usize::from(at)) != Some(seen) {
                 let _gone = self.handle.set_link(IfaceId(at), seen.link).await;
             }
@@ -454,7 +454,7 @@ impl Dataplane {
         let hosts = hosts.flat_map(|current| &current.config.virtual_hosts);
         let named = hosts.flat_map(|host| host.devices.iter().map(|it| (it, host.is_floating)));
         let iface = |((address, device), is_floating): ((&IpAddr, &String), bool)| {
-            let mut ifaces = (0..).map(IfaceId).zip(&self.interfaces);
+            let mut ifaces = IfaceId::all().zip(&self.interfaces);
             let found = ifaces.find(|(_, name)| *name == device);
             if found.is_none() && !is_floating && unknown_interfaces.insert(device.clone()) {
                 warn!(%address, device, "the VIP's configured interface is not one of this ATM's interfaces");
@@ -471,7 +471,7 @@ impl Dataplane {
         next_hop: &NextHop,
         last_sent: &mut BTreeMap<IfaceId, OtherAtms>,
     ) {
-        for iface in (0..).map(IfaceId).take(self.interfaces.len().max(1)) {
+        for iface in IfaceId::all().take(self.interfaces.len().max(1)) {
             let ours = |address| self.is_ours(own, address);
             // Use the engine's view of the interface: the kernel may have gained an IPv4 address
             // and route since the engine started.

@@ -19,7 +19,7 @@ const ADDRESSES_MAX: usize = VIPS_MAX + 4096;
 
 /// The maximum number of source addresses accepted from an ATM. An ATM sends one per address
 /// family and interface.
-const SENDS_FROM_MAX: usize = 2 * crate::settings::IFACES_MAX;
+const SENDS_FROM_MAX: usize = 2 * conf::INTERFACES_MAX;
 
 /// The maximum number of ATMs in a plan: the configured ones, and the members that are leaving.
 const ATMS_MAX: usize = 2 * conf::ATMS_MAX;
@@ -251,9 +251,9 @@ mod tests {
 
     #[test]
     fn the_largest_cluster_can_replace_an_atm_and_use_all_interfaces() {
-        let mut sent = plan_to(&plan(), &[IpAddr::from([10, 2, 0, 1]); 32]);
+        let mut sent = plan_to(&plan(), &[IpAddr::from([10, 2, 0, 1]); 512]);
         sent.atms = vec![sent.atms[0].clone(); conf::ATMS_MAX + 1];
-        assert_eq!(sends_from(&sent).unwrap().len(), 32);
+        assert_eq!(sends_from(&sent).unwrap().len(), 512);
         assert_eq!(plan_from(sent).unwrap().atms.len(), 8);
     }
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 /// Maximum number of ATMs. Every ATM votes, and seven already tolerate three failures.
 pub const ATMS_MAX: usize = 7;
+/// Maximum number of interfaces on one ATM, whose IDs are 8 bits wide.
+pub const INTERFACES_MAX: usize = 256;
 /// Maximum number of VIPs. Each VIP needs a periodic gratuitous ARP, and a failover must announce
 /// all of them. The limit allows 2,000 dual-stack virtual hosts.
 pub const VIRTUAL_ADDRESSES_MAX: usize = 4096;

@@ -45,6 +45,19 @@ fn translates_ipvsadm() {
 }
 
 #[test]
+fn more_interfaces_than_atmd_takes_are_a_todo() {
+    for (count, is_reported) in [(256, false), (257, true)] {
+        let address = |id: u32| format!("10.{}.{}.1/24 dev vlan{id}\n", id / 256, id % 256);
+        let addresses = String::from_iter((0..count).map(address));
+        let text =
+            format!("vrrp_instance a {{\ninterface vlan0\nvirtual_ipaddress {{\n{addresses}}}\n}}");
+        let source = from_keepalived(&write("vlans", &text)).unwrap().source;
+        assert!(source.contains("\"vlan255\""), "{source}");
+        assert_eq!(source.contains("at most 256 interfaces"), is_reported);
+    }
+}
+
+#[test]
 fn fixed_texts_of_checks_are_translated() {
     let url = |lines: &str| format!("HTTP_GET {{ url {{\n{lines}\n}} }}");
     let udp = |lines: &str| format!("protocol UDP\nreal_server ::2 7 {{ UDP_CHECK {{\n{lines}\n}}");

@@ -18,6 +18,13 @@ pub struct IfaceId(pub u8);
 impl IfaceId {
     /// The first interface, and on most ATMs the only one.
     pub const FIRST: Self = Self(0);
+
+    /// Returns all IDs in order. The range `0..` would overflow when it is zipped with a full list.
+    #[inline]
+    pub fn all() -> impl Iterator<Item = Self> + Clone {
+        #[expect(clippy::cast_possible_truncation, reason = "the limit is 256")]
+        (0..conf::INTERFACES_MAX).map(|at| Self(at as u8))
+    }
 }
 
 /// The next hop towards an IP address.
@@ -128,12 +135,12 @@ impl Ifaces {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (IfaceId, &Nic)> {
         let all = std::iter::once(&self.first).chain(&self.others);
-        (0..).map(IfaceId).zip(all)
+        IfaceId::all().zip(all)
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (IfaceId, &mut Nic)> {
         let all = std::iter::once(&mut self.first).chain(&mut self.others);
-        (0..).map(IfaceId).zip(all)
+        IfaceId::all().zip(all)
     }
 
     pub(crate) fn mac(&self, iface: IfaceId) -> MacAddr {

@@ -57,8 +57,8 @@ kinds! {
                check its switch port and VLAN")
         .help("No host replies to ARP or neighbour discovery on that interface.");
     NoPacketPort = rule("no-packet-port", Fault)
-        .says("its interface is missing or down")
-        .help("`atmd` opens the interface again when it returns.");
+        .says("its interface is missing or down, or its kernel drops every frame before atmd reads it")
+        .help("`atmd` keeps reopening the interface. Drops count from the third time, for 30 s.");
     EngineStalled = rule("engine-stalled", Fault)
         .rise(5)
         .says("its packet engine does not respond: check its CPU, or restart atmd")
