@@ -30,7 +30,7 @@ const RUN_MAX: Duration = Duration::from_secs(30);
 const ELSEWHERE: i32 = 7;
 
 /// The interval between the owner's checks while a former owner's call may still take effect, or
-/// after a probe has failed. That lasts for [`CALM`]. It is also the longest pause between takes.
+/// after a probe has failed. That lasts for [`CALM`].
 const ALERT: Duration = Duration::from_secs(5);
 
 /// The intervals between the checks of the owner and of a backup otherwise. A pair makes 72
@@ -38,7 +38,7 @@ const ALERT: Duration = Duration::from_secs(5);
 const CALM: Duration = Duration::from_mins(1);
 const BACKUP: Duration = Duration::from_mins(5);
 
-/// The first pause after a take that has not worked. It doubles up to [`ALERT`].
+/// The first pause after a take that has not worked. See [`next_pause`].
 const RETRY_MIN: Duration = Duration::from_millis(500);
 
 /// The number of takes in a row that must fail before another ATM may get the address.
@@ -98,6 +98,13 @@ fn set_routed(node: &Node, address: IpAddr, is_routed: bool) {
             true => all.remove(&address),
             false => all.insert(address),
         });
+}
+
+/// Doubles the pause between takes up to [`ALERT`], or up to a tenth of the time for which they
+/// have `failed`. A round costs about six requests at Hetzner, so one in every five seconds would
+/// use up the project's limit, and no other address could move.
+fn next_pause(pause: Duration, failed: Duration) -> Duration {
+    (pause * 2).min((failed / 10).clamp(ALERT, CALM))
 }
 
 /// The provider's answer to `check`.
@@ -175,7 +182,7 @@ impl Claimer {
                 self.set(Kind::ClaimFailed, Some(Finding::new("", why)));
             }
             sleep(pause).await;
-            pause = (pause * 2).min(ALERT);
+            pause = next_pause(pause, begun.elapsed());
         }
         let (node, address, took) = (&self.node, self.address, begun.elapsed());
         info!(%address, elapsed_ms = took.as_millis(), "the provider routes the address here");
@@ -276,5 +283,21 @@ impl Claimer {
             .local
             .monitor
             .set_address(kind, self.address, finding);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_take_that_keeps_failing_is_repeated_soon_at_first_but_only_100_times_an_hour() {
+        let (mut pause, mut failed, mut takes) = (RETRY_MIN, Duration::ZERO, 0);
+        while failed < Duration::from_hours(1) {
+            assert!(pause <= ALERT.max(failed / 10) && pause <= CALM);
+            (failed, takes) = (failed + pause, takes + 1);
+            pause = next_pause(pause, failed);
+        }
+        assert!(takes <= 100, "{takes}");
     }
 }
