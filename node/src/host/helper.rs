@@ -214,7 +214,8 @@ pub(super) fn start() -> io::Result<OwnedFd> {
             Ok(connection) => return Ok(connection),
             Err(error) => print_line(format_args!(
                 "atmd: programs will run in the sandbox of atmd.service, because systemd-run \
-                 cannot start the helper ({error}): install and start dbus"
+                 cannot start the helper ({error}): install and start dbus, or look for \
+                 a denial by SELinux"
             )),
         }
     }

@@ -375,6 +375,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
     ///
     /// Returns none if the entry at `start` has been purged. That can happen while openraft retries
     /// a follower that failed, and it would send the later entries as if they began at `start`.
+    ///
+    /// The trait forbids an empty result, but an error would stop Raft. openraft 0.10.2 sends a
+    /// heartbeat instead (`read_log_entries`), so check that before moving the pin in Cargo.toml.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
