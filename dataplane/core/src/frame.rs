@@ -56,6 +56,9 @@ pub enum Gso {
     Tcp { segment: u16 },
     /// Split the payload into UDP datagrams of at most `segment` bytes.
     Udp { segment: u16 },
+    /// The packet exceeds its interface's MTU, but has no segment size. Some cards merge TCP
+    /// segments that way (LRO), such as those of Hyper-V.
+    Merged,
     /// An unsupported virtio `gso_type`.
     Other(u8),
 }

@@ -39,7 +39,7 @@ impl Volume {
             false => usize::from(u16::from_be_bytes([a, b])),
         };
         match frame.offload.gso {
-            Gso::None | Gso::Other(_) => Self {
+            Gso::None | Gso::Merged | Gso::Other(_) => Self {
                 packets: 1,
                 bytes: length as u64,
             },

@@ -29,8 +29,8 @@ use crate::offload::fast_path::Direction;
 use crate::offload::hashing_maps::Offloader;
 use crate::pipeline::Pipeline;
 use crate::{
-    Activity, Counters, FlowKey, FlowLabels, Frame, HashSeed, IfaceId, Interface, Limits, MacAddr,
-    Outlier, Sink, Verdict, Volume,
+    Activity, Counters, FlowKey, FlowLabels, Frame, Gso, HashSeed, IfaceId, Interface, Limits,
+    MacAddr, Outlier, Sink, Verdict, Volume,
 };
 use floating::HostTraffic;
 
@@ -73,7 +73,7 @@ impl Forwarder {
     pub fn receive(
         &mut self,
         iface: IfaceId,
-        frame: Frame<'_>,
+        mut frame: Frame<'_>,
         waited: Duration,
         now: Instant,
         out: &mut impl Sink,
@@ -81,6 +81,10 @@ impl Forwarder {
         self.pipeline.labels = FlowLabels::default();
         self.direction = Direction::ToServer;
         let volume = Volume::of_frame(&frame);
+        let mtu = self.pipeline.routing.ifaces.get(iface).interface.mtu;
+        if volume.bytes > u64::from(mtu) && frame.offload.gso == Gso::None {
+            frame.offload.gso = Gso::Merged;
+        }
         let mut out = Resolving::new(out);
         let verdict = self.classify(iface, frame, waited, now, &mut out);
         if !out.unresolved.is_empty() {

@@ -20,6 +20,10 @@ use crate::{IfaceId, Interface, MacAddr, Sink};
 /// keeps them until it has handed them over, which it tries for 6 s.
 const DEPARTURE_MAX: Duration = Duration::from_secs(10);
 
+/// The number of MAC addresses that are remembered for each ATM. A bond in mode balance-alb or
+/// balance-tlb sends from those of all its members.
+const MACS_MAX: usize = 8;
+
 /// The other members of the `AtmPool`, as seen from one interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OtherAtms {
@@ -57,8 +61,8 @@ pub enum Claimant {
 pub(crate) struct AtmNeighbours {
     /// The list of other ATMs, or `None` until the first replicated state arrives.
     config: Option<OtherAtms>,
-    /// The last known MAC address of each ATM in `config.here`, in the same order.
-    macs: Vec<Option<MacAddr>>,
+    /// The MAC addresses of each ATM in `config.here`, in the same order. The latest comes last.
+    macs: Vec<Vec<MacAddr>>,
     /// The MAC addresses of recently removed ATMs, each with the end of its [`DEPARTURE_MAX`].
     departing: Vec<(MacAddr, Instant)>,
     neighbours: Neighbours,
@@ -126,8 +130,8 @@ impl AtmNeighbours {
         let other_active = others.active != active;
         let same = self.config.as_ref().map(|config| &config.here) == Some(&others.here);
         if !same {
-            let last_mac = |address: &IpAddr| self.mac_of(*address);
-            let macs = Vec::from_iter(others.here.iter().map(last_mac));
+            let known = |address: &IpAddr| self.macs_of(*address).to_vec();
+            let macs = Vec::from_iter(others.here.iter().map(known));
             let removed = self.macs.iter().filter(|mac| !macs.contains(mac)).flatten();
             self.departing.retain(|(_, until)| now < *until);
             (self.departing).extend(removed.map(|mac| (*mac, now + DEPARTURE_MAX)));
@@ -141,11 +145,16 @@ impl AtmNeighbours {
     /// Records that `address` is at `mac`. Returns `true` if that is a new MAC address of an ATM.
     pub(crate) fn learn(&mut self, address: IpAddr, mac: MacAddr, now: Instant) -> bool {
         self.neighbours.learn(address, mac, now);
-        let Some(at) = self.position(address) else {
+        let Some(macs) = self.position(address).and_then(|at| self.macs.get_mut(at)) else {
             return false;
         };
-        let last_mac = self.macs.get_mut(at);
-        last_mac.is_some_and(|last_mac| last_mac.replace(mac) != Some(mac))
+        let is_new = !macs.contains(&mac);
+        macs.retain(|known| *known != mac);
+        if macs.len() == MACS_MAX {
+            macs.remove(0);
+        }
+        macs.push(mac);
+        is_new
     }
 
     /// Refreshes an ATM's neighbour entry if `mac` is its known MAC address.
@@ -159,10 +168,10 @@ impl AtmNeighbours {
             return Claimant::Unknown;
         };
         let known = config.here.iter().zip(&self.macs);
-        if let Some((&address, _)) = known.clone().find(|(_, last_mac)| **last_mac == Some(mac)) {
+        if let Some((&address, _)) = known.clone().find(|(_, macs)| macs.contains(&mac)) {
             return Claimant::Atm(address);
         }
-        if config.elsewhere || known.clone().any(|(_, last_mac)| last_mac.is_none()) {
+        if config.elsewhere || known.clone().any(|(_, macs)| macs.is_empty()) {
             return Claimant::Unknown;
         }
         Claimant::Foreign
@@ -188,7 +197,7 @@ impl AtmNeighbours {
     #[cold]
     fn are_unresolved_absent(&self) -> bool {
         let here = self.config.iter().flat_map(|config| &config.here);
-        let mut unresolved = here.zip(&self.macs).filter(|(_, mac)| mac.is_none());
+        let mut unresolved = here.zip(&self.macs).filter(|(_, macs)| macs.is_empty());
         !self.has_remote_atms() && unresolved.all(|(atm, _)| self.neighbours.is_absent(*atm))
     }
 
@@ -225,7 +234,7 @@ impl AtmNeighbours {
         self.addresses()
             .iter()
             .filter_map(|&address| match address {
-                IpAddr::V4(v4) => Some((self.mac_of(address)?, v4)),
+                IpAddr::V4(v4) => Some((*self.macs_of(address).last()?, v4)),
                 IpAddr::V6(_) => None,
             })
     }
@@ -250,8 +259,9 @@ impl AtmNeighbours {
         here.iter().position(|atm| *atm == address)
     }
 
-    fn mac_of(&self, address: IpAddr) -> Option<MacAddr> {
-        self.macs.get(self.position(address)?).copied().flatten()
+    fn macs_of(&self, address: IpAddr) -> &[MacAddr] {
+        let macs = self.position(address).and_then(|at| self.macs.get(at));
+        macs.map_or(&[], Vec::as_slice)
     }
 }
 
@@ -322,6 +332,24 @@ mod tests {
         assert!(!atms.learn(B, mac(2), Instant::BOOT), "nothing new");
         assert!(!atms.learn(FAR, mac(9), Instant::BOOT), "no ATM");
         assert_eq!(atms.owner(mac(9)), Claimant::Foreign);
+    }
+
+    #[test]
+    fn an_atm_on_a_bond_is_known_by_the_addresses_of_all_members() {
+        let mut atms = atms(None, false);
+        atms.learn(B, mac(2), Instant::BOOT);
+        for member in 10..=18 {
+            atms.learn(A, mac(1), Instant::BOOT);
+            assert!(atms.learn(A, mac(member), Instant::BOOT));
+        }
+        for known in [1, 12, 18] {
+            assert_eq!(atms.owner(mac(known)), Claimant::Atm(A));
+        }
+        assert_eq!(
+            atms.owner(mac(11)),
+            Claimant::Foreign,
+            "the list is bounded"
+        );
     }
 
     #[test]

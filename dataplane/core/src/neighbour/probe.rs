@@ -44,6 +44,8 @@ struct ProbedAtm {
     mac: Option<MacAddr>,
     /// The number of rounds that have begun since the ATM's last reply.
     rounds: u8,
+    /// The number of rounds for which the ATM's last request shows that it is on this network.
+    nearby_for: u8,
 }
 
 impl LinkProbe {
@@ -74,6 +76,7 @@ impl LinkProbe {
             let atm = self.atms.entry(*address).or_default();
             asked.push((*address, atm.mac.filter(|_| atm.rounds == 0)));
             atm.rounds = atm.rounds.saturating_add(1);
+            atm.nearby_for = atm.nearby_for.saturating_sub(1);
         }
         asked
     }
@@ -87,7 +90,7 @@ impl LinkProbe {
     /// Records an ARP request. Only requests can change the known MAC of an ATM's IPv4 address.
     pub(crate) fn record_request(&mut self, address: IpAddr, mac: MacAddr) {
         if let Some(atm) = self.atms.get_mut(&address) {
-            atm.mac = Some(mac);
+            (atm.mac, atm.nearby_for) = (Some(mac), ROUNDS_MAX);
         }
     }
 
@@ -96,11 +99,14 @@ impl LinkProbe {
         if let Some(atm) = self.atms.get_mut(&address) {
             // Ignore a reply from an unexpected MAC address. Linux answers ARP for all its
             // addresses on every interface, so the other ATM would reply even if our interface had
-            // been moved to another of that ATM's networks.
-            if address.is_ipv4() && atm.mac.is_some_and(|known| known != mac) {
+            // been moved to another of that ATM's networks. That is not the case while its requests
+            // arrive: it then has a balance-alb bond, which replies from any member.
+            if address.is_ipv6() || atm.mac.is_none_or(|known| known == mac) {
+                atm.mac = Some(mac);
+            } else if atm.nearby_for == 0 {
                 return;
             }
-            (atm.mac, atm.rounds, self.rounds) = (Some(mac), 0, 0);
+            (atm.rounds, self.rounds) = (0, 0);
         } else if self.others.contains(&address) {
             (self.responder, self.rounds) = (Some(address), 0);
         }
@@ -206,6 +212,23 @@ mod tests {
             asked.len() - 1
         };
         assert_eq!([(); 6].map(|()| round()), [0, 8, 0, 1, 0, 1]);
+    }
+
+    #[test]
+    fn an_atm_whose_requests_arrive_may_reply_from_another_member_of_its_bond() {
+        let mut probe = LinkProbe::default();
+        for round in 0..10 {
+            probe.begin_round(&[address(2)], [].into_iter());
+            assert_eq!(
+                probe.silence(IfaceId::FIRST).is_some(),
+                round >= 8,
+                "{round}"
+            );
+            if round < 5 {
+                probe.record_request(address(2), mac(2));
+            }
+            probe.record_reply(address(2), mac(99));
+        }
     }
 
     #[test]

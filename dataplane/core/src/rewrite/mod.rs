@@ -29,6 +29,9 @@ const SEGMENT_MIN: usize = 48;
 /// The maximum number of datagrams in a UDP GSO frame, whatever their size. This matches the limit
 /// for TCP. Linux puts at most 128 into a frame (`UDP_MAX_SEGMENTS`).
 const DATAGRAMS_MAX: usize = 1364;
+/// The packet size for segments whose original size is unknown. Their sender may have learnt of a
+/// narrow link further on, and nearly every path carries IPv6's minimum (RFC 8200 §5).
+const MERGED_PACKET_LEN: usize = 1280;
 /// The longest headers of a frame: Ethernet, outer IP, and inner IP and TCP with all options.
 const HEAD_MAX: usize = ethernet::HEADER_LEN
     + ipv6::HEADER_LEN
@@ -158,6 +161,7 @@ pub(crate) fn plan<B: Deref<Target = [u8]>>(
     let unsupported = PlanError::Drop(DropReason::UnsupportedOffload);
     match offload.gso {
         Gso::None => whole(packet, mtu),
+        Gso::Merged => merged(packet, mtu),
         Gso::Other(_) => Err(unsupported),
         Gso::Udp { segment } => datagrams(packet, usize::from(segment), mtu),
         Gso::Tcp { segment } => {
@@ -198,6 +202,24 @@ fn whole<B: Deref<Target = [u8]>>(packet: &Ip<B>, mtu: usize) -> Result<SendPlan
         Ip::V4(v4) if v4.dont_fragment() => Err(PlanError::TooBig),
         Ip::V4(v4) if fragment::piece(v4, mtu).is_some() => Ok(SendPlan::Fragments),
         Ip::V4(_) => narrow,
+    }
+}
+
+/// Plans a packet that the card has merged. An ICMP error would not help, because the sender's
+/// segments may be small enough already. It is split even if it fits, because the card need not
+/// have updated its checksum.
+#[cold]
+fn merged<B: Deref<Target = [u8]>>(packet: &Ip<B>, mtu: usize) -> Result<SendPlan, PlanError> {
+    let is_tcp = packet.protocol() == ipv4::TCP && !packet.is_fragment();
+    let tcp = Tcp::parse(packet.payload()).ok().filter(|_| is_tcp);
+    // Cards merge only ordinary data.
+    let Some(tcp) = tcp.filter(|it| it.flags & (tcp::SYN | tcp::RST) == 0) else {
+        return whole(packet, mtu);
+    };
+    let headers = packet.header().len() + tcp.header_len;
+    match mtu.min(MERGED_PACKET_LEN).checked_sub(headers) {
+        Some(size @ SEGMENT_MIN..) if packet.len() > headers => Ok(SendPlan::Segments(size)),
+        _ => whole(packet, mtu),
     }
 }
 

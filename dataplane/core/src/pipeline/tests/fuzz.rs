@@ -204,7 +204,7 @@ fn frames_max(input: &Input) -> usize {
         // UDP datagrams may be smaller than TCP segments, but their number per frame has the same
         // limit.
         Gso::Udp { segment } => usize::from(segment).max(len / 1400).max(1),
-        Gso::None | Gso::Other(_) => usize::MAX,
+        Gso::None | Gso::Merged | Gso::Other(_) => usize::MAX,
     };
     // Subtract up to 40 bytes of tunnel header, 60 each of IP and TCP, and 8 for fragment
     // alignment.

@@ -231,6 +231,27 @@ fn the_segment_is_measured_and_not_the_frame() {
     assert_eq!(sizes, [1480, 1480, 52 + 4000 - 2 * 1428]);
 }
 
+/// Only a packet that the link can have carried shows that its sender's segments are too big.
+#[test]
+fn segments_that_the_card_has_merged_without_a_size_are_split() {
+    for (len, verdict) in [
+        (1448, Verdict::FragmentationNeeded),
+        (1449, Verdict::Transmit),
+        (60_000, Verdict::Transmit),
+    ] {
+        let mut rig = Rig::connected();
+        // The checksum is wrong, as the card leaves it.
+        let (packet, _) = large(ACK, len, |_| {});
+        assert_eq!(rig.packet(&packet), verdict, "{len}");
+        if verdict == Verdict::Transmit {
+            let sent = Vec::from_iter(rig.sent().iter().map(|frame| inner_tcp(frame)));
+            assert!(sent.iter().all(|packet| packet.len() <= 1280));
+            let stream = Vec::from_iter(sent.iter().flat_map(|it| &it[52..]).copied());
+            assert_eq!(stream, packet.payload[32..]);
+        }
+    }
+}
+
 #[test]
 fn fragments_of_a_packet_that_may_be_cut() {
     let mut rig = Rig::connected();
