@@ -43,16 +43,23 @@ const DEVICE: &str = "atmchk0";
 /// (RFC 8200, section 5).
 const MTU: u16 = 1280;
 
-/// This host's address and prefix length in each alias network. Aliases would shadow real hosts, so
+/// Each alias network, with its prefix length. Aliases would shadow real hosts, so
 /// these networks are arbitrary parts of reserved ranges (RFC 1112 §4, RFC 5180). The usual choice,
 /// 198.18.0.0/15, is avoided because private networks often use it.
-const HOST4: (Ipv4Addr, u8) = (Ipv4Addr::new(247, 84, 0, 1), 15);
-const HOST6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2001, 2, 0, 0x4154, 0, 0, 0, 1), 110);
+const NETWORK4: (Ipv4Addr, u8) = (Ipv4Addr::new(247, 84, 0, 0), 15);
+const NETWORK6: (Ipv6Addr, u8) = (Ipv6Addr::new(0x2001, 2, 0, 0x4154, 0, 0, 0, 0), 110);
+
+/// The addresses from which this host connects to an alias.
+const HOST4: IpAddr = IpAddr::V4(Ipv4Addr::new(247, 84, 0, 1));
+const HOST6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x4154));
+
+/// The offset of the first alias in its network.
+const FIRST_ALIAS: u32 = 2;
 
 /// The number of alias addresses in the IPv4 network.
 const TARGETS_MAX: usize = (1 << 17) - 3;
 
-/// The source ports of checks. They lie above the kernel's default `ip_local_port_range`.
+/// The source ports of checks. See [`network::reserved_ports`].
 pub(crate) const PROBE_PORTS: RangeInclusive<u16> = 61_000..=65_534;
 
 /// An idle flow expires after this time.
@@ -110,19 +117,16 @@ impl ProbePath {
         let ports = ports.collect::<io::Result<Vec<_>>>()?;
         let mut own = ifaces.iter().flat_map(|iface| &iface.addresses);
         let tun = Tun::create(DEVICE)?;
-        // Add no IPv4 address to an IPv6-only host, or getaddrinfo(3) would treat it as dual-stack.
-        if own.clone().any(IpAddr::is_ipv4) {
-            network::add_address(DEVICE, HOST4.0.into(), HOST4.1)?;
-        }
-        match network::add_address(DEVICE, HOST6.0.into(), HOST6.1) {
+        network::set_mtu(DEVICE, MTU.into())?;
+        network::set_up(DEVICE)?;
+        network::add_private_network(DEVICE, (NETWORK4.0.into(), NETWORK4.1), HOST4)?;
+        match network::add_private_network(DEVICE, (NETWORK6.0.into(), NETWORK6.1), HOST6) {
             // IPv6 is missing or disabled, and this host does not need it.
             Err(error) if own.all(IpAddr::is_ipv4) => {
                 debug!(%error, "health checks through IPv6 VIPs unavailable")
             }
             other => other?,
         }
-        network::set_mtu(DEVICE, MTU.into())?;
-        network::set_up(DEVICE)?;
         let targets = Arc::default();
         let forwarder = ProbeForwarder {
             tun,
@@ -176,10 +180,10 @@ impl ProbePath {
                 next
             }
         };
-        let number = u32::try_from(number).ok()? + 1;
+        let number = u32::try_from(number).ok()? + FIRST_ALIAS;
         Some(match vip {
-            IpAddr::V4(_) => Ipv4Addr::from_bits(HOST4.0.to_bits() + number).into(),
-            IpAddr::V6(_) => Ipv6Addr::from_bits(HOST6.0.to_bits() + u128::from(number)).into(),
+            IpAddr::V4(_) => Ipv4Addr::from_bits(NETWORK4.0.to_bits() + number).into(),
+            IpAddr::V6(_) => Ipv6Addr::from_bits(NETWORK6.0.to_bits() + u128::from(number)).into(),
         })
     }
 }
@@ -187,9 +191,10 @@ impl ProbePath {
 impl ProbeTargets {
     fn at(&self, address: IpAddr) -> Option<ProbeTarget> {
         let number = match address {
-            IpAddr::V4(v4) => v4.to_bits().checked_sub(HOST4.0.to_bits() + 1)?.into(),
-            IpAddr::V6(v6) => v6.to_bits().checked_sub(HOST6.0.to_bits() + 1)?,
+            IpAddr::V4(v4) => v4.to_bits().checked_sub(NETWORK4.0.to_bits())?.into(),
+            IpAddr::V6(v6) => v6.to_bits().checked_sub(NETWORK6.0.to_bits())?,
         };
+        let number = number.checked_sub(FIRST_ALIAS.into())?;
         self.targets.get(usize::try_from(number).ok()?).copied()
     }
 }
@@ -261,8 +266,7 @@ impl ProbeForwarder {
         let length = readdress(packet, |ends| {
             // A packet that does not come from the TUN device's own address is accepted only if it
             // is a reply from the local server.
-            let host = [IpAddr::V4(HOST4.0), IpAddr::V6(HOST6.0)];
-            if !host.contains(&ends.source.ip()) {
+            if ![HOST4, HOST6].contains(&ends.source.ip()) {
                 return self.flows.translate_reply(ends);
             }
             let mut targets = targets.lock();
@@ -620,7 +624,7 @@ mod tests {
         let (mut flows, now) = (ProbeFlows::default(), Instant::now());
         let vip: SocketAddr = "10.0.0.100:80".parse().unwrap();
         let ask = |flows: &mut ProbeFlows, number: u32, now| {
-            let address = Ipv4Addr::from_bits(HOST4.0.to_bits() + 1 + number);
+            let address = Ipv4Addr::from_bits(NETWORK4.0.to_bits() + FIRST_ALIAS + number);
             let ends = ends("247.84.0.1:40000", &format!("{address}:80"));
             flows.port(ends, vip, now)
         };

@@ -1,20 +1,25 @@
 //! Changes links and addresses. Each function needs CAP_NET_ADMIN, and blocks until the kernel has
 //! made the change.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+use std::{io, thread};
 
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage::{
-    DelAddress, DelLink, NewAddress, NewLink, SetLink,
+    DelAddress, DelLink, GetLink, NewAddress, NewLink, NewRoute, SetLink,
 };
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
 };
-use rtnetlink::packet_route::link::Ip6TunnelFlags;
+use rtnetlink::packet_route::link::{Ip6TunnelFlags, LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::route::{
+    RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
 use rtnetlink::{LinkIp6Tnl, LinkIpIp, LinkSit, LinkUnspec};
 
-use super::{apply, family, links};
+use super::hairpin_routes::{LOCAL_TABLE, route_address};
+use super::{apply, dump, family, links};
 
 const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
@@ -29,7 +34,7 @@ pub enum KernelTunnel {
     Ip6tnl(Ipv6Addr),
 }
 
-pub(crate) fn add_address(link: &str, address: IpAddr, prefix_len: u8) -> io::Result<()> {
+fn add_address(link: &str, address: IpAddr, prefix_len: u8) -> io::Result<()> {
     let link = links()?.into_iter().find(|it| it.name == link);
     let link = link.ok_or(io::ErrorKind::NotFound)?;
     apply(
@@ -42,6 +47,72 @@ pub(crate) fn add_address(link: &str, address: IpAddr, prefix_len: u8) -> io::Re
 pub fn ensure_address(link: &str, address: IpAddr) -> io::Result<()> {
     let prefix_len = if address.is_ipv4() { 32 } else { 128 };
     unless(libc::EEXIST, add_address(link, address, prefix_len)).map(drop)
+}
+
+/// Routes a network to a link that is up, with `source` as this host's address there.
+///
+/// Calico, Cilium and Tailscale take any global address of a link for the host's own. So an IPv4
+/// `source` only gets a local route, and an IPv6 one must be link-local. The routes are in the
+/// table `local`, which precedes a VPN's default route, and they disappear with the link.
+pub(crate) fn add_private_network(
+    link: &str,
+    (network, prefix_len): (IpAddr, u8),
+    source: IpAddr,
+) -> io::Result<()> {
+    let link = links()?.into_iter().find(|it| it.name == link);
+    let link = link.ok_or(io::ErrorKind::NotFound)?.index;
+    let add = |to: IpAddr, prefix_len, kind, scope| {
+        let mut route = RouteMessage::default();
+        let header = &mut route.header;
+        (header.address_family, header.destination_prefix_length) =
+            (family(to.is_ipv6()), prefix_len);
+        (header.protocol, header.kind, header.scope) = (RouteProtocol::Kernel, kind, scope);
+        route.attributes = vec![
+            RouteAttribute::Table(LOCAL_TABLE),
+            RouteAttribute::Destination(route_address(to)),
+            RouteAttribute::Oif(link),
+            RouteAttribute::PrefSource(route_address(source)),
+        ];
+        apply(NewRoute(route), CREATE)
+    };
+    if source.is_ipv4() {
+        add(source, 32, RouteType::Local, RouteScope::Host)?;
+    } else {
+        let mut address = address_message(link, source, 128);
+        address.header.flags |= AddressHeaderFlags::Nodad;
+        apply(NewAddress(address), CREATE)?;
+    }
+    // The kernel rejects a new IPv6 address as a source for some milliseconds.
+    for _ in 0..1000 {
+        let added = add(network, prefix_len, RouteType::Unicast, RouteScope::Link);
+        if unless(libc::EINVAL, added)? {
+            return Ok(());
+        }
+        thread::sleep(Duration::from_millis(2));
+    }
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+/// Moves the links that `is_meant` selects by name from one device group to another.
+pub fn change_group(is_meant: impl Fn(&str) -> bool, from: u32, to: u32) -> io::Result<bool> {
+    let request = GetLink(LinkMessage::default());
+    let found = dump(request, |found: &mut Vec<u32>, message| {
+        let has_name = |it: &_| matches!(it, LinkAttribute::IfName(name) if is_meant(name));
+        if let NewLink(link) = message
+            && link.attributes.contains(&LinkAttribute::Group(from))
+            && link.attributes.iter().any(has_name)
+        {
+            found.push(link.header.index);
+        }
+        Ok(())
+    })?;
+    for index in &found {
+        let mut link = LinkMessage::default();
+        link.header.index = *index;
+        link.attributes.push(LinkAttribute::Group(to));
+        unless(libc::ENODEV, apply(SetLink(link), 0))?;
+    }
+    Ok(!found.is_empty())
 }
 
 /// Adds a VIP to the link with this index. Returns `false` if it was already present.

@@ -20,7 +20,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use super::{HairpinRoutes, apply, dump};
 use crate::local::probe_path::PROBE_PORTS;
 
-/// The maximum number of guest links. On a server each costs a policy rule, and the kernel walks
+/// The maximum number of guest links. Each costs a policy rule, and the kernel walks
 /// the rules for every route lookup. A Kubernetes node has at most 110 pods by default.
 const LINKS_MAX: usize = 256;
 
@@ -30,15 +30,24 @@ const EARLY_DEMUX: &str = "/proc/sys/net/ipv4/ip_early_demux";
 /// sysctl, it survives a crash of the daemon but not a reboot.
 const EARLY_DEMUX_TABLE: u32 = 7416;
 
+/// The sets of the senders, other than guests, whose connections to a VIP the host masquerades.
+const MASQUERADED: &str =
+    "  set masqueraded_ip { type ipv4_addr; size 65535; flags dynamic, timeout; timeout 1d; }
+  set masqueraded_ip6 { type ipv6_addr; size 65535; flags dynamic, timeout; timeout 1d; }
+";
+
 /// The links that lead to guests, and the VIPs that the guests can reach.
 #[derive(Debug, Default)]
 pub(super) struct Guests {
     /// The names of the links.
-    pub(super) links: BTreeSet<String>,
+    links: BTreeSet<String>,
     /// The other Ethernet links, on which an ATM may be the router of a network.
     routed: BTreeSet<String>,
     /// The VIPs, grouped by the address from which this host connects to them.
     vips: BTreeMap<IpAddr, Vec<IpAddr>>,
+    /// Whether a mark selects the IPv4 packets for the engine. A policy rule for a link would make
+    /// a strict reverse path filter expect the replies from the engine too, and drop them.
+    needs_mark: bool,
 }
 
 impl Guests {
@@ -72,11 +81,23 @@ impl Guests {
             }
             Ok(())
         })?;
+        let needs_mark = kind == HairpinRoutes::Engine
+            && interfaces.iter().chain(&routed).any(|it| is_strict(it));
         Ok(Self {
             links,
             routed,
             vips,
+            needs_mark,
         })
+    }
+
+    /// Returns the links that need a policy rule, or only `None` for one rule that matches the
+    /// mark. Rules for links are better, because they still work during a flush of nftables.
+    pub(super) fn rule_links(&self, ipv6: bool) -> Vec<Option<String>> {
+        if self.needs_mark && !ipv6 {
+            return vec![None];
+        }
+        self.links.union(&self.routed).cloned().map(Some).collect()
     }
 
     /// Turns early demultiplexing off while this ATM routes other Ethernets, and restores it
@@ -117,6 +138,12 @@ impl Guests {
         }
         let last_port = PROBE_PORTS.start() - 1;
         let [mut source_nat, mut mark, mut unmark, mut untrack] = [const { String::new() }; 4];
+        let mut learn = String::new();
+        // A server has its VIPs on `lo`. Without them, a saved copy of its table does nothing.
+        let if_current = match routes {
+            HairpinRoutes::Engine => "",
+            HairpinRoutes::Network => " fib daddr type local",
+        };
         for (source, vips) in &self.vips {
             let (ip, bracketed) = match source {
                 IpAddr::V4(_) => ("ip", source.to_string()),
@@ -125,16 +152,30 @@ impl Guests {
             let vips: Vec<String> = vips.iter().map(IpAddr::to_string).collect();
             let to_vips = format!("{ip} daddr {{ {} }}", vips.join(", "));
             let from_guests = format!("    iifname @guests {to_vips}");
+            let translate =
+                format!("meta l4proto {{ tcp, udp }} snat {ip} to {bracketed}:1024-{last_port}");
             source_nat += &format!(
-                "{from_guests} meta l4proto {{ tcp, udp }} snat {ip} to \
-                 {bracketed}:1024-{last_port}\n{from_guests} snat {ip} to {source}\n"
+                "{from_guests}{if_current} {translate}\n\
+                 {from_guests} meta l4proto != {{ tcp, udp }} snat {ip} to {source}\n"
             );
-            let from_all = format!("    iifname @routed {to_vips}");
-            mark += &format!("{from_all} meta mark set meta mark | {ROUTING_MARK:#x}\n");
-            unmark += &format!(
-                "{from_all} meta mark set meta mark & {:#x}\n",
-                !ROUTING_MARK
-            );
+            // The host's own masquerading ignores reserved ports. If it picks one, the packet is
+            // dropped, and our rule translates its retransmission and the sender's later ones.
+            if routes == HairpinRoutes::Engine {
+                let senders = format!("@masqueraded_{ip}");
+                source_nat += &format!(
+                    "    {ip} saddr {senders} {ip} saddr != {source} {to_vips} {translate}\n"
+                );
+                learn += &format!(
+                    "    meta l4proto {{ tcp, udp }} th sport > {last_port} {ip} saddr {source} \
+                     {to_vips} ct state new ct status snat \
+                     update {senders} {{ ct original {ip} saddr }} drop\n"
+                );
+            }
+            if self.needs_mark && source.is_ipv4() {
+                let from_all = format!("    iifname @routed {to_vips} meta mark set meta mark");
+                mark += &format!("{from_all} | {ROUTING_MARK:#x}\n");
+                unmark += &format!("{from_all} & {:#x}\n", !ROUTING_MARK);
+            }
             untrack += &format!(
                 "    iif != lo {ip} saddr {source} {to_vips} meta l4proto {{ tcp, udp }} \
                  th sport <= {last_port} notrack\n"
@@ -144,12 +185,14 @@ impl Guests {
         // drop connections when a failover changes their outgoing device.
         let mut chains = chain("source", "nat hook postrouting priority 90", &source_nat);
         match routes {
-            // The policy rule matches a mark instead of the link, so that a strict reverse path
-            // filter still expects the replies from the network.
             HairpinRoutes::Engine => {
-                chains += &chain("select", "filter hook prerouting priority 1000", &mark);
-                chains += &chain("routed", "filter hook forward priority -1000", &unmark);
-                chains += &chain("local", "filter hook input priority -1000", &unmark);
+                chains.insert_str(0, MASQUERADED);
+                chains += &chain("translated", "filter hook postrouting priority 110", &learn);
+                if self.needs_mark {
+                    chains += &chain("select", "filter hook prerouting priority 1000", &mark);
+                    chains += &chain("routed", "filter hook forward priority -1000", &unmark);
+                    chains += &chain("local", "filter hook input priority -1000", &unmark);
+                }
             }
             // Exempt returning packets from conntrack, because the ATM may choose this host as the
             // server. If the connection were tracked twice, replies would not be translated back to
@@ -165,6 +208,15 @@ impl Guests {
             "table {table} {{}}\ndelete table {table}\ntable {table} {{\n{guests}{all}{chains}}}\n"
         ))
     }
+}
+
+/// Returns whether an interface has a strict reverse path filter. The larger of two sysctls counts.
+fn is_strict(interface: &str) -> bool {
+    let values = ["all", interface].map(|name| {
+        let value = fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"));
+        value.ok().and_then(|it| it.trim().parse::<i32>().ok())
+    });
+    values.into_iter().flatten().max() == Some(1)
 }
 
 fn set<'a>(name: &str, links: impl Iterator<Item = &'a String>) -> String {

@@ -40,7 +40,7 @@ pub enum HairpinRoutes {
 }
 
 /// Serializes updates, because each one depends on the rules that it finds.
-static UPDATE_LOCK: Mutex<()> = Mutex::new(());
+pub(super) static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The kernel's table of the host's own addresses (`RT_TABLE_LOCAL`, linux/rtnetlink.h).
 pub(super) const LOCAL_TABLE: u32 = 255;
@@ -164,7 +164,8 @@ impl HairpinRoutes {
     pub fn remove(self) -> io::Result<bool> {
         let (guests, mixed) = (Guests::default(), BTreeMap::new());
         let (none, mixed_routes, mut written) = Default::default();
-        self.update_routes(&none, &guests, &mixed, &mixed_routes, &mut written)
+        let had_routes = self.update_routes(&none, &guests, &mixed, &mixed_routes, &mut written)?;
+        Ok((self == Self::Engine && super::reserved_ports::release()?) || had_routes)
     }
 
     /// Updates the routes and policy rules. `mixed_routes` holds two sets of routes to the
@@ -267,10 +268,7 @@ impl HairpinRoutes {
         });
         let mut for_guests: BTreeSet<_> = standing.collect();
         if guests.use_version(ipv6) {
-            let links = match self {
-                Self::Engine => vec![None],
-                Self::Network => guests.links.iter().cloned().map(Some).collect(),
-            };
+            let links = guests.rule_links(ipv6);
             for_guests.extend(links.into_iter().map(|link| (self, link)));
         }
         let for_guests = for_guests.into_iter();

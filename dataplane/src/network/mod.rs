@@ -10,8 +10,10 @@ mod hairpin_routes;
 mod message;
 mod mixed_rules;
 mod policy;
+pub mod reserved_ports;
 mod salvage;
 mod table;
+mod tunnel_rule;
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -42,14 +44,15 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{RecvFlags, SendFlags, connect, recv, send};
 use tracing::debug;
 
-pub(crate) use change::add_address;
+pub(crate) use change::add_private_network;
 pub use change::{
-    KernelTunnel, add_tunnel, add_vip, ensure_address, remove_link, remove_vip, set_down, set_mtu,
-    set_up,
+    KernelTunnel, add_tunnel, add_vip, change_group, ensure_address, remove_link, remove_vip,
+    set_down, set_mtu, set_up,
 };
 pub use hairpin_routes::{HairpinRoutes, WrittenRoutes};
 pub use table::RouteTable;
 use table::{ROUTES_MAX, TableFull};
+pub use tunnel_rule::keep_tunnel_rule;
 
 /// The receive buffer size: twice the kernel's largest datagram (`max_recvmsg_len` in
 /// net/netlink/af_netlink.c).

@@ -1,11 +1,13 @@
 //! Maintains the VIP routes for this host and its guests as the network changes (ADR-0017).
+//! An ATM with such routes also keeps its own connections off the ports of checks and probes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dataplane::network::{HairpinRoutes, WrittenRoutes};
+use dataplane::SystemClock;
+use dataplane::network::{HairpinRoutes, WrittenRoutes, reserved_ports};
 use model::server::ServicePorts;
 use parking_lot::Mutex;
 use rtnetlink::MulticastGroup;
@@ -15,9 +17,13 @@ use tracing::{info, warn};
 
 use super::changes::{SETTLE, Schedule};
 use super::filter::NftTable;
+use crate::timing::next_poll;
 
 /// The delay before retrying a failed repair.
 const RETRY: Duration = Duration::from_secs(10);
+
+/// The interval at which the reserved ports are checked. The kernel reports no change of them.
+const PORTS_POLL: Duration = Duration::from_secs(2);
 
 /// The netlink groups whose changes can remove or invalidate addresses and routes.
 pub(super) const GROUPS: [MulticastGroup; 9] = [
@@ -57,6 +63,8 @@ struct Wanted {
     written: WrittenRoutes,
     /// Set after a failed attempt, so that the failure is logged only once.
     failing: bool,
+    /// The same for the reserved ports.
+    ports_failing: bool,
     /// True if the nftables table is known to be absent. Initially false, because a killed process
     /// may have left the table behind.
     is_table_absent: bool,
@@ -90,7 +98,20 @@ impl KeptHairpinRoutes {
     /// Repairs the routes whenever the network changes. Never returns. Cancel-safe: a later call
     /// sees any changes made in between.
     pub(crate) async fn keep(&self) {
-        tokio::join!(self.keep_routes(), self.table.keep());
+        tokio::join!(self.keep_routes(), self.table.keep(), self.keep_ports());
+    }
+
+    async fn keep_ports(&self) {
+        if self.hairpin_routes != HairpinRoutes::Engine {
+            return;
+        }
+        loop {
+            next_poll(&SystemClock, PORTS_POLL).await;
+            // A pass that holds the lock updates the ports itself.
+            if let Some(mut wanted) = self.wanted.try_lock().filter(|it| it.has_vips()) {
+                wanted.update_ports();
+            }
+        }
     }
 
     async fn keep_routes(&self) {
@@ -120,6 +141,9 @@ impl KeptHairpinRoutes {
             } else if is_intact {
                 return true;
             }
+            if hairpin_routes == HairpinRoutes::Engine {
+                wanted.update_ports();
+            }
             let done = hairpin_routes.keep(
                 &interfaces,
                 &wanted.vips,
@@ -145,6 +169,22 @@ impl KeptHairpinRoutes {
 }
 
 impl Wanted {
+    fn has_vips(&self) -> bool {
+        !self.vips.is_empty() || !self.mixed.is_empty()
+    }
+
+    /// Reserves the ports of checks and probes while there are VIPs, and releases them otherwise.
+    fn update_ports(&mut self) {
+        let done = match self.has_vips() {
+            true => reserved_ports::reserve(),
+            false => reserved_ports::release().map(drop),
+        };
+        let failed_before = std::mem::replace(&mut self.ports_failing, done.is_err());
+        if let (Err(error), false) = (done, failed_before) {
+            warn!(%error, "cannot set net.ipv4.ip_local_reserved_ports");
+        }
+    }
+
     /// Installs the rules for guests, or removes them if there are none.
     async fn install(&mut self, table: &NftTable, rules: Option<String>) {
         let was_absent = std::mem::replace(&mut self.is_table_absent, rules.is_none());

@@ -4,6 +4,7 @@ mod encapsulator;
 mod hosts;
 mod kills;
 mod nat;
+mod saved_rules;
 mod silence;
 mod tunnel;
 
@@ -245,16 +246,11 @@ fn what_start_refuses_it_leaves_untouched() {
     ] {
         check(with_vips(vips), words, 78);
     }
-    lab.server("nft add table inet atm_server");
+    lab.server("ip link add atmtun0 type bridge");
     let error = refusal(plan(&lab));
-    assert!(
-        error
-            .to_string()
-            .contains("nft delete table inet atm_server"),
-        "{error}"
-    );
-    lab.server("nft delete table inet atm_server");
-    lab.assert_unchanged(&before, "with a table in the way");
+    assert!(error.to_string().contains("ip link del atmtun0"), "{error}");
+    lab.server("ip link del atmtun0");
+    lab.assert_unchanged(&before, "with a link in the way");
     // The first MTU is too small for IPv6, and the second for any tunnel.
     lab.server("ip link set eth0 mtu 1279");
     let before = lab.snapshot();

@@ -278,6 +278,40 @@ fn the_tunnel_reaches_only_the_ports_of_services() {
     }
 }
 
+#[test]
+fn a_flush_of_nftables_opens_no_port_to_the_tunnel() {
+    let Some(lab) = Hosts::start() else { return };
+    let before = lab.server("ip rule");
+    for (server, vip, _) in COMBINATIONS {
+        lab.on_server(async || {
+            // The test never polls `keep`, so only an update restores the table.
+            let Some(mut role) = start_or_skip(plan_to(&lab, server)).await else {
+                return;
+            };
+            let send = |data: &[u8]| {
+                let packet = datagram(vip, 2222, data, false).concat();
+                lab.on("client", || TunnelSender::to(server).send(&packet));
+            };
+            let private = bound(|| UdpSocket::bind((vip, 2222)));
+            private.set_read_timeout(Some(SETTLE_MAX)).unwrap();
+            lab.server("nft flush ruleset");
+            send(b"too early");
+            if role.decapsulation() == Decapsulation::Process {
+                until_counted(&role, server, |it| it.delivered == 1);
+            }
+
+            let mut more = plan_to(&lab, server);
+            more.ports.udp = 2222.into();
+            role.update(more).await.unwrap();
+            send(b"now");
+            let length = private.recv(&mut [0; 100]).unwrap();
+            assert_eq!(length, 3, "{vip} in {server}");
+            role.stop().await.unwrap();
+        });
+    }
+    assert_eq!(lab.server("ip rule"), before);
+}
+
 /// Builds an IP header without a payload, for ICMP or ICMPv6.
 fn packet(source: IpAddr, destination: IpAddr) -> Vec<u8> {
     let mut bytes = vec![0; if source.is_ipv4() { 20 } else { 40 }];

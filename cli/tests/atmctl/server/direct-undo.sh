@@ -7,6 +7,7 @@ nft -f - << 'END' || true
 table arp atm_arp
 delete table arp atm_arp
 END
+! ip link show dev eth0 | grep -qw 'group 7411' || ip link set dev eth0 group default
 
 # Restore the saved sysctls, skipping interfaces that no longer exist.
 [ ! -e /run/atm-server.sysctl ] || { sysctl -q -e -p /run/atm-server.sysctl && rm /run/atm-server.sysctl; }

@@ -16,6 +16,7 @@ for dev in all eth0; do
   [ $(sysctl -n net/ipv4/conf/$dev/arp_announce) -ge 2 ] || sysctl -w net/ipv4/conf/$dev/arp_announce=2
 done
 # Other programs may change these sysctls, so filter ARP too, if this host can.
+! ip link show dev eth0 | grep -qw 'group default' || ip link set dev eth0 group 7411
 nft -f - << 'END' || true
 table arp atm_arp
 delete table arp atm_arp
@@ -26,6 +27,7 @@ table arp atm_arp {
   }
   chain out {
     type filter hook output priority 0; policy accept;
+    meta oifgroup != 7411 accept
     arp saddr ip @vips arp operation request arp saddr ip set 0.0.0.0 accept
     arp saddr ip @vips drop
   }

@@ -8,6 +8,7 @@ nft -f - << 'END' || true
 table arp atm_arp
 delete table arp atm_arp
 END
+! ip link show dev eth1 | grep -qw 'group 7411' || ip link set dev eth1 group default
 
 # Remove the tunnel.
 ip link del atmtun0 2> /dev/null || true

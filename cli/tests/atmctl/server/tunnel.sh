@@ -17,6 +17,7 @@ for dev in all eth1; do
   [ $(sysctl -n net/ipv4/conf/$dev/arp_announce) -ge 2 ] || sysctl -w net/ipv4/conf/$dev/arp_announce=2
 done
 # Other programs may change these sysctls, so filter ARP too, if this host can.
+! ip link show dev eth1 | grep -qw 'group default' || ip link set dev eth1 group 7411
 nft -f - << 'END' || true
 table arp atm_arp
 delete table arp atm_arp
@@ -27,6 +28,7 @@ table arp atm_arp {
   }
   chain out {
     type filter hook output priority 0; policy accept;
+    meta oifgroup != 7411 accept
     arp saddr ip @vips arp operation request arp saddr ip set 0.0.0.0 accept
     arp saddr ip @vips drop
   }
@@ -111,11 +113,11 @@ table inet atm_server {
   }
   chain reroute {
     type route hook output priority -1000; policy accept;
-    oifname "atmtun0" ip protocol udp ip daddr != 224.0.0.0/3 meta mark set meta mark ^ 0x20
+    oifname "atmtun0" ip protocol udp ip daddr != 224.0.0.0/3 meta mark set meta mark ^ 0x30 accept
   }
-  chain rerouted {
-    type filter hook output priority -999; policy accept;
-    oifname "atmtun0" ip protocol udp ip daddr != 224.0.0.0/3 meta mark set meta mark ^ 0x20
+  chain reroute_again {
+    type route hook output priority -999; policy accept;
+    oifname "atmtun0" ip protocol udp ip daddr != 224.0.0.0/3 meta mark set meta mark ^ 0x30 accept
   }
 }
 END

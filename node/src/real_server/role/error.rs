@@ -76,9 +76,9 @@ pub enum ServerRoleError {
         "{what} already exists, and this atmd did not make it: stop the other atmd, or remove it with `{remedy}`"
     )]
     Occupied {
-        /// The name of the existing nftables table or link.
+        /// The name of the existing link.
         what: String,
-        /// The shell command that removes the table or link.
+        /// The shell command that removes the link.
         remedy: String,
     },
     /// Another process holds the journal lock in the same state directory.

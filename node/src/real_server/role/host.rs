@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use dataplane::network::{self, Link, Network};
 use model::server::nft::{
-    Devices, ServerRules, TABLE, TunnelFilter, arp_ruleset, probe_timeouts, ruleset,
+    Devices, ServerRules, TunnelFilter, arp_ruleset, filtered_mark, probe_timeouts, ruleset,
 };
-use model::server::{Mss, can_be_vip};
+use model::server::{Mss, SERVER_GROUP, can_be_vip};
 use tokio::sync::OnceCell;
 
 use super::error::refused;
@@ -142,7 +142,7 @@ impl HostNetwork {
         model::server::tunnel_mtu(self.interface.mtu, plan.address, plan.has_ipv6())
     }
 
-    /// Installs the nftables rules for `plan`.
+    /// Installs the nftables rules for `plan`, and closes the tunnel whenever they are missing.
     pub(super) async fn install_rules(
         &self,
         table: &NftTable,
@@ -164,7 +164,12 @@ impl HostNetwork {
         if !plan.dnat_vips.is_empty() && *HAS_TIMEOUTS.get_or_init(check).await {
             text += &probe_timeouts();
         }
-        Ok(table.put(text).await?)
+        // The kernel's IPv4 tunnels need no policy rule: they get packets only from the table.
+        if matches!(kernel, Some(Devices::Ipip | Devices::IpipAndSit)) {
+            return Ok(table.put(text).await?);
+        }
+        table.put(text + &filtered_mark()).await?;
+        keep_tunnel_rule(true).await.map(drop)
     }
 
     /// Suppresses ARP for `vips`. Floating addresses are handled by the fence instead, because an
@@ -173,11 +178,14 @@ impl HostNetwork {
         let is_floating = |vip: &IpAddr| self.network.floating.iter().any(|it| it.address == *vip);
         let hidden: Vec<IpAddr> = vips.iter().copied().filter(|it| !is_floating(it)).collect();
         // A failure is not fatal: the sysctls suffice unless another program resets them.
+        let name = self.interface.name.clone();
+        let join = move || network::change_group(|it| it == name, 0, SERVER_GROUP);
+        let _retried = tokio::task::spawn_blocking(join).await;
         let _logged_and_retried = table.put(arp_ruleset(&hidden)).await;
     }
 
-    /// Fails if a tunnel device or the nftables table already exists.
-    pub(super) async fn check_unoccupied(&self, table: &NftTable) -> Result<(), ServerRoleError> {
+    /// Fails if a tunnel device already exists. A table may, because it comes with a saved ruleset.
+    pub(super) fn check_unoccupied(&self) -> Result<(), ServerRoleError> {
         for name in [TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4] {
             if self.network.link(name).is_some() {
                 return Err(ServerRoleError::Occupied {
@@ -185,13 +193,6 @@ impl HostNetwork {
                     remedy: format!("ip link del {name}"),
                 });
             }
-        }
-        if table.exists().await? {
-            let remedy = format!("nft delete table {TABLE}");
-            return Err(ServerRoleError::Occupied {
-                what: format!("the nft table {TABLE}"),
-                remedy,
-            });
         }
         Ok(())
     }
@@ -205,6 +206,16 @@ pub(super) async fn network() -> Result<Network, ServerRoleError> {
         action: "list the links and addresses".to_owned(),
         source,
     })
+}
+
+/// Installs or removes the policy rule that drops unfiltered tunnel packets. Returns whether
+/// anything changed.
+pub(super) async fn keep_tunnel_rule(is_wanted: bool) -> Result<bool, ServerRoleError> {
+    let kept = tokio::task::spawn_blocking(move || network::keep_tunnel_rule(is_wanted)).await;
+    let kept = kept.unwrap_or_else(|error| Err(error.into()));
+    kept.map_err(refused(format!(
+        "change the policy rule for {TUNNEL_DEVICE}"
+    )))
 }
 
 pub(super) fn set_up(link: &str) -> Result<(), ServerRoleError> {

@@ -153,7 +153,7 @@ pub async fn start(plan: Plan) -> Result<ServerRole, ServerRoleError> {
     }
     let host = HostNetwork::read(&plan.interface).await?;
     if plan.method == Method::Tunnel {
-        host.check_unoccupied(&tables.tunnel).await?;
+        host.check_unoccupied()?;
     }
     let journal = planned(&plan, &host, &journal_file)?;
     journal_file.store(&journal).await?;

@@ -1,10 +1,11 @@
 //! Undoes the changes in a journal, even if only some of them were made.
 
 use dataplane::network::{self, HairpinRoutes};
+use model::server::SERVER_GROUP;
 use model::server::nft::{ARP_TABLE, TABLE};
 
 use super::error::refused;
-use super::host::network;
+use super::host::{keep_tunnel_rule, network};
 use super::journal::{Journal, JournalFile};
 use super::{LOOPBACK, ServerRoleError, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, Tables, sysctl};
 use crate::host::filter::NftTable;
@@ -43,8 +44,14 @@ pub(super) async fn undo_journal(
         // Ignore errors, because the role also runs on hosts that do not support this table.
         let removed = tables.arp.remove().await.unwrap_or(false);
         undone.note(Ok(removed), || format!("nft table {ARP_TABLE} removed"));
+        let left = network::change_group(|_| true, SERVER_GROUP, 0)
+            .map_err(refused(format!("empty the device group {SERVER_GROUP}")));
+        undone.note(left, || format!("device group {SERVER_GROUP} emptied"));
     }
     if journal.table {
+        undone.note(keep_tunnel_rule(false).await, || {
+            format!("policy rule for {TUNNEL_DEVICE} removed")
+        });
         undone.note(tables.tunnel.remove().await.map_err(Into::into), || {
             format!("nft table {TABLE} removed")
         });

@@ -1,5 +1,8 @@
 //! Generates a server's nftables tables. One suppresses ARP for the VIPs. The other clamps the
 //! advertised TCP MSS, filters tunnel packets, and keeps replies out of the tunnel.
+//!
+//! Operators save these tables with their own, and load the copy at any time. So no chain needs a
+//! device to exist, and a chain or set never keeps its name if its type or priority changes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,7 +10,8 @@ use std::net::IpAddr;
 use conf::Ports;
 
 use super::{
-    Mss, PROBE_PORT, ROUTING_MARK, ServicePorts, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_LOCAL,
+    FILTERED_MARK, Mss, PROBE_PORT, ROUTING_MARK, SERVER_GROUP, ServicePorts, TUNNEL_DEVICE,
+    TUNNEL_DEVICE_6IN4, TUNNEL_LOCAL,
 };
 
 /// Family and name of the table of a server that uses `tunnel`.
@@ -18,7 +22,7 @@ pub const ARP_TABLE: &str = "arp atm_arp";
 
 /// The conntrack zone of the ATMs' probes. Like the routing tables, it is numbered after the
 /// Peer port.
-const PROBE_ZONE: u16 = 7410;
+pub const PROBE_ZONE: u16 = 7410;
 
 /// The parameters of the server's nftables table.
 #[derive(Clone, Debug)]
@@ -90,15 +94,10 @@ pub fn ruleset(rules: &ServerRules<'_>) -> String {
     if let Some(tunnel) = rules.kernel_tunnel {
         let in_ipv6 = tunnel.devices == Devices::Ip6tnl;
         text += "  counter inner_destination { }\n  counter outer_source { }\n";
-        text += &set(
-            "atms",
-            if in_ipv6 { "ipv6_addr" } else { "ipv4_addr" },
-            tunnel.atms,
-        );
         text += &if in_ipv6 {
-            sender_filter(tunnel, &v4, &v6)
+            set("atms6", "ipv6_addr", tunnel.atms) + &sender_filter(tunnel, &v4, &v6)
         } else {
-            steering(tunnel, &v4, &v6)
+            set("atms", "ipv4_addr", tunnel.atms) + &steering(tunnel, &v4, &v6)
         };
         text += "  chain tunnel {\n    type filter hook prerouting priority raw; policy accept;\n";
         for inside in ["ip daddr != @vips", "ip6 daddr != @vips6"] {
@@ -173,8 +172,30 @@ pub fn probe_timeouts() -> String {
     )
 }
 
+/// Returns an addition to the [`ruleset`] that gives tunnel packets the [`FILTERED_MARK`] while they
+/// are routed. A policy rule drops the others, so the tunnel is closed while the table is missing.
+#[must_use]
+pub fn filtered_mark() -> String {
+    let chain = |(name, hook, change): (&str, &str, &str)| {
+        format!(
+            "  chain {name} {{\n    type filter hook {hook}; policy accept;\n    \
+             iifname \"{TUNNEL_DEVICE}\" meta mark set meta mark {change}\n  }}\n"
+        )
+    };
+    let (add, clear) = (
+        format!("| {FILTERED_MARK:#x}"),
+        format!("& {:#x}", !FILTERED_MARK),
+    );
+    let chains = [
+        ("filtered", "prerouting priority 1000", add.as_str()),
+        ("filtered_in", "input priority -1000", &clear),
+        ("filtered_on", "forward priority -1000", &clear),
+    ];
+    format!("table {TABLE} {{\n{}}}\n", chains.map(chain).concat())
+}
+
 /// Returns an nft script that replaces the [`ARP_TABLE`] atomically. The table prevents the IPv4
-/// `vips` from being used as the ARP sender address, regardless of sysctls.
+/// `vips` from being used as the ARP sender address in the [`SERVER_GROUP`], regardless of sysctls.
 ///
 /// Dropping ARP requests would keep the server from resolving its router, so the table clears their
 /// sender address instead. This turns a request into a probe (RFC 5227 §1.1), which is answered but
@@ -185,6 +206,7 @@ pub fn arp_ruleset(vips: &[IpAddr]) -> String {
     format!(
         "table {ARP_TABLE}\ndelete table {ARP_TABLE}\ntable {ARP_TABLE} {{\n{}  chain out {{\n    \
          type filter hook output priority 0; policy accept;\n    \
+         meta oifgroup != {SERVER_GROUP} accept\n    \
          arp saddr ip @vips arp operation request arp saddr ip set 0.0.0.0 accept\n    \
          arp saddr ip @vips drop\n  }}\n}}\n",
         set("vips", "ipv4_addr", &v4)
@@ -252,7 +274,7 @@ fn sender_filter(tunnel: TunnelFilter<'_>, v4: &[IpAddr], v6: &[IpAddr]) -> Stri
             "  chain inner{protocol} {{\n    frag frag-off != 0 accept\n    \
              {field} != {vips} accept\n    counter name outer_source drop\n  }}\n"
         );
-        rules += &format!("    ip6 saddr != @atms meta l4proto {protocol} goto inner{protocol}\n");
+        rules += &format!("    ip6 saddr != @atms6 meta l4proto {protocol} goto inner{protocol}\n");
     }
     format!(
         "{chains}  chain senders {{\n    \
@@ -303,16 +325,17 @@ fn port_filter(ports: &ServicePorts) -> String {
 ///
 /// WireGuard and others reply through the device that received the request (IP_PKTINFO), which the
 /// kernel honours for IPv4. Changing the packet mark forces a new route lookup without that device.
-/// The second chain restores the mark.
+/// The second chain restores the mark, which routes the reply once more: policy rules such as
+/// wg-quick's must see the sender's own mark. `accept` keeps a duplicate of a rule from undoing it.
 fn reply_router() -> String {
-    let chain = |(name, kind, priority): (&str, &str, i32)| {
+    let chain = |(name, priority): (&str, i32)| {
         format!(
-            "  chain {name} {{\n    type {kind} hook output priority {priority}; policy accept;\n    \
+            "  chain {name} {{\n    type route hook output priority {priority}; policy accept;\n    \
              oifname \"{TUNNEL_DEVICE}\" ip protocol udp ip daddr != 224.0.0.0/3 \
-             meta mark set meta mark ^ {ROUTING_MARK:#x}\n  }}\n"
+             meta mark set meta mark ^ {ROUTING_MARK:#x} accept\n  }}\n"
         )
     };
-    let chains = [("reroute", "route", -1000), ("rerouted", "filter", -999)];
+    let chains = [("reroute", -1000), ("reroute_again", -999)];
     chains.map(chain).concat()
 }
 
@@ -435,7 +458,7 @@ mod tests {
             (
                 Devices::Ip6tnl,
                 "2001:db8::1",
-                "ip6 saddr != @atms meta l4proto 41 goto inner41",
+                "ip6 saddr != @atms6 meta l4proto 41 goto inner41",
             ),
         ] {
             let text = guarded(&[atm], devices);

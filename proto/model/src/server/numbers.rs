@@ -34,12 +34,19 @@ pub const ARP_IGNORE: i32 = 1;
 /// and never a VIP on `lo`.
 pub const ARP_ANNOUNCE: i32 = 2;
 
-/// The packet mark bit that our nftables rules use to influence a route lookup, and restore right
-/// afterwards. Docker, Kubernetes, Calico, Cilium and Tailscale use higher bits.
-pub const ROUTING_MARK: u32 = 0x20;
+/// The packet mark bits that our nftables rules use to influence a route lookup, and restore right
+/// afterwards. A policy rule needs both, because wg-quick's mark and the gate's contain one each.
+pub const ROUTING_MARK: u32 = 0x30;
 
-/// The source port of an ATM's probes. It is above the ports of health checks, and above the
-/// kernel's default `ip_local_port_range`.
+/// The packet mark bit with which a tunnel packet that has passed our filter is routed.
+pub const FILTERED_MARK: u32 = 0x40;
+
+/// The device group of a server's interface. The ARP filter applies only to that group, so a copy
+/// in a saved ruleset does nothing once the role has ended or the host has rebooted.
+pub const SERVER_GROUP: u32 = 7411;
+
+/// The source port of an ATM's probes. It follows the ports of health checks, and is reserved with
+/// them.
 pub const PROBE_PORT: u16 = u16::MAX;
 
 /// The tunnel device's addresses, each added only if there is a VIP of that IP version. If the

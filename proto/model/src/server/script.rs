@@ -8,9 +8,9 @@ use std::net::IpAddr;
 
 use super::nft::{self, Devices, ServerRules, TunnelFilter};
 use super::{
-    ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, Method, ServerSpec, TUNNEL_ADDRESSES,
-    TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_IPV6, TUNNEL_LOCAL, VIPS_MAX, can_be_vip, mss,
-    tunnel_mtu,
+    ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_SILENT, Method, SERVER_GROUP, ServerSpec,
+    TUNNEL_ADDRESSES, TUNNEL_DEVICE, TUNNEL_DEVICE_6IN4, TUNNEL_IPV6, TUNNEL_LOCAL, VIPS_MAX,
+    can_be_vip, mss, tunnel_mtu,
 };
 
 /// The file that holds the original sysctl values until they are restored. A reboot clears the file
@@ -62,6 +62,7 @@ impl SetupScript<'_> {
         text += &self.save();
         text += &self.suppress_arp();
         text += "# Other programs may change these sysctls, so filter ARP too, if this host can.\n";
+        text += &self.change_group("default", &SERVER_GROUP.to_string());
         text += &optional_nft_heredoc(&nft::arp_ruleset(&self.part.vips));
         if let Some(ruleset) = &ruleset {
             text += REVERSE_PATH;
@@ -102,6 +103,7 @@ impl SetupScript<'_> {
         }
         let table = nft::ARP_TABLE;
         text += &optional_nft_heredoc(&format!("table {table}\ndelete table {table}\n"));
+        text += &self.change_group(&SERVER_GROUP.to_string(), "default");
         if tunnelled {
             text += "\n# Remove the tunnel.\n";
             for (device, _) in self.devices() {
@@ -146,6 +148,14 @@ impl SetupScript<'_> {
                 devices: Devices::needed(part.address, self.has_ipv6()),
             }),
         })))
+    }
+
+    /// Returns a command that moves the interface between device groups, if it is in the first.
+    fn change_group(&self, from: &str, to: &str) -> String {
+        let interface = self.interface;
+        format!(
+            "! ip link show dev {interface} | grep -qw 'group {from}' || ip link set dev {interface} group {to}\n"
+        )
     }
 
     fn has_ipv6(&self) -> bool {
