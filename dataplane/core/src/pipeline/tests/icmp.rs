@@ -144,7 +144,10 @@ fn fragmentation_needed_quotes_what_fits_and_names_the_mtu() {
         assert_eq!(rig.packet(&fits), Verdict::Transmit);
         rig.out.frames.clear();
         let big = tcp(1, service, ACK, &vec![7; usize::from(mtu) - 39]);
-        assert_eq!(rig.packet(&big), Verdict::FragmentationNeeded);
+        assert_eq!(
+            rig.one_segment(&big.frame(ROUTER, ATM)),
+            Verdict::FragmentationNeeded
+        );
         let sent = rig.sent();
         let id = ipv4_of(&sent[0]).get_identification();
         let [high, low] = mtu.to_be_bytes();

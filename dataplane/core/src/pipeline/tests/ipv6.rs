@@ -120,7 +120,10 @@ fn packet_too_big_reports_the_right_mtu() {
         assert_eq!(rig.packet6(&segment_of_len(mtu)), Verdict::Transmit);
         rig.sent();
         let big = segment_of_len(mtu + 1);
-        assert_eq!(rig.packet6(&big), Verdict::FragmentationNeeded);
+        assert_eq!(
+            rig.one_segment(&big.frame(ROUTER, ATM)),
+            Verdict::FragmentationNeeded
+        );
         let [high, low] = mtu.to_be_bytes();
         let reply = Packet6::icmp(VIP6, CLIENT6, 2, 0, [0, 0, high, low], &big.bytes()[..1232])
             .with(|p| (p.class, p.hops) = (0xc0, 64));

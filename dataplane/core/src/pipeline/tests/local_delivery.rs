@@ -199,12 +199,18 @@ fn full_sized_packets_fit_and_larger_ones_get_an_error() {
         let segment_of_len = |len: u16| tcp(1, port, ACK, &vec![7; usize::from(len) - 40]);
         assert_eq!(rig.packet(&segment_of_len(MTU)), Verdict::Deliver);
         let larger = segment_of_len(MTU + 1);
-        assert_eq!(rig.packet(&larger), Verdict::FragmentationNeeded);
+        assert_eq!(
+            rig.one_segment(&larger.frame(ROUTER, ATM)),
+            Verdict::FragmentationNeeded
+        );
         let emitted = rig.sent();
         assert_eq!(emitted[0][40..42], MTU.to_be_bytes(), "RFC 1191 §4");
         let may_be_cut = larger.with(|p| p.fragment = 0);
         rig.delivered();
-        assert_eq!(rig.packet(&may_be_cut), Verdict::Deliver);
+        assert_eq!(
+            rig.one_segment(&may_be_cut.frame(ROUTER, ATM)),
+            Verdict::Deliver
+        );
         assert_eq!(rig.delivered().len(), 2);
     }
 }

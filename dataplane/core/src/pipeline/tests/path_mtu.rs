@@ -253,7 +253,11 @@ fn the_tunnel_is_fragmented_below_the_minimum_ipv6_mtu() {
             let name = format!("port {port} mtu {mtu} len {len}");
             let data: Vec<u8> = (0..=250).cycle().take(len - 60).collect();
             let packet = Packet6::tcp((CLIENT6, 1), (VIP6, port), ACK, &data);
-            assert_eq!(rig.packet6(&packet), Verdict::Transmit, "{name}");
+            assert_eq!(
+                rig.one_segment(&packet.frame(ROUTER, ATM)),
+                Verdict::Transmit,
+                "{name}"
+            );
             let sent = rig.sent();
             let whole = len + overhead <= mtu;
             assert_eq!(sent.len() == 1, whole, "{name}");
@@ -281,7 +285,7 @@ fn the_tunnel_is_fragmented_below_the_minimum_ipv6_mtu() {
         ids.dedup();
         assert_eq!(ids.len(), all, "each its own identification");
         let big = Packet6::tcp((CLIENT6, 1), (VIP6, port), ACK, &[7; 1281 - 60]);
-        let verdict = rig.packet6(&big);
+        let verdict = rig.one_segment(&big.frame(ROUTER, ATM));
         assert_eq!(verdict, Verdict::FragmentationNeeded, "{port} {mtu}");
         assert_eq!(rig.sent()[0][58..62], [0, 0, 5, 0], "1280 bytes fit");
     }

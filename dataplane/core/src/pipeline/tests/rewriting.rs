@@ -51,6 +51,15 @@ fn offload(gso: Gso, checksum: Checksum) -> Offload {
     Offload { checksum, gso }
 }
 
+impl Rig {
+    /// Receives a TCP packet that its sender has declared to be a single segment. It may exceed the
+    /// MTU without counting as merged, as if it came over a wider link.
+    pub(super) fn one_segment(&mut self, frame: &[u8]) -> Verdict {
+        let gso = Gso::Tcp { segment: u16::MAX };
+        self.raw_with(frame, offload(gso, Checksum::Complete))
+    }
+}
+
 /// Builds a large packet as a local stack would, with segmentation and checksum left to the device.
 fn large(flags: u8, len: usize, change: impl FnOnce(&mut Packet)) -> (Packet, Checksum) {
     let data: Vec<u8> = (0..len).map(|at| u8::try_from(at % 251).unwrap()).collect();
@@ -314,7 +323,7 @@ proptest! {
         let mut rig = Rig::connected();
         let data: Vec<u8> = (0..len).map(|at| u8::try_from(at % 251).unwrap()).collect();
         let packet = tcp(1, QUORUM, ACK, &data).with(|p| p.fragment = 0);
-        prop_assert_eq!(rig.packet(&packet), Verdict::Transmit);
+        prop_assert_eq!(rig.one_segment(&packet.frame(ROUTER, ATM)), Verdict::Transmit);
         let pieces: Vec<_> = rig.sent().iter().map(|frame| inner(frame)).collect();
         prop_assert!(pieces.iter().all(|piece| piece.len() <= 1480));
         prop_assert_eq!(reassemble(&pieces), packet.payload);

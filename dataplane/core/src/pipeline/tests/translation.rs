@@ -182,7 +182,7 @@ fn an_oversized_reply_gets_an_error_from_the_gateway() {
     rig.sent();
     let big = from_server((CLIENT, 9), NAT, ACK, &[7; 1461]);
     let frame = big.frame(SERVER_MAC, ATM);
-    assert_eq!(rig.raw(&frame), Verdict::FragmentationNeeded);
+    assert_eq!(rig.one_segment(&frame), Verdict::FragmentationNeeded);
     let sent = rig.sent();
     let id = ipv4_of(&sent[0]).get_identification();
     let quote = &big.bytes()[..548];
