@@ -2,5 +2,6 @@
 
 mod demo;
 mod example_config;
+mod host_resources;
 mod layers;
 mod tutorial;
