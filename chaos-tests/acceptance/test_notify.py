@@ -177,6 +177,16 @@ class Notify(unittest.TestCase):
         self.assertEqual(self.relay.envelope,
                          (os.uname().nodename, "atm@my.org", ["ops@my.org", "pager@my.org"]))
 
+    def test_the_curl_of_rhel_8_is_enough(self) -> None:
+        self.write_script("curl", 'case "$*" in *--retry-all-errors*) exit 2; esac\n'
+                                  f'exec {shutil.which("curl")} "$@"')
+        for name in "webhook", "mail":
+            self.write_script(name, f'export PATH={self.dir}:$PATH ATM_NOTIFY_SETTINGS={name}.conf\n'
+                                    f'exec notify/{name} "$@"')
+            done = self.call(name)
+            self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertEqual((self.hook.posts, len(self.relay.mails)), ([{"text": "hello"}], 1))
+
     def test_a_message_that_is_not_delivered_is_a_failure_with_a_reason(self):
         def expect_failure(name, reason):
             done = self.call(name)
