@@ -406,9 +406,12 @@ pub(crate) enum ClientCommand {
         /// An address or a network, such as 203.0.113.0/24
         #[arg(value_name = "ADDRESS[/PREFIX]")]
         clients: Prefix,
-        /// Duration of the block, such as 90s, 15m or 1h; at most 30 days
-        #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration, allow_hyphen_values = true)]
+        /// Duration of the block, such as 90s, 15m or 1h; at most 30 days, or `forever`
+        #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = parse_ban_time, allow_hyphen_values = true)]
         time: Duration,
+        /// Name this ban; the clients stay blocked until the last of their bans ends
+        #[arg(long, value_name = "NAME")]
+        ban: Option<String>,
         /// Allow prefixes shorter than /8, or /16 for IPv6
         #[arg(long)]
         wide: bool,
@@ -420,6 +423,9 @@ pub(crate) enum ClientCommand {
         /// An address or a network; blocks within it are lifted too
         #[arg(value_name = "ADDRESS[/PREFIX]")]
         clients: Prefix,
+        /// Lift only this ban of exactly these clients
+        #[arg(long, value_name = "NAME")]
+        ban: Option<String>,
         #[command(flatten)]
         comment: Comment,
     },
@@ -826,6 +832,14 @@ pub(crate) enum Origin {
     Ldirectord,
     /// The output of `ipvsadm -Sn`
     Ipvsadm,
+}
+
+/// Parses the duration of a ban. `forever` is [`Duration::MAX`].
+fn parse_ban_time(text: &str) -> Result<Duration, humantime::DurationError> {
+    match text {
+        "forever" => Ok(Duration::MAX),
+        time => humantime::parse_duration(time),
+    }
 }
 
 #[cfg(test)]

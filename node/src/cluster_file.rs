@@ -17,7 +17,6 @@ use model::state::{ConfigVersion, State};
 use sha2::{Digest, Sha256};
 use tokio::net::lookup_host;
 use tokio::time::{Instant, timeout_at};
-use tracing::warn;
 
 use crate::host::{Host, helper};
 
@@ -63,8 +62,24 @@ pub(crate) enum ClusterFileError {
 }
 
 impl ClusterFile {
-    /// Reads and validates a file, resolves its host names, and logs any warnings.
+    /// Reads and validates a file, and resolves its host names. An error quotes the file.
     pub(crate) async fn load(path: &Path) -> Result<Self, ClusterFileError> {
+        Ok(Self::read(path).await?.0)
+    }
+
+    /// Like [`load`](Self::load), but for the daemon: an error [quotes nothing](for_log). Also
+    /// returns the warnings.
+    pub(crate) async fn load_for_log(
+        path: &Path,
+    ) -> Result<(Self, Vec<Diagnostic>), ClusterFileError> {
+        let mut read = Self::read(path).await;
+        if let Err(ClusterFileError::Invalid { errors, rendered }) = &mut read {
+            *rendered = for_log(errors);
+        }
+        read
+    }
+
+    async fn read(path: &Path) -> Result<(Self, Vec<Diagnostic>), ClusterFileError> {
         let bytes = helper::read_file(path).map_err(|source| ClusterFileError::Read {
             path: path.to_owned(),
             source,
@@ -72,11 +87,7 @@ impl ClusterFile {
         let name = path.display().to_string();
         let checked = conf::check_bytes(&name, &bytes);
         let source = String::from_utf8_lossy(&bytes).into_owned();
-        let (file, warnings) = Self::finish(&name, source, checked).await?;
-        if !warnings.is_empty() {
-            warn!("{}", conf::render(&warnings, &name, &file.source, false));
-        }
-        Ok(file)
+        Self::finish(&name, source, checked).await
     }
 
     /// Like [`load`](Self::load), but takes the text and returns the warnings.
@@ -236,6 +247,22 @@ impl ClusterFile {
         let address = self.address(host);
         address.is_some_and(|address| own.addresses.contains(&address))
     }
+}
+
+/// Lists problems by their places and codes. Their lines and messages may hold secrets, and the
+/// log goes into bug reports.
+pub(crate) fn for_log(problems: &[Diagnostic]) -> String {
+    let lines = problems.iter().map(|it| {
+        let severity = match it.severity {
+            Severity::Error => "error",
+            Severity::Warning => "warning",
+        };
+        format!(
+            "{}:{}:{}: {severity}[{}]\n",
+            it.file, it.line, it.column, it.code
+        )
+    });
+    lines.collect::<String>() + "`atmctl config check FILE` shows the details"
 }
 
 /// A SHA-256 hash of a configuration that ignores comments and layout.

@@ -1,6 +1,9 @@
 //! `atmctl client`: blocks and unblocks clients, and unbinds sticky clients.
 
+use std::time::Duration;
+
 use proto::admin::v1;
+use serde::Serialize;
 
 use super::events::format_time;
 use crate::args::{ClientCommand, Format, Global};
@@ -9,21 +12,51 @@ use crate::error::CliError;
 use crate::output::{self, printable};
 use crate::table::{Cell, Column, Table, Tone};
 
+/// The longest duration that a request may name: 30 days.
+const LONGEST_MS: u64 = 30 * 24 * 3_600_000;
+
 pub(super) async fn run(global: &Global, command: &ClientCommand) -> Result<(), CliError> {
     let request = match command {
         ClientCommand::Block {
             clients,
             time,
+            ban,
             wide,
             comment,
         } => v1::BlockClientsRequest {
             expected_revision: 0,
             clients: clients.to_string(),
-            for_ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+            for_ms: match *time {
+                Duration::MAX => LONGEST_MS,
+                time => u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+            },
+            permanent: *time == Duration::MAX,
+            ban: ban.clone().unwrap_or_default(),
             wide: *wide,
             comment: comment.text(),
         },
-        ClientCommand::Unblock { clients, comment } => v1::BlockClientsRequest {
+        ClientCommand::Unblock {
+            clients,
+            ban: Some(ban),
+            comment,
+        } => {
+            let request = v1::LiftBanRequest {
+                clients: clients.to_string(),
+                ban: ban.clone(),
+                comment: comment.text(),
+            };
+            let call = async |mut admin: client::Admin| admin.lift_ban(request.clone()).await;
+            let done = client::change(global, call).await?.into_inner();
+            return report(
+                global,
+                &done,
+                &done.clients,
+                (done.until_unix_ms, done.changed),
+            );
+        }
+        ClientCommand::Unblock {
+            clients, comment, ..
+        } => v1::BlockClientsRequest {
             clients: clients.to_string(),
             comment: comment.text(),
             ..v1::BlockClientsRequest::default()
@@ -38,11 +71,26 @@ pub(super) async fn run(global: &Global, command: &ClientCommand) -> Result<(), 
         Ok(admin.block_clients(request.clone()).await?.into_inner())
     });
     let done = reply.await?;
+    report(
+        global,
+        &done,
+        &done.clients,
+        (done.until_unix_ms, done.changed),
+    )
+}
+
+/// Prints a response. `outcome` has the end of the block, and whether the call has changed it.
+fn report(
+    global: &Global,
+    done: &impl Serialize,
+    clients: &str,
+    outcome: (u64, bool),
+) -> Result<(), CliError> {
     match global.output {
-        Format::Json => output::print_json(&done),
+        Format::Json => output::print_json(done),
         Format::Table => {
-            let clients = printable(&done.clients);
-            output::print(&match (done.until_unix_ms, done.changed) {
+            let clients = printable(clients);
+            output::print(&match outcome {
                 (0, true) => format!("{clients} is no longer blocked\n"),
                 (0, false) => format!("{clients} was not blocked\n"),
                 (until, _) => format!("{clients} is blocked until {}\n", format_time(until)),

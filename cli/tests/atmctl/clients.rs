@@ -52,6 +52,28 @@ fn clients_are_blocked_and_let_in() {
 }
 
 #[test]
+fn a_ban_has_a_name_and_may_be_permanent() {
+    let (double, clients) = (double(true, 1), String::from("203.0.113.0/24"));
+    for line in ["block --for forever", "unblock"] {
+        let line = format!("client {line} {clients} --ban sshd");
+        atmctl_against(&double, &words(&line)).done();
+    }
+    let block = v1::BlockClientsRequest {
+        clients: clients.clone(),
+        for_ms: 30 * 86_400_000,
+        permanent: true,
+        ban: "sshd".into(),
+        ..Default::default()
+    };
+    let lift = v1::LiftBanRequest {
+        clients,
+        ban: "sshd".into(),
+        ..Default::default()
+    };
+    assert_eq!(double.calls(), [Call::Block(block), Call::LiftBan(lift)]);
+}
+
+#[test]
 fn prints_the_json() {
     let double = double(true, 0);
     assert_eq!(

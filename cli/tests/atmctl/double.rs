@@ -45,6 +45,7 @@ pub(crate) struct Script {
     pub(crate) events: Vec<v1::ListEventsResponse>,
     pub(crate) server_state: v1::SetServerStateResponse,
     pub(crate) blocked: v1::BlockClientsResponse,
+    pub(crate) lifted: v1::LiftBanResponse,
     pub(crate) forgotten_clients: v1::ForgetClientsResponse,
     /// The error that ends the trace stream. Without one, the stream stays open.
     pub(crate) trace_end: Option<(Code, String)>,
@@ -85,6 +86,7 @@ pub(crate) enum Call {
     Events(v1::ListEventsRequest),
     AdminState(v1::SetServerStateRequest),
     Block(v1::BlockClientsRequest),
+    LiftBan(v1::LiftBanRequest),
     ForgetClients(v1::ForgetClientsRequest),
 }
 
@@ -233,6 +235,7 @@ impl AdminService for Service {
         set_server_state(SetServerStateRequest) -> SetServerStateResponse:
             Call::AdminState, server_state;
         block_clients(BlockClientsRequest) -> BlockClientsResponse: Call::Block, blocked;
+        lift_ban(LiftBanRequest) -> LiftBanResponse: Call::LiftBan, lifted;
         forget_clients(ForgetClientsRequest) -> ForgetClientsResponse:
             Call::ForgetClients, forgotten_clients;
         get_status(GetStatusRequest) -> GetStatusResponse: |_| Call::Status, status;

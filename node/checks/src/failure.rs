@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::connection::{BYTES_MAX, LINE_BYTES_MAX, LINES_MAX};
+use crate::options::Options;
 use crate::text::quoted;
 
 /// One step of a health check.
@@ -85,6 +86,19 @@ impl CheckFailure {
             | Cause::TooManyLines
             | Cause::TooManyBytes
             | Cause::Unencrypted(_) => true,
+        }
+    }
+
+    /// Removes the texts of `options`, and a reply that may repeat them. A daemon needs this,
+    /// because its messages have more readers than its configuration.
+    #[must_use]
+    pub fn without_secrets(mut self, options: &Options) -> Self {
+        if options.expect_text.is_some() && ["reply", "body"].contains(&self.step.name) {
+            self.step.expected = Cow::Borrowed("the configured text");
+        }
+        match options.login.is_none() && (options.send.is_some() || options.path.contains('?')) {
+            true => self.without_text(),
+            false => self,
         }
     }
 

@@ -231,7 +231,10 @@ pub(super) fn find_defect(owner: &Candidate<'_>, group: &AddressGroup) -> Option
     match fitness.harms(group).next() {
         Some((kind, why)) if !kind.is_degradation() => Some(Reason::Failed(why.clone())),
         Some((_, why)) if check.is_none() => Some(Reason::Degraded(why.clone())),
-        _ => (check.or(weighted.map(|(name, _)| name)).cloned()).map(Reason::CheckFails),
+        _ => {
+            let id = check.or(weighted.map(|(id, _)| id))?;
+            Some(Reason::CheckFails(conf::check_name(id).to_owned()))
+        }
     }
 }
 

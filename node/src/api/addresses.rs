@@ -113,10 +113,17 @@ pub(super) fn describe(status: &mut v1::GetStatusResponse, state: &State, waits:
                 .push(host.name.clone());
         }
     }
+    let tracks = state
+        .current()
+        .into_iter()
+        .flat_map(|it| it.config.all_tracks());
+    let ids = Vec::from_iter(tracks.map(conf::Track::id));
+    let id_of = BTreeMap::from_iter(conf::check_names(&ids).into_iter().zip(&ids));
     for group in state.address_groups() {
+        let is_own = |name: &String| id_of.get(name).is_some_and(|id| group.tracks.contains(*id));
         let failing = status.atms.iter().filter(|atm| {
             let mut checks = atm.tracked.iter();
-            checks.any(|check| check.is_fault() && group.tracks.contains(&check.name))
+            checks.any(|check| check.is_fault() && is_own(&check.name))
         });
         let failing_on: Vec<String> = failing.map(|atm| atm.name.clone()).collect();
         for address in &group.addresses {

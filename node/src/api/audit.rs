@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde_json::Value;
 use tonic::{Request, Response, Status};
+use tonic_types::StatusExt as _;
 use tracing::info;
 
 use super::relay;
@@ -55,7 +56,7 @@ impl Audit {
     ) -> Result<Response<R>, Status> {
         self.outcome = match &call_result {
             Ok(response) => ("done", describe(response.get_ref())),
-            Err(status) => ("failed", quote(status.message())),
+            Err(status) => ("failed", quote(&reason(status))),
         };
         call_result
     }
@@ -68,6 +69,20 @@ impl Drop for Audit {
             let (request, arguments) = (self.request, &self.arguments);
             info!(target: "audit", who, request, %arguments, %result, "{outcome}");
         }
+    }
+}
+
+/// Returns why a call has failed. Of an error in a configuration, whose message may quote a secret,
+/// it gives only the place and the code.
+fn reason(status: &Status) -> String {
+    let details = status.get_details_bad_request();
+    let first = details.iter().flat_map(|it| &it.field_violations).next();
+    match first.filter(|it| it.field.starts_with("source:")) {
+        Some(error) => format!(
+            "the configuration is invalid: {}: {}",
+            error.field, error.reason
+        ),
+        None => status.message().to_owned(),
     }
 }
 

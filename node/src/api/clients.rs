@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use model::Prefix;
+use model::access::bans::{self, BANS_MAX, Bans};
 use model::access::blocks::Block;
 use model::command::{BATCH_CHANGES_MAX, Command, Control, Response as Outcome};
 use model::connections::ConnectionChange;
@@ -12,42 +13,107 @@ use model::health::EventKind;
 use model::ids::VirtualServiceId;
 use model::state::State;
 use proto::admin::v1;
+use tokio::sync::MutexGuard;
 use tonic::Status;
 
-use super::commit::{author, check_revision, commit_change, commit_command, refusal_status};
-use super::errors;
+use super::commit::{
+    author, await_linearizable, check_revision, commit_change, commit_command, refusal_status,
+};
+use super::{Api, errors};
 use crate::cluster::Node;
 
-/// The allowed duration of a block, in milliseconds. Permanent blocks belong in a firewall.
+/// The allowed duration of a ban that is not permanent, in milliseconds.
 const BLOCK_MS: RangeInclusive<u64> = 1_000..=30 * 24 * 3_600_000;
 
-/// Blocks a network of clients, or unblocks it if `for_ms` is 0.
+/// Adds or replaces one ban of a network, or ends all of them if `for_ms` is 0.
 pub(super) async fn block_clients(
-    node: &Node,
+    api: &Api,
     request: v1::BlockClientsRequest,
 ) -> Result<v1::BlockClientsResponse, Status> {
-    let clients = network("clients", &request.clients)?;
-    let (by, at_ms) = (author(node, &request.comment)?, node.unix_ms());
-    let until_ms = end(&request, clients, at_ms)?;
-    let change = match until_ms {
-        Some(until_ms) => {
-            let block = Block {
-                until_ms,
-                by,
-                at_ms,
-            };
-            Control::Block { clients, block }
+    let (node, clients) = (&api.node, network("clients", &request.clients)?);
+    let (name, by) = (ban_name(&request.ban)?, author(node, &request.comment)?);
+    let (_turn, known) = read_block(api, clients).await?;
+    let at_ms = node.unix_ms();
+    let (mut block, mut is_new) = (None, false);
+    if let Some(until_ms) = end(&request, clients, at_ms)? {
+        let mut bans = known.as_ref().map_or_else(Bans::new, |it| it.bans(at_ms));
+        is_new = bans.insert(name, until_ms) != Some(until_ms);
+        if bans.len() > BANS_MAX {
+            let why = format!("{clients} already has {BANS_MAX} bans");
+            return Err(Status::failed_precondition(why));
         }
+        block = Block::from_bans(&bans, &by, at_ms);
+    }
+    let until_unix_ms = block.as_ref().map_or(0, |it| it.until_ms);
+    let change = match block {
+        Some(block) => Control::Block { clients, block },
         None => Control::Unblock { clients, by, at_ms },
     };
     let change = change.at_revision(request.expected_revision);
     let (changed, index) = commit_change(node, change, LATE).await?;
     Ok(v1::BlockClientsResponse {
-        changed,
+        changed: changed || is_new,
         clients: clients.to_string(),
-        until_unix_ms: until_ms.unwrap_or(0),
+        until_unix_ms,
         index,
     })
+}
+
+/// Ends one ban of a network.
+pub(super) async fn lift_ban(
+    api: &Api,
+    request: v1::LiftBanRequest,
+) -> Result<v1::LiftBanResponse, Status> {
+    let (node, clients) = (&api.node, network("clients", &request.clients)?);
+    let (name, by) = (ban_name(&request.ban)?, author(node, &request.comment)?);
+    let (_turn, known) = read_block(api, clients).await?;
+    let at_ms = node.unix_ms();
+    let mut bans = known.as_ref().map_or_else(Bans::new, |it| it.bans(at_ms));
+    let (changed, mut index) = (bans.remove(name).is_some(), 0);
+    if changed {
+        let change = match Block::from_bans(&bans, &by, at_ms) {
+            Some(block) => Control::Block { clients, block },
+            None => node.read(|state| state.end_of_block(clients, by, at_ms)),
+        };
+        (_, index) = commit_change(node, change, LATE).await?;
+    }
+    let until_ms = node.read(|state| {
+        let covering = state.blocks().iter().filter(|(it, _)| it.covers(clients));
+        covering.map(|(_, block)| block.until_ms).max()
+    });
+    Ok(v1::LiftBanResponse {
+        changed,
+        clients: clients.to_string(),
+        until_unix_ms: until_ms.filter(|it| *it > at_ms).unwrap_or(0),
+        index,
+    })
+}
+
+/// Returns the latest block of `clients`. No other request changes it while the guard lives.
+async fn read_block(
+    api: &Api,
+    clients: Prefix,
+) -> Result<(MutexGuard<'_, ()>, Option<Block>), Status> {
+    let turn = api.block_turn.lock().await;
+    await_linearizable(&api.node).await?;
+    Ok((
+        turn,
+        api.node.read(|state| state.blocks().get(&clients).cloned()),
+    ))
+}
+
+fn ban_name(given: &str) -> Result<&str, Status> {
+    match given {
+        "" => Ok(bans::UNNAMED),
+        name if bans::is_valid_name(name) => Ok(name),
+        _ => {
+            let why = format!(
+                "at most {} bytes on one line, without ; [ ]",
+                bans::NAME_BYTES_MAX
+            );
+            Err(errors::invalid_field("ban", &why))
+        }
+    }
 }
 
 /// Removes sticky clients by committing the same sync records that their expiry would produce.
@@ -123,7 +189,7 @@ fn end(
         IpAddr::V6(_) => 15,
     };
     match request.for_ms {
-        0 => Ok(None),
+        0 if request.ban.is_empty() && !request.permanent => Ok(None),
         time if !BLOCK_MS.contains(&time) => {
             Err(errors::invalid_field("for_ms", "from 1 second to 30 days"))
         }
@@ -132,17 +198,18 @@ fn end(
                 "{clients} is a large part of the Internet; if you mean it, say so with `--wide`"
             )))
         }
+        _ if request.permanent => Ok(Some(bans::FOREVER_MS)),
         time => Ok(Some(now_ms.saturating_add(time))),
     }
 }
 
 /// Lists the blocked networks.
-pub(super) fn blocked(state: &State) -> Vec<v1::BlockedClients> {
+pub(super) fn blocked(state: &State, now_ms: u64) -> Vec<v1::BlockedClients> {
     let blocks = state.blocks().iter();
     let blocked = blocks.map(|(clients, block)| v1::BlockedClients {
         clients: clients.to_string(),
         until_unix_ms: block.until_ms,
-        by: block.by.clone(),
+        by: block.describe(now_ms),
         at_unix_ms: block.at_ms,
     });
     blocked.collect()

@@ -109,6 +109,7 @@ impl<'n> ClusterView<'n> {
             Some(it) => (it.applied_index, it.tracked.clone(), it.bgp.clone()),
             None => (0, Vec::new(), None),
         };
+        let names = conf::check_names(tracked.iter().map(|check| &check.name));
         let bar = state.ineligibility(&atm.name);
         let role = match (mine, reachable) {
             (_, true) if !self.voters.contains(&id) => Role::Joining,
@@ -143,7 +144,7 @@ impl<'n> ClusterView<'n> {
                 routes: session.routes,
                 error: session.error,
             }),
-            tracked: tracked.into_iter().map(tracked_check).collect(),
+            tracked: tracked.into_iter().zip(names).map(tracked_check).collect(),
             tie_breaker_silent: node.tie_breaker().is_some_and(|own| match hello {
                 // A witness or a disabled ATM never serves alone.
                 _ if bar.is_some() => false,
@@ -257,14 +258,14 @@ impl<'n> ClusterView<'n> {
     }
 }
 
-fn tracked_check(check: proto::peer::v1::TrackedCheck) -> v1::TrackedCheckStatus {
+fn tracked_check((check, name): (proto::peer::v1::TrackedCheck, String)) -> v1::TrackedCheckStatus {
     let state = match check.up {
         Some(true) => "up",
         Some(false) => "down",
         None => "unchecked",
     };
     v1::TrackedCheckStatus {
-        name: check.name,
+        name,
         state: state.to_owned(),
         reason: check.failure,
         drops_addresses: check.drops_addresses,

@@ -137,6 +137,7 @@ impl join_service_server::JoinService for JoinService {
             addresses: request.addresses,
             dry_run: request.dry_run,
             promotes_server: request.promotes_server,
+            attempt: tokens::hash_attempt(&request.attempt),
         });
         // Do not end the connection's probation (the limits on unauthenticated connections),
         // because the token may have been revoked.
@@ -157,6 +158,7 @@ impl join_service_server::JoinService for JoinService {
             has_joined: admitted.has_joined,
             error: admitted.error,
             atms: admitted.atms,
+            lacks_pool: admitted.lacks_pool,
             unix_ms: node.unix_ms(),
         }))
     }

@@ -79,6 +79,8 @@ pub(crate) struct Api {
     /// Serializes changes to servers' admin states, so that each is validated against the result of
     /// the previous one.
     admin_state_turn: Mutex<()>,
+    /// Serializes changes of blocks, because each rewrites the bans that it has read.
+    block_turn: Mutex<()>,
     /// Serializes host admissions, so that their configuration changes do not conflict.
     admission_turn: Mutex<()>,
     /// Held from the checks of a drill until its end.
@@ -109,6 +111,7 @@ impl Api {
             event_followers: EventFollowers::new(),
             switchovers,
             admin_state_turn: Mutex::default(),
+            block_turn: Mutex::default(),
             admission_turn: Mutex::default(),
             drill_turn: Arc::default(),
             replicator: Arc::default(),

@@ -22,7 +22,7 @@ use super::{AdminService, errors, stale_file};
 use crate::cluster::Node;
 use crate::cluster::monitor::Kind;
 use crate::cluster::peer::local_node::LocalNode;
-use crate::cluster_file::{ConfigDigest, digest_of};
+use crate::cluster_file::{ConfigDigest, digest_of, for_log};
 use crate::host::{self, Host};
 use crate::settings::Settings;
 use crate::timing::next_poll;
@@ -390,8 +390,7 @@ fn parse(name: &str, bytes: &[u8]) -> Result<ValidFile, FileError> {
     let checked = conf::check_bytes(name, bytes);
     let source = String::from_utf8_lossy(bytes);
     let Some(config) = &checked.config else {
-        let errors = conf::render(&checked.diagnostics, name, &source, false);
-        return Err(FileError::Invalid(errors));
+        return Err(FileError::Invalid(for_log(&checked.diagnostics)));
     };
     Ok(ValidFile {
         digest: digest_of(config),

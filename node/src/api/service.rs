@@ -370,8 +370,18 @@ impl admin_service_server::AdminService for AdminService {
     ) -> Result<Response<v1::BlockClientsResponse>, Status> {
         let api = self.api()?;
         let audit = Audit::begin("BlockClients", &request);
-        let here = |message| clients::block_clients(&api.node, message);
+        let here = |message| clients::block_clients(api, message);
         audit.end(relay::at_leader(&api.node, request, remote!(block_clients), here).await)
+    }
+
+    async fn lift_ban(
+        &self,
+        request: Request<v1::LiftBanRequest>,
+    ) -> Result<Response<v1::LiftBanResponse>, Status> {
+        let api = self.api()?;
+        let audit = Audit::begin("LiftBan", &request);
+        let here = |message| clients::lift_ban(api, message);
+        audit.end(relay::at_leader(&api.node, request, remote!(lift_ban), here).await)
     }
 
     async fn forget_clients(

@@ -125,7 +125,7 @@ impl Api {
             last_failover: is_active.then(|| self.timeline(state)),
             conflicts: conflicts.into_iter().map(convert::conflict).collect(),
             format_level: state.level().0.into(),
-            blocked: clients::blocked(state),
+            blocked: clients::blocked(state, self.node.unix_ms()),
             parts: super::parts::summaries(state),
             membership_change: view.membership_change(),
             tie_breaker: self.node.tie_breaker().map(|own| v1::TieBreakerStatus {

@@ -109,10 +109,11 @@ fn check_events(events: &Events, atm: &str, checks: &[TrackedCheck]) -> Vec<Even
     // Two long check names may be truncated to the same event subject. The subject counts as down
     // if either check is down.
     let mut failures = BTreeMap::<String, Option<&str>>::new();
-    for check in checks.iter().filter(|check| check.up.is_some()) {
-        let mut subject = format!("{} on {atm}", check.name);
+    let names = conf::check_names(checks.iter().map(|check| &check.name));
+    for (check, name) in checks.iter().zip(names).filter(|(it, _)| it.up.is_some()) {
+        let mut subject = format!("{name} on {atm}");
         if subject.len() > SUBJECT_BYTES_MAX {
-            subject = format!("on {atm}, {}", check.name);
+            subject = format!("on {atm}, {name}");
             subject.truncate(subject.floor_char_boundary(SUBJECT_BYTES_MAX));
         }
         let failure = failures.entry(subject).or_default();

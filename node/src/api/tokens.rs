@@ -4,10 +4,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use model::access::joining::{Applicant, HostRole, JoinToken, Place, last_member};
+use model::access::{init_token, server_file};
 use model::command::Control;
 use model::health::{ClusterEvent, EventKind};
 use model::server::Resolved;
 use proto::admin::v1;
+use sha2::{Digest as _, Sha256};
 use tonic::Status;
 use tracing::info;
 use trust::{Authority, JoinSerial, Keys};
@@ -16,7 +18,7 @@ use super::commit::{author, await_linearizable, commit, commit_change, require_g
 use super::relay::voter_names;
 use super::{Api, config, errors};
 use crate::cluster::Node;
-use crate::cluster_file::{ClusterFile, peer_address};
+use crate::cluster_file::{ClusterFile, ClusterFileError, for_log, peer_address};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -167,6 +169,18 @@ pub(super) async fn admit_host(
         .ok_or_else(no_version)?;
     let place = applicant.place(&token, &file.resolved(), &file.source);
     let place = place.map_err(Status::failed_precondition)?;
+    let mut attempt = String::new();
+    if token.is_of_init() {
+        attempt = format!(" (attempt {:.16})", request.attempt);
+        let mut members = node.state_machine.members().into_values();
+        let is_member = members.any(|atm| atm.name == place.name);
+        node.read(|state| init_token::check_use(state.events(), id, &place, &attempt, is_member))
+            .map_err(|why| {
+                Status::failed_precondition(format!(
+                    "a token of `atmctl init` {why}: get another with `atmctl token create` on an ATM"
+                ))
+            })?;
+    }
     let outcome = match token.role {
         HostRole::Server => api.servers.agent_outcome(place.address),
         HostRole::Atm | HostRole::Witness => {
@@ -176,13 +190,12 @@ pub(super) async fn admit_host(
     if !request.dry_run {
         check_claim(&applicant, &place, outcome.is_some())?;
     }
-    let (mut source, mut added_version) = (file.source.clone(), 0);
+    let (mut with_host, mut added_version) = (None, 0);
     if let Some(added) = &place.added {
-        check_addition(node, added, &place).await?;
-        source.clone_from(added);
+        with_host = Some(check_addition(node, added, &place).await?);
         if !request.dry_run {
             let version = v1::ApplyConfigRequest {
-                source: source.clone(),
+                source: added.clone(),
                 expected_version: number.0,
                 comment: format!("a new {} joins", token.role),
                 ..Default::default()
@@ -199,9 +212,22 @@ pub(super) async fn admit_host(
         };
         // Truncate the host name, which at up to 253 bytes may not fit into an event.
         let name: String = place.name.chars().take(64).collect();
-        let text = format!("{id}, by the {} {name} at {from}, for {key}", token.role);
+        let text = format!(
+            "{id}, by the {} {name} at {from}{attempt}, for {key}",
+            token.role
+        );
         record_use(node, text).await?;
     }
+    let with_host = with_host.as_ref().unwrap_or(&file);
+    let source = match token.role {
+        HostRole::Server => server_file::for_server(&with_host.resolved(), &place.name),
+        HostRole::Atm | HostRole::Witness if from == place.address => with_host.source.clone(),
+        HostRole::Atm | HostRole::Witness => server_file::for_stranger(&with_host.resolved()),
+    };
+    let pools = with_host.config.server_pools.iter();
+    let is_in_pool = pools
+        .flat_map(|it| &it.servers)
+        .any(|it| it.server == place.name);
     let atms = file.atms().into_iter();
     let atms = atms.filter(|(name, _)| !file.has_witness(name));
     Ok(v1::AdmitHostResponse {
@@ -213,9 +239,17 @@ pub(super) async fn admit_host(
         address: place.address.to_string(),
         source,
         added_version,
+        lacks_pool: token.role == HostRole::Server && !is_in_pool,
         has_joined: outcome.is_some(),
         error: outcome.unwrap_or_default(),
     })
+}
+
+/// Hashes the text by which a host marks its retries, so that a reader of the events cannot pose as
+/// that host.
+pub(super) fn hash_attempt(attempt: &str) -> String {
+    let hash = Sha256::digest(attempt);
+    String::from_iter(hash.iter().take(8).map(|byte| format!("{byte:02x}")))
 }
 
 /// Records a token's use in the event log and in the audit log, which is retained longer. `text`
@@ -265,7 +299,7 @@ fn check_claim(applicant: &Applicant<'_>, place: &Place, is_held: bool) -> Resul
 }
 
 /// Checks that the configuration `added` can be applied and lists the host at its address.
-async fn check_addition(node: &Node, added: &str, place: &Place) -> Result<(), Status> {
+async fn check_addition(node: &Node, added: &str, place: &Place) -> Result<ClusterFile, Status> {
     let Place { name, address, .. } = place;
     let refuse = |why| Status::failed_precondition(format!("{name} cannot be added: {why}"));
     if node.read(|state| state.confirmed_commit().is_some()) {
@@ -273,13 +307,19 @@ async fn check_addition(node: &Node, added: &str, place: &Place) -> Result<(), S
         return Err(refuse(why.to_owned()));
     }
     let parsed = ClusterFile::parse("the new version", added.to_owned()).await;
-    let (file, _) = parsed.map_err(|error| refuse(error.to_string()))?;
+    let (file, _) = parsed.map_err(|error| match error {
+        // The host must not see the lines of the configuration.
+        ClusterFileError::Invalid { errors, .. } => refuse(for_log(&errors)),
+        ClusterFileError::Read { .. }
+        | ClusterFileError::Unresolved(_)
+        | ClusterFileError::Local { .. } => refuse(error.to_string()),
+    })?;
     let mut atms = file.atms().into_iter();
     match atms.find(|(atm, at)| atm == name && at != address) {
         Some((_, other)) => Err(refuse(format!(
             "that name resolves to {other}, not {address}"
         ))),
-        None => Ok(()),
+        None => Ok(file),
     }
 }
 

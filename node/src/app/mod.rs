@@ -27,7 +27,7 @@ use tracing::{error, info, warn};
 use crate::cluster::peer::bootstrap::BootstrapError;
 use crate::cluster::peer::identity;
 use crate::cluster::rpc::channels;
-use crate::cluster_file::{ClusterFile, ClusterFileError, Part, is_link_local, own_names};
+use crate::cluster_file::{ClusterFile, ClusterFileError, Part, for_log, is_link_local, own_names};
 use crate::host::{Host, clean_up, lock};
 use crate::real_server::agent::{AgentView, ServerAgent};
 use crate::real_server::role;
@@ -266,7 +266,14 @@ async fn configuration(
     host: &dyn Host,
 ) -> Result<ClusterFile, ClusterFileError> {
     let own = &own_names(host, settings.name.as_deref());
-    let file = ClusterFile::load(&settings.cluster_config).await;
+    let loaded = ClusterFile::load_for_log(&settings.cluster_config).await;
+    let file = loaded.map(|(file, warnings)| {
+        // A server's file need not describe a whole cluster.
+        if !warnings.is_empty() && file.part(own).atm.is_some() {
+            warn!("{}", for_log(&warnings));
+        }
+        file
+    });
     let Some(last) = atm_role::last_in_force(&settings.data_dir) else {
         return file;
     };

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conf::TieBreaker;
@@ -123,8 +124,12 @@ impl Driver {
                 surveys.send_replace(survey);
             }
             if self.node.local.is_registered() {
-                for server in self.node.state_machine.take_unmerged() {
+                let (servers, blocks) = self.node.state_machine.take_unmerged();
+                for server in servers {
                     warn!(server, "an admin state that was set while alone is lost");
+                }
+                if !blocks.is_empty() {
+                    tokio::spawn(Arc::clone(&self.node).commit_blocks(blocks));
                 }
             }
         }

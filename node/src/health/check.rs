@@ -232,6 +232,7 @@ impl Checks {
                 if matches!(failure.cause, Cause::Standby) {
                     return Ok(Some(Role::Standby));
                 }
+                let failure = failure.without_secrets(&options);
                 let reason = match failure.step.name {
                     "connect" => Reason::Connect(failure.to_string()),
                     _ => Reason::Protocol(failure.to_string()),

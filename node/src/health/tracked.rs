@@ -160,7 +160,7 @@ impl Tracker {
 
     fn publish(&self) {
         let checks = self.checks.iter().map(|check| v1::TrackedCheck {
-            name: check.track.to_string(),
+            name: check.track.id(),
             up: check.streak.up(),
             failure: check.failure.clone(),
             drops_addresses: check.track.drops_address,
@@ -188,7 +188,7 @@ async fn run_check(track: &Track, programs: &Programs) -> Result<(), String> {
     let ask = |check, at: SocketAddr, options: Options| async move {
         let target = check_target(at.ip(), at.port(), Protocol::Tcp);
         let result = checks::check_within(check, &target, &options, time).await;
-        result.map_err(|failure| failure.to_string())
+        result.map_err(|failure| failure.without_secrets(&options).to_string())
     };
     match &track.check {
         TrackedCheck::Process(name) => match timeout(time, Programs::find_process(name)).await {

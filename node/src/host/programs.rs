@@ -160,9 +160,9 @@ impl Programs {
         let remedy = match arguments.iter().rposition(|word| !is_plain(word)) {
             None => remedy("programs", &self.programs),
             Some(last) => format!(
-                "it has options or paths as arguments; add \"{path} {}\" to `programs` in \
-                 atmd.toml, or call it from a script",
-                arguments[..=last].join(" ")
+                "it has options or paths as arguments; add it with the first {} of them, as one \
+                 string, to `programs` in atmd.toml, or call it from a script",
+                last + 1
             ),
         };
         Err(match self.can_change_user {

@@ -64,7 +64,7 @@ pub use render::render;
 pub use resolve::Problem;
 pub use routes::{MAIN_TABLE, Route, RouteKind, RouteScope, Rule};
 pub use text::{quote_arguments, text_bytes};
-pub use track::{TieBreaker, Track, TrackedCheck, Url};
+pub use track::{TieBreaker, Track, TrackedCheck, Url, check_name, check_names};
 pub use types::*;
 pub use values::{NAME_BYTES_MAX, PATH_BYTES_MAX};
 pub use verify::Verify;

@@ -55,7 +55,7 @@ impl Config {
         let own = self.virtual_hosts.iter().flat_map(|host| &host.tracks);
         let all = self.atm_pool.tracks.iter().chain(own);
         let mut seen = BTreeSet::new();
-        all.filter(|it| seen.insert(it.to_string())).collect()
+        all.filter(|it| seen.insert(it.id())).collect()
     }
 
     /// Returns the top-level `Notify` lines, followed by those of the virtual hosts.

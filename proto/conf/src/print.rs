@@ -419,13 +419,13 @@ fn write_track(text: &mut String, track: &Track) -> fmt::Result {
             expect: Some(expect),
             ..
         } => {
-            write!(text, "  Track {track} expect={expect}")?;
+            write!(text, "  Track {} expect={expect}", track.id())?;
         }
         TrackedCheck::Process(_)
         | TrackedCheck::Link(_)
         | TrackedCheck::Port { .. }
         | TrackedCheck::Url { .. } => {
-            write!(text, "  Track {track}")?;
+            write!(text, "  Track {}", track.id())?;
         }
     }
     let default = Track::new(track.check.clone());

@@ -1,5 +1,6 @@
 //! The lines of the `AtmPool` block that decide which ATM may be active: `TieBreaker` and `Track`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -37,7 +38,7 @@ impl fmt::Display for TieBreaker {
 }
 
 /// A `Track` line: a check that each ATM runs locally and must pass to be active. `Display` prints
-/// the check, such as `process haproxy`, which is unique within a pool.
+/// the check's [name](check_name), such as `process haproxy`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Track {
     pub check: TrackedCheck,
@@ -71,11 +72,57 @@ impl Track {
             weight: 0,
         }
     }
+
+    /// Returns the whole check, which is unique within a pool. It may hold a secret, so only the
+    /// ATMs may see it: show its [`check_name`] instead.
+    #[must_use]
+    pub fn id(&self) -> String {
+        match &self.check {
+            TrackedCheck::Process(name) => format!("process {name}"),
+            TrackedCheck::Link(name) => format!("link {name}"),
+            TrackedCheck::Program { program, args } => {
+                let words = args.iter().map(String::as_str);
+                Vec::from_iter(["program", &program.path].into_iter().chain(words)).join(" ")
+            }
+            TrackedCheck::Port { address, port } => match address {
+                Some(address) => format!("port tcp:{port} address={address}"),
+                None => format!("port tcp:{port}"),
+            },
+            TrackedCheck::Url { url, .. } => format!("url {url}"),
+        }
+    }
+}
+
+/// Cuts a [`Track::id`] before a program's arguments or a URL's path, which may hold secrets.
+#[must_use]
+pub fn check_name(id: &str) -> &str {
+    let secret = match id.split_once(' ') {
+        Some(("program", _)) => id.match_indices(' ').nth(1),
+        Some(("url", _)) => id.match_indices('/').nth(2),
+        Some(_) | None => None,
+    };
+    secret.and_then(|(at, _)| id.get(..at)).unwrap_or(id)
+}
+
+/// Returns a different name for each [`Track::id`]. A repeated [`check_name`] gets a number rather
+/// than a hash, against which anybody could test guesses of a password.
+pub fn check_names(ids: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
+    let mut counts = BTreeMap::<String, usize>::new();
+    let names = ids.into_iter().map(|id| {
+        let name = check_name(id.as_ref());
+        let count = counts.entry(name.to_owned()).or_default();
+        *count += 1;
+        match *count {
+            1 => name.to_owned(),
+            number => format!("{name} #{number}"),
+        }
+    });
+    names.collect()
 }
 
 impl fmt::Display for Track {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.check.fmt(f)
+        f.write_str(check_name(&self.id()))
     }
 }
 
@@ -109,24 +156,6 @@ impl TrackedCheck {
             }
             Self::Url { url, .. } => url.address.ip().is_loopback().then_some(url.address.port()),
             Self::Process(_) | Self::Link(_) | Self::Program { .. } => None,
-        }
-    }
-}
-
-impl fmt::Display for TrackedCheck {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Process(name) => write!(f, "process {name}"),
-            Self::Link(name) => write!(f, "link {name}"),
-            Self::Program { program, args } => {
-                write!(f, "program {}", program.path)?;
-                args.iter().try_for_each(|arg| write!(f, " {arg}"))
-            }
-            Self::Port { address, port } => {
-                write!(f, "port tcp:{port}")?;
-                address.map_or(Ok(()), |address| write!(f, " address={address}"))
-            }
-            Self::Url { url, .. } => write!(f, "url {url}"),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Operational tests: restarts, failovers, server agents and monitoring.
 
 mod alone;
+mod blocks;
 mod claims;
 mod commands;
 mod cost;

@@ -4,10 +4,10 @@
 //! host therefore either counts as new, or only needs `atmd` to be started.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use nix::ifaddrs::getifaddrs;
@@ -210,7 +210,12 @@ impl Host {
                 copy.display()
             ));
         }
-        self.write(&path, source.as_bytes(), 0o644)
+        // The file may hold secrets, and an existing one keeps its mode.
+        if let Ok(old) = path.metadata() {
+            let private = Permissions::from_mode(old.mode() & 0o770);
+            fs::set_permissions(&path, private).map_err(unwritable(&path))?;
+        }
+        self.write(&path, source.as_bytes(), 0o640)
     }
 
     pub(super) fn write_key(&mut self, key: &str) -> Result<(), CliError> {

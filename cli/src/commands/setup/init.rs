@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, UdpSocket};
 
+use model::access::init_token;
 use model::access::joining::HostRole;
 use proto::admin::v1;
 use serde_json::json;
@@ -67,7 +68,10 @@ pub(crate) async fn run(global: &Global, arguments: &InitArgs) -> Result<(), Cli
         let command = printable(&new.command);
         text += &format!("\nRun this as root on each further {role}:\n\n    {command}\n");
     }
-    text += "\nThe tokens are valid for 24 hours. `atmctl token create` makes new ones.\n";
+    text += match tokens.is_empty() {
+        true => "\n`atmctl token create` makes tokens for further hosts.\n",
+        false => "\nThe tokens are valid for 24 hours. `atmctl token create` makes new ones.\n",
+    };
     output::print(&text)
 }
 
@@ -89,7 +93,8 @@ fn write_files(host: &mut Host, arguments: &InitArgs, source: &str) -> Result<()
     Ok(())
 }
 
-/// Starts the daemon, waits until it is active, and creates a token for each role.
+/// Starts the daemon, waits until it is active, and creates a token for each role in which the
+/// file lists further hosts.
 async fn start(
     local: &Global,
     host: &mut Host,
@@ -111,13 +116,21 @@ async fn start(
         sleep(POLL_INTERVAL).await;
     };
     let config = conf::check("", source).config;
-    let has_witness = config.is_some_and(|it| it.atm_pool.atms.iter().any(|atm| atm.witness));
+    let atms = || config.iter().flat_map(|it| &it.atm_pool.atms);
+    let roles = [
+        (HostRole::Atm, atms().filter(|atm| !atm.witness).count() > 1),
+        (HostRole::Witness, atms().any(|atm| atm.witness)),
+        (
+            HostRole::Server,
+            config.iter().any(|it| !it.servers.is_empty()),
+        ),
+    ];
     let mut tokens = Vec::new();
-    for role in [HostRole::Atm, HostRole::Witness, HostRole::Server] {
-        if role != HostRole::Witness || has_witness {
+    for (role, is_awaited) in roles {
+        if is_awaited {
             let request = v1::CreateTokenRequest {
                 role: role.to_string(),
-                comment: "atmctl init".to_owned(),
+                comment: init_token::COMMENT.to_owned(),
                 ..Default::default()
             };
             tokens.push(token::create(local, request).await?);

@@ -4,9 +4,10 @@
 //! that configuration.
 
 use std::error::Error as _;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use conf::ForwardingMethod;
@@ -48,6 +49,10 @@ const TOKEN_BYTES_MAX: u64 = 1024;
 /// The number of addresses that an ATM accepts in a request.
 const ADDRESSES_MAX: usize = 256;
 
+/// The file that keeps [`JoinRequest::attempt`] from a failed join until one succeeds. A token of
+/// `init` admits a second try only with it.
+const ATTEMPT: &str = "/var/lib/atmctl-join";
+
 pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), CliError> {
     let Endpoint::Host(atm) = &arguments.atm else {
         return Err(CliError::Usage("name an ATM, not a socket".to_owned()));
@@ -55,6 +60,7 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
     let token = read_token(arguments)?;
     let mut host = Host::open()?;
     if token.fits(&host.paths.key, &host.paths.saved_certificates()) {
+        let _usually_absent = fs::remove_file(ATTEMPT);
         if arguments.host.no_start {
             return report_not_started(global);
         }
@@ -71,6 +77,7 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
             addresses: addresses.map(|address| address.to_string()).collect(),
             dry_run: true,
             promotes_server: arguments.promote,
+            attempt: read_attempt()?,
         },
         token,
         atms: vec![atm.clone()],
@@ -89,10 +96,20 @@ pub(crate) async fn run(global: &Global, arguments: &JoinArgs) -> Result<(), Cli
             )),
         }
     })?;
+    let _never_written = fs::remove_file(ATTEMPT);
     if arguments.host.no_start {
         return report_not_started(global);
     }
     report(global, &name, cluster.token.role(), cluster.added_version)
+}
+
+/// Returns the mark of an earlier, failed join, or a new one.
+fn read_attempt() -> Result<String, CliError> {
+    fs::read_to_string(ATTEMPT).or_else(|_| {
+        let mut bytes = [0; 16];
+        getrandom::fill(&mut bytes).map_err(|error| CliError::Setup(error.to_string()))?;
+        Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
+    })
 }
 
 fn report(global: &Global, name: &str, role: &str, added_version: u64) -> Result<(), CliError> {
@@ -158,13 +175,21 @@ async fn join(
     report_skew(offer.unix_ms);
     cluster.from = offer.address.parse().ok();
     cluster.atms.extend(offer.atms.iter().cloned());
+    // An ATM gets the configuration only if it calls from its listed address, which is known now.
+    let source = cluster.call(true).await?.source;
     host.write_settings(&arguments.host)?;
-    host.write_configuration(&offer.source)?;
+    host.write_configuration(&source)?;
     progress(format_args!(
         "Checked the configuration: {}",
         daemon::check()?
     ));
 
+    // A container may have no place for it, and then needs a new token for a retry.
+    let _read_only = atomic_file::write(
+        Path::new(ATTEMPT),
+        0o600,
+        cluster.request.attempt.as_bytes(),
+    );
     let admitted = cluster.call(false).await?;
     cluster.added_version = admitted.added_version;
     if admitted.added_version > 0 {
@@ -213,12 +238,7 @@ async fn join(
         }
         sleep(2 * POLL_INTERVAL).await;
     }
-    let pools = config.iter().flat_map(|config| &config.server_pools);
-    if is_server
-        && !pools
-            .flat_map(|it| &it.servers)
-            .any(|it| it.server == *name)
-    {
+    if admitted.lacks_pool {
         progress(format_args!(
             "note: {name} gets no connections until a pool has an `AddServer {name}` line"
         ));

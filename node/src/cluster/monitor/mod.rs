@@ -99,7 +99,7 @@ impl SharedMonitor {
         let first = |is_wanted: fn(&TrackedCheck) -> bool| {
             let mut of_pool = results.iter().filter(|it| it.is_of_pool());
             let found = of_pool.find(|it| is_wanted(it));
-            Vec::from_iter(found.map(|it| Finding::new(&it.name, &it.failure)))
+            Vec::from_iter(found.map(|it| Finding::new(conf::check_name(&it.name), &it.failure)))
         };
         // In one step, so that the ATM never appears fit when a check's first verdict is down.
         self.update(|monitor, now| {

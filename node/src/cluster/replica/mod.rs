@@ -13,7 +13,7 @@ use model::command::{BATCH_CHANGES_MAX, Command, Control, Response};
 use model::connections::ConnectionChange;
 use model::ids::Epoch;
 use model::planted::{self, Bug};
-use model::state::fork::{Fork, sets_admin_state};
+use model::state::fork::{Fork, must_be_saved};
 use model::state::merge::Merger;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
@@ -22,7 +22,7 @@ use tracing::{info, warn};
 use super::{Node, ProposeError};
 pub(crate) use machine::{Applied, NoopApplied, SnapshotImage, StateMachine, StateWatch};
 
-/// The timeout for saving an admin state change to disk.
+/// The timeout for saving an admin state or a block to disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of catch-up rounds in a merge. New connections are still accepted during
@@ -218,7 +218,7 @@ async fn apply_to_fork(
     deadline: Instant,
 ) -> Result<Option<(Response, u64)>, Elapsed> {
     let applied = timeout_at(deadline, machine.apply_to_fork(command.clone())).await?;
-    if applied.is_some() && sets_admin_state(command) {
+    if applied.is_some() && must_be_saved(command) {
         // Ignore a timeout: the change takes effect even if the disk hangs.
         let _late = tokio::time::timeout(SAVE_TIMEOUT, machine.save_fork()).await;
     }

@@ -1,8 +1,10 @@
-//! Lets an ATM with a node lease write its sync records through the leader.
+//! Lets an ATM write through the leader: the sync records of its node lease, and the blocks of its
+//! time alone.
 //!
 //! The leader returns no result. Instead, the proposing ATM applies the same entry and takes the
 //! result from its own state machine. By then, its data plane has received the change.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -13,6 +15,7 @@ use openraft::async_runtime::WatchReceiver;
 use proto::peer::v1;
 use tokio::time::sleep;
 use tonic::{Code, Status};
+use tracing::warn;
 
 use crate::cluster::raft::{RaftRole, StoredCommand};
 use crate::cluster::{Node, ProposeError};
@@ -22,6 +25,9 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The delay before a proposal is sent again to the same leader.
 const RETRY: Duration = Duration::from_millis(20);
+
+/// The time for committing a block of the time alone, which outlasts several elections.
+const BLOCK_TIMEOUT: Duration = Duration::from_mins(1);
 
 impl Node {
     /// Commits a command about connections or hash tables, as [`Self::propose`] does, but on any
@@ -38,6 +44,23 @@ impl Node {
         if !member_epoch(command).is_some_and(is_open) {
             return self.propose(command, timeout).await;
         }
+        self.propose_through_leader(command, timeout).await
+    }
+
+    /// Commits the blocks and unblocks that this ATM made while alone, and could not merge.
+    pub(crate) async fn commit_blocks(self: Arc<Self>, changes: Vec<Control>) {
+        for command in changes.into_iter().map(Command::Control) {
+            if let Err(error) = self.propose_through_leader(&command, BLOCK_TIMEOUT).await {
+                warn!(%error, "a block or unblock that was made while alone is lost");
+            }
+        }
+    }
+
+    async fn propose_through_leader(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<(Response, u64), ProposeError> {
         let stored = self.state_machine.stored(command);
         let applied = self.state_machine.outcome_of(stored.clone());
         let is_committed = AtomicBool::new(false);
@@ -56,18 +79,25 @@ impl Node {
         }
     }
 
-    /// Commits a proposal from the member `from`. This ATM must be the leader. The command must be
-    /// of a kind that members may propose, and must carry the epoch of that member's own lease.
+    /// Commits a proposal from the member `from`. This ATM must be the leader. The command must
+    /// change a block, or be of another kind that members may propose and carry the epoch of that
+    /// member's own lease.
     pub(crate) async fn commit_for(&self, from: NodeId, stored: &[u8]) -> Result<(), Status> {
         let command = Command::decode(stored);
         let command = command.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let epoch = member_epoch(&command)
-            .ok_or_else(|| Status::invalid_argument("only the active ATM may propose this"))?;
-        match self.read_group(|state| state.leases().node_lease(epoch).map(|lease| lease.node)) {
-            Some(node) if node == from => {}
-            Some(_) => return Err(Status::invalid_argument("the lease is another ATM's")),
-            // A new leader may not have applied the lease yet.
-            None => return Err(Status::unavailable(format!("lease {epoch} is not open"))),
+        if !matches!(
+            command,
+            Command::Control(Control::Block { .. } | Control::Unblock { .. })
+        ) {
+            let epoch = member_epoch(&command)
+                .ok_or_else(|| Status::invalid_argument("only the active ATM may propose this"))?;
+            match self.read_group(|state| state.leases().node_lease(epoch).map(|lease| lease.node))
+            {
+                Some(node) if node == from => {}
+                Some(_) => return Err(Status::invalid_argument("the lease is another ATM's")),
+                // A new leader may not have applied the lease yet.
+                None => return Err(Status::unavailable(format!("lease {epoch} is not open"))),
+            }
         }
         match self.propose_to_group(&command, COMMIT_TIMEOUT).await {
             Ok(_) => Ok(()),

@@ -186,7 +186,10 @@ impl Scope {
         Standing {
             epoch,
             is_in_kernel: reached.iter().all(|it| it.is_some() == epoch.is_some()),
-            fault: down.map(|it| format!("the tracked check `{}` fails: {}", it.name, it.failure)),
+            fault: down.map(|it| {
+                let name = conf::check_name(&it.name);
+                format!("the tracked check `{name}` fails: {}", it.failure)
+            }),
         }
     }
 

@@ -67,9 +67,9 @@ impl<'a> Reader {
             let Some(track) = self.track(line) else {
                 continue;
             };
-            let name = track.to_string();
-            if let Some((_, first)) = tracks.iter().find(|(it, _)| it.to_string() == name) {
-                let message = format!("`{name}` is tracked twice");
+            let id = track.id();
+            if let Some((_, first)) = tracks.iter().find(|(it, _)| it.id() == id) {
+                let message = format!("`{track}` is tracked twice");
                 self.findings.push(
                     Finding::error(Code::DuplicateDirective, line.span(), message)
                         .label("again here")

@@ -151,12 +151,12 @@ fn obstacle(
 fn tracks(config: &Config, report: &mut ProblemSink<'_>) {
     let of_pool = config.atm_pool.tracks.iter();
     let mut seen: BTreeMap<_, _> = of_pool
-        .map(|track| (track.to_string(), (track, ConfigPath::AtmPool)))
+        .map(|track| (track.id(), (track, ConfigPath::AtmPool)))
         .collect();
     for (h, host) in config.virtual_hosts.iter().enumerate() {
         let at = ConfigPath::VirtualHost(h);
         for track in &host.tracks {
-            let (first, place) = *seen.entry(track.to_string()).or_insert((track, at));
+            let (first, place) = *seen.entry(track.id()).or_insert((track, at));
             if place == ConfigPath::AtmPool || first != track {
                 let message = format!("`{track}` is also tracked in another block");
                 report(

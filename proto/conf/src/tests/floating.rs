@@ -190,12 +190,7 @@ fn tracked_checks_have_names() {
         Track url http://localhost
         Track url https://[::1]/livez";
     let config = pair(lines, FLOATING);
-    let names: Vec<String> = config
-        .atm_pool
-        .tracks
-        .iter()
-        .map(Track::to_string)
-        .collect();
+    let ids = Vec::from_iter(config.atm_pool.tracks.iter().map(Track::id));
     let expected = [
         "process haproxy",
         "program /usr/bin/pgrep -x haproxy",
@@ -203,7 +198,17 @@ fn tracked_checks_have_names() {
         "url http://127.0.0.1:80/",
         "url https://[::1]:443/livez",
     ];
-    assert_eq!(names, expected);
+    assert_eq!(ids, expected);
+    let expected = [
+        "process haproxy",
+        "program /usr/bin/pgrep",
+        "port tcp:80",
+        "url http://127.0.0.1:80",
+        "url https://[::1]:443",
+        "program /usr/bin/pgrep #2",
+    ];
+    let second = "program /usr/bin/pgrep nginx".to_owned();
+    assert_eq!(crate::check_names(ids.iter().chain([&second])), expected);
     assert_eq!(config.programs(), ["/usr/bin/pgrep"]);
 }
 

@@ -12,12 +12,16 @@ use crate::response::{Refusal, Response};
 /// client among 4096 takes 12 comparisons per packet.
 pub const BLOCKS_MAX: usize = 4096;
 
+/// The start of the event for blocks that have expired.
+pub(crate) const EXPIRED: &str = "the time is over: ";
+
 /// A temporary block on a client network: when it expires and who requested it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
     /// Expiry time, in Unix milliseconds.
     pub until_ms: u64,
-    /// The requesting user (or the ATM's name if there is none), with an optional comment.
+    /// The requesting user (or the ATM's name if there is none), with an optional comment, and
+    /// any named [bans](super::bans).
     pub by: String,
     /// Time of the request, in Unix milliseconds on the receiving ATM's wall clock.
     pub at_ms: u64,
@@ -69,7 +73,7 @@ impl Access {
     pub(crate) fn end_old_blocks(&mut self, events: &mut Events, at_ms: u64) -> Response {
         let ended = self.end_blocks(|_, block| block.until_ms <= at_ms);
         if !ended.is_empty() {
-            let text = format!("the time is over: {}", ended.join(" "));
+            let text = format!("{EXPIRED}{}", ended.join(" "));
             events.add(at_ms, EventKind::ClientsUnblocked, ("", ""), text);
         }
         Response::Changed(!ended.is_empty())

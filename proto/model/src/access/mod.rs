@@ -1,8 +1,11 @@
 //! Access control: blocked clients, revoked certificates, and the tokens with which hosts join.
 
+pub mod bans;
 pub mod blocks;
+pub mod init_token;
 pub mod joining;
 pub mod revoked;
+pub mod server_file;
 
 use std::collections::BTreeMap;
 

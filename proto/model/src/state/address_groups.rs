@@ -27,7 +27,7 @@ pub struct AddressGroup {
     pub is_floating: bool,
     /// The ATMs listed in `prefer=`, in order of preference.
     pub prefer: Vec<String>,
-    /// The names of the group's own tracked checks, as [`conf::Track`] displays them.
+    /// The [IDs](conf::Track::id) of the group's own tracked checks.
     pub tracks: BTreeSet<String>,
 }
 
@@ -182,7 +182,7 @@ fn without_addresses(hosts: &[&VirtualHost]) -> AddressGroup {
         is_ecmp,
         is_floating: false,
         prefer: preferring.map(|it| it.prefer.clone()).unwrap_or_default(),
-        tracks: tracks.map(ToString::to_string).collect(),
+        tracks: tracks.map(conf::Track::id).collect(),
     }
 }
 

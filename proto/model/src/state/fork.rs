@@ -134,7 +134,8 @@ impl Fork {
             .add_unsynced(|_, hashing| !hashing.has_live_unsynced());
     }
 
-    /// Encodes the admin states that were set since the fork, for [`restore`](Self::restore).
+    /// Encodes the admin states and the blocks that were set since the fork, for
+    /// [`restore`](Self::restore) and [`restore_blocks`](Self::restore_blocks).
     pub fn saved(&self) -> Vec<u8> {
         let events = self.new_events();
         let events = events
@@ -143,6 +144,8 @@ impl Fork {
             administered: self.administered.clone(),
             overrides: self.new_overrides(),
             enabled_atms: self.enabled_atms.clone(),
+            unblocked: self.unblocked(),
+            blocks: self.new_blocks(),
             events: events.cloned().collect(),
             last_event: self.first_event,
             ..Merge::default()
@@ -179,6 +182,14 @@ impl Fork {
         true
     }
 
+    /// Repeats the blocks and unblocks of an earlier fork.
+    pub fn restore_blocks(&mut self, saved: &[u8]) {
+        for change in self.state.lost_blocks(saved) {
+            let _table_is_full = self.state.apply(Command::Control(change));
+        }
+        self.keep_unsynced();
+    }
+
     /// Returns the servers whose `saved` admin state differs from the cluster's (`group`). Returns
     /// `None` if nothing is saved, or if a later fork could still [`restore`](Self::restore) the
     /// saved states.
@@ -213,17 +224,30 @@ impl Fork {
         self.state.events().since(self.first_event)
     }
 
-    pub(crate) const fn first_blocks(&self) -> &BTreeMap<Prefix, Block> {
-        &self.first_blocks
+    pub(crate) fn new_blocks(&self) -> BTreeMap<Prefix, Block> {
+        let mut blocks = self.state.blocks().clone();
+        blocks.retain(|clients, block| self.first_blocks.get(clients) != Some(&*block));
+        blocks
+    }
+
+    pub(crate) fn unblocked(&self) -> Vec<Prefix> {
+        let first = self.first_blocks.keys().copied();
+        first
+            .filter(|it| !self.state.blocks().contains_key(it))
+            .collect()
     }
 }
 
-/// Returns true if `command` sets the admin state of a server or an ATM, and so changes
-/// [`Fork::saved`].
-pub fn sets_admin_state(command: &Command) -> bool {
+/// Returns true if `command` changes what [`Fork::saved`] has.
+pub fn must_be_saved(command: &Command) -> bool {
     matches!(
         unconditional(command),
-        Some(Control::SetAdminState { .. } | Control::SetAtmState { .. })
+        Some(
+            Control::SetAdminState { .. }
+                | Control::SetAtmState { .. }
+                | Control::Block { .. }
+                | Control::Unblock { .. }
+        )
     )
 }
 

@@ -107,10 +107,6 @@ impl Merger {
         let roles = roles.filter_map(|((server, service), role)| {
             Some(((self.servers.in_group(*server)?, service.clone()), *role))
         });
-        let first_blocks = fork.first_blocks();
-        let unblocked = first_blocks.keys().copied();
-        let mut blocks = state.blocks().clone();
-        blocks.retain(|clients, block| first_blocks.get(clients) != Some(&*block));
         Command::Control(Control::Merge(Box::new(Merge {
             epoch,
             version: self.version,
@@ -126,10 +122,8 @@ impl Merger {
             administered: fork.administered().clone(),
             overrides: fork.new_overrides(),
             enabled_atms: fork.enabled_atms().clone(),
-            unblocked: unblocked
-                .filter(|clients| !state.blocks().contains_key(clients))
-                .collect(),
-            blocks,
+            unblocked: fork.unblocked(),
+            blocks: fork.new_blocks(),
             events: fork.new_events().cloned().collect(),
             last_event: state.events().last(),
         })))

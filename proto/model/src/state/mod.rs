@@ -4,6 +4,7 @@
 //! ([`State::encode`]) on every ATM (P4).
 
 pub mod address_groups;
+mod blocks;
 pub mod command;
 mod confirmed_commit;
 pub mod fork;

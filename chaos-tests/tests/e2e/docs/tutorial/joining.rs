@@ -37,7 +37,7 @@ const TRACES: &str = "find /etc/clusterserver /var/lib/atmd* 2>&1 | sort\n\
     cat /etc/clusterserver/atmd.toml\npidof atmd || :";
 
 /// Machines with the package installed. serv2 and atm4 are not in the configuration.
-struct Hosts(Lab);
+pub(super) struct Hosts(Lab);
 
 impl Hosts {
     /// Starts the machines, and runs `init` on atm1.
@@ -47,14 +47,14 @@ impl Hosts {
         Some(hosts)
     }
 
-    fn init(&self, host: &str, configuration: &str) -> String {
+    pub(super) fn init(&self, host: &str, configuration: &str) -> String {
         self.run(
             host,
             &format!("echo '{configuration}' | atmctl init --config -"),
         )
     }
 
-    fn install() -> Option<Self> {
+    pub(super) fn install() -> Option<Self> {
         if !can_play() {
             return None;
         }
@@ -69,7 +69,7 @@ impl Hosts {
     }
 
     /// Runs a script and returns its output, in `Err` if the script fails.
-    fn attempt(&self, host: &str, script: &str) -> Result<String, String> {
+    pub(super) fn attempt(&self, host: &str, script: &str) -> Result<String, String> {
         let script = format!("exec 2>&1\nPATH=/usr/local/sbin:/usr/sbin:/usr/bin\n{script}");
         let output = self.0.host(host).unwrap().exec(["sh", "-ec", &script]);
         let output = output.unwrap();
@@ -80,12 +80,12 @@ impl Hosts {
         }
     }
 
-    fn run(&self, host: &str, script: &str) -> String {
+    pub(super) fn run(&self, host: &str, script: &str) -> String {
         let output = self.attempt(host, script);
         output.unwrap_or_else(|output| panic!("{script} on {host}:\n{output}"))
     }
 
-    fn wait(&self, host: &str, script: &str) -> String {
+    pub(super) fn wait(&self, host: &str, script: &str) -> String {
         wait_until(script, 2 * SETTLE_MAX, || self.attempt(host, script)).unwrap()
     }
 
@@ -484,5 +484,38 @@ fn a_failing_check_and_wrong_clocks_do_not_keep_hosts_out() {
     // An ATM or a witness that is also a server has certificates for both roles.
     for host in ["atm2", "atm3"] {
         hosts.wait(host, "journalctl -u atmd | grep 'agent connected to ATM'");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn a_token_of_init_admits_each_listed_host_once() {
+    let Some(hosts) = Hosts::install() else {
+        return;
+    };
+    let output = hosts.init("atm1", &CONFIGURATION.replace("  AddAtm 10.1.0.3\n", ""));
+    let joins = Vec::from_iter(output.lines().filter(|it| it.contains("atmctl join")));
+    let [atm, server] = joins[..] else {
+        panic!("{output}");
+    };
+    // This join fails after it has got the key.
+    let block = "nft 'add table ip t; add chain ip t c { type filter hook output priority 0; }; \
+        add rule ip t c meta skuid atmd drop'";
+    for (host, join) in [("serv1", server), ("atm2", atm)] {
+        hosts.run(host, block);
+        hosts.refuses(
+            host,
+            &format!("{join} --timeout 3"),
+            "Saved the certificate",
+        );
+        hosts.run(host, &format!("nft delete table ip t\n{join}"));
+    }
+    hosts.refuses("atm3", atm, "only hosts that the configuration lists");
+    hosts.refuses("serv2", server, "only hosts that the configuration lists");
+    // An ATM that was stopped has no vote, and its place looks free.
+    let reinstall = "systemctl stop atmd; rm -r /etc/clusterserver/cluster.key /var/lib/atmd*";
+    for (host, join) in [("serv1", server), ("atm2", atm)] {
+        hosts.run(host, reinstall);
+        hosts.refuses(host, join, "each host once");
     }
 }

@@ -7,6 +7,7 @@ mod joining;
 mod machines;
 mod pages;
 mod player;
+mod secrets;
 
 use std::path::Path;
 use std::process::Command;

@@ -64,7 +64,7 @@ const PROOF: &str = "#!/bin/sh
 touch /tmp/flag
 install -d -o daemon -m 700 /run/store && echo 1 > /run/store/pid
 for _ in $(seq 600); do
-    [ -s /usr/promoted ] && [ $(atmctl status | grep -cE '(journald|flag|look)  *up') = 3 ] &&
+    [ -s /usr/promoted ] && [ $(atmctl status | grep -cE '(journald|bin/test|look)  *up') = 3 ] &&
     atmctl events | grep -q script-ended && ip addr show lo | grep 10.1.0.100 && break
     sleep 0.1
 done
@@ -164,7 +164,7 @@ fn atmd_works_in_the_sandbox_of_its_unit_and_scripts_leave_it() {
     };
     for check in [
         "process systemd-journald",
-        "/tmp/flag",
+        "/usr/bin/test",
         "/usr/local/sbin/look",
     ] {
         assert!(is_up(check), "{check}: {context}");

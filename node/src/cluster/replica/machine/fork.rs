@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use model::command::{Command, Response};
+use model::command::{Command, Control, Response};
 use model::ids::{Epoch, NodeId};
 use model::planted::{self, Bug};
 use model::state::State;
@@ -22,7 +22,7 @@ use crate::cluster::raft::{LogStore, snapshot_file};
 use crate::host;
 use crate::host::workers::may_block;
 
-/// The file in the data directory that stores the admin states set on the most recent fork.
+/// The file in the data directory that stores the admin states and blocks of the most recent fork.
 const SAVED: &str = "alone";
 
 /// The lock for changing the fork. The last step of a merge holds it to freeze the fork.
@@ -115,6 +115,7 @@ impl StateMachine {
         if fork.restore(&self.shared.forking.saved.borrow()) {
             info!("restored the admin states that were set while alone");
         }
+        fork.restore_blocks(&self.shared.forking.saved.borrow());
         // Always deliver a table: a fork has unsynced connections even if nothing else differs
         // (ADR-0032).
         deliveries.push(Delivery {
@@ -161,7 +162,7 @@ impl StateMachine {
         tokio::spawn(apply).await.ok().flatten()
     }
 
-    /// Saves the admin states of the fork, so that they survive a restart.
+    /// Saves the admin states and blocks of the fork, so that they survive a restart.
     pub(in crate::cluster::replica) async fn save_fork(&self) {
         let this = self.clone();
         let save = async move {
@@ -184,16 +185,18 @@ impl StateMachine {
     }
 
     /// Deletes the saved admin states once no fork can restore them. Returns the servers whose
-    /// saved admin state differs from the cluster's. Does not wait for the disk.
-    pub(crate) fn take_unmerged(&self) -> Vec<String> {
+    /// saved admin state differs from the cluster's, and the changes of blocks that it lacks. Does
+    /// not wait for the disk.
+    pub(crate) fn take_unmerged(&self) -> (Vec<String>, Vec<Control>) {
         let saved = &self.shared.forking.saved;
         let bytes = saved.borrow().clone();
         if bytes.is_empty() || self.is_forked() {
-            return Vec::new();
+            return Default::default();
         }
         let Some(servers) = self.read_group(|group| Fork::unmerged(&bytes, group)) else {
-            return Vec::new();
+            return Default::default();
         };
+        let blocks = self.read_group(|group| group.lost_blocks(&bytes));
         // A new fork may have saved other admin states in the meantime.
         saved.send_if_modified(|now| *now == bytes && !std::mem::take(now).is_empty());
         let this = self.clone();
@@ -206,7 +209,7 @@ impl StateMachine {
                 let _tried_at_next_start = host::blocking(&*this.shared.host, remove).await;
             }
         });
-        servers
+        (servers, blocks)
     }
 
     /// Returns copies of the fork and of Raft's own state, or `None` if there is no fork.
@@ -266,7 +269,6 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::future::BoxFuture;
-    use model::command::Control;
     use model::connections::{ConnectionChange, ConnectionKey};
     use model::health::{AdminState, HOST, Mode, OverrideKey};
     use model::ids::{Epoch, ServerId, VirtualServiceId};
@@ -403,14 +405,14 @@ mod tests {
         assert_eq!(machine.read(ports), [1, 2, 9]);
         assert_eq!(*packets.0.lock().unwrap(), [1, 2, 9]);
 
-        assert!(machine.take_unmerged().is_empty(), "still restorable");
+        assert!(machine.take_unmerged().0.is_empty(), "still restorable");
         let saved = machine.shared.forking.saved.borrow().clone();
         let mut merged = machine.read_group(State::clone);
         merged.apply(disable);
         assert_eq!(Fork::unmerged(&saved, &merged), Some(Vec::new()));
         let other = Control::apply_text(format!("{FILE}#\n"), BTreeMap::new(), None, "root");
         machine.core().state.apply(Command::Control(other.unwrap()));
-        assert_eq!(machine.take_unmerged(), ["a"]);
-        assert!(machine.take_unmerged().is_empty(), "reported once");
+        assert_eq!(machine.take_unmerged().0, ["a"]);
+        assert!(machine.take_unmerged().0.is_empty(), "reported once");
     }
 }

@@ -24,7 +24,8 @@
     _atm_source: "{{ lookup('ansible.builtin.template', atm_config, convert_data=false) }}"
     _atm_installed: >-
       {{ ansible_play_batch | zip(ansible_play_batch | map('extract', hostvars, '_atm_host'))
-         | selectattr('1.stdout_lines', 'contains', 'installed') | map('first') | list }}
+         | selectattr('1.stdout_lines', 'contains', 'installed') | map('first')
+         | select('in', atm_atms + atm_witnesses) | list }}
   run_once: true
 
 # This includes the ATMs that --limit leaves out, so that a second cluster is never started.
@@ -46,6 +47,7 @@
          | selectattr('stdout', 'eq', 'set-up') | map(attribute='item') | list }}
   run_once: true
 
+# The configuration may hold secrets, so no task sends it to a server.
 - name: Check the configuration
   ansible.builtin.include_tasks: check.yml
   vars:
@@ -63,7 +65,9 @@
       ansible.builtin.include_tasks: check.yml
       vars:
         _atm_checker: "{{ inventory_hostname }}"
-      when: _atm_members + _atm_installed == [] and not ansible_check_mode
+      when:
+        - _atm_members + _atm_installed == [] and not ansible_check_mode
+        - _atm_role != 'server'
 
     - name: Write the settings
       ansible.builtin.import_tasks: settings.yml
@@ -94,7 +98,8 @@
   ansible.builtin.copy:
     content: "{{ _atm_source }}"
     dest: /etc/clusterserver/clusterserver.conf
-    mode: "0644"
+    mode: "0640"
+  when: _atm_role != 'server'
 
 - name: Wait for the ATMs that have joined
   ansible.builtin.command: atmctl wait whole --for {{ atm_wait }}
