@@ -1,12 +1,15 @@
 //! TCP and UDP between real kernels, through the server role's tunnel.
 
-use std::io::{Read, Write};
+use std::io::{IoSlice, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use chaos_tests::cluster::SETTLE_MAX;
 use chaos_tests::lab::skipped;
 use dataplane_core::testing::{Packet, Packet6};
+use nix::net::if_::if_nametoindex;
+use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg, setsockopt, sockopt};
 use node::real_server::role::{Decapsulation, Method, Plan, ServerRole, TunnelCounters};
 use pnet::packet::ip::IpNextHeaderProtocols;
 use pnet::packet::ipv4::MutableIpv4Packet;
@@ -18,6 +21,7 @@ use super::hosts::{
     CLIENT, CLIENT6, EXISTING_VIP, Hosts, SERVER, SERVER6, VIP, VIP2, VIP6, client,
 };
 use super::{plan, start_or_skip};
+use crate::bare_lab;
 use crate::common::retry;
 
 /// The outer address, the VIP, and the MSS that fits an MTU of 1500 (ADR-0009).
@@ -160,6 +164,38 @@ fn datagrams_reach_the_vip_through_each_tunnel() {
             role.stop().await.unwrap();
         });
     }
+}
+
+/// WireGuard replies through the device of the request, and wg-quick sends packets with any other
+/// mark than WireGuard's into the VPN.
+#[test]
+fn a_reply_into_the_tunnel_is_routed_by_the_mark_of_its_sender() {
+    let Some(lab) = Hosts::start() else { return };
+    lab.server("ip link add vpn up type veth");
+    lab.server("ip route add default dev vpn table 51820");
+    lab.server("ip rule add not fwmark 51820 table 51820");
+    let client = lab.on("client", || UdpSocket::bind((CLIENT, 4000)).unwrap());
+    client.set_read_timeout(Some(SETTLE_MAX)).unwrap();
+    lab.on_server(async || {
+        let Some(role) = start_or_skip(plan(&lab)).await else {
+            return;
+        };
+        let socket = UdpSocket::bind((VIP, 5353)).unwrap();
+        setsockopt(&socket, sockopt::Mark, &51_820).unwrap();
+        let info = nix::libc::in_pktinfo {
+            ipi_ifindex: if_nametoindex("atmtun0").unwrap().cast_signed(),
+            ipi_spec_dst: nix::libc::in_addr {
+                s_addr: bare_lab::VIP.to_bits().to_be(),
+            },
+            ipi_addr: nix::libc::in_addr { s_addr: 0 },
+        };
+        let to = SockaddrStorage::from(SocketAddr::new(CLIENT, 4000));
+        let (reply, info) = (IoSlice::new(b"?"), ControlMessage::Ipv4PacketInfo(&info));
+        let (socket, flags) = (socket.as_raw_fd(), MsgFlags::empty());
+        sendmsg(socket, &[reply], &[info], flags, Some(&to)).unwrap();
+        assert_eq!(client.recv_from(&mut [0]).unwrap().1.ip(), VIP);
+        role.stop().await.unwrap();
+    });
 }
 
 /// Builds a datagram from the client's port 4000, whole or as two fragments.
