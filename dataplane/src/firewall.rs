@@ -1,42 +1,32 @@
-//! Generates the host firewall, which hides the forwarder's traffic from the host's own kernel.
+//! The traffic that an ATM hides from its host's own kernel, and the nftables table that does so on
+//! a host without BPF. [`Guard`](crate::Guard) does it on all others.
 //!
-//! nftables rules at the netdev ingress hook drop packets to the VIPs, and replies of NAT servers
-//! to clients. AF_PACKET, XDP and tc run before that hook, so the engine still gets every frame.
-//! Without the rules, a host with `ip_forward=1` or with a VIP on `lo` would send resets, redirects
-//! or ICMP errors to clients, or forward replies untranslated.
+//! Packets to the VIPs, and replies of NAT servers to clients, are dropped after the engine has its
+//! copy. A host with `ip_forward=1` or with a VIP on `lo` would otherwise send resets, redirects or
+//! ICMP errors to clients, or forward replies untranslated.
 //!
-//! That hook runs before the kernel passes a frame on to a VLAN or macvlan device. The rules skip
-//! such frames, as the engine does. If the ATM uses that device too, it has its own rules.
-//!
-//! The rules let ARP through, and also neighbour solicitations, which go to a multicast address
-//! (RFC 4291 §2.7.1). A unicast solicitation to a VIP (RFC 4861 §7.3.3) is dropped after the engine
-//! has seen it.
-//!
-//! The rules outlive a crash, because the kernel must not reply in the forwarder's place. An
-//! orderly shutdown removes them. The node installs the text that this module generates.
+//! ARP passes, and so do neighbour solicitations, which go to a multicast address (RFC 4291
+//! §2.7.1). The table names no device that must exist, so a saved copy of it loads at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use conf::{Ports, Protocol};
+use conf::{Ports, Prefix, Protocol};
 use model::server::ServicePorts;
 
 use crate::local::probe_path::PROBE_PORTS;
 
-/// The priority of the first of our chains at the ingress hook, ahead of the usual ones.
-const PRIORITY: i32 = -500;
+/// The family and name of the table.
+pub const GUARD_TABLE: &str = "inet atm_guard";
 
-/// The rules that accept frames for devices stacked on the interface, such as VLANs. VLAN 0 only
-/// carries a priority (IEEE 802.1Q). They come after the match of the addresses, because each rule
-/// before it would cost every packet of the host's own programs some time.
-const OTHER_DEVICES: &str =
-    "    meta pkttype other accept\n    vlan id != 0 accept\n    ether type 8021ad accept\n";
+/// The priority of the first of our chains at the prerouting hook, ahead of the reassembly.
+const PRIORITY: i32 = -500;
 
 /// The rule that accepts broadcast and multicast packets, which the engine does not translate.
 const NOT_UNICAST: &str = "    meta pkttype != host accept\n";
 
-/// The maximum number of tracked connections to NAT servers' own addresses, per interface and IP
-/// version. Connections beyond this limit get no replies.
+/// The maximum number of tracked connections to NAT servers' own addresses, per IP version.
+/// Connections beyond this limit get no replies.
 const DIRECT_MAX: u32 = 65_535;
 
 /// The maximum number of port ranges listed with a NAT server's address. Servers with more ranges
@@ -54,6 +44,10 @@ pub struct FirewallSpec {
     /// The floating addresses among `vips`, each with its load-balanced ports. Packets to other
     /// ports are dropped only while the address is not assigned to this host (ADR-0030).
     pub floating: BTreeMap<IpAddr, ServicePorts>,
+    /// The ports of each VIP at which the host's firewall judges new connections.
+    pub services: BTreeMap<IpAddr, ServicePorts>,
+    /// Packets from these networks to the floating addresses are dropped.
+    pub blocked: Vec<Prefix>,
     /// These servers' replies to clients are dropped, because the forwarder translates them.
     pub nat_servers: Vec<NatServer>,
     /// These servers' outbound connections are dropped, because the forwarder translates them.
@@ -101,46 +95,23 @@ impl FirewallSpec {
         // A backup's engine relays these packets, so its kernel must not also route them.
         if let Some(all) = addresses(ip, &all) {
             rules += &format!("    {ip} daddr {all} fib daddr type != local goto hide\n");
+            let blocked = self.blocked.iter().filter(|it| has(ip, it.address()));
+            if let Some(blocked) = set(blocked, |it| format!("{}/{}", it.address(), it.length())) {
+                rules += &format!("    {ip} daddr {all} {ip} saddr {blocked} goto hide\n");
+            }
         }
         rules
     }
 
-    /// Returns an nftables transaction that atomically replaces the [`firewall_table`] of an
-    /// interface.
-    pub fn ruleset(&self, interface: &str) -> String {
-        let (table, body) = (
-            firewall_table(interface),
-            self.guard_body(interface, PRIORITY),
-        );
-        format!("table {table} {{}}\ndelete table {table}\ntable {table} {{\n{body}}}\n")
+    /// Returns an nftables transaction that atomically replaces the [`GUARD_TABLE`].
+    pub fn ruleset(&self, interfaces: &[String]) -> String {
+        let interfaces = set(interfaces.iter(), |it| format!("\"{it}\"")).unwrap_or_default();
+        let (guard, nat) = (self.guard_body(&interfaces), self.nat_body(&interfaces));
+        let table = GUARD_TABLE;
+        format!("table {table} {{}}\ndelete table {table}\ntable {table} {{\n{guard}{nat}}}\n")
     }
 
-    /// Returns a transaction of one line that creates copies of the tables of all `interfaces`, or
-    /// `None` if no port is balanced. The copies belong to the process that runs it, so `nft flush
-    /// ruleset` skips them (Linux 5.13). Their names end with `suffix`.
-    pub fn owned_ruleset(&self, interfaces: &[String], suffix: &str) -> Option<String> {
-        let is_plain = |vip| self.floating.get(vip) == Some(&ServicePorts::default());
-        if self.vips.iter().all(is_plain) {
-            return None;
-        }
-        let mut tables = String::new();
-        for interface in interfaces {
-            let guard = (
-                firewall_table(interface),
-                self.guard_body(interface, PRIORITY + 2),
-            );
-            let nat = self.nat_body(interface, PRIORITY + 3);
-            for (table, body) in [guard]
-                .into_iter()
-                .chain(nat.map(|it| (nat_table(interface), it)))
-            {
-                tables += &format!("table {table}{suffix} {{ flags owner\n{body}}}\n");
-            }
-        }
-        Some(tables.replace('\n', ";"))
-    }
-
-    fn guard_body(&self, interface: &str, priority: i32) -> String {
+    fn guard_body(&self, interfaces: &str) -> String {
         let mut rules = String::new();
         for ip in ["ip", "ip6"] {
             let Some(vips) = addresses(ip, &self.vips) else {
@@ -175,30 +146,18 @@ impl FirewallSpec {
             }
         }
         format!(
-            "  chain hide {{\n{OTHER_DEVICES}    counter drop\n  }}\n  chain in {{\n    \
-             type filter hook ingress device \"{interface}\" priority {priority}; policy accept;\n\
-             {rules}  }}\n"
+            "  chain hide {{\n    counter drop\n  }}\n  chain in {{\n    \
+             type filter hook prerouting priority {PRIORITY}; policy accept;\n    \
+             iifname != {interfaces} accept\n{rules}  }}\n"
         )
     }
 
-    /// Returns an nftables transaction that atomically replaces the [`nat_table`] of an interface,
-    /// or only deletes it if there is no NAT server.
-    ///
-    /// The table drops packets from the servers' service ports, except replies to packets that the
-    /// kernel itself sent or routed. The engine's frames bypass the postrouting hook, so the
-    /// exception never applies to them.
-    pub fn nat_ruleset(&self, interface: &str) -> String {
-        let table = nat_table(interface);
-        let deletion = format!("table {table} {{}}\ndelete table {table}\n");
-        match self.nat_body(interface, PRIORITY + 1) {
-            Some(body) => format!("{deletion}table {table} {{\n{body}}}\n"),
-            None => deletion,
-        }
-    }
-
-    fn nat_body(&self, interface: &str, priority: i32) -> Option<String> {
+    /// Returns the chains that drop packets from the NAT servers' service ports, except replies to
+    /// packets that the kernel itself sent or routed. The engine's frames bypass the postrouting
+    /// hook, so the exception never applies to them.
+    fn nat_body(&self, interfaces: &str) -> String {
         if self.nat_servers.is_empty() {
-            return None;
+            return String::new();
         }
         let (mut tracking, mut replies, mut requests) =
             (String::new(), String::new(), String::new());
@@ -248,13 +207,14 @@ impl FirewallSpec {
                     &format!("    {ip} daddr . {word} dport {ends}{from} goto {ip}_request\n");
             }
         }
-        Some(format!(
-            "{tracking}  chain in {{\n    \
-             type filter hook ingress device \"{interface}\" priority {priority}; policy accept;\n\
-             {replies}  }}\n  chain out {{\n    \
+        format!(
+            "{tracking}  chain replies {{\n    \
+             type filter hook prerouting priority {}; policy accept;\n    \
+             iifname != {interfaces} accept\n{replies}  }}\n  chain out {{\n    \
              type filter hook postrouting priority srcnat + 1; policy accept;\n    \
-             oifname != \"{interface}\" accept\n{requests}  }}\n"
-        ))
+             oifname != {interfaces} accept\n{requests}  }}\n",
+            PRIORITY + 1
+        )
     }
 }
 
@@ -284,7 +244,7 @@ fn direct_connections(ip: &str) -> String {
     add @{ip}_direct {{ {request} }}
   }}
   chain {ip}_reply {{
-{OTHER_DEVICES}{NOT_UNICAST}    tcp flags & syn != 0 {reply} @{ip}_opening update @{ip}_direct {{ {reply} }} accept
+{NOT_UNICAST}    tcp flags & syn != 0 {reply} @{ip}_opening update @{ip}_direct {{ {reply} }} accept
     tcp flags & syn != 0 delete @{ip}_direct {{ {reply} }}
     tcp flags & syn != 0 counter drop
     {reply} @{ip}_direct accept
@@ -321,29 +281,6 @@ fn addresses(ip: &str, all: &[IpAddr]) -> Option<String> {
     })
 }
 
-/// Returns the family and name of the table that hides the VIPs on an interface.
-pub fn firewall_table(interface: &str) -> String {
-    table_name("netdev atm_guard_", interface)
-}
-
-/// Returns the family and name of the table that hides the replies of NAT servers on an interface.
-pub fn nat_table(interface: &str) -> String {
-    table_name("inet atm_nat_", interface)
-}
-
-/// Builds an interface's table name, hex-escaping any bytes that are invalid in an nft identifier.
-fn table_name(prefix: &str, interface: &str) -> String {
-    let mut name = String::from(prefix);
-    for byte in interface.bytes() {
-        if byte.is_ascii_alphanumeric() || byte == b'_' {
-            name.push(char::from(byte));
-        } else {
-            name += &format!("_{byte:02x}");
-        }
-    }
-    name
-}
-
 /// Formats a sorted anonymous set without duplicates. Returns `None` if it would be empty, which is
 /// a syntax error in nft.
 fn set<T: Ord>(elements: impl Iterator<Item = T>, word: impl Fn(&T) -> String) -> Option<String> {
@@ -365,7 +302,7 @@ mod tests {
 
     /// Returns the chain's rules without their verdicts.
     fn rules(spec: &FirewallSpec) -> Vec<String> {
-        spec.ruleset("e0")
+        spec.ruleset(&["e0".into()])
             .lines()
             .filter_map(|line| line.trim().strip_suffix(" goto hide"))
             .map(str::to_owned)
@@ -374,14 +311,12 @@ mod tests {
 
     #[test]
     fn the_ruleset_replaces_itself() {
-        let text = spec(&["10.0.0.2", "10.0.0.1", "10.0.0.2"]).ruleset("e-0");
+        let text = spec(&["10.0.0.2", "10.0.0.1", "10.0.0.2"]).ruleset(&["e-0".into()]);
         assert!(
-            text.starts_with(
-                "table netdev atm_guard_e_2d0 {}\ndelete table netdev atm_guard_e_2d0\n"
-            ),
+            text.starts_with("table inet atm_guard {}\ndelete table inet atm_guard\n"),
             "{text}"
         );
-        assert!(text.contains("device \"e-0\""), "{text}");
+        assert!(text.contains("iifname != { \"e-0\" } accept"), "{text}");
         assert!(
             text.contains("ip daddr { 10.0.0.1, 10.0.0.2 } goto hide"),
             "{text}"
@@ -484,7 +419,7 @@ mod tests {
             server("10.0.0.9", Protocol::Udp, 53, near),
             server("fd00::9", Protocol::Tcp, 80, None),
         ];
-        let text = spec.nat_ruleset("e0");
+        let text = spec.ruleset(&["e0".into()]);
         let replies = text.lines().filter(|line| line.ends_with("_reply"));
         let replies = replies.filter_map(|line| Some(line.trim().split_once(" goto ")?.0));
         assert_eq!(
@@ -513,7 +448,7 @@ mod tests {
             nat_servers: servers.collect(),
             ..FirewallSpec::default()
         };
-        let text = spec.nat_ruleset("e0");
+        let text = spec.ruleset(&["e0".into()]);
         assert_eq!(text.matches("31998").count(), 2);
         assert!(
             text.contains("10.0.0.100 } tcp sport { 30000,30002,"),

@@ -407,6 +407,11 @@ impl Handle {
         Some(self.shared.offload.kernel.as_ref()?.dropped())
     }
 
+    /// Returns how many first packets the host's firewall has refused, or `None` without BPF.
+    pub fn firewall_refused(&self) -> Option<u64> {
+        Some(self.shared.offload.kernel.as_ref()?.refused())
+    }
+
     /// Returns the number of frames that the fast path intercepted but failed to send, or `None` if
     /// the fast path is disabled.
     pub fn offload_lost(&self) -> Option<u64> {

@@ -176,7 +176,13 @@ impl KernelOffload {
         port: &Receiver,
         has_gate: bool,
     ) {
+        let screen = || {
+            if let Some((kernel, socket)) = self.kernel.as_ref().zip(port.fd()) {
+                kernel.attach_screen(socket);
+            }
+        };
         let (Some(kernel), Some(socket)) = (self.fast_path(), port.fd()) else {
+            screen();
             self.filters.watch(iface, interface, index, false);
             return;
         };
@@ -186,6 +192,7 @@ impl KernelOffload {
         let attached = kernel.attach_fast_path(iface, interface, socket);
         if let Err(error) = &attached {
             self.note(&format!("forwards in user space on {interface}"), error);
+            screen();
         }
         self.filters
             .watch(iface, interface, index, attached.is_ok());
@@ -253,24 +260,38 @@ pub(crate) mod tests {
         }
     }
 
+    /// kube-proxy masquerades each packet with the bit 0x4000, which survives decapsulation.
+    #[test]
+    fn our_marks_have_no_bit_that_other_programs_act_on() {
+        let (kube_proxy, calico, tailscale, cilium) = (0xc000, 0xffff_0000, 0xff_0000, 0x1f80);
+        let taken = kube_proxy | calico | tailscale | cilium;
+        assert_eq!((TX_MARK | dataplane_bpf::SCREEN_MARK) & taken, 0);
+    }
+
     #[test]
     fn tc_filters_that_another_program_removes_are_restored() {
-        /// Makes uname(2) report Linux 2.6 (personality(2)), so that tcx is not used.
-        const UNAME26: libc::c_ulong = 0x2_0000;
         if lacks_fast_path() {
             return;
         }
         in_a_namespace(|| {
-            // SAFETY: this affects only the calling thread and any threads that it starts.
-            unsafe { libc::personality(UNAME26) };
-            // aya does not take the version of Debian's and Ubuntu's kernels from that field.
-            if !uses_tc_filters() {
-                let _ = writeln!(io::stderr(), "skipped: this kernel cannot hide its version");
-                return;
+            if use_tc_filters() {
+                attach(&Kernel::load(0, 0).unwrap()).unwrap();
+                check_restoring();
             }
-            attach(&Kernel::load(0, 0).unwrap()).unwrap();
-            check_restoring();
         });
+    }
+
+    /// Makes the calling thread behave as on a kernel without tcx. Otherwise, reports a skip.
+    pub(crate) fn use_tc_filters() -> bool {
+        /// Makes uname(2) report Linux 2.6 (personality(2)).
+        const UNAME26: libc::c_ulong = 0x2_0000;
+        // SAFETY: this affects only the calling thread and any threads that it starts.
+        unsafe { libc::personality(UNAME26) };
+        // aya does not take the version of Debian's and Ubuntu's kernels from that field.
+        if !uses_tc_filters() {
+            let _ = writeln!(io::stderr(), "skipped: this kernel cannot hide its version");
+        }
+        uses_tc_filters()
     }
 
     fn check_restoring() {

@@ -12,11 +12,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use dataplane_bpf::{FENCE_HANDLE, FORWARD_HANDLE, GATE_HANDLE, Kernel, detach_filter};
+use dataplane_bpf::{FORWARD_HANDLE, GATE_HANDLE, Kernel};
 use parking_lot::Mutex;
 use tracing::warn;
 
-use crate::network::{Link, has_tc_filter, links, remove_empty_clsact};
+use crate::network::tc::has_filter;
 
 /// The interval between checks. A filter is restored only when two checks find it missing.
 /// Restoring it immediately would break scripts that delete the qdisc to add their own.
@@ -115,8 +115,8 @@ impl Watched {
         // A failed query does not mean that a filter is missing. For example, the process may be
         // out of file descriptors.
         let (Ok(has_gate), Ok(has_forward)) = (
-            has_tc_filter(self.index, true, GATE_HANDLE),
-            has_tc_filter(self.index, false, FORWARD_HANDLE),
+            has_filter(self.index, true, GATE_HANDLE),
+            has_filter(self.index, false, FORWARD_HANDLE),
         ) else {
             return;
         };
@@ -160,35 +160,4 @@ impl Drop for FilterKeeper {
         let _ended = self.stop.try_send(());
         let _panicked = self.thread.take().map(JoinHandle::join);
     }
-}
-
-/// Removes the tc filters that a killed process has left, including its fence. Returns the names of
-/// the links that had any.
-///
-/// # Errors
-/// Fails if the kernel's state cannot be read or changed.
-pub fn remove_tc_filters() -> io::Result<Vec<String>> {
-    let mut names = Vec::new();
-    for link in links()? {
-        if detach(&link, &[FORWARD_HANDLE, GATE_HANDLE, FENCE_HANDLE])? {
-            names.push(link.name);
-        }
-    }
-    Ok(names)
-}
-
-/// Detaches the filters with these `handles` from a link, and returns whether it had any.
-pub(crate) fn detach(link: &Link, handles: &[u32]) -> io::Result<bool> {
-    let mut had_any = false;
-    for &handle in handles {
-        if has_tc_filter(link.index, handle != FORWARD_HANDLE, handle)? {
-            detach_filter(&link.name, handle)?;
-            had_any = true;
-        }
-    }
-    if had_any {
-        // An empty qdisc has no effect, so a failure does not matter.
-        let _still_there = remove_empty_clsact(link.index);
-    }
-    Ok(had_any)
 }

@@ -28,10 +28,10 @@ pub use app::{
 };
 pub use host::workers::runtime;
 pub use host::{
-    BgpStream, Caller, Change, ConnectOptions, ConnectionInfo, EthernetLink, Host, HostFirewall,
-    HostFloating, IfaceView, Keyring, Linux, Listener, LogContents, LogDisk, LogLimits, Pings,
-    Routes, RpcConnection, Run, StaticNetwork, TcpSocket, View,
+    BgpStream, Caller, Change, ConnectOptions, ConnectionInfo, EthernetLink, FirewallReport, Host,
+    HostFirewall, HostFloating, IfaceView, Keyring, Linux, Listener, LogContents, LogDisk,
+    LogLimits, Pings, Routes, RpcConnection, Run, StaticNetwork, TcpSocket, View,
 };
 pub use rules::{BadRule, Rule, Rules};
-pub use settings::{DEFAULT_PATH, Settings, SettingsError};
+pub use settings::{DEFAULT_PATH, FirewallMode, Settings, SettingsError};
 pub use telemetry::init as init_telemetry;

@@ -46,6 +46,8 @@ pub struct Settings {
     /// Whether established flows are offloaded to the BPF fast path.
     #[serde(with = "OffloadModeDef")]
     pub offload: OffloadMode,
+    /// Whether the host's own firewall judges new connections to the balanced ports.
+    pub firewall: FirewallMode,
     /// The listen address for the other ATMs. All ATMs must use the same port. `[::]` stands for
     /// all addresses of both IP versions.
     pub peer_listen: SocketAddr,
@@ -103,6 +105,7 @@ impl Default for Settings {
             bootstrap: true,
             port: PortKind::Ring,
             offload: OffloadMode::Auto,
+            firewall: FirewallMode::Apply,
             peer_listen: (Ipv6Addr::UNSPECIFIED, 7410).into(),
             metrics_listen: Listen::Usual,
             console_listen: Listen::Usual,
@@ -243,6 +246,15 @@ enum OffloadModeDef {
     Auto,
     Xdp,
     Off,
+}
+
+/// The values of the setting `firewall`.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+pub enum FirewallMode {
+    Apply,
+    /// The balanced ports are open to all, whatever the host's firewall says.
+    Bypass,
 }
 
 /// The real-time priority of the packet engine, from 1 to 50. Raft runs one level higher. Higher

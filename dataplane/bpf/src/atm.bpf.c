@@ -1,6 +1,6 @@
 // The kernel's part of the packet path: the egress gate (ADR-0006), the fast path (ADR-0022), the
 // fence of the floating addresses (ADR-0030) and the bypass for the host's own traffic (ADR-0033).
-// `make bpf` compiles this file.
+// guard.bpf.h has the guard and the screen (ADR-0054). `make bpf` compiles this file.
 //
 // The fast path is only a cache. A flow entry records how the user-space core forwarded one packet,
 // and the fast path forwards the flow's other ordinary packets the same way. The hashing maps
@@ -13,6 +13,7 @@
 
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
+#include <linux/if_packet.h>
 #include <linux/in.h>
 #include <linux/ip.h>
 #include <linux/ipv6.h>
@@ -53,7 +54,7 @@ HELPER(void, ringbuf_submit, void *, __u64);
 HELPER(void, ringbuf_discard, void *, __u64);
 HELPER(__u64, ringbuf_query, void *, __u64);
 
-#define TX_MARK 0x41544d01
+#define TX_MARK 0x54
 #define DONT_FRAGMENT 0x4000
 #define OUTER_TTL 64
 #define SEGMENT_MIN 48
@@ -66,7 +67,7 @@ HELPER(__u64, ringbuf_query, void *, __u64);
 // After the fast path loses a packet, it leaves all forwarding to user space for this long (10 s).
 #define PAUSE_NS 10000000000ull
 // The maximum number of interfaces with a bypass. The list is searched for each frame.
-#define BYPASS_INTERFACES 16
+#define BYPASS_INTERFACES 256
 // The frames to one port of a VIP that may wait for user space: three quarters of its ring. A SYN
 // counts several times, because it causes more work.
 #define BACKLOG_MAX 3072
@@ -97,6 +98,8 @@ struct shared {
 	__u64 unreported;
 	// Advanced by user space, which has read all frames from before the previous round.
 	__u64 round;
+	// Whether the host's firewall judges first packets, and how many it has not admitted.
+	__u64 screens, refused;
 };
 
 // An IPv4 address occupies the first 32-bit word of its array. The other three words are zero.
@@ -173,6 +176,11 @@ struct work {
 	// The length of the frame that the socket filter claimed for the fast path, or 0 once the tc
 	// program has sent it.
 	__u32 taken;
+	// The length of the frame that the socket filter has left to the firewall, or 0. Its clone
+	// `is_admitted`.
+	__u32 screened, is_admitted;
+	// Set if the kernel takes the frame's destination MAC address for this interface's.
+	__u32 is_to_host;
 	__u32 interface_in, interface_out, ip_len;
 	// Lookup keys for `atm_roles` and `atm_bypassed`. IPv4 addresses are stored in IPv4-mapped
 	// form.
@@ -383,7 +391,7 @@ INLINE bool applies(struct work *work, volatile struct shared *shared, bool is_x
 {
 	const struct flow_entry *entry = &work->entry;
 	if (shared->interfaces[entry->iface_in] != work->interface_in ||
-	    !is_same_address(work->in.link, entry->link_in))
+	    !(work->is_to_host || is_same_address(work->in.link, entry->link_in)))
 		return false;
 	if (work->packet_len > entry->mtu || (entry->action >= TUNNEL4 && work->ip_len > 0xffff - 40))
 		return false;
@@ -516,6 +524,8 @@ INLINE bool goes_home(struct work *work, volatile struct shared *shared, bool is
 {
 	work->homes_version = shared->homes_version;
 	if (!work->homes_version || work->key.protocol != IPPROTO_TCP)
+		return false;
+	if (work->is_syn && shared->screens && !work->is_admitted)
 		return false;
 	memory_barrier(work);
 	if (!find_template(work) || !applies(work, shared, is_xdp))
@@ -720,6 +730,7 @@ INLINE bool take(struct __sk_buff *skb)
 	work->taken = 0;
 	work->is_syn = false;
 	work->interface_in = skb->ifindex;
+	work->is_to_host = skb->pkt_type == PACKET_HOST;
 	if (skb->vlan_present || !decide(work, skb, false, skb->len, skb->gso_size))
 		return false;
 	work->taken = skb->len;
@@ -864,6 +875,15 @@ INLINE bool is_other_vlan(struct __sk_buff *skb)
 	return skb->vlan_present && skb->vlan_tci & VLAN_ID_MASK;
 }
 
+// Copies bytes at an offset from the network header, because some links have no link-layer header.
+// Returns true on success.
+INLINE bool load_network(struct __sk_buff *skb, __u32 offset, void *to, __u32 len)
+{
+	return !skb_load_bytes_relative(skb, offset, to, len, BPF_HDR_START_NET);
+}
+
+#include "guard.bpf.h"
+
 // Returns true if the frame's service has used up its share of the queue to user space (ADR-0016).
 // The frames that `take` could not parse, such as fragments, have one share together. CPUs may
 // overwrite each other's counts, which only admits more.
@@ -918,18 +938,18 @@ INLINE bool bypass(struct __sk_buff *skb, bool may_shed)
 	return true;
 }
 
-INLINE bool has_services(void)
-{
-	const volatile struct shared *shared = only(&atm_shared);
-	return !shared || (shared->roles & ~FLOATING) != ROLES_VALID;
-}
-
 // The packet socket's filter. It alone decides whether a frame takes the fast path, goes to user
 // space or is left to the host. It runs before the tc ingress hook, on the same CPU.
 SEC("socket") int atm_filter(struct __sk_buff *skb)
 {
+	struct work *work = only(&atm_work);
+	volatile struct shared *shared = only(&atm_shared);
+	if (!work || !shared || !begin_frame(skb, work, shared))
+		return 0;
 	// Without services, nearly all frames are the host's, and need no lookup of a flow.
-	if ((!has_services() && bypass(skb, false)) || take(skb) || bypass(skb, true))
+	if ((shared->roles & ~FLOATING) == ROLES_VALID && bypass(skb, false))
+		return 0;
+	if (take(skb) || withhold(skb, work, shared) || bypass(skb, true))
 		return 0;
 	// The pnet port cannot see VLAN tags, so truncate frames from other VLANs to a length that it
 	// recognizes.
@@ -964,6 +984,7 @@ SEC("xdp") int atm_xdp(struct xdp_md *xdp)
 	if (!work)
 		return XDP_PASS;
 	work->interface_in = xdp->ingress_ifindex;
+	work->is_to_host = work->is_admitted = false;
 	if (!decide(work, xdp, true, xdp_get_buff_len(xdp), 0))
 		return XDP_PASS;
 	bool failed = false;
@@ -992,13 +1013,6 @@ SEC("classifier") int atm_gate(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	__sync_fetch_and_add(&shared->dropped, 1);
 	return TC_ACT_SHOT;
-}
-
-// Copies bytes at an offset from the network header, because some links have no link-layer header.
-// Returns true on success.
-INLINE bool load_network(struct __sk_buff *skb, __u32 offset, void *to, __u32 len)
-{
-	return !skb_load_bytes_relative(skb, offset, to, len, BPF_HDR_START_NET);
 }
 
 INLINE bool is_fenced(struct __sk_buff *skb, const struct source *source, bool has_lease)

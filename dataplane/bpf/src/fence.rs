@@ -1,6 +1,5 @@
-//! Loads the fence, which drops the packets of floating addresses after the lease's deadline.
-//!
-//! The fence is a tc filter on every kernel, so that it outlives this process (ADR-0030).
+//! Fills the map of the fence, which drops the packets of floating addresses after the lease's
+//! deadline (ADR-0030).
 
 use std::io;
 use std::net::IpAddr;
@@ -9,22 +8,14 @@ use std::sync::atomic::Ordering;
 
 use aya::maps::MapData;
 use aya::maps::lpm_trie::{Key, LpmTrie};
-use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions};
-use aya::programs::{Link, SchedClassifier, TcAttachType};
 
 use crate::bypass::address_key;
 use crate::shared::SharedField;
 use crate::{Kernel, flatten_error};
 
-/// The handle of the fence's tc filter, at the egress hook.
-pub const FENCE_HANDLE: u32 = 0x4154_0002;
-
 /// Setting this flag in a link index fences the address even while the lease is valid. It must
 /// match `FENCE_ALWAYS` in atm.bpf.c.
 pub const FENCE_ALWAYS: u32 = 1 << 31;
-
-/// The priority of the fence's tc filter, just ahead of the gate's.
-pub(crate) const PRIORITY: u16 = 6;
 
 /// The protocol number that the fence uses for non-first fragments (IPPROTO_FRAGMENT).
 const LATER_FRAGMENT: u8 = 44;
@@ -62,6 +53,10 @@ impl FenceKey {
         keys
     }
 
+    pub(crate) fn to_trie(self) -> Key<[u8; 20]> {
+        Key::new(self.bits, self.bytes)
+    }
+
     /// Matches an address, and the first `bits` bits of the protocol and the port.
     fn new(address: IpAddr, protocol: u8, port: u16, bits: u32) -> Self {
         let mut bytes = [0; 20];
@@ -78,7 +73,7 @@ impl Kernel {
     /// belongs on. `Some(0)` exempts the packets from a less specific key, and `None` removes the
     /// key.
     pub fn set_fenced(&self, key: &FenceKey, link: Option<u32>) -> io::Result<()> {
-        let (mut map, key) = (self.fenced.lock(), Key::new(key.bits, key.bytes));
+        let (mut map, key) = (self.fenced.lock(), key.to_trie());
         match link {
             Some(link) => map.insert(&key, link, 0),
             None => map.remove(&key),
@@ -92,39 +87,6 @@ impl Kernel {
         let field = self.shared.field(SharedField::FenceAlways);
         field.store(is_used.into(), Ordering::SeqCst);
     }
-
-    /// Attaches the fence to an interface in the calling thread's network namespace. It replaces
-    /// the fence of an earlier process without a gap, and stays until [`crate::detach_filter`].
-    pub fn attach_fence(&self, interface: &str) -> io::Result<()> {
-        let mut programs = self.programs.lock();
-        let program = programs.get("atm_fence", SchedClassifier::load)?;
-        let _there_is_one = tc::qdisc_add_clsact(interface);
-        let options = TcAttachOptions::Netlink(NlOptions {
-            priority: PRIORITY,
-            handle: FENCE_HANDLE.into(),
-            classid: None,
-        });
-        let link = program
-            .attach_to_link(filter(interface, TcAttachType::Egress)?)
-            .or_else(|_missing| {
-                program.attach_with_options(interface, TcAttachType::Egress, options)
-            })
-            .map_err(flatten_error)?;
-        // Dropping the link would detach the filter. Forgetting it leaks no memory or descriptor.
-        std::mem::forget(program.take_link(link).map_err(flatten_error)?);
-        // An `ingress` qdisc accepts egress filters, but runs them on incoming frames.
-        if filter(interface, TcAttachType::Ingress)?.detach().is_ok() {
-            return Err(io::Error::other(
-                "replace its qdisc `ingress` with `clsact`",
-            ));
-        }
-        Ok(())
-    }
-}
-
-/// Returns a handle to the fence's filter at a hook. Dropping it detaches the filter.
-fn filter(interface: &str, hook: TcAttachType) -> io::Result<SchedClassifierLink> {
-    SchedClassifierLink::attached(interface, hook, PRIORITY, FENCE_HANDLE.into(), None)
 }
 
 #[cfg(test)]

@@ -4,15 +4,20 @@
 //! forwards packets by flow entries, which the core builds and this crate treats as opaque bytes
 //! (ADR-0022). The fence drops the packets of floating addresses after the same deadline
 //! (ADR-0030). The bypass keeps the host's own traffic from the engine (ADR-0033). The hashing maps
-//! forward short connections (ADR-0034). All need CAP_BPF and CAP_NET_ADMIN. The gate and the fence
-//! need Linux 5.10, and the others a newer one. Times are nanoseconds of this process's
+//! forward short connections (ADR-0034). The guard hides the VIPs from the host, and the screen
+//! shows first packets to its firewall (ADR-0054). All need CAP_BPF and CAP_NET_ADMIN. The fast
+//! path and the bypass need Linux 6.1, and the others 5.10. Times are nanoseconds of this process's
 //! CLOCK_BOOTTIME.
 
 mod bypass;
 mod fence;
+mod guard;
 mod handshakes;
 mod hashing;
+mod lasting;
+mod screen;
 mod shared;
+pub mod tcx;
 pub mod testing;
 
 use std::any::Any;
@@ -22,24 +27,28 @@ use std::os::fd::BorrowedFd;
 use std::sync::atomic::Ordering;
 use std::{fmt, io};
 
-use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, PerCpuArray};
+use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, MapError, PerCpuArray};
 use aya::programs::tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle};
 use aya::programs::{
-    Link, LinkOrder, Program, ProgramError, SchedClassifier, SocketFilter, TcAttachType, TestRun,
-    TestRunOptions, Xdp, XdpMode, tc,
+    Link, LinkOrder, Program, ProgramError, SchedClassifier, TcAttachType, TestRun, TestRunOptions,
+    Xdp, XdpMode, tc,
 };
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 use parking_lot::Mutex;
 
 pub use bypass::{Bypassed, FloatingTraffic};
-pub use fence::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey};
+pub use fence::{FENCE_ALWAYS, FenceKey};
+pub use guard::{GuardRules, Guarded, PortSet};
 pub use handshakes::Handshake;
 pub use hashing::ReportBytes;
+pub use lasting::Lasting;
+pub use screen::{SCREEN_MARK, SCREEN_PRIORITY};
 use shared::{SharedField, SharedPage};
 
-/// The `SO_MARK` of frames that need the lease. The egress gate lets all other frames pass.
-pub const TX_MARK: u32 = 0x4154_4d01;
+/// The `SO_MARK` of frames that need the lease. The egress gate lets all other frames pass. It is
+/// small, because other programs each act on some of the bits from 0x80 up.
+pub const TX_MARK: u32 = 0x54;
 
 /// The priority of our tc filters on kernels before Linux 6.6. It makes them run early, but avoids
 /// the commonly used priority 1.
@@ -50,16 +59,18 @@ pub const FORWARD_HANDLE: u32 = 0x4154_0000;
 /// The handle of the gate's tc filter, at the egress hook.
 pub const GATE_HANDLE: u32 = 0x4154_0001;
 
-/// Detaches the tc filter with one of our three handles from an interface, whichever process
-/// attached it. Needs only CAP_NET_ADMIN.
-pub fn detach_filter(interface: &str, handle: u32) -> io::Result<()> {
-    let (hook, priority) = match handle {
-        FORWARD_HANDLE => (TcAttachType::Ingress, PRIORITY),
-        FENCE_HANDLE => (TcAttachType::Egress, fence::PRIORITY),
-        _ => (TcAttachType::Egress, PRIORITY),
-    };
-    let filter = SchedClassifierLink::attached(interface, hook, priority, handle.into(), None)?;
+/// Detaches a tc filter from an interface, whichever process attached it. Needs only CAP_NET_ADMIN.
+pub fn detach_filter(interface: &str, egress: bool, priority: u16, handle: u32) -> io::Result<()> {
+    let filter =
+        SchedClassifierLink::attached(interface, hook(egress), priority, handle.into(), None)?;
     filter.detach().map_err(flatten_error)
+}
+
+const fn hook(egress: bool) -> TcAttachType {
+    match egress {
+        true => TcAttachType::Egress,
+        false => TcAttachType::Ingress,
+    }
 }
 
 /// Returns whether programs are attached as filters of a `clsact` qdisc, which other programs may
@@ -84,7 +95,8 @@ const NO_PREALLOC: u32 = 1;
 
 type EntryMap = HashMap<MapData, FlowKeyBytes, FlowEntryBytes>;
 
-/// The BPF programs and maps of one ATM. Dropping this value detaches all but the fence.
+/// The BPF programs and maps of one ATM. Dropping this value detaches all that are not
+/// [`Lasting`].
 pub struct Kernel {
     programs: Mutex<Programs>,
     /// The array in which the programs find the current map of flow entries.
@@ -94,6 +106,8 @@ pub struct Kernel {
     offsets: Mutex<Array<MapData, u32>>,
     fenced: Mutex<fence::FenceMap>,
     roles: Mutex<bypass::Roles>,
+    guard: Mutex<guard::GuardMaps>,
+    screen: Mutex<screen::Screen>,
     handshakes: Mutex<handshakes::HandshakeMap>,
     bypassed: PerCpuArray<MapData, [u64; 3]>,
     hashing: Option<hashing::HashingMaps>,
@@ -151,6 +165,10 @@ impl Kernel {
         let shared = SharedPage::new(shared.fd())?;
         let hashing = (!sizes.is_empty()).then(|| hashing::HashingMaps::new(&mut object, sizes));
         let hashing = hashing.transpose()?;
+        let (guard, screen) = (
+            guard::GuardMaps::new(&mut object)?,
+            screen::Screen::new(&mut object)?,
+        );
         let mut map = |name| object.take_map(name).ok_or(io::ErrorKind::NotFound);
         let offsets = std::fs::read_to_string(TIME_NAMESPACE).unwrap_or_default();
         let mut current: ArrayOfMaps<MapData, EntryMap> =
@@ -167,6 +185,8 @@ impl Kernel {
         let roles = map("atm_roles")?.try_into().map_err(flatten_error)?;
         let traffic = map("atm_floating")?.try_into().map_err(flatten_error)?;
         Ok(Self {
+            guard: Mutex::new(guard),
+            screen: Mutex::new(screen),
             roles: Mutex::new(bypass::Roles::new(roles, traffic)),
             handshakes: Mutex::new(map("atm_handshakes")?.try_into().map_err(flatten_error)?),
             bypassed: map("atm_bypassed")?.try_into().map_err(flatten_error)?,
@@ -236,9 +256,7 @@ impl Kernel {
         socket: BorrowedFd<'_>,
     ) -> io::Result<()> {
         self.attach_forward(iface, interface)?;
-        let mut programs = self.programs.lock();
-        let filter = programs.get("atm_filter", SocketFilter::load)?;
-        filter.attach(socket).map_err(flatten_error)
+        self.attach_socket_filter("atm_filter", socket)
     }
 
     /// Attaches only the tc program of the fast path, replacing any earlier one for `iface`.
@@ -441,6 +459,14 @@ impl Programs {
         self.links.insert((name, iface), Box::new(link));
         Ok(())
     }
+}
+
+fn take_map<M>(object: &mut Ebpf, name: &str) -> io::Result<M>
+where
+    M: TryFrom<Map, Error = MapError>,
+{
+    let map = object.take_map(name).ok_or(io::ErrorKind::NotFound)?;
+    map.try_into().map_err(flatten_error)
 }
 
 /// Joins an error and its causes into one line. Keeps only the end of the verifier's log, which

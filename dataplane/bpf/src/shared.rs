@@ -23,6 +23,8 @@ pub(crate) enum SharedField {
     FenceAlways,
     Unreported,
     Round,
+    Screens,
+    Refused,
 }
 
 /// This process's mapping of `struct shared`.
@@ -49,6 +51,8 @@ impl SharedPage {
             SharedField::FenceAlways => 9 + 256,
             SharedField::Unreported => 10 + 256,
             SharedField::Round => 11 + 256,
+            SharedField::Screens => 12 + 256,
+            SharedField::Refused => 13 + 256,
         })
     }
 }

@@ -1,15 +1,15 @@
 //! Keeps the fence attached to the host's links, and keeps its map up to date.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use dataplane_bpf::{FENCE_ALWAYS, FENCE_HANDLE, FenceKey, Kernel};
+use dataplane_bpf::{FENCE_ALWAYS, FenceKey, Kernel, Lasting};
 use model::server::ServicePorts;
 
 use super::FloatingAddress;
-use crate::network::{Link, Network, has_tc_filter};
-use crate::tc_filters;
+use crate::lasting::Attachments;
+use crate::network::{Link, Network};
 
 /// The IP protocol numbers of TCP and UDP.
 const TCP: u8 = 6;
@@ -40,10 +40,7 @@ impl Sources {
 pub(super) struct Fence {
     kernel: Option<Arc<Kernel>>,
     sources: Sources,
-    /// The indexes of the links to which this process has attached its program.
-    attached: BTreeSet<u32>,
-    /// Whether all links have been checked for a fence left by an earlier process.
-    is_swept: bool,
+    attached: Attachments,
 }
 
 impl Fence {
@@ -51,13 +48,18 @@ impl Fence {
         Self {
             kernel,
             sources: Sources::default(),
-            attached: BTreeSet::new(),
-            is_swept: false,
+            attached: Attachments::new(Lasting::Fence),
         }
     }
 
     /// Adds `sources` and `links` to the fence. Fails with the reason if any cannot be fenced.
-    pub(super) fn extend(&mut self, sources: &Sources, links: &[&Link]) -> Result<(), String> {
+    /// If another program evades the fence, that is also one of the `failures`.
+    pub(super) fn extend(
+        &mut self,
+        sources: &Sources,
+        links: &[&Link],
+        failures: &mut Vec<String>,
+    ) -> Result<(), String> {
         if sources.0.is_empty() {
             return Ok(());
         }
@@ -74,16 +76,11 @@ impl Fence {
             }
         }
         self.set_always();
-        for Link { index, name, .. } in links {
-            // If the query fails, assume that the filter is still attached.
-            if self.attached.contains(index)
-                && has_tc_filter(*index, true, FENCE_HANDLE).unwrap_or(true)
-            {
-                continue;
-            }
-            match kernel.attach_fence(name) {
-                Ok(()) => self.attached.extend([*index]),
-                Err(error) => outcome = Err(format!("it has no tc filter on {name}: {error}")),
+        for link in links {
+            if let Err(error) = self.attached.ensure(kernel, link) {
+                let why = format!("it has no fence on {}: {error}", link.name);
+                failures.extend((error.kind() == io::ErrorKind::ResourceBusy).then(|| why.clone()));
+                outcome = Err(why);
             }
         }
         outcome
@@ -110,18 +107,7 @@ impl Fence {
             known.retain(|key, _| !is_stale(key) || kernel.set_fenced(key, None).is_err());
         }
         self.set_always();
-        for link in &network.links {
-            let is_attached = self.attached.contains(&link.index);
-            let is_wanted = !sources.0.is_empty() && links.contains(&link);
-            if (is_attached && is_wanted) || (!is_attached && self.is_swept) {
-                continue;
-            }
-            tc_filters::detach(link, &[FENCE_HANDLE])?;
-            self.attached.remove(&link.index);
-        }
-        let exists = |index: &u32| network.links.iter().any(|link| link.index == *index);
-        self.attached.retain(exists);
-        self.is_swept = true;
-        Ok(())
+        let wanted = if sources.0.is_empty() { &[] } else { links };
+        self.attached.retain(wanted, &network.links)
     }
 }

@@ -139,7 +139,7 @@ impl FloatingKeeper {
             }
         }
         let links = self.links_to_fence(&network, spec);
-        let unfenced = self.fence.extend(&sources, &links).err();
+        let unfenced = self.fence.extend(&sources, &links, &mut failures).err();
         self.lifetime_s = if unfenced.is_some() {
             UNFENCED_LIFETIME_S
         } else {

@@ -11,14 +11,14 @@ use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socke
 
 use super::*;
 use crate::network::source_towards;
-use crate::offload::tests::in_a_namespace;
+use crate::offload::tests::{in_a_namespace, use_tc_filters};
 
 const V4: &str = "10.0.0.9";
 const V6: &str = "fd00::9";
 const SERVICE_PORT: u16 = 53;
 
 /// Runs `test` on a host with the link e0, whose neighbours 10.0.0.2 and fd00::2 are resolved.
-fn on_a_host(test: fn()) {
+fn on_a_host(test: impl FnOnce() + Send) {
     if lacks_bpf() {
         return;
     }
@@ -34,6 +34,35 @@ fn on_a_host(test: fn()) {
         }
         test();
     });
+}
+
+/// Like [`on_a_host`], as on a kernel without tcx.
+fn on_a_host_with_tc_filters(test: fn()) {
+    on_a_host(|| {
+        if use_tc_filters() {
+            test();
+        }
+    });
+}
+
+fn on_each_kernel(test: fn()) {
+    on_a_host(test);
+    on_a_host_with_tc_filters(test);
+}
+
+fn e0() -> u32 {
+    Network::read().unwrap().link("e0").unwrap().index
+}
+
+/// Counts the programs at the egress hooks of e0.
+fn fences() -> usize {
+    let filters = shell("tc filter show dev e0 egress")
+        .matches("atm_fence")
+        .count();
+    filters
+        + dataplane_bpf::tcx::programs(e0(), true)
+            .unwrap_or_default()
+            .len()
 }
 
 fn shell(script: &str) -> String {
@@ -171,9 +200,10 @@ fn a_server_on_a_backup_replies_only_from_its_ports() {
 
 #[test]
 fn the_next_process_replaces_the_fence_and_removes_what_is_left() {
-    on_a_host(|| {
+    on_each_kernel(|| {
         let everything = "ip -br addr show e0 scope global; ip route; ip rule; ip -6 rule
-                          ip -6 route show default; tc filter show dev e0 egress";
+                          ip -6 route show default; ip route show table all type throw
+                          tc filter show dev e0 egress";
         shell("ip route add default via 10.0.0.3; ip route add default via fd00::3");
         let before = shell(everything);
         let spec = held(&format!(
@@ -187,34 +217,38 @@ fn the_next_process_replaces_the_fence_and_removes_what_is_left() {
         let (mut keeper, kernel) = start();
         assert_eq!(keeper.withdraw().unwrap(), FloatingReport::default());
         assert_eq!(Network::read().unwrap().floating, []);
-        assert!(shell(everything).contains("atm_fence"));
+        assert_eq!(fences(), 1);
         put(&mut keeper, &spec);
         kernel.set_deadline(u64::MAX);
-        assert_eq!(frames(V4, 0, 2, 1), 1);
+        assert_eq!((frames(V4, 0, 2, 1), fences()), (1, 1));
         put(&mut keeper, &FloatingSpec::default());
+        assert_eq!(fences(), 0);
         assert_eq!(shell(everything), before);
     });
 }
 
 #[test]
 fn whatever_is_removed_is_restored_and_the_host_keeps_its_source_address() {
-    on_a_host(|| {
+    on_each_kernel(|| {
         let (mut keeper, _kernel) = start();
         let spec = held("Route 10.5.0.0/16 via 10.0.0.2 mtu 1400\nRule to 10.6.0.0/16 table 100");
         put(&mut keeper, &spec);
-        let everything = "ip -4 -br addr show e0; ip route; ip rule
-                          tc filter show dev e0 egress | grep -c atm_fence";
+        let everything = "ip -4 -br addr show e0; ip route; ip rule";
         let before = shell(everything);
         for script in [
             "ip addr del 10.0.0.9/24 dev e0",
             "ip route del 10.5.0.0/16; ip rule del table 100",
-            "tc qdisc del dev e0 clsact",
+            "tc qdisc replace dev e0 clsact; tc qdisc del dev e0 clsact",
             // This makes the floating address the primary.
             "ip addr del 10.0.0.1/24 dev e0; ip addr add 10.0.0.1/24 dev e0",
         ] {
             shell(script);
             put(&mut keeper, &spec);
-            assert_eq!(shell(everything), before, "{script}");
+            assert_eq!(
+                (shell(everything), fences()),
+                (before.clone(), 1),
+                "{script}"
+            );
             for (to, from) in [("10.0.0.8", "10.0.0.1"), ("fd00::8", "fd00::1")] {
                 assert_eq!(source_towards(ip(to)).unwrap(), ip(from), "{script}");
             }
@@ -232,9 +266,56 @@ fn whatever_is_removed_is_restored_and_the_host_keeps_its_source_address() {
     });
 }
 
+/// Cilium's filter has the priority 1, and ends the chain for every packet.
+#[test]
+fn the_fence_goes_ahead_of_a_program_that_ends_the_chain() {
+    const ACCEPT: &str = "tc qdisc replace dev e0 clsact
+        tc filter add dev e0 egress prio 1 bpf bytecode '1,6 0 0 4294967295'";
+    on_each_kernel(|| {
+        let (mut keeper, kernel) = start();
+        for _ in 0..2 {
+            shell(ACCEPT);
+            put(&mut keeper, &held(""));
+            kernel.set_deadline(u64::MAX);
+            assert_eq!(frames(V4, 0, 2, 1), 1);
+            kernel.set_deadline(0);
+            assert_eq!((frames(V4, 0, 2, 1), fences()), (0, 1));
+        }
+    });
+    on_a_host(|| {
+        if dataplane_bpf::uses_tc_filters() {
+            return;
+        }
+        let ((mut keeper, kernel), other) = (start(), Kernel::load(0, 0).unwrap());
+        put(&mut keeper, &held(""));
+        other.attach_gate(Some(0), "e0").unwrap();
+        put(&mut keeper, &held(""));
+        let fence = kernel.program_id(dataplane_bpf::Lasting::Fence).unwrap();
+        drop((keeper, kernel));
+        let found = dataplane_bpf::tcx::programs(e0(), true).unwrap();
+        assert_eq!((found.len(), found[0]), (2, fence));
+        assert_eq!(crate::detach_programs().unwrap(), ["e0"]);
+        assert_eq!(
+            dataplane_bpf::tcx::programs(e0(), true).unwrap(),
+            found[1..]
+        );
+    });
+}
+
+#[test]
+fn a_filter_that_the_fence_cannot_pass_makes_the_host_unfit() {
+    on_a_host_with_tc_filters(|| {
+        shell(
+            "tc qdisc add dev e0 clsact; tc filter add dev e0 egress prio 1 u32 match u32 0 0 classid 1:1",
+        );
+        let report = start().0.put(&held("")).unwrap();
+        assert!(report.failures[0].contains("priority 1"), "{report:?}");
+    });
+}
+
 #[test]
 fn refusals_and_a_missing_fence_are_reported() {
-    on_a_host(|| {
+    on_a_host_with_tc_filters(|| {
         shell(&format!(
             "tc qdisc add dev e0 ingress; ip addr add {V4}/24 dev e0"
         ));

@@ -26,6 +26,7 @@ use super::change::unless;
 use super::guests::Guests;
 use super::message::RouteAttributes;
 use super::mixed_rules::{MixedRule, TO_ENGINE, TO_NETWORK};
+use super::screen_routes::DEVICE_GROUP;
 use super::{Link, Network, apply, dump, family, routes, routes_in};
 use crate::local::hairpin_tun;
 
@@ -206,7 +207,8 @@ impl HairpinRoutes {
             Err(_) if ipv6 && !is_wanted => return Ok(false),
             Err(error) => return Err(error),
         };
-        let Some((priority, _, _)) = found.iter().find(|(_, step, _)| *step == PolicyRule::Local)
+        let Some((priority, _, local)) =
+            found.iter().find(|(_, step, _)| *step == PolicyRule::Local)
         else {
             return Err(io::Error::other(
                 "no rule leads to the table `local` (ip rule)",
@@ -225,10 +227,12 @@ impl HairpinRoutes {
         // several identical rules. Add the new rules, which end with the `local` rule, before
         // deleting the old ones, so that a `local` rule always exists.
         for step in wanted {
-            apply(
-                RouteNetlinkMessage::NewRule(step.message(ipv6, *priority)),
-                NLM_F_CREATE,
-            )?;
+            let is_hiding = step == PolicyRule::Local && hides_screen_routes(local);
+            let mut message = step.message(ipv6, *priority);
+            message
+                .attributes
+                .extend(is_hiding.then_some(HIDE_SCREEN_ROUTES));
+            apply(RouteNetlinkMessage::NewRule(message), NLM_F_CREATE)?;
         }
         // Delete the old `local` rules first. Otherwise they would briefly precede all hairpin
         // rules, and this host would reset its own connections.
@@ -433,6 +437,36 @@ pub(super) fn table_of(rule: &RuleMessage) -> u32 {
     further.unwrap_or(rule.header.table.into())
 }
 
+/// Makes a rule skip the routes of [`screen_routes`](super::screen_routes).
+const HIDE_SCREEN_ROUTES: RuleAttribute = RuleAttribute::SuppressIfGroup(DEVICE_GROUP);
+
+fn hides_screen_routes(rule: &RuleMessage) -> bool {
+    rule.attributes.contains(&HIDE_SCREEN_ROUTES)
+}
+
+/// Sets whether the rules for the table `local` skip the screen's routes. Returns the priority of
+/// the first of them.
+pub(super) fn set_local_rules(ipv6: bool, hides: bool) -> io::Result<u32> {
+    let _lock = UPDATE_LOCK.lock();
+    let mut found = rules(ipv6)?;
+    found.retain(|(_, step, _)| *step == PolicyRule::Local);
+    for alike in found.chunk_by(|one, next| one.0 == next.0) {
+        if alike
+            .iter()
+            .any(|(_, _, rule)| hides_screen_routes(rule) != hides)
+        {
+            let mut new = PolicyRule::Local.message(ipv6, alike[0].0);
+            new.attributes.extend(hides.then_some(HIDE_SCREEN_ROUTES));
+            apply(RouteNetlinkMessage::NewRule(new), NLM_F_CREATE)?;
+            for (_, _, old) in alike {
+                apply(RouteNetlinkMessage::DelRule(old.clone()), 0)?;
+            }
+        }
+    }
+    let first = found.first().map(|(priority, _, _)| *priority);
+    first.ok_or_else(|| io::Error::other("no rule leads to the table `local` (ip rule)"))
+}
+
 /// Returns the managed rules with their priorities, in the kernel's order.
 fn rules(ipv6: bool) -> io::Result<Vec<(u32, PolicyRule, RuleMessage)>> {
     let mut request = RuleMessage::default();
@@ -471,7 +505,7 @@ impl PolicyRule {
                     RuleAttribute::Table(_)
                         | RuleAttribute::Protocol(_)
                         | RuleAttribute::SuppressPrefixLen(u32::MAX)
-                        | RuleAttribute::SuppressIfGroup(u32::MAX)
+                        | RuleAttribute::SuppressIfGroup(u32::MAX | DEVICE_GROUP)
                 );
             }
         }

@@ -12,7 +12,9 @@ mod mixed_rules;
 mod policy;
 pub mod reserved_ports;
 mod salvage;
+pub(crate) mod screen_routes;
 mod table;
+pub(crate) mod tc;
 mod tunnel_rule;
 
 use std::collections::BTreeSet;
@@ -34,7 +36,6 @@ use rtnetlink::packet_route::link::{
 };
 use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
-use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::sys::Socket;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
@@ -380,42 +381,6 @@ pub(crate) fn neighbours(link: u32) -> io::Result<HashMap<IpAddr, MacAddr>> {
                 }
             }
             found.extend(address.zip(mac));
-        }
-        Ok(())
-    })
-}
-
-/// Returns whether a link's `clsact` qdisc has a filter with this handle. `egress` selects the
-/// egress or ingress hook. A link without that qdisc has no filters.
-pub(crate) fn has_tc_filter(link: u32, egress: bool, handle: u32) -> io::Result<bool> {
-    Ok(tc_filters(link, egress)?.contains(&handle))
-}
-
-/// Removes a link's `clsact` qdisc, unless it still has a filter.
-pub(crate) fn remove_empty_clsact(link: u32) -> io::Result<()> {
-    if !tc_filters(link, true)?.is_empty() || !tc_filters(link, false)?.is_empty() {
-        return Ok(());
-    }
-    let mut request = TcMessage::with_index(link.cast_signed());
-    request.header.parent = TcHandle::CLSACT;
-    let kind = TcAttribute::Kind("clsact".to_owned());
-    request.attributes.push(kind);
-    apply(RouteNetlinkMessage::DelQueueDiscipline(request), 0)
-}
-
-/// Returns the handles of the filters at one hook of a link's `clsact` qdisc.
-fn tc_filters(link: u32, egress: bool) -> io::Result<Vec<u32>> {
-    let mut request = TcMessage::with_index(link.cast_signed());
-    request.header.parent = TcHandle::CLSACT;
-    request.header.parent.minor = if egress {
-        TcHandle::MIN_EGRESS
-    } else {
-        TcHandle::MIN_INGRESS
-    };
-    let request = RouteNetlinkMessage::GetTrafficFilter(request);
-    dump(request, |found: &mut Vec<u32>, message| {
-        if let RouteNetlinkMessage::NewTrafficFilter(filter) = message {
-            found.push(filter.header.handle.into());
         }
         Ok(())
     })

@@ -90,6 +90,9 @@ fn by_name(api: &Api, snapshot: &EngineSnapshot, own: &AtmUsage) -> BTreeMap<Str
         let value = engine.stats().count(count);
         add(&format!("send-{}", count.name()), value);
     }
+    if let Some(refused) = engine.firewall_refused() {
+        add("receive-firewall", refused);
+    }
     if let Some(dropped) = engine.gate_dropped() {
         add("send-gate-dropped", dropped);
     }

@@ -130,6 +130,7 @@ impl Prepared {
             settings.interfaces.clone(),
             Arc::clone(&host),
             is_witness,
+            settings.firewall,
         ));
         if !is_witness && migration::begin(&host, &data, &settings.interfaces, &file).await {
             dataplane.begin_migration();

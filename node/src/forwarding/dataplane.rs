@@ -26,11 +26,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 pub(crate) use self::network::ServerRoute;
-use super::firewall::{Firewall, nat_servers, snat_sources};
+use super::firewall::{Firewall, nat_servers, service_ports, snat_sources};
 use crate::cluster::lease::LeaseKeeper;
 use crate::cluster::replica::Applied;
 use crate::host::workers::block_in_place;
 use crate::host::{Host, HostFirewall, HostFloating, NoFloating, Routes, View, witness};
+use crate::settings::FirewallMode;
 
 /// The packet engine, together with the firewall that keeps the kernel from answering for VIPs.
 pub(crate) struct Dataplane {
@@ -111,6 +112,7 @@ impl Dataplane {
         interfaces: Vec<String>,
         host: Arc<dyn Host>,
         is_witness: bool,
+        mode: FirewallMode,
     ) -> Self {
         let inputs = TableInputs {
             is_view_new: true,
@@ -121,7 +123,7 @@ impl Dataplane {
             true => Box::new(NoFloating),
         };
         let firewall: Arc<dyn HostFirewall> = match is_witness {
-            false => host.firewall(&interfaces).into(),
+            false => host.firewall(&interfaces, &handle, mode).into(),
             true => Arc::new(witness::empty_network()),
         };
         Self {
@@ -414,8 +416,16 @@ impl Dataplane {
             services: table.services.len(),
             servers: table.servers.len(),
         };
+        let blocked = table
+            .blocked
+            .iter()
+            .copied()
+            .filter(|_| !floating.is_empty())
+            .collect();
         let floating = floating.into_iter();
         let mut spec = FirewallSpec {
+            services: service_ports(&last.state),
+            blocked,
             vips: table.vips.clone(),
             floating: floating.map(|it| (it.address, it.ports)).collect(),
             nat_servers: last.nat_servers.clone(),
@@ -598,6 +608,7 @@ mod tests {
                     vec!["e0".to_owned()],
                     Arc::new(Linux),
                     false,
+                    FirewallMode::Apply,
                 ));
                 dataplane.load_routes(None).await;
                 let mut state = State::default();

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::reconciler::{DEADLINE, Progress, Reconciler};
-use crate::host::HostFirewall;
+use crate::host::{FirewallReport, HostFirewall};
 
 /// The maximum time that the reply to a committed change waits for the host to apply it.
 const REPLY_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -113,6 +113,11 @@ impl Firewall {
         self.rules.reached().await;
     }
 
+    /// See [`HostFirewall::report`].
+    pub(crate) fn report(&self) -> watch::Receiver<FirewallReport> {
+        self.host.report()
+    }
+
     pub(crate) fn coverage(&self) -> Coverage {
         Coverage(self.rules.progress())
     }
@@ -191,6 +196,18 @@ impl Coverage {
     fn rules(&self) -> Arc<FirewallSpec> {
         self.0.borrow().released().table.clone().unwrap_or_default()
     }
+}
+
+/// Returns the ports of each VIP at which clients can open connections.
+pub(super) fn service_ports(state: &State) -> BTreeMap<IpAddr, ServicePorts> {
+    let mut all = BTreeMap::<IpAddr, ServicePorts>::new();
+    let services = state.services().values();
+    for service in services.filter(|it| it.configured && !it.is_outbound()) {
+        all.entry(service.vip)
+            .or_default()
+            .add(service.protocol, &service.ports);
+    }
+    all
 }
 
 /// Returns the source addresses that SNAT servers use for outbound connections through this ATM.

@@ -5,7 +5,6 @@
 //! ATM proposes every majority result that differs from the replicated state. Verdicts are
 //! replicated, as are the script runs that they trigger.
 
-mod bypassed_rules;
 mod check;
 mod connections;
 mod disk;

@@ -182,7 +182,7 @@ impl Changes {
     }
 
     /// Waits until there is a notification to [`take`](Self::take). Cancel-safe.
-    async fn wait(&self) {
+    pub(super) async fn wait(&self) {
         while self.read(|it| it.count == 0 && !it.has_lost) {
             if self.socket.readable().await.is_err() {
                 return;

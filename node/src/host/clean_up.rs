@@ -3,9 +3,10 @@
 use std::error::Error;
 
 use dataplane::network::HairpinRoutes;
-use dataplane::{FloatingKeeper, firewall_table, nat_table, remove_tc_filters};
+use dataplane::{FloatingKeeper, Guard, detach_programs};
 
 use super::filter::{FilterError, NftTable, list_tables};
+use super::firewall::is_guard_table;
 use super::floating::STOPPED_TABLE;
 
 /// Removes the addresses, routes and rules, and then the filters that keep the host from using the
@@ -18,22 +19,16 @@ pub(crate) async fn remove_leftovers() -> Result<Vec<String>, Box<dyn Error>> {
     if HairpinRoutes::Engine.remove()? {
         done.push("the ATM's hairpin routes removed".to_owned());
     }
-    let links = remove_tc_filters()?.into_iter();
+    Guard::clean_up()?;
+    let links = detach_programs()?.into_iter();
     done.extend(links.map(|link| format!("BPF filters removed from {link}")));
     let tables = match list_tables() {
         Err(FilterError::NoNft) => Vec::new(),
         tables => tables?,
     };
-    // Match by prefix, because the interfaces of the last run may no longer be configured.
-    let (firewall, nat) = (firewall_table(""), nat_table(""));
-    let ours = [
-        firewall.as_str(),
-        &nat,
-        HairpinRoutes::Engine.nft_table(),
-        STOPPED_TABLE,
-    ];
+    let ours = [HairpinRoutes::Engine.nft_table(), STOPPED_TABLE];
     for table in tables {
-        if ours.iter().any(|prefix| table.starts_with(prefix)) {
+        if is_guard_table(&table) || ours.contains(&table.as_str()) {
             NftTable::new(&table, None).remove().await?;
             done.push(format!("nft table {table} removed"));
         }

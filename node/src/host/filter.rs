@@ -1,20 +1,18 @@
 //! Manages the daemon's nftables tables, and restores them if another process changes them.
 //!
 //! Most distributions' nftables service starts with `nft flush ruleset`, which removes every table.
-//! Reloading an unrelated rule would therefore let the kernel answer for a VIP. The kernel reports
-//! each transaction along with the process that made it. If another process touched one of our
-//! tables, the whole table is rewritten, whatever the change was.
-//!
-//! That leaves a gap of some milliseconds, which [`OwnedTables`] close.
+//! The kernel reports each transaction along with the process that made it. If another process
+//! touched one of our tables, the whole table is rewritten, whatever the change was. That leaves a
+//! gap of some milliseconds, so no connection may depend on a table.
 //!
 //! `nft --echo` is avoided because it reads all tables, which takes seconds on a host with a large
 //! blocklist.
 //!
-//! No other module runs nft or monitors nftables.
+//! No other module runs nft.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Write};
-use std::process::{Child, Command, Stdio};
+use std::io::{self, Write};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,11 +131,6 @@ impl NftTable {
         .await
     }
 
-    /// Returns true if a table with this name exists, regardless of which process created it.
-    pub(crate) async fn exists(&self) -> Result<bool, FilterError> {
-        self.run(|table, _| table.exists()).await
-    }
-
     /// Restores the table whenever another process changes it. Never returns. Cancel-safe: a later
     /// call sees any changes made in between.
     pub(crate) async fn keep(&self) {
@@ -168,60 +161,20 @@ impl NftTable {
     }
 }
 
-/// Tables that exist for as long as an `nft` process does, and that no other process can change.
-/// That process ends with this value, or with the daemon.
-#[derive(Debug)]
-pub(super) struct OwnedTables(Child);
-
-impl OwnedTables {
-    /// Runs `transaction`, which is one line and creates tables with `flags owner`. This blocks
-    /// until they exist.
-    pub(super) fn create(transaction: &str) -> Result<Self, FilterError> {
-        /// A command that changes nothing and prints a line that begins with this answer.
-        const PING: (&str, &str) = ("describe meta mark", "meta expression");
-        let (output, writer) = io::pipe()?;
-        // Without a home directory, nft keeps no history file.
-        let child = Command::new("nft")
-            .arg("--interactive")
-            .env("HOME", "/nonexistent")
-            .stdin(Stdio::piped())
-            .stdout(writer.try_clone()?)
-            .stderr(writer)
-            .spawn();
-        let mut tables = Self(child?);
-        if let Some(stdin) = &mut tables.0.stdin {
-            writeln!(stdin, "{transaction}\n{}", PING.0)?;
-        }
-        let mut answer = String::new();
-        BufReader::new(output).read_line(&mut answer)?;
-        match answer.contains(PING.1) {
-            true => Ok(tables),
-            false => Err(FilterError::Refused(answer.trim().to_owned())),
-        }
-    }
-
-    /// Returns true if the process has ended, and the tables with it.
-    pub(super) fn are_gone(&mut self) -> bool {
-        !matches!(self.0.try_wait(), Ok(None))
-    }
-}
-
-impl Drop for OwnedTables {
-    fn drop(&mut self) {
-        let _has_ended = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
-
-/// Returns the rules of all programs, without the elements of sets. This blocks while `nft` runs.
+/// Returns the rules of all programs. This blocks while `nft` runs.
 pub(super) fn list_rules() -> Result<String, FilterError> {
-    let arguments = ["--terse", "--stateless", "list", "ruleset"];
-    nft(&arguments, "", Stdio::piped()).map(|(_, rules)| rules)
+    nft(&["--stateless", "list", "ruleset"], "", Stdio::piped()).map(|(_, rules)| rules)
+}
+
+/// Subscribes to all changes of nftables, if that is possible.
+pub(super) fn changes() -> Option<Changes> {
+    Changes::new(Some(NETFILTER), GROUP).ok()
 }
 
 /// Returns a function that tells whether nftables has changed since its last call, or the conntrack
 /// table is full. It always returns true if the changes cannot be followed.
 pub(super) fn watch() -> impl FnMut() -> bool + Send {
-    let changes = Changes::new(Some(NETFILTER), GROUP).ok();
+    let changes = changes();
     move || {
         // Entries expire all the time, so the count of a full table stays a little below its limit.
         let is_full = |(count, max)| max > 0 && count >= max - max / 20;

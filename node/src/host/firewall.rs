@@ -1,157 +1,245 @@
 //! Configures the kernel's network stack for the VIPs.
 //!
-//! An nftables table stops the kernel from answering for the VIPs, and multicast memberships let
-//! the interfaces receive neighbour solicitations for them. Hairpin routes send this host's own
-//! traffic for a VIP to the engine while this ATM is active.
+//! The guard stops the kernel from answering for the VIPs, and lets the host's firewall judge their
+//! new connections (ADR-0054). Multicast memberships let the interfaces receive neighbour
+//! solicitations for them. Hairpin routes send this host's own traffic for a VIP to the engine
+//! while this ATM is active.
 
-use std::collections::BTreeMap;
+mod closed_ports;
+mod tables;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::future::pending;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use dataplane::network::{HairpinRoutes, source_towards};
-use dataplane::{FirewallSpec, SolicitedNodes, firewall_table, nat_table};
-use futures_util::future::{BoxFuture, join_all};
+use dataplane::{
+    FirewallSpec, Guard, GuardError, Handle, Rehearsal, ServicePort, SolicitedNodes, SystemClock,
+};
+use futures_util::future::BoxFuture;
 use model::server::ServicePorts;
-use nix::net::if_::if_nametoindex;
 use parking_lot::Mutex;
-use tokio::signal::unix::{SignalKind, signal};
+use rtnetlink::MulticastGroup;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
+use self::tables::Tables;
+pub(super) use self::tables::is_guard_table;
 use super::HostFirewall;
-use super::filter::{NftTable, OwnedTables};
+use super::changes::{Changes, Schedule};
+use super::filter;
 use super::hairpin_routes::KeptHairpinRoutes;
+use super::host_filter::{FilterReader, HostFilter};
 use super::workers::may_block;
+use crate::settings::FirewallMode;
+use crate::timing::next_poll;
 
-/// The firewall tables of all interfaces, and the hairpin routes.
+/// The interval between two passes. Neither iptables-legacy nor tcx reports its changes.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The netlink groups whose changes can remove a part of the guard.
+const GROUPS: [MulticastGroup; 3] = [
+    MulticastGroup::Tc,
+    MulticastGroup::Ipv4Rule,
+    MulticastGroup::Ipv6Rule,
+];
+
+/// The delay after such a change, which lets a script that deletes a qdisc add its own.
+const SETTLE: Duration = Duration::from_millis(500);
+
+/// The pause after a pass, as a multiple of its duration. fail2ban may change rules all the time.
+const PAUSE_FACTOR: u32 = 4;
+
+/// The effect of the host's own firewall on the balanced ports.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FirewallReport {
+    /// The reason why that firewall does not see new connections, although it should.
+    pub bypassed: Option<String>,
+    /// The ports at which it admits no client.
+    pub closed: BTreeSet<ServicePort>,
+    /// The VIPs whose ports have not been tried since the firewall began to judge them.
+    pub untried: BTreeSet<IpAddr>,
+}
+
+/// The guard, our nftables tables, the multicast memberships and the hairpin routes.
 pub(super) struct KernelFirewall {
-    ifaces: Vec<FirewallIface>,
+    pass: Arc<Mutex<Pass>>,
+    outcome: watch::Receiver<Outcome>,
+    report: watch::Sender<FirewallReport>,
+    filter_changes: Option<Arc<Changes>>,
+    schedule: Schedule,
+    tables: Tables,
+    rehearsal: Option<Rehearsal>,
+    groups: Vec<Mutex<Groups>>,
     hairpin_routes: KeptHairpinRoutes,
-    copies: Arc<Mutex<Copies>>,
 }
 
-/// Copies of the tables, which hide the VIPs while a reload of the host's firewall has removed the
-/// originals. They cannot replace those, which must outlive a crash.
-#[derive(Default)]
-struct Copies {
-    /// The rules and the interface indexes for which `tables` were made.
-    made_for: (FirewallSpec, Vec<u32>),
-    tables: Option<OwnedTables>,
-    /// Tells apart the names of the old and the new copies, which briefly exist together.
-    count: u32,
-    has_failed: bool,
+/// The state of the passes, each of which adapts the guard to the spec and to the host's filter.
+struct Pass {
+    guard: Guard,
+    mode: FirewallMode,
+    reader: FilterReader,
+    filter_changes: Option<Arc<Changes>>,
+    /// `None` until the first call of `put`. Until then, an earlier process's guard stays.
+    spec: Option<Arc<FirewallSpec>>,
+    outcome: watch::Sender<Outcome>,
+    report: watch::Sender<FirewallReport>,
 }
 
-impl Copies {
-    fn put(&mut self, spec: FirewallSpec, interfaces: &[String]) {
-        let indexes = interfaces
-            .iter()
-            .map(|it| if_nametoindex(it.as_str()).unwrap_or(0));
-        let wanted = (spec, indexes.collect());
-        if self.made_for == wanted && !self.tables.as_mut().is_some_and(OwnedTables::are_gone) {
-            return;
-        }
-        self.count = self.count.wrapping_add(1);
-        let transaction = wanted
-            .0
-            .owned_ruleset(interfaces, &format!("_copy{}", self.count));
-        let created = transaction.map(|it| OwnedTables::create(&it)).transpose();
-        if let Err(error) = &created
-            && !std::mem::replace(&mut self.has_failed, true)
+/// The result of the latest pass.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Outcome {
+    spec: Option<Arc<FirewallSpec>>,
+    filter: HostFilter,
+    /// The number of passes that found a change of nftables.
+    changes: u64,
+    /// True if nftables must hide the traffic, because BPF does not.
+    needs_guard_table: bool,
+    screens: bool,
+}
+
+impl Pass {
+    fn run(&mut self) {
+        // Take the notifications in any case, or they would stay due.
+        let has_changed = self.filter_changes.as_ref().and_then(|it| it.take()) != Some(0);
+        let Some(spec) = &self.spec else { return };
+        let filter = self.reader.read(has_changed);
+        let should_screen =
+            filter.has_firewall && self.mode == FirewallMode::Apply && !spec.services.is_empty();
+        let error = self.guard.put(spec, should_screen).err();
+        let before = self.outcome.borrow().clone();
+        let outcome = Outcome {
+            spec: Some(Arc::clone(spec)),
+            filter,
+            changes: before.changes + u64::from(has_changed),
+            needs_guard_table: matches!(error, Some(GuardError::NotHidden(_))),
+            screens: should_screen && error.is_none(),
+        };
+        if let Some(error) = error
+            .as_ref()
+            .filter(|_| outcome.needs_guard_table && !before.needs_guard_table)
         {
-            info!(%error, "no owned nftables tables: `nft flush ruleset` may reset connections");
+            info!(%error, "nftables hides the VIPs: `nft flush ruleset` may reset connections");
         }
-        (self.made_for, self.tables) = (wanted, created.unwrap_or_default());
+        self.report.send_if_modified(|report| {
+            let old = report.clone();
+            report.bypassed = error.filter(|_| should_screen).map(|it| it.to_string());
+            if outcome.screens != before.screens {
+                report.closed.clear();
+                report.untried = spec
+                    .services
+                    .keys()
+                    .copied()
+                    .filter(|_| outcome.screens)
+                    .collect();
+            }
+            *report != old
+        });
+        if outcome != before {
+            self.outcome.send_replace(outcome);
+        }
     }
 }
 
-/// The firewall tables and multicast memberships of one interface.
-struct FirewallIface {
-    interface: String,
-    table: NftTable,
-    nat_table: NftTable,
-    groups: Mutex<Groups>,
-}
-
+/// The multicast memberships of one interface.
 struct Groups {
+    interface: String,
     joined: SolicitedNodes,
     /// The last error from joining the groups, kept so that it is logged only once.
     failure: Option<String>,
 }
 
-impl KernelFirewall {
-    /// Creates the firewall without installing any rules.
-    pub(super) fn new(interfaces: &[String]) -> Self {
-        let ifaces = interfaces.iter().map(|interface| FirewallIface {
-            interface: interface.clone(),
-            table: NftTable::new(&firewall_table(interface), None),
-            nat_table: NftTable::new(&nat_table(interface), None),
-            groups: Mutex::new(Groups {
-                joined: SolicitedNodes::new(interface),
-                failure: None,
-            }),
-        });
-        Self {
-            ifaces: ifaces.collect(),
-            hairpin_routes: KeptHairpinRoutes::new(HairpinRoutes::Engine, interfaces),
-            copies: Arc::default(),
-        }
-    }
-
-    async fn put_copies(&self, spec: FirewallSpec) {
-        let interfaces = Vec::from_iter(self.ifaces.iter().map(|it| it.interface.clone()));
-        let copies = Arc::clone(&self.copies);
-        let put = move || copies.lock().put(spec, &interfaces);
-        let _shutting_down = tokio::task::spawn_blocking(put).await;
-    }
-
-    /// Replaces the copies if their process is killed. Never returns.
-    async fn keep_copies(&self) {
-        if let Ok(mut exits) = signal(SignalKind::child()) {
-            while exits.recv().await.is_some() {
-                let lost = self.copies.try_lock().and_then(|mut it| {
-                    let are_gone = it.tables.as_mut()?.are_gone();
-                    are_gone.then(|| it.made_for.0.clone())
-                });
-                if let Some(spec) = lost {
-                    self.put_copies(spec).await;
-                }
-            }
-        }
-        std::future::pending().await
-    }
-}
-
-impl FirewallIface {
-    async fn put(&self, spec: &FirewallSpec) {
-        self.join_groups(&spec.vips);
-        // The kernel silently drops an interface's rules when the interface is deleted. Including
-        // the index in the script forces a rewrite when it is recreated.
-        let index = if_nametoindex(self.interface.as_str()).unwrap_or(0);
-        let [rules, nat_rules] = [FirewallSpec::ruleset, FirewallSpec::nat_ruleset]
-            .map(|rules| format!("# {index}\n{}", rules(spec, &self.interface)));
-        let _logged = tokio::join!(self.table.put(rules), self.nat_table.put(nat_rules));
-    }
-
-    fn tables(&self) -> [&NftTable; 2] {
-        [&self.table, &self.nat_table]
-    }
-
-    fn join_groups(&self, vips: &[IpAddr]) {
-        let mut groups = self.groups.lock();
-        let failure = groups.joined.follow(vips).err();
+impl Groups {
+    fn join(&mut self, vips: &[IpAddr]) {
+        let failure = self.joined.follow(vips).err();
         let failure = failure.map(|error| match error.source() {
             Some(source) => format!("{error}: {source}"),
             None => error.to_string(),
         });
-        if let Some(error) = failure.as_ref().filter(|_| failure != groups.failure) {
+        if let Some(error) = failure.as_ref().filter(|_| failure != self.failure) {
             warn!(
                 error,
                 interface = self.interface,
                 "neighbour solicitations for IPv6 VIPs may not arrive"
             );
         }
-        groups.failure = failure;
+        self.failure = failure;
+    }
+}
+
+impl KernelFirewall {
+    /// Creates the firewall without installing any rules.
+    pub(super) fn new(interfaces: &[String], engine: &Handle, mode: FirewallMode) -> Self {
+        let groups = interfaces.iter().map(|interface| Groups {
+            interface: interface.clone(),
+            joined: SolicitedNodes::new(interface),
+            failure: None,
+        });
+        let (guard, filter_changes) = (
+            Guard::new(interfaces, engine),
+            filter::changes().map(Arc::new),
+        );
+        let (report, (sender, outcome)) =
+            (watch::Sender::default(), watch::channel(Outcome::default()));
+        Self {
+            rehearsal: guard.rehearsal(),
+            pass: Arc::new(Mutex::new(Pass {
+                guard,
+                mode,
+                reader: FilterReader::default(),
+                filter_changes: filter_changes.clone(),
+                spec: None,
+                outcome: sender,
+                report: report.clone(),
+            })),
+            tables: Tables::new(interfaces, outcome.clone()),
+            outcome,
+            report,
+            filter_changes,
+            schedule: Schedule::default(),
+            groups: groups.map(Mutex::new).collect(),
+            hairpin_routes: KeptHairpinRoutes::new(HairpinRoutes::Engine, interfaces),
+        }
+    }
+
+    /// Runs a pass, with a new spec if there is one. It finishes even if the caller is cancelled.
+    async fn run_pass(&self, spec: Option<FirewallSpec>) {
+        let pass = Arc::clone(&self.pass);
+        let run = move || {
+            let mut pass = pass.lock();
+            pass.spec = spec.map(Arc::new).or(pass.spec.take());
+            pass.run();
+        };
+        let _shutting_down = spawn_blocking(run).await;
+    }
+
+    /// Runs a pass after each change of nftables, of tc filters or of routing rules. Never returns.
+    async fn keep_guard(&self) {
+        let _polled_anyway = self.schedule.subscribe(&GROUPS);
+        loop {
+            let begun = Instant::now();
+            self.schedule.take();
+            self.run_pass(None).await;
+            self.schedule.finish(begun, SETTLE, None);
+            let rest = sleep(begun.elapsed() * PAUSE_FACTOR);
+            let filter_changed = async {
+                match &self.filter_changes {
+                    Some(changes) => changes.wait().await,
+                    None => pending().await,
+                }
+                rest.await;
+            };
+            tokio::select! {
+                () = filter_changed => {}
+                () = self.schedule.wait() => {}
+                () = next_poll(&SystemClock, INTERVAL) => {}
+            }
+        }
     }
 }
 
@@ -163,8 +251,12 @@ impl HostFirewall for KernelFirewall {
             for server in &mut spec.nat_servers {
                 server.checked_from = source_towards(server.address).ok();
             }
-            let originals = join_all(self.ifaces.iter().map(|iface| iface.put(&spec)));
-            tokio::join!(originals, self.put_copies(spec.clone()));
+            self.groups.iter().for_each(|it| it.lock().join(&spec.vips));
+            self.run_pass(Some(spec)).await;
+            // With BPF, no client waits for nft.
+            if self.outcome.borrow().needs_guard_table {
+                self.tables.update().await;
+            }
         }))
     }
 
@@ -176,14 +268,31 @@ impl HostFirewall for KernelFirewall {
         Box::pin(self.hairpin_routes.put_with(vips, mixed))
     }
 
+    fn report(&self) -> watch::Receiver<FirewallReport> {
+        self.report.subscribe()
+    }
+
     fn keep(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            let tables: Vec<_> = self.ifaces.iter().flat_map(FirewallIface::tables).collect();
-            let tables = join_all(tables.into_iter().map(NftTable::keep));
+            let rehearse = async {
+                match &self.rehearsal {
+                    Some(rehearsal) => {
+                        closed_ports::run(
+                            rehearsal,
+                            self.outcome.clone(),
+                            &self.tables,
+                            &self.report,
+                        )
+                        .await
+                    }
+                    None => pending().await,
+                }
+            };
             tokio::select! {
-                _ = tables => {}
+                () = self.keep_guard() => {}
+                () = self.tables.keep() => {}
                 () = self.hairpin_routes.keep() => {}
-                () = self.keep_copies() => {}
+                () = rehearse => {}
             }
         })
     }
@@ -191,14 +300,8 @@ impl HostFirewall for KernelFirewall {
     fn remove(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.hairpin_routes.put(Vec::new()).await;
-            self.put_copies(FirewallSpec::default()).await;
-            for iface in &self.ifaces {
-                for table in iface.tables() {
-                    if let Err(error) = table.remove().await {
-                        warn!(%error, "cannot remove the VIP firewall table");
-                    }
-                }
-            }
+            self.run_pass(Some(FirewallSpec::default())).await;
+            self.tables.update().await;
         })
     }
 }

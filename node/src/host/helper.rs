@@ -37,6 +37,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 use trust::Authority;
 
+use super::host_filter::LEGACY_LISTS;
 use super::{ProcessState, Programs, Run, socket};
 use crate::settings::{DEFAULT_PATH, Settings, SettingsError};
 use crate::telemetry::print_line;
@@ -64,8 +65,8 @@ enum Request {
     ReadLogin(String),
     /// Looks for a process by name. With `hidepid`, the daemon sees only its own processes.
     FindProcess(String),
-    /// Opens atmd.toml, or a configuration, key or certificate that it names, for reading. The
-    /// reply carries the descriptor.
+    /// Opens atmd.toml, a configuration, key or certificate that it names, or a list of the tables
+    /// of iptables, for reading. The reply carries the descriptor.
     OpenFile(PathBuf),
     /// Binds the socket `admin_socket` of atmd.toml. The reply carries the descriptor.
     OpenSocket,
@@ -339,7 +340,8 @@ async fn respond(
                 .flatten()
                 .chain([&settings.key, &settings.cluster_config])
                 .any(|named| *named == path);
-            if is_named || path == settings_path {
+            let is_list = LEGACY_LISTS.iter().any(|list| path == Path::new(list));
+            if is_named || is_list || path == settings_path {
                 spawn_blocking(move || File::open(path))
                     .await?
                     .map(OwnedFd::from)

@@ -33,6 +33,7 @@ use super::{
     ProcessState, Programs, Routes, connector, helper, tcp_sockets,
 };
 use crate::rules::Rules;
+use crate::settings::FirewallMode;
 
 /// The minimum file descriptor number for the BGP session. Linux closes a killed process's
 /// descriptors from the highest down, and closing each packet socket, BPF link or TUN device takes
@@ -147,10 +148,6 @@ impl Host for Linux {
         Box::new(super::filter::watch())
     }
 
-    fn filter_rules(&self) -> String {
-        super::filter::list_rules().unwrap_or_default()
-    }
-
     fn listen<'a>(
         &'a self,
         address: SocketAddr,
@@ -239,8 +236,13 @@ impl Host for Linux {
         Ok(Box::new(RouteMonitor::open(interfaces, preferred6)?))
     }
 
-    fn firewall(&self, interfaces: &[String]) -> Box<dyn HostFirewall> {
-        Box::new(KernelFirewall::new(interfaces))
+    fn firewall(
+        &self,
+        interfaces: &[String],
+        engine: &dataplane::Handle,
+        mode: FirewallMode,
+    ) -> Box<dyn HostFirewall> {
+        Box::new(KernelFirewall::new(interfaces, engine, mode))
     }
 
     fn floating(&self, interfaces: &[String], engine: &dataplane::Handle) -> Box<dyn HostFloating> {

@@ -18,6 +18,7 @@ mod firewall;
 mod floating;
 pub(crate) mod hairpin_routes;
 pub(crate) mod helper;
+mod host_filter;
 mod journal;
 mod keyring;
 mod linux;
@@ -62,11 +63,13 @@ use tonic::transport::server::Router;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::rules::Rules;
+use crate::settings::FirewallMode;
 pub use connector::ConnectOptions;
 
 pub(crate) use api_thread::ApiThread;
 pub use caller::{Caller, ConnectionInfo};
 pub use connection::RpcConnection;
+pub use firewall::FirewallReport;
 pub use keyring::Keyring;
 pub(crate) use keyring::{KeyringError, NO_KEYS};
 pub use linux::Linux;
@@ -123,11 +126,6 @@ pub trait Host: Send + Sync {
     /// than at its last call.
     fn watch_filter(&self) -> Box<dyn FnMut() -> bool + Send> {
         Box::new(|| true)
-    }
-
-    /// Returns the host's nftables rules, as nft(8) prints them. This blocks.
-    fn filter_rules(&self) -> String {
-        String::new()
     }
 
     /// Listens on a TCP address for clients that `rules` allow. Connection slots are reserved for
@@ -199,7 +197,12 @@ pub trait Host: Send + Sync {
     ) -> io::Result<Box<dyn Routes>>;
 
     /// Returns the firewall for these interfaces, with no rules installed yet.
-    fn firewall(&self, interfaces: &[String]) -> Box<dyn HostFirewall>;
+    fn firewall(
+        &self,
+        interfaces: &[String],
+        engine: &Handle,
+        mode: FirewallMode,
+    ) -> Box<dyn HostFirewall>;
 
     /// Returns the manager of the floating addresses on these interfaces. Its fence follows the
     /// lease of `engine`. The default does nothing.
@@ -323,6 +326,11 @@ pub trait HostFirewall: Send + Sync {
         _mixed: BTreeMap<IpAddr, ServicePorts>,
     ) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
+    }
+
+    /// Subscribes to the effect of the host's own firewall, which [`keep`](Self::keep) follows.
+    fn report(&self) -> watch::Receiver<FirewallReport> {
+        watch::channel(FirewallReport::default()).1
     }
 
     /// Restores the rules whenever another process changes them. Never returns.

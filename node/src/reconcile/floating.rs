@@ -155,11 +155,12 @@ async fn reconcile(
 }
 
 /// Returns the addresses whose firewall rules are missing. Without the rules, the kernel would
-/// reset connections to the balanced ports.
+/// reset connections to the balanced ports, and serve blocked clients.
 fn find_awaiting(state: &State, firewall: &Coverage) -> BTreeSet<IpAddr> {
     let all = model::floating::addresses(state).into_iter();
-    let balanced = all.filter(|it| it.ports != ServicePorts::default());
-    let addresses = balanced.map(|it| it.address);
+    let guarded =
+        all.filter(|it| it.ports != ServicePorts::default() || !state.blocks().is_empty());
+    let addresses = guarded.map(|it| it.address);
     addresses.filter(|it| !firewall.has_vip(*it)).collect()
 }
 

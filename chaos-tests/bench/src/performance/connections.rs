@@ -11,7 +11,7 @@ use super::flows::Flows;
 use crate::report::Samples;
 use crate::rig::{
     BRIDGE, DIRECT, HAPROXY, NAT, NFTABLES, NO_OFFLOAD, ROUTING, Rig, Route, Setup, TUNNEL, WRR,
-    start_haproxy,
+    run_script, start_haproxy,
 };
 
 pub(super) const RATE: &str = "New connections a second";
@@ -80,6 +80,52 @@ pub(super) fn measure(samples: &mut Samples) {
     }
     measure_cost(&recording, BY_WRR, samples);
     for rig in [rig, recording, slow] {
+        rig.assert_no_failover();
+    }
+}
+
+/// A firewall that denies by default. A packet for ATM passes it as input, and one for nftables'
+/// translation as a forwarded packet.
+const FIREWALL: &str = "nft 'table inet filter {
+  chain rules {
+    ct state established,related accept
+    ct state invalid drop
+    iifname { lo, atmchk0, atmvip0 } accept
+    meta l4proto { icmp, ipv6-icmp } accept
+    tcp dport { 22, 7410 } accept
+    udp dport { 7, 9 } accept
+    tcp dport 5001-5004 accept
+  }
+  chain input { type filter hook input priority filter; policy drop; jump rules; }
+  chain forward { type filter hook forward priority filter; policy drop; jump rules; }
+}'";
+
+/// Measures what the host's firewall costs, beside nftables with the same rules.
+pub(super) fn measure_firewall(samples: &mut Samples) {
+    let (open, walled) = (Rig::start(Setup::DEFAULT), Rig::start(Setup::DEFAULT));
+    for host in ["atm1", "atm2", "atm3", "peer"] {
+        run_script(walled.lab(), host, FIREWALL);
+    }
+    for rig in [&open, &walled] {
+        fill_table(rig);
+    }
+    run_script(
+        walled.lab(),
+        &walled.active(),
+        "nft list table inet atm_screen",
+    );
+    let routes = [
+        (&open, NFTABLES),
+        (&walled, NFTABLES.named("nftables, firewall")),
+        (&open, DIRECT),
+        (&walled, DIRECT.named("direct, firewall")),
+        (&open, NAT),
+        (&walled, NAT.named("nat, firewall")),
+    ];
+    for ((_, route), rate) in routes.iter().zip(compare(routes, 3)) {
+        samples.add(RATE, route.name, rate.per_second);
+    }
+    for rig in [open, walled] {
         rig.assert_no_failover();
     }
 }

@@ -76,6 +76,8 @@ enum Part {
     Host,
     /// The schedulers and `nat source=`, some of which record each connection first
     Recorded,
+    /// Short connections behind the host's firewall
+    Firewall,
     /// New UDP flows beside nftables
     UdpFlows,
     /// The limit of the forwarding thread
@@ -111,6 +113,7 @@ impl Part {
             Self::Bulk => measure_bulk(samples),
             Self::Host => connections::measure_host(samples),
             Self::Recorded => connections::measure_recorded(samples),
+            Self::Firewall => connections::measure_firewall(samples),
             Self::UdpFlows => connections::measure_udp_flows(samples),
             Self::Thread => load::measure_thread(samples),
             Self::Idle => idle::measure_pair(samples),

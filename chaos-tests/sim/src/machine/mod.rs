@@ -345,7 +345,7 @@ impl Host for Machine {
         Ok(Box::new(self.kernel.routes(self.view())))
     }
 
-    fn firewall(&self, _: &[String]) -> Box<dyn HostFirewall> {
+    fn firewall(&self, _: &[String], _: &Handle, _: node::FirewallMode) -> Box<dyn HostFirewall> {
         Box::new(programs::Firewall(self.conditions.subscribe()))
     }
 

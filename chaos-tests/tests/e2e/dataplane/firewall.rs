@@ -1,67 +1,119 @@
-//! The host firewall keeps the kernel from replying for a VIP, and leaves ARP alone.
+//! The guard keeps the kernel from replying for a VIP, and leaves ARP alone. Its BPF programs and
+//! its nftables table must pass the same tests.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::sync::Arc;
 use std::time::Duration;
 
 use chaos_tests::cluster::SETTLE_MAX;
-use conf::Protocol;
-use dataplane::{FirewallSpec, NatServer, firewall_table};
+use conf::{Prefix, Protocol};
+use dataplane::{FirewallSpec, Guard, LeaseCell, NatServer, OffloadMode, PortKind, boottime};
+use model::ids::Epoch;
 
 use super::traffic::open_channel;
 use super::vlan::frame;
-use super::{PORT, start_lab};
+use super::{LIMIT, PORT, config, start_lab};
 use crate::bare_lab::{ATM, BareLab, CLIENT, SERVER, VIP};
-use crate::common::{ensure, retry};
+use crate::common::{ensure, retry, tests};
 
-#[test]
-fn the_kernel_does_not_reply_for_an_ipv4_vip() {
+tests! {
+    bpf_hides_an_ipv4_vip: with_bpf(the_kernel_does_not_reply_for_an_ipv4_vip);
+    bpf_hides_an_ipv6_vip: with_bpf(the_kernel_does_not_reply_for_an_ipv6_vip);
+    bpf_hides_nat_replies: with_bpf(the_kernel_does_not_forward_replies_of_nat_servers);
+    bpf_blocks_at_floating_addresses: with_bpf(a_floating_address_is_closed_to_blocked_networks);
+    bpf_skips_other_devices: with_bpf(frames_for_devices_on_top_of_the_interface_pass);
+    nftables_hides_an_ipv4_vip: with_nftables(the_kernel_does_not_reply_for_an_ipv4_vip);
+    nftables_hides_an_ipv6_vip: with_nftables(the_kernel_does_not_reply_for_an_ipv6_vip);
+    nftables_hides_nat_replies: with_nftables(the_kernel_does_not_forward_replies_of_nat_servers);
+    nftables_blocks_at_floating_addresses:
+        with_nftables(a_floating_address_is_closed_to_blocked_networks);
+}
+
+/// A test, which gets a function that makes `atm1` hide the traffic of a spec.
+type Test = fn(&BareLab, &mut dyn FnMut(FirewallSpec));
+
+fn with_bpf(test: Test) {
+    let Some(lab) = start_lab().filter(|_| !dataplane_bpf::testing::lacks_bpf()) else {
+        return;
+    };
+    // The engine gets no table, so that only the kernel could reply.
+    let (config, lease) = (
+        config("eth0", PortKind::Ring, OffloadMode::Off),
+        Arc::new(LeaseCell::new()),
+    );
+    let (engine, _events) = lab
+        .on("atm1", || dataplane::start(config, Arc::clone(&lease)))
+        .unwrap();
+    assert!(lease.grant(Epoch(1), boottime() + 10 * LIMIT));
+    let mut guard = Guard::new(&["eth0".into()], &engine);
+    test(&lab, &mut |spec| {
+        lab.on("atm1", || guard.put(&spec, false)).unwrap();
+        assert!(!lab.run("atm1", "nft list tables").contains("atm_"));
+    });
+}
+
+fn with_nftables(test: Test) {
     let Some(lab) = start_lab() else { return };
+    test(&lab, &mut |spec| {
+        lab.exec(
+            "atm1",
+            &["nft", &spec.ruleset(&["eth0".into(), "missing0".into()])],
+        );
+        // nft 1.0.6 accepts some rules that it cannot print, or load again.
+        lab.exec(
+            "atm1",
+            &[
+                "sh",
+                "-ec",
+                "(echo flush ruleset; nft list ruleset) | nft -f -",
+            ],
+        );
+    });
+}
+
+fn the_kernel_does_not_reply_for_an_ipv4_vip(lab: &BareLab, put: &mut dyn FnMut(FirewallSpec)) {
     // The worst case: the ATM's own kernel has the VIP, and a program listens on it.
     lab.run("atm1", &format!("ip addr add {VIP}/32 dev lo"));
     let vip = IpAddr::from(VIP);
     let _listener = lab.on("atm1", || TcpListener::bind((vip, PORT)).unwrap());
-    assert!(connects(&lab, vip, 20_000), "without the firewall");
+    assert!(connects(lab, vip, 20_000), "without the firewall");
 
-    protect(&lab, &[vip]);
-    assert!(!connects(&lab, vip, 700));
+    put(hiding(&[vip]));
+    assert!(!connects(lab, vip, 700));
     let neighbours = lab.run("client", &format!("ip neigh show {vip}"));
     assert!(neighbours.contains("lladdr"), "ARP must pass: {neighbours}");
 
-    protect(&lab, &[vip]);
-    assert!(!connects(&lab, vip, 300), "after the same update again");
-    protect(&lab, &[]);
-    assert!(connects(&lab, vip, 20_000), "with an empty firewall");
+    put(hiding(&[vip]));
+    assert!(!connects(lab, vip, 300), "after the same update again");
+    put(hiding(&[]));
+    assert!(connects(lab, vip, 20_000), "with an empty firewall");
 }
 
-#[test]
-fn the_kernel_does_not_reply_for_an_ipv6_vip() {
-    let Some(lab) = start_lab() else { return };
+fn the_kernel_does_not_reply_for_an_ipv6_vip(lab: &BareLab, put: &mut dyn FnMut(FirewallSpec)) {
     let vip: IpAddr = "fd00:9::100".parse().unwrap();
     lab.run("client", "ip addr add fd00:9::1/64 dev eth0 nodad");
     lab.run("atm1", "ip addr add fd00:9::100/64 dev eth0 nodad");
     let _listener = lab.on("atm1", || TcpListener::bind((vip, PORT)).unwrap());
-    assert!(connects(&lab, vip, 20_000), "without the firewall");
+    assert!(connects(lab, vip, 20_000), "without the firewall");
 
-    protect(&lab, &[vip]);
+    put(hiding(&[vip]));
     lab.run("client", "ip neigh flush dev eth0");
-    assert!(!connects(&lab, vip, 700));
+    assert!(!connects(lab, vip, 700));
     let neighbours = lab.run("client", "ip -6 neigh show fd00:9::100");
     assert!(
         neighbours.contains("lladdr"),
         "solicitations must pass: {neighbours}"
     );
-    lab.run(
-        "atm1",
-        &format!("nft delete table {}", firewall_table("eth0")),
-    );
-    assert!(connects(&lab, vip, 20_000));
+    put(hiding(&[]));
+    assert!(connects(lab, vip, 20_000));
 }
 
 /// With `ip_forward=1`, the ATM's kernel would pass a reply to the client untranslated.
-#[test]
-fn the_kernel_does_not_forward_replies_of_nat_servers() {
-    let Some(lab) = start_lab() else { return };
+fn the_kernel_does_not_forward_replies_of_nat_servers(
+    lab: &BareLab,
+    put: &mut dyn FnMut(FirewallSpec),
+) {
     let far = Ipv4Addr::new(10, 77, 0, 1);
     lab.run("client", &format!("ip addr add {far}/32 dev lo"));
     lab.run("atm1", &format!("ip route add {far} via {CLIENT}"));
@@ -93,6 +145,7 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
     };
     let (server6, atm6) = ("fd00:9::3".parse().unwrap(), "fd00:9::2".parse().unwrap());
     let spec = FirewallSpec {
+        vips: vec![VIP.into()],
         nat_servers: vec![
             server(SERVER.into(), Protocol::Udp, 53, ATM.into()),
             server(SERVER.into(), Protocol::Tcp, 80, ATM.into()),
@@ -101,7 +154,7 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
         ],
         ..FirewallSpec::default()
     };
-    lab.exec("atm1", &["nft", &spec.nat_ruleset("eth0")]);
+    put(spec);
     // If the firewall did not drop this reply, it would be the first datagram to arrive.
     service.send_to(b"reply", (far, 9000)).unwrap();
     other.send_to(b"other port", (far, 9000)).unwrap();
@@ -147,32 +200,67 @@ fn the_kernel_does_not_forward_replies_of_nat_servers() {
         &format!("ip route add {SERVER} dev eth0 src {far}"),
     );
     assert_eq!(connect(700).unwrap_err().kind(), ErrorKind::TimedOut);
-    // Check that the ruleset can be listed, because nft 1.0.6 accepts some rules that it cannot
-    // print.
-    lab.run("atm1", "nft list ruleset");
 }
 
 /// A priority-tagged frame belongs to the interface itself, unlike a VLAN-tagged frame.
-#[test]
-fn the_firewall_skips_frames_for_devices_on_top_of_the_interface() {
-    let Some(lab) = start_lab() else { return };
-    protect(&lab, &[VIP.into()]);
-    let (mut sender, _) = open_channel(&lab, "client");
+fn frames_for_devices_on_top_of_the_interface_pass(
+    lab: &BareLab,
+    put: &mut dyn FnMut(FirewallSpec),
+) {
+    put(hiding(&[VIP.into()]));
+    let (mut sender, _) = open_channel(lab, "client");
     let mut send = |frame: &[u8]| sender.send_to(frame, None).unwrap().unwrap();
-    let mut for_a_macvlan = frame(None);
-    for_a_macvlan[5] ^= 0x80;
-    send(&for_a_macvlan);
-    send(&frame(Some((9, 0))));
+    let count = format!(
+        "chain c {{ type filter hook ingress device eth0 priority 0; ip daddr {VIP} counter; }}"
+    );
+    lab.exec(
+        "atm1",
+        &["nft", &format!("table netdev passed {{ {count}; }}")],
+    );
     for _ in 0..3 {
         send(&frame(Some((0, 5))));
         send(&frame(None));
     }
-    let list = format!("nft list table {}", firewall_table("eth0"));
-    let dropped = || {
-        let rules = lab.run("atm1", &list);
-        ensure(rules.contains("packets 6 "), rules)
-    };
-    retry("exactly six dropped frames", dropped);
+    let mut for_a_macvlan = frame(None);
+    for_a_macvlan[5] ^= 0x80;
+    send(&for_a_macvlan);
+    send(&frame(Some((9, 0))));
+    retry("exactly two frames that pass", || {
+        let rules = lab.run("atm1", "nft list table netdev passed");
+        ensure(rules.contains("packets 2 "), rules)
+    });
+}
+
+fn a_floating_address_is_closed_to_blocked_networks(
+    lab: &BareLab,
+    put: &mut dyn FnMut(FirewallSpec),
+) {
+    let vips: [IpAddr; 2] = [VIP.into(), "fd00:9::100".parse().unwrap()];
+    lab.run("client", "ip addr add fd00:9::1/64 dev eth0 nodad");
+    lab.run("atm1", "ip addr add fd00:9::100/64 dev eth0 nodad");
+    lab.run("atm1", &format!("ip addr add {VIP}/32 dev eth0"));
+    let _listener = lab.on("atm1", || TcpListener::bind(("::", PORT)).unwrap());
+    for (blocked, expected) in [
+        (&["10.1.0.201/32", "fd00:9::2/128"][..], [true, true]),
+        (&["10.1.0.200/32", "10.1.0.128/25"], [false, true]),
+        (&["::/0"], [true, false]),
+        (&[], [true, true]),
+    ] {
+        let parse = |text: &&str| {
+            let (address, length) = text.split_once('/').unwrap();
+            Prefix::new(address.parse().unwrap(), length.parse().unwrap())
+        };
+        put(FirewallSpec {
+            floating: vips.map(|vip| (vip, Default::default())).into(),
+            blocked: blocked.iter().map(parse).collect(),
+            ..hiding(&vips)
+        });
+        for (vip, is_served) in vips.into_iter().zip(expected) {
+            let limit_ms = if is_served { 20_000 } else { 500 };
+            assert_eq!(connects(lab, vip, limit_ms), is_served, "{vip} {blocked:?}");
+        }
+        assert!(connects(lab, ATM.into(), 20_000), "the host's own address");
+    }
 }
 
 fn connects(lab: &BareLab, vip: IpAddr, limit_ms: u64) -> bool {
@@ -182,10 +270,9 @@ fn connects(lab: &BareLab, vip: IpAddr, limit_ms: u64) -> bool {
     })
 }
 
-fn protect(lab: &BareLab, vips: &[IpAddr]) {
-    let spec = FirewallSpec {
+fn hiding(vips: &[IpAddr]) -> FirewallSpec {
+    FirewallSpec {
         vips: vips.to_vec(),
         ..FirewallSpec::default()
-    };
-    lab.exec("atm1", &["nft", &spec.ruleset("eth0")]);
+    }
 }

@@ -296,13 +296,7 @@ fn a_backups_kernel_does_not_answer_stale_arp_frames() {
     // Reloading a firewall usually starts by flushing the ruleset.
     let on_backup = |argv: &[&str]| cluster.exec(&backup, argv);
     let tables = || on_backup(&["nft", "list", "ruleset"]);
-    // Wait until the ruleset is complete. The first health check adds its last item, the probe path
-    // address 247.84.0.1.
-    let before = wait_for_output("247.84.0.1", || without_counts(&tables()));
-    assert!(
-        before.contains("atm_guard_eth0") && before.contains("atm_server"),
-        "{before}"
-    );
+    let before = wait_for_output("atm_server", || without_counts(&tables()));
     on_backup(&["nft", "flush", "ruleset"]);
     retry("the host firewall is restored", || {
         let now = without_counts(&tables());

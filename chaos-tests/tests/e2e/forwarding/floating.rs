@@ -9,6 +9,7 @@ use chaos_tests::lab::LINES_PORT;
 use chaos_tests::nemesis::Fault;
 use chaos_tests::services::get;
 use checkers::Checker;
+use dataplane_bpf::Lasting;
 
 use crate::common::{assert_success, lacks_decapsulation, retry, wait};
 use crate::fixture::{HTTP_PORT, Spec, TestCluster, start};
@@ -87,12 +88,7 @@ fn addresses_routes_and_rules_move_with_the_lease() {
     wait_until_served(&cluster, "client");
     let second = wait_until_served(&cluster, &first);
     wait_until_only_the_active_holds(&cluster, 4);
-    // Without CAP_PERFMON the program has no name, so look for the filter's handle.
-    let has_fence = |host| {
-        cluster
-            .shell(host, "tc filter show dev eth0 egress")
-            .contains("0x41540002")
-    };
+    let has_fence = |host| cluster.has_program(host, Lasting::Fence);
     let status = cluster.atmctl(&second, &["status"]);
     assert_eq!(
         has_fence(&second),

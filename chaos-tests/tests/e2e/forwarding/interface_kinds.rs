@@ -3,8 +3,7 @@
 
 use std::fs;
 
-use chaos_tests::lab::{Lab, LabError, skipped};
-use dataplane::{firewall_table, nat_table};
+use chaos_tests::lab::{LINES_PORT, Lab, LabError, skipped};
 
 use crate::common::{assert_unbroken, ensure, require_lab, retry};
 use crate::fixture::{Spec, TestCluster};
@@ -101,23 +100,15 @@ fn not_ready(cluster: &TestCluster, atm: &str) -> Option<String> {
     Some(status.atm(&name).unwrap().fault.clone()).filter(|fault| !fault.is_empty())
 }
 
-/// Succeeds if the host firewall on `interface` has dropped a packet, which proves it is in effect.
+/// Succeeds if the NAT servers' replies to a new connection, which arrive at `interface`, are kept
+/// from the host's own stack.
 fn is_guarded(cluster: &TestCluster, atm: &str, interface: &str) -> Result<(), String> {
-    let host = cluster.host(atm);
-    let [vips, rules] = [firewall_table(interface), nat_table(interface)].map(|table| {
-        let list = ["nft", "list", "table"].into_iter();
-        let listed = host.capture_stdout(list.chain(table.split(' ')));
-        listed.map_err(|error| error.to_string())
-    });
-    let (vips, rules) = (vips?, rules?);
-    // Check only that the VIP rules are attached. Their counters stay at zero, because this
-    // interface receives only the replies of NAT servers.
-    if !vips.contains(&format!("device \"{interface}\"")) {
-        return Err(vips);
-    }
-    let mut counts = rules.split("packets ").skip(1);
-    let has_dropped = counts.any(|count| !count.starts_with("0 "));
-    ensure(has_dropped, rules)
+    let reply = format!("iifname {interface} tcp sport {LINES_PORT} fib daddr type != local");
+    cluster.filter(&[atm], "prerouting", &format!("{reply} counter"));
+    cluster.assert_survived(cluster.flowing_lines(1));
+    let rules = cluster.exec_line(atm, "nft list table inet fw");
+    cluster.unfilter(&[atm]);
+    ensure(rules.contains("packets 0 "), rules)
 }
 
 /// The lab never restarts atmd by itself, so the daemons must survive all of these changes.

@@ -6,6 +6,7 @@ mod failover;
 mod floating;
 mod foreign_traffic;
 mod hairpin;
+mod host_firewall;
 mod host_resources;
 mod interface_kinds;
 mod ipv6_only;

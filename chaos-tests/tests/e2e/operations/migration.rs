@@ -86,7 +86,8 @@ fn the_host_is_as_before_after_a_stop_and_after_a_kill_with_a_clean_up() {
         if is_killed {
             retry("the clean-up", || {
                 let output = cluster.run_script(host, &clean_up);
-                ensure(output.contains("atm_guard_eth0 removed"), output)
+                let removed = ["BPF filters removed from eth0", "atm_guard removed"];
+                ensure(removed.iter().any(|it| output.contains(it)), output)
             });
         }
         retry("the earlier settings", || {
@@ -168,7 +169,8 @@ fn the_cluster_stands_by_until_another_program_gives_up_its_addresses() {
     for host in ["atm1", "atm2"] {
         retry("the firewall", || {
             let rules = cluster.exec_line(host, "nft list ruleset");
-            ensure(rules.contains(BALANCED), rules)
+            let has_guard = cluster.has_program(host, dataplane_bpf::Lasting::Guard);
+            ensure(has_guard || rules.contains(BALANCED), rules)
         });
     }
 }

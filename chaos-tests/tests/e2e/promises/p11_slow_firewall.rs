@@ -36,8 +36,11 @@ fn clients_are_served_while_nft_hangs_on_every_atm() {
     );
     cluster.put_in_force(&(text + &added));
     let old = cluster.lines(5);
-    wait_for_faults(3);
+    // Only a host without BPF needs nft for a new VIP.
+    let has_bpf = cluster.has_program(&atms[0], dataplane_bpf::Lasting::Guard);
+    wait_for_faults(if has_bpf { 0 } else { 3 });
     let new = cluster.lines_to([10, 1, 0, 177].into(), 5);
+    cluster.wait_for_flow(&new);
     set_hanging(false);
     wait_for_faults(0);
     for lines in [old, new] {

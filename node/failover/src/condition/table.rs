@@ -86,7 +86,7 @@ kinds! {
                no weight.");
     FirewallStuck = rule("firewall-stuck", Fault)
         .says("{detail}")
-        .help("`nft` hangs, and a new VIP or NAT server needs its rules.");
+        .help("`nft` hangs on a host without BPF, and a new VIP or NAT server needs its rules.");
     NoServers = rule("no-servers", Fault)
         .says("no server answers it")
         .help("No server has responded for two rounds of health checks. The ATM can still serve \
@@ -114,7 +114,8 @@ kinds! {
         .suppressed_by(&[Kind::NoCarrier, Kind::TrackedDown, Kind::TrackedPending])
         .says("{atm} cannot serve {detail}")
         .help("No program listens on a port of a floating address, or the ATM's firewall blocks \
-               it. Only that address is affected. See \
+               it or [a balanced port](how-to/firewall.md#a-closed-port). Only that address is \
+               affected. See \
                [Evidence](operations/evidence.md#floating-addresses).");
     NoRouteToClients = rule("client-routes", Degraded)
         .stops_owner()
@@ -193,6 +194,10 @@ kinds! {
     FirewallLate = rule("firewall", Warning)
         .says("the firewall or the routes of {atm} are out of date: see whether nft hangs")
         .help("No client needs the change yet.");
+    FirewallBypassed = rule("firewall-bypassed", Warning)
+        .says("the firewall of {atm} does not see the clients of balanced ports: {detail}")
+        .help("Remove the cause. If those ports are meant for everyone, set `firewall = \"bypass\"`. \
+               See [Set up the firewall](how-to/firewall.md#what-the-firewall-sees).");
     FiltersLost = rule("tc-filters", Warning)
         .says("{atm} {detail}")
         .help("The egress gate or the fast path is missing on an interface. Clients are served. \
@@ -335,12 +340,6 @@ kinds! {
         .says("the switch of {atm} answers for the tie-breaker, so both ATMs serve if their \
                switches are cut off from each other: a witness prevents that")
         .help("OVN and EVPN do this. See [Two ATMs](operations/failover.md#distributed-gateways).");
-    RulesBypassed = rule("rules-bypassed", Advice)
-        .says("the firewall of {atm} does not see the packets of balanced ports, so its rule \
-               `{detail}` in the table {subject} has no effect on them: replace it with allow= on \
-               the Service line, or `atmctl client block`")
-        .help("See [Filter clients](how-to/firewall.md#filter-clients). Rules of iptables-legacy \
-               are not found.");
     NoKeys = rule("no-keys", Advice)
         .says("{detail}")
         .help("Hosts are identified only by their addresses. \

@@ -1,4 +1,5 @@
-//! Finds the ports of floating addresses at which this ATM cannot serve (ADR-0046).
+//! Finds the ports of floating addresses at which this ATM cannot serve (ADR-0046), and reports
+//! them with the balanced ports that its firewall closes (ADR-0054).
 //!
 //! Invariant: an owner gives way only for a defect that it would still have as a backup, and only
 //! if that ends no open connection.
@@ -11,6 +12,7 @@ use std::time::Duration;
 use failover::condition::Status;
 use futures_util::future::join_all;
 use proto::admin::v1::evidence::State;
+use tokio::sync::watch;
 
 use super::plan::{self, Plan, PlannedAddress};
 use super::{Endpoint, Evidence, View, probe, verdict};
@@ -18,7 +20,7 @@ use crate::cluster::Node;
 use crate::cluster::monitor::{Finding, Kind};
 use crate::cluster_file::ClusterFile;
 use crate::host::tcp_sockets::{self, TcpSocket};
-use crate::host::{self, Host, arrivals};
+use crate::host::{self, FirewallReport, Host, arrivals};
 use crate::timing::next_poll;
 
 /// The interval between two samples, and the interval while anything is wrong.
@@ -63,7 +65,11 @@ pub(crate) fn sample_at_start(node: &Node, file: &ClusterFile) {
 }
 
 /// Samples the ports until the task is aborted.
-pub(super) async fn run(node: &Node, evidence: &Evidence) {
+pub(super) async fn run(
+    node: &Node,
+    evidence: &Evidence,
+    mut firewall: watch::Receiver<FirewallReport>,
+) {
     let (mut defects, mut watched) = (Defects::new(), Vec::new());
     // Wait for the first plan.
     evidence.ports_are_due.notified().await;
@@ -95,9 +101,10 @@ pub(super) async fn run(node: &Node, evidence: &Evidence) {
                 }
             }
             drop(shared);
+            let closed = describe_closed(&firewall.borrow_and_update());
             node.local
                 .monitor
-                .observe(Kind::PortDown, describe(&defects));
+                .observe(Kind::PortDown, describe(&defects).into_iter().chain(closed));
             // A SYN proves nothing at a port without a listener.
             let open = failing
                 .iter()
@@ -113,6 +120,7 @@ pub(super) async fn run(node: &Node, evidence: &Evidence) {
         tokio::select! {
             () = next_poll(&*node.clock, if is_calm { INTERVAL } else { RETRY }) => {}
             () = evidence.ports_are_due.notified(), if is_calm => {}
+            Ok(()) = firewall.changed() => {}
             _ = watches, if !watched.is_empty() => {}
         }
     }
@@ -249,6 +257,35 @@ fn describe(defects: &Defects) -> Option<Finding> {
         addresses: alike.map(|(at, _)| at.address).collect(),
         ..Finding::new("", format!("{address}: {why}"))
     })
+}
+
+/// Names the balanced ports that the host's firewall closes. They are reported as this kind, because
+/// an ATM of version 0.2.0 would hand its addresses to one with an unknown degradation.
+fn describe_closed(report: &FirewallReport) -> Option<Finding> {
+    /// Keeps the message short enough for a Hello response.
+    const NAMED_MAX: usize = 40;
+    const SUBJECT: &str = "firewall";
+    if report.closed.is_empty() {
+        let untried = Finding {
+            status: Status::Suspected,
+            ..Finding::new(SUBJECT, "")
+        };
+        return (!report.untried.is_empty())
+            .then(|| untried.with_addresses(report.untried.clone()));
+    }
+    let named = report.closed.iter().take(NAMED_MAX);
+    let mut named = Vec::from_iter(named.map(|it| it.to_string()));
+    let more = report.closed.len() - named.len();
+    named.extend((more > 0).then(|| format!("{more} more")));
+    let detail = format!(
+        "{}: its firewall admits no client there; open each port in it, or set \
+         firewall = \"bypass\" in atmd.toml",
+        named.join(", ")
+    );
+    Some(
+        Finding::new(SUBJECT, detail)
+            .with_addresses(report.closed.iter().map(|it| it.address.ip())),
+    )
 }
 
 #[cfg(test)]

@@ -39,8 +39,7 @@ pub(crate) async fn run(node: Arc<Node>, dataplane: Arc<Dataplane>, evidence: Ev
     tokio::join!(
         clients::run(&node, &sender.dataplane, &evidence),
         mtu::run(&node, &sender.dataplane, &sender.pinger, &evidence),
-        crate::health::bypassed_rules::run(&node),
-        ports::run(&node, &evidence),
+        ports::run(&node, &evidence, sender.dataplane.firewall().report()),
         follow_state(&node, &evidence, methods),
         send_probes(&node, &evidence, &sender, planned),
         record_outages(&node, &evidence),

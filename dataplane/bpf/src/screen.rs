@@ -1,0 +1,116 @@
+//! Switches the screen, which lets the host's firewall judge each first packet (ADR-0054).
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::sync::atomic::Ordering;
+
+use aya::Ebpf;
+use aya::maps::{HashMap, MapData, SockMap};
+use aya::programs::SocketFilter;
+use socket2::SockRef;
+
+use crate::bypass::address_key;
+use crate::shared::SharedField;
+use crate::{FlowKeyBytes, Kernel, flatten_error, take_map};
+
+/// The mark of the copy of a first packet that the firewall sees.
+pub const SCREEN_MARK: u32 = 0x5c;
+/// The priority (`meta priority`) of that copy.
+pub const SCREEN_PRIORITY: u32 = 0x4154_0001;
+
+pub(crate) struct Screen {
+    admitted: HashMap<MapData, FlowKeyBytes, u32>,
+    sink_map: SockMap<MapData>,
+    /// The sockets that take admitted packets, in the order of `sink_map`.
+    sinks: [Option<OwnedFd>; 4],
+    /// The reason why some packet socket would not withhold a first packet.
+    lack: Option<String>,
+}
+
+impl Screen {
+    pub(crate) fn new(object: &mut Ebpf) -> io::Result<Self> {
+        Ok(Self {
+            admitted: take_map(object, "atm_admitted")?,
+            sink_map: take_map(object, "atm_sinks")?,
+            sinks: Default::default(),
+            lack: None,
+        })
+    }
+}
+
+impl Kernel {
+    /// Replaces the filter of a packet socket that has no [fast path](Self::attach_fast_path). If
+    /// that fails, so does [`start_screening`](Self::start_screening).
+    pub fn attach_screen(&self, socket: BorrowedFd<'_>) {
+        if let Err(error) = self.attach_socket_filter("atm_screen", socket) {
+            self.screen.lock().lack = Some(error.to_string());
+        }
+    }
+
+    /// Sends first packets to the host's firewall, in the calling thread's network namespace. The
+    /// guard must be attached, and packets with [`SCREEN_MARK`] must be routed to the host.
+    pub fn start_screening(&self, has_ipv6: bool) -> io::Result<()> {
+        let screen = &mut *self.screen.lock();
+        let wanted = if has_ipv6 { 4 } else { 2 };
+        for (index, sink) in (0..wanted)
+            .zip(&mut screen.sinks)
+            .filter(|it| it.1.is_none())
+        {
+            let address = match index {
+                0 | 1 => SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+                _ => SocketAddr::from((Ipv6Addr::LOCALHOST, 0)),
+            };
+            let (socket, filter): (OwnedFd, _) = match index % 2 {
+                0 => (TcpListener::bind(address)?.into(), "atm_admit_tcp"),
+                _ => (UdpSocket::bind(address)?.into(), "atm_admit_udp"),
+            };
+            // With any NAT table, the kernel takes packets away from a socket that is not transparent.
+            SockRef::from(&socket).set_ip_transparent_v4(true)?;
+            self.attach_socket_filter(filter, socket.as_fd())?;
+            screen
+                .sink_map
+                .set(index, &socket, 0)
+                .map_err(flatten_error)?;
+            *sink = Some(socket);
+        }
+        self.store(SharedField::Screens, 1);
+        screen
+            .lack
+            .as_deref()
+            .map_or(Ok(()), |lack| Err(io::Error::other(lack)))
+    }
+
+    pub fn stop_screening(&self) {
+        self.store(SharedField::Screens, 0);
+        self.screen.lock().sinks = Default::default();
+    }
+
+    /// Returns how many first packets the firewall has not admitted.
+    pub fn refused(&self) -> u64 {
+        self.shared
+            .field(SharedField::Refused)
+            .load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the firewall has admitted a rehearsed packet, and forgets that.
+    pub fn take_admission(&self, protocol: u8, from: SocketAddr, to: SocketAddr) -> bool {
+        let mut key = [0; 40];
+        key[..16].copy_from_slice(&address_key(from.ip()));
+        key[16..32].copy_from_slice(&address_key(to.ip()));
+        key[32..34].copy_from_slice(&from.port().to_be_bytes());
+        key[34..36].copy_from_slice(&to.port().to_be_bytes());
+        (key[36], key[37]) = (protocol, to.is_ipv6().into());
+        self.screen.lock().admitted.remove(&key).is_ok()
+    }
+
+    pub(crate) fn attach_socket_filter(
+        &self,
+        name: &str,
+        socket: BorrowedFd<'_>,
+    ) -> io::Result<()> {
+        let mut programs = self.programs.lock();
+        let filter = programs.get(name, SocketFilter::load)?;
+        filter.attach(socket).map_err(flatten_error)
+    }
+}
