@@ -70,6 +70,20 @@ impl ClockPage {
         })
     }
 
+    /// Sets CLOCK_BOOTTIME back, as if it had stood still while a hypervisor paused the machine.
+    /// The process must have been stopped for at least that long.
+    pub fn lose(&self, time: Duration) -> Result<(), InjectorError> {
+        let time = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
+        self.change(|clock, now, setting| match clock {
+            Clock::Monotonic | Clock::Realtime => setting,
+            Clock::Boottime => Setting {
+                since: now,
+                ahead: setting.ahead_at(now).saturating_sub(time),
+                ..setting
+            },
+        })
+    }
+
     /// Steps CLOCK_REALTIME forward or back by `ms`, as an operator or a time server would.
     pub fn step_wall(&self, ms: i64) -> Result<(), InjectorError> {
         self.change(|clock, now, setting| match clock {

@@ -10,6 +10,7 @@
 //! exception is the lease from a tie-breaker (`standalone`).
 
 mod standalone;
+mod succession;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,6 +21,7 @@ use model::planted::Bug;
 use model::{Instant, planted};
 use standalone::Standalone;
 pub use standalone::StandaloneReport;
+use succession::Succession;
 
 /// A Raft term.
 pub type Term = u64;
@@ -63,12 +65,13 @@ pub struct LeaseRules {
     /// The latest known time at which this or another process may have helped extend a lease: the
     /// latest of (a) to (d) in docs/design/failover.md. A vote's age counts from this instant.
     last_supported: Instant,
-    /// The highest term in which this process has voted or got new voters. Leases of lower terms
-    /// are never extended again.
+    /// The highest term in which this process has voted, got new voters or heard of a lease. Leases
+    /// of lower terms are never extended again.
     fence: Term,
     campaign: Option<Campaign>,
     leading: Option<Leading>,
     standalone: Standalone,
+    succession: Succession,
 }
 
 /// An election in which this process is a candidate. `grants` holds, for each vote received, the
@@ -108,6 +111,7 @@ impl LeaseRules {
             campaign: None,
             leading: None,
             standalone: Standalone::default(),
+            succession: Succession::default(),
         }
     }
 
@@ -300,8 +304,12 @@ impl LeaseRules {
     /// round yet. These rules do not apply while the tie-breaker renews the lease.
     pub fn lease(&mut self, now: Instant) -> Option<Lease> {
         let mut lease = self.standalone_lease_in_latest_epoch();
+        if lease.is_some_and(|lease| now < lease.until) {
+            self.record_own_term();
+        }
         if let Some((granted, sent)) = self.quorum_lease(now) {
             self.support(sent);
+            self.record_own_lease(granted.epoch);
             let own = lease.get_or_insert(granted);
             if own.epoch == granted.epoch {
                 own.until = own.until.max(granted.until);

@@ -49,6 +49,7 @@ pub struct Leases {
     /// failure.
     is_needed: bool,
     lapses: u64,
+    is_cut_short: bool,
 }
 
 /// A forwarding table sent to the engine in a cluster that has or needs node leases.
@@ -86,6 +87,7 @@ impl Leases {
             synced: BTreeMap::new(),
             is_needed: false,
             lapses: 0,
+            is_cut_short: false,
         }
     }
 
@@ -94,6 +96,11 @@ impl Leases {
     pub fn refresh(&mut self, now: Instant) -> Option<Lease> {
         if self.leader.take_revocation() {
             self.leader_lease = None;
+        }
+        if self.leader.take_superseded() {
+            // The clock that kept the leader lease valid also measures the grants.
+            self.forwarding.discard_grants(now);
+            self.is_cut_short = true;
         }
         // A revoked epoch never resumes, and a deadline never moves back.
         let held = self.leader_lease;
@@ -116,8 +123,15 @@ impl Leases {
         let is_taken = until.is_none() && self.is_needed;
         if is_wanted && before.is_some_and(|before| before <= now || is_taken) {
             self.lapses += 1;
+            self.is_cut_short |= before > Some(now);
         }
         lease
+    }
+
+    /// Returns whether the cluster has ended a lease before its deadline since the last call. This
+    /// ATM may then have claimed addresses that others own (ADR-0057).
+    pub const fn take_cut_short(&mut self) -> bool {
+        std::mem::replace(&mut self.is_cut_short, false)
     }
 
     /// Returns the latest leader lease, which may have expired, or `None` if it was revoked.
@@ -241,7 +255,14 @@ impl Leases {
             voters
         });
         let voters = voters.unwrap_or_default();
-        let reply = self.grantor.reply(state, &renewal, voters, now);
+        let mut reply = self.grantor.reply(state, &renewal, voters, now);
+        // A lone ATM has ended the node leases only in its fork.
+        let has_all_alone = self.leader.standalone_report(now).serving.is_some()
+            && !self.forwarding.has_node_leases();
+        reply.is_closed = renewal.lease.is_some_and(|lease| {
+            let is_missing = state.leases().node_lease(lease).is_none();
+            has_all_alone || (is_missing && applied >= renewal.applied)
+        });
         (reply, self.supervisor.renewal_received(renewal, now))
     }
 
@@ -250,13 +271,17 @@ impl Leases {
         &mut self,
         (lease, sent): (Option<Epoch>, Instant),
         from: NodeId,
-        Reply { voters, ages }: Reply,
+        reply: Reply,
         now: Instant,
     ) {
         if let Some(lease) = lease {
-            self.forwarding.reply_received(lease, sent, from, voters);
+            if reply.is_closed && self.forwarding.renewable() == Some(lease) {
+                self.forwarding.discard_grants(now);
+            }
+            self.forwarding
+                .reply_received(lease, sent, from, reply.voters);
         }
-        self.supervisor.ages_received(from, &ages, now);
+        self.supervisor.ages_received(from, &reply.ages, now);
     }
 
     /// Releases the node lease permanently. Does nothing and returns false if the cluster has no

@@ -268,6 +268,9 @@ impl TieBreakerRules {
                 lease.renewal_heard(from, beacon.epoch, self.peer_lease, now);
                 self.peer_renewal = Some((beacon.sent, now));
             }
+            Role::Leads if self.has_replaced(lease, beacon.epoch, now) => {
+                lease.renewal_heard(from, beacon.epoch, self.peer_lease, now);
+            }
             Role::Leads => {
                 self.leader_heard = now;
                 self.give_way(lease, from, YieldReason::Majority, now);
@@ -283,6 +286,14 @@ impl TieBreakerRules {
         {
             self.renew(lease, sent, now);
         }
+    }
+
+    /// Returns true if this ATM of a pair has taken over from the leader of `epoch`. That leader's
+    /// majority would need this ATM, so it has resumed with a clock that stood still, and is about
+    /// to stop. Yielding to it would leave nobody serving (rule 6).
+    fn has_replaced(&self, lease: &LeaseRules, epoch: Epoch, now: Instant) -> bool {
+        let own = lease.standalone_report(now);
+        !self.seen.can_be_outvoted && own.serving == Some(own.begun) && epoch < own.begun
     }
 
     /// Extends the lease after an answer to the renewal that was sent at `sent` (rules 1 and 2).
@@ -460,6 +471,9 @@ impl TieBreakerRules {
     fn give_way(&mut self, lease: &mut LeaseRules, to: NodeId, why: YieldReason, now: Instant) {
         if lease.standalone_lease().is_some() && !planted::is(Bug::NoYield) {
             lease.give_up(now);
+            if why == YieldReason::LaterEpoch {
+                lease.record_superseded();
+            }
             self.change = Some(Change::Yielded(to, why));
         }
     }

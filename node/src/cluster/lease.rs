@@ -36,6 +36,8 @@ pub(crate) struct LeaseKeeper {
     /// Wakes the controller when a lease begins or ends, or when a report, a lease age or the reply
     /// to a heartbeat arrives.
     pub(crate) news: Arc<Notify>,
+    /// Signals that the engine has stopped before its deadline; see [`Leases::take_cut_short`].
+    pub(crate) cut_short: Arc<Notify>,
 }
 
 impl LeaseKeeper {
@@ -56,6 +58,7 @@ impl LeaseKeeper {
             sent_table: watch::Sender::default(),
             renewal: watch::Sender::default(),
             news: Arc::default(),
+            cut_short: Arc::default(),
         }
     }
 
@@ -67,6 +70,9 @@ impl LeaseKeeper {
         let now = self.clock.now();
         let (forwarding, leader) = (leases.refresh(now), leases.leader_lease());
         self.write_cell(forwarding);
+        if leases.take_cut_short() {
+            self.cut_short.notify_one();
+        }
         match leader.map(|it| (it.epoch.0, it.until.as_nanos())) {
             _ if leader == before[0] => {}
             Some((epoch, until_ns)) => {
@@ -121,6 +127,19 @@ impl LeaseKeeper {
             self.longest_silence.fetch_max(silence, Ordering::Relaxed);
         }
         rules.append_received(age, now);
+    }
+
+    /// See [`LeaseRules::served_term`].
+    pub(crate) fn served_term(&self) -> Term {
+        self.rules().served_term()
+    }
+
+    /// Records the `served` term from a message whose vote, of the term `vote`, is plausible. No
+    /// leader has served in a later term than that, and believing so would fence this ATM for good.
+    pub(crate) fn served_term_heard(&self, served: Term, vote: Term) {
+        if served <= vote && served > self.served_term() {
+            self.update(|it, now| it.leader.served_term_heard(served, now));
+        }
     }
 
     /// Resets the longest heartbeat gap when this ATM starts to follow a new leader.

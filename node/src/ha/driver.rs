@@ -76,6 +76,7 @@ impl Driver {
             // Poll this branch first, because a flood of frames can exhaust the task's budget.
             _ = async { tokio::join!(send, self.survey_link(&surveyed)) } => {}
             _ = self.drive(switchovers, surveys, requests) => {}
+            () = super::repair::run(&self.node) => {}
         }
     }
 

@@ -4,4 +4,5 @@ mod actions;
 pub(crate) mod driver;
 mod link;
 pub(crate) mod moves;
+mod repair;
 mod reports;

@@ -5,6 +5,7 @@ mod mixed_faults;
 mod p01_node_leases;
 mod p01_p02_failover;
 mod p01_pairs_and_floating;
+mod p01_paused_machine;
 mod p01_planted_bug;
 mod p01_two_groups;
 mod p02_busy_cluster;

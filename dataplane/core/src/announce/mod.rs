@@ -452,7 +452,15 @@ impl Announcer {
             return Ok(Verdict::Host);
         }
         if !self.foreign_clusters.is_yielded(vip) {
-            self.speaker.defend(vip, link.destination.is_group(), now);
+            // Another ATM may be this one's successor, if this host's clock stood still. Contest it
+            // only under a lease that is renewed from now on. If it is a backup, it relays
+            // meanwhile (ADR-0057).
+            let at = match (claimant, cx.gate.lease()) {
+                (Claimant::Atm(_), Some(lease)) => lease.until,
+                _ => now,
+            };
+            self.speaker
+                .defend(vip, link.destination.is_group(), now, at);
         }
         Err(DropReason::ForeignClaim)
     }

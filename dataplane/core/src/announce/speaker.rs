@@ -127,15 +127,17 @@ impl Speaker {
         self.due.is_some() && self.step == 0
     }
 
-    /// Announces `vip` once more, because another host has claimed it. The defence against a
-    /// broadcast is delayed if it would come too soon, and that against a unicast is left out.
-    pub(crate) fn defend(&mut self, vip: IpAddr, is_broadcast: bool, now: Instant) {
+    /// Announces `vip` once more, not before `at`, because another host has claimed it. The defence
+    /// against a broadcast is delayed if it would come too soon, and that against a unicast is left
+    /// out.
+    pub(crate) fn defend(&mut self, vip: IpAddr, is_broadcast: bool, now: Instant, at: Instant) {
         let due = match self.defended.get(&vip) {
             None => now,
             Some(&last) if is_broadcast && last <= now => now.max(last + BROADCAST_DEFEND_INTERVAL),
             Some(&last) if last + DEFEND_INTERVAL <= now => now,
             Some(_) => return,
         };
+        let due = due.max(at);
         if self.defended.len() >= SINGLES_MAX {
             self.defended.retain(|_, at| now < *at + DEFEND_INTERVAL);
         }

@@ -98,6 +98,7 @@ impl LeaseRules {
                 };
                 standalone.renewals.insert(from, renewal);
                 evict(&mut standalone.renewals, |renewal| renewal.at);
+                self.lone_epoch_heard(epoch, now);
             }
             Some(_) | None => {
                 if heard.is_some_and(|heard| heard.at < round.sent) {

@@ -77,6 +77,8 @@ pub struct Reply {
     pub voters: Voters,
     /// For each revoked lease, the time since the member may last have renewed it.
     pub ages: Vec<(Epoch, Duration)>,
+    /// True if the lease is over, and other ATMs may have its addresses (ADR-0057).
+    pub is_closed: bool,
 }
 
 /// Tracks the lease renewals that this process has granted.
@@ -133,7 +135,11 @@ impl Grantor {
         } else if !(planted::is(Bug::GrantAfterRevoke) && renewal.lease.is_some()) {
             voters.clear();
         }
-        Reply { voters, ages }
+        Reply {
+            voters,
+            ages,
+            is_closed: false,
+        }
     }
 
     /// Returns the time by which all leases granted to ATMs other than `me` will have expired.
@@ -186,6 +192,8 @@ struct OwnLease {
     /// For each member, the send time of the latest renewal it granted, and the voters it reported.
     grants: BTreeMap<NodeId, (Instant, Voters)>,
     until: Instant,
+    /// Grants of renewals that were sent before this time do not count.
+    discarded_at: Instant,
 }
 
 impl ForwardingRules {
@@ -228,6 +236,7 @@ impl ForwardingRules {
                 is_installed: false,
                 grants: BTreeMap::new(),
                 until: EXPIRED,
+                discarded_at: Instant::BOOT,
             });
         }
     }
@@ -252,7 +261,7 @@ impl ForwardingRules {
         // the engine may still serve all addresses, so a renewal from before the fork must not
         // count.
         let own = self.own.as_mut().filter(|own| own.is_installed);
-        let Some(own) = own.filter(|own| own.epoch == lease) else {
+        let Some(own) = own.filter(|own| own.epoch == lease && sent >= own.discarded_at) else {
             return;
         };
         own.grants.retain(|_, (at, _)| sent < *at + own.length);
@@ -264,6 +273,14 @@ impl ForwardingRules {
         let times = times.filter(|at| *at <= sent && own.until < *at + own.length);
         if let Some(at) = times.filter(|at| has_quorum(&own.grants, *at)).max() {
             own.until = own.until.max(at + own.length);
+        }
+    }
+
+    /// Lets the node lease expire now. Only a quorum's grants of a later renewal restore it.
+    pub(crate) fn discard_grants(&mut self, now: Instant) {
+        if let Some(own) = &mut self.own {
+            own.grants.clear();
+            (own.until, own.discarded_at) = (EXPIRED, now);
         }
     }
 

@@ -3,3 +3,4 @@
 mod failover_rules;
 mod lease_simulation;
 mod node_leases;
+mod stopped_clock;

@@ -40,6 +40,8 @@ struct Atm {
     rules: TieBreakerRules,
     seen: Observation,
     is_running: bool,
+    /// The time for which its clock has stood still.
+    lost: Duration,
     reaches_tie_breaker: bool,
     rate_limit: RateLimit,
     /// The number of tokens that a probe for the VIPs takes. With 0, only replies are limited.
@@ -82,6 +84,7 @@ impl Atm {
                 ..Observation::default()
             },
             is_running: true,
+            lost: Duration::ZERO,
             reaches_tie_breaker: true,
             rate_limit: RateLimit::default(),
             probe_tokens: 0,
@@ -142,7 +145,11 @@ impl Pair {
 
     fn epochs(&self) -> [Option<u64>; 2] {
         let epoch = |lease: Lease| lease.epoch.0;
-        [A, B].map(|at| self.atms[at].lease.held(self.now).map(epoch))
+        [A, B].map(|at| self.atms[at].lease.held(self.clock(at)).map(epoch))
+    }
+
+    fn clock(&self, at: usize) -> Instant {
+        self.now.saturating_sub(self.atms[at].lost)
     }
 
     fn cut(&mut self, at: usize, is_cut: bool) {
@@ -187,12 +194,13 @@ impl Pair {
         self.now = self.now + Duration::from_millis(1);
         let now = self.now;
         if self.is_connected && now.as_nanos().is_multiple_of(100_000_000) {
-            let round = self.atms[A].lease.start_round(1, now);
-            self.atms[B].lease.append_received(round.age, now);
-            let report = self.atms[B].lease.standalone_report(now);
+            let [at_a, at_b] = [A, B].map(|at| self.clock(at));
+            let round = self.atms[A].lease.start_round(1, at_a);
+            self.atms[B].lease.append_received(round.age, at_b);
+            let report = self.atms[B].lease.standalone_report(at_b);
             self.atms[A]
                 .lease
-                .response_received(round, id(B), report, now);
+                .response_received(round, id(B), report, at_a);
         }
         for at in [A, B] {
             let beacon = self.step(at).map(|request| request.beacon);
@@ -204,7 +212,7 @@ impl Pair {
     }
 
     fn step(&mut self, at: usize) -> Option<Request> {
-        let (atm, now) = (&mut self.atms[at], self.now);
+        let (now, atm) = (self.clock(at), &mut self.atms[at]);
         if !atm.is_running {
             return None;
         }
@@ -703,6 +711,42 @@ fn a_lone_atm_yields_to_a_majority() {
         acknowledges: None,
     });
     pair.keeps(200, [None, None]);
+}
+
+#[test]
+fn a_leader_whose_clock_stood_still_stops_and_its_lone_successor_goes_on() {
+    // It stops at its next heartbeat or, without the Peer port, when it would begin to renew.
+    for (is_connected, overlap_ms) in [(true, 100), (false, 136)] {
+        let mut pair = Pair::active(&[A, B]);
+        pair.pause(A);
+        pair.run(2000);
+        assert_eq!(pair.epochs(), [None, Some(3)]);
+        (pair.atms[A].lost, pair.atms[A].is_running) = (Duration::from_secs(2), true);
+        (pair.is_connected, pair.may_split) = (is_connected, true);
+        assert_eq!(pair.epochs(), [Some(1), Some(3)]);
+        pair.run(overlap_ms);
+        pair.keeps(2000, [None, Some(3)]);
+        assert!(pair.atms[A].lease.take_superseded());
+    }
+}
+
+#[test]
+fn a_lone_successor_yields_to_a_leader_that_goes_on_leading() {
+    let mut pair = Pair::active(&[A, B]);
+    pair.pause(A);
+    pair.run(2000);
+    for expected in [Some(3), Some(3), Some(3), None] {
+        pair.atms[B].beacons.push(Beacon {
+            node: id(A),
+            role: Role::Leads,
+            epoch: Epoch(1),
+            lease: LEASE,
+            is_ready: true,
+            sent: Instant::BOOT,
+            acknowledges: None,
+        });
+        pair.keeps(100, [None, expected]);
+    }
 }
 
 #[test]

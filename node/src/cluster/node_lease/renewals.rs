@@ -32,7 +32,11 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 impl Node {
     /// Handles a member's renewal request.
     pub(crate) fn renew(&self, request: v1::RenewRequest) -> v1::RenewResponse {
-        let Reply { voters, ages } = self.reply(Renewal {
+        let Reply {
+            voters,
+            ages,
+            is_closed,
+        } = self.reply(Renewal {
             node: NodeId(request.from),
             start: request.start_id,
             lease: request.lease.map(Epoch),
@@ -56,6 +60,7 @@ impl Node {
         v1::RenewResponse {
             voters: voters.into_iter().map(set).collect(),
             ages: ages.into_iter().map(age).collect(),
+            is_closed,
         }
     }
 
@@ -218,5 +223,6 @@ async fn ask(node: &Node, (member, name): (NodeId, &str), renewal: Renewal) -> O
     Some(Reply {
         voters: response.voters.into_iter().map(set).collect(),
         ages: ages.map(age).collect(),
+        is_closed: response.is_closed,
     })
 }

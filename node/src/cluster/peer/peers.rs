@@ -209,6 +209,14 @@ impl PeerClient {
         within(limit, client.renew(request)).await
     }
 
+    /// Asks the peer to announce its addresses again.
+    pub(crate) async fn announce(&self, request: v1::AnnounceRequest) -> Result<(), Status> {
+        let mut client = self.client.clone();
+        within(HELLO_TIMEOUT, client.announce(request))
+            .await
+            .map(drop)
+    }
+
     /// Asks the peer, which is the leader, to commit a command.
     pub(crate) async fn propose(
         &self,

@@ -244,13 +244,14 @@ impl peer_service_server::PeerService for PeerService {
             {
                 group.check_member(&from, vote.node)?;
             }
-            let age = Duration::from_nanos(message.age_ns);
+            let (age, served) = (Duration::from_nanos(message.age_ns), message.served_term);
             let request = codec::append_from(message).map_err(Implausible::from);
             let request = request.and_then(|request| appends.check(request));
             let request = request.map_err(|why| refuse(&from, &why))?;
             if stamps {
                 lease.append_received(age);
             }
+            lease.served_term_heard(served, request.vote.leader_id().term);
             Ok::<_, Status>(request)
         };
         let is_heartbeat = first.heartbeat;
@@ -289,10 +290,10 @@ impl peer_service_server::PeerService for PeerService {
                     }
                 })
                 .map(move |outcome| match outcome {
-                    Ok(outcome) => Ok(codec::append_reply_to(
-                        &outcome,
-                        reporter.standalone_report(),
-                    )),
+                    Ok(outcome) => Ok(v1::AppendResponse {
+                        served_term: reporter.served_term(),
+                        ..codec::append_reply_to(&outcome, reporter.standalone_report())
+                    }),
                     Err(fatal) => Err(Status::unavailable(format!(
                         "consensus has stopped: {fatal}"
                     ))),
@@ -462,6 +463,21 @@ impl peer_service_server::PeerService for PeerService {
         let consensus = self.consensus(&request.group, request.target)?;
         let node = consensus.node_for(&from, request.from)?;
         Ok(Response::new(node.renew(request)))
+    }
+
+    async fn announce(
+        &self,
+        request: Request<v1::AnnounceRequest>,
+    ) -> Result<Response<v1::AnnounceResponse>, Status> {
+        let from = caller(&request)?;
+        let request = request.into_inner();
+        let consensus = self.consensus(&request.group, request.target)?;
+        let node = consensus.node_for(&from, request.from)?;
+        if node.is_forwarding() {
+            // Ignore errors, because another task reports a stopped engine.
+            let _gone = node.engine.announce().await;
+        }
+        Ok(Response::new(v1::AnnounceResponse {}))
     }
 
     async fn propose(

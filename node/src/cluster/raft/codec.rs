@@ -170,6 +170,7 @@ pub(crate) fn append_to(
         commit: request.leader_commit.as_ref().map(log_id_to),
         heartbeat: false,
         age_ns: 0,
+        served_term: 0,
     }
 }
 
@@ -207,6 +208,7 @@ pub(crate) fn append_reply_to(
         syncing: false,
         serving_epoch: report.serving.map_or(0, |epoch| epoch.0),
         standalone_epoch: report.begun.0,
+        served_term: 0,
     }
 }
 

@@ -255,11 +255,17 @@ impl PeerConnection {
         sent: &Sent,
     ) -> Result<codec::AppendOutcome, Implausible> {
         let (is_syncing, report) = (reply.syncing, codec::standalone_report_from(&reply));
+        let served = reply.served_term;
         let Pending { round, last } = sent.lock().pop_front().ok_or(Implausible::Acknowledged)?;
         let mut outcome = codec::append_reply_from(reply)?;
         match &mut outcome {
             Ok(matching) => plausible::acknowledgement(last, *matching)?,
-            Err(AppendError::HigherVote(vote)) => *vote = self.held(round.term, *vote)?,
+            Err(AppendError::HigherVote(vote)) => {
+                *vote = self.held(round.term, *vote)?;
+                self.from
+                    .lease
+                    .served_term_heard(served, vote.leader_id().term);
+            }
             Err(AppendError::Conflict { .. }) => {}
         }
         if !matches!(outcome, Err(AppendError::HigherVote(_))) {
@@ -335,6 +341,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                 v1::AppendRequest {
                     heartbeat,
                     age_ns: codec::age_to(round.age),
+                    served_term: from.lease.served_term(),
                     ..codec::append_to(&to, &request)
                 }
             });

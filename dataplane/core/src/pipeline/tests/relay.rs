@@ -371,6 +371,35 @@ fn what_atms_announce_is_a_conflict_to_the_active_one_alone() {
     );
 }
 
+/// A resumed virtual machine reads its successor's announcements under a lease that looks valid.
+#[test]
+fn another_atms_claim_is_contested_only_if_the_lease_is_renewed() {
+    let six = dataplane_wire::nd::advertisement(ACTIVE, VIP6, false, None).to_vec();
+    let announced = |rig: &Rig| {
+        let events = [Event::GratuitousArp, Event::UnsolicitedAdvertisement];
+        events
+            .map(|it| rig.counters().event(it))
+            .iter()
+            .sum::<u64>()
+    };
+    for frame in [claim(ACTIVE), six] {
+        for is_renewed in [false, true] {
+            let mut rig = introduced(Rig::active(), None);
+            rig.sleep(7 * SECOND);
+            rig.lease(1, rig.now + SECOND);
+            let before = announced(&rig);
+            assert_eq!(rig.raw(&frame), drop(DropReason::ForeignClaim));
+            rig.sleep(SECOND / 2);
+            assert_eq!(announced(&rig), before);
+            if is_renewed {
+                rig.lease(1, rig.now + SECOND);
+            }
+            rig.sleep(SECOND * 3 / 4);
+            assert_eq!(announced(&rig) > before, is_renewed);
+        }
+    }
+}
+
 #[test]
 fn a_claim_is_forgotten_once_its_sender_is_known_as_an_atm() {
     let mut rig = Rig::backup();

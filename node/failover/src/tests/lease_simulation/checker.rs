@@ -44,6 +44,8 @@ pub(crate) enum Violation {
     Diverged(usize),
     #[error("ATM {0} has lost its lease without a fault of its own")]
     Interrupted(NodeId),
+    #[error("a successor has ended the valid lease of ATM {0}, although no clock stood still")]
+    Superseded(NodeId),
     #[error("the cluster has not recovered after the faults")]
     NotRecovered,
     #[error("events follow each other without end, and no time passes")]

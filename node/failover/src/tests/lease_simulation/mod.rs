@@ -257,7 +257,8 @@ fn assert_detected(planted: Planted, scenario: Scenario) {
             OldHashing(_) => matches!(planted, Planted::NoVersionBarrier | Planted::KeepsOldRoles),
             Harm(_) => scenario.pace == Lasting,
             Diverged(_) => planted == Planted::AcknowledgesUnstored,
-            OldToken(_) | ActiveWitness | Interrupted(_) | NotRecovered | Livelock => false,
+            OldToken(_) | ActiveWitness | Interrupted(_) | Superseded(_) | NotRecovered
+            | Livelock => false,
         });
         World::new(seed, scenario, Planted::Nothing).run().unwrap();
         return;

@@ -144,8 +144,9 @@ impl World {
             reply.voters = host.raft.members().voters();
         }
         process.has_news |= !reply.ages.is_empty() && process.leading.is_some();
-        let leases = &mut process.leases;
-        leases.reply_received((lease, sent), node_id(from), reply, now);
+        self.hear_of_successor(me, |it, now| {
+            it.reply_received((lease, sent), node_id(from), reply, now);
+        });
         self.publish(me);
     }
 }

@@ -1,14 +1,17 @@
 //! Carries Raft's messages, and reports them to the leases as the daemon's transport does.
 
+use model::Instant;
 use model::testing::register;
 use rand::prelude::*;
 
+use super::checker::Violation;
 use super::clock::MS;
 use super::fault::Planted;
 use super::process::{Host, Process};
 use super::raft::{Append, Payload, VoteRequest, node_id};
 use super::world::{Target, World};
 use crate::lease::{Round, StandaloneReport, Term};
+use crate::leases::Leases;
 
 impl World {
     /// Does the periodic work of a process, about once in each heartbeat interval.
@@ -148,12 +151,29 @@ impl World {
             return;
         };
         let round = process.leases.leader.start_round(term, now);
+        let served = process.leases.leader.served_term();
         for to in self.net.others(me) {
             let (from, append) = (self.hosts[me].run(), self.hosts[me].raft.round());
             self.send(me, to, move |world| {
                 world.stamp(to, round);
+                world.hear_of_successor(to, |it, now| it.leader.served_term_heard(served, now));
                 world.spawn(to, move |world| world.append(to, from, &append, round));
             });
+        }
+    }
+
+    /// Passes on the news of a later lease, and checks that it ends none: every clock here runs
+    /// (ADR-0057).
+    pub(crate) fn hear_of_successor(&mut self, me: usize, hear: impl FnOnce(&mut Leases, Instant)) {
+        let (Process { leases, .. }, _, now) = self.atm(me);
+        let valid = |it: &mut Leases| {
+            [it.refresh(now), it.leader_lease()].map(|it| it.is_some_and(|it| now < it.until))
+        };
+        let before = valid(leases);
+        hear(leases, now);
+        let mut changes = before.into_iter().zip(valid(leases));
+        if changes.any(|(was, is)| was && !is) && self.planted == Planted::Nothing {
+            self.checker.found = Some(Violation::Superseded(node_id(me)));
         }
     }
 
@@ -217,11 +237,11 @@ impl World {
     ) {
         let record = move |world: &mut Self| {
             let is_late = world.planted == Planted::CountsFromReceipt;
-            let (Process { leases, .. }, _, now) = world.atm(me);
-            round.sent = if is_late { now } else { round.sent };
-            leases
-                .leader
-                .response_received(round, node_id(from), report, now);
+            world.hear_of_successor(me, |it, now| {
+                round.sent = if is_late { now } else { round.sent };
+                it.leader
+                    .response_received(round, node_id(from), report, now);
+            });
             world.publish(me);
             let Some(matched) = matched else { return };
             let (process, Host { raft, .. }, _) = world.atm(me);

@@ -70,6 +70,7 @@ const CALLS: [(&str, Role, &[&str]); 10] = [
         "atm.peer.v1.PeerService",
         Role::Peer,
         &[
+            "Announce",
             "Append",
             "FindDatagrams",
             "FindPrograms",
