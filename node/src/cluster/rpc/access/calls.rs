@@ -32,6 +32,7 @@ const CALLS: [(&str, Role, &[&str]); 10] = [
         &[
             "BlockClients",
             "ForgetClients",
+            "LiftBan",
             "SetAtmState",
             "SetServerState",
             "Switchover",
