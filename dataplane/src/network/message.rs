@@ -1,14 +1,19 @@
-//! Parses the kernel's netlink messages about routes.
+//! Parses the kernel's netlink messages about routes and bonds.
 
+use std::io;
 use std::net::IpAddr;
 
-use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::link::{
+    BondMode, InfoBond, InfoData, LinkAttribute, LinkInfo, LinkMessage,
+};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteNextHop,
     RouteNextHopFlags, RouteType, RouteVia,
 };
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::table::{Route, RouteAction};
+use super::{Network, dump};
 use dataplane_core::{Hop, IfaceId};
 
 /// Parses a route from `table`. Returns `None` unless the route uses one of the links in
@@ -170,6 +175,26 @@ impl<'a> RouteAttributes<'a> {
             None => RouteAction::OnLink(iface),
         })
     }
+}
+
+impl Network {
+    /// Asks the kernel whether this host has a bond in mode balance-alb.
+    pub(crate) fn has_alb_bond() -> io::Result<bool> {
+        let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+        dump(request, |found: &mut bool, message| {
+            if let RouteNetlinkMessage::NewLink(link) = message {
+                *found |= link.attributes.iter().any(is_alb_bond);
+            }
+            Ok(())
+        })
+    }
+}
+
+fn is_alb_bond(attribute: &LinkAttribute) -> bool {
+    let alb = InfoBond::Mode(BondMode::BalanceAlb);
+    let is_alb =
+        |it: &LinkInfo| matches!(it, LinkInfo::Data(InfoData::Bond(bond)) if bond.contains(&alb));
+    matches!(attribute, LinkAttribute::LinkInfo(infos) if infos.iter().any(is_alb))
 }
 
 fn ip(address: &RouteAddress) -> Option<IpAddr> {

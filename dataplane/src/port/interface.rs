@@ -56,6 +56,8 @@ impl InterfaceError {
 pub(crate) struct ResolvedInterface {
     pub(crate) interface: Interface,
     pub(crate) link: Link,
+    /// Set if the host has a balance-alb bond, which may lie under a VLAN or a bridge.
+    pub(crate) may_use_alb: bool,
 }
 
 /// Checks that an engine could use the interface `name`, and returns it. This needs no privileges.
@@ -118,5 +120,10 @@ pub(crate) fn find(
         // Cap the MTU at 65,535 bytes, the maximum length of an IPv4 packet.
         mtu: u16::try_from(link.mtu).unwrap_or(u16::MAX),
     };
-    Ok(ResolvedInterface { interface, link })
+    let may_use_alb = Network::has_alb_bond().map_err(|source| InterfaceError::io(name, source))?;
+    Ok(ResolvedInterface {
+        interface,
+        link,
+        may_use_alb,
+    })
 }

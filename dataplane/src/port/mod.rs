@@ -1,5 +1,6 @@
 //! Packet ports, through which the engine receives and sends frames.
 
+mod bond;
 mod external;
 mod interface;
 mod offload;
@@ -137,13 +138,14 @@ pub(crate) fn open(
     is_large: bool,
 ) -> io::Result<(Receiver, Sender)> {
     let Interface { mtu, .. } = found.interface;
+    let arp = bond::ArpAddress::new(found)?;
     Ok(match kind {
         PortKind::Ring => {
-            let (receiver, sender) = ring::open(found.link.index, mtu, is_large)?;
+            let (receiver, sender) = ring::open(found.link.index, mtu, is_large, arp)?;
             (Receiver::Ring(receiver), Sender::Ring(sender))
         }
         PortKind::Pnet => {
-            let (receiver, sender) = pnet::open(&found.link)?;
+            let (receiver, sender) = pnet::open(&found.link, arp)?;
             (Receiver::Pnet(receiver), Sender::Pnet(sender))
         }
     })

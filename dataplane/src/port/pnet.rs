@@ -12,6 +12,7 @@ use std::time::Duration;
 use dataplane_core::{Frame, MacAddr};
 use pnet::datalink::{self, Channel, Config, DataLinkReceiver, DataLinkSender, NetworkInterface};
 
+use super::bond::ArpAddress;
 use super::outbox::{Outbox, VNET_HDR_LEN};
 use super::{FRAME_LEN_MAX, ReceiveCounters, offload, socket, vlan};
 use crate::clock;
@@ -37,10 +38,11 @@ pub(crate) struct PnetReceiver {
 
 pub(crate) struct PnetSender {
     channel: Box<dyn DataLinkSender>,
+    arp: ArpAddress,
     socket: Arc<OwnedFd>,
 }
 
-pub(crate) fn open(link: &Link) -> io::Result<(PnetReceiver, PnetSender)> {
+pub(super) fn open(link: &Link, arp: ArpAddress) -> io::Result<(PnetReceiver, PnetSender)> {
     let socket = socket::open(RECEIVE_BUFFER_BYTES)?;
     socket::set_option(&socket, libc::PACKET_VNET_HDR, &1_i32)?;
     vlan::cut_tagged(&socket)?;
@@ -80,7 +82,14 @@ pub(crate) fn open(link: &Link) -> io::Result<(PnetReceiver, PnetSender)> {
     // The first timestamp query enables timestamping, so make it before any frame is read.
     let _none_yet = socket::last_stamp(&receiver.fd());
     let channel = sender;
-    Ok((receiver, PnetSender { channel, socket }))
+    Ok((
+        receiver,
+        PnetSender {
+            channel,
+            arp,
+            socket,
+        },
+    ))
 }
 
 impl PnetReceiver {
@@ -88,8 +97,8 @@ impl PnetReceiver {
     pub(crate) fn fill(&mut self) -> io::Result<usize> {
         self.len = 0;
         // pnet does not pass on the frame's `sockaddr_ll`.
-        self.packet_type = match socket::peek_packet_type(&self.socket) {
-            Ok(packet_type) => packet_type,
+        self.packet_type = match socket::peek_address(&self.socket) {
+            Ok(address) => address.sll_pkttype,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(0),
             // The read below meets the same error, and removes the frame.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => libc::PACKET_OTHERHOST,
@@ -166,7 +175,11 @@ impl PnetSender {
 
     /// Sends one frame.
     pub(crate) fn send(&mut self, outbox: &Outbox, from: usize) -> io::Result<usize> {
-        match self.channel.send_to(outbox.with_vnet_header(from), None) {
+        let bytes = outbox.with_vnet_header(from);
+        if let Some(address) = self.arp.of(outbox.frame(from)) {
+            return socket::send_to(&self.socket, bytes, address).map(|()| 1);
+        }
+        match self.channel.send_to(bytes, None) {
             Some(Ok(())) => Ok(1),
             // pnet reports a full send queue as a timeout.
             Some(Err(error)) if error.kind() == io::ErrorKind::TimedOut => {

@@ -24,6 +24,7 @@ use std::time::Duration;
 use dataplane_core::{Frame, MacAddr};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
+use super::bond::ArpAddress;
 use super::outbox::{Outbox, VNET_HDR_LEN};
 use super::{BATCH_FRAMES_MAX, ETHERNET_OVERHEAD, FRAME_LEN_MAX, ReceiveCounters, offload, socket};
 use crate::clock;
@@ -69,13 +70,15 @@ pub(crate) struct RingReceiver {
 #[derive(Debug)]
 pub(crate) struct RingSender {
     socket: Arc<OwnedFd>,
+    arp: ArpAddress,
 }
 
 /// Opens a ring port. The receiver and the sender share one socket.
-pub(crate) fn open(
+pub(super) fn open(
     interface_index: u32,
     mtu: u16,
     is_large: bool,
+    arp: ArpAddress,
 ) -> io::Result<(RingReceiver, RingSender)> {
     let fd = socket::open(LONG_FRAMES_BYTES)?;
     let version = tpacket_version()?;
@@ -109,7 +112,7 @@ pub(crate) fn open(
         long: vec![0; VNET_HDR_LEN + FRAME_LEN_MAX].into_boxed_slice(),
         counters: ReceiveCounters::default(),
     };
-    Ok((receiver, RingSender { socket }))
+    Ok((receiver, RingSender { socket, arp }))
 }
 
 fn tpacket_version() -> io::Result<i32> {
@@ -283,10 +286,14 @@ impl RingSender {
             };
             messages[index].msg_hdr.msg_iov = part;
             messages[index].msg_hdr.msg_iovlen = 1;
+            if let Some(address) = self.arp.of(outbox.frame(from + index)) {
+                messages[index].msg_hdr.msg_name = std::ptr::from_ref(address).cast_mut().cast();
+                messages[index].msg_hdr.msg_namelen = socket::length_of::<libc::sockaddr_ll>()?;
+            }
         }
         let vlen = c_uint::try_from(count).map_err(io::Error::other)?;
         // SAFETY: the first `count` messages each point to one live iovec, which points into the
-        // borrowed outbox; sending only reads them.
+        // borrowed outbox, and at most to an address in `self`; sending only reads them.
         let sent = unsafe {
             libc::sendmmsg(
                 self.socket.as_raw_fd(),

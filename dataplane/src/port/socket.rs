@@ -47,15 +47,39 @@ pub(super) fn enlarge_send_buffer(socket: &impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Binds the socket to an interface, after which it receives frames of all protocols.
-pub(super) fn bind(socket: &impl AsFd, interface_index: u32) -> io::Result<()> {
+/// Returns the address of an interface and a protocol.
+pub(super) fn address(interface_index: u32, protocol: c_int) -> io::Result<libc::sockaddr_ll> {
     // SAFETY: `sockaddr_ll` is a C struct of integers, so all zeroes is a valid value.
     let mut address: libc::sockaddr_ll = unsafe { zeroed() };
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?;
-    address.sll_protocol = u16::try_from(libc::ETH_P_ALL)
-        .map_err(io::Error::other)?
-        .to_be();
+    address.sll_protocol = u16::try_from(protocol).map_err(io::Error::other)?.to_be();
     address.sll_ifindex = c_int::try_from(interface_index).map_err(io::Error::other)?;
+    Ok(address)
+}
+
+/// Sends one frame with this address instead of the socket's. Does not block.
+pub(super) fn send_to(socket: &impl AsFd, bytes: &[u8], to: &libc::sockaddr_ll) -> io::Result<()> {
+    // SAFETY: both pointers and lengths are those of live values, which the call only reads.
+    let result = unsafe {
+        libc::sendto(
+            socket.as_fd().as_raw_fd(),
+            bytes.as_ptr().cast(),
+            bytes.len(),
+            libc::MSG_DONTWAIT,
+            std::ptr::from_ref(to).cast(),
+            length_of::<libc::sockaddr_ll>()?,
+        )
+    };
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(())
+    }
+}
+
+/// Binds the socket to an interface, after which it receives frames of all protocols.
+pub(super) fn bind(socket: &impl AsFd, interface_index: u32) -> io::Result<()> {
+    let address = address(interface_index, libc::ETH_P_ALL)?;
     // SAFETY: the pointer and the length are those of a live `sockaddr_ll`, which the call only
     // reads.
     let result = unsafe {
@@ -147,8 +171,8 @@ pub(super) fn take_drops(socket: &impl AsFd) -> u64 {
     }
 }
 
-/// Returns the packet type of the next frame, and leaves that frame in the queue. Does not block.
-pub(super) fn peek_packet_type(socket: &impl AsFd) -> io::Result<u8> {
+/// Returns the address of the next frame, and leaves that frame in the queue. Does not block.
+pub(super) fn peek_address(socket: &impl AsFd) -> io::Result<libc::sockaddr_ll> {
     // SAFETY: `sockaddr_ll` is a C struct of integers, so all zeroes is a valid value.
     let mut address: libc::sockaddr_ll = unsafe { zeroed() };
     let mut length = length_of::<libc::sockaddr_ll>()?;
@@ -168,7 +192,7 @@ pub(super) fn peek_packet_type(socket: &impl AsFd) -> io::Result<u8> {
     if result < 0 {
         Err(io::Error::last_os_error())
     } else {
-        Ok(address.sll_pkttype)
+        Ok(address)
     }
 }
 
@@ -194,6 +218,6 @@ pub(super) fn last_stamp(socket: &impl AsFd) -> Option<u64> {
     seconds.checked_mul(1_000_000_000)?.checked_add(nanos)
 }
 
-fn length_of<T>() -> io::Result<libc::socklen_t> {
+pub(super) fn length_of<T>() -> io::Result<libc::socklen_t> {
     libc::socklen_t::try_from(size_of::<T>()).map_err(io::Error::other)
 }

@@ -119,6 +119,37 @@ fn outgoing_frames_are_skipped_even_if_the_kernel_delivers_them() {
     });
 }
 
+#[test]
+fn only_beside_a_balance_alb_bond_does_arp_leave_under_another_protocol() {
+    in_a_namespace(|| {
+        let _card = card();
+        shell("echo 1 >/proc/sys/net/ipv6/conf/card/disable_ipv6");
+        let mut found = find("card", None, false).unwrap();
+        assert!(!found.may_use_alb);
+        let (mut tap, _) = open(PortKind::Pnet, &found, false).unwrap();
+        socket::set_option(&tap.fd().unwrap(), libc::PACKET_IGNORE_OUTGOING, &0_i32).unwrap();
+        for kind in [PortKind::Ring, PortKind::Pnet] {
+            for (may_use_alb, ethertype, is_hidden) in [
+                (true, [8, 6], true),
+                (true, EXPERIMENT, false),
+                (false, [8, 6], false),
+            ] {
+                found.may_use_alb = may_use_alb;
+                let (mut outbox, mut bytes) = (Outbox::new(100), frame(OTHER, 50));
+                bytes[12..14].copy_from_slice(&ethertype);
+                assert_eq!(outbox.push(&bytes, &[]), Push::Stored);
+                let (_, mut sender) = open(kind, &found, false).unwrap();
+                sender.send(&outbox, 0).unwrap();
+                let peek = || socket::peek_address(&tap.fd().unwrap());
+                wait_for("the frame", || peek().is_ok());
+                let protocol = i32::from(u16::from_be(peek().unwrap().sll_protocol));
+                assert_eq!(protocol == libc::ETH_P_802_3, is_hidden, "{kind}");
+                assert_eq!(tap.fill().unwrap(), 1);
+            }
+        }
+    });
+}
+
 /// No kernel can describe a frame with UDP fragmentation offload to a packet socket. So drops rise
 /// while nothing arrives, as they do behind a ring slot that Linux 6.1 never frees.
 #[test]
