@@ -58,7 +58,7 @@ fn fail2ban(action: &str, jail: &str, seconds: i32) -> String {
         let lines = rest.lines().take_while(|it| it.starts_with(' '));
         Vec::from_iter(lines.map(str::trim)).join("\n")
     };
-    let tags = ["ban", "atmctl", "limit", "options"].into_iter();
+    let tags = ["owner", "atmctl", "limit", "options"].into_iter();
     tags.fold(value(action), |text, tag| {
         text.replace(&format!("<{tag}>"), &value(tag))
     })
