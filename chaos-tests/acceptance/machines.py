@@ -8,6 +8,7 @@ import atexit
 import functools
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -19,7 +20,7 @@ from lab import PROGRAMS, ROOT, TARGET, run, wait_for
 
 IMAGE = TARGET / "debian-12"
 CACHED = ("iproute2 nftables procps dbus curl jq python3 keepalived haproxy rpm "
-          "openssh-server python3-apt ufw firewalld netbase")
+          "openssh-server python3-apt ufw firewalld netbase fail2ban")
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "DEBIAN_FRONTEND": "noninteractive"}
 FILE = "/etc/clusterserver/clusterserver.conf"
 SETTINGS = "/etc/clusterserver/atmd.toml"
@@ -136,7 +137,20 @@ class Machine:
 
     def describe_network(self):
         return self.sh("ip -4 -br address; ip rule; ip -6 rule; nft list ruleset; "
+                       "ip route show table all type throw; "
                        "sysctl -a -r 'arp_|rp_filter'")
+
+
+def list_programs(lab, host):
+    """Returns the names of the fence and the guard, if they are attached to the host's eth0.
+
+    From Linux 6.6 on they are tcx programs, which tc does not list. atmd notes each by a route.
+    """
+    shown = lab.run(host, "sh", "-ec", "tc filter show dev eth0 ingress; "
+                    "tc filter show dev eth0 egress; ip route show table all type throw").stdout
+    signs = {"atm_fence": r"0x41540002|throw 32\.0\.\S+ table 7418",
+             "atm_guard": r"0x41540003|throw 48\.0\.\S+ table 7418"}
+    return {name for name, sign in signs.items() if re.search(sign, shown)}
 
 
 def fetch(lab, url):
