@@ -303,7 +303,8 @@ mod tests {
             assert_eq!(rights(command, "nobody") != Ok(restricted), is_allowed);
         }
         let error = rights("/opt/other -q INSTANCE", "root").unwrap_err();
-        assert!(error.contains("add \"/opt/other -q\" to"), "{error}");
+        assert!(error.contains("with the first 1 of them"), "{error}");
+        assert!(!error.contains("-q"), "an argument may be a secret");
     }
 
     #[tokio::test]
