@@ -513,17 +513,18 @@ fn a_frame_of_another_vlan_is_another_interfaces() {
 fn a_jumbo_frame_passes_where_the_interface_carries_it() {
     let (syn, ack) = (tcp(1, 80, SYN, &[]), tcp(1, 80, ACK, &[7; 8900]));
     let capture = pcap(&at_once([&syn, &ack].map(to_atm)));
-    for (options, verdict) in [
-        (&[][..], "fragmentation-needed"),
-        (&["--mtu", "9000"], "transmit"),
+    for (options, verdict, sent) in [
+        // Only a card that merges segments delivers more than the MTU, so the ATM splits it again.
+        (&[][..], "transmit", 8),
+        (&["--mtu", "9000"], "transmit", 1),
         // The packet has 8,940 bytes, and the tunnel header adds 20.
-        (&["--mtu", "8960"], "transmit"),
-        (&["--mtu", "8959"], "fragmentation-needed"),
+        (&["--mtu", "8960"], "transmit", 1),
+        (&["--mtu", "8959"], "fragmentation-needed", 1),
     ] {
         let run = explain(CONF, &capture, options);
         assert_eq!(
             lines(&run)[1],
-            (2, verdict, Some("serv1"), 1),
+            (2, verdict, Some("serv1"), sent),
             "{options:?}"
         );
     }

@@ -26,8 +26,8 @@ HELPER(long, sk_release, void *);
 #define PROBE_PORT 0xffff
 #define MORE_FRAGMENTS 0x2000
 #define MORE_FRAGMENTS6 1
-// The core accepts 128 bytes of IPv6 extension headers.
-#define EXTENSIONS_MAX 16
+// The IPv6 extension headers that a packet for a service can sensibly have (RFC 8200, section 4.1).
+#define EXTENSIONS_MAX 5
 #define ARP_OPERATION 6
 #define ARP_SENDER 14
 #define ARP_REQUEST 1
@@ -50,12 +50,25 @@ struct direct {
 	__u64 expires, opening_until;
 };
 
+// The firewall's verdicts on the packets of one connection.
+struct admission {
+	// The number of admitted packets whose clones are still queued.
+	__u64 clones;
+	// The time until which a UDP flow counts as established. Each datagram extends it.
+	__u64 established_until;
+};
+// Conntrack's timeout for UDP (`nf_conntrack_udp_timeout`).
+#define FLOW_NS (30 * SECOND_NS)
+
 // Per-CPU scratch space for the current packet.
 struct packet {
 	// IPv4 addresses are stored in IPv4-mapped form. The ports are 0 in a later fragment.
 	struct key key, reversed;
 	struct headers headers;
 	struct direct direct;
+	struct admission admission;
+	// All zero for an address that the guard does not know.
+	struct guarded from, to;
 	struct source lookup;
 	struct network network;
 	__u32 transport, number, has_more_fragments, is_later_fragment;
@@ -74,8 +87,8 @@ SEC("maps") struct map atm_blocked = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct netw
 SEC("maps") struct map atm_direct = { BPF_MAP_TYPE_HASH, sizeof(struct key), sizeof(struct direct), 1 << 16, BPF_F_NO_PREALLOC };
 // The MAC address of each interface, by its index.
 SEC("maps") struct map atm_macs = { BPF_MAP_TYPE_HASH, 4, 6, 512, BPF_F_NO_PREALLOC };
-// The number of admitted packets whose clones are still queued. It has room for eight full queues.
-SEC("maps") struct map atm_admitted = { BPF_MAP_TYPE_LRU_HASH, sizeof(struct key), 4, 8192, 0 };
+// It has room for eight full queues of clones. A UDP flow that is evicted is only judged again.
+SEC("maps") struct map atm_admitted = { BPF_MAP_TYPE_LRU_HASH, sizeof(struct key), sizeof(struct admission), 8192, 0 };
 // The sockets that take admitted packets: TCP and UDP for IPv4, and then for IPv6.
 SEC("maps") struct map atm_sinks = { BPF_MAP_TYPE_SOCKMAP, 4, 4, 4, 0 };
 
@@ -112,18 +125,21 @@ INLINE bool load_addresses(struct __sk_buff *skb, struct packet *packet)
 	return load_ip(skb, packet, false);
 }
 
-// Skips the extension headers that the core skips (RFC 8200, section 4).
+INLINE bool is_extension(__u8 kind)
+{
+	return kind == IPPROTO_HOPOPTS || kind == IPPROTO_ROUTING || kind == IPPROTO_DSTOPTS ||
+	       kind == IPPROTO_FRAGMENT;
+}
+
+// Skips the extension headers that the core skips. Without CAP_PERFMON, the verifier accepts no
+// loop.
 INLINE void skip_extensions(struct __sk_buff *skb, struct packet *packet)
 {
 	packet->key.protocol = packet->headers.v6.ip.nexthdr;
 	packet->transport = sizeof(struct ipv6hdr);
-#pragma nounroll
+#pragma unroll
 	for (int left = EXTENSIONS_MAX; left; left--) {
-		const __u8 kind = packet->key.protocol;
-		if (kind != IPPROTO_HOPOPTS && kind != IPPROTO_ROUTING && kind != IPPROTO_DSTOPTS &&
-		    kind != IPPROTO_FRAGMENT)
-			return;
-		if (packet->is_later_fragment ||
+		if (!is_extension(packet->key.protocol) || packet->is_later_fragment ||
 		    skb_load_bytes(skb, ETH_HLEN + packet->transport, packet->extension, 4))
 			return;
 		const __u16 place = swap16(*(const __u16 *)&packet->extension[2]);
@@ -190,23 +206,40 @@ INLINE const struct guarded *find_destination(const struct packet *packet)
 	return map_lookup_elem(&atm_guarded, packet->key.addresses.destination);
 }
 
+// Copies an address's entry. Without CAP_PERFMON, the verifier refuses a second test of a pointer.
+INLINE bool load_guarded(struct guarded *to, const struct guarded *found)
+{
+	if (!found) {
+		*to = (struct guarded){};
+		return false;
+	}
+	*to = *found;
+	return true;
+}
+
 // Returns false for a frame that the kernel passes on to a VLAN or macvlan device.
 INLINE bool is_for_interface(struct __sk_buff *skb)
 {
 	return skb->pkt_type != PACKET_OTHERHOST && !is_other_vlan(skb);
 }
 
-// Returns whether the frame may open a balanced connection. A datagram does if the fast path has no
-// entry for it. A backup only relays, and must not reject a packet in the name of the VIP.
+// Returns whether the frame may open a balanced connection. A backup only relays it, and must not
+// reject it in the name of the VIP.
 INLINE bool needs_admission(struct __sk_buff *skb, volatile struct shared *shared)
 {
 	struct packet *packet = only(&atm_packet);
 	if (!packet || !is_for_interface(skb) || !load_addresses(skb, packet))
 		return false;
 	const struct guarded *to = find_destination(packet);
-	if (!to || !to->service_ports || ktime_get_boot_ns() >= shared->deadline)
+	if (!to || !to->service_ports)
+		return false;
+	const __u64 now = ktime_get_boot_ns();
+	if (now >= shared->deadline)
 		return false;
 	load_transport(skb, packet);
+	// More extension headers may hide a SYN from us, but not from the core. It is never admitted.
+	if (packet->key.is_ipv6 && is_extension(packet->key.protocol))
+		return !packet->is_later_fragment;
 	if (packet->key.protocol == IPPROTO_TCP) {
 		if ((packet->flags & (SYN | ACK)) != SYN)
 			return false;
@@ -220,7 +253,13 @@ INLINE bool needs_admission(struct __sk_buff *skb, volatile struct shared *share
 		if (to->roles & HIDDEN)
 			return true;
 	}
-	return has_port(packet, to->service_ports, destination_port(packet));
+	if (!has_port(packet, to->service_ports, destination_port(packet)))
+		return false;
+	struct admission *admission = map_lookup_elem(&atm_admitted, &packet->key);
+	if (!admission || now >= admission->established_until)
+		return true;
+	admission->established_until = now + FLOW_NS;
+	return false;
 }
 
 // Returns whether the firewall has admitted the original of this clone.
@@ -230,14 +269,15 @@ INLINE bool take_admission(struct __sk_buff *skb, volatile struct shared *shared
 	if (!packet || !load_addresses(skb, packet))
 		return false;
 	load_transport(skb, packet);
-	__u32 *count = map_lookup_elem(&atm_admitted, &packet->key);
-	if (!count) {
+	struct admission *admission = map_lookup_elem(&atm_admitted, &packet->key);
+	if (!admission || !admission->clones) {
 		__sync_fetch_and_add(&shared->refused, 1);
 		return false;
 	}
-	if (*count > 1)
-		--*count;
-	else
+	admission->clones--;
+	if (packet->key.protocol == IPPROTO_UDP)
+		admission->established_until = ktime_get_boot_ns() + FLOW_NS;
+	else if (!admission->clones)
 		map_delete_elem(&atm_admitted, &packet->key);
 	return true;
 }
@@ -334,12 +374,12 @@ INLINE int admit(struct __sk_buff *skb, __u8 protocol)
 		return 0;
 	packet->key.protocol = protocol;
 	skb_load_bytes(skb, 0, &packet->key.ports, 4);
-	__u32 *count = map_lookup_elem(&atm_admitted, &packet->key);
-	packet->number = 1;
-	if (count)
-		++*count;
+	struct admission *admission = map_lookup_elem(&atm_admitted, &packet->key);
+	packet->admission = (struct admission){ .clones = 1 };
+	if (admission)
+		admission->clones++;
 	else
-		map_update_elem(&atm_admitted, &packet->key, &packet->number, BPF_ANY);
+		map_update_elem(&atm_admitted, &packet->key, &packet->admission, BPF_ANY);
 	return 0;
 }
 
@@ -406,24 +446,20 @@ INLINE bool is_direct_reply(struct packet *packet, const struct guarded *server)
 // Returns whether the forwarder handles this packet. It must match `FirewallSpec::ruleset`.
 INLINE bool is_hidden(struct __sk_buff *skb, struct packet *packet, volatile struct shared *shared)
 {
-	const struct guarded *to = find_destination(packet);
-	if (to && to->roles & HIDDEN)
+	const struct guarded *to = &packet->to, *from = &packet->from;
+	if (load_guarded(&packet->to, find_destination(packet)) && to->roles & HIDDEN)
 		return true;
-	const struct guarded *from = find_source(packet);
-	if (!from && !(to && to->roles & FLOATS))
+	if (!load_guarded(&packet->from, find_source(packet)) && !(to->roles & FLOATS))
 		return false;
 	load_transport(skb, packet);
-	if (to && to->roles & FLOATS &&
-	    (has_port(packet, to->service_ports, destination_port(packet)) ||
-	     is_kept_from_floating(packet, shared)))
+	if (to->roles & FLOATS && (has_port(packet, to->service_ports, destination_port(packet)) ||
+				   is_kept_from_floating(packet, shared)))
 		return true;
-	if (!from)
-		return false;
-	if (from->roles & (HIDDEN | FLOATS) && to && has_port(packet, to->check_ports, destination_port(packet)))
+	if (from->roles & (HIDDEN | FLOATS) && has_port(packet, to->check_ports, destination_port(packet)))
 		return true;
 	if (skb->pkt_type != PACKET_HOST)
 		return false;
-	if (from->roles & OUTBOUND && !(to && to->roles & (OWN | FLOATS))) {
+	if (from->roles & OUTBOUND && !(to->roles & (OWN | FLOATS))) {
 		const __u8 protocol = packet->key.protocol;
 		if (protocol == IPPROTO_TCP || protocol == IPPROTO_UDP ||
 		    (protocol == IPPROTO_ICMP && packet->flags == ECHO_REQUEST) ||
@@ -439,9 +475,12 @@ SEC("classifier") int atm_guard(struct __sk_buff *skb)
 	struct work *work = only(&atm_work);
 	struct packet *packet = only(&atm_packet);
 	volatile struct shared *shared = only(&atm_shared);
-	// A frame that the fast path has claimed belongs to `atm_forward`, which may run later.
-	if (!work || !packet || !shared || (work->taken == skb->len && work->interface_in == skb->ifindex))
+	if (!work || !packet || !shared)
 		return TC_ACT_UNSPEC;
+	// `atm_forward` may run later, or may already have ended with a dying process.
+	const int sent = send_taken(skb);
+	if (sent != TC_ACT_UNSPEC)
+		return sent;
 	if (skb->tc_index == CLONE)
 		return TC_ACT_SHOT;
 	if (!is_for_interface(skb) || !load_addresses(skb, packet))

@@ -514,15 +514,28 @@ mod tests {
             let mut held = capabilities(None).unwrap();
             held.effective &= CapabilitySet::BPF | CapabilitySet::NET_ADMIN;
             set_capabilities(None, held).unwrap();
+            if testing::lacks_bpf() {
+                return;
+            }
+            let kernel = Kernel::load(0, 0).unwrap();
+            let mut programs = kernel.programs.lock();
+            load_all(&mut programs, |name| {
+                !FAST_PATH.iter().any(|it| name.starts_with(it))
+            });
             if !testing::lacks_fast_path() {
-                load_all(&mut Kernel::load(0, 0).unwrap().programs.lock());
+                load_all(&mut programs, |name| {
+                    FAST_PATH.iter().any(|it| name.starts_with(it))
+                });
             }
         });
         tried.join().unwrap();
     }
 
-    fn load_all(programs: &mut Programs) {
-        for (name, program) in programs.object.programs_mut() {
+    /// The beginnings of the names of the programs that need Linux 6.1.
+    const FAST_PATH: [&str; 4] = ["atm_filter", "atm_forward", "atm_rehearse", "atm_xdp"];
+
+    fn load_all(programs: &mut Programs, is_wanted: impl Fn(&str) -> bool) {
+        for (name, program) in programs.object.programs_mut().filter(|it| is_wanted(it.0)) {
             let loaded = if let Program::SocketFilter(filter) = program {
                 filter.load()
             } else if let Program::Xdp(xdp) = program {

@@ -20,7 +20,7 @@ pub const SCREEN_MARK: u32 = 0x5c;
 pub const SCREEN_PRIORITY: u32 = 0x4154_0001;
 
 pub(crate) struct Screen {
-    admitted: HashMap<MapData, FlowKeyBytes, u32>,
+    admitted: HashMap<MapData, FlowKeyBytes, [u64; 2]>,
     sink_map: SockMap<MapData>,
     /// The sockets that take admitted packets, in the order of `sink_map`.
     sinks: [Option<OwnedFd>; 4],

@@ -57,7 +57,7 @@ fn e0() -> u32 {
 /// Counts the programs at the egress hooks of e0.
 fn fences() -> usize {
     let filters = shell("tc filter show dev e0 egress")
-        .matches("atm_fence")
+        .matches("handle 0x41540002")
         .count();
     filters
         + dataplane_bpf::tcx::programs(e0(), true)
@@ -375,7 +375,7 @@ fn a_takeover_check_finds_what_a_takeover_would_fail_at_and_leaves_nothing_behin
         }
         let check_takeover = |change: &str| {
             shell(change);
-            let show = || shell("ip -o address; ip -4 route show table all");
+            let show = || shell("ip -o address; ip -4 route show table all | grep -v 'table 7418'");
             let (before, (mut keeper, _)) = (show(), start());
             assert_eq!(keeper.put(&standby).unwrap().obstacles, [""; 0]);
             thread::sleep(Duration::from_secs(2));

@@ -14,6 +14,9 @@ pub const SCREEN_TABLE: &str = "inet atm_screen";
 /// not inherit its entry.
 const ZONE: u16 = 7411;
 
+/// The limit on the first packets a second to which the host's rules give a mark.
+const MARKS_MAX: u32 = 1 << 18;
+
 /// The features of the host's firewall that the table must answer. Each one that the host does not
 /// use is left out, because it would turn conntrack on for all of the host's traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,11 +40,17 @@ impl ScreenRules {
             let rules = rules.join("\n    ");
             format!("  chain {name} {{\n    type {kind}; policy accept;\n    {rules}\n  }}\n")
         };
-        let mut body = String::new();
-        // wg-quick, for one, overwrites the mark of every datagram.
-        let mut last = vec![format!("{ours} meta mark set {SCREEN_MARK:#x}")];
+        let others = format!("{} accept", ours.replacen("priority", "priority !=", 1));
+        // The host's rules see only the marks that they have set. Ours is there just for the route
+        // lookup, during which a map holds theirs.
+        let mut body = chain(
+            "unmarked",
+            "filter hook prerouting priority -1000",
+            &[format!("{ours} meta mark set 0")],
+        );
+        let mut last = vec![others.clone()];
         if self.has_conntrack {
-            let zone = format!("{ours} ct zone set {ZONE}");
+            let zone = format!("{ours} ct state != untracked ct zone set {ZONE}");
             body += &chain("zone", "filter hook prerouting priority -210", &[zone]);
         }
         if self.has_conntrack && self.has_timeouts {
@@ -51,19 +60,41 @@ impl ScreenRules {
                      policy = {{ {state}: 1 }}\n  }}\n"
                 );
                 last.push(format!(
-                    "{ours} meta l4proto {protocol} ct timeout set \"brief_{protocol}\""
+                    "meta l4proto {protocol} ct timeout set \"brief_{protocol}\""
                 ));
             }
         }
+        let route = format!("meta mark set {SCREEN_MARK:#x} accept");
+        last.push(format!("meta mark 0 {route}"));
+        let mut restore = vec![others, "meta mark set 0".to_owned()];
+        for (ip, address) in [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")] {
+            body += &format!(
+                "  map marks_{ip} {{\n    type {address} . inet_service . {address} . inet_service : mark\n    \
+                 size {MARKS_MAX}; flags dynamic, timeout; timeout 1s\n  }}\n"
+            );
+            let key = format!("{ip} saddr . th sport . {ip} daddr . th dport");
+            last.push(format!(
+                "update @marks_{ip} {{ {key} : meta mark }} {route}"
+            ));
+            restore.push(format!(
+                "meta mark set {key} map @marks_{ip} delete @marks_{ip} {{ {key} : meta mark }}"
+            ));
+        }
+        // Without its mark, a packet could escape the rule that is meant for it.
+        last.push("drop".to_owned());
+        body += &chain("restored", "filter hook input priority -2000", &restore);
         if self.has_nat {
             // The first translation wins, even one that changes nothing.
             let keep = ["ip", "ip6"].map(|ip| format!("{ours} dnat {ip} to {ip} daddr"));
             body += &chain("untranslated", "nat hook prerouting priority -199", &keep);
         }
         body += &chain("routed", "filter hook prerouting priority 1000", &last);
-        // The rejection of a rehearsal must not leave the host. An ICMP error quotes the signature.
+        // The reply to a rehearsal must not leave the host. An ICMP error quotes the signature.
         let rejections = [
-            format!("tcp ackseq {} tcp flags & rst != 0 drop", SIGNATURE + 1),
+            format!(
+                "tcp ackseq {} tcp flags & (rst | syn) != 0 drop",
+                SIGNATURE + 1
+            ),
             format!("meta l4proto icmp @th,288,32 {SIGNATURE:#x} drop"),
             format!("meta l4proto ipv6-icmp @th,448,32 {SIGNATURE:#x} drop"),
         ];

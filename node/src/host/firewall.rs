@@ -16,9 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::network::{HairpinRoutes, source_towards};
-use dataplane::{
-    FirewallSpec, Guard, GuardError, Handle, Rehearsal, ServicePort, SolicitedNodes, SystemClock,
-};
+use dataplane::{FirewallSpec, Guard, GuardError, Handle, Rehearsal, ServicePort, SolicitedNodes};
 use futures_util::future::BoxFuture;
 use model::server::ServicePorts;
 use parking_lot::Mutex;
@@ -37,7 +35,6 @@ use super::hairpin_routes::KeptHairpinRoutes;
 use super::host_filter::{FilterReader, HostFilter};
 use super::workers::may_block;
 use crate::settings::FirewallMode;
-use crate::timing::next_poll;
 
 /// The interval between two passes. Neither iptables-legacy nor tcx reports its changes.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -225,7 +222,7 @@ impl KernelFirewall {
             let begun = Instant::now();
             self.schedule.take();
             self.run_pass(None).await;
-            self.schedule.finish(begun, SETTLE, None);
+            self.schedule.finish(begun, SETTLE, Some(INTERVAL));
             let rest = sleep(begun.elapsed() * PAUSE_FACTOR);
             let filter_changed = async {
                 match &self.filter_changes {
@@ -237,7 +234,6 @@ impl KernelFirewall {
             tokio::select! {
                 () = filter_changed => {}
                 () = self.schedule.wait() => {}
-                () = next_poll(&SystemClock, INTERVAL) => {}
             }
         }
     }

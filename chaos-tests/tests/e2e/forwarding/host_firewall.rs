@@ -233,6 +233,81 @@ fn a_backup_with_a_closed_port_is_named_and_not_chosen() {
     cluster.assert_survived(lines);
 }
 
+/// Rules mean for a balanced port what they mean for a program of the host.
+#[test]
+fn marks_notrack_and_the_state_new_keep_their_meaning() {
+    let scenario = scenario(&[Method::Direct], Vips::Both, Family::V4);
+    let spec = scenario.spec().lab(|lab| lab.settings("offload = 'off'\n"));
+    let Some(cluster) = (!lacks_bpf())
+        .then(|| scenario.start_as(spec, |_| Ok(())))
+        .flatten()
+    else {
+        return;
+    };
+    let (active, _) = cluster.active();
+    deny_by_default(
+        &cluster,
+        &cluster.atms(),
+        "meta mark 0x8001 accept
+        meta mark != 0 drop
+        ct state untracked accept
+        tcp dport 7000 accept
+        udp dport 7007 ct state new accept",
+    );
+    wait_for_screens(&cluster);
+    let vips: [IpAddr; 2] = [
+        cluster.vip().into(),
+        chaos_tests::lab::twin(cluster.vip()).into(),
+    ];
+    for (rule, port, is_open) in [
+        ("counter", HTTP_PORT, false),
+        ("counter", LINES_PORT, true),
+        (
+            "tcp dport 80 meta mark set meta mark | 0x8001",
+            HTTP_PORT,
+            true,
+        ),
+        ("tcp dport 7000 meta mark set 4", LINES_PORT, false),
+        ("tcp dport 80 notrack", HTTP_PORT, true),
+    ] {
+        let chain = format!("chain c {{ type filter hook prerouting priority raw; {rule}; }}");
+        cluster.exec(
+            &active,
+            &[
+                "nft",
+                &format!("table inet t; delete table inet t; table inet t {{ {chain}; }}"),
+            ],
+        );
+        for to in vips.map(|vip| SocketAddr::new(vip, port)) {
+            let limit = if is_open {
+                Duration::from_secs(20)
+            } else {
+                SILENCE
+            };
+            let opened = cluster.inside("client", || TcpStream::connect_timeout(&to, limit));
+            assert_eq!(opened.is_ok(), is_open, "{rule}: {to}");
+        }
+    }
+
+    let client = cluster.host("client").address();
+    let count =
+        format!("insert rule inet fw input ip saddr {client} udp dport {ECHO_PORT} counter");
+    cluster.exec(&active, &["nft", &count]);
+    let mut flow = cluster
+        .inside("client", || Flow::open((vips[0], ECHO_PORT).into()))
+        .unwrap();
+    for _ in 0..12 {
+        flow.exchange(100, Duration::from_secs(20)).unwrap();
+    }
+    let rules = cluster.exec_line(&active, "nft list chain inet fw input");
+    assert!(
+        rules.contains(&format!(
+            "{client} udp dport {ECHO_PORT} counter packets 1 "
+        )),
+        "{rules}"
+    );
+}
+
 #[test]
 fn one_setting_bypasses_the_firewall() {
     let cluster = start!(Spec::healthy(1, 1).lab(|lab| lab.settings("firewall = 'bypass'")));

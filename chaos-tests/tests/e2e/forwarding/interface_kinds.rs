@@ -103,8 +103,14 @@ fn not_ready(cluster: &TestCluster, atm: &str) -> Option<String> {
 /// Succeeds if the NAT servers' replies to a new connection, which arrive at `interface`, are kept
 /// from the host's own stack.
 fn is_guarded(cluster: &TestCluster, atm: &str, interface: &str) -> Result<(), String> {
-    let reply = format!("iifname {interface} tcp sport {LINES_PORT} fib daddr type != local");
-    cluster.filter(&[atm], "prerouting", &format!("{reply} counter"));
+    // The hook must follow the guard. With br_netfilter, a bridge's prerouting comes before tc.
+    let hook = match cluster.has_program(atm, dataplane_bpf::Lasting::Guard) {
+        true => format!("ingress device {interface}"),
+        false => "prerouting".to_owned(),
+    };
+    let client = cluster.host("client").address();
+    let reply = format!("iifname {interface} tcp sport {LINES_PORT} ip daddr {client}");
+    cluster.filter(&[atm], &hook, &format!("{reply} counter"));
     cluster.assert_survived(cluster.flowing_lines(1));
     let rules = cluster.exec_line(atm, "nft list table inet fw");
     cluster.unfilter(&[atm]);
