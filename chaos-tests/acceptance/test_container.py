@@ -13,7 +13,7 @@ import subprocess
 import unittest
 
 from lab import ROOT, Lab, read_blocks, run, wait_for
-from machines import IMAGE, build_package, download_debian, fetch, make_scratch
+from machines import IMAGE, build_package, download_debian, fetch, list_programs, make_scratch
 from traffic import find_owners, wait_for_move
 
 PAGE = "how-to/container.md"
@@ -178,15 +178,17 @@ class Pair(unittest.TestCase):
             backup.expect_status("`pid: host`")
 
         with self.subTest("the clean-up removes the fence of a killed container"):
-            filters = lambda: self.lab.run(backup.name, *"tc filter show dev eth0 egress".split())
+            programs = lambda: list_programs(self.lab, backup.name)
             # As PID 1, it always has the same process ID: keepalived#1527.
             backup.sh("podman kill atmd; podman start atmd; podman exec atmd atmctl wait active")
             # The other ATM is active, so that wait may end before this one has attached its fence.
-            wait_for("the fence", lambda: "0x41540002" in filters().stdout)
+            wait_for("the fence", lambda: "atm_fence" in programs())
             backup.sh("podman kill atmd")
-            self.assertIn("0x41540002", filters().stdout)
+            self.assertIn("atm_fence", programs())
             backup.sh("docker compose run -T --rm atmd --clean-up")
-            self.assertEqual(filters().stdout, "")
+            self.assertEqual(programs(), set())
+            filters = self.lab.run(backup.name, *"tc filter show dev eth0 egress".split())
+            self.assertEqual(filters.stdout, "")
 
     def test_containers_balance_and_serve(self):
         for host in self.first, self.second:

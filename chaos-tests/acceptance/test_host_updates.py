@@ -6,12 +6,13 @@ Automatic updates restart system services on many hosts at the same time. Users 
 have reported outages after most of the commands below.
 """
 
+import re
 import socket
 import unittest
 
 from cluster_case import FLOATING, VIP, ClusterCase, configuration
 from lab import wait_for
-from machines import at_once
+from machines import at_once, list_programs
 from traffic import PORT, find_owners
 
 CONF = configuration(2).replace("EndAtmPool", """\
@@ -62,6 +63,8 @@ class HostUpdates(ClusterCase):
         at_once(self.hosts, "apt-get install dbus; systemctl start dbus systemd-networkd nftables")
         self.wait_for_networkd()
         self.start()
+        for atm in self.atms:
+            self.assertEqual(list_programs(self.lab, atm.name), {"atm_fence", "atm_guard"})
         for update in UPDATES:
             with self.subTest(update):
                 self.survive(update)
@@ -91,9 +94,11 @@ class HostUpdates(ClusterCase):
         described = at_once(self.hosts, """
             systemctl show --property MainPID atmd
             ip -4 -brief address; ip -4 rule; ip -4 route show table all | grep -v 'table 7415'
-            nft list tables; tc filter show dev eth0 egress | grep -o atm_fence || :""")
-        return sorted(f"{host.name}: {line}" for host, text in zip(self.hosts, described)
-                      for line in text.splitlines())
+            nft list tables""")
+        # The metric of a route in table 7418 is the ID of a program, which may be loaded anew.
+        return sorted(f"{host.name}: " + re.sub(r"(table 7418 .*)metric \d+", r"\1", line)
+                      for host, text in zip(self.hosts, described)
+                      for line in [*text.splitlines(), *list_programs(self.lab, host.name)])
 
     def expect_service(self):
         self.atms[0].sh("atmctl wait ok")

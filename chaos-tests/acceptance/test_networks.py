@@ -1,9 +1,9 @@
 """Failover on OVN, EVPN and in clouds, on unusual links, and under the host's own rules."""
 
 import os
-import re
 import shutil
 import signal
+import socket
 import time
 import unittest
 
@@ -217,6 +217,12 @@ class HostRules(Case):
         wait_for("an answer", self.site.ask)
         return self.site.active()
 
+    def close_another_port(self, host):
+        site = self.site
+        site.sh(host, "nft 'table inet filter { chain in { type filter hook input priority 0;"
+                        "tcp dport 81 drop; }; }'")
+        wait_for("ATM's own table", lambda: "atm_screen" in site.sh(host, "nft list tables"))
+
     def assert_both_serve(self, asking, address=None):
         self.assertEqual({self.site.ask(asking, address) for _ in range(10)}, set(PAIR))
 
@@ -253,23 +259,39 @@ class HostRules(Case):
     def test_reloads_of_the_firewall_break_no_connection(self):
         site = self.site
         active = self.start_farm(f"{VIP}/24 floating")
-        copies = lambda: re.findall(r"_copy\d+", site.sh(active, "nft list tables"))
-        before = copies()
-        for pid in run("ip", "netns", "pids", site.namespace(active)).stdout.split():
-            if run("ps", "-o", "args=", pid, check=False).stdout.startswith("nft --interactive"):
-                os.kill(int(pid), signal.SIGKILL)
-        wait_for("new copies", lambda: copies() not in ([], before))
-        reloads = site.spawn(active, "sh", "-c",
-                             "for n in 1 2 3 4 5; do sleep 2; nft flush ruleset; done")
-        while reloads.poll() is None:
-            self.assert_both_serve("client")
+        self.close_another_port(active)
+        saved = site.dir / "saved.nft"
+        saved.write_text("flush ruleset\n" + site.sh(active, "nft list ruleset"))
+        reloads = site.spawn(active, "sh", "-ec", "for n in 1 2 3 4 5; do sleep 2;"
+                             f"nft flush ruleset; sleep 1; nft -f {saved}; done")
+        with site.inside("client"), socket.create_connection((VIP, 80), 5) as held:
+            held.sendall(b"GET / HTTP/1.0\r\n")
+            while reloads.poll() is None:
+                self.assert_both_serve("client")
+                held.sendall(b"A: b\r\n")
+            held.sendall(b"\r\n")
+            self.assertIn(b" 200 ", held.recv(100))
+        self.assertEqual(reloads.returncode, 0)
 
-    def test_status_names_a_rule_that_balanced_packets_bypass(self):
+    def test_a_busy_service_loses_no_syn_behind_a_firewall(self):
+        self.close_another_port(self.start_farm())
+        with self.site.inside("client"):
+            for _ in range(400):
+                # A lost SYN is repeated after a second.
+                socket.create_connection((VIP, 80), 0.9).close()
+                time.sleep(0.005)
+
+    def test_a_rule_of_the_host_applies_to_balanced_packets(self):
         site = self.site
         active = self.start_farm()
         site.sh(active, "nft 'table inet filter { chain in { type filter hook input priority 0;"
-                        f"ip saddr 100.64.0.0/16 ip daddr {VIP} drop; }}; }}'")
-        wait_for("a notice", lambda: "allow=" in site.atmctl(active, "status"))
+                        f"ip saddr {site.address('client')} ip daddr {VIP} drop; }}; }}'")
+        wait_for("its effect", lambda: not site.ask())
+        self.assert_both_serve("gateway")
+        self.assertEqual(site.ask(), "")
+        site.wait_until_ok()
+        site.sh(active, "nft delete table inet filter")
+        self.assert_both_serve("client")
 
     def test_fail2ban_blocks_and_unblocks_a_client(self):
         site = self.site

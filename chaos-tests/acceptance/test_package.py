@@ -22,7 +22,7 @@ from aiosmtpd.controller import Controller
 from browser import Browser
 from lab import ROOT, Lab, read_blocks, read_tagged_blocks, run, wait_for
 from machines import (FILE, SETTINGS, Machine, at_once, build_newer_package, build_package,
-                      download_debian, fetch, unpack_package)
+                      download_debian, fetch, list_programs, unpack_package)
 from test_import import FARM
 from test_notify import Relay
 
@@ -195,9 +195,10 @@ class OneHost(unittest.TestCase):
         host.sh("mkdir /run/systemd/system/atmd.service.d; cd /run/systemd/system/atmd.service.d\n"
                 "printf '[Service]\nKillSignal=KILL' > kill.conf\n"
                 "systemctl daemon-reload; systemctl stop atmd")
-        self.assertIn("atm_guard", host.describe_network())
+        self.assertIn("atm_guard", list_programs(self.lab, host.name))
         host.sh(documented("Purge"))
         self.assertEqual(set(host.sh(traces).splitlines()), before)
+        self.assertEqual(list_programs(self.lab, host.name), set())
         self.assertEqual(host.describe_network(), network)
 
     # https://github.com/influxdata/telegraf/issues/2106

@@ -224,9 +224,10 @@ class Setup(unittest.TestCase):
         self.expect_failovers(hosts[:2])
 
     def test_init_and_join_say_what_is_blocked_and_their_advice_works(self):
-        def open_services(_atm1, _atm2, serv1, serv2):
-            serv1.sh("ufw allow 80/tcp")
-            serv2.sh("firewall-cmd --permanent --add-service=http; firewall-cmd --reload")
+        def open_services(*hosts):
+            at_once(hosts[0::2], "ufw allow 80/tcp")
+            at_once(hosts[1::2],
+                    "firewall-cmd --permanent --add-service=http; firewall-cmd --reload")
 
         hosts, warnings = self.start_behind_firewalls(open_services)
         self.assertEqual(warnings, [host.name for host in hosts])
