@@ -197,6 +197,16 @@ class Firewalls(unittest.TestCase):
         at_once(self.hosts, f"{LEGACY_SAVE}; systemctl enable --now rules")
         self.check_firewall(LEGACY_SAVE, "systemctl reload rules", "systemctl restart rules")
 
+    def test_a_mark_from_prerouting_counts_in_the_input_chain(self) -> None:
+        self.start_nftables()
+        at_once(self.atms, """nft 'table inet filter { chain marks {
+                type filter hook prerouting priority mangle
+                tcp dport 81 meta mark set 1
+                udp dport 53 meta mark set meta mark | 0x8000; }; }'
+            nft 'insert rule inet filter input meta mark 1 accept'
+            nft 'insert rule inet filter input meta mark & 0x8000 != 0 drop'""")
+        self.expect_served({port for port in OPEN | CLOSED if port.protocol == "tcp"})
+
     def test_the_rate_limit_refuses_only_the_hasty_client(self) -> None:
         self.start_nftables()
         limit, hurry, remove = read_blocks(PAGE, "Limit each client's rate")
