@@ -139,7 +139,7 @@ class Firewalls(unittest.TestCase):
         lab = cls.lab = cls.enterClassContext(Lab(CONF, "--no-daemons", "--gateway"))
         cls.hosts = [cls.enterClassContext(Machine(lab, name)) for name in (*lab.atms, "serv1")]
         *cls.atms, cls.server = cls.hosts
-        at_once(cls.hosts, f"{INSTALL} ./atm_*.deb")
+        at_once(cls.hosts, f"{INSTALL} ./atm_*.deb netbase")
         for host in cls.hosts:
             lab.start(host.name, "python3", "-c", ECHO, *VIPS * (host is cls.server), **QUIET)
         (lab.scratch / "www").mkdir()
@@ -171,7 +171,7 @@ class Firewalls(unittest.TestCase):
             self.expect_named(CLOSED)
 
     def test_firewalld(self) -> None:
-        at_once(self.hosts, f"{INSTALL} dbus netbase firewalld; systemctl start dbus firewalld")
+        at_once(self.hosts, f"{INSTALL} dbus firewalld; systemctl start dbus firewalld")
         self.addCleanup(at_once, self.hosts, "systemctl disable --now firewalld")
         on_atms, on_servers = read_blocks(PAGE, "firewalld")
         (setting,) = re.findall(r"`(IPv6_rpfilter=\w+)`", (ROOT / "docs" / PAGE).read_text())
