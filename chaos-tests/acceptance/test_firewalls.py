@@ -293,6 +293,9 @@ class Firewalls(unittest.TestCase):
             self.lab.run(host.name, "nft", "flush", "ruleset")
         with ThreadPoolExecutor() as pool:
             list(pool.map(Machine.boot, self.hosts))
+        # firewalld's unit counts as started before its rules are loaded.
+        loaded = "! systemctl is-enabled firewalld || firewall-cmd --state"
+        wait_for("firewalld", lambda: at_once(self.hosts, loaded))
 
     def is_served(self, port: Port) -> bool:
         family = socket.AF_INET6 if ":" in port.address else socket.AF_INET
