@@ -49,6 +49,8 @@ pub(crate) enum ClusterFileError {
         errors: Vec<Diagnostic>,
         /// The diagnostics formatted for display, with source locations.
         rendered: String,
+        /// The same [without secrets](for_log).
+        logged: String,
     },
     /// These host names did not resolve.
     #[error("host names in the configuration have no address: {}; add them to DNS or /etc/hosts of this ATM", .0.join(", "))]
@@ -67,14 +69,17 @@ impl ClusterFile {
         Ok(Self::read(path).await?.0)
     }
 
-    /// Like [`load`](Self::load), but for the daemon: an error [quotes nothing](for_log). Also
+    /// Like [`load`](Self::load), but for the daemon: an error [quotes no secret](for_log). Also
     /// returns the warnings.
     pub(crate) async fn load_for_log(
         path: &Path,
     ) -> Result<(Self, Vec<Diagnostic>), ClusterFileError> {
         let mut read = Self::read(path).await;
-        if let Err(ClusterFileError::Invalid { errors, rendered }) = &mut read {
-            *rendered = for_log(errors);
+        if let Err(ClusterFileError::Invalid {
+            rendered, logged, ..
+        }) = &mut read
+        {
+            rendered.clone_from(logged);
         }
         read
     }
@@ -106,7 +111,12 @@ impl ClusterFile {
     ) -> Result<(Self, Vec<Diagnostic>), ClusterFileError> {
         let invalid = |errors: Vec<Diagnostic>, source: &str| {
             let rendered = conf::render(&errors, name, source, false);
-            ClusterFileError::Invalid { errors, rendered }
+            let logged = for_log(&errors, source);
+            ClusterFileError::Invalid {
+                errors,
+                rendered,
+                logged,
+            }
         };
         let Some(config) = checked.config.clone() else {
             return Err(invalid(checked.diagnostics, &source));
@@ -249,16 +259,24 @@ impl ClusterFile {
     }
 }
 
-/// Lists problems by their places and codes. Their lines and messages may hold secrets, and the
-/// log goes into bug reports.
-pub(crate) fn for_log(problems: &[Diagnostic]) -> String {
+/// Lists the problems of `source` for the log, which goes into bug reports. A problem in a line that
+/// may hold a secret has only its place and code.
+pub(crate) fn for_log(problems: &[Diagnostic], source: &str) -> String {
+    let texts = Vec::from_iter(source.lines());
     let lines = problems.iter().map(|it| {
+        // Free texts are options, quoted words, comments and URLs.
+        let is_plain =
+            |text: &&&str| !text.contains(['=', '"', '\'', '#']) && !text.contains("://");
+        let text = texts.get(it.line.wrapping_sub(1)).filter(is_plain);
+        let details = text.map_or(String::new(), |text| {
+            format!(": {}, in `{}`", it.message, text.trim())
+        });
         let severity = match it.severity {
             Severity::Error => "error",
             Severity::Warning => "warning",
         };
         format!(
-            "{}:{}:{}: {severity}[{}]\n",
+            "{}:{}:{}: {severity}[{}]{details}\n",
             it.file, it.line, it.column, it.code
         )
     });

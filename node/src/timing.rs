@@ -7,8 +7,6 @@ use dataplane::Clock;
 use model::Instant;
 use tokio::time::{Interval, MissedTickBehavior, Sleep, interval_at, sleep};
 
-use crate::host::LogLimits;
-
 /// The cap on the grace period for a late heartbeat. A backup waits MaxLostHeartbeats x
 /// HeartBeatDelay, plus a fifth of a heartbeat up to this cap, before it suspects the leader.
 const ALLOWANCE_MAX: Duration = Duration::from_millis(50);
@@ -138,6 +136,26 @@ pub(crate) fn unix_ms(clock: &dyn Clock) -> u64 {
 /// Converts a duration for a field that ends in `_ms`.
 pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Limits on how much of the Raft log is kept in addition to the snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogLimits {
+    /// The log size in bytes that triggers a snapshot.
+    pub bytes: u64,
+    /// The maximum number of entries kept after a snapshot, so that a lagging ATM can catch up.
+    /// Their total size is also limited by `bytes`.
+    pub entries: u64,
+}
+
+impl Default for LogLimits {
+    /// Returns limits that hold about one second of a very busy cluster's log.
+    fn default() -> Self {
+        Self {
+            bytes: 4 * 1024 * 1024,
+            entries: 1000,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -754,6 +754,8 @@ INLINE int send_taken(struct __sk_buff *skb)
 	}
 	count(work);
 	skb->mark = TX_MARK;
+	// A veth passes this field on, and a guard behind it would take the frame for its own clone.
+	skb->tc_index = 0;
 	return redirect(work->interface_out, 0);
 }
 

@@ -9,15 +9,16 @@
 
 HELPER(long, map_update_elem, void *, const void *, const void *, __u64);
 HELPER(long, map_delete_elem, void *, const void *);
+HELPER(__u32, get_smp_processor_id, void);
 HELPER(long, clone_redirect, void *, __u32, __u64);
 HELPER(long, skb_change_tail, void *, __u32, __u64);
 HELPER(long, sk_assign, void *, void *, __u64);
 HELPER(long, sk_release, void *);
 
 // The mark routes the original to the host. The priority identifies it, because some firewalls
-// overwrite every mark. Both must match screen.rs.
+// overwrite every mark. Its lower three bytes number the packet. Both must match screen.rs.
 #define SCREEN_MARK 0x5c
-#define SCREEN_PRIORITY 0x41540001
+#define SCREEN_PRIORITY 0x41000000
 // The values of `tc_index` for a clone, and for a packet with which this host tests its firewall.
 // It is the only field that every kernel preserves in a redirect to the ingress hook.
 #define CLONE 0x4154
@@ -76,6 +77,8 @@ struct packet {
 	__u8 flags;
 	__u8 extension[4] __attribute__((aligned(4)));
 	__u16 mac[3];
+	// Counts the packets that this CPU has shown to the firewall.
+	__u16 screened;
 };
 
 SEC("maps") struct map atm_packet = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct packet), 1, 0 };
@@ -361,7 +364,7 @@ INLINE int show_to_firewall(struct __sk_buff *skb, struct packet *packet)
 	const long error = sk_assign(skb, sink, 0);
 	sk_release(sink);
 	skb->mark = SCREEN_MARK;
-	skb->priority = SCREEN_PRIORITY;
+	skb->priority = SCREEN_PRIORITY | (get_smp_processor_id() & 0xff) << 16 | packet->screened++;
 	// Other tc programs must not take this packet for a client's.
 	return error ? TC_ACT_SHOT : TC_ACT_OK;
 }
@@ -370,7 +373,7 @@ INLINE int show_to_firewall(struct __sk_buff *skb, struct packet *packet)
 INLINE int admit(struct __sk_buff *skb, __u8 protocol)
 {
 	struct packet *packet = only(&atm_packet);
-	if (!packet || skb->priority != SCREEN_PRIORITY || !load_ip(skb, packet, true))
+	if (!packet || skb->priority >> 24 != SCREEN_PRIORITY >> 24 || !load_ip(skb, packet, true))
 		return 0;
 	packet->key.protocol = protocol;
 	skb_load_bytes(skb, 0, &packet->key.ports, 4);

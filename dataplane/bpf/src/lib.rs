@@ -43,7 +43,7 @@ pub use guard::{GuardRules, Guarded, PortSet};
 pub use handshakes::Handshake;
 pub use hashing::ReportBytes;
 pub use lasting::Lasting;
-pub use screen::{SCREEN_MARK, SCREEN_PRIORITY};
+pub use screen::{SCREEN_MARK, SCREEN_PRIORITIES};
 use shared::{SharedField, SharedPage};
 
 /// The `SO_MARK` of frames that need the lease. The egress gate lets all other frames pass. It is

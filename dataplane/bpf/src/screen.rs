@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::RangeInclusive;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
 
@@ -16,8 +17,8 @@ use crate::{FlowKeyBytes, Kernel, flatten_error, take_map};
 
 /// The mark of the copy of a first packet that the firewall sees.
 pub const SCREEN_MARK: u32 = 0x5c;
-/// The priority (`meta priority`) of that copy.
-pub const SCREEN_PRIORITY: u32 = 0x4154_0001;
+/// The priorities (`meta priority`) of such copies. No two that are under way have the same one.
+pub const SCREEN_PRIORITIES: RangeInclusive<u32> = 0x4100_0000..=0x41ff_ffff;
 
 pub(crate) struct Screen {
     admitted: HashMap<MapData, FlowKeyBytes, [u64; 2]>,

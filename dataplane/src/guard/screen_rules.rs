@@ -3,7 +3,7 @@
 //! The screen works without it, so a flush costs no connection. It names no address and no device,
 //! and matches only our own packets, so a saved copy loads at any time and does no harm.
 
-use dataplane_bpf::{SCREEN_MARK, SCREEN_PRIORITY};
+use dataplane_bpf::{SCREEN_MARK, SCREEN_PRIORITIES};
 
 use super::rehearsal::SIGNATURE;
 
@@ -31,16 +31,16 @@ pub struct ScreenRules {
 impl ScreenRules {
     /// Returns an nftables transaction that atomically replaces the [`SCREEN_TABLE`].
     pub fn ruleset(self) -> String {
-        let ours = format!(
-            "meta priority {:x}:{:x}",
-            SCREEN_PRIORITY >> 16,
-            SCREEN_PRIORITY & 0xffff
-        );
+        let ends = [SCREEN_PRIORITIES.start(), SCREEN_PRIORITIES.end()];
+        let priorities = ends
+            .map(|it| format!("{:x}:{:x}", it >> 16, it & 0xffff))
+            .join("-");
+        let ours = format!("meta priority {priorities}");
         let chain = |name: &str, kind: &str, rules: &[String]| {
             let rules = rules.join("\n    ");
             format!("  chain {name} {{\n    type {kind}; policy accept;\n    {rules}\n  }}\n")
         };
-        let others = format!("{} accept", ours.replacen("priority", "priority !=", 1));
+        let others = format!("meta priority != {priorities} accept");
         // The host's rules see only the marks that they have set. Ours is there just for the route
         // lookup, during which a map holds theirs.
         let mut body = chain(
@@ -66,20 +66,16 @@ impl ScreenRules {
         }
         let route = format!("meta mark set {SCREEN_MARK:#x} accept");
         last.push(format!("meta mark 0 {route}"));
-        let mut restore = vec![others, "meta mark set 0".to_owned()];
-        for (ip, address) in [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")] {
-            body += &format!(
-                "  map marks_{ip} {{\n    type {address} . inet_service . {address} . inet_service : mark\n    \
-                 size {MARKS_MAX}; flags dynamic, timeout; timeout 1s\n  }}\n"
-            );
-            let key = format!("{ip} saddr . th sport . {ip} daddr . th dport");
-            last.push(format!(
-                "update @marks_{ip} {{ {key} : meta mark }} {route}"
-            ));
-            restore.push(format!(
-                "meta mark set {key} map @marks_{ip} delete @marks_{ip} {{ {key} : meta mark }}"
-            ));
-        }
+        let entry = "@marks { meta priority : meta mark }";
+        last.push(format!("add {entry} {route}"));
+        let restore = [
+            others,
+            "meta mark set 0".to_owned(),
+            format!("meta mark set meta priority map @marks delete {entry}"),
+        ];
+        body += &format!(
+            "  map marks {{\n    type classid : mark; size {MARKS_MAX}; flags dynamic, timeout; timeout 1s\n  }}\n"
+        );
         // Without its mark, a packet could escape the rule that is meant for it.
         last.push("drop".to_owned());
         body += &chain("restored", "filter hook input priority -2000", &restore);

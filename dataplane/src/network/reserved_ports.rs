@@ -121,7 +121,8 @@ fn record(ours: &[Range]) -> io::Result<()> {
     let route = |&(first, last): &Range| {
         let mut route = RouteMessage::default();
         route.header.address_family = AddressFamily::Inet;
-        (route.header.kind, route.header.protocol) = (RouteType::Throw, RouteProtocol::Static);
+        // systemd-networkd deletes foreign routes, except the kernel's.
+        (route.header.kind, route.header.protocol) = (RouteType::Throw, RouteProtocol::Kernel);
         let metric = u32::from(first) << 16 | u32::from(last);
         route.attributes = vec![
             RouteAttribute::Table(TABLE),

@@ -390,7 +390,7 @@ fn parse(name: &str, bytes: &[u8]) -> Result<ValidFile, FileError> {
     let checked = conf::check_bytes(name, bytes);
     let source = String::from_utf8_lossy(bytes);
     let Some(config) = &checked.config else {
-        return Err(FileError::Invalid(for_log(&checked.diagnostics)));
+        return Err(FileError::Invalid(for_log(&checked.diagnostics, &source)));
     };
     Ok(ValidFile {
         digest: digest_of(config),

@@ -18,7 +18,7 @@ use super::commit::{author, await_linearizable, commit, commit_change, require_g
 use super::relay::voter_names;
 use super::{Api, config, errors};
 use crate::cluster::Node;
-use crate::cluster_file::{ClusterFile, ClusterFileError, for_log, peer_address};
+use crate::cluster_file::{ClusterFile, ClusterFileError, peer_address};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -309,7 +309,7 @@ async fn check_addition(node: &Node, added: &str, place: &Place) -> Result<Clust
     let parsed = ClusterFile::parse("the new version", added.to_owned()).await;
     let (file, _) = parsed.map_err(|error| match error {
         // The host must not see the lines of the configuration.
-        ClusterFileError::Invalid { errors, .. } => refuse(for_log(&errors)),
+        ClusterFileError::Invalid { logged, .. } => refuse(logged),
         ClusterFileError::Read { .. }
         | ClusterFileError::Unresolved(_)
         | ClusterFileError::Local { .. } => refuse(error.to_string()),

@@ -12,8 +12,9 @@ use tracing::{info, warn};
 
 use crate::cluster::Node;
 use crate::cluster::peer::identity::{self, DataDir};
+use crate::host;
 use crate::host::workers::block_in_place;
-use crate::host::{self, LogLimits};
+use crate::timing::LogLimits;
 use crate::timing::poll_interval;
 
 /// The allowed log size per connection, in bytes. The limit grows with the connection table because

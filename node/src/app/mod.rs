@@ -270,7 +270,7 @@ async fn configuration(
     let file = loaded.map(|(file, warnings)| {
         // A server's file need not describe a whole cluster.
         if !warnings.is_empty() && file.part(own).atm.is_some() {
-            warn!("{}", for_log(&warnings));
+            warn!("{}", for_log(&warnings, &file.source));
         }
         file
     });

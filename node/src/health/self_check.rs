@@ -91,11 +91,9 @@ async fn check_interfaces(node: &Node, dataplane: &Dataplane) {
 async fn check_forwarding(node: &Node, dataplane: &Dataplane) {
     let (monitor, firewall) = (&node.local.monitor, dataplane.firewall());
     monitor.set(Kind::FirewallStuck, firewall.fault());
-    monitor.set_if(Kind::FirewallLate, firewall.is_late());
-    monitor.set(
-        Kind::FirewallBypassed,
-        firewall.report().borrow().bypassed.clone(),
-    );
+    let report = firewall.report().borrow().clone();
+    monitor.set_if(Kind::FirewallLate, firewall.is_late() || report.lacks_table);
+    monitor.set(Kind::FirewallBypassed, report.bypassed);
     monitor.set(Kind::NoOffload, dataplane.engine().offload_lack());
     let lost = dataplane.engine().lost_filters();
     let lost = (!lost.is_empty()).then(|| lost.join(", and "));

@@ -16,7 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::network::{HairpinRoutes, source_towards};
-use dataplane::{FirewallSpec, Guard, GuardError, Handle, Rehearsal, ServicePort, SolicitedNodes};
+use dataplane::{
+    FirewallSpec, Guard, GuardError, Handle, Rehearsal, ServicePort, SolicitedNodes, SystemClock,
+};
 use futures_util::future::BoxFuture;
 use model::server::ServicePorts;
 use parking_lot::Mutex;
@@ -35,6 +37,7 @@ use super::hairpin_routes::KeptHairpinRoutes;
 use super::host_filter::{FilterReader, HostFilter};
 use super::workers::may_block;
 use crate::settings::FirewallMode;
+use crate::timing::next_poll;
 
 /// The interval between two passes. Neither iptables-legacy nor tcx reports its changes.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -59,6 +62,8 @@ pub struct FirewallReport {
     pub bypassed: Option<String>,
     /// The ports at which it admits no client.
     pub closed: BTreeSet<ServicePort>,
+    /// True if the ports cannot be tried, because nft does not write the screen's table.
+    pub lacks_table: bool,
     /// The VIPs whose ports have not been tried since the firewall began to judge them.
     pub untried: BTreeSet<IpAddr>,
 }
@@ -128,6 +133,7 @@ impl Pass {
             report.bypassed = error.filter(|_| should_screen).map(|it| it.to_string());
             if outcome.screens != before.screens {
                 report.closed.clear();
+                report.lacks_table = false;
                 report.untried = spec
                     .services
                     .keys()
@@ -222,7 +228,7 @@ impl KernelFirewall {
             let begun = Instant::now();
             self.schedule.take();
             self.run_pass(None).await;
-            self.schedule.finish(begun, SETTLE, Some(INTERVAL));
+            self.schedule.finish(begun, SETTLE, None);
             let rest = sleep(begun.elapsed() * PAUSE_FACTOR);
             let filter_changed = async {
                 match &self.filter_changes {
@@ -234,6 +240,7 @@ impl KernelFirewall {
             tokio::select! {
                 () = filter_changed => {}
                 () = self.schedule.wait() => {}
+                () = next_poll(&SystemClock, INTERVAL) => {}
             }
         }
     }

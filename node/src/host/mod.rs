@@ -64,6 +64,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::rules::Rules;
 use crate::settings::FirewallMode;
+use crate::timing::LogLimits;
 pub use connector::ConnectOptions;
 
 pub(crate) use api_thread::ApiThread;
@@ -361,26 +362,6 @@ pub trait HostFloating: Send + Sync {
     /// Waits until [`put`](Self::put) must be repeated, because the network has changed or a
     /// lifetime needs renewing. Cancel-safe.
     fn due(&self) -> BoxFuture<'_, ()>;
-}
-
-/// Limits on how much of the Raft log is kept in addition to the snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogLimits {
-    /// The log size in bytes that triggers a snapshot.
-    pub bytes: u64,
-    /// The maximum number of entries kept after a snapshot, so that a lagging ATM can catch up.
-    /// Their total size is also limited by `bytes`.
-    pub entries: u64,
-}
-
-impl Default for LogLimits {
-    /// Returns limits that hold about one second of a very busy cluster's log.
-    fn default() -> Self {
-        Self {
-            bytes: 4 * 1024 * 1024,
-            entries: 1000,
-        }
-    }
 }
 
 /// Runs blocking work through [`Host::run_blocking`] and returns its result.

@@ -138,6 +138,8 @@ fn judges(scenario: Scenario, settings: &str) {
             .contains(&closed)
     });
 
+    cluster.wait_for_verdict(&active, 2, "its firewall admits no client");
+
     deny_by_default(&cluster, &atms, "reject");
     let rejected = connect(&cluster, HTTP_PORT, Duration::from_secs(20)).unwrap_err();
     assert_eq!(rejected.kind(), ErrorKind::ConnectionRefused);
@@ -149,16 +151,21 @@ fn judges(scenario: Scenario, settings: &str) {
     cluster.assert_survived(lines);
 }
 
-/// The kernel hashes the SYNs of a busy service by itself.
+/// The kernel hashes the SYNs of a busy service by itself. One server is the backup ATM, whose guard
+/// sees these frames too.
 #[test]
 fn the_fast_path_opens_only_admitted_connections() {
-    let spec = Spec::healthy(1, 2)
+    let spec = Spec::healthy(2, 2)
         .replace(" tunnel", " direct")
-        .scheduler(conf::Scheduler::Maglev);
+        .replace("10.1.0.12 ", "10.1.0.2 ");
+    let spec = spec.scheduler(conf::Scheduler::Maglev);
     if dataplane_bpf::testing::lacks_fast_path() {
         return;
     }
     let cluster = start!(spec);
+    if cluster.active().0 != "atm1" {
+        cluster.switchover("atm1");
+    }
     deny_by_default(
         &cluster,
         &cluster.atms(),
@@ -178,7 +185,7 @@ fn the_fast_path_opens_only_admitted_connections() {
         let [all, offloaded] = [0, 1].map(|at| counts()[at] - before[at]);
         offloaded * 10 > all * 9
     });
-    assert_eq!(cluster.counter("atm1", "receive-firewall"), 0);
+    assert_eq!(cluster.counter_total("receive-firewall"), 0);
     cluster.exec_line("client", "ip address add 10.1.0.201/24 dev eth0");
     cluster.exec(
         "atm1",
@@ -236,7 +243,7 @@ fn a_backup_with_a_closed_port_is_named_and_not_chosen() {
 /// Rules mean for a balanced port what they mean for a program of the host.
 #[test]
 fn marks_notrack_and_the_state_new_keep_their_meaning() {
-    let scenario = scenario(&[Method::Direct], Vips::Both, Family::V4);
+    let scenario = scenario(&[Method::Tunnel], Vips::Both, Family::V4);
     let spec = scenario.spec().lab(|lab| lab.settings("offload = 'off'\n"));
     let Some(cluster) = (!lacks_bpf())
         .then(|| scenario.start_as(spec, |_| Ok(())))

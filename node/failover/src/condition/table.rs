@@ -194,6 +194,10 @@ kinds! {
     FirewallLate = rule("firewall", Warning)
         .says("the firewall or the routes of {atm} are out of date: see whether nft hangs")
         .help("No client needs the change yet.");
+    FirewallClosed = rule("firewall-closed", Warning)
+        .stops_owner()
+        .says("{atm} has {subject}, but its firewall admits no client at some of its ports")
+        .help("The status is CRITICAL. See [A closed port](how-to/firewall.md#a-closed-port).");
     FirewallBypassed = rule("firewall-bypassed", Warning)
         .says("the firewall of {atm} does not see the clients of balanced ports: {detail}")
         .help("Remove the cause. If those ports are meant for everyone, set `firewall = \"bypass\"`. \

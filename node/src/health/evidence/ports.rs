@@ -101,7 +101,13 @@ pub(super) async fn run(
                 }
             }
             drop(shared);
-            let closed = describe_closed(&firewall.borrow_and_update());
+            let report = firewall.borrow_and_update().clone();
+            let vips = BTreeSet::from_iter(report.closed.iter().map(|it| it.address.ip()));
+            let owned = vips.into_iter().filter(|vip| is_owner(*vip));
+            node.local
+                .monitor
+                .observe(Kind::FirewallClosed, owned.map(|vip| Finding::new(vip, "")));
+            let closed = describe_closed(&report);
             node.local
                 .monitor
                 .observe(Kind::PortDown, describe(&defects).into_iter().chain(closed));
@@ -116,7 +122,8 @@ pub(super) async fn run(
                 .iter()
                 .map(|it| watch_clients(node, evidence, &plan, *it)),
         );
-        let is_calm = failing.is_empty() && defects.is_empty();
+        let is_calm =
+            failing.is_empty() && defects.is_empty() && firewall.borrow().closed.is_empty();
         tokio::select! {
             () = next_poll(&*node.clock, if is_calm { INTERVAL } else { RETRY }) => {}
             () = evidence.ports_are_due.notified(), if is_calm => {}

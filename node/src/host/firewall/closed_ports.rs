@@ -42,7 +42,12 @@ pub(super) async fn run(
         };
         let find = async |ports: BTreeSet<ServicePort>| {
             // Without its table, the rejection of a rehearsal would leave the host.
-            if !tables.update().await {
+            let has_table = tables.update().await;
+            let lacks_table = !has_table && outcome.borrow().screens;
+            report.send_if_modified(|it| {
+                std::mem::replace(&mut it.lacks_table, lacks_table) != lacks_table
+            });
+            if !has_table {
                 return None;
             }
             let (rehearsal, atms) = (rehearsal.clone(), spec.own.clone());
