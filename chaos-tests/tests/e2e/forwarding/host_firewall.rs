@@ -152,7 +152,7 @@ fn judges(scenario: Scenario, settings: &str) {
 }
 
 /// The kernel hashes the SYNs of a busy service by itself. One server is the backup ATM, whose guard
-/// sees these frames too.
+/// sees these frames too, inside the tunnel.
 #[test]
 fn the_fast_path_opens_only_admitted_connections() {
     let spec = Spec::healthy(2, 2)
@@ -169,7 +169,7 @@ fn the_fast_path_opens_only_admitted_connections() {
     deny_by_default(
         &cluster,
         &cluster.atms(),
-        &format!("tcp dport {LINES_PORT} accept"),
+        &format!("tcp dport {LINES_PORT} accept; ip protocol 4 accept"),
     );
     wait_for_screens(&cluster);
     let churn = cluster.fallible().churn(300, 1).unwrap();
