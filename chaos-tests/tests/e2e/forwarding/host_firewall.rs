@@ -431,3 +431,34 @@ fn a_block_holds_at_a_floating_address_and_across_a_restart() {
         !is_closed(&cluster, HTTP_PORT)
     });
 }
+
+/// The tunnel drops packets until its table is back, and the server may reject them with ICMP.
+#[test]
+fn flushes_on_tunnel_servers_break_no_connection() {
+    let cluster = start!(Spec::healthy(1, 2));
+    let (lines, churn) = (
+        cluster.flowing_lines(4),
+        cluster.fallible().churn(100, 1).unwrap(),
+    );
+    for server in ["serv1", "serv2"].repeat(4) {
+        cluster.shell(server, "nft flush ruleset");
+        wait("the restored table", || {
+            cluster
+                .shell(server, "nft list tables")
+                .contains("atm_server")
+        });
+        wait_for_openings(&churn, churn.snapshot().opened + 20);
+    }
+    let report = churn.finish();
+    assert_eq!(
+        [
+            report.refused,
+            report.unanswered,
+            report.talks_broken,
+            report.talks_unanswered
+        ],
+        [0; 4],
+        "{report:?}"
+    );
+    assert_unbroken(lines);
+}
