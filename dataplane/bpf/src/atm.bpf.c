@@ -25,6 +25,8 @@
 
 #define SEC(name) __attribute__((section(name), used))
 #define INLINE static inline __attribute__((always_inline))
+// Keeps `atm_filter` within 20 KiB, which older kernels allow a socket (`net.core.optmem_max`).
+#define CALLED static __attribute__((noinline))
 #define HELPER(type, name, ...) static type (*const name)(__VA_ARGS__) = (void *)BPF_FUNC_##name
 #define copy __builtin_memcpy
 #define swap16 __builtin_bswap16
@@ -911,20 +913,33 @@ INLINE bool exceeds_backlog(struct work *work, volatile struct shared *shared)
 	return false;
 }
 
+#define SEARCH_STEP 16
+
+// Searches the next SEARCH_STEP interfaces, and advances `work->iface` past those that differ.
+CALLED bool search_interfaces(const volatile __u64 *interfaces, __u32 index, volatile struct work *work)
+{
+#pragma unroll
+	for (int at = 0; at < SEARCH_STEP; at++) {
+		if (interfaces[at] == index)
+			return true;
+		work->iface++;
+	}
+	return false;
+}
+
 // Returns whether the frame can bypass user space, and counts it if so.
-INLINE bool bypass(struct __sk_buff *skb, bool may_shed)
+CALLED bool bypass(struct __sk_buff *skb, bool may_shed)
 {
 	struct work *work = only(&atm_work);
 	volatile struct shared *shared = only(&atm_shared);
 	if (!work || !shared)
 		return false;
-	work->iface = BYPASS_INTERFACES;
+	const __u32 index = skb->ifindex;
+	work->iface = 0;
 #pragma unroll
-	for (int at = 0; at < BYPASS_INTERFACES; at++) {
-		if (shared->interfaces[at] == skb->ifindex) {
-			work->iface = at;
+	for (int at = 0; at < BYPASS_INTERFACES; at += SEARCH_STEP) {
+		if (search_interfaces(&shared->interfaces[at], index, work))
 			break;
-		}
 	}
 	struct bypassed *bypassed = map_lookup_elem(&atm_bypassed, &work->iface);
 	if (!bypassed)

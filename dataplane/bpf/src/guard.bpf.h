@@ -158,7 +158,7 @@ INLINE void skip_extensions(struct __sk_buff *skb, struct packet *packet)
 }
 
 // Completes the key after `load_addresses`. A field that cannot be loaded is zero.
-INLINE void load_transport(struct __sk_buff *skb, struct packet *packet)
+CALLED void load_transport(struct __sk_buff *skb, struct packet *packet)
 {
 	packet->is_later_fragment = packet->has_more_fragments = packet->flags = 0;
 	if (packet->key.is_ipv6) {
