@@ -13,7 +13,7 @@ const STALLS_MAX: u32 = 3;
 /// once to an ATM whose stalls ended only because the clients left.
 const CALM: Duration = Duration::from_secs(30);
 
-/// What the kernel has dropped between two checks.
+/// The kernel's drops at a port between two checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Drops {
     None,

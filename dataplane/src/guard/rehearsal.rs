@@ -90,8 +90,9 @@ impl Rehearsal {
     /// Returns those of `ports` at which the firewall admits nobody. This blocks, and needs the
     /// screen and its [table](super::SCREEN_TABLE).
     ///
-    /// It tries a stranger, a neighbour of the VIP, and then a host of each network that `named`
-    /// returns. The `atms` are no clients, although a firewall may trust them with everything.
+    /// The senders are a remote host, a neighbour of the VIP, and a host of each network that
+    /// `named` returns.
+    /// The `atms` are no clients, although a firewall may trust them with everything.
     pub fn find_closed(
         &self,
         mut ports: BTreeSet<ServicePort>,

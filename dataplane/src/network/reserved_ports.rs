@@ -47,7 +47,7 @@ pub fn reserve() -> io::Result<()> {
     // Open the file first, so that nothing is recorded if it is read-only.
     let file = fs::File::options().write(true).open(RESERVED)?;
     let (theirs, ours) = (ports(&found), ports(&[(FIRST, PROBE_PORT)]));
-    // Whoever has overwritten the sysctl wants the ports that are still in it.
+    // Ports that another program has written to the sysctl stay reserved when atmd stops.
     record(&ranges(&(&ours - &theirs)))?;
     write(file, &(&ours | &theirs))
 }

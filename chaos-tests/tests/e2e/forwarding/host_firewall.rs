@@ -151,8 +151,8 @@ fn judges(scenario: Scenario, settings: &str) {
     cluster.assert_survived(lines);
 }
 
-/// The kernel hashes the SYNs of a busy service by itself. One server is the backup ATM, whose guard
-/// sees these frames too, inside the tunnel.
+/// The kernel hashes the SYNs of a busy service by itself. One server is the backup ATM, whose
+/// guard sees these frames too, inside the tunnel.
 #[test]
 fn the_fast_path_opens_only_admitted_connections() {
     let spec = Spec::healthy(2, 2)

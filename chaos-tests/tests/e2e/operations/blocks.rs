@@ -105,7 +105,7 @@ fn blocks_survive_the_restart_of_a_lone_atm() {
         ["198.51.100.0/24"]
     );
 
-    // It comes back as the backup, so it has no fork to merge.
+    // The killed ATM comes back as the backup, so it has no fork to merge.
     cluster.inject(Fault::KILL, &active);
     cluster.inject(Fault::RESTART, &backup);
     cluster.wait_until_alone(&backup);

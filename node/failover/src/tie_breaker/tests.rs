@@ -715,7 +715,7 @@ fn a_lone_atm_yields_to_a_majority() {
 
 #[test]
 fn a_leader_whose_clock_stood_still_stops_and_its_lone_successor_goes_on() {
-    // It stops at its next heartbeat or, without the Peer port, when it would begin to renew.
+    // The leader stops at its next heartbeat or, without the Peer port, at its next renewal.
     for (is_connected, overlap_ms) in [(true, 100), (false, 136)] {
         let mut pair = Pair::active(&[A, B]);
         pair.pause(A);
